@@ -3,7 +3,9 @@
 mod commands;
 mod copies;
 pub(crate) mod directory;
+mod edits;
 mod failure;
+mod fields;
 mod releases;
 mod shrink;
 

@@ -1,12 +1,20 @@
 //! Lists of commands: from a seed, from the bytes of a fuzzer, and back to such bytes.
 
+use super::edits::{self, Editor};
 use quickcheck::Gen;
-use quorate::{Rng, codec};
+use quorate::{Rng, Timestamp, codec};
+use quorate_driver::replica::StateMachine;
 use serde::{Serialize, de::DeserializeOwned};
+use std::time::Duration;
 
 /// The cluster time that may pass before a command, in milliseconds.
 const GAPS_MILLIS: [u64; 16] =
     [1, 1, 1, 1, 0, 0, 2, 10, 50, 200, 1_000, 3_000, 10_000, 60_000, 3_600_000, 86_400_000];
+/// These two gaps end at the deadline of the state instead, and a microsecond before it.
+const AT_DEADLINE: u8 = 2;
+const BEFORE_DEADLINE: u8 = 3;
+/// A deadline that is further away stands for never.
+pub(super) const HORIZON: Duration = Duration::from_secs(400 * 86_400);
 const MAX_COMMANDS: usize = 1_000;
 /// The commands of one seed.
 const POOL: usize = 48;
@@ -25,13 +33,29 @@ impl<C> Step<C> {
     pub(super) const fn gap_millis(&self) -> u64 {
         GAPS_MILLIS[self.gap as usize % GAPS_MILLIS.len()]
     }
+
+    pub(super) const fn needs_deadline(&self) -> bool {
+        matches!(self.gap, AT_DEADLINE | BEFORE_DEADLINE)
+    }
+
+    /// The time of the command, after an entry at `last` that has left this state.
+    pub(super) fn time(&self, last: Timestamp, state: &impl StateMachine) -> Timestamp {
+        let is_ahead =
+            |deadline: &Timestamp| last < *deadline && *deadline <= Timestamp::default().after(HORIZON);
+        match self.needs_deadline().then(|| state.deadline()).flatten().filter(is_ahead) {
+            Some(deadline) => {
+                Timestamp::from_micros(deadline.as_micros() - u64::from(self.gap == BEFORE_DEADLINE))
+            }
+            None => last.after(Duration::from_millis(self.gap_millis())),
+        }
+    }
 }
 
 /// Random numbers hardly ever meet. So most commands are shrunk at random, which makes their keys small and
 /// equal.
 pub(super) fn pool<C>(seed: u64, generate: fn(&mut Gen) -> C, shrink: Shrink<C>) -> Vec<C> {
     let mut rng = Rng::new(seed);
-    let mut generator = Gen::from_size_and_seed([3, 8, 30][(seed % 3) as usize], seed);
+    let mut generator = generator(seed);
     let command = |_| {
         let mut command = generate(&mut generator);
         for _ in 0..[0, 2, 12, 80][rng.below(4) as usize] {
@@ -65,13 +89,35 @@ pub(super) fn lists<C: Clone>(
     })
 }
 
-/// Each command follows one byte, whose low half is its gap, and whose high half may repeat it. A byte after
-/// which no command decodes is skipped.
-pub(super) fn decode<C: Clone + DeserializeOwned>(bytes: &[u8]) -> Vec<Step<C>> {
-    let (mut steps, mut bytes, mut at) = (Vec::new(), bytes.to_vec(), 0);
+/// Any number of short lists of new commands, whose keys meet and whose floats are special.
+pub(super) fn edited_lists<C: Serialize + DeserializeOwned>(
+    seed: u64,
+    generate: fn(&mut Gen) -> C,
+) -> impl Iterator<Item = Vec<Step<C>>> {
+    let (mut rng, mut generator) = (Rng::new(seed), generator(seed));
+    let editor = Editor::new((0..4 * POOL).map(|_| generate(&mut generator)));
+    [4, 6, 16].into_iter().cycle().map(move |len| {
+        let gaps = [1, 4, 16][rng.below(3) as usize];
+        let step = |_| Step { gap: rng.below(gaps) as u8, command: generate(&mut generator) };
+        let mut steps = Vec::from_iter((0..len).map(step));
+        editor.edit(steps.iter_mut().map(|step| &mut step.command), &mut rng);
+        steps
+    })
+}
+
+fn generator(seed: u64) -> Gen {
+    Gen::from_size_and_seed([3, 8, 30][(seed % 3) as usize], seed)
+}
+
+/// Each command follows one byte, whose low half is its gap, and whose high half may edit or repeat it. A byte
+/// after which no command decodes is skipped.
+pub(super) fn decode<C: Clone + Serialize + DeserializeOwned>(bytes: &[u8]) -> Vec<Step<C>> {
+    let (mut steps, mut bytes, mut at, mut fields) = (Vec::new(), bytes.to_vec(), 0, Vec::new());
     while let Some(&control) = bytes.get(at).filter(|_| steps.len() < MAX_COMMANDS) {
         at += 1;
         if let Some((command, len)) = decode_command(&mut bytes[at..]) {
+            let is_edited = (0x60..0xF0).contains(&control);
+            let command = if is_edited { edits::edit_input(command, &mut fields) } else { command };
             let repeats = [(0xF8, 130), (0xF0, 12), (0, 1)].into_iter().find(|(from, _)| control >= *from);
             steps.extend(std::iter::repeat_n(
                 Step { gap: control & 0xF, command },

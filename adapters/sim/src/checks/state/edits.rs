@@ -1,0 +1,130 @@
+//! Edits commands to have what random ones lack: keys that meet, and special floats.
+
+use super::fields::{self, Field, Scalar};
+use quorate::Rng;
+use serde::{Serialize, de::DeserializeOwned};
+use std::collections::HashMap;
+
+/// The keys of a place with fewer values meet by themselves, and other values may be invalid there.
+const MANY_VALUES: usize = 12;
+
+/// The values that a generator gives to one place.
+struct Domain {
+    /// Up to [`MANY_VALUES`] different ones.
+    values: Vec<Scalar>,
+    least: i128,
+    greatest: i128,
+}
+
+/// Edits generated commands. An integer, and the length of a text, stay in the range that the generator uses.
+pub(super) struct Editor(HashMap<u64, Domain>);
+
+impl Editor {
+    pub(super) fn new(samples: impl Iterator<Item = impl Serialize>) -> Self {
+        let mut domains = HashMap::new();
+        for Field { place, value, .. } in samples.flat_map(|command| fields::split(&command)) {
+            let Some(size) = size(&value) else { continue };
+            let Domain { values, least, greatest } =
+                domains.entry(place).or_insert(Domain { values: Vec::new(), least: size, greatest: size });
+            (*least, *greatest) = (size.min(*least), size.max(*greatest));
+            values.extend((values.len() < MANY_VALUES && !values.contains(&value)).then_some(value));
+        }
+        Self(domains)
+    }
+
+    /// Lets most places of these commands share a few values of each type. The second is a twin of the first.
+    pub(super) fn edit<'c, C: Serialize + DeserializeOwned + 'c>(
+        &self,
+        commands: impl Iterator<Item = &'c mut C>,
+        rng: &mut Rng,
+    ) {
+        let (salt, mut shared) = (rng.next(), HashMap::new());
+        for command in commands {
+            let mut fields = fields::split(command);
+            for Field { place, kind, value } in &mut fields {
+                let is_spared = salt.is_multiple_of(2) && Rng::new(salt ^ *place).below(2) == 0;
+                if is_spared || !self.allows(*place, value) {
+                    continue;
+                }
+                let (count, values) = shared.entry(*kind).or_insert_with(|| (1 + rng.below(4), Vec::new()));
+                let at = (rng.below(*count) as usize).min(values.len());
+                if at == values.len() {
+                    values.push(match (&values[..], &*value) {
+                        ([first], _) => twin(first, rng),
+                        (_, Scalar::Float(_)) => special_float(kind, rng),
+                        (..) => value.clone(),
+                    });
+                }
+                if self.allows(*place, &values[at]) {
+                    value.clone_from(&values[at]);
+                }
+            }
+            fields::join(&fields).into_iter().for_each(|edited| *command = edited);
+        }
+    }
+
+    fn allows(&self, place: u64, value: &Scalar) -> bool {
+        let fits = |(domain, size): (&Domain, _)| {
+            domain.values.len() == MANY_VALUES && (domain.least..=domain.greatest).contains(&size)
+        };
+        matches!(value, Scalar::Float(_)) || self.0.get(&place).zip(size(value)).is_some_and(fits)
+    }
+}
+
+/// Edits a command of a fuzzer. Its floats become special, and half of its other fields repeat one of the first
+/// fields of the input, which `earlier` collects.
+pub(super) fn edit_input<C: Serialize + DeserializeOwned>(command: C, earlier: &mut Vec<Field>) -> C {
+    let (mut fields, mut rng) = (fields::split(&command), Rng::new(quorate::codec::digest(&command)));
+    for field in &mut fields {
+        let alike = Vec::from_iter(earlier.iter().filter(|other| other.kind == field.kind));
+        match (&field.value, alike.get(rng.below(alike.len() as u64) as usize), rng.below(8)) {
+            (Scalar::Shape(_), ..) => {}
+            (Scalar::Float(_), ..) => field.value = special_float(field.kind, &mut rng),
+            (_, Some(other), 0) => field.value = twin(&other.value, &mut rng),
+            (_, Some(other), 1..=4) => field.value = other.value.clone(),
+            (..) if alike.len() < 3 => earlier.push(field.clone()),
+            (..) => {}
+        }
+    }
+    fields::join(&fields).unwrap_or(command)
+}
+
+const fn size(value: &Scalar) -> Option<i128> {
+    match value {
+        Scalar::Integer(number) => Some(*number),
+        Scalar::Text(text) => Some(text.len() as i128),
+        Scalar::Shape(_) | Scalar::Float(_) => None,
+    }
+}
+
+/// A value that careless code takes for this one: by its low bits, its prefix, or without its case or sign.
+fn twin(value: &Scalar, rng: &mut Rng) -> Scalar {
+    match value {
+        Scalar::Shape(_) => value.clone(),
+        Scalar::Integer(number) => {
+            let bits = [0, 7, 8, 16, 32].into_iter().filter(|bit| number.unsigned_abs() >> bit > 0);
+            Scalar::Integer(
+                number ^ 1 << bits.rev().nth(rng.below(2) as usize * rng.below(5) as usize).unwrap_or(0),
+            )
+        }
+        Scalar::Float(number) => Scalar::Float(-number),
+        Scalar::Text(text) if rng.below(2) == 0 => {
+            Scalar::Text(text.iter().chain(text.last()).copied().collect())
+        }
+        Scalar::Text(text) if text.iter().any(u8::is_ascii_uppercase) => {
+            Scalar::Text(text.to_ascii_lowercase())
+        }
+        Scalar::Text(text) => Scalar::Text(text.to_ascii_uppercase()),
+    }
+}
+
+fn special_float(kind: &str, rng: &mut Rng) -> Scalar {
+    // From the last one on, adding 1 changes nothing.
+    let [greatest, least, inexact] = match kind {
+        "f32" => [f32::MAX, f32::from_bits(1), 2.0 / f32::EPSILON].map(f64::from),
+        _ => [f64::MAX, f64::from_bits(1), 2.0 / f64::EPSILON],
+    };
+    let all = [f64::NAN, f64::INFINITY, f64::INFINITY, 0.0, 0.1, 1.0, greatest, least, inexact];
+    let number = all[rng.below(all.len() as u64) as usize];
+    Scalar::Float(if rng.below(2) == 0 { number } else { -number })
+}
