@@ -1,0 +1,217 @@
+//! Finds state that lives in a static: one new process applies commands, and another one resumes from its snapshot.
+//!
+//! Copies in one process cannot show that. They share a table that is filled once, and agree. Safe Rust cannot
+//! fork either. So the test starts itself again with a job. Its earlier checks return their known results, and
+//! this one does the job and ends the process.
+
+use super::commands::{self, Step};
+use super::copies::{Copies, Flaw, Instance, Mode, Observation, entry_of, first_difference};
+use super::directory::Scratch;
+use super::{Checkable, Failure, Technique, failed};
+use crate::world::panics;
+use crate::{BrokenInvariant, Check};
+use quorate::{Index, Timestamp, codec};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use std::any::type_name;
+use std::cell::RefCell;
+use std::path::Path;
+use std::process::{self, Command, Stdio};
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+use std::{env, fs, thread};
+
+pub(super) const NO_STATICS: &str = "a new process resumes from a snapshot";
+
+/// The variable with the directory of a job.
+const JOB: &str = "QUORATE_JOB";
+
+/// A [`Failure`] that serde can decode.
+type Stored = (String, Vec<String>, Vec<u8>, String, String);
+
+thread_local!(static RESULTS: RefCell<Vec<Option<Stored>>> = const { RefCell::new(Vec::new()) });
+
+/// The way of a new process to a check.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Route {
+    /// The test harness names the thread of each test after it.
+    thread: Option<String>,
+    application: String,
+    earlier_results: Vec<Option<Stored>>,
+}
+
+/// A list of commands on its way through both processes.
+#[derive(Clone, Serialize, Deserialize)]
+struct Task {
+    commands: Vec<u8>,
+    /// The number of commands before the snapshot.
+    split: usize,
+    /// The first process writes it, with its time.
+    snapshot: Option<(Vec<u8>, Timestamp)>,
+    seen: Vec<Observation>,
+}
+
+/// Runs a check, unless this process is here for a job.
+pub(super) fn run_or_serve<A: Checkable>(
+    mut copies: Copies<A>,
+    run: impl FnOnce(Copies<A>) -> Option<Failure>,
+) -> Option<Failure> {
+    let here = Route {
+        thread: thread::current().name().map(Into::into),
+        application: type_name::<A>().into(),
+        earlier_results: RESULTS.with_borrow(Clone::clone),
+    };
+    let result = if let Some(directory) = env::var_os(JOB) {
+        serve(&copies, &here, Path::new(&directory))
+    } else {
+        copies.route = copies.uses(Technique::NewProcesses).then_some(here);
+        run(copies)
+    };
+    let stored = result.clone().map(|it| (it.invariant.into(), it.commands, it.input, it.page, it.text));
+    RESULTS.with_borrow_mut(|results| results.push(stored));
+    result
+}
+
+/// Returns only for a check that comes before the one of the job.
+fn serve<A: Checkable>(copies: &Copies<A>, here: &Route, directory: &Path) -> Option<Failure> {
+    let (route, tasks): (Route, Vec<Task>) =
+        read(&directory.join("job")).expect("only a check sets QUORATE_JOB");
+    if route.thread != here.thread {
+        return None;
+    } else if let Some(result) = route.earlier_results.get(here.earlier_results.len()) {
+        let (invariant, commands, input, page, text) = result.clone()?;
+        return Some(Failure { invariant: invariant.leak(), commands, input, page, text });
+    } else if route.application == here.application {
+        write(&directory.join("answer"), &copies.in_new_thread(tasks));
+    }
+    process::exit(0)
+}
+
+impl<A: Checkable> Copies<A> {
+    /// Tries many lists in two processes. A list that also fails alone makes the better report.
+    pub(super) fn examine_processes(&self, lists: &[Vec<Step<A::Command>>]) -> Option<Flaw<A::Command>> {
+        let flaws =
+            self.resume_elsewhere(&Vec::from_iter(lists.iter().map(|steps| (&steps[..], steps.len() / 2))));
+        flaws.iter().take(12).find_map(|flaw| self.examine_process(&flaw.steps)).or(flaws.into_iter().next())
+    }
+
+    /// Changes the process in the middle of the commands, or before the last one.
+    pub(super) fn examine_process(&self, steps: &[Step<A::Command>]) -> Option<Flaw<A::Command>> {
+        let mut splits = vec![steps.len() / 2, steps.len().saturating_sub(1)];
+        splits.dedup();
+        splits.into_iter().find_map(|split| self.resume_elsewhere(&[(steps, split)]).pop())
+    }
+
+    #[allow(clippy::type_complexity, reason = "each list has its split")]
+    fn resume_elsewhere(&self, lists: &[(&[Step<A::Command>], usize)]) -> Vec<Flaw<A::Command>> {
+        let task = |&(steps, split)| Task {
+            commands: commands::encode(steps),
+            split,
+            snapshot: None,
+            seen: Vec::new(),
+        };
+        let first = self.elsewhere(lists.iter().map(task).collect());
+        // Another order fills a static in another way.
+        let second = self.elsewhere(first.iter().rev().cloned().collect());
+        let flaw = |((steps, split), (one, other)): (&(&[_], _), (Task, Task))| {
+            let (_, difference) = first_difference(&one.seen, &other.seen)?;
+            let detail = format!(
+                "{difference}\n  n2 is a new process, with the snapshot of n1 after command {split}."
+            );
+            Some(Flaw {
+                broken: BrokenInvariant::new(NO_STATICS, detail),
+                steps: steps.to_vec(),
+                copies: vec![one.seen, other.seen],
+            })
+        };
+        lists.iter().zip(first.into_iter().zip(second.into_iter().rev())).filter_map(flaw).collect()
+    }
+
+    /// Without a process, a new thread at least has new thread-locals.
+    fn elsewhere(&self, tasks: Vec<Task>) -> Vec<Task> {
+        self.in_new_process(&tasks).unwrap_or_else(|| {
+            self.lacks_processes.store(true, Ordering::Relaxed);
+            self.in_new_thread(tasks)
+        })
+    }
+
+    fn in_new_process(&self, tasks: &[Task]) -> Option<Vec<Task>> {
+        let route = self.route.as_ref().filter(|_| !self.lacks_processes.load(Ordering::Relaxed))?;
+        let (directory, mut program) = (Scratch::new(), Command::new(env::current_exe().ok()?));
+        write(&directory.path().join("job"), &(route, tasks))?;
+        match route.thread.as_deref()? {
+            "main" => program.args(env::args_os().skip(1)),
+            test => program.args([test, "--exact", "--include-ignored"]),
+        };
+        program.env(JOB, directory.path()).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        let (mut child, started) = (program.spawn().ok()?, Instant::now());
+        while child.try_wait().is_ok_and(|status| status.is_none()) && started.elapsed() < self.patience {
+            self.note_call();
+            thread::sleep(Duration::from_millis(2));
+        }
+        drop((child.kill(), child.wait()));
+        read(&directory.path().join("answer"))
+    }
+
+    fn in_new_thread(&self, mut tasks: Vec<Task>) -> Vec<Task> {
+        let work = || {
+            for task in &mut tasks {
+                if let Err(BrokenInvariant { detail, .. }) = panics::catch(|| self.perform(task)) {
+                    task.seen
+                        .push(Observation { reply: format!("Failed({detail:?})"), ..Observation::default() });
+                }
+            }
+        };
+        thread::scope(|scope| {
+            thread::Builder::new()
+                .stack_size(super::STACK_BYTES)
+                .spawn_scoped(scope, work)
+                .expect("a thread starts");
+        });
+        tasks
+    }
+
+    fn perform(&self, Task { commands, split, snapshot, seen }: &mut Task) -> Check {
+        let steps = commands::decode::<A::Command>(commands);
+        self.begin(&steps);
+        let first = if snapshot.is_some() { *split } else { 0 };
+        let mut reply = seen.drain(first..).next().unwrap_or_default().reply;
+        let (mut copy, mut time) = match snapshot {
+            Some((bytes, time)) => {
+                let restore = |directory: &Path| {
+                    A::restore(directory, A::VERSION, &mut &bytes[..]).map_err(failed("restore"))
+                };
+                (Instance::made_by(restore)?, *time)
+            }
+            None => (Instance::open()?, Timestamp::default()),
+        };
+        for at in first..=steps.len() {
+            if at > first {
+                self.note_call();
+                time = steps[at - 1].time(time, &copy.state);
+                (_, reply) =
+                    copy.apply(entry_of(at, time, A::VERSION), &steps[at - 1].command, Mode::Original)?;
+            }
+            copy.commit(Index::new(at as u64))?;
+            seen.push(Observation { reply: reply.clone(), state: Some((self.describe)(&copy.state)), time });
+            if at == *split && snapshot.is_none() {
+                let mut bytes = Vec::new();
+                copy.state
+                    .snapshot(A::VERSION)
+                    .and_then(|write| write(&mut bytes))
+                    .map_err(failed("snapshot"))?;
+                *snapshot = Some((bytes, time));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn read<T: DeserializeOwned>(file: &Path) -> Option<T> {
+    codec::decode_exact(&fs::read(file).ok()?).ok()
+}
+
+fn write(file: &Path, value: &impl Serialize) -> Option<()> {
+    let mut bytes = Vec::new();
+    codec::encode(value, &mut bytes).ok()?;
+    fs::write(file, bytes).ok()
+}

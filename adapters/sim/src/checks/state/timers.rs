@@ -1,0 +1,143 @@
+//! The laws of timers. After its last command, a copy gets a tick just before each deadline, and ticks at it.
+
+use super::commands::HORIZON;
+use super::copies::{Copies, Instance, Observer, cut_off, entry_of};
+use super::{Checkable, Technique, failed};
+use crate::trace::Value;
+use crate::{BrokenInvariant, Check, ensure};
+use quorate::{EntryMeta, Timestamp, WallTime};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+pub(super) const EARLY_TICK: &str = "a tick before the deadline changes nothing";
+pub(super) const DUE_TICK: &str = "ticks at the deadline move it";
+
+/// The deadlines that a copy reaches.
+const DEADLINES: usize = 5;
+
+pub(super) struct Timers<'c, A: Checkable> {
+    pub(super) copies: &'c Copies<A>,
+    pub(super) copy: Instance<A>,
+    pub(super) observers: Vec<Observer<A>>,
+    pub(super) last: EntryMeta,
+}
+
+impl<A: Checkable> Timers<'_, A> {
+    /// A tick may do a bounded part of the work. A cluster would need hours for this many.
+    const MAX_TICKS: u32 = if A::IS_DURABLE { 1 << 12 } else { 1 << 14 };
+
+    /// The time of day may make work due whatever the deadline is. So it stands still for an early tick, unless
+    /// `wall_time` sets it back.
+    pub(super) fn check(mut self, wall_time: Option<WallTime>) -> Check {
+        let horizon = self.last.time.after(HORIZON);
+        for _ in 0..DEADLINES {
+            let deadline = self.copy.state.deadline().filter(|deadline| *deadline <= horizon);
+            if deadline.is_none_or(|deadline| deadline > self.last.time)
+                && self.copies.uses(Technique::EarlyTicks)
+            {
+                let time =
+                    deadline.map_or(horizon, |deadline| Timestamp::from_micros(deadline.as_micros() - 1));
+                self.tick_early(EntryMeta {
+                    wall_time: wall_time.unwrap_or(self.last.wall_time),
+                    ..self.next(time)
+                })?;
+            }
+            let Some(deadline) = deadline else { break };
+            self.tick_at(deadline)?;
+        }
+        Ok(())
+    }
+
+    fn tick_early(&mut self, entry: EntryMeta) -> Check {
+        let look = |this: &Self| {
+            ((this.copies.describe)(&this.copy.state), this.copy.state.deadline(), this.last.time)
+        };
+        let (before, deadline, earlier) = look(self);
+        let has_events = self.tick(entry)?;
+        self.copy.commit(entry.index)?;
+        self.check_claims()?;
+        let (after, next, now) = look(self);
+        // A state that asks for a tick within some time after the last one has no timer that could be late.
+        let is_kept =
+            next == deadline || next.map(|it| it.since(now)) == deadline.map(|it| it.since(earlier));
+        let change = change(&before, &after, entry)
+            .or_else(|| has_events.then(|| "has events".into()))
+            .or_else(|| (!is_kept).then(|| format!("changes it to {:?}", next.map(elapsed))));
+        change.map_or(Ok(()), |change| {
+            let (deadline, now) = (deadline.map(elapsed), elapsed(now));
+            Err(BrokenInvariant::new(
+                EARLY_TICK,
+                format!("the deadline is {deadline:?}, but a tick at {now:?}\n  {change}"),
+            ))
+        })
+    }
+
+    fn tick_at(&mut self, deadline: Timestamp) -> Check {
+        self.copies.has_met_deadline.store(true, Ordering::Relaxed);
+        let (time, mut has_moved) = (deadline.max(self.last.time), false);
+        for ticks in 1..=Self::MAX_TICKS {
+            self.tick(self.next(time))?;
+            // A state on disk shows its deadline only after a commit, and that takes time.
+            if ticks.is_power_of_two() {
+                self.copy.commit(self.last.index)?;
+                has_moved = self.copy.state.deadline().is_none_or(|next| next > deadline);
+            }
+            if has_moved {
+                break;
+            }
+        }
+        ensure(has_moved, DUE_TICK, || {
+            format!(
+                "the deadline {:?} is still due after {} ticks at {:?}",
+                elapsed(deadline),
+                Self::MAX_TICKS,
+                elapsed(time)
+            )
+        })?;
+        self.check_claims()
+    }
+
+    /// Returns true if the tick has caused events.
+    fn tick(&mut self, entry: EntryMeta) -> Result<bool, BrokenInvariant> {
+        self.copies.note_call();
+        self.last = entry;
+        self.copy.state.tick(entry).map_err(failed("tick"))?;
+        Ok(!self.copy.state.take_events().is_empty())
+    }
+
+    fn check_claims(&mut self) -> Check {
+        let Self { copies, copy, observers, last } = self;
+        let observe = |()| observers.iter_mut().try_for_each(|observe| observe(&copy.state, *last, None));
+        copies.check_invariants(&copy.state).and_then(observe).map_err(
+            |BrokenInvariant { invariant, detail }| {
+                BrokenInvariant::new(invariant, format!("after a tick at {:?}: {detail}", elapsed(last.time)))
+            },
+        )
+    }
+
+    fn next(&self, time: Timestamp) -> EntryMeta {
+        entry_of(self.last.index.get() as usize + 1, time, self.last.version)
+    }
+}
+
+/// Names the first part of a state that has changed, unless it only records the entry.
+fn change(before: &str, after: &str, entry: EntryMeta) -> Option<String> {
+    let [before, after] =
+        (before != after).then(|| [before, after].map(|text| Value::parse(text).sorted()))?;
+    let mut readings = vec![entry.index.get().to_string()];
+    for time in [elapsed(entry.time), entry.wall_time.as_unix()] {
+        let numbers = [time.as_nanos(), time.as_micros(), time.as_millis(), time.as_secs().into()];
+        readings.extend(numbers.map(|number| number.to_string()));
+        readings.extend([format!("{time:?}"), format!("{:?}", time.as_secs_f64())]);
+    }
+    let (path, before, after) = before.difference(&after, &readings)?;
+    Some(format!(
+        "changes state{path} from {} to {}",
+        cut_off(&before.to_string()),
+        cut_off(&after.to_string())
+    ))
+}
+
+const fn elapsed(time: Timestamp) -> Duration {
+    Duration::from_micros(time.as_micros())
+}
