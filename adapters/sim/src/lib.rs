@@ -46,7 +46,7 @@ pub use checks::protocol::simulate;
 #[cfg(not(target_family = "wasm"))]
 pub use checks::schema::check_schema;
 #[cfg(not(target_family = "wasm"))]
-pub use checks::state::{Checkable, Checker, Failure, check, fuzz};
+pub use checks::state::{Checkable, Checker, Failure, Technique, check, fuzz, replay, replay_in};
 pub use trace::{Happening, NodeView, TRACE_VERSION, TraceEvent, read_trace, write_trace};
 pub use world::aim::Deviation;
 pub use world::coverage::{Coverage, Fault};

@@ -204,13 +204,6 @@ fn invariant_that_breaks_in_one_order_of_three_commands_is_found() {
 }
 
 #[test]
-fn printed_test_marks_the_condition_as_a_placeholder() {
-    let failure = checker::<ORDER_OF_THREE>().find().expect("the mistake is found");
-    let call = r#".invariant("nothing is broken", |_state| todo!("copy the condition here"))"#;
-    assert!(failure.to_string().contains(call), "{failure}");
-}
-
-#[test]
 fn overflow_on_the_hundredth_command_is_found() {
     assert!(found::<OVERFLOW>("nothing panics", 100).to_string().contains("tests/check.rs:"));
 }

@@ -6,20 +6,27 @@ pub(crate) mod directory;
 mod edits;
 mod failure;
 mod fields;
+mod processes;
+mod regression;
 mod releases;
+mod search;
 mod shrink;
+mod timers;
 
 pub use failure::Failure;
 
 use super::replicas;
 use crate::report::{self, Page};
-use crate::{BrokenInvariant, Outcome, Simulation, Violation};
+use crate::world::watchdog::{LOOKS, Watchdog};
+use crate::{BrokenInvariant, Outcome, Simulation, Violation, ensure};
 use commands::Step;
-use copies::{Copies, Flaw};
+use copies::{Copies, Flaw, Observer, cut_off};
 use quickcheck::{Arbitrary, Gen};
+use quorate::EntryMeta;
 use quorate_driver::replica::{StateError, StateMachine};
+use regression::Setting;
 use std::any::Any;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::fmt::Debug;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -29,7 +36,27 @@ use std::time::{Duration, Instant};
 /// One input of a fuzzer in this many also runs in a cluster, which takes as long as a thousand others.
 const INPUTS_PER_CLUSTER: u64 = 512;
 
+/// The stack of a thread that runs the application.
+const STACK_BYTES: usize = 32 << 20;
+
+const SAME_AS_MODEL: &str = "replies agree with the model";
 const NO_FAILURE: &str = "no call of the application fails";
+
+thread_local! {
+    /// The input of [`replay_in`], while its test runs.
+    static REPLAYED: Cell<Option<&'static [u8]>> = const { Cell::new(None) };
+}
+
+/// A part of a [`check`] that it can do [`without`](Checker::without).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Technique {
+    /// Generated commands get colliding keys and special floats. Omit this if only the generated ones are valid.
+    EditedCommands,
+    /// A tick before the deadline must change nothing. Omit this if `tick` also does work that may wait.
+    EarlyTicks,
+    /// The test starts again in new processes, up to the check. Omit this if its earlier code must run only once.
+    NewProcesses,
+}
 
 /// A [`State`](quorate::State) or a [`StateMachine`] that implements `Debug`, as do its commands and replies.
 pub trait Checkable: StateMachine<Command: Debug, Reply: Debug> + Debug {}
@@ -67,22 +94,23 @@ pub(super) fn failed(method: &'static str) -> impl Fn(StateError) -> BrokenInvar
 /// ```
 ///
 /// First, copies of the application apply lists of up to 1,000 commands. They must agree, also a second
-/// later, and also if one restarts from a snapshot after each command, or crashes before a commit. Then real
+/// later, and also if one restarts from a snapshot after each command, crashes before a commit, or resumes in
+/// [a new process](Technique::NewProcesses). Each must keep the [laws](quorate::State#laws) of timers and versions. Then real
 /// replicas run it under the faults of each seed: those of networks, disks, jobs and processes, crashes between
 /// any two calls, and lost data. Replicas must agree, no acknowledged command may be lost or applied twice, and
-/// replies and reads must be linearizable.
+/// replies and reads must be linearizable. A check that passes prints what it has tried, and what it cannot see.
 ///
 /// States and replies are equal if their `Debug` texts are, with maps and sets in any order. States on disk are
 /// compared only by what [`compare`](Checker::compare) reads from them.
 ///
 /// # Panics
 /// With the first [`Failure`], after it is shrunk. The environment variable `QUORATE_SEED` repeats one seed.
+#[track_caller]
 pub fn check<A: Checkable + StateMachine<Command: Arbitrary>>() -> Checker<A> {
     Checker {
-        copies: Some(Copies::new(A::Command::shrink)),
+        copies: Some(Copies::new(A::Command::shrink, Setting::of::<A>("check"))),
         generate: A::Command::arbitrary,
         seeds: 30,
-        patience: Duration::from_secs(20),
     }
 }
 
@@ -92,14 +120,41 @@ pub fn check<A: Checkable + StateMachine<Command: Arbitrary>>() -> Checker<A> {
 /// libfuzzer_sys::fuzz_target!(|bytes: &[u8]| quorate_sim::fuzz::<Seats>(bytes));
 /// ```
 ///
-/// Postcard decodes the commands from the bytes, so they may be any values of their type. For invariants,
-/// call [`Checker::fuzz`].
+/// Postcard decodes the commands from the bytes, so they may be any values of their type. The input also
+/// selects colliding keys and special floats. For invariants, call [`Checker::fuzz`].
 ///
 /// # Panics
-/// With the [`Failure`], after it is shrunk.
+/// With the [`Failure`], after it is shrunk. A call that does not return within 20 s ends the process.
 #[track_caller]
 pub fn fuzz<A: Checkable>(bytes: &[u8]) {
-    Arc::new(Copies::<A>::new(|_| quickcheck::empty_shrinker())).fuzz(bytes);
+    Arc::new(Copies::<A>::new(|_| quickcheck::empty_shrinker(), Setting::of::<A>("fuzz"))).fuzz(bytes);
+}
+
+/// As [`Checker::replay`], for commands without [`Arbitrary`].
+///
+/// # Panics
+/// With the [`Failure`].
+#[track_caller]
+pub fn replay<A: Checkable>(bytes: &'static [u8]) {
+    if let Some(failure) =
+        Copies::<A>::new(|_| quickcheck::empty_shrinker(), Setting::of::<A>("fuzz")).replay(bytes)
+    {
+        panic!("{failure}");
+    }
+}
+
+/// Calls a test, whose checks only [replay](Checker::replay) these commands. A printed test does this if the
+/// check uses local variables or types.
+///
+/// # Panics
+/// As the test does.
+pub fn replay_in<T>(test: impl FnOnce() -> T, bytes: &'static [u8]) {
+    REPLAYED.set(Some(bytes));
+    let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(test));
+    REPLAYED.set(None);
+    if let Err(panic) = result {
+        std::panic::resume_unwind(panic);
+    }
 }
 
 /// The settings of a [`check`], which runs when this value is dropped.
@@ -108,46 +163,90 @@ pub struct Checker<A: Checkable> {
     copies: Option<Copies<A>>,
     generate: fn(&mut Gen) -> A::Command,
     seeds: u64,
-    patience: Duration,
 }
 
 impl<A: Checkable> Checker<A> {
-    /// Adds a claim that holds for the first state, and after each command, or each commit on disk.
-    pub fn invariant(
-        mut self,
+    /// Adds a claim that holds for the first state, and after each entry, or each commit on disk.
+    #[track_caller]
+    pub fn invariant(self, name: &'static str, holds: impl Fn(&A) -> bool + Send + Sync + 'static) -> Self {
+        self.set(Setting::new("invariant"), |copies| copies.invariants.push((name, Box::new(holds))))
+    }
+
+    /// Adds a claim about a state and its last entry, which has the time. It holds after each command and tick.
+    #[track_caller]
+    pub fn invariant_at(
+        self,
         name: &'static str,
-        holds: impl Fn(&A) -> bool + Send + Sync + 'static,
+        holds: impl Fn(&A, EntryMeta) -> bool + Clone + Send + Sync + 'static,
     ) -> Self {
-        self.copies
-            .as_mut()
-            .into_iter()
-            .zip([holds])
-            .for_each(|(copies, holds)| copies.invariants.push((name, Box::new(holds))));
-        self
+        self.observe(Setting::new("invariant_at"), move |state, entry, _| {
+            ensure(holds(state, entry), name, || at(state, entry))
+        })
+    }
+
+    /// Adds a claim about the state after a command, its entry, the command and the reply.
+    #[track_caller]
+    pub fn postcondition(
+        self,
+        name: &'static str,
+        holds: impl Fn(&A, EntryMeta, &A::Command, &A::Reply) -> bool + Clone + Send + Sync + 'static,
+    ) -> Self {
+        self.observe(Setting::new("postcondition"), move |state, entry, applied| {
+            let holds = applied.is_none_or(|(command, reply)| holds(state, entry, command, reply));
+            ensure(holds, name, || at(state, entry))
+        })
+    }
+
+    /// Compares each reply with that of a simpler implementation, whose first state is `model`. It gets no ticks:
+    /// `apply` has the time of the entry.
+    #[track_caller]
+    pub fn model<M: Clone + Send + Sync + 'static>(
+        self,
+        mut model: M,
+        apply: impl Fn(&mut M, EntryMeta, &A::Command) -> A::Reply + Clone + Send + Sync + 'static,
+    ) -> Self {
+        self.observe(Setting::new("model"), move |_, entry, applied| {
+            let Some((command, reply)) = applied else { return Ok(()) };
+            let [reply, expected] =
+                [reply, &apply(&mut model, entry, command)].map(|reply| format!("{reply:?}"));
+            ensure(copies::difference("reply", &reply, &expected).is_none(), SAME_AS_MODEL, || {
+                format!("the state replies {}, and the model {}", cut_off(&reply), cut_off(&expected))
+            })
+        })
     }
 
     /// Compares states by this part of them. Leave out what may differ between replicas, such as a cache.
-    pub fn compare<T: Debug>(mut self, part: impl Fn(&A) -> T + Send + Sync + 'static) -> Self {
-        if let Some(copies) = &mut self.copies {
-            copies.describe = Box::new(move |state| format!("{:?}", part(state)));
-        }
-        self
+    #[track_caller]
+    pub fn compare<T: Debug>(self, part: impl Fn(&A) -> T + Send + Sync + 'static) -> Self {
+        self.set(Setting::new("compare"), |copies| {
+            copies.describe = Box::new(move |state| format!("{:?}", part(state)))
+        })
     }
 
     /// Also checks the upgrade from an earlier release. Copies change between `Old` and this one at different
     /// entries, and go back, until the upgrade is finished. They must read each other's commands, replies and
     /// states, and agree. This implies [`earliest_version`](Self::earliest_version).
-    pub fn upgraded_from<Old: Checkable>(mut self) -> Self {
-        let release = (failure::Origin::of::<Old>().application, releases::examine::<Old, A> as _);
-        self.copies.iter_mut().for_each(|copies| copies.release = Some(release));
-        self.earliest_version(Old::VERSION)
+    #[track_caller]
+    pub fn upgraded_from<Old: Checkable>(self) -> Self {
+        self.set(Setting::of::<Old>("upgraded_from"), |copies| {
+            copies.release = Some(releases::examine::<Old, A>);
+            copies.earliest_version = Some(Old::VERSION.clamp(1, A::VERSION));
+        })
     }
 
-    /// Lets the replicas begin at any version from this one on. They are upgraded, go back, and finish upgrades
-    /// among all other faults.
-    pub fn earliest_version(mut self, version: u8) -> Self {
-        self.copies.iter_mut().for_each(|copies| copies.earliest_version = version.clamp(1, A::VERSION));
-        self
+    /// The first version that this release supports. Replicas begin at any version from this one on. They are
+    /// upgraded, go back, and finish upgrades among all other faults. By default only copies begin earlier, from 1 on.
+    #[track_caller]
+    pub fn earliest_version(self, version: u8) -> Self {
+        self.set(Setting::new("earliest_version"), |copies| {
+            copies.earliest_version = Some(version.clamp(1, A::VERSION))
+        })
+    }
+
+    /// Omits a part of the check. The report then lists it as not seen.
+    #[track_caller]
+    pub fn without(self, technique: Technique) -> Self {
+        self.set(Setting::new("without"), |copies| copies.omitted.push(technique))
     }
 
     /// Runs this many seeds. The default is 30, which takes about 20 s in a debug build.
@@ -156,9 +255,10 @@ impl<A: Checkable> Checker<A> {
         self
     }
 
-    /// The real time after which a call of the application counts as endless. The default is 20 s.
-    pub const fn patience(mut self, patience: Duration) -> Self {
-        self.patience = patience;
+    /// The real time after which a call of the application counts as endless. The default is 20 s, or
+    /// `QUORATE_PATIENCE` seconds.
+    pub fn patience(mut self, patience: Duration) -> Self {
+        self.copies.iter_mut().for_each(|copies| copies.patience = patience);
         self
     }
 
@@ -178,12 +278,7 @@ impl<A: Checkable> Checker<A> {
     /// With the [`Failure`].
     #[track_caller]
     pub fn replay(mut self, bytes: &'static [u8]) {
-        let failure = self.watch(move |copies, origin| {
-            let steps = commands::decode(bytes);
-            let flaw = copies.examine(&steps, 32).or_else(|| copies.examine_later(vec![steps.clone()]));
-            flaw.map(|flaw| Failure::of(copies, flaw, origin, None))
-        });
-        if let Some(failure) = failure {
+        if let Some(failure) = self.copies.take().and_then(|copies| copies.replay(bytes)) {
             panic!("{failure}");
         }
     }
@@ -202,53 +297,38 @@ impl<A: Checkable> Checker<A> {
     }
 
     fn run(&mut self) -> Option<Failure> {
-        let (seeds, generate) = (report::selected(0..self.seeds), self.generate);
-        self.watch(move |copies, origin| {
-            // Each copy of a state on disk takes milliseconds.
-            let (mut early, skipped) = (Vec::new(), if A::IS_DURABLE { 38 } else { 0 });
-            for seed in seeds.clone() {
-                for steps in commands::lists(seed, generate, copies.shrink).skip(skipped) {
-                    if let Some(flaw) = copies.examine(&steps, 1) {
-                        return Some(Failure::of(copies, flaw, origin, Some(seed)));
-                    }
-                    early.extend((early.len() < 40 && steps.len() <= 40).then_some(steps));
-                }
-            }
-            if let Some(flaw) = copies.examine_later(early) {
-                return Some(Failure::of(copies, flaw, origin, seeds.clone().next()));
-            }
-            seeds.clone().find_map(|seed| {
-                let commands = commands::pool(seed, generate, copies.shrink);
-                copies.examine_cluster(commands.into(), &Simulation::random(seed, 3).for_replicas(), origin)
-            })
-        })
-    }
-
-    /// Searches on another thread, so that this one can report an application that does not end.
-    fn watch(
-        &mut self,
-        search: impl FnOnce(&Arc<Copies<A>>, &failure::Origin) -> Option<Failure> + Send + 'static,
-    ) -> Option<Failure> {
-        let (copies, origin) = (Arc::new(self.copies.take()?), failure::Origin::of::<A>());
-        let ((sender, result), searched) = (channel(), (Arc::clone(&copies), origin.clone()));
-        let thread = std::thread::Builder::new().name(origin.test.clone()).stack_size(32 << 20);
-        let thread =
-            thread.spawn(move || sender.send(search(&searched.0, &searched.1))).expect("a thread starts");
-        let mut calls = u64::MAX;
-        // Ends with the search, or once it makes no progress.
-        loop {
-            match result.recv_timeout(self.patience) {
-                Ok(failure) => return failure,
-                Err(RecvTimeoutError::Disconnected) => std::panic::resume_unwind(thread.join().err()?),
-                Err(RecvTimeoutError::Timeout)
-                    if std::mem::replace(&mut calls, copies.calls()) == copies.calls() =>
-                {
-                    return Some(Failure::endless(&copies, self.patience, &origin));
-                }
-                Err(RecvTimeoutError::Timeout) => {}
-            }
+        let (copies, seeds, generate) = (self.copies.take()?, report::selected(0..self.seeds), self.generate);
+        match REPLAYED.get() {
+            Some(bytes) => copies.replay(bytes),
+            None => copies.watch(move |copies, origin| copies.search(seeds, generate, origin)),
         }
     }
+
+    fn set(mut self, setting: Setting, change: impl FnOnce(&mut Copies<A>)) -> Self {
+        if let Some(copies) = &mut self.copies {
+            copies.settings.push(setting);
+            change(copies);
+        }
+        self
+    }
+
+    /// Each copy gets a clone of the observer.
+    fn observe<O>(self, setting: Setting, observer: O) -> Self
+    where
+        O: FnMut(&A, EntryMeta, Option<(&A::Command, &A::Reply)>) -> crate::Check
+            + Clone
+            + Send
+            + Sync
+            + 'static,
+    {
+        self.set(setting, |copies| {
+            copies.observers.push(Box::new(move || Box::new(observer.clone()) as Observer<A>))
+        })
+    }
+}
+
+fn at(state: &impl Debug, entry: EntryMeta) -> String {
+    format!("{} at {:?}", cut_off(&format!("{state:?}")), entry.time)
 }
 
 impl<A: Checkable> Drop for Checker<A> {
@@ -269,13 +349,45 @@ impl<A: Checkable> Debug for Checker<A> {
 type Remembered<A> = (Instant, Vec<Step<<A as StateMachine>::Command>>, Vec<copies::Observation>);
 
 impl<A: Checkable> Copies<A> {
+    fn replay(self, bytes: &'static [u8]) -> Option<Failure> {
+        self.watch(move |copies, origin| {
+            let steps = commands::decode(bytes);
+            let flaw = copies.examine(&steps, 32).or_else(|| copies.examine_later(vec![steps.clone()]));
+            Some(Failure::of(copies, flaw.or_else(|| copies.examine_process(&steps))?, origin, None))
+        })
+    }
+
+    /// Searches on another thread, so that this one can report an application that does not end.
+    fn watch(
+        self,
+        search: impl FnOnce(&Arc<Self>, &failure::Origin) -> Option<Failure> + Send + 'static,
+    ) -> Option<Failure> {
+        processes::run_or_serve(self, |copies| {
+            let (copies, origin) = (Arc::new(copies), failure::Origin::of::<A>());
+            let ((sender, result), searched) = (channel(), (Arc::clone(&copies), origin.clone()));
+            let thread = std::thread::Builder::new().name(origin.test.clone()).stack_size(STACK_BYTES);
+            let thread =
+                thread.spawn(move || sender.send(search(&searched.0, &searched.1))).expect("a thread starts");
+            let (mut calls, mut looks) = (0, 0);
+            while looks < LOOKS {
+                match result.recv_timeout(copies.patience / LOOKS) {
+                    Ok(failure) => return failure,
+                    Err(RecvTimeoutError::Disconnected) => std::panic::resume_unwind(thread.join().err()?),
+                    Err(RecvTimeoutError::Timeout) if calls == copies.calls() => looks += 1,
+                    Err(RecvTimeoutError::Timeout) => (calls, looks) = (copies.calls(), 0),
+                }
+            }
+            Some(Failure::endless(&copies, &origin))
+        })
+    }
+
     fn simulate(self: &Arc<Self>, commands: Rc<[A::Command]>, simulation: Simulation) -> Outcome {
         self.begin::<A::Command>(&[]);
         let copies = Arc::clone(self);
         replicas::run(
             simulation,
             commands,
-            (Box::new(move |state| copies.inspect(state)), self.earliest_version),
+            (Box::new(move |state| copies.inspect(state)), self.earliest_version.unwrap_or(A::VERSION)),
         )
     }
 
@@ -295,9 +407,11 @@ impl<A: Checkable> Copies<A> {
     #[track_caller]
     fn fuzz(self: &Arc<Self>, bytes: &[u8]) {
         let (steps, origin) = (commands::decode(bytes), failure::Origin::of::<A>);
+        let watchdog = Watchdog::start("Pass the input to `replay` to see its commands.".into());
         if let Some(flaw) = self.examine(&steps, 1).or_else(|| self.examine_remembered(steps.clone())) {
             panic!("{}", Failure::of(self, flaw, &origin(), None));
         }
+        drop(watchdog);
         let hash = quorate::SnapshotId::of(quorate::Position::ORIGIN, bytes).digest;
         if hash.is_multiple_of(INPUTS_PER_CLUSTER) && !steps.is_empty() {
             let commands = steps.into_iter().map(|step| step.command).collect();

@@ -69,14 +69,21 @@ impl<'t> Value<'t> {
         self
     }
 
-    /// The path to the first part in which two values differ, and both forms of it.
-    pub fn difference<'v>(&'v self, other: &'v Self) -> Option<(String, &'v Self, &'v Self)> {
+    /// The path to the first part in which two values differ, and both forms of it. A single value may become one of
+    /// the `tolerated` texts, also inside a wrapper.
+    pub fn difference<'v>(
+        &'v self,
+        other: &'v Self,
+        tolerated: &[String],
+    ) -> Option<(String, &'v Self, &'v Self)> {
         let keys = |value: &'v Self| value.items.iter().map(|(key, _)| key);
         if (self.name, self.bracket) != (other.name, other.bracket) || !keys(self).eq(keys(other)) {
-            return Some((String::new(), self, other));
+            let innermost = std::iter::successors(Some(other), |value| value.only_item()).last()?;
+            let is_tolerated = tolerated.iter().any(|text| text == innermost.name);
+            return (!is_tolerated).then_some((String::new(), self, other));
         }
         self.items.iter().zip(&other.items).enumerate().find_map(|(at, ((key, one), (_, other)))| {
-            let (path, one, other) = one.difference(other)?;
+            let (path, one, other) = one.difference(other, tolerated)?;
             Some((
                 format!(".{}{path}", key.as_ref().map_or_else(|| at.to_string(), Self::to_string)),
                 one,

@@ -3,15 +3,18 @@
 
 use super::commands::{self, Shrink, Step};
 use super::directory::{Image, Scratch};
-use super::{Checkable, failed};
+use super::processes::Route;
+use super::regression::Setting;
+use super::timers::{EARLY_TICK, Timers};
+use super::{Checkable, Technique, failed, releases};
 use crate::trace::{Trace, Value};
-use crate::world::panics;
+use crate::world::{panics, watchdog};
 use crate::{BrokenInvariant, ensure};
 use quorate::{EntryMeta, Index, Timestamp, WallTime, codec};
 use quorate_driver::replica::StateMachine;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
@@ -20,11 +23,21 @@ pub(super) const WHOLE_SNAPSHOT: &str = "a snapshot contains the whole state";
 pub(super) const WHOLE_COMMIT: &str = "a crash leaves the state of a commit";
 const READABLE_SNAPSHOT: &str = "a snapshot can be read back";
 pub(super) const WHOLE_COMMAND: &str = "the log contains the whole command";
+const KNOWN_VERSION: &str = "a release knows the version of each of its commands";
 
 /// After this time, a clock that counts seconds has moved.
 pub(super) const CLOCK_TICK: Duration = Duration::from_millis(1_020);
 
 type Invariant<A> = (&'static str, Box<dyn Fn(&A) -> bool + Send + Sync>);
+
+/// Follows one copy: its state after each entry, with the command and the reply unless the entry is a tick.
+pub(super) type Observer<A> = Box<
+    dyn FnMut(
+        &A,
+        EntryMeta,
+        Option<(&<A as StateMachine>::Command, &<A as StateMachine>::Reply)>,
+    ) -> crate::Check,
+>;
 
 type Examine<A> =
     fn(&Copies<A>, &[Step<<A as StateMachine>::Command>]) -> Option<Flaw<<A as StateMachine>::Command>>;
@@ -43,10 +56,11 @@ pub(super) enum Mode {
 }
 
 /// The first state of a copy, or a reply and the state after it. Long lists have few states.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Observation {
     pub(super) reply: String,
     pub(super) state: Option<String>,
+    pub(super) time: Timestamp,
 }
 
 /// Commands whose last one violates an invariant.
@@ -61,30 +75,49 @@ pub(super) struct Flaw<C> {
 /// What is asked of the copies of an application.
 pub(super) struct Copies<A: Checkable> {
     pub(super) invariants: Vec<Invariant<A>>,
+    pub(super) observers: Vec<Box<dyn Fn() -> Observer<A> + Send + Sync>>,
     pub(super) describe: Box<dyn Fn(&A) -> String + Send + Sync>,
     pub(super) shrink: Shrink<A::Command>,
-    pub(super) earliest_version: u8,
-    /// The name of an earlier release, and its check.
-    pub(super) release: Option<(&'static str, Examine<A>)>,
-    /// Rises with each command, while the application returns from them.
+    pub(super) earliest_version: Option<u8>,
+    /// The check of an earlier release.
+    pub(super) release: Option<Examine<A>>,
+    pub(super) omitted: Vec<Technique>,
+    pub(super) patience: Duration,
+    /// The calls that have asked for all this.
+    pub(super) settings: Vec<Setting>,
+    pub(super) route: Option<Route>,
+    pub(super) lacks_processes: AtomicBool,
+    pub(super) has_met_deadline: AtomicBool,
+    /// Rises with each command and tick, while the application returns from them.
     calls: AtomicU64,
     /// The encoded commands that are being applied, and the number of calls before them.
     current: Mutex<(Vec<u8>, u64)>,
 }
 
 impl<A: Checkable> Copies<A> {
-    pub(super) fn new(shrink: Shrink<A::Command>) -> Self {
+    pub(super) fn new(shrink: Shrink<A::Command>, call: Setting) -> Self {
         // The text of a state on disk has paths, and lacks the data.
         let describe = Box::new(|state: &A| if A::IS_DURABLE { String::new() } else { format!("{state:?}") });
         Self {
             invariants: Vec::new(),
+            observers: Vec::new(),
             describe,
             shrink,
-            earliest_version: A::VERSION,
+            earliest_version: None,
             release: None,
+            omitted: Vec::new(),
+            patience: watchdog::patience(),
+            settings: vec![call],
+            route: None,
+            lacks_processes: AtomicBool::new(false),
+            has_met_deadline: AtomicBool::new(false),
             calls: AtomicU64::new(0),
             current: Mutex::default(),
         }
+    }
+
+    pub(super) fn uses(&self, technique: Technique) -> bool {
+        !self.omitted.contains(&technique)
     }
 
     /// Compares a first copy with `tries` others, and with one in each other mode.
@@ -104,7 +137,8 @@ impl<A: Checkable> Copies<A> {
                 .into_iter()
                 .filter(|(mode, _)| A::IS_DURABLE || *mode != Mode::Crashing)
                 .find_map(|(mode, invariant)| self.compare(steps, &first, mode, invariant))
-                .or_else(|| self.release?.1(self, steps))?;
+                .or_else(|| self.release?(self, steps))
+                .or_else(|| releases::examine_versions(self, steps))?;
             // Chance would explain that difference too.
             again(24).or(Some(flaw))
         })
@@ -115,7 +149,7 @@ impl<A: Checkable> Copies<A> {
         let observed: Vec<_> = lists.iter().map(|steps| self.observe(steps, Mode::Original)).collect();
         for _ in 0..10 {
             std::thread::sleep(CLOCK_TICK / 10);
-            self.calls.fetch_add(1, Ordering::Relaxed);
+            self.note_call();
         }
         let again = |(steps, first): (&Vec<_>, Result<Vec<_>, _>)| self.compare_again(steps, &first.ok()?);
         lists.iter().zip(observed).filter_map(again).min_by_key(|flaw| flaw.steps.len())
@@ -150,19 +184,12 @@ impl<A: Checkable> Copies<A> {
                 return Some(Flaw { broken: BrokenInvariant { invariant, detail }, steps, copies });
             }
         };
-        let differs = |(at, (one, other)): (usize, (&Observation, &Observation))| {
-            let states = one.state.as_ref().zip(other.state.as_ref());
-            let pairs = [("reply", (&one.reply, &other.reply))]
-                .into_iter()
-                .chain(states.map(|states| ("state", states)));
-            pairs.into_iter().find_map(|(what, (one, other))| Some((at, difference(what, one, other)?)))
-        };
-        let (at, detail) = first.iter().zip(&second).enumerate().find_map(differs)?;
+        let (at, detail) = first_difference(first, &second)?;
         let copies = vec![first[..=at].to_vec(), second[..=at].to_vec()];
         Some(Flaw { broken: BrokenInvariant { invariant, detail }, steps: steps[..at].to_vec(), copies })
     }
 
-    /// Lets a new copy apply the commands. The error is a panic or an invariant of the user.
+    /// Lets a new copy apply the commands. The error is a panic, a law of timers or a claim of the user.
     pub(super) fn observe(
         &self,
         steps: &[Step<A::Command>],
@@ -178,56 +205,82 @@ impl<A: Checkable> Copies<A> {
         mode: Mode,
         has_state: impl Fn(usize) -> bool,
     ) -> Result<Vec<Observation>, Flaw<A::Command>> {
+        let run = |wall_time| {
+            let mut seen = vec![Observation::default()];
+            let result = panics::catch(|| {
+                let timers = self.follow(steps, mode, &has_state, &mut seen)?;
+                let has_ticks = !steps.is_empty() && matches!(mode, Mode::Original | Mode::Restarting);
+                if has_ticks { timers.check(wall_time) } else { Ok(()) }
+            });
+            (result.err(), seen)
+        };
+        let is_early = |broken: &BrokenInvariant| broken.invariant == EARLY_TICK;
+        let (broken, seen) = run(None);
+        // An early tick may do work that is due by the time of day. No such work is due in 1970.
+        match broken.filter(|broken| {
+            !is_early(broken) || run(Some(WallTime::default())).0.as_ref().is_some_and(is_early)
+        }) {
+            None => Ok(seen),
+            Some(broken) => Err(Flaw { broken, steps: steps[..seen.len() - 1].to_vec(), copies: vec![seen] }),
+        }
+    }
+
+    fn follow(
+        &self,
+        steps: &[Step<A::Command>],
+        mode: Mode,
+        has_state: &dyn Fn(usize) -> bool,
+        seen: &mut Vec<Observation>,
+    ) -> Result<Timers<'_, A>, BrokenInvariant> {
         self.begin(steps);
-        let mut seen = vec![Observation::default()];
-        let applied = panics::catch(|| {
-            let (mut copy, mut entries) =
-                (Instance::<A>::open()?, vec![entry_of(0, Timestamp::default(), A::VERSION)]);
-            for at in 0..=steps.len() {
-                if let Some(step) = at.checked_sub(1).map(|at| &steps[at]) {
-                    seen.push(Observation::default());
-                    self.calls.fetch_add(1, Ordering::Relaxed);
-                    let time: Timestamp =
-                        entries[at - 1].time.after(Duration::from_millis(step.gap_millis()));
-                    entries.push(entry_of(at, time, A::VERSION));
-                    seen[at].reply = copy.apply(entries[at], &step.command, mode)?;
-                }
-                if has_state(at) && mode == Mode::Crashing {
-                    copy = copy.crashed()?;
-                    for again in copy.committed.get() as usize..at {
-                        seen[again + 1].reply =
-                            copy.apply(entries[again + 1], &steps[again].command, mode)?;
-                    }
-                }
-                // A state on disk shows only what it has committed, and that takes time.
-                if has_state(at) || at == steps.len() || !A::IS_DURABLE {
+        let (mut copy, mut entries) =
+            (Instance::<A>::open()?, vec![entry_of(0, Timestamp::default(), A::VERSION)]);
+        let mut observers =
+            Vec::from_iter(self.observers.iter().filter(|_| mode == Mode::Original).map(|new| new()));
+        for at in 0..=steps.len() {
+            let step = at.checked_sub(1).map(|at| &steps[at]);
+            if let Some(step) = step {
+                self.note_call();
+                seen.push(Observation::default());
+                seen[at].time = step.time(entries[at - 1].time, &copy.state);
+                entries.push(entry_of(at, seen[at].time, A::VERSION));
+                let reply;
+                (reply, seen[at].reply) = copy.apply(entries[at], &step.command, mode)?;
+                for observe in &mut observers {
                     copy.commit(entries[at].index)?;
-                    if has_state(at) && mode == Mode::Restarting {
-                        copy =
-                            copy.restarted(entries[at], at.checked_sub(1).map(|last| &steps[last].command))?;
-                    }
-                    seen[at].state = has_state(at).then(|| (self.describe)(&copy.state));
-                    self.check_invariants(&copy.state)?;
+                    observe(&copy.state, entries[at], Some((&step.command, &reply)))?;
                 }
             }
-            Ok(())
-        });
-        match applied {
-            Ok(()) => Ok(seen),
-            Err(broken) => Err(Flaw { broken, steps: steps[..seen.len() - 1].to_vec(), copies: vec![seen] }),
+            if has_state(at) && mode == Mode::Crashing {
+                copy = copy.crashed()?;
+                for again in copy.committed.get() as usize..at {
+                    (_, seen[again + 1].reply) =
+                        copy.apply(entries[again + 1], &steps[again].command, mode)?;
+                }
+            }
+            // A state on disk shows only what it has committed, and that takes time.
+            if has_state(at) || steps.get(at).is_none_or(Step::needs_deadline) || !A::IS_DURABLE {
+                copy.commit(entries[at].index)?;
+                if has_state(at) && mode == Mode::Restarting {
+                    copy = copy.restarted(entries[at], step.map(|step| &step.command))?;
+                }
+                seen[at].state = has_state(at).then(|| (self.describe)(&copy.state));
+                self.check_invariants(&copy.state)?;
+            }
         }
+        Ok(Timers { copies: self, copy, observers, last: entries[steps.len()] })
     }
 
     /// Checks the state of a replica. Returns a hash that equal states share, and the text that it is made
     /// of.
     pub(super) fn inspect(&self, state: &A) -> Result<(u64, String), BrokenInvariant> {
-        self.calls.fetch_add(1, Ordering::Relaxed);
+        self.note_call();
         self.check_invariants(state)?;
         let text = (self.describe)(state);
         Ok((Trace::hash_of_debug(&text), text))
     }
 
-    fn check_invariants(&self, state: &A) -> crate::Check {
+    pub(super) fn check_invariants(&self, state: &A) -> crate::Check {
         let check =
             |(name, holds): &Invariant<A>| ensure(holds(state), name, || cut_off(&(self.describe)(state)));
         self.invariants.iter().try_for_each(check)
@@ -237,6 +290,11 @@ impl<A: Checkable> Copies<A> {
     pub(super) fn begin<C: Serialize>(&self, steps: &[Step<C>]) {
         let calls = self.calls.fetch_add(1, Ordering::Relaxed) + 1;
         *self.current.lock().unwrap_or_else(PoisonError::into_inner) = (commands::encode(steps), calls);
+    }
+
+    pub(super) fn note_call(&self) {
+        self.calls.fetch_add(1, Ordering::Relaxed);
+        watchdog::note_progress();
     }
 
     pub(super) fn calls(&self) -> u64 {
@@ -276,13 +334,17 @@ impl<A: Checkable> Instance<A> {
         (previous_version..entry.version).try_for_each(migrate).map_err(failed("migrate"))
     }
 
-    /// Returns the reply.
-    fn apply(
+    /// Returns the reply, and its text with the events.
+    pub(super) fn apply(
         &mut self,
         entry: EntryMeta,
         command: &A::Command,
         mode: Mode,
-    ) -> Result<String, BrokenInvariant> {
+    ) -> Result<(A::Reply, String), BrokenInvariant> {
+        let version = A::version_of(command);
+        ensure(version <= A::VERSION, KNOWN_VERSION, || {
+            format!("`version_of` is {version}: raise `VERSION`")
+        })?;
         let (mut bytes, decoded) = (Vec::new(), |bytes: &[u8]| codec::decode_exact::<A::Command>(bytes));
         let decoded = (mode == Mode::Follower)
             .then(|| codec::encode(command, &mut bytes).ok().and_then(|()| decoded(&bytes).ok()));
@@ -294,7 +356,8 @@ impl<A: Checkable> Instance<A> {
         self.state.tick(entry).map_err(failed("tick"))?;
         let reply = self.state.apply(entry, decoded.as_ref().unwrap_or(command)).map_err(failed("apply"))?;
         let events = self.state.take_events();
-        Ok(if events.is_empty() { format!("{reply:?}") } else { format!("{:?}", (reply, events)) })
+        let text = if events.is_empty() { format!("{reply:?}") } else { format!("{:?}", (&reply, events)) };
+        Ok((reply, text))
     }
 
     pub(super) fn commit(&mut self, applied: Index) -> crate::Check {
@@ -346,10 +409,18 @@ pub(super) fn entry_of(step: usize, time: Timestamp, version: u8) -> EntryMeta {
     EntryMeta { index: Index::new(step as u64), time, wall_time, version }
 }
 
+/// The position of the first observation in which two copies differ, and the difference.
+pub(super) fn first_difference(first: &[Observation], second: &[Observation]) -> Option<(usize, String)> {
+    first.iter().zip(second).enumerate().find_map(|(at, (one, other))| {
+        let states = || difference("state", one.state.as_ref()?, other.state.as_ref()?);
+        Some((at, difference("reply", &one.reply, &other.reply).or_else(states)?))
+    })
+}
+
 /// Names the first part in which two `Debug` texts differ, if they do.
 pub(super) fn difference(what: &str, one: &str, other: &str) -> Option<String> {
     let [one, other] = (one != other).then(|| [one, other].map(|text| Value::parse(text).sorted()))?;
-    let (path, one, other) = one.difference(&other)?;
+    let (path, one, other) = one.difference(&other, &[])?;
     Some(format!(
         "{what}{path} is {} at n1, and {} at n2",
         cut_off(&one.to_string()),

@@ -1,15 +1,19 @@
 //! What a failed check tells its user: a text, a test and a page.
 
-use super::commands::{self, Step};
+use super::commands;
 use super::copies::{
     Copies, DETERMINISTIC, Flaw, Observation, WHOLE_COMMAND, WHOLE_COMMIT, WHOLE_SNAPSHOT, cut_off,
 };
-use super::releases::{SAME_RELEASES, SHARED_TYPES};
+use super::processes::NO_STATICS;
+use super::regression;
+use super::releases::{OLD_SNAPSHOT, SAME_RELEASES, SHARED_TYPES};
 use super::shrink::shrink;
+use super::timers::{DUE_TICK, EARLY_TICK};
 use super::{Checkable, NO_FAILURE};
 use crate::report::{self, Page, Run};
 use crate::trace::{Happening, NodeView, Recorder, TraceEvent, Value};
 use crate::{BrokenInvariant, Violation};
+use quorate::Timestamp;
 use std::fmt::{self, Debug, Write};
 use std::time::Duration;
 
@@ -28,20 +32,22 @@ pub struct Failure {
     pub input: Vec<u8>,
     /// The path of its page.
     pub page: String,
-    text: String,
+    pub(super) text: String,
 }
 
 /// The names of the test and of the application.
 #[derive(Clone, Debug)]
 pub(super) struct Origin {
     pub(super) test: String,
+    is_test: bool,
     pub(super) application: &'static str,
 }
 
 impl Origin {
     pub(super) fn of<A>() -> Self {
         let path = std::any::type_name::<A>().split('<').next().unwrap_or_default();
-        Self { test: report::test_name(), application: path.rsplit("::").next().unwrap_or(path) }
+        let is_test = std::thread::current().name().is_some_and(|name| name != "main");
+        Self { test: report::test_name(), is_test, application: path.rsplit("::").next().unwrap_or(path) }
     }
 }
 
@@ -63,11 +69,15 @@ impl Failure {
         Self::explain(copies, &flaw, about, origin, seed)
     }
 
-    pub(super) fn endless<A: Checkable>(copies: &Copies<A>, patience: Duration, origin: &Origin) -> Self {
-        let steps = copies.current();
-        let call = if steps.is_empty() { "a call of the application" } else { "the last command" };
+    pub(super) fn endless<A: Checkable>(copies: &Copies<A>, origin: &Origin) -> Self {
+        let (steps, patience) = (copies.current(), copies.patience);
+        let call = if steps.is_empty() {
+            "a call of the application"
+        } else {
+            "the last command, or a tick beside it,"
+        };
         let detail =
-            format!("{call} has not ended within {patience:?}; if it is only slow, raise `patience`");
+            format!("{call} has not ended within {patience:?}\n  If it is only slow, raise `patience`.");
         let seen = vec![Observation::default(); steps.len() + 1];
         let flaw = Flaw { broken: BrokenInvariant::new("each call ends", detail), steps, copies: vec![seen] };
         Self::explain(copies, &flaw, "not shrunk".into(), origin, None)
@@ -89,16 +99,7 @@ impl Failure {
         let BrokenInvariant { invariant, detail } = &flaw.broken;
         let detail = format!("{detail}{}", advice(invariant));
         let input = commands::encode(&flaw.steps);
-        let (application, bytes) = (origin.application, input.escape_ascii());
-        let invariant_call =
-            copies.invariants.iter().find(|(name, _)| name == invariant).map(|(name, _)| {
-                format!(".invariant({name:?}, |_state| todo!(\"copy the condition here\"))")
-            });
-        let test = report::as_test(&format!(
-            "quorate_sim::check::<{application}>(){}{}.replay(b\"{bytes}\");",
-            copies.release.map(|(old, _)| format!(".upgraded_from::<{old}>()")).unwrap_or_default(),
-            invariant_call.unwrap_or_default()
-        ));
+        let test = regression::test_of(&copies.settings, origin.is_test.then_some(&origin.test), &input);
         let mut run = Run::of(events(flaw, &detail));
         (run.about, run.test) = (about.clone(), test.clone());
         let mut page = Page::of(&origin.test, run);
@@ -106,7 +107,7 @@ impl Failure {
         let path = page.save(&format!(
             "{}-{}",
             origin.test,
-            seed.map_or_else(|| application.into(), |seed| format!("seed-{seed}"))
+            seed.map_or_else(|| origin.application.into(), |seed| format!("seed-{seed}"))
         ));
         let repeat = seed.map(|_| format!("  repeat: {}\n", page.repeat)).unwrap_or_default();
         let text = format!(
@@ -152,6 +153,23 @@ fn advice(invariant: &str) -> &'static str {
             "\n  Add variants at the end, and name new commands in `version_of`. If the fields of the state have changed,\n  \
              `encode` and `decode` have to know both layouts."
         }
+        OLD_SNAPSHOT => {
+            "\n  n2 has restarted from a snapshot before that. `decode` has to undo `encode`\n  \
+             for each version, and `migrate` has to set each new field. If this release has\n  \
+             dropped that version, set `earliest_version`."
+        }
+        EARLY_TICK => {
+            "\n  `deadline` has to return the earliest time at which `tick` has work, or that\n  \
+             work is late. If it may wait, use `without(Technique::EarlyTicks)`."
+        }
+        DUE_TICK => {
+            "\n  Work is due if its time is <= `entry.time`. Look for a `<` in `tick`, and for\n  \
+             a timer that `deadline` sees and `tick` does not remove."
+        }
+        NO_STATICS => {
+            "\n  Look for a `static` or a `thread_local!`, also in a library that interns names\n  \
+             or seeds a hash. Move its content into the state."
+        }
         NO_FAILURE => "\n  An error stops the node. If a command is invalid, say so in its reply.",
         _ => "",
     }
@@ -174,8 +192,10 @@ fn listing<C: Debug>(Flaw { steps, copies, .. }: &Flaw<C>) -> String {
             [one, ..] if !one.is_empty() => format!(" -> {one}"),
             _ => String::new(),
         };
-        let gap = (step.gap_millis() != 1)
-            .then(|| format!("after {:?}: ", Duration::from_millis(step.gap_millis())));
+        let gap = copies[0][number].time.since(copies[0][number - 1].time);
+        let is_known = copies[0][number].time != Timestamp::default();
+        let gap = if is_known { gap } else { Duration::from_millis(step.gap_millis()) };
+        let gap = (gap != Duration::from_millis(1)).then(|| format!("after {gap:?}: "));
         let _ = writeln!(
             text,
             "  {number:>3} {}{}{reply}",
@@ -191,7 +211,7 @@ fn events<C: Debug>(Flaw { broken, steps, copies }: &Flaw<C>, detail: &str) -> V
     let (mut recorder, mut micros) = (Recorder::default(), 0);
     for at in 0..=steps.len() {
         let step = at.checked_sub(1).map(|at| &steps[at]);
-        micros += 1_000 * step.map_or(0, Step::gap_millis);
+        micros = copies[0][at].time.as_micros().max(micros);
         recorder.at(at as u64, micros);
         for (node, seen) in (1..).zip(copies).filter_map(|(node, seen)| Some((node, seen.get(at)?))) {
             let text = step.map(|step| cut_off(&format!("{:?}", step.command)));

@@ -1,18 +1,23 @@
 //! Two releases of an application that share a log: copies change from one to the other and back, until the
-//! upgrade is finished.
+//! upgrade is finished. Without the code of an old release, the new one stands in for it.
 
 use super::commands::Step;
-use super::copies::{Copies, Flaw, Instance, Observation, difference, entry_of};
+use super::copies::{Copies, Flaw, Instance, Observation, entry_of, first_difference};
 use super::directory::Scratch;
 use super::{Checkable, failed};
 use crate::world::panics;
 use crate::{BrokenInvariant, ensure};
 use quorate::{EntryMeta, Event, Timestamp, codec};
 use serde::{Serialize, de::DeserializeOwned};
+use std::ops::Range;
 use std::time::Duration;
 
 pub(super) const SAME_RELEASES: &str = "nodes agree whenever they were upgraded";
 pub(super) const SHARED_TYPES: &str = "both releases read each other's data";
+pub(super) const OLD_SNAPSHOT: &str = "a snapshot of an earlier version keeps the state";
+
+/// Only this many earlier versions are tried.
+const MAX_VERSIONS: u8 = 8;
 
 /// One node.
 enum Release<Old, New> {
@@ -27,35 +32,65 @@ enum Schedule {
     First,
     /// It is upgraded at the last moment.
     Last,
+    /// The same, but always through a snapshot.
+    Restoring,
     /// It goes forth and back after each command.
     Alternating,
 }
 
-/// Finishes the upgrade in the middle of the commands, or before the last one.
 pub(super) fn examine<Old: Checkable, New: Checkable>(
     copies: &Copies<New>,
     steps: &[Step<New::Command>],
+) -> Option<Flaw<New::Command>> {
+    compare::<Old, New>(copies, steps, Old::VERSION, &[Schedule::Last, Schedule::Alternating])
+}
+
+/// The law of versions: a restart from a snapshot changes nothing while an earlier version is in force.
+pub(super) fn examine_versions<A: Checkable>(
+    copies: &Copies<A>,
+    steps: &[Step<A::Command>],
+) -> Option<Flaw<A::Command>> {
+    // A single command would leave no entry to the earlier version.
+    let mut versions = earlier_versions(copies).filter(|_| steps.len() > 1);
+    let mut flaw =
+        versions.find_map(|version| compare::<A, A>(copies, steps, version, &[Schedule::Restoring]))?;
+    if [SAME_RELEASES, SHARED_TYPES].contains(&flaw.broken.invariant) {
+        flaw.broken.invariant = OLD_SNAPSHOT;
+    } else {
+        flaw.broken.detail += "\n  The copy has begun at an earlier version: see `earliest_version`.";
+    }
+    Some(flaw)
+}
+
+pub(super) fn earlier_versions<A: Checkable>(copies: &Copies<A>) -> Range<u8> {
+    copies.earliest_version.unwrap_or(1).max(A::VERSION.saturating_sub(MAX_VERSIONS))..A::VERSION
+}
+
+/// Finishes the upgrade in the middle of the commands, or before the last one.
+fn compare<Old: Checkable, New: Checkable>(
+    copies: &Copies<New>,
+    steps: &[Step<New::Command>],
+    old_version: u8,
+    schedules: &[Schedule],
 ) -> Option<Flaw<New::Command>> {
     let steps = &steps[..steps.len().min(40)];
     [steps.len() / 2, steps.len().checked_sub(1)?].into_iter().find_map(|old_steps| {
         let observe = |schedule| {
             let mut seen = vec![Observation::default()];
-            let result =
-                panics::catch(|| follow::<Old, New>(copies, steps, (old_steps, schedule), &mut seen));
+            let result = panics::catch(|| {
+                follow::<Old, New>(copies, steps, (old_version, old_steps, schedule), &mut seen)
+            });
             seen.resize(steps.len() + 1, Observation::default());
             (seen, result.err())
         };
         let (first, broken) = observe(Schedule::First);
-        [Schedule::Last, Schedule::Alternating].into_iter().find_map(|schedule| {
+        schedules.iter().find_map(|&schedule| {
             let (second, also_broken) = observe(schedule);
-            let differs = |(one, other): (&Observation, &Observation)| {
-                let states = || difference("state", one.state.as_ref()?, other.state.as_ref()?);
-                difference("reply", &one.reply, &other.reply).or_else(states)
+            let when = |detail| {
+                format!("{detail}\n  The upgrade from version {old_version} follows command {old_steps}.")
             };
-            let when = |detail| format!("{detail}; the upgrade is finished after {old_steps} commands");
-            let difference = || {
-                Some(BrokenInvariant::new(SAME_RELEASES, when(first.iter().zip(&second).find_map(differs)?)))
-            };
+            let difference =
+                || Some(BrokenInvariant::new(SAME_RELEASES, when(first_difference(&first, &second)?.1)));
             let broken = broken.clone().or(also_broken).or_else(difference)?;
             Some(Flaw { broken, steps: steps.to_vec(), copies: vec![first.clone(), second] })
         })
@@ -65,23 +100,24 @@ pub(super) fn examine<Old: Checkable, New: Checkable>(
 fn follow<Old: Checkable, New: Checkable>(
     copies: &Copies<New>,
     steps: &[Step<New::Command>],
-    (old_steps, schedule): (usize, Schedule),
+    (old_version, old_steps, schedule): (u8, usize, Schedule),
     seen: &mut Vec<Observation>,
 ) -> crate::Check {
     copies.begin(steps);
     let mut node = match schedule {
         Schedule::First => Release::<Old, New>::New(Instance::open()?),
-        Schedule::Last | Schedule::Alternating => Release::Old(Instance::open()?),
+        Schedule::Last | Schedule::Restoring | Schedule::Alternating => Release::Old(Instance::open()?),
     };
     let (mut last, mut time) = (EntryMeta::default(), Timestamp::default());
     for (at, step) in steps.iter().enumerate() {
+        copies.note_call();
         let is_old = matches!(node, Release::Old(_));
         if is_old && at == old_steps || schedule == Schedule::Alternating && (1..old_steps).contains(&at) {
             // A state on disk passes to another release in its files, or in a snapshot for another node.
-            node = node.into_other(last, at % 4 < 2)?;
+            node = node.into_other(last, at % 4 < 2 && schedule != Schedule::Restoring)?;
         }
         time = time.after(Duration::from_millis(step.gap_millis()));
-        let entry = entry_of(at + 1, time, if at < old_steps { Old::VERSION } else { New::VERSION });
+        let entry = entry_of(at + 1, time, if at < old_steps { old_version } else { New::VERSION });
         // The cluster refuses a command of a later version.
         let command = Some(&step.command).filter(|command| New::version_of(command) <= entry.version);
         seen.push(match &mut node {
@@ -90,14 +126,14 @@ fn follow<Old: Checkable, New: Checkable>(
                     command.map(|it| convert(it, "the old release cannot decode a command")).transpose()?;
                 let (reply, events) = apply(old, (last, entry), command.as_ref())?;
                 let reply: Option<New::Reply> = convert(&reply, "the new release cannot decode a reply")?;
-                Observation { reply: format!("{:?}", (reply, events)), state: None }
+                Observation { reply: format!("{:?}", (reply, events)), state: None, time }
             }
             Release::New(new) => {
                 let reply = format!("{:?}", apply(new, (last, entry), command)?);
                 let digest = new.state.digest(entry.version).map_err(failed("digest"))?;
                 let text = (at >= old_steps).then(|| copies.inspect(&new.state)).transpose()?;
                 let state = text.map(|(_, text)| text).filter(|text| !text.is_empty());
-                Observation { reply, state: state.or(digest.map(|digest| format!("Digest({digest})"))) }
+                Observation { reply, state: state.or(digest.map(|digest| format!("Digest({digest})"))), time }
             }
         });
         last = entry;
@@ -134,10 +170,10 @@ fn pass_on<A: Checkable, B: Checkable>(
     keeps_files: bool,
 ) -> Result<Instance<B>, BrokenInvariant> {
     let unreadable = |error| {
-        let (from, to) = (A::VERSION, B::VERSION);
+        let (from, to, version) = (A::VERSION, B::VERSION, last.version);
         BrokenInvariant::new(
             SHARED_TYPES,
-            format!("release {to} cannot read the state of release {from}: {error}"),
+            format!("release {to} cannot read the state of release {from} at version {version}: {error}"),
         )
     };
     if keeps_files && A::IS_DURABLE && B::IS_DURABLE {

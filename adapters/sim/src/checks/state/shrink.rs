@@ -3,11 +3,15 @@
 use super::Checkable;
 use super::commands::Step;
 use super::copies::{Copies, DETERMINISTIC, Flaw, Mode};
+use super::processes::NO_STATICS;
+use super::timers::DUE_TICK;
 use std::time::Duration;
 
 /// The commands of all lists that are tried for one flaw, if copies are compared. Otherwise a try is ten
 /// times cheaper.
 const BUDGET_COMMANDS: usize = 6_000;
+/// A try that starts processes, or thousands of ticks, counts as this many commands more.
+const SLOW_TRY_COMMANDS: usize = 150;
 /// Simpler forms of one command that are tried.
 const MAX_SIMPLER: usize = 60;
 
@@ -87,9 +91,10 @@ impl<A: Checkable> Shrinker<'_, A> {
 
     /// Keeps these commands if they violate the same invariant.
     fn adopt(&mut self, steps: Vec<Step<A::Command>>) -> bool {
-        let Some(budget) = self.budget.checked_sub(steps.len() + 1) else { return false };
-        self.budget = budget;
         let (copies, invariant) = (self.copies, self.best.broken.invariant);
+        let overhead = if [NO_STATICS, DUE_TICK].contains(&invariant) { SLOW_TRY_COMMANDS } else { 1 };
+        let Some(budget) = self.budget.checked_sub(steps.len() + overhead) else { return false };
+        self.budget = budget;
         let flaw = match (self.best.copies.len(), invariant) {
             (1, _) => copies.apply_all(&steps, Mode::Original, |_| false).err(),
             (_, DETERMINISTIC) => copies.observe(&steps, Mode::Original).ok().and_then(|first| {
@@ -97,6 +102,7 @@ impl<A: Checkable> Shrinker<'_, A> {
                 std::thread::sleep(Duration::from_micros(1_100));
                 (0..if steps.len() <= 8 { 32 } else { 8 }).find_map(|_| copies.compare_again(&steps, &first))
             }),
+            (_, NO_STATICS) => copies.examine_process(&steps),
             (..) => copies.examine(&steps, 0),
         };
         flaw.filter(|flaw| flaw.broken.invariant == invariant).map(|flaw| self.best = flaw).is_some()

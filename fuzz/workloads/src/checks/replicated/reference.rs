@@ -448,7 +448,8 @@ pub(crate) fn agree<T: Debug + PartialEq>(what: &str, now: EntryMeta, actual: T,
     ensure(actual == expected, "the application agrees with its model", || {
         let texts = [&actual, &expected].map(|value| format!("{value:?}"));
         let [actual, expected] = texts.each_ref().map(|text| Value::parse(text));
-        let (_, part, model) = actual.difference(&expected).unwrap_or((String::new(), &actual, &expected));
+        let (_, part, model) =
+            actual.difference(&expected, &[]).unwrap_or((String::new(), &actual, &expected));
         let [part, model, whole] = [part, model, &actual].map(Value::short);
         format!("{what} at {}: {part}, but the model has {model}\nin {whole}", now.index)
     })

@@ -1,0 +1,126 @@
+//! The parts of a check, from the cheapest on, and the report of one that passes.
+
+use super::commands::{self, Step};
+use super::copies::Copies;
+use super::failure::{Failure, Origin};
+use super::{Checkable, Technique, releases};
+use crate::Simulation;
+use crate::report::paragraph;
+use quickcheck::Gen;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// The short lists of this many seeds also run in new processes.
+const SEEDS_IN_PROCESSES: usize = 6;
+
+#[derive(Default)]
+struct Tried {
+    lists: usize,
+    commands: usize,
+    lists_in_processes: usize,
+    clusters: usize,
+}
+
+impl<A: Checkable> Copies<A> {
+    pub(super) fn search(
+        self: &Arc<Self>,
+        seeds: impl Iterator<Item = u64> + Clone,
+        generate: fn(&mut Gen) -> A::Command,
+        origin: &Origin,
+    ) -> Option<Failure> {
+        let (mut tried, mut batches) = (Tried::default(), Vec::new());
+        for seed in seeds.clone() {
+            let mut lists = self.lists(seed, generate);
+            if let Some(flaw) = lists.iter().find_map(|steps| self.examine(steps, 1)) {
+                return Some(Failure::of(self, flaw, origin, Some(seed)));
+            }
+            tried.lists += lists.len();
+            tried.commands += lists.iter().map(Vec::len).sum::<usize>();
+            lists.retain(|steps| steps.len() <= 40);
+            batches.extend((batches.len() < SEEDS_IN_PROCESSES).then_some((seed, lists)));
+        }
+        if let Some(flaw) =
+            self.examine_later(batches.iter().flat_map(|(_, lists)| lists).take(40).cloned().collect())
+        {
+            return Some(Failure::of(self, flaw, origin, seeds.clone().next()));
+        }
+        for (seed, lists) in batches {
+            if let Some(flaw) = self.examine_processes(&lists) {
+                return Some(Failure::of(self, flaw, origin, Some(seed)));
+            }
+            tried.lists_in_processes += lists.len();
+        }
+        for seed in seeds {
+            let (commands, simulation) =
+                (commands::pool(seed, generate, self.shrink), Simulation::random(seed, 3));
+            if let Some(failure) = self.examine_cluster(commands.into(), &simulation.for_replicas(), origin) {
+                return Some(failure);
+            }
+            tried.clusters += 1;
+        }
+        print!("passed: {}\n{}", origin.application, self.summary(&tried));
+        None
+    }
+
+    fn lists(&self, seed: u64, generate: fn(&mut Gen) -> A::Command) -> Vec<Vec<Step<A::Command>>> {
+        // Each copy of a state on disk takes milliseconds.
+        let (skipped, edited) = if A::IS_DURABLE { (38, 3) } else { (0, 24) };
+        let mut lists = Vec::from_iter(commands::lists(seed, generate, self.shrink).skip(skipped));
+        if self.uses(Technique::EditedCommands) {
+            lists.extend(commands::edited_lists(seed, generate).take(edited));
+        }
+        lists
+    }
+
+    fn summary(&self, Tried { lists, commands, lists_in_processes, clusters }: &Tried) -> String {
+        let (mut tried, mut unseen) =
+            (vec![format!("{commands} commands in {lists} lists, with restarts from snapshots")], Vec::new());
+        let mut note = |is_tried: bool, done: &str, missed: &str| match is_tried {
+            true => tried.push(done.to_owned()),
+            false => unseen.push(missed.to_owned()),
+        };
+        let (edits, early) = ("colliding keys and special floats", "ticks before the deadline");
+        note(self.uses(Technique::EditedCommands), edits, edits);
+        note(self.uses(Technique::EarlyTicks), early, early);
+        note(
+            self.has_met_deadline.load(Ordering::Relaxed),
+            "ticks at the deadline",
+            "timers (no state had a deadline)",
+        );
+        let versions = releases::earlier_versions(self);
+        if A::VERSION > 1 {
+            note(
+                !versions.is_empty(),
+                &format!("upgrades from version {} on", versions.start),
+                "earlier versions",
+            );
+            note(
+                self.release.is_some(),
+                "the earlier release",
+                "the code of earlier releases (add `upgraded_from`)",
+            );
+        }
+        note(
+            !self.lacks_processes.load(Ordering::Relaxed),
+            &format!("{lists_in_processes} lists that resume in a new process"),
+            "statics (they need `NewProcesses`, and a check on the thread of its test)",
+        );
+        let has =
+            |names: &[&str]| self.settings.iter().filter(|setting| names.contains(&setting.name)).count();
+        let invariants = has(&["invariant", "invariant_at", "postcondition"]);
+        note(
+            invariants > 0,
+            &format!("your invariants ({invariants})"),
+            "states that are wrong on all nodes alike (add an `invariant`)",
+        );
+        note(has(&["model"]) > 0, "your model", "replies that are wrong on all nodes alike (add a `model`)");
+        if A::IS_DURABLE {
+            note(has(&["compare"]) > 0, "the data on disk", "the data on disk (add `compare`)");
+            unseen.push("a crash within a call, and a missing `fsync`".into());
+        }
+        tried.push(format!("{clusters} clusters under faults"));
+        unseen.push("commands that `Arbitrary` does not make".into());
+        unseen.push("differences between hosts, such as files and the environment".into());
+        paragraph("tried", &tried.join("; ")) + &paragraph("not seen", &unseen.join("; "))
+    }
+}
