@@ -34,6 +34,19 @@ use serde::{Serialize, de::DeserializeOwned};
 /// assert!(!seats.apply(EntryMeta::default(), &(7, "Bob".into())));
 /// ```
 ///
+/// # Laws
+///
+/// `quorate_sim::check` tests these.
+///
+/// - **A tick before the [`deadline`](Self::deadline), or without one, changes nothing.** It may record the
+///   time and the index of its entry, and do work that is due by [`EntryMeta::wall_time`].
+/// - **A tick at the deadline moves it**, to a later time or to `None`. A tick may do a bounded part of the
+///   work, if further ticks at the same time finish it.
+/// - **[`decode`](Self::decode) undoes [`encode`](Self::encode) for each version**, while that version is in
+///   force. Only a field that a later [`migrate`](Self::migrate) sets may be lost.
+/// - **The value is the whole state.** A new process that decodes it acts as the old one. A `static` may hold
+///   metrics or a cache, but nothing that changes a state or a reply.
+///
 /// # Upgrades
 ///
 /// Nodes are upgraded one after the other, so two releases share a log for a while, and a restart applies old

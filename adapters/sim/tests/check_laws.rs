@@ -1,0 +1,402 @@
+//! Mistakes that all replicas make alike, and correct states that resemble them.
+
+mod support;
+
+use quickcheck::{Arbitrary, Gen};
+use quorate::codec::{self, BufferFull, Malformed, Sink};
+use quorate::{EntryMeta, State, Timestamp, WallTime};
+use quorate_sim::{Checkable, Checker, Technique, check, fuzz};
+use serde::{Deserialize, Serialize};
+use std::cell::RefCell;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap, HashMap};
+use std::hash::{BuildHasher, RandomState};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{LazyLock, Mutex, OnceLock};
+use std::time::Duration;
+use support::{assert_has_printed_test, output_of, panic_of};
+
+const NONE: u8 = 0;
+
+#[track_caller]
+fn assert_finds(check: Checker<impl Checkable>, invariant: &str) -> String {
+    let failure = check.find().expect("the mistake is found");
+    println!("{failure}");
+    assert!(failure.invariant == invariant && failure.commands.len() <= 3);
+    failure.to_string()
+}
+
+const LATEST_DEADLINE: u8 = 1;
+const NO_DEADLINE: u8 = 2;
+const RINGS_LATE: u8 = 3;
+const SNOOZES: u8 = 4;
+const LOOPS: u8 = 5;
+
+/// A command sets some of eight alarms. A tick records its time, rings two alarms at most, and watches the time of day.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Alarms<const MISTAKE: u8> {
+    alarms: BinaryHeap<Reverse<Timestamp>>,
+    rung: u64,
+    now: Option<Timestamp>,
+    appointment: Option<WallTime>,
+}
+
+impl<const MISTAKE: u8> State for Alarms<MISTAKE> {
+    type Command = u8;
+    type Reply = u64;
+
+    fn apply(&mut self, entry: EntryMeta, &seconds: &u8) -> u64 {
+        let span = Duration::from_secs(seconds.into());
+        self.alarms
+            .extend((0..=seconds % 5).take(8 - self.alarms.len()).map(|_| Reverse(entry.time.after(span))));
+        self.appointment = Some(entry.wall_time.after(span * u32::from(seconds % 2) / 2));
+        self.rung
+    }
+
+    fn deadline(&self) -> Option<Timestamp> {
+        let alarm = if MISTAKE == LATEST_DEADLINE { self.alarms.iter().min() } else { self.alarms.peek() };
+        alarm.map(|alarm| alarm.0).filter(|_| MISTAKE != NO_DEADLINE)
+    }
+
+    fn tick(&mut self, entry: EntryMeta) {
+        self.now = Some(entry.time);
+        self.appointment.take_if(|time| *time <= entry.wall_time);
+        let grace = Duration::from_millis((MISTAKE == RINGS_LATE).into());
+        for _ in 0..2 {
+            if self.alarms.peek().is_some_and(|alarm| alarm.0.after(grace) <= entry.time) {
+                self.alarms.pop();
+                self.rung += 1;
+                match MISTAKE {
+                    SNOOZES => self.alarms.push(Reverse(entry.time)),
+                    LOOPS => loop {
+                        std::thread::park();
+                    },
+                    _ => {}
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn correct_timers_pass_and_the_report_says_what_was_tried() {
+    let (passes, text) = output_of(&[], || drop(check::<Alarms<NONE>>().seeds(3)));
+    let (tried, unseen) = text.split_once("not seen:").expect("it has both parts");
+    assert!(passes && tried.contains("ticks at the deadline") && tried.contains("in a new process"));
+    assert!(unseen.contains("add a `model`"));
+}
+
+#[test]
+fn work_before_the_deadline_is_found() {
+    assert_finds(check::<Alarms<LATEST_DEADLINE>>(), "a tick before the deadline changes nothing");
+    assert_finds(check::<Alarms<NO_DEADLINE>>(), "a tick before the deadline changes nothing");
+}
+
+#[test]
+fn omitted_techniques_are_reported_as_not_seen() {
+    let lazy =
+        || check::<Alarms<NO_DEADLINE>>().without(Technique::EarlyTicks).without(Technique::NewProcesses);
+    let (passes, text) = output_of(&[], || drop(lazy().seeds(1)));
+    assert!(passes && text.contains("not seen: ticks before the deadline") && text.contains("statics"));
+}
+
+#[test]
+fn deadline_that_stays_due_is_found() {
+    assert_finds(check::<Alarms<RINGS_LATE>>(), "ticks at the deadline move it");
+    assert_finds(check::<Alarms<SNOOZES>>(), "ticks at the deadline move it");
+}
+
+#[test]
+fn endless_tick_ends_a_fuzzer_with_a_report() {
+    let (passes, text) = output_of(&[("QUORATE_PATIENCE", "1")], || fuzz::<Alarms<LOOPS>>(&[0, 1]));
+    assert!(!passes && text.contains("violated: each call ends"));
+}
+
+#[test]
+fn invariant_sees_the_time() {
+    let check = check::<Alarms<NONE>>().invariant_at("no alarm is overdue", |state, entry| {
+        state.alarms.iter().all(|alarm| alarm.0 >= entry.time)
+    });
+    assert_finds(check, "no alarm is overdue");
+}
+
+#[test]
+fn commands_arrive_exactly_at_a_deadline_and_just_before_it() {
+    for micros in [0, 1] {
+        let check = check::<Alarms<NONE>>().postcondition("it misses", move |state, entry, &seconds, _| {
+            seconds == 0
+                || entry.index.get() != 2
+                || entry.time.as_micros() < 100_000_000
+                || State::deadline(state) != Some(entry.time.after(Duration::from_micros(micros)))
+        });
+        assert_finds(check, "it misses");
+    }
+}
+
+const SWAPS_FIELDS: u8 = 1;
+const WRITES_NEW_LAYOUT: u8 = 2;
+const KEEPS_COUNT: u8 = 3;
+
+/// Version 2 has reordered the fields, and version 3 has added the count.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Totals<const MISTAKE: u8> {
+    sum: u64,
+    greatest: u64,
+    count: u64,
+}
+
+impl<const MISTAKE: u8> State for Totals<MISTAKE> {
+    const VERSION: u8 = 3;
+    type Command = u8;
+    type Reply = ();
+
+    fn apply(&mut self, _: EntryMeta, &number: &u8) {
+        let number = u64::from(number);
+        *self = Self { sum: self.sum + number, greatest: self.greatest.max(number), count: self.count + 1 };
+    }
+
+    fn migrate(&mut self, _: EntryMeta) {
+        self.count *= u64::from(MISTAKE == KEEPS_COUNT);
+    }
+
+    fn encode(&self, version: u8, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+        match (version, MISTAKE) {
+            (3, _) | (2, WRITES_NEW_LAYOUT) => codec::encode(self, sink),
+            (2, _) | (_, SWAPS_FIELDS) => codec::encode(&(self.sum, self.greatest), sink),
+            (..) => codec::encode(&(self.greatest, self.sum), sink),
+        }
+    }
+
+    fn decode(version: u8, bytes: &[u8]) -> Result<Self, Malformed> {
+        match version {
+            1 => codec::decode_exact(bytes).map(|(greatest, sum)| Self { sum, greatest, count: 0 }),
+            2 => codec::decode_exact(bytes).map(|(sum, greatest)| Self { sum, greatest, count: 0 }),
+            _ => codec::decode_exact(bytes),
+        }
+    }
+}
+
+#[test]
+fn mistakes_of_earlier_versions_are_found_without_their_code() {
+    let law = "a snapshot of an earlier version keeps the state";
+    assert_finds(check::<Totals<SWAPS_FIELDS>>(), law);
+    assert_finds(check::<Totals<WRITES_NEW_LAYOUT>>(), law);
+    assert_finds(check::<Totals<KEEPS_COUNT>>(), law);
+}
+
+#[test]
+fn versions_from_the_earliest_supported_one_pass() {
+    check::<Totals<SWAPS_FIELDS>>().earliest_version(2).compare(|it| (it.sum, it.greatest)).seeds(2);
+}
+
+const FIRST_VISITOR: u8 = 1;
+const RANDOM_HASHER: u8 = 2;
+const NAMES_OF_THE_THREAD: u8 = 3;
+
+/// Replies with the square of the previous visitor. It counts calls and caches squares in statics.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Visitors<const MISTAKE: u8>(Option<u8>);
+
+impl<const MISTAKE: u8> State for Visitors<MISTAKE> {
+    type Command = u8;
+    type Reply = Option<u64>;
+
+    fn apply(&mut self, _: EntryMeta, &visitor: &u8) -> Option<u64> {
+        static CALLS: AtomicU64 = AtomicU64::new(0);
+        static SQUARES: Mutex<BTreeMap<u8, u64>> = Mutex::new(BTreeMap::new());
+        static FIRST: OnceLock<u8> = OnceLock::new();
+        static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
+        thread_local!(static NAMES: RefCell<HashMap<u8, u64>> = RefCell::default());
+        CALLS.fetch_add(1, Ordering::Relaxed);
+        NAMES.with_borrow_mut(|names| names.insert(visitor, visitor.into()));
+        let previous = self.0.replace(visitor)?;
+        Some(match MISTAKE {
+            FIRST_VISITOR => (*FIRST.get_or_init(|| previous)).into(),
+            RANDOM_HASHER => HASHER.hash_one(previous),
+            NAMES_OF_THE_THREAD => NAMES.with_borrow(|names| names[&previous]),
+            _ => *SQUARES.lock().ok()?.entry(previous).or_insert(u64::from(previous).pow(2)),
+        })
+    }
+}
+
+const NO_STATICS: &str = "a new process resumes from a snapshot";
+
+#[test]
+fn statics_that_stop_changing_are_found_by_each_check_of_a_test() {
+    assert_finds(check::<Visitors<RANDOM_HASHER>>().seeds(2), NO_STATICS);
+    let report = assert_finds(check::<Visitors<FIRST_VISITOR>>().seeds(2), NO_STATICS);
+    assert_has_printed_test(include_str!("check_laws.rs"), &report);
+}
+
+#[test]
+fn thread_local_is_found_without_a_process() {
+    assert_finds(
+        check::<Visitors<NAMES_OF_THE_THREAD>>().without(Technique::NewProcesses).seeds(2),
+        NO_STATICS,
+    );
+}
+
+#[test]
+fn metrics_and_caches_in_statics_pass() {
+    check::<Visitors<NONE>>().seeds(2);
+}
+
+/// Its keys never meet, and its floats are never special.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+enum Order {
+    Add { key: u64, weight: f64, times: u64 },
+    Move { from: u64, to: u64 },
+}
+
+impl Arbitrary for Order {
+    fn arbitrary(generator: &mut Gen) -> Self {
+        let mut rng = quorate::Rng::new(codec::digest(&<[u64; 8]>::arbitrary(generator)));
+        match rng.below(2) {
+            0 => Self::Add { key: rng.next(), weight: rng.below(100) as f64, times: rng.below(100) },
+            _ => Self::Move { from: rng.next(), to: rng.next() },
+        }
+    }
+}
+
+const CARELESS: u8 = 1;
+const TRUNCATES_KEYS: u8 = 2;
+
+/// Replies with the number of keys. The careless one loses a key that moves onto itself.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Weights<const MISTAKE: u8>(HashMap<u64, f64>);
+
+impl<const MISTAKE: u8> State for Weights<MISTAKE> {
+    type Command = Order;
+    type Reply = usize;
+
+    fn apply(&mut self, _: EntryMeta, order: &Order) -> usize {
+        let stored = |key: u64| if MISTAKE == TRUNCATES_KEYS { key & 0xFFFF_FFFF } else { key };
+        match *order {
+            Order::Add { key, weight, times } => {
+                let sum = self.0.entry(stored(key)).or_default();
+                *sum += if weight.is_nan() || times == 0 { 0.0 } else { weight };
+            }
+            Order::Move { from, to } if from != to || MISTAKE == CARELESS => {
+                if let Some(&weight) = self.0.get(&stored(from)) {
+                    self.0.insert(stored(to), weight);
+                    self.0.remove(&stored(from));
+                }
+            }
+            Order::Move { .. } => {}
+        }
+        self.0.len()
+    }
+}
+
+fn count_keys(keys: &mut Vec<u64>, _: EntryMeta, order: &Order) -> usize {
+    match *order {
+        Order::Add { key, .. } => keys.push(key),
+        Order::Move { from, to } => keys.iter_mut().filter(|key| **key == from).for_each(|key| *key = to),
+    }
+    keys.sort_unstable();
+    keys.dedup();
+    keys.len()
+}
+
+#[test]
+fn model_finds_mistakes_with_keys_that_collide() {
+    assert_finds(
+        check::<Weights<TRUNCATES_KEYS>>().model(Vec::new(), count_keys),
+        "replies agree with the model",
+    );
+    let report = assert_finds(
+        check::<Weights<CARELESS>>().model(Vec::new(), count_keys),
+        "replies agree with the model",
+    );
+    assert_has_printed_test(include_str!("check_laws.rs"), &report);
+}
+
+#[test]
+fn edited_commands_keep_their_ranges_and_pass() {
+    check::<Weights<NONE>>()
+        .model(Vec::new(), count_keys)
+        .postcondition("no key becomes a count", |_, _, order, _| {
+            !matches!(order, Order::Add { times: 100.., .. })
+        })
+        .seeds(4);
+}
+
+fn without_nan<const MISTAKE: u8>() -> Checker<Weights<MISTAKE>> {
+    check::<Weights<MISTAKE>>().invariant("no sum is NaN", |state| !state.0.values().any(|sum| sum.is_nan()))
+}
+
+#[test]
+fn opposite_infinities_meet() {
+    assert_has_printed_test(
+        include_str!("check_laws.rs"),
+        &assert_finds(without_nan::<NONE>(), "no sum is NaN"),
+    );
+}
+
+#[test]
+#[should_panic(expected = "violated: a weight equals itself")]
+fn check_with_a_local_variable() {
+    let name = "a weight equals itself";
+    check::<Weights<NONE>>()
+        .postcondition(name, |_, _, order, _| !matches!(order, Order::Add { weight, .. } if weight.is_nan()));
+}
+
+#[test]
+fn printed_test_calls_a_test_whose_variables_it_needs() {
+    let test = std::thread::Builder::new().name("check_with_a_local_variable".into());
+    let report = test.spawn(|| panic_of(check_with_a_local_variable)).expect("it starts").join();
+    assert_has_printed_test(include_str!("check_laws.rs"), &report.expect("it fails"));
+}
+
+#[test]
+fn random_inputs_have_colliding_keys_and_special_floats() {
+    let report = |target: fn(&[u8])| {
+        let mut rng = quorate::Rng::new(1);
+        panic_of(move || (0..3_000).for_each(|_| target(&[(); 80].map(|()| rng.below(0xF0) as u8))))
+    };
+    assert!(report(|bytes| without_nan::<NONE>().fuzz(bytes)).contains("violated: no sum is NaN"));
+    let moved = report(|bytes| check::<Weights<CARELESS>>().model(Vec::new(), count_keys).fuzz(bytes));
+    assert!(moved.contains("violated: replies agree with the model"));
+}
+
+#[test]
+fn printed_test_of_a_fuzzer_needs_no_generator() {
+    assert_has_printed_test(include_str!("check_laws.rs"), &panic_of(|| fuzz::<Alarms<RINGS_LATE>>(&[0, 1])));
+}
+
+#[test]
+#[should_panic(expected = "violated: replies agree with the model")]
+fn printed_test_with_a_model_fails() {
+    quorate_sim::check::<Weights<CARELESS>>()
+        .model(Vec::new(), count_keys)
+        .replay(b"\x00\x00\xef\x98\xc4\xa8\x91\xc2\x8d\xa0\xb6\x01\x00\x00\x00\x00\x00\xc0W@2\x00\x01\xef\x98\xc4\xa8\x91\xc2\x8d\xa0\xb6\x01\xef\x98\xc4\xa8\x91\xc2\x8d\xa0\xb6\x01");
+}
+
+#[test]
+#[should_panic(expected = "violated: no sum is NaN")]
+fn printed_test_with_an_invariant_fails() {
+    quorate_sim::check::<crate::Weights<0>>()
+        .invariant("no sum is NaN", |state| !state.0.values().any(|sum| sum.is_nan()))
+        .replay(b"\x00\x00\x87\x91\xbb\x96\xbf\xe3\xb1\x9c\x08\x00\x00\x00\x00\x00\x00\xf0\x7f\x14\x00\x00\x87\x91\xbb\x96\xbf\xe3\xb1\x9c\x08\x00\x00\x00\x00\x00\x00\xf0\xff1");
+}
+
+#[test]
+#[should_panic(expected = "violated: a weight equals itself")]
+fn printed_test_with_a_local_variable_fails() {
+    quorate_sim::replay_in(
+        check_with_a_local_variable,
+        b"\x00\x00\xf6\xa7\xca\xa1\x9e\xc5\xc5\xf1\xe6\x01\x00\x00\x00\x00\x00\x00\xf8\xff\x12",
+    );
+}
+
+#[test]
+#[should_panic(expected = "violated: ticks at the deadline move it")]
+fn printed_test_of_a_fuzzer_fails() {
+    quorate_sim::replay::<Alarms<RINGS_LATE>>(b"\x00\x01");
+}
+
+#[test]
+#[should_panic(expected = "violated: a new process resumes from a snapshot")]
+fn printed_test_of_a_static_fails() {
+    quorate_sim::check::<Visitors<FIRST_VISITOR>>().replay(b"\x00\x00\x00\x01\x00\x00");
+}
