@@ -112,3 +112,15 @@ fn specification_names_functions_and_rules_that_exist() {
     }
     assert!(count > 40, "only {count} rules have a switch");
 }
+
+#[test]
+fn guide_to_protocols_quotes_its_example() {
+    let read = |path: &str| fs::read_to_string(root().join(path)).expect("text").replace("    ", "");
+    let (guide, example) =
+        (read("docs/own-protocol.md"), read("adapters/sim/examples/simulated_register.rs"));
+    let blocks: Vec<_> = guide.split("```").filter_map(|block| block.strip_prefix("rust")).collect();
+    assert!(blocks.len() > 5, "only {} blocks are Rust", blocks.len());
+    for item in blocks.iter().flat_map(|block| block.split("\n\n")) {
+        assert!(example.contains(item), "the example lacks:\n{item}");
+    }
+}
