@@ -400,3 +400,34 @@ fn printed_test_of_a_fuzzer_fails() {
 fn printed_test_of_a_static_fails() {
     quorate_sim::check::<Visitors<FIRST_VISITOR>>().replay(b"\x00\x00\x00\x01\x00\x00");
 }
+
+/// A command sets the period, in microseconds.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Metronome(Option<(Timestamp, Duration)>);
+
+impl State for Metronome {
+    type Command = u16;
+    type Reply = ();
+
+    fn apply(&mut self, entry: EntryMeta, &micros: &u16) {
+        self.0 = Some((entry.time, Duration::from_micros(micros.into())));
+    }
+
+    fn deadline(&self) -> Option<Timestamp> {
+        self.0.map(|(last, period)| last.after(period))
+    }
+
+    fn tick(&mut self, entry: EntryMeta) {
+        if self.deadline().is_some_and(|deadline| deadline <= entry.time) {
+            self.0 = self.0.map(|(_, period)| (entry.time, period));
+        }
+    }
+}
+
+#[test]
+fn timer_that_floods_the_log_is_found() {
+    let (every_999_micros, every_milli) = (b"\x00\xe7\x07", b"\x00\xe8\x07");
+    let report = panic_of(|| quorate_sim::replay::<Metronome>(every_999_micros));
+    assert!(report.contains("violated: timers leave the log to commands"));
+    quorate_sim::replay::<Metronome>(every_milli);
+}

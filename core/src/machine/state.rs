@@ -41,7 +41,7 @@ use serde::{Serialize, de::DeserializeOwned};
 /// - **A tick before the [`deadline`](Self::deadline), or without one, changes nothing.** It may record the
 ///   time and the index of its entry, and do work that is due by [`EntryMeta::wall_time`].
 /// - **A tick at the deadline moves it**, to a later time or to `None`. A tick may do a bounded part of the
-///   work, if further ticks at the same time finish it.
+///   work, if further ticks at the same time finish it. No timer repeats for ever in less than a millisecond.
 /// - **[`decode`](Self::decode) undoes [`encode`](Self::encode) for each version**, while that version is in
 ///   force. Only a field that a later [`migrate`](Self::migrate) sets may be lost.
 /// - **The value is the whole state.** A new process that decodes it acts as the old one. A `static` may hold

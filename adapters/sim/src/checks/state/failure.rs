@@ -8,7 +8,7 @@ use super::processes::NO_STATICS;
 use super::regression;
 use super::releases::{OLD_SNAPSHOT, SAME_RELEASES, SHARED_TYPES};
 use super::shrink::shrink;
-use super::timers::{DUE_TICK, EARLY_TICK};
+use super::timers::{DUE_TICK, EARLY_TICK, ENDLESS_TICKS};
 use super::{Checkable, NO_FAILURE};
 use crate::report::{self, Page, Run};
 use crate::trace::{Happening, NodeView, Recorder, TraceEvent, Value};
@@ -166,6 +166,7 @@ fn advice(invariant: &str) -> &'static str {
             "\n  Work is due if its time is <= `entry.time`. Look for a `<` in `tick`, and for\n  \
              a timer that `deadline` sees and `tick` does not remove."
         }
+        ENDLESS_TICKS => "\n  Each tick is an entry of the log. Give the timer a longer period.",
         NO_STATICS => {
             "\n  Look for a `static` or a `thread_local!`, also in a library that interns names\n  \
              or seeds a hash. Move its content into the state."

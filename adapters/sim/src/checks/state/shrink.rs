@@ -4,7 +4,7 @@ use super::Checkable;
 use super::commands::Step;
 use super::copies::{Copies, DETERMINISTIC, Flaw, Mode};
 use super::processes::NO_STATICS;
-use super::timers::DUE_TICK;
+use super::timers::{DUE_TICK, ENDLESS_TICKS};
 use std::time::Duration;
 
 /// The commands of all lists that are tried for one flaw, if copies are compared. Otherwise a try is ten
@@ -92,7 +92,8 @@ impl<A: Checkable> Shrinker<'_, A> {
     /// Keeps these commands if they violate the same invariant.
     fn adopt(&mut self, steps: Vec<Step<A::Command>>) -> bool {
         let (copies, invariant) = (self.copies, self.best.broken.invariant);
-        let overhead = if [NO_STATICS, DUE_TICK].contains(&invariant) { SLOW_TRY_COMMANDS } else { 1 };
+        let overhead =
+            if [NO_STATICS, DUE_TICK, ENDLESS_TICKS].contains(&invariant) { SLOW_TRY_COMMANDS } else { 1 };
         let Some(budget) = self.budget.checked_sub(steps.len() + overhead) else { return false };
         self.budget = budget;
         let flaw = match (self.best.copies.len(), invariant) {

@@ -11,7 +11,10 @@ use std::time::Duration;
 
 pub(super) const EARLY_TICK: &str = "a tick before the deadline changes nothing";
 pub(super) const DUE_TICK: &str = "ticks at the deadline move it";
+pub(super) const ENDLESS_TICKS: &str = "timers leave the log to commands";
 
+/// Each tick is an entry. Deadlines that follow each other faster keep a cluster busy.
+const PAUSE: Duration = Duration::from_millis(1);
 /// The deadlines that a copy reaches.
 const DEADLINES: usize = 5;
 
@@ -43,6 +46,20 @@ impl<A: Checkable> Timers<'_, A> {
                 })?;
             }
             let Some(deadline) = deadline else { break };
+            self.tick_at(deadline)?;
+        }
+        self.tick_until_pause()
+    }
+
+    fn tick_until_pause(&mut self) -> Check {
+        let end = self.last.index.get() + u64::from(Self::MAX_TICKS);
+        while let Some(deadline) = self.copy.state.deadline()
+            && self.last.time < deadline
+            && deadline < self.last.time.after(PAUSE)
+        {
+            ensure(self.last.index.get() < end, ENDLESS_TICKS, || {
+                format!("{} ticks follow each other without a pause of {PAUSE:?}", Self::MAX_TICKS)
+            })?;
             self.tick_at(deadline)?;
         }
         Ok(())
