@@ -30,6 +30,8 @@ PHASES = {
 HOLD_SECONDS = 0.03
 # Of a segment of the log.
 HEADER_BYTES = 4096
+# A node compacts if that frees more than this, and less than twice as much is free (core/src/cluster/health.rs).
+MIN_LOG_BYTES = 16 << 20
 
 
 @dataclasses.dataclass
@@ -127,13 +129,16 @@ class Trial:
     def compact(self):
         """A node that is short of space replaces its log. Its snapshot omits a state on disk, which is only synced."""
         node = self.random.choice(self.nodes)
-        segments = lambda: len(list(node.data.glob("*.log")))
-        # 32 MB fill three segments, which is enough to be worth a snapshot.
-        for _ in range(64):
+        segments = lambda: sorted(node.data.glob("*.log"))
+        is_long = lambda: sum(segment.stat().st_size for segment in segments()[:-1]) > MIN_LOG_BYTES
+        for _ in range(200):
             until("a large write is acknowledged", lambda: self.program.write_next(node, "x" * 500_000))
-        until(f"{node} has them", lambda: segments() >= 4)
+            if is_long():
+                break
+        oldest = segments()[0]
         with contextlib.ExitStack() as ballast:
-            self.cut("compaction", lambda: ballast.enter_context(node.disk.filled(20 << 20)), lambda: segments() < 4, [node])
+            fill = lambda: ballast.enter_context(node.disk.filled(free_bytes=MIN_LOG_BYTES * 5 // 4))
+            self.cut("compaction", fill, lambda: not oldest.exists(), [node])
         self.verify(may_copy=set(self.nodes) - {node})
 
     def restore(self):
