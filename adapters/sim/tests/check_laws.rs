@@ -431,3 +431,11 @@ fn timer_that_floods_the_log_is_found() {
     assert!(report.contains("violated: timers leave the log to commands"));
     quorate_sim::replay::<Metronome>(every_milli);
 }
+
+#[test]
+fn fuzzer_does_not_compare_two_applications() {
+    fuzz::<Totals<SWAPS_FIELDS>>(&[0, 1]);
+    // An input is repeated once it is a second old.
+    std::thread::sleep(Duration::from_millis(1_100));
+    fuzz::<Visitors<NONE>>(&[0, 1]);
+}

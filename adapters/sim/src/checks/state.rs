@@ -28,6 +28,7 @@ use regression::Setting;
 use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::fmt::Debug;
+use std::marker::PhantomData;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, channel};
@@ -345,8 +346,9 @@ impl<A: Checkable> Debug for Checker<A> {
     }
 }
 
-/// Commands that a fuzzer has tried, when, and with which result.
-type Remembered<A> = (Instant, Vec<Step<<A as StateMachine>::Command>>, Vec<copies::Observation>);
+/// Commands that a fuzzer has tried, when, and with which result. Applications may share the type of their commands.
+type Remembered<A> =
+    (Instant, Vec<Step<<A as StateMachine>::Command>>, Vec<copies::Observation>, PhantomData<A>);
 
 impl<A: Checkable> Copies<A> {
     fn replay(self, bytes: &'static [u8]) -> Option<Failure> {
@@ -430,7 +432,7 @@ impl<A: Checkable> Copies<A> {
             Some(kept) => return self.compare_again(&kept.1, &kept.2),
             None => {
                 let observed = self.observe(&steps, copies::Mode::Original).ok()?;
-                KEPT.set(Some(Box::new((Instant::now(), steps, observed))));
+                KEPT.set(Some(Box::new((Instant::now(), steps, observed, PhantomData::<A>))));
             }
         }
         None
