@@ -59,7 +59,7 @@ def find_obstacles(directory):
 
 def run_trial(trial, has_syncs):
     error = trial.run(Trial.with_syncs if has_syncs else Trial.without_syncs)
-    has_passed = error is None if has_syncs else isinstance(error, Lost)
+    has_passed = error is None if has_syncs else isinstance(error, Lost) and not trial.has_syncs
     return {
         "seed": trial.seed,
         "program": trial.name,
@@ -157,11 +157,16 @@ def main():
             results = run_trials(options, library, obstacles)
 
     failed = sum(not result["has_passed"] for result in results)
+    # The phases are known by the names of files, which may change.
+    hit = {cut["phase"] for result in results for cut in result["cuts"] if cut["call"]}
+    missed = set(PHASES) - hit if results and options.cuts >= 1000 and not options.only else set()
+    for phase in sorted(missed):
+        print(f"FAILED  no cut has hit '{phase}': check its patterns in trial.py", file=sys.stderr)
     if options.output == "json":
         print(json.dumps({"passed": len(results) - failed, "failed": failed, "skipped": obstacles, "trials": results}))
     else:
         print(*(table(results) if results else []), f"{len(results) - failed} passed, {failed} failed", sep="\n")
-    return 130 if INTERRUPTED.is_set() else 1 if failed else 0
+    return 130 if INTERRUPTED.is_set() else 1 if failed or missed else 0
 
 
 if __name__ == "__main__":
