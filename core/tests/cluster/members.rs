@@ -2,7 +2,7 @@
 
 use crate::hosts::{Disk, Hosts, address, id, joining, listed};
 use crate::sum::SumCommand;
-use quorate::cluster::{Command, Fact, Identity, IdentityFile, Problem, Proposal, Table};
+use quorate::cluster::{Command, Fact, Identity, IdentityFile, Problem, Proposal, Start, Table};
 use quorate::cluster::{Config, Leadership, NodeState, Operation, Reason, Rejection, Request, Role, Stop};
 use quorate::raft::{Member, MemberRole};
 use quorate::{Application, ClusterId, EntryMeta, Index, Timestamp, replicated};
@@ -242,6 +242,18 @@ fn invitation_does_not_reach_the_next_process_at_the_address() {
 }
 
 #[test]
+fn invitation_does_not_reach_the_next_process_of_a_listed_node() {
+    let mut hosts = Hosts::three();
+    hosts.swap_disk(3, Disk::default());
+    hosts.until(|hosts| hosts.id(3) == Some(4));
+    hosts.in_flight.clear();
+    // The members know its list, so its request still counts when another process calls.
+    hosts.swap_disk(3, Disk::default());
+    hosts.until(|hosts| hosts.id(3).is_some());
+    assert_eq!(hosts.id(3), Some(5));
+}
+
+#[test]
 fn node_votes_in_no_group_until_it_has_the_data_of_all() {
     let mut hosts = Hosts::three();
     hosts.launch(4, joining(4, 1, Role::Voter, None));
@@ -284,6 +296,46 @@ fn node_that_goes_back_during_an_upgrade_stops() {
     hosts.launch(3, listed(3, &[1, 2, 3]));
     hosts.run_seconds(3);
     assert_eq!(hosts.app(3).stops, [Stop::Rejected(Rejection::TooOld(2))]);
+}
+
+#[test]
+fn node_that_goes_back_with_an_upgrade_in_its_log_stops_without_a_peer() {
+    let mut hosts = Hosts::default();
+    let config = Config::new(address(1), Start::Wait);
+    hosts.init(1, 7);
+    hosts.launch(1, release(config.clone(), 2));
+    hosts.run_seconds(3);
+    // The entry is written, but only the next process commits it.
+    hosts.host(1).is_disk_stalled = true;
+    hosts.submit(1, Request::Operation(Operation::Upgrade(2))).expect("it can run the version");
+    hosts.step();
+    hosts.launch(1, config);
+    hosts.host(1).is_disk_stalled = false;
+    hosts.until(|hosts| hosts.has_stopped(1, &Stop::Rejected(Rejection::TooOld(2))));
+}
+
+#[test]
+fn new_leader_does_not_undo_a_promotion_that_its_table_lacks() {
+    let mut hosts = Hosts::default();
+    hosts.init(1, 7);
+    for (host, role) in [(2, Role::Voter), (3, Role::Voter), (4, Role::Learner)] {
+        hosts.launch(host, joining(host, 1, role, None));
+        hosts.run_seconds(3);
+    }
+    let step_without_the_table_at_2 = |hosts: &mut Hosts| {
+        hosts.in_flight.retain(|packet| packet.to != 2 || !packet.is_of_table());
+        hosts.step();
+    };
+    hosts.submit(1, Request::Operation(Operation::SetRole(id(4), Role::Voter))).expect("it runs");
+    (0..30).for_each(|_| step_without_the_table_at_2(&mut hosts));
+    // Node 2 takes over before it misses the table's leader.
+    hosts.submit(1, Request::Transfer(id(2))).expect("it runs");
+    for step in 0..100 {
+        let members = hosts.node(2).machine().expect("it has an ID").members();
+        assert!(members.contains(&Member { id: id(4), role: MemberRole::Voter }), "step {step}: {members:?}");
+        step_without_the_table_at_2(&mut hosts);
+    }
+    assert_eq!(hosts.leader(2), Some(2));
 }
 
 #[test]
