@@ -80,7 +80,7 @@ Init ==
 \* Node n stores term t with its vote for c, or with 0 for none.
 \* Code: `become_follower`, `become_candidate`, `on_request_vote`.
 Vote(n, t, c) ==
-  /\ t >= term[n]
+  /\ t \in Term /\ c \in Node \cup {0} /\ t >= term[n]
   /\ \/ t > term[n] \/ vote[n] = 0
      \/ Off(IF c = 0 THEN "raft.vote.kept" ELSE "raft.vote.once")
   /\ term' = [term EXCEPT ![n] = t] /\ vote' = [vote EXCEPT ![n] = c]

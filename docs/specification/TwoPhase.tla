@@ -32,7 +32,7 @@ VARIABLES \* Of the coordinator:
           mixed,        \* heuristic aborts of which it has heard
           applied,      \* how often each participant has applied
           aborted,      \* writers that have aborted instead
-          forced        \* participants for which an operator has decided
+          forced        \* decisions of operators: <<participant, commit>>
 
 coordinator == <<reserved, phase, counted>>
 client      == <<outcomes, mixed>>
@@ -43,6 +43,7 @@ vars        == <<coordinator, client, disk, application, network>>
 
 Off(rule) == rule \in Without
 Each(value) == [p \in Participant |-> value]
+Forced == {f[1] : f \in forced}
 IsOnePhase == Cardinality(Participant) = 1
 
 Init ==
@@ -151,7 +152,7 @@ IsDecided(p, commit, v) ==
   \/ ~commit /\ <<p, FALSE, 0>> \in decisions
   \/ Off("2pc.decision.vote") /\ HasHeard(p, commit)
 IsReaderDone(p) ==
-  p \notin Writer /\ (IsOnePhase \/ HasHeard(p, TRUE) \/ p \in forced)
+  p \notin Writer /\ (IsOnePhase \/ HasHeard(p, TRUE) \/ p \in Forced)
 
 Write(p, kind) ==
   /\ record' = [record EXCEPT ![p] = kind]
@@ -181,7 +182,7 @@ Force(p, commit) ==
   /\ record[p] = "Prepared" /\ work[p] = "Locked"
   /\ Write(p, IF p \notin Writer THEN "Prepared"
               ELSE IF commit THEN "ForcedCommit" ELSE "ForcedAbort")
-  /\ forced' = forced \cup {p} /\ UNCHANGED <<vote, remembers>>
+  /\ forced' = forced \cup {<<p, commit>>} /\ UNCHANGED <<vote, remembers>>
 
 \* It keeps a commit of which the coordinator may not know.
 \* Code: `retain`, `adopt_applied`.
@@ -236,7 +237,7 @@ Acknowledge(p, commit) ==
           \/ \E d \in decisions :
                /\ d[1] = p /\ d[2]
                /\ p \notin Writer \/ ~IsInDoubt(p) \/ d[3] # vote[p]
-     ELSE p \in forced /\ record[p] \in {"ForcedAbort", "End"}
+     ELSE <<p, FALSE>> \in forced /\ record[p] \in {"ForcedAbort", "End"}
   /\ acks' = acks \cup {<<p, commit>>}
   /\ Sends /\ UNCHANGED <<votes, noes, queries>>
 
@@ -312,13 +313,13 @@ Recover(p, locks) ==
   /\ OnlyWork(p, IF locks THEN "Locked" ELSE "Idle")
 
 ------------------------------------------------------------------------------
-\* Invariants. An operator answers for the participants in `forced`.
+\* Invariants. An operator answers for the participants in `Forced`.
 
 Agreement ==
-  ~ /\ TRUE \in outcomes \/ \E p \in Writer \ forced : applied[p] > 0
-    /\ FALSE \in outcomes \/ aborted \ forced # {}
+  ~ /\ TRUE \in outcomes \/ \E p \in Writer \ Forced : applied[p] > 0
+    /\ FALSE \in outcomes \/ aborted \ Forced # {}
 
-AtMostOnce == \A p \in Writer \ forced : applied[p] <= 1
+AtMostOnce == \A p \in Writer \ Forced : applied[p] <= 1
 
 \* A commit stays on the coordinator's disk until each writer has applied it,
 \* or the client has heard that it has not.
@@ -329,7 +330,7 @@ Durability ==
 \* At the decision, all have agreed, and none serves without its locks.
 Validity ==
   (phase = "Deciding" /\ Writer # {}) =>
-    \A p \in Participant \ forced : work[p] # "Idle"
+    \A p \in Participant \ Forced : work[p] # "Idle"
 
 Safety == Agreement /\ AtMostOnce /\ Durability /\ Validity
 ==============================================================================

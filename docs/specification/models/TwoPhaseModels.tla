@@ -16,7 +16,7 @@ Coordinator ==
   \/ With("Restart") /\ phase # "Unused" /\ Restart
   \/ With("Report") /\ \E commit \in BOOLEAN : Report(commit)
   \/ {m[1] : m \in votes} = Participant /\ \E m \in votes : Count(m[1], m[2])
-  \/ \E p \in forced : ReportMixed(p)
+  \/ \E p \in Forced : ReportMixed(p)
   \/ \E p \in Participant :
        /\ IsOnePhase \/ ~IsVacant(p)
        /\ \E commit \in BOOLEAN : Inform(p, commit, vote[p])

@@ -134,6 +134,7 @@ impl Specification for Raft {
 // Elections.
 impl Raft {
     fn vote(&mut self, n: Node, t: Term, c: Node) -> Verdict {
+        require(t > 0 && (c == 0 || self.all.contains(c)), "a vote names a term and a node")?;
         let node = &mut self.nodes[n];
         require(t >= node.term, "a term never decreases")?;
         require(t > node.term || node.vote == 0, "at most one vote a term")?;

@@ -137,6 +137,7 @@ pub struct Participant {
     is_mixed: bool,
     has_applied: bool,
     is_forced: bool,
+    is_forced_to_abort: bool,
 }
 
 /// The state of the module.
@@ -192,6 +193,7 @@ impl Specification for TwoPhase {
             Step::Force(p, commit) => self.change(p, |p| {
                 p.record = if p.is_writer { Record::Forced(commit) } else { Record::Prepared };
                 p.is_forced = true;
+                p.is_forced_to_abort |= !commit;
             }),
             Step::Retain(p) => self.change(p, |p| p.finish(Record::Retained)),
             Step::End(p) => self.change(p, |p| p.finish(Record::End)),
@@ -373,7 +375,7 @@ impl Participant {
     fn allows_acknowledge(&self, commit: bool) -> Verdict {
         if !commit {
             return require(
-                self.is_forced && matches!(self.record, Record::Forced(false) | Record::End),
+                self.is_forced_to_abort && matches!(self.record, Record::Forced(false) | Record::End),
                 DURABLE,
             );
         }

@@ -164,3 +164,12 @@ fn trace_of_another_version_or_with_wild_steps_is_an_error() {
         assert!(matches!(check(1, step), Err(TraceError::Refused { number: 1, .. })));
     }
 }
+
+#[test]
+fn heuristic_commit_is_never_acknowledged_as_an_abort() {
+    use two_phase::Step::*;
+    writers(&[1])
+        .takes(&[Agree(1), Prepare(1, true), VoteYes(1, 1), Count(1, 1), Decide, Store])
+        .takes(&[Force(1, true), Commit(1), Apply(1), Inform(1, true, 1), End(1)])
+        .refuses(&Acknowledge(1, false), "a message is sent after its records are durable");
+}
