@@ -80,6 +80,7 @@ pub(crate) struct Aim {
     pub(crate) planned: Option<Vec<(usize, Deviation)>>,
     /// The first choices of the run.
     pub(crate) choices: Vec<Choice>,
+    next_choice: usize,
     pub(crate) counts: Counts,
     /// The deviations so far have used up their intervals until this time.
     spent_micros: u64,
@@ -145,7 +146,8 @@ impl Environment {
 
     fn choose(&mut self, node: usize, target: Target) -> Option<Deviation> {
         let Target { options, is_critical, .. } = target;
-        let number = self.aim.choices.len();
+        let number = self.aim.next_choice;
+        self.aim.next_choice += 1;
         self.aim
             .choices
             .extend((number < MAX_CHOICES).then_some(Choice { step: self.trace.steps(), options }));
