@@ -136,6 +136,7 @@ fn commands_arrive_exactly_at_a_deadline_and_just_before_it() {
 const SWAPS_FIELDS: u8 = 1;
 const WRITES_NEW_LAYOUT: u8 = 2;
 const KEEPS_COUNT: u8 = 3;
+const USES_COUNT_EARLY: u8 = 4;
 
 /// Version 2 has reordered the fields, and version 3 has added the count.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -148,11 +149,12 @@ struct Totals<const MISTAKE: u8> {
 impl<const MISTAKE: u8> State for Totals<MISTAKE> {
     const VERSION: u8 = 3;
     type Command = u8;
-    type Reply = ();
+    type Reply = Option<u64>;
 
-    fn apply(&mut self, _: EntryMeta, &number: &u8) {
+    fn apply(&mut self, entry: EntryMeta, &number: &u8) -> Option<u64> {
         let number = u64::from(number);
         *self = Self { sum: self.sum + number, greatest: self.greatest.max(number), count: self.count + 1 };
+        (entry.version == 3 || MISTAKE == USES_COUNT_EARLY).then_some(self.count)
     }
 
     fn migrate(&mut self, _: EntryMeta) {
@@ -182,6 +184,7 @@ fn mistakes_of_earlier_versions_are_found_without_their_code() {
     assert_finds(check::<Totals<SWAPS_FIELDS>>(), law);
     assert_finds(check::<Totals<WRITES_NEW_LAYOUT>>(), law);
     assert_finds(check::<Totals<KEEPS_COUNT>>(), law);
+    assert_finds(check::<Totals<USES_COUNT_EARLY>>(), law);
 }
 
 #[test]
@@ -369,7 +372,7 @@ fn printed_test_of_a_fuzzer_needs_no_generator() {
 fn printed_test_with_a_model_fails() {
     quorate_sim::check::<Weights<CARELESS>>()
         .model(Vec::new(), count_keys)
-        .replay(b"\x00\x00\xef\x98\xc4\xa8\x91\xc2\x8d\xa0\xb6\x01\x00\x00\x00\x00\x00\xc0W@2\x00\x01\xef\x98\xc4\xa8\x91\xc2\x8d\xa0\xb6\x01\xef\x98\xc4\xa8\x91\xc2\x8d\xa0\xb6\x01");
+        .replay(b"\x00\x00\xe7\xc3\xb1\xab\xfa\xde\xce\xe2\x8c\x01\x01\x00\x00\x00\x00\x00\x00\x80;\x00\x01\xe7\xc3\xb1\xab\xfa\xde\xce\xe2\x8c\x01\xe7\xc3\xb1\xab\xfa\xde\xce\xe2\x8c\x01");
 }
 
 #[test]
@@ -377,7 +380,7 @@ fn printed_test_with_a_model_fails() {
 fn printed_test_with_an_invariant_fails() {
     quorate_sim::check::<crate::Weights<0>>()
         .invariant("no sum is NaN", |state| !state.0.values().any(|sum| sum.is_nan()))
-        .replay(b"\x00\x00\x87\x91\xbb\x96\xbf\xe3\xb1\x9c\x08\x00\x00\x00\x00\x00\x00\xf0\x7f\x14\x00\x00\x87\x91\xbb\x96\xbf\xe3\xb1\x9c\x08\x00\x00\x00\x00\x00\x00\xf0\xff1");
+        .replay(b"\x00\x00\xb8\x8f\xe4\xf5\xf1\x85\xd5\x81R\x00\x00\x00\x00\x00\x00\xf0\x7f0\x00\x00\xb8\x8f\xe4\xf5\xf1\x85\xd5\x81R\x00\x00\x00\x00\x00\x00\xf0\xff.");
 }
 
 #[test]
@@ -385,7 +388,8 @@ fn printed_test_with_an_invariant_fails() {
 fn printed_test_with_a_local_variable_fails() {
     quorate_sim::replay_in(
         check_with_a_local_variable,
-        b"\x00\x00\xf6\xa7\xca\xa1\x9e\xc5\xc5\xf1\xe6\x01\x00\x00\x00\x00\x00\x00\xf8\xff\x12",
+        "check_laws::Weights<0>",
+        b"\x00\x00\xfc\xb1\x84\xd8\xb2\xfb\xa5\xd5\xcb\x01\x00\x00\x00\x00\x00\x00\xf8\xff\r",
     );
 }
 
@@ -438,4 +442,134 @@ fn fuzzer_does_not_compare_two_applications() {
     // An input is repeated once it is a second old.
     std::thread::sleep(Duration::from_millis(1_100));
     fuzz::<Visitors<NONE>>(&[0, 1]);
+}
+
+/// Flushes a second after its last entry, and so never while it is busy.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Buffer {
+    is_dirty: bool,
+    last: Timestamp,
+}
+
+impl State for Buffer {
+    type Command = ();
+    type Reply = ();
+
+    fn apply(&mut self, _: EntryMeta, (): &()) {
+        self.is_dirty = true;
+    }
+
+    fn deadline(&self) -> Option<Timestamp> {
+        self.is_dirty.then(|| self.last.after(Duration::from_secs(1)))
+    }
+
+    fn tick(&mut self, entry: EntryMeta) {
+        self.is_dirty = self.deadline().is_some_and(|deadline| entry.time < deadline);
+        self.last = entry.time;
+    }
+}
+
+#[test]
+fn timer_that_each_entry_postpones_is_found() {
+    assert_finds(check::<Buffer>(), "a tick before the deadline changes nothing");
+}
+
+/// An appointment, and its cluster time, which each tick computes again.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Calendar<const MISTAKE: u8>(Option<(WallTime, Timestamp)>);
+
+impl<const MISTAKE: u8> State for Calendar<MISTAKE> {
+    type Command = ();
+    type Reply = ();
+
+    fn apply(&mut self, entry: EntryMeta, (): &()) {
+        let minute = Duration::from_secs(60);
+        self.0 = Some((entry.wall_time.after(minute), entry.time.after(minute)));
+    }
+
+    fn deadline(&self) -> Option<Timestamp> {
+        self.0.map(|(_, deadline)| deadline)
+    }
+
+    fn tick(&mut self, entry: EntryMeta) {
+        self.0 = self.0.and_then(|(appointment, _)| {
+            let rest = appointment.as_unix().checked_sub(entry.wall_time.as_unix())?;
+            (!rest.is_zero() || MISTAKE == RINGS_LATE).then(|| (appointment, entry.time.after(rest)))
+        });
+    }
+}
+
+#[test]
+fn deadline_may_follow_the_time_of_day_but_must_move() {
+    check::<Calendar<NONE>>().seeds(1);
+    assert_finds(check::<Calendar<RINGS_LATE>>(), "ticks at the deadline move it");
+}
+
+/// One in a hundred has two keys.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+struct Rare(Option<(u64, u64)>);
+
+impl Arbitrary for Rare {
+    fn arbitrary(generator: &mut Gen) -> Self {
+        let mut rng = quorate::Rng::new(codec::digest(&<[u64; 8]>::arbitrary(generator)));
+        Self((rng.below(100) == 0).then(|| (rng.next(), rng.next())))
+    }
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Collided(bool);
+
+impl State for Collided {
+    type Command = Rare;
+    type Reply = ();
+
+    fn apply(&mut self, _: EntryMeta, Rare(keys): &Rare) {
+        self.0 = keys.is_some_and(|(one, other)| one == other);
+    }
+}
+
+#[test]
+fn keys_of_a_rare_variant_collide() {
+    assert_finds(check::<Collided>().invariant("keys differ", |state| !state.0), "keys differ");
+}
+
+#[test]
+fn variable_in_a_format_string_is_local() {
+    let wanted = false;
+    let found =
+        check::<Buffer>().invariant("clean", move |it| format!("{wanted:?}") == it.is_dirty.to_string());
+    assert!(assert_finds(found, "clean").contains("replay_in"));
+}
+
+#[test]
+fn method_of_an_imported_trait_is_local() {
+    use std::ops::Not;
+    assert!(
+        assert_finds(check::<Buffer>().invariant("clean", |it| it.is_dirty.not()), "clean")
+            .contains("replay_in")
+    );
+}
+
+#[test]
+#[should_panic(expected = "the test has no check of `Other`")]
+fn commands_are_not_replayed_in_another_application() {
+    quorate_sim::replay_in(|| drop(check::<Buffer>()), "Other", b"\x00");
+}
+
+#[test]
+fn process_that_fails_causes_a_warning() {
+    assert!(std::env::var_os("QUORATE_JOB").is_none());
+    let (passes, text) = output_of(&[], || check::<Collided>().replay(b"\x00\x00"));
+    assert!(passes && text.contains("cannot see statics: a new process has failed"));
+}
+
+#[test]
+fn new_processes_run_the_destructors_of_the_test() {
+    let parent = std::env::var_os("PARENT").map_or_else(std::env::temp_dir, Into::into);
+    let directory = tempfile::tempdir_in(parent).expect("a directory");
+    let path = directory.path().to_str().expect("text");
+    let (passes, text) = output_of(&[("PARENT", path)], || check::<Collided>().replay(b"\x00\x00"));
+    assert!(passes && !text.contains("warning"));
+    // Only the process of `output_of` leaves its directory behind.
+    assert_eq!(std::fs::read_dir(path).expect("it exists").count(), 1);
 }

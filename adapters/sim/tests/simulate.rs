@@ -316,3 +316,12 @@ fn printed_schedule_fails() {
     let simulation = Simulation::new(2, 3, faults).deviating(&[(17, Deviation::CrashAll)]);
     simulation.check::<Synod, _>(|_| proposers(Mistake::AcceptsEarly));
 }
+
+#[test]
+fn violation_that_does_not_repeat_is_reported() {
+    let report = panic_of(|| {
+        let mistake = std::cell::Cell::new(Mistake::PollsForEver);
+        simulate(0..0, 3, |_| proposers(mistake.replace(Mistake::None)));
+    });
+    assert!(report.contains("a bounded number of outputs") && report.contains("is not deterministic"));
+}

@@ -7,14 +7,14 @@ use crate::report::{self, Call, Page};
 use crate::world::BOUNDED_STEPS;
 use crate::world::aim::{Aim, Counts};
 use crate::world::driver::BOUNDED_OUTPUTS;
-use crate::world::watchdog::Watchdog;
+use crate::world::watchdog::{self, Watchdog};
 use crate::{Outcome, Simulation, Workload};
 use quorate::DurableMachine;
 use std::ops::Range;
 use std::panic::Location;
 use summary::Summary;
 
-/// A run counts as endless after this many steps for each 20 s of its faults. Those of a seed are shorter.
+/// A run counts as endless after this many steps for each four nodes and each 20 s of its faults.
 const MAX_STEPS: u64 = 1_000_000;
 
 /// Checks a machine with its workload, and prints which faults were injected and what they have hit.
@@ -42,6 +42,10 @@ where
     M: DurableMachine + 'static,
     W: Workload<M>,
 {
+    #[cfg(not(target_family = "wasm"))]
+    if super::state::processes::has_job() {
+        return;
+    }
     let run = |simulation: Simulation| simulation.run(&workload);
     let caller = (Location::caller(), "simulate", 2);
     let protocol = |seed| Protocol { run: &run, caller, repeat: report::repeat_test(seed) };
@@ -50,7 +54,14 @@ where
         let protocol = protocol(first);
         match schedules::search(first, nodes, &|simulation| protocol.run(simulation)) {
             Ok(searched) => summary.searched = searched,
-            Err(simulation) => _ = protocol.expect_no_violation(&simulation),
+            Err(found) => {
+                let (simulation, violation) = *found;
+                protocol.expect_no_violation(&simulation);
+                panic!(
+                    "{violation}\n  The machine or its workload is not deterministic: the same run has passed\n  \
+                     the second time. Look for the order of a hash map, the clock, and statics."
+                );
+            }
         }
     }
     for seed in report::selected(seeds) {
@@ -65,7 +76,7 @@ impl Simulation {
     /// # Panics
     /// At a violation. The run is shrunk first, and its page is written below `target/`. The message has the
     /// invariant, the path of the page, and the shrunk run as a test. A million steps in 20 simulated seconds
-    /// are a violation too.
+    /// for each four nodes are a violation too.
     ///
     /// A call that does not return within 20 s, or `QUORATE_PATIENCE` seconds, ends the process with a report.
     #[track_caller]
@@ -88,9 +99,10 @@ struct Protocol<'r> {
 impl Protocol<'_> {
     fn run(&self, mut simulation: Simulation) -> (Outcome, Aim) {
         let advice = "Look for a loop in the machine, or a request that is repeated without a pause.";
-        let _watchdog = Watchdog::start(format!("{advice}{}", self.repeat_line()));
+        let _watchdog = Watchdog::start(watchdog::patience(), format!("{advice}{}", self.repeat_line()));
         let seconds = (simulation.faults.duration + simulation.faults.outage).as_secs();
-        simulation.max_steps = simulation.max_steps.min(MAX_STEPS.saturating_mul(1 + seconds / 20));
+        let max_steps = (MAX_STEPS * simulation.nodes.div_ceil(4) as u64).saturating_mul(1 + seconds / 20);
+        simulation.max_steps = simulation.max_steps.min(max_steps);
         (self.run)(simulation)
     }
 

@@ -224,6 +224,7 @@ impl Site {
     pub fn run(&self) -> Check {
         let mut forks = &self.forks[..];
         for step in 1..self.max_steps {
+            crate::world::watchdog::note_progress();
             let task = self.tasks.next().expect("the trials wait for a time");
             self.trace.borrow_mut().step(self.now());
             if let Some((_, seed)) = forks.first().filter(|(at, _)| *at <= step) {

@@ -6,7 +6,7 @@ pub(crate) mod directory;
 mod edits;
 mod failure;
 mod fields;
-mod processes;
+pub(super) mod processes;
 mod regression;
 mod releases;
 mod search;
@@ -25,7 +25,7 @@ use quickcheck::{Arbitrary, Gen};
 use quorate::EntryMeta;
 use quorate_driver::replica::{StateError, StateMachine};
 use regression::Setting;
-use std::any::Any;
+use std::any::{Any, type_name};
 use std::cell::{Cell, RefCell};
 use std::fmt::Debug;
 use std::marker::PhantomData;
@@ -43,10 +43,15 @@ const STACK_BYTES: usize = 32 << 20;
 const SAME_AS_MODEL: &str = "replies agree with the model";
 const NO_FAILURE: &str = "no call of the application fails";
 
-thread_local! {
-    /// The input of [`replay_in`], while its test runs.
-    static REPLAYED: Cell<Option<&'static [u8]>> = const { Cell::new(None) };
+/// The arguments of [`replay_in`], while its test runs.
+#[derive(Clone, Copy)]
+struct Replayed {
+    application: &'static str,
+    bytes: &'static [u8],
+    has_run: bool,
 }
+
+thread_local!(static REPLAYED: Cell<Option<Replayed>> = const { Cell::new(None) });
 
 /// A part of a [`check`] that it can do [`without`](Checker::without).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,7 +60,8 @@ pub enum Technique {
     EditedCommands,
     /// A tick before the deadline must change nothing. Omit this if `tick` also does work that may wait.
     EarlyTicks,
-    /// The test starts again in new processes, up to the check. Omit this if its earlier code must run only once.
+    /// The test, or the `main` of a program, starts again in new processes, up to the check.
+    /// Omit this if its earlier code must run only once.
     NewProcesses,
 }
 
@@ -144,18 +150,19 @@ pub fn replay<A: Checkable>(bytes: &'static [u8]) {
     }
 }
 
-/// Calls a test, whose checks only [replay](Checker::replay) these commands. A printed test does this if the
-/// check uses local variables or types.
+/// Calls a test, whose checks of the application with this [`type_name`] only [replay](Checker::replay) these
+/// commands. Other checks do nothing. A printed test does this if the check uses local names.
 ///
 /// # Panics
-/// As the test does.
-pub fn replay_in<T>(test: impl FnOnce() -> T, bytes: &'static [u8]) {
-    REPLAYED.set(Some(bytes));
+/// As the test does, or if it has no such check.
+pub fn replay_in<T>(test: impl FnOnce() -> T, application: &'static str, bytes: &'static [u8]) {
+    REPLAYED.set(Some(Replayed { application, bytes, has_run: false }));
     let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(test));
-    REPLAYED.set(None);
+    let has_run = REPLAYED.take().is_some_and(|replayed| replayed.has_run);
     if let Err(panic) = result {
         std::panic::resume_unwind(panic);
     }
+    assert!(has_run, "the test has no check of `{application}`: pass its present name");
 }
 
 /// The settings of a [`check`], which runs when this value is dropped.
@@ -300,7 +307,11 @@ impl<A: Checkable> Checker<A> {
     fn run(&mut self) -> Option<Failure> {
         let (copies, seeds, generate) = (self.copies.take()?, report::selected(0..self.seeds), self.generate);
         match REPLAYED.get() {
-            Some(bytes) => copies.replay(bytes),
+            Some(replayed) if replayed.application == type_name::<A>() => {
+                REPLAYED.set(Some(Replayed { has_run: true, ..replayed }));
+                copies.replay(replayed.bytes)
+            }
+            Some(_) => None,
             None => copies.watch(move |copies, origin| copies.search(seeds, generate, origin)),
         }
     }
@@ -409,11 +420,11 @@ impl<A: Checkable> Copies<A> {
     #[track_caller]
     fn fuzz(self: &Arc<Self>, bytes: &[u8]) {
         let (steps, origin) = (commands::decode(bytes), failure::Origin::of::<A>);
-        let watchdog = Watchdog::start("Pass the input to `replay` to see its commands.".into());
+        let _watchdog =
+            Watchdog::start(self.patience, "Pass the input to `replay` to see its commands.".into());
         if let Some(flaw) = self.examine(&steps, 1).or_else(|| self.examine_remembered(steps.clone())) {
             panic!("{}", Failure::of(self, flaw, &origin(), None));
         }
-        drop(watchdog);
         let hash = quorate::SnapshotId::of(quorate::Position::ORIGIN, bytes).digest;
         if hash.is_multiple_of(INPUTS_PER_CLUSTER) && !steps.is_empty() {
             let commands = steps.into_iter().map(|step| step.command).collect();

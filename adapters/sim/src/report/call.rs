@@ -3,6 +3,10 @@
 use std::panic::Location;
 use std::{env, fs};
 
+/// Among the local names, these stand for the unknown ones that a `use` brings: methods of a trait, or any name.
+const ANY_METHOD: &str = "any method";
+const ANY_NAME: &str = "any name";
+
 /// `name::<types>(arguments)`, as it is written.
 #[derive(Debug)]
 pub(crate) struct Call {
@@ -46,8 +50,15 @@ impl Call {
     /// Returns true if this part of the call means the same in another function of its module.
     pub(crate) fn is_portable(&self, part: &str) -> bool {
         let is_local = |token: &str| token == "$" || self.locals.iter().any(|local| local == token);
-        !tokens(part).any(is_local)
+        let may_need_import = is_local(ANY_NAME) || is_local(ANY_METHOD) && part.contains('(');
+        !may_need_import && !tokens(part).any(|token| is_local(token) || captures(token).any(is_local))
     }
+}
+
+/// The names that a token captures, if it is a format string.
+fn captures(token: &str) -> impl Iterator<Item = &str> {
+    let placeholders = token.split('{').skip(1).filter_map(|rest| rest.split_once('}'));
+    placeholders.flat_map(|(inside, _)| inside.split(|letter| !is_letter(letter)))
 }
 
 /// The parameters of the function in which this text ends, and all that it has declared. In doubt, a name counts.
@@ -67,7 +78,11 @@ fn locals(before: &str) -> Vec<String> {
         match token {
             _ if ends.contains(&token) => ends = &[],
             "fn" => ends = &["("],
-            "use" => ends = &[";"],
+            "use" => {
+                ends = &[";"];
+                names.push(ANY_METHOD.into());
+            }
+            "*" if ends == [";"] => names.push(ANY_NAME.into()),
             "|" | "let" | "for" if ends.is_empty() => ends = &["|", "=", "in", ";"],
             "const" | "static" | "struct" | "enum" | "type" | "mod" if ends.is_empty() => {
                 ends = &[":", "=", "(", "{", ";"]

@@ -10,14 +10,14 @@ pub(crate) const LOOKS: u32 = 10;
 
 struct Watched {
     progress: AtomicU64,
-    /// The end of the report, while the thread is watched.
-    advice: Mutex<Option<String>>,
+    /// The patience and the end of the report, while the thread is watched.
+    terms: Mutex<Option<(Duration, String)>>,
     start: Once,
 }
 
 thread_local! {
     static WATCHED: Arc<Watched> =
-        Arc::new(Watched { progress: AtomicU64::new(0), advice: Mutex::new(None), start: Once::new() });
+        Arc::new(Watched { progress: AtomicU64::new(0), terms: Mutex::new(None), start: Once::new() });
 }
 
 /// The real time after which a call counts as endless.
@@ -37,39 +37,41 @@ pub(crate) fn note_progress() {
 pub(crate) struct Watchdog(());
 
 impl Watchdog {
-    pub(crate) fn start(advice: String) -> Self {
+    pub(crate) fn start(patience: Duration, advice: String) -> Self {
         WATCHED.with(|watched| {
             watched.start.call_once(|| {
-                let (watched, patience) = (Arc::downgrade(watched), patience());
+                let watched = Arc::downgrade(watched);
                 // A platform without threads runs unwatched.
                 drop(std::thread::Builder::new().spawn(move || watch(&watched, patience)));
             });
         });
-        set_advice(Some(advice));
+        set_terms(Some((patience, advice)));
         Self(())
     }
 }
 
 impl Drop for Watchdog {
     fn drop(&mut self) {
-        set_advice(None);
+        set_terms(None);
     }
 }
 
-fn set_advice(advice: Option<String>) {
+fn set_terms(terms: Option<(Duration, String)>) {
     note_progress();
-    WATCHED.with(|watched| *watched.advice.lock().expect("no holder panics") = advice);
+    WATCHED.with(|watched| *watched.terms.lock().expect("no holder panics") = terms);
 }
 
 /// Ends with the watched thread.
-fn watch(watched: &Weak<Watched>, patience: Duration) {
+fn watch(watched: &Weak<Watched>, mut patience: Duration) {
     let (mut last, mut looks) = (0, 0);
     while let Some(watched) = watched.upgrade() {
         std::thread::sleep(patience / LOOKS);
-        let advice = watched.advice.lock().expect("no holder panics");
+        let terms = watched.terms.lock().expect("no holder panics");
         let progress = watched.progress.load(Ordering::Relaxed);
-        (last, looks) = (progress, if progress == last && advice.is_some() { looks + 1 } else { 0 });
-        if let Some(advice) = advice.as_ref().filter(|_| looks == LOOKS) {
+        (last, looks) = (progress, if progress == last && terms.is_some() { looks + 1 } else { 0 });
+        let Some((wanted, advice)) = &*terms else { continue };
+        patience = *wanted;
+        if looks == LOOKS {
             // The test harness would capture `eprintln`, and lose it.
             let _ = writeln!(
                 io::stderr(),

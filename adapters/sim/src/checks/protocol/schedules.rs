@@ -7,7 +7,7 @@
 
 use crate::world::BOUNDED_STEPS;
 use crate::world::aim::{Aim, Choice};
-use crate::{Deviation, Faults, MicrosRange, Outcome, Simulation};
+use crate::{Deviation, Faults, MicrosRange, Outcome, Simulation, Violation};
 use std::time::Duration;
 
 /// The latency and the duration of a sync, in microseconds, for each run without faults. On a slow network,
@@ -18,9 +18,11 @@ const BUDGETS: [u64; 2] = [50_000, 200_000];
 /// The run without faults has this many steps to reach its choices.
 const MAX_STEPS: u64 = 2_000;
 /// A schedule goes on for this many steps after the last of those choices, so that harm can show.
-const LAST_STEPS: u64 = 60;
+pub(super) const LAST_STEPS: u64 = 60;
 
 type Run<'r> = &'r dyn Fn(Simulation) -> (Outcome, Aim);
+/// A run that has violated an invariant.
+type Found = Box<(Simulation, Violation)>;
 
 /// The extent of the search at one speed.
 pub(super) struct Searched {
@@ -42,8 +44,7 @@ struct Search<'r> {
     budget: u64,
 }
 
-/// The error is a run that violates an invariant.
-pub(super) fn search(seed: u64, nodes: usize, run: Run<'_>) -> Result<Vec<Searched>, Box<Simulation>> {
+pub(super) fn search(seed: u64, nodes: usize, run: Run<'_>) -> Result<Vec<Searched>, Found> {
     let at_speed = |(offset, (latency, sync_time))| {
         let mut faults = Faults { duration: Duration::from_secs(10), ..Faults::none() };
         faults.network.latency = MicrosRange::new(latency, latency);
@@ -55,7 +56,7 @@ pub(super) fn search(seed: u64, nodes: usize, run: Run<'_>) -> Result<Vec<Search
 }
 
 impl Search<'_> {
-    fn run_all(mut self) -> Result<Searched, Box<Simulation>> {
+    fn run_all(mut self) -> Result<Searched, Found> {
         let mut schedules = vec![self.run_one(Vec::new())?];
         self.max_steps = schedules[0].choices.last().map_or(0, |choice| choice.step) + LAST_STEPS;
         let (mut searched, mut choices) = (Searched { schedules: 1, choices: [0; 2] }, usize::MAX);
@@ -70,11 +71,7 @@ impl Search<'_> {
 
     /// Adds one later deviation to each schedule in each way, choice by choice. Returns the new schedules, and the
     /// number of choices that are complete.
-    fn extend(
-        &mut self,
-        shorter: &[Schedule],
-        max_choices: usize,
-    ) -> Result<(Vec<Schedule>, usize), Box<Simulation>> {
+    fn extend(&mut self, shorter: &[Schedule], max_choices: usize) -> Result<(Vec<Schedule>, usize), Found> {
         let end = shorter.iter().map(|schedule| schedule.choices.len()).max().unwrap_or(0).min(max_choices);
         let mut longer = Vec::new();
         for number in 0..end {
@@ -93,13 +90,13 @@ impl Search<'_> {
         Ok((longer, end))
     }
 
-    fn run_one(&mut self, deviations: Vec<(usize, Deviation)>) -> Result<Schedule, Box<Simulation>> {
+    fn run_one(&mut self, deviations: Vec<(usize, Deviation)>) -> Result<Schedule, Found> {
         let whole = self.faultless.clone().deviating(&deviations);
         let mut beginning = whole.clone();
         beginning.max_steps = self.max_steps;
         let (Outcome { report, violation, .. }, Aim { choices, counts, .. }) = (self.run)(beginning);
-        if violation.is_some_and(|violation| violation.invariant != BOUNDED_STEPS) {
-            return Err(Box::new(whole));
+        if let Some(violation) = violation.filter(|violation| violation.invariant != BOUNDED_STEPS) {
+            return Err(Box::new((whole, violation)));
         }
         // A step may have many outputs, and a world has a link for each pair of nodes.
         let steps = report.events.max(counts.messages + counts.writes + counts.events);

@@ -1,6 +1,6 @@
 //! The report of a protocol that has passed: the faults, and whether they have hit anything.
 
-use super::schedules::Searched;
+use super::schedules::{LAST_STEPS, Searched};
 use crate::report::{paragraph, test_name};
 use crate::world::aim::Counts;
 use crate::{Coverage, Deviation, Fault, Report};
@@ -65,7 +65,7 @@ impl Summary {
                 [0, 1].map(|at| self.searched.iter().map(|it| it.choices[at]).min().unwrap_or(0));
             let extent = format!(
                 "{schedules} schedules at {} speeds: all with one fault in the first {one} choices, or with two in \
-                 the first {two}",
+                 the first {two}; each is cut off {LAST_STEPS} steps after the last choice",
                 self.searched.len()
             );
             text += &paragraph("search", &extent);

@@ -18,6 +18,8 @@ pub(super) const HORIZON: Duration = Duration::from_secs(400 * 86_400);
 const MAX_COMMANDS: usize = 1_000;
 /// The commands of one seed.
 const POOL: usize = 48;
+/// The commands of each size that an editor learns from. They suffice for a variant that one in 500 has.
+const SAMPLES: usize = 4_000;
 
 /// Returns simpler commands.
 pub(super) type Shrink<C> = fn(&C) -> Box<dyn Iterator<Item = C>>;
@@ -89,13 +91,18 @@ pub(super) fn lists<C: Clone>(
     })
 }
 
+/// The same for all seeds.
+pub(super) fn samples<C>(generate: fn(&mut Gen) -> C) -> impl Iterator<Item = C> {
+    (0..3).map(generator).flat_map(move |mut generator| (0..SAMPLES).map(move |_| generate(&mut generator)))
+}
+
 /// Any number of short lists of new commands, whose keys meet and whose floats are special.
 pub(super) fn edited_lists<C: Serialize + DeserializeOwned>(
     seed: u64,
     generate: fn(&mut Gen) -> C,
+    editor: &Editor,
 ) -> impl Iterator<Item = Vec<Step<C>>> {
     let (mut rng, mut generator) = (Rng::new(seed), generator(seed));
-    let editor = Editor::new((0..4 * POOL).map(|_| generate(&mut generator)));
     [4, 6, 16].into_iter().cycle().map(move |len| {
         let gaps = [1, 4, 16][rng.below(3) as usize];
         let step = |_| Step { gap: rng.below(gaps) as u8, command: generate(&mut generator) };

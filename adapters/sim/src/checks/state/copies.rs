@@ -5,7 +5,7 @@ use super::commands::{self, Shrink, Step};
 use super::directory::{Image, Scratch};
 use super::processes::Route;
 use super::regression::Setting;
-use super::timers::{EARLY_TICK, Timers};
+use super::timers::{DUE_TICK, EARLY_TICK, ENDLESS_TICKS, Timers, WallClock};
 use super::{Checkable, Technique, failed, releases};
 use crate::trace::{Trace, Value};
 use crate::world::{panics, watchdog};
@@ -15,7 +15,7 @@ use quorate_driver::replica::StateMachine;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 pub(super) const DETERMINISTIC: &str = "the application is deterministic";
@@ -86,7 +86,8 @@ pub(super) struct Copies<A: Checkable> {
     /// The calls that have asked for all this.
     pub(super) settings: Vec<Setting>,
     pub(super) route: Option<Route>,
-    pub(super) lacks_processes: AtomicBool,
+    /// The reason why threads stand in for new processes.
+    pub(super) lack_of_processes: OnceLock<String>,
     pub(super) has_met_deadline: AtomicBool,
     /// Rises with each command and tick, while the application returns from them.
     calls: AtomicU64,
@@ -109,7 +110,7 @@ impl<A: Checkable> Copies<A> {
             patience: watchdog::patience(),
             settings: vec![call],
             route: None,
-            lacks_processes: AtomicBool::new(false),
+            lack_of_processes: OnceLock::new(),
             has_met_deadline: AtomicBool::new(false),
             calls: AtomicU64::new(0),
             current: Mutex::default(),
@@ -205,21 +206,30 @@ impl<A: Checkable> Copies<A> {
         mode: Mode,
         has_state: impl Fn(usize) -> bool,
     ) -> Result<Vec<Observation>, Flaw<A::Command>> {
-        let run = |wall_time| {
+        let run = |clock| {
             let mut seen = vec![Observation::default()];
             let result = panics::catch(|| {
                 let timers = self.follow(steps, mode, &has_state, &mut seen)?;
                 let has_ticks = !steps.is_empty() && matches!(mode, Mode::Original | Mode::Restarting);
-                if has_ticks { timers.check(wall_time) } else { Ok(()) }
+                if has_ticks { timers.check(clock) } else { Ok(()) }
             });
             (result.err(), seen)
         };
-        let is_early = |broken: &BrokenInvariant| broken.invariant == EARLY_TICK;
-        let (broken, seen) = run(None);
-        // An early tick may do work that is due by the time of day. No such work is due in 1970.
-        match broken.filter(|broken| {
-            !is_early(broken) || run(Some(WallTime::default())).0.as_ref().is_some_and(is_early)
-        }) {
+        let is_early =
+            |broken: &Option<BrokenInvariant>| broken.as_ref().is_some_and(|it| it.invariant == EARLY_TICK);
+        // An early tick may depend on the time of day. So it is a mistake only if it changes the state with each clock.
+        let (mut broken, mut seen) = run(WallClock::Stopped);
+        if is_early(&broken) {
+            (broken, seen) = run(WallClock::Running);
+        }
+        if is_early(&broken)
+            && let (other, _) = run(WallClock::Reset)
+            && !is_early(&other)
+        {
+            // The claims of the user need not hold in 1970.
+            broken = other.filter(|other| [DUE_TICK, ENDLESS_TICKS].contains(&other.invariant));
+        }
+        match broken {
             None => Ok(seen),
             Some(broken) => Err(Flaw { broken, steps: steps[..seen.len() - 1].to_vec(), copies: vec![seen] }),
         }

@@ -4,7 +4,7 @@ use super::commands;
 use super::copies::{
     Copies, DETERMINISTIC, Flaw, Observation, WHOLE_COMMAND, WHOLE_COMMIT, WHOLE_SNAPSHOT, cut_off,
 };
-use super::processes::NO_STATICS;
+use super::processes::{NEEDS_OTHER_LISTS, NO_STATICS};
 use super::regression;
 use super::releases::{OLD_SNAPSHOT, SAME_RELEASES, SHARED_TYPES};
 use super::shrink::shrink;
@@ -99,7 +99,11 @@ impl Failure {
         let BrokenInvariant { invariant, detail } = &flaw.broken;
         let detail = format!("{detail}{}", advice(invariant));
         let input = commands::encode(&flaw.steps);
-        let test = regression::test_of(&copies.settings, origin.is_test.then_some(&origin.test), &input);
+        let test = if detail.contains(NEEDS_OTHER_LISTS) {
+            String::new()
+        } else {
+            regression::test_of::<A>(&copies.settings, origin.is_test.then_some(&origin.test), &input)
+        };
         let mut run = Run::of(events(flaw, &detail));
         (run.about, run.test) = (about.clone(), test.clone());
         let mut page = Page::of(&origin.test, run);

@@ -8,19 +8,30 @@ use super::commands::{self, Step};
 use super::copies::{Copies, Flaw, Instance, Mode, Observation, entry_of, first_difference};
 use super::directory::Scratch;
 use super::{Checkable, Failure, Technique, failed};
+use crate::report::paragraph;
 use crate::world::panics;
+use crate::world::watchdog::Watchdog;
 use crate::{BrokenInvariant, Check};
 use quorate::{Index, Timestamp, codec};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::any::type_name;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
+use std::io::{self, Write};
 use std::path::Path;
 use std::process::{self, Command, Stdio};
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
 pub(super) const NO_STATICS: &str = "a new process resumes from a snapshot";
+
+/// A flaw with this detail has no printed test.
+pub(super) const NEEDS_OTHER_LISTS: &str =
+    "\n  These commands fail only among the other lists of their seed: repeat that.";
+
+/// A new process may take as long as this many endless calls. It runs all code before the check too.
+const PATIENCES: u32 = 100;
+/// After its answer, a process has this time for the destructors of the test.
+const CLEANUP: Duration = Duration::from_secs(3);
 
 /// The variable with the directory of a job.
 const JOB: &str = "QUORATE_JOB";
@@ -50,6 +61,11 @@ struct Task {
     seen: Vec<Observation>,
 }
 
+/// Returns true if a check has started this process.
+pub(crate) fn has_job() -> bool {
+    env::var_os(JOB).is_some()
+}
+
 /// Runs a check, unless this process is here for a job.
 pub(super) fn run_or_serve<A: Checkable>(
     mut copies: Copies<A>,
@@ -73,6 +89,7 @@ pub(super) fn run_or_serve<A: Checkable>(
 
 /// Returns only for a check that comes before the one of the job.
 fn serve<A: Checkable>(copies: &Copies<A>, here: &Route, directory: &Path) -> Option<Failure> {
+    thread_local!(static HAS_ARRIVED: Cell<bool> = const { Cell::new(false) });
     let (route, tasks): (Route, Vec<Task>) =
         read(&directory.join("job")).expect("only a check sets QUORATE_JOB");
     if route.thread != here.thread {
@@ -80,10 +97,22 @@ fn serve<A: Checkable>(copies: &Copies<A>, here: &Route, directory: &Path) -> Op
     } else if let Some(result) = route.earlier_results.get(here.earlier_results.len()) {
         let (invariant, commands, input, page, text) = result.clone()?;
         return Some(Failure { invariant: invariant.leak(), commands, input, page, text });
-    } else if route.application == here.application {
+    } else if !HAS_ARRIVED.replace(true) && route.application == here.application {
         write(&directory.join("answer"), &copies.in_new_thread(tasks));
     }
-    process::exit(0)
+    if cfg!(panic = "abort") {
+        process::exit(0);
+    }
+    std::panic::resume_unwind(Box::new(Exit))
+}
+
+/// Unwinds the test, so that its destructors run. Whoever catches and drops it ends the process.
+struct Exit;
+
+impl Drop for Exit {
+    fn drop(&mut self) {
+        process::exit(0);
+    }
 }
 
 impl<A: Checkable> Copies<A> {
@@ -91,7 +120,11 @@ impl<A: Checkable> Copies<A> {
     pub(super) fn examine_processes(&self, lists: &[Vec<Step<A::Command>>]) -> Option<Flaw<A::Command>> {
         let flaws =
             self.resume_elsewhere(&Vec::from_iter(lists.iter().map(|steps| (&steps[..], steps.len() / 2))));
-        flaws.iter().take(12).find_map(|flaw| self.examine_process(&flaw.steps)).or(flaws.into_iter().next())
+        flaws.iter().take(12).find_map(|flaw| self.examine_process(&flaw.steps)).or_else(|| {
+            let mut flaw = flaws.into_iter().next()?;
+            flaw.broken.detail += NEEDS_OTHER_LISTS;
+            Some(flaw)
+        })
     }
 
     /// Changes the process in the middle of the commands, or before the last one.
@@ -128,32 +161,63 @@ impl<A: Checkable> Copies<A> {
 
     /// Without a process, a new thread at least has new thread-locals.
     fn elsewhere(&self, tasks: Vec<Task>) -> Vec<Task> {
-        self.in_new_process(&tasks).unwrap_or_else(|| {
-            self.lacks_processes.store(true, Ordering::Relaxed);
-            self.in_new_thread(tasks)
-        })
+        if self.lack_of_processes.get().is_none() {
+            let reason = match self.in_new_process(&tasks) {
+                Ok(tasks) => return tasks,
+                Err(error) => self.lack_of_processes.get_or_init(|| error.to_string()),
+            };
+            if self.uses(Technique::NewProcesses) {
+                // The test harness hides the `eprint` of a test that passes.
+                let text = format!("the check of `{}` cannot see statics: {reason}", type_name::<A>());
+                let _ = io::stderr().write_all(paragraph("warning", &text).as_bytes());
+            }
+        }
+        self.in_new_thread(tasks)
     }
 
-    fn in_new_process(&self, tasks: &[Task]) -> Option<Vec<Task>> {
-        let route = self.route.as_ref().filter(|_| !self.lacks_processes.load(Ordering::Relaxed))?;
-        let (directory, mut program) = (Scratch::new(), Command::new(env::current_exe().ok()?));
-        write(&directory.path().join("job"), &(route, tasks))?;
-        match route.thread.as_deref()? {
+    fn in_new_process(&self, tasks: &[Task]) -> Result<Vec<Task>, Box<dyn std::error::Error>> {
+        let route = self.route.as_ref().ok_or("they need `NewProcesses`")?;
+        let (directory, mut program) = (Scratch::new(), Command::new(env::current_exe()?));
+        write(&directory.path().join("job"), &(route, tasks))
+            .ok_or("the temporary directory takes no file")?;
+        match route.thread.as_deref().ok_or("run the check on the thread of its test")? {
             "main" => program.args(env::args_os().skip(1)),
             test => program.args([test, "--exact", "--include-ignored"]),
         };
         program.env(JOB, directory.path()).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        let (mut child, started) = (program.spawn().ok()?, Instant::now());
-        while child.try_wait().is_ok_and(|status| status.is_none()) && started.elapsed() < self.patience {
+        let mut child = program.spawn().map_err(|error| format!("no process starts: {error}"))?;
+        let answer = || read::<Vec<Task>>(&directory.path().join("answer"));
+        let mut has_ended = || !matches!(child.try_wait(), Ok(None));
+        let limit = self.patience.saturating_mul(PATIENCES);
+        let is_in_time = self.wait_until(limit, || has_ended() || answer().is_some());
+        self.wait_until(CLEANUP, has_ended);
+        drop(child.kill());
+        let status = child.wait()?;
+        Ok(answer().ok_or_else(|| match (is_in_time, status.success()) {
+            (false, _) => format!("a new process has not answered within {limit:?}: raise `patience`"),
+            (true, false) => format!("a new process has failed with {status}"),
+            (true, true) => {
+                "a new process has not reached the check: run it on the thread of its test".into()
+            }
+        })?)
+    }
+
+    /// Returns false if the time is up.
+    fn wait_until(&self, limit: Duration, mut is_done: impl FnMut() -> bool) -> bool {
+        let started = Instant::now();
+        while !is_done() {
+            if started.elapsed() >= limit {
+                return false;
+            }
             self.note_call();
             thread::sleep(Duration::from_millis(2));
         }
-        drop((child.kill(), child.wait()));
-        read(&directory.path().join("answer"))
+        true
     }
 
     fn in_new_thread(&self, mut tasks: Vec<Task>) -> Vec<Task> {
         let work = || {
+            let _watchdog = has_job().then(|| Watchdog::start(self.patience, String::new()));
             for task in &mut tasks {
                 if let Err(BrokenInvariant { detail, .. }) = panics::catch(|| self.perform(task)) {
                     task.seen

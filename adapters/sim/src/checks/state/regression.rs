@@ -45,7 +45,7 @@ impl Setting {
 }
 
 /// Repeats the calls. If they need the local names of a test, it calls that test instead.
-pub(super) fn test_of(settings: &[Setting], test: Option<&str>, input: &[u8]) -> String {
+pub(super) fn test_of<A>(settings: &[Setting], test: Option<&str>, input: &[u8]) -> String {
     let (bytes, test) =
         (format!("b\"{}\"", input.escape_ascii()), test.and_then(|test| test.rsplit("::").next()));
     let (calls, portable): (Vec<_>, Vec<_>) =
@@ -54,7 +54,9 @@ pub(super) fn test_of(settings: &[Setting], test: Option<&str>, input: &[u8]) ->
     let fuzzed = calls[0].strip_prefix("fuzz").and_then(|rest| rest.strip_suffix("()"));
     report::as_test(&match (test.filter(|_| portable.contains(&false)), fuzzed) {
         (_, Some(types)) => format!("quorate_sim::replay{types}({bytes});"),
-        (Some(test), None) => format!("quorate_sim::replay_in({test}, {bytes});"),
+        (Some(test), None) => {
+            format!("quorate_sim::replay_in({test}, {:?}, {bytes});", std::any::type_name::<A>())
+        }
         (None, None) => format!("quorate_sim::{}\n    .replay({bytes});", calls.join("\n    .")),
     })
 }

@@ -52,8 +52,8 @@ pub(super) fn examine_versions<A: Checkable>(
 ) -> Option<Flaw<A::Command>> {
     // A single command would leave no entry to the earlier version.
     let mut versions = earlier_versions(copies).filter(|_| steps.len() > 1);
-    let mut flaw =
-        versions.find_map(|version| compare::<A, A>(copies, steps, version, &[Schedule::Restoring]))?;
+    let schedules = [Schedule::Restoring, Schedule::Alternating];
+    let mut flaw = versions.find_map(|version| compare::<A, A>(copies, steps, version, &schedules))?;
     if [SAME_RELEASES, SHARED_TYPES].contains(&flaw.broken.invariant) {
         flaw.broken.invariant = OLD_SNAPSHOT;
     } else {

@@ -2,6 +2,7 @@
 
 use super::commands::{self, Step};
 use super::copies::Copies;
+use super::edits::Editor;
 use super::failure::{Failure, Origin};
 use super::{Checkable, Technique, releases};
 use crate::Simulation;
@@ -29,8 +30,11 @@ impl<A: Checkable> Copies<A> {
         origin: &Origin,
     ) -> Option<Failure> {
         let (mut tried, mut batches) = (Tried::default(), Vec::new());
+        let editor = self
+            .uses(Technique::EditedCommands)
+            .then(|| Editor::new(commands::samples(generate).inspect(|_| self.note_call())));
         for seed in seeds.clone() {
-            let mut lists = self.lists(seed, generate);
+            let mut lists = self.lists(seed, generate, editor.as_ref());
             if let Some(flaw) = lists.iter().find_map(|steps| self.examine(steps, 1)) {
                 return Some(Failure::of(self, flaw, origin, Some(seed)));
             }
@@ -62,12 +66,17 @@ impl<A: Checkable> Copies<A> {
         None
     }
 
-    fn lists(&self, seed: u64, generate: fn(&mut Gen) -> A::Command) -> Vec<Vec<Step<A::Command>>> {
+    fn lists(
+        &self,
+        seed: u64,
+        generate: fn(&mut Gen) -> A::Command,
+        editor: Option<&Editor>,
+    ) -> Vec<Vec<Step<A::Command>>> {
         // Each copy of a state on disk takes milliseconds.
         let (skipped, edited) = if A::IS_DURABLE { (38, 3) } else { (0, 24) };
         let mut lists = Vec::from_iter(commands::lists(seed, generate, self.shrink).skip(skipped));
-        if self.uses(Technique::EditedCommands) {
-            lists.extend(commands::edited_lists(seed, generate).take(edited));
+        if let Some(editor) = editor {
+            lists.extend(commands::edited_lists(seed, generate, editor).take(edited));
         }
         lists
     }
@@ -100,10 +109,11 @@ impl<A: Checkable> Copies<A> {
                 "the code of earlier releases (add `upgraded_from`)",
             );
         }
+        let lack = self.lack_of_processes.get();
         note(
-            !self.lacks_processes.load(Ordering::Relaxed),
+            lack.is_none(),
             &format!("{lists_in_processes} lists that resume in a new process"),
-            "statics (they need `NewProcesses`, and a check on the thread of its test)",
+            &format!("statics ({})", lack.map_or("", String::as_str)),
         );
         let has =
             |names: &[&str]| self.settings.iter().filter(|setting| names.contains(&setting.name)).count();

@@ -18,6 +18,17 @@ const PAUSE: Duration = Duration::from_millis(1);
 /// The deadlines that a copy reaches.
 const DEADLINES: usize = 5;
 
+/// The time of day of an early tick.
+#[derive(Clone, Copy)]
+pub(super) enum WallClock {
+    /// No further work becomes due by it.
+    Stopped,
+    /// A deadline that is computed from it stays the same.
+    Running,
+    /// No work at all is due in 1970.
+    Reset,
+}
+
 pub(super) struct Timers<'c, A: Checkable> {
     pub(super) copies: &'c Copies<A>,
     pub(super) copy: Instance<A>,
@@ -29,9 +40,7 @@ impl<A: Checkable> Timers<'_, A> {
     /// A tick may do a bounded part of the work. A cluster would need hours for this many.
     const MAX_TICKS: u32 = if A::IS_DURABLE { 1 << 12 } else { 1 << 14 };
 
-    /// The time of day may make work due whatever the deadline is. So it stands still for an early tick, unless
-    /// `wall_time` sets it back.
-    pub(super) fn check(mut self, wall_time: Option<WallTime>) -> Check {
+    pub(super) fn check(mut self, clock: WallClock) -> Check {
         let horizon = self.last.time.after(HORIZON);
         for _ in 0..DEADLINES {
             let deadline = self.copy.state.deadline().filter(|deadline| *deadline <= horizon);
@@ -40,10 +49,13 @@ impl<A: Checkable> Timers<'_, A> {
             {
                 let time =
                     deadline.map_or(horizon, |deadline| Timestamp::from_micros(deadline.as_micros() - 1));
-                self.tick_early(EntryMeta {
-                    wall_time: wall_time.unwrap_or(self.last.wall_time),
-                    ..self.next(time)
-                })?;
+                let entry = self.next(time);
+                let wall_time = match clock {
+                    WallClock::Stopped => self.last.wall_time,
+                    WallClock::Running => entry.wall_time,
+                    WallClock::Reset => WallTime::default(),
+                };
+                self.tick_early(EntryMeta { wall_time, ..entry })?;
             }
             let Some(deadline) = deadline else { break };
             self.tick_at(deadline)?;
@@ -66,22 +78,17 @@ impl<A: Checkable> Timers<'_, A> {
     }
 
     fn tick_early(&mut self, entry: EntryMeta) -> Check {
-        let look = |this: &Self| {
-            ((this.copies.describe)(&this.copy.state), this.copy.state.deadline(), this.last.time)
-        };
-        let (before, deadline, earlier) = look(self);
+        let look = |this: &Self| ((this.copies.describe)(&this.copy.state), this.copy.state.deadline());
+        let (before, deadline) = look(self);
         let has_events = self.tick(entry)?;
         self.copy.commit(entry.index)?;
         self.check_claims()?;
-        let (after, next, now) = look(self);
-        // A state that asks for a tick within some time after the last one has no timer that could be late.
-        let is_kept =
-            next == deadline || next.map(|it| it.since(now)) == deadline.map(|it| it.since(earlier));
+        let (after, next) = look(self);
         let change = change(&before, &after, entry)
             .or_else(|| has_events.then(|| "has events".into()))
-            .or_else(|| (!is_kept).then(|| format!("changes it to {:?}", next.map(elapsed))));
+            .or_else(|| (next != deadline).then(|| format!("changes it to {:?}", next.map(elapsed))));
         change.map_or(Ok(()), |change| {
-            let (deadline, now) = (deadline.map(elapsed), elapsed(now));
+            let (deadline, now) = (deadline.map(elapsed), elapsed(entry.time));
             Err(BrokenInvariant::new(
                 EARLY_TICK,
                 format!("the deadline is {deadline:?}, but a tick at {now:?}\n  {change}"),
