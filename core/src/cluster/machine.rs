@@ -132,6 +132,11 @@ impl<M: DurableMachine> Cluster<M> {
         if let State::Stopped(stop) = &self.state { stop.as_ref() } else { None }
     }
 
+    /// Returns true while the node waits for its last write. It has no timers then, so no request times out.
+    pub fn is_stopping(&self) -> bool {
+        matches!(&self.state, State::Member(member, _) if member.node.is_stopping())
+    }
+
     /// The member and its machine, unless the node stops.
     pub(super) fn running(&mut self, now: Instant) -> Option<(&mut Member, &mut M)> {
         self.now = self.now.max(now);

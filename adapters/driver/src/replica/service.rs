@@ -92,6 +92,8 @@ pub struct StateService<S: StateMachine> {
     is_stalled: bool,
     /// The node waits for a copy of the state.
     is_lost: bool,
+    /// The machine waits for its last write, and has no timers any more.
+    is_stopping: bool,
     is_shutting_down: bool,
     has_ended: bool,
     report: Report,
@@ -140,6 +142,7 @@ impl<S: StateMachine> StateService<S> {
             clients: Clients::default(),
             queries: BTreeMap::new(),
             query_bytes: Arc::default(),
+            is_stopping: false,
             is_shutting_down: false,
             history: History::new(limits.event_bytes),
             queued_bytes: 0,
@@ -327,6 +330,13 @@ impl<S: StateMachine> StateService<S> {
             let _ = machine.request(self.now, cluster::Request::HandOver);
         }
         self.propose_own(machine);
+        // Rule replica.stopping.timeout: Requests time out although the last write of their machine hangs.
+        if self.is_stopping {
+            let late = self.pending.iter().filter(|(_, it)| it.arrived_at().after(self.timeout) <= self.now);
+            for ticket in Vec::from_iter(late.map(|(ticket, _)| *ticket)) {
+                self.on_outcome(ticket, replicated::Outcome::Failed(Failure::TimedOut));
+            }
+        }
         self.lock_waits.expire(self.now);
         self.history.expire(self.now);
         let limit = self.timeout.saturating_mul(2);
@@ -516,7 +526,7 @@ impl<S: StateMachine> Service for StateService<S> {
 
     fn after_poll(&mut self, machine: &Cluster<Log>, conditions: Conditions<'_>) {
         assert!(self.pending_commands <= self.pending.len(), "only pending commands are counted");
-        self.history.scanned = 0;
+        (self.history.scanned, self.is_stopping) = (0, machine.is_stopping());
         let raft = machine.machine().map(Log::status);
         let leader = raft.and_then(|raft| raft.leader);
         self.observer.on_progress(raft, self.delivered.index);
@@ -542,7 +552,8 @@ impl<S: StateMachine> Service for StateService<S> {
         let wait = if self.is_queue_due { Duration::ZERO } else { self.timeout };
         let queued =
             self.queued.iter().filter_map(|queue| Some(queue.front()?.arrived_at().after(wait))).min();
-        let watch = (self.backlog.due_since().is_some() || self.is_stalled).then_some(self.watch_at);
+        let watch = (self.backlog.due_since().is_some() || self.is_stalled || self.is_stopping)
+            .then_some(self.watch_at);
         [queued, watch, self.backlog.deadline(), self.clients.deadline()].into_iter().flatten().min()
     }
 
@@ -626,7 +637,8 @@ impl<S: StateMachine> Service for StateService<S> {
         self.backlog.close(self.now);
         self.orders.retain(|order| matches!(order, Order::Run(_)));
         (self.member, self.body, self.local.deadline, self.leader) = (None, None, None, None);
-        (self.delivered, self.pending_commands, self.facts, self.overflow) = Default::default();
+        (self.delivered, self.pending_commands, self.facts, self.overflow, self.is_stopping) =
+            Default::default();
         (self.has_ended, self.is_report_due, self.is_lost) = (is_final, true, false);
         if is_final {
             self.fail_queued(&error);
