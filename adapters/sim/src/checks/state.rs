@@ -257,7 +257,7 @@ impl<A: Checkable> Checker<A> {
         self.set(Setting::new("without"), |copies| copies.omitted.push(technique))
     }
 
-    /// Runs this many seeds. The default is 30, which takes about 20 s in a debug build.
+    /// Runs this many seeds. The default is 30. Each takes up to 5 s in a debug build.
     pub const fn seeds(mut self, seeds: u64) -> Self {
         self.seeds = seeds;
         self
