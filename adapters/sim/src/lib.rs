@@ -62,7 +62,7 @@ pub use world::workload::{
 };
 pub use world::{Report, Violation, World};
 
-/// What the workloads and the playground of this repository need besides. It may change in any release.
+/// Further items for the workloads and the playground of this repository. They may change in any release.
 #[doc(hidden)]
 pub mod internals {
     #[cfg(not(target_family = "wasm"))]
