@@ -1,4 +1,5 @@
-//! Test application: accounts whose balances never become negative.
+//! Test application: accounts whose balances never become negative. It panics if the lock manager grants
+//! conflicting locks. The fuzz target `transactions` uses it too.
 
 use quorate::codec::{BufferFull, Malformed, Sink, decode_exact, encode};
 use quorate::lock_manager::Mode;
@@ -21,6 +22,7 @@ pub enum BankWriteSet {
     PayWithoutLock(Pay),
     /// Has no encoding.
     #[serde(skip)]
+    #[allow(dead_code, reason = "the fuzz target does not use it")]
     Local,
 }
 
@@ -30,7 +32,7 @@ pub struct Overdrawn;
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Bank {
     pub accounts: BTreeMap<u8, i64>,
-    prepared: Vec<TxId>,
+    prepared: BTreeMap<TxId, BankWriteSet>,
 }
 
 /// In place of an account, queries the number of accounts, for which no key is locked.
@@ -39,6 +41,21 @@ pub const COUNT: u8 = u8::MAX;
 impl Bank {
     fn balance(&self, account: u8) -> i64 {
         self.accounts.get(&account).copied().unwrap_or(100)
+    }
+
+    fn apply_change(&mut self, Pay { account, amount }: &Pay) -> i64 {
+        let balance = self.balance(*account).saturating_add(*amount);
+        self.accounts.insert(*account, balance);
+        balance
+    }
+
+    /// Panics if the key conflicts with a prepared transaction.
+    fn assert_unlocked(&self, key: &[u8], mode: Mode) {
+        for (tx, write_set) in &self.prepared {
+            Self::keys(write_set, &mut |held, by| {
+                assert!(held != key || !by.conflicts(mode), "{key:?} is locked for {tx}");
+            });
+        }
     }
 }
 
@@ -49,13 +66,13 @@ impl Application for Bank {
     type QueryReply = i64;
     type Notification = ();
 
-    fn apply(&mut self, _: EntryMeta, Pay { account, amount }: &Pay) -> i64 {
-        let balance = self.balance(*account) + amount;
-        self.accounts.insert(*account, balance);
-        balance
+    fn apply(&mut self, _: EntryMeta, pay: &Pay) -> i64 {
+        self.assert_unlocked(&[pay.account], Mode::Exclusive);
+        self.apply_change(pay)
     }
 
     fn query(&self, _: Timestamp, account: &u8) -> i64 {
+        Self::query_keys(account, &mut |key, mode| self.assert_unlocked(key, mode));
         if *account == COUNT { self.accounts.len() as i64 } else { self.balance(*account) }
     }
 
@@ -99,10 +116,12 @@ impl Transactional for Bank {
     }
 
     fn prepare(&mut self, _: EntryMeta, tx: TxId, write_set: &BankWriteSet) -> Result<Vec<i64>, Overdrawn> {
+        assert!(!self.prepared.contains_key(&tx), "a part is prepared once");
+        Self::keys(write_set, &mut |key, mode| self.assert_unlocked(key, mode));
         let result = match write_set {
             BankWriteSet::Local => unreachable!("it never enters a log"),
             BankWriteSet::Pay(pay) | BankWriteSet::PayWithoutLock(pay) => {
-                let balance = self.balance(pay.account) + pay.amount;
+                let balance = self.balance(pay.account).saturating_add(pay.amount);
                 if balance < 0 {
                     return Err(Overdrawn);
                 }
@@ -112,16 +131,15 @@ impl Transactional for Bank {
                 accounts.iter().map(|&account| self.balance(account)).collect()
             }
         };
-        assert!(!self.prepared.contains(&tx), "a part is prepared once");
-        self.prepared.push(tx);
+        self.prepared.insert(tx, write_set.clone());
         Ok(result)
     }
 
-    fn apply_decision(&mut self, now: EntryMeta, tx: TxId, write_set: &BankWriteSet, commit: bool) {
-        assert!(self.prepared.contains(&tx), "only prepared transactions get a decision");
-        self.prepared.retain(|held| *held != tx);
+    fn apply_decision(&mut self, _: EntryMeta, tx: TxId, write_set: &BankWriteSet, commit: bool) {
+        let prepared = self.prepared.remove(&tx);
+        assert_eq!(prepared.as_ref(), Some(write_set), "only prepared transactions get a decision");
         if let (BankWriteSet::Pay(pay) | BankWriteSet::PayWithoutLock(pay), true) = (write_set, commit) {
-            self.apply(now, pay);
+            self.apply_change(pay);
         }
     }
 
@@ -129,7 +147,7 @@ impl Transactional for Bank {
         self.prepared.len()
     }
 
-    fn is_prepared(&self, tx: TxId, _: &BankWriteSet) -> bool {
-        self.prepared.contains(&tx)
+    fn is_prepared(&self, tx: TxId, write_set: &BankWriteSet) -> bool {
+        self.prepared.get(&tx) == Some(write_set)
     }
 }

@@ -111,16 +111,11 @@ fn snapshot_with_missing_lock_requests_is_rejected() {
     ));
     let whole = snapshot(&participant);
     assert!(Participant::<Bank>::restore(&whole).is_ok());
-    // Each of the four names another account than the one that it has locked.
+    // Each of the four names another account than the one that it has locked, in the bank too.
     for amount in [3, 5, 7, 9] {
-        let mut about = Vec::new();
-        encode(&Pay { account: 77, amount }, &mut about).expect("a vector has no limit");
-        let found = whole
-            .windows(about.len())
-            .position(|bytes| bytes == about)
-            .expect("the snapshot contains the key");
+        let about = encoded(|sink| encode(&Pay { account: 77, amount }, sink));
         let mut other = whole.clone();
-        other[found] += 1;
+        (0..whole.len()).filter(|at| whole[*at..].starts_with(&about)).for_each(|at| other[at] += 1);
         assert!(Participant::<Bank>::restore(&other).is_err(), "{amount}");
     }
 }

@@ -1,23 +1,23 @@
 //! Generates log entries of transactions. They need not match each other.
 
-use super::bank::{BalanceChange, Bank, BankOperation};
+use super::bank::{Bank, BankWriteSet, Pay};
 use crate::Tape;
 use crate::generate::FuzzApplication;
 use quorate::transaction::{Command, Participant, Query};
 use quorate::{GroupId, NodeId, Timestamp, TxId, TxTimestamp};
 
-pub fn balance_change(tape: &mut Tape<'_>) -> BalanceChange {
-    BalanceChange { account: tape.below(4) as u8, amount: tape.choose(&[-1, 1, -60, 60, -101, 127]) }
+pub fn balance_change(tape: &mut Tape<'_>) -> Pay {
+    Pay { account: tape.below(4) as u8, amount: tape.choose(&[-1, 1, -60, 60, -101, 127]) }
 }
 
-pub fn operation(tape: &mut Tape<'_>) -> BankOperation {
+pub fn operation(tape: &mut Tape<'_>) -> BankWriteSet {
     match tape.below(4) {
         0 => {
             let accounts = tape.byte();
             let several = (0..4).filter(|account| accounts & 1 << account != 0);
-            BankOperation::ReadBalances(several.chain((accounts >= 0xE0).then_some(accounts & 3)).collect())
+            BankWriteSet::ReadBalances(several.chain((accounts >= 0xE0).then_some(accounts & 3)).collect())
         }
-        _ => BankOperation::Pay(balance_change(tape)),
+        _ => BankWriteSet::Pay(balance_change(tape)),
     }
 }
 
@@ -43,7 +43,7 @@ fn groups(tape: &mut Tape<'_>) -> Vec<GroupId> {
 }
 
 impl FuzzApplication for Participant<Bank> {
-    fn generate_command(tape: &mut Tape<'_>) -> Command<BalanceChange, BankOperation> {
+    fn generate_command(tape: &mut Tape<'_>) -> Command<Pay, BankWriteSet> {
         match tape.below(22) {
             0..=2 => Command::Application(balance_change(tape)),
             3 | 4 => Command::OnePhaseCommit(operation(tape)),
