@@ -1,6 +1,11 @@
 //! Lock manager: one test for each guarantee, and a comparison with a simple model.
 #![cfg(feature = "alloc")]
 
+#[allow(dead_code, reason = "the simulator uses the rest")]
+#[path = "../../fuzz/workloads/src/two_phase/locks.rs"]
+mod model;
+
+use model::{CheckedLocks, KEY_RANGE};
 use quickcheck::{Arbitrary, Gen, TestResult, quickcheck};
 use quorate::codec::Malformed;
 use quorate::lock_manager::{CapacityExceeded, LockManager, Mode, RequestStatus};
@@ -359,144 +364,32 @@ impl Arbitrary for ManagerCall {
     }
 }
 
-/// Transaction in the model.
-#[derive(Clone, Debug)]
-struct ModelTransaction {
-    priority: (u64, u64),
-    keys: Vec<(u8, Mode)>,
-    is_granted: bool,
-}
-
-impl ModelTransaction {
-    fn conflicts(&self, other: &Self) -> bool {
-        let mine = self.keys.iter();
-        mine.flat_map(|mine| other.keys.iter().map(move |theirs| (mine, theirs)))
-            .any(|(mine, theirs)| mine.0 == theirs.0 && (mine.1 == Exclusive || theirs.1 == Exclusive))
-    }
-
-    /// Returns whether this transaction has to wait for the other one.
-    fn waits_for(&self, other: &Self) -> bool {
-        !self.is_granted && self.conflicts(other) && (other.is_granted || other.priority < self.priority)
-    }
-}
-
-/// Model: applies each rule to a plain list.
-#[derive(Clone, Debug, Default)]
-struct Model {
-    transactions: Vec<ModelTransaction>,
-    granted: Vec<u64>,
-    wounded: Vec<u64>,
-}
-
-impl Model {
-    fn acquire(
-        &mut self,
-        number: u64,
-        timestamp: u64,
-        keys: &[(u8, Mode)],
-    ) -> Result<RequestStatus, CapacityExceeded> {
-        if let Some(transaction) =
-            self.transactions.iter().find(|transaction| transaction.priority.1 == number)
-        {
-            return Ok(if transaction.is_granted { Granted } else { Waiting });
-        }
-        let mut keys = keys.to_vec();
-        keys.sort_by_key(|&(key, mode)| (key, mode == Shared));
-        keys.dedup_by_key(|(key, _)| *key);
-        let in_use: usize = self.transactions.iter().map(|transaction| transaction.keys.len()).sum();
-        if self.transactions.len() == TXS {
-            return Err(CapacityExceeded::Transactions);
-        }
-        if in_use + keys.len() > KEYS {
-            return Err(CapacityExceeded::Keys);
-        }
-        let mut transaction = ModelTransaction { priority: (timestamp, number), keys, is_granted: false };
-        transaction.is_granted = !self.transactions.iter().any(|other| transaction.waits_for(other));
-        if !transaction.is_granted {
-            let younger = self
-                .transactions
-                .iter()
-                .filter(|other| other.is_granted && other.priority > transaction.priority);
-            self.wounded
-                .extend(younger.filter(|other| other.conflicts(&transaction)).map(|other| other.priority.1));
-        }
-        let acquired = if transaction.is_granted { Granted } else { Waiting };
-        self.transactions.push(transaction);
-        Ok(acquired)
-    }
-
-    fn release(&mut self, number: u64) {
-        self.transactions.retain(|transaction| transaction.priority.1 != number);
-        self.transactions.sort_by_key(|transaction| transaction.priority);
-        for at in 0..self.transactions.len() {
-            let transaction = &self.transactions[at];
-            let waits = self
-                .transactions
-                .iter()
-                .any(|other| other.priority != transaction.priority && transaction.waits_for(other));
-            if !transaction.is_granted && !waits {
-                self.granted.push(transaction.priority.1);
-                self.transactions[at].is_granted = true;
-            }
-        }
-        self.wounded.clear();
-    }
-
-    /// Transactions that were wounded since the last call, by number.
-    fn wounded(&mut self) -> Vec<u64> {
-        self.wounded.sort_unstable();
-        self.wounded.dedup();
-        std::mem::take(&mut self.wounded)
-    }
-
-    fn conflicts(&self, key: u8, mode: Mode) -> bool {
-        let outside = ModelTransaction { priority: (0, 0), keys: vec![(key, mode)], is_granted: true };
-        self.transactions.iter().any(|transaction| transaction.is_granted && transaction.conflicts(&outside))
-    }
-}
-
-/// Returns whether a lock manager returns the same results as the model.
-fn matches_model<S: Space>(calls: &[ManagerCall]) -> bool {
-    let (mut locks, mut model) = (Manager::<S>::default(), Model::default());
-    calls.iter().all(|call| {
-        let same = match call {
+/// Panics unless a lock manager returns the same results as the model.
+fn assert_matches_model<S: Space>(calls: &[ManagerCall]) {
+    let restored = |locks: &Manager<S>| {
+        let copy = Manager::<S>::restore(&mut &snapshot(locks)[..]).expect("the snapshot is valid");
+        assert_eq!(snapshot(&copy), snapshot(locks));
+        assert_eq!(copy.has_notifications(), locks.has_notifications(), "a restored replica says the same");
+        copy
+    };
+    let mut locks = CheckedLocks::<S, KEYS, TXS>::new();
+    for call in calls {
+        match call {
             ManagerCall::Acquire { number, timestamp, keys } => {
-                let acquired = locks.acquire(tx(*number), TxTimestamp::new(*timestamp), keys.iter().copied());
-                acquired == model.acquire(*number, *timestamp, keys)
+                let _ = locks.acquire(tx(*number), TxTimestamp::new(*timestamp), keys);
             }
-            ManagerCall::Release { number } => {
-                locks.release(tx(*number));
-                model.release(*number);
-                true
-            }
-            ManagerCall::Restart => {
-                let bytes = snapshot(&locks);
-                locks = Manager::<S>::restore(&mut &bytes[..]).expect("the snapshot is valid");
-                snapshot(&locks) == bytes
-            }
-        };
-        let keys = (0..6).flat_map(|key| [(key, Shared), (key, Exclusive)]);
-        let has_news = |locks: &Manager<S>| {
-            let restored = Manager::<S>::restore(&mut &snapshot(locks)[..]).expect("the snapshot is valid");
-            assert_eq!(
-                locks.has_notifications(),
-                restored.has_notifications(),
-                "a replica that was restored says the same"
-            );
-            locks.has_notifications()
-        };
-        let news = has_news(&locks) || model.granted.is_empty() && model.wounded.is_empty();
-        same && news
-            && granted(&mut locks) == std::mem::take(&mut model.granted)
-            && wounded(&mut locks) == model.wounded()
-            && !has_news(&locks)
-            && model.transactions.iter().all(|transaction| {
-                let acquired = if transaction.is_granted { Granted } else { Waiting };
-                locks.status(tx(transaction.priority.1)) == Some(acquired)
-            })
-            && locks.transactions().count() == model.transactions.len()
-            && keys.into_iter().all(|(key, mode)| locks.conflicts(&key, mode) == model.conflicts(key, mode))
-    })
+            ManagerCall::Release { number } => locks.release(tx(*number)),
+            ManagerCall::Restart => locks.manager = restored(&locks.manager),
+        }
+        let has_notifications = restored(&locks.manager).has_notifications();
+        let grants = std::iter::from_fn(|| locks.next_granted()).count();
+        let wounded = Vec::from_iter(std::iter::from_fn(|| locks.next_wounded()));
+        assert!(wounded.is_sorted());
+        assert_eq!(has_notifications, grants + wounded.len() > 0);
+        assert!(!restored(&locks.manager).has_notifications());
+        locks.compare();
+        (0..KEY_RANGE).for_each(|key| locks.compare_conflicts(key));
+    }
 }
 
 /// Returns whether the lock manager in these bytes works, or `None` if they are malformed.
@@ -509,8 +402,9 @@ fn works_if_restored(bytes: &[u8]) -> Option<bool> {
 }
 
 quickcheck! {
-    fn lock_manager_matches_its_model(calls: Vec<ManagerCall>) -> bool {
-        matches_model::<OnHeap>(&calls) && matches_model::<Fixed<3, 8>>(&calls)
+    fn lock_manager_matches_its_model(calls: Vec<ManagerCall>) -> () {
+        assert_matches_model::<OnHeap>(&calls);
+        assert_matches_model::<Fixed<3, 8>>(&calls);
     }
 
     fn arbitrary_bytes_restore_or_are_malformed(bytes: Vec<u8>) -> bool {
@@ -570,7 +464,7 @@ struct RunningTransaction {
 }
 
 struct ManyManagers {
-    managers: Vec<(Manager, Model)>,
+    managers: Vec<CheckedLocks<OnHeap, KEYS, TXS>>,
     runners: Vec<RunningTransaction>,
     next: u64,
 }
@@ -586,7 +480,7 @@ impl ManyManagers {
             done: false,
         };
         let runners: Vec<_> = (1..).zip(plans.into_iter().take(TXS)).map(runner).collect();
-        let managers = (0..MANAGERS).map(|_| Default::default()).collect();
+        let managers = (0..MANAGERS).map(|_| CheckedLocks::new()).collect();
         Self { managers, next: 1 + runners.len() as u64, runners }
     }
 
@@ -614,8 +508,8 @@ impl ManyManagers {
     /// Returns whether a transaction can take a step: it is wounded, or does not wait.
     fn can_proceed(&self, at: usize) -> bool {
         let runner = &self.runners[at];
-        let standing = |manager: &(Manager, Model)| manager.0.status(tx(runner.number));
-        !runner.done && (runner.wounded || !self.managers.iter().any(|at| standing(at) == Some(Waiting)))
+        let waits = self.managers.iter().any(|locks| locks.status(tx(runner.number)) == Some(Waiting));
+        !runner.done && (runner.wounded || !waits)
     }
 
     fn step(&mut self, at: usize) {
@@ -627,24 +521,20 @@ impl ManyManagers {
             self.release(number);
         } else if let Some((manager, keys)) = runner.plan.0.get(runner.managers_asked) {
             runner.managers_asked += 1;
-            let (locks, model) = &mut self.managers[*manager];
-            let acquired =
-                locks.acquire(tx(number), TxTimestamp::new(runner.timestamp), keys.iter().copied());
-            assert_eq!(acquired, model.acquire(number, runner.timestamp, keys));
+            let _ = self.managers[*manager].acquire(tx(number), TxTimestamp::new(runner.timestamp), keys);
         } else {
             runner.done = true;
             self.release(number);
         }
-        for (locks, _) in &mut self.managers {
-            let wounded = wounded(locks);
-            self.runners.iter_mut().for_each(|runner| runner.wounded |= wounded.contains(&runner.number));
+        for locks in &mut self.managers {
+            let wounded = Vec::from_iter(std::iter::from_fn(|| locks.next_wounded()));
+            self.runners.iter_mut().for_each(|runner| runner.wounded |= wounded.contains(&tx(runner.number)));
         }
     }
 
     fn release(&mut self, number: u64) {
-        for (locks, model) in &mut self.managers {
+        for locks in &mut self.managers {
             locks.release(tx(number));
-            model.release(number);
         }
     }
 
@@ -654,11 +544,9 @@ impl ManyManagers {
         let mut left: Vec<_> = self.runners.iter().filter(unhurt).map(|runner| runner.number).collect();
         loop {
             let waits = |number: &u64| {
-                self.managers.iter().any(|(_, model)| {
-                    let mine =
-                        model.transactions.iter().find(|transaction| transaction.priority.1 == *number);
-                    let mut others =
-                        model.transactions.iter().filter(|other| left.contains(&other.priority.1));
+                self.managers.iter().any(|CheckedLocks { model, .. }| {
+                    let mine = model.iter().find(|transaction| transaction.priority.1.number == *number);
+                    let mut others = model.iter().filter(|other| left.contains(&other.priority.1.number));
                     mine.is_some_and(|mine| {
                         others.any(|other| other.priority != mine.priority && mine.waits_for(other))
                     })

@@ -2,6 +2,7 @@
 
 use super::locks::CheckedLocks;
 use quorate::lock_manager::{Mode, RequestStatus};
+use quorate::space::Heap;
 use quorate::two_phase::participant::Request;
 use quorate::{Command, TxId, TxTimestamp};
 use serde::{Deserialize, Serialize};
@@ -16,6 +17,8 @@ pub(super) const PROBE_ACCOUNT: u8 = CLIENT_ACCOUNTS as u8;
 pub(super) const INITIAL_BALANCE: i64 = 100;
 /// Maximum number of transactions in which a node participates.
 pub(super) const MAX_TRANSACTIONS: usize = 12;
+/// Limit for the keys of all transactions, which runs reach.
+const MAX_KEYS: usize = 20;
 
 /// A read or a change of an account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -54,7 +57,7 @@ pub(super) struct NodeAccounts {
     applied: BTreeSet<TxId>,
     /// Transactions whose completion the machine has received since its start.
     finished: BTreeSet<TxId>,
-    pub(super) locks: CheckedLocks,
+    pub(super) locks: CheckedLocks<Heap<9, 16>, MAX_KEYS, MAX_TRANSACTIONS>,
     /// Transactions that hold locks or wait for them.
     lock_requests: BTreeMap<TxId, AccountSteps>,
     /// Number of restarts. Deferred tasks with an earlier number are ignored.
@@ -68,7 +71,7 @@ impl Default for NodeAccounts {
             writers: Default::default(),
             applied: BTreeSet::new(),
             finished: BTreeSet::new(),
-            locks: CheckedLocks::default(),
+            locks: CheckedLocks::new(),
             lock_requests: BTreeMap::new(),
             incarnation: 0,
         }
@@ -78,7 +81,7 @@ impl Default for NodeAccounts {
 impl NodeAccounts {
     /// Discards all volatile state.
     pub(super) fn crash(&mut self) {
-        self.locks = CheckedLocks::default();
+        self.locks = CheckedLocks::new();
         self.lock_requests.clear();
         self.finished.clear();
         self.incarnation += 1;

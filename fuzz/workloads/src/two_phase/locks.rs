@@ -1,21 +1,20 @@
 //! The lock manager of a node, beside a model that applies each of its rules to a plain list.
 //!
 //! Timeouts hide most defects of a lock manager from the transactions. So each call panics if the two differ.
+//! The properties in `core/tests/lock_manager.rs` use it too.
 
-use super::accounts::{ACCOUNTS, MAX_TRANSACTIONS};
 use quorate::lock_manager::{CapacityExceeded, LockManager, Mode, RequestStatus};
-use quorate::space::Heap;
-use quorate::{TxId, TxTimestamp};
+use quorate::{Space, TxId, TxTimestamp};
 
-/// Limit for the keys of all transactions, which runs reach.
-const MAX_KEYS: usize = 20;
+/// All keys are below this number.
+pub(super) const KEY_RANGE: usize = 6;
 
 /// A transaction in the model.
 #[derive(Debug)]
-struct Transaction {
+pub(super) struct Transaction {
     /// The lower one is older.
-    priority: (TxTimestamp, TxId),
-    modes: [Option<Mode>; ACCOUNTS],
+    pub(super) priority: (TxTimestamp, TxId),
+    modes: [Option<Mode>; KEY_RANGE],
     holds: bool,
     /// The manager has yet to report its grant, or its wound.
     is_newly_granted: bool,
@@ -23,7 +22,7 @@ struct Transaction {
 }
 
 impl Transaction {
-    fn waits_for(&self, other: &Self) -> bool {
+    pub(super) fn waits_for(&self, other: &Self) -> bool {
         let mut modes = self.modes.iter().zip(other.modes);
         let conflicts = modes
             .any(|(ours, theirs)| ours.min(&theirs).is_some() && *ours.max(&theirs) == Some(Mode::Exclusive));
@@ -31,14 +30,20 @@ impl Transaction {
     }
 }
 
-#[derive(Debug, Default)]
-pub(super) struct CheckedLocks {
-    manager: LockManager<u8, Heap<9, 16>, MAX_KEYS, MAX_TRANSACTIONS>,
+#[derive(Debug)]
+pub(super) struct CheckedLocks<S: Space, const MAX_KEYS: usize, const MAX_TRANSACTIONS: usize> {
+    pub(super) manager: LockManager<u8, S, MAX_KEYS, MAX_TRANSACTIONS>,
     /// Oldest first.
-    model: Vec<Transaction>,
+    pub(super) model: Vec<Transaction>,
 }
 
-impl CheckedLocks {
+impl<S: Space, const MAX_KEYS: usize, const MAX_TRANSACTIONS: usize>
+    CheckedLocks<S, MAX_KEYS, MAX_TRANSACTIONS>
+{
+    pub(super) fn new() -> Self {
+        Self { manager: LockManager::default(), model: Vec::new() }
+    }
+
     pub(super) fn status(&self, tx: TxId) -> Option<RequestStatus> {
         self.manager.status(tx)
     }
@@ -56,7 +61,11 @@ impl CheckedLocks {
     ) -> Result<RequestStatus, CapacityExceeded> {
         let status = self.manager.acquire(tx, timestamp, keys.iter().copied());
         let expected = self.acquire_in_model((timestamp, tx), keys);
-        assert_eq!(status.map(|_| ()), expected, "the lock manager agrees with its model: {self:?}");
+        assert_eq!(
+            status.map(Some),
+            expected.map(|()| self.status(tx)),
+            "the lock manager agrees with its model: {self:?}"
+        );
         self.compare();
         status
     }
@@ -109,7 +118,7 @@ impl CheckedLocks {
         if self.model.iter().any(|transaction| transaction.priority.1 == priority.1) {
             return Ok(());
         }
-        let mut modes = [None; ACCOUNTS];
+        let mut modes = [None; KEY_RANGE];
         keys.iter()
             .for_each(|&(key, mode)| modes[usize::from(key)] = modes[usize::from(key)].max(Some(mode)));
         if self.model.len() == MAX_TRANSACTIONS {
@@ -128,25 +137,29 @@ impl CheckedLocks {
         Ok(())
     }
 
-    fn compare(&self) {
+    pub(super) fn compare(&self) {
         let Self { manager, model } = self;
         let status = |holds| if holds { RequestStatus::Granted } else { RequestStatus::Waiting };
         let has_same_status =
             model.iter().all(|one| manager.status(one.priority.1) == Some(status(one.holds)));
         // One key for each call is enough.
-        let key = model.len() % ACCOUNTS;
-        let has_same_conflicts = [Mode::Shared, Mode::Exclusive].into_iter().all(|mode| {
-            let conflicts =
-                |one: &&Transaction| one.modes[key].is_some_and(|held| held.max(mode) == Mode::Exclusive);
-            let mut conflicting = model.iter().filter(conflicts);
-            manager.would_wait(&(key as u8), mode) == conflicting.clone().next().is_some()
-                && manager.conflicts(&(key as u8), mode) == conflicting.any(|one| one.holds)
-        });
+        self.compare_conflicts(model.len() % KEY_RANGE);
         let has_news = model.iter().any(|one| one.is_newly_granted || one.is_wounded);
-        let is_same = has_same_status && has_same_conflicts && manager.has_notifications() == has_news;
+        let is_same = has_same_status && manager.has_notifications() == has_news;
         assert!(
             is_same && manager.transactions().count() == model.len(),
             "the lock manager agrees with its model: {self:?}"
         );
+    }
+
+    pub(super) fn compare_conflicts(&self, key: usize) {
+        for mode in [Mode::Shared, Mode::Exclusive] {
+            let conflicts =
+                |one: &&Transaction| one.modes[key].is_some_and(|held| held.max(mode) == Mode::Exclusive);
+            let mut conflicting = self.model.iter().filter(conflicts);
+            let is_same = self.manager.would_wait(&(key as u8), mode) == conflicting.clone().next().is_some()
+                && self.manager.conflicts(&(key as u8), mode) == conflicting.any(|one| one.holds);
+            assert!(is_same, "the lock manager agrees with its model: {self:?}");
+        }
     }
 }
