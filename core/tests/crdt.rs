@@ -1,9 +1,14 @@
 //! Counters, quotas and sets: the laws of their merges, and the replica that stores and exchanges them.
 #![cfg(feature = "alloc")]
 
-#[path = "support/stock.rs"]
+#[path = "support/driver.rs"]
+mod driver;
+#[allow(dead_code, reason = "the simulator uses the rest")]
+#[path = "../../fuzz/workloads/src/counters/stock.rs"]
 mod stock;
 
+use driver::disk::{Disk, encoded};
+use driver::{Driver, node};
 use quickcheck::{Arbitrary, Gen, quickcheck};
 use quorate::crdt::{
     Actor, BoundedCounter, Busy, Document, Event, Full, Message, OrSet, PnCounter, Record, Replica,
@@ -12,7 +17,7 @@ use quorate::crdt::{
 use quorate::space::{Fixed, Heap};
 use quorate::{
     ClusterConfig, DurableMachine, Input, Instant, Machine, NodeId, Output, Pending, RestoreError, Space,
-    StoredState, codec,
+    codec,
 };
 use std::time::Duration;
 use stock::{Command, Stock};
@@ -48,8 +53,7 @@ impl Arbitrary for Step {
             1 => Command::Increment(amount),
             2 => Command::Decrement(amount),
             3 => Command::Transfer(actor(u64::arbitrary(g) % 3), amount),
-            4 => Command::Insert(amount % 4),
-            5 => Command::Remove(amount % 4),
+            kind @ (4 | 5) => Command::SetOnline { node: node(u64::from(amount % 4)), is_online: kind == 4 },
             _ => return Self::Exchange { from: at, to: usize::arbitrary(g) % 3 },
         };
         Self::Change { at, command }
@@ -67,11 +71,11 @@ fn merged<S: Space>(states: [&Stock<S>; 2]) -> Stock<S> {
 }
 
 /// All that an application can see.
-fn contents<S: Space>(state: &Stock<S>) -> (i64, u64, [u64; 3], Vec<u8>) {
-    let mut names: Vec<u8> = state.names.iter().copied().collect();
-    names.sort_unstable();
+fn contents<S: Space>(state: &Stock<S>) -> (i64, u64, [u64; 3], Vec<NodeId>) {
+    let mut online: Vec<NodeId> = state.online.iter().copied().collect();
+    online.sort_unstable();
     let permissions = [0, 1, 2].map(|at| state.quota.permissions(actor(at)));
-    (state.count.value(), state.quota.value(), permissions, names)
+    (state.count.value(), state.quota.value(), permissions, online)
 }
 
 fn is_equal<S: Space>(a: &Stock<S>, b: &Stock<S>) -> bool {
@@ -191,13 +195,8 @@ fn full_tables_refuse_changes_and_stay_correct() {
     assert_eq!(quota.decrement(actor(1), 1), Err(SpendError::Full));
 }
 
-fn node(id: u64) -> NodeId {
-    NodeId::new(id)
-}
-
-fn new_node(id: u64, seed: u64) -> Node {
-    let stored = StoredState { records: core::iter::empty(), snapshots: &[] };
-    Node::restore(&settings(id), seed, Instant::default(), stored).expect("there are no records")
+fn new_node(seed: u64) -> Node {
+    Disk::default().restore(&settings(1), seed, Instant::default()).expect("there are no records")
 }
 
 fn settings(id: u64) -> ClusterConfig<Inline> {
@@ -208,8 +207,7 @@ fn settings(id: u64) -> ClusterConfig<Inline> {
 fn invalid_settings_are_refused() {
     let too_many = ClusterConfig::new(node(1), &[1, 2, 3, 4, 5].map(node), Duration::from_millis(100));
     for settings in [too_many, ClusterConfig { timeout: Duration::ZERO, ..settings(1) }] {
-        let stored = StoredState { records: core::iter::empty(), snapshots: &[] };
-        let refused = Node::restore(&settings, 1, Instant::default(), stored);
+        let refused = Disk::default().restore::<Node>(&settings, 1, Instant::default());
         assert!(matches!(refused, Err(RestoreError::InvalidSettings(_))));
     }
 }
@@ -233,26 +231,20 @@ fn save(machine: &mut Node) -> (Record<Stock<Inline>>, Pending) {
     }
 }
 
-fn run_command(machine: &mut Node, command: Command) -> (Vec<u8>, Result<(), SpendError>) {
-    let ticket = machine.request(Instant::default(), command).expect("the queue has room");
-    let (record, pending) = save(machine);
-    let mut bytes = Vec::new();
-    Node::encode_record(&record, &mut bytes).expect("a vector has room");
-    machine.handle(Instant::default(), Input::Saved(pending.assert_durable()));
-    match machine.poll() {
-        Some(Output::Event(Event { ticket: ended, reply })) if ended == ticket => (bytes, reply),
-        other => panic!("no reply, but {other:?}"),
+/// Node 1, after two durable changes.
+fn changed_node() -> Driver<Node> {
+    let mut driver = Driver::default();
+    driver.start(1, settings(1));
+    for command in [Command::Count(3), Command::SetOnline { node: node(9), is_online: true }] {
+        let ticket = driver.request(1, command);
+        assert_eq!(driver.outcome(1, ticket), Some(&Ok(())));
     }
-}
-
-fn restore(records: &[Vec<u8>], seed: u64) -> Node {
-    let stored = StoredState { records: records.iter().map(Vec::as_slice), snapshots: &[] };
-    Node::restore(&settings(1), seed, Instant::default(), stored).expect("the records are valid")
+    driver
 }
 
 #[test]
 fn change_is_durable_before_others_learn_of_it() {
-    let mut machine = new_node(1, 1);
+    let mut machine = new_node(1);
     machine.request(Instant::default(), Command::Count(3)).expect("the queue has room");
     let (_, pending) = save(&mut machine);
     let digest = || Input::Message { from: node(2), message: Message::Digest(Default::default()) };
@@ -271,32 +263,27 @@ fn change_is_durable_before_others_learn_of_it() {
 
 #[test]
 fn restored_node_goes_on_as_the_same_actor() {
-    let mut machine = new_node(1, 1);
-    let mut records = vec![run_command(&mut machine, Command::Count(3)).0];
-    records.push(run_command(&mut machine, Command::Insert(9)).0);
-    let restored = restore(&records, 2);
-    assert_eq!(restored.actor(), machine.actor());
-    assert!(is_equal(restored.document(), machine.document()));
-    assert_ne!(restore(&[], 2).actor(), machine.actor(), "others may know changes that an empty store lacks");
+    let mut driver = changed_node();
+    let (actor, document) = (driver.node(1).actor(), copy(driver.node(1).document()));
+    driver.restart(1);
+    assert_eq!(driver.node(1).actor(), actor);
+    assert!(is_equal(driver.node(1).document(), &document));
+    assert_ne!(new_node(2).actor(), actor, "others may know changes that an empty store lacks");
 }
 
 #[test]
 fn checkpoint_replaces_earlier_records() {
-    let mut machine = new_node(1, 1);
-    for command in [Command::Count(3), Command::Insert(9)] {
-        assert_eq!(run_command(&mut machine, command).1, Ok(()));
-    }
-    machine.checkpoint(Instant::default());
-    let (record, _) = save(&mut machine);
-    assert!(record.is_checkpoint);
-    let mut bytes = Vec::new();
-    Node::encode_record(&record, &mut bytes).expect("a vector has room");
-    assert!(is_equal(restore(&[bytes], 2).document(), machine.document()));
+    let mut driver = changed_node();
+    let document = copy(driver.node(1).document());
+    driver.act(1, |machine, now| machine.checkpoint(now));
+    assert_eq!(driver.host(1).disk.records().len(), 1);
+    driver.restart(1);
+    assert!(is_equal(driver.node(1).document(), &document));
 }
 
 #[test]
 fn refused_command_needs_no_record_and_is_returned_if_the_queue_is_full() {
-    let mut machine = new_node(1, 1);
+    let mut machine = new_node(1);
     let commands = [1, 2, 3, 4, 5].map(Command::Decrement);
     let tickets = commands.map(|command| machine.request(Instant::default(), command));
     assert_eq!(tickets, [Ok(1), Ok(2), Ok(3), Ok(4), Err(Busy(Command::Decrement(5)))]);
@@ -309,7 +296,7 @@ fn refused_command_needs_no_record_and_is_returned_if_the_queue_is_full() {
 
 #[test]
 fn message_of_a_stranger_is_dropped_and_counted() {
-    let mut machine = new_node(1, 1);
+    let mut machine = new_node(1);
     machine.handle(
         Instant::default(),
         Input::Message { from: node(9), message: Message::Digest(Default::default()) },
@@ -327,39 +314,36 @@ fn encoding_is_stable() {
         Command::Count(-4),
         Command::Increment(5),
         Command::Transfer(actor(2), 2),
-        Command::Insert(6),
+        Command::SetOnline { node: node(6), is_online: true },
     ];
     commands.into_iter().for_each(|command| state.apply(actor(1), command).expect("room"));
     let count = [2, 1, 1, 0, 3, 1, 1, 1, 4, 0];
     let quota = [2, 1, 1, 0, 5, 1, 1, 2, 2, 1, 2, 0];
-    let names = [1, 1, 1, 1, 6, 1, 1, 1, 1, 0, 0];
-    let delta = [&count[..], &quota, &names].concat();
+    let online = [1, 1, 1, 1, 6, 1, 1, 1, 1, 0, 0];
+    let delta = [&count[..], &quota, &online].concat();
     let versions = [1, 1, 1, 7, 0, 1, 1, 1, 7, 0, 1, 1, 1, 1, 0];
 
-    let encoded = |message: &Message<Stock<Inline>>| {
-        let mut bytes = Vec::new();
-        Node::encode_message(message, &mut bytes).expect("a vector has room");
+    let bytes_of = |message: &Message<Stock<Inline>>| {
+        let bytes = encoded(|sink| Node::encode_message(message, sink));
         let decoded = Node::decode_message(&bytes).expect("a message");
-        let mut again = Vec::new();
-        Node::encode_message(&decoded, &mut again).expect("a vector has room");
-        assert_eq!(again, bytes);
+        assert_eq!(encoded(|sink| Node::encode_message(&decoded, sink)), bytes);
         bytes
     };
-    assert_eq!(encoded(&Message::Digest(state.versions())), [&[0][..], &versions].concat());
+    assert_eq!(bytes_of(&Message::Digest(state.versions())), [&[0][..], &versions].concat());
     let changes = Message::Changes { delta: copy(&state), versions: Some(state.versions()) };
-    assert_eq!(encoded(&changes), [&[1][..], &delta, &[1], &versions].concat());
-    assert_eq!(encoded(&Message::Survey { round: 9 }), [2, 9]);
+    assert_eq!(bytes_of(&changes), [&[1][..], &delta, &[1], &versions].concat());
+    assert_eq!(bytes_of(&Message::Survey { round: 9 }), [2, 9]);
     let mut document = copy(&state);
     document.quota.retire(actor(1)).expect("room");
     let hash = [187, 188, 186, 250, 230, 218, 204, 161, 97];
     assert_eq!(
-        encoded(&Message::Digest(document.versions())),
+        bytes_of(&Message::Digest(document.versions())),
         [&[0], &versions[..5], &[0], &hash, &versions[10..]].concat()
     );
     let report = Message::Report { round: 9, incarnation: 8, document };
-    assert_eq!(encoded(&report), [&[3, 9, 8][..], &count, &quota[..11], &[1, 1, 1], &names].concat());
+    assert_eq!(bytes_of(&report), [&[3, 9, 8][..], &count, &quota[..11], &[1, 1, 1], &online].concat());
 
-    let (mut record, whole) = (Vec::new(), Record { incarnation: 300, is_checkpoint: true, delta: state });
-    Node::encode_record(&whole, &mut record).expect("a vector has room");
+    let whole = Record { incarnation: 300, is_checkpoint: true, delta: state };
+    let record = encoded(|sink| Node::encode_record(&whole, sink));
     assert_eq!(record, [&[1, 0xAC, 2, 1][..], &delta].concat());
 }

@@ -3,7 +3,7 @@
 
 mod stock;
 
-pub use stock::{Command, Stock};
+pub use stock::Command;
 
 use crate::checks::timeouts::check_deadline;
 use quorate::crdt::{Actor, Document, Event, Message, Record, Replica, SpendError};
@@ -14,12 +14,17 @@ use quorate_sim::{
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
-use stock::{OnlineSet, SHARED};
+use stock::OnlineSet;
 
 /// Limits of the simulated machine.
 pub type Space = Heap<9, 1, 1, 8>;
+/// The simulated document.
+pub type Stock = stock::Stock<Space>;
 /// The simulated machine.
 pub type Machine = Replica<Stock, Space>;
+
+/// Elements of the set that belong to no node.
+const SHARED: [NodeId; 2] = [NodeId::new(100), NodeId::new(101)];
 
 paths! {
     /// Rare paths that the tests must reach.
@@ -73,7 +78,7 @@ struct History {
     written: VecDeque<OwnVersions>,
     durable: OwnVersions,
     /// The set in its records. The versions of a single delta leave out the elements that it does not repeat.
-    online: OnlineSet,
+    online: OnlineSet<Space>,
 }
 
 /// The addition of a shared element, which no removal can have seen.
@@ -151,7 +156,7 @@ impl Clients {
                     Command::Count(change) => count.add(change.into(), is_certain && is_up),
                     Command::Increment(amount) => quota.add(amount.into(), is_certain && is_up),
                     Command::Decrement(amount) => quota.add(-i64::from(amount), is_certain && is_up),
-                    Command::Share(_) | Command::SetOnline { .. } => {}
+                    Command::Transfer(..) | Command::Share(_) | Command::SetOnline { .. } => {}
                 }
             }
             let is_presence = |(command, _): &&(Command, bool)| matches!(command, Command::SetOnline { node: of, .. } if of == node);
@@ -301,7 +306,7 @@ impl Workload<Machine> for Clients {
         self.additions.values_mut().filter(is_ended).for_each(|addition| addition.is_complete = true);
         match (event.reply, command) {
             (Ok(()), Command::Decrement(amount)) => self.greatest_quota -= i64::from(amount),
-            (Ok(()), Command::Share(_)) => self.hit(Path::Transferred),
+            (Ok(()), Command::Transfer(..) | Command::Share(_)) => self.hit(Path::Transferred),
             (Ok(()), Command::Count(_) | Command::Increment(_) | Command::SetOnline { .. }) => {}
             (Err(SpendError::InsufficientPermissions { .. }), _) => {
                 self.hit(Path::Insufficient);

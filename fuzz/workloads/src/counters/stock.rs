@@ -1,22 +1,25 @@
-//! The document: a counter, a quota, and the nodes that are online.
+//! The document: a counter, a quota, and the nodes that are online. `core/tests/crdt.rs` uses it too.
 
-use super::Space;
-use quorate::NodeId;
 use quorate::crdt::{Actor, BoundedCounter, Document, Full, OrSet, PnCounter, SpendError, Versions};
+use quorate::{NodeId, Space};
 use serde::{Deserialize, Serialize};
 
-/// Elements of the set that belong to no node.
-pub(super) const SHARED: [NodeId; 2] = [NodeId::new(100), NodeId::new(101)];
-
 /// Nine nodes can each have added their own element and the shared ones.
-pub(super) type OnlineSet = OrSet<NodeId, Space, 27>;
+pub(super) type OnlineSet<S> = OrSet<NodeId, S, 27>;
 
 /// A document with each type. The tables suffice for nine nodes.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Stock {
-    pub(super) count: PnCounter<Space, 18>,
-    pub(super) quota: BoundedCounter<Space, 99>,
-    pub(super) online: OnlineSet,
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(bound = "")]
+pub struct Stock<S: Space> {
+    pub(super) count: PnCounter<S, 18>,
+    pub(super) quota: BoundedCounter<S, 99>,
+    pub(super) online: OnlineSet<S>,
+}
+
+impl<S: Space> Default for Stock<S> {
+    fn default() -> Self {
+        Self { count: PnCounter::default(), quota: BoundedCounter::default(), online: OrSet::default() }
+    }
 }
 
 /// A command of a client.
@@ -28,6 +31,8 @@ pub enum Command {
     Increment(u8),
     /// Spends a part of the quota.
     Decrement(u8),
+    /// Gives this number of permissions to another node.
+    Transfer(Actor, u8),
     /// Gives half of the own permissions to another node.
     Share(Actor),
     /// Adds the node to the set, or removes it.
@@ -39,8 +44,8 @@ pub enum Command {
     },
 }
 
-impl Document for Stock {
-    type Versions = (Versions<Space>, Versions<Space>, Versions<Space>);
+impl<S: Space> Document for Stock<S> {
+    type Versions = (Versions<S>, Versions<S>, Versions<S>);
     type Command = Command;
     type Reply = Result<(), SpendError>;
 
@@ -50,6 +55,7 @@ impl Document for Stock {
             Command::Count(change) => self.count.decrement(actor, u32::from(change.unsigned_abs()))?,
             Command::Increment(amount) => self.quota.increment(actor, amount.into())?,
             Command::Decrement(amount) => self.quota.decrement(actor, amount.into())?,
+            Command::Transfer(to, amount) => self.quota.transfer(actor, to, amount.into())?,
             Command::Share(to) => self.quota.transfer(actor, to, self.quota.permissions(actor) as u32 / 2)?,
             Command::SetOnline { node, is_online: true } => self.online.insert(actor, node)?,
             Command::SetOnline { node, is_online: false } => _ = self.online.remove(actor, &node)?,
