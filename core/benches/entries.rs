@@ -11,11 +11,11 @@
 //!
 //! `heap+` is `heap` in a program that calls `poll` at a second place. The compiler then inlines less.
 
+mod callgrind;
 mod cluster;
 
 use cluster::{BATCH_SIZES, Cluster, FixedCluster, HeapCluster, NODES, PAYLOAD};
 use quorate::{Command, Machine, Space, space::Heap};
-use std::process;
 use std::sync::Arc;
 
 /// [`HeapCluster`], but a type of its own, so that only its `poll` has a second caller.
@@ -37,22 +37,9 @@ fn replicate(space: &str, batch_size: u64, count: u64) {
     }
 }
 
-/// Instructions of a separate process that replicates `count` entries.
-fn count_instructions(space: &str, batch_size: u64, count: u64) -> Option<u64> {
-    let valgrind = process::Command::new("valgrind")
-        .args(["--tool=callgrind", "--callgrind-out-file=/dev/null"])
-        .arg(std::env::current_exe().ok()?)
-        .args(["run", space, &batch_size.to_string(), &count.to_string()])
-        .output()
-        .ok()?;
-    let stderr = String::from_utf8_lossy(&valgrind.stderr).into_owned();
-    stderr.split("Collected :").nth(1)?.split_whitespace().next()?.parse().ok()
-}
-
 fn instructions_per_entry(space: &str, batch_size: u64) -> Option<u64> {
     let count = 2048_u64.next_multiple_of(batch_size);
-    let base = count_instructions(space, batch_size, count)?;
-    Some((count_instructions(space, batch_size, 2 * count)? - base) / count)
+    callgrind::instructions_each(&[space, &batch_size.to_string()], count)
 }
 
 fn check_instructions() {

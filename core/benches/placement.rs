@@ -6,13 +6,14 @@
 //! of each counts, because other load on the machine only adds time. Valgrind's callgrind counts instructions
 //! if it is installed: the difference between two runs with different numbers of look-ups.
 
+mod callgrind;
+
 use quorate::placement::{Balancer, BoundedRing, Partition, Policy, Rendezvous, Ring};
 use quorate::space::{Fixed, Heap};
 use std::collections::hash_map::DefaultHasher;
 use std::hash::{Hash, Hasher};
 use std::hint::black_box;
 use std::num::NonZeroU32;
-use std::process;
 use std::time::{Duration, Instant};
 
 const NODES: usize = 100;
@@ -98,18 +99,6 @@ fn rendezvous(name: &'static str, count: u64) -> Candidate {
     candidate(name, move |key| Rendezvous::of(&nodes).owner_of(&key.to_le_bytes()).expect("a node"))
 }
 
-/// Counts the instructions of a separate process.
-fn instructions(name: &str, count: u64) -> Option<u64> {
-    let valgrind = process::Command::new("valgrind")
-        .args(["--tool=callgrind", "--callgrind-out-file=/dev/null"])
-        .arg(std::env::current_exe().ok()?)
-        .args(["run", name, &count.to_string()])
-        .output()
-        .ok()?;
-    let output = String::from_utf8_lossy(&valgrind.stderr).into_owned();
-    output.split("Collected :").nth(1)?.split_whitespace().next()?.parse().ok()
-}
-
 fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let mut candidates = candidates();
@@ -131,8 +120,8 @@ fn main() {
     }
     println!("{NODES} nodes, {WEIGHT} points each        nanoseconds  of the first  instructions");
     for ((name, _), nanos) in candidates.iter().zip(&best) {
-        let counted = instructions(name, 20_000).zip(instructions(name, 40_000));
-        let counted = counted.map_or("-".into(), |(few, many)| ((many - few) / 20_000).to_string());
+        let counted = callgrind::instructions_each(&[name], 20_000);
+        let counted = counted.map_or("-".into(), |each| each.to_string());
         println!("{name:30} {nanos:>12.1} {:>13.2} {counted:>13}", nanos / best[0]);
     }
 }

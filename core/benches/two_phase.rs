@@ -6,6 +6,8 @@
 //! Instructions are counted with valgrind's callgrind, if it is installed, as the difference between two runs
 //! of different length. The count includes all four nodes, the network and the allocator.
 
+mod callgrind;
+
 use quorate::space::{Fixed, Heap};
 use quorate::two_phase::{Config, Coordinator, Participant, Transaction, coordinator, participant};
 use quorate::{Input, Instant, Machine, NodeId, Output, Pending, Space};
@@ -123,18 +125,6 @@ impl<S: Space> Nodes<S> {
     }
 }
 
-/// Instructions of a separate process that commits `count` transactions.
-fn instructions(space: &str, window: u64, count: u64) -> Option<u64> {
-    let valgrind = std::process::Command::new("valgrind")
-        .args(["--tool=callgrind", "--callgrind-out-file=/dev/null"])
-        .arg(std::env::current_exe().ok()?)
-        .args(["run", space, &window.to_string(), &count.to_string()])
-        .output()
-        .ok()?;
-    let stderr = String::from_utf8_lossy(&valgrind.stderr).into_owned();
-    stderr.split("Collected :").nth(1)?.split_whitespace().next()?.parse().ok()
-}
-
 fn measure<S: Space>(name: &str, window: u64) {
     let count = 4_096;
     let mut nodes = Nodes::<S>::new();
@@ -145,8 +135,8 @@ fn measure<S: Space>(name: &str, window: u64) {
     nodes.commit(window, count);
     let nanos = start.elapsed().as_nanos() as f64 / count as f64;
     let each = |number: u64| number as f64 / count as f64;
-    let counted = instructions(name, window, count).zip(instructions(name, window, 2 * count));
-    let counted = counted.map_or("-".into(), |(few, many)| ((many - few) / count).to_string());
+    let counted = callgrind::instructions_each(&[name, &window.to_string()], count);
+    let counted = counted.map_or("-".into(), |each| each.to_string());
     println!(
         "{name:6} {window:7} {counted:>13} {:>9.2} {:>6.2} {:>12.2} {nanos:>12.0}",
         each(nodes.messages - messages) / 2.0,

@@ -1,36 +1,26 @@
 //! Memory, processor time and traffic of 10,000 idle groups of the server, on three nodes in one thread with
 //! an in-memory network and no storage.
 
+mod cluster;
+
+use cluster::{Buffers, Cluster, NODES};
 use quorate::multi_raft::{MultiRaft, Request, Settings};
 use quorate::raft::Config;
 use quorate::replicated;
 use quorate::space::Heap;
-use quorate::{DurableMachine, GroupId, Input, Instant, Machine, NodeId, Output, Replicated, StoredState};
+use quorate::{GroupId, Input, Machine, Replicated};
 use quorate_kv::keyspace::{Command, WriteOperation};
 use quorate_kv::service::{self, Service};
-use std::collections::VecDeque;
 use std::time::Duration;
 
 type Member = Replicated<Service, Heap<8, 65_536>, 64, 1024>;
 type Node = MultiRaft<Member>;
 
 const GROUPS: u64 = 10_000;
-const NODES: [NodeId; 3] = [NodeId::new(1), NodeId::new(2), NodeId::new(3)];
 
-/// Three nodes with all groups, and the encoded messages between them.
-struct Cluster {
-    nodes: Vec<Node>,
-    in_flight: VecDeque<(NodeId, NodeId, Vec<u8>)>,
-    now: Instant,
-    messages: u64,
-    bytes: u64,
-    wake_count: u64,
-}
-
-impl Cluster {
+impl Cluster<Node> {
     fn new() -> Self {
-        let now = Instant::from_micros(1);
-        let settings = |id| {
+        Self::start(|id| {
             let of = |number: u64| {
                 let mut config = Config::new(id, &NODES);
                 // Each node leads a third of the groups, because the others wait longer before an election.
@@ -40,71 +30,29 @@ impl Cluster {
                 (GroupId::new(number), replicated::Settings::with_raft(config))
             };
             Settings::new((0..GROUPS).map(of))
-        };
-        let stored = || StoredState { records: std::iter::empty(), snapshots: &[] };
-        let node =
-            |id: NodeId| Node::restore(&settings(id), id.get(), now, stored()).expect("they make sense");
-        let nodes = NODES.map(node).into();
-        Self { nodes, in_flight: VecDeque::new(), now, messages: 0, bytes: 0, wake_count: 0 }
+        })
     }
 
-    fn drain(&mut self, at: usize) {
-        loop {
-            let mut receipts = Vec::new();
-            while let Some(output) = self.nodes[at].poll() {
-                match output {
-                    Output::Save(write) => {
-                        receipts.extend(write.commit(|_record| Ok::<_, ()>(())));
-                    }
-                    Output::Send { to, message } => {
-                        let mut bytes = Vec::new();
-                        Node::encode_message(&message, &mut bytes).expect("a vector is never full");
-                        self.messages += 1;
-                        self.bytes += bytes.len() as u64;
-                        self.in_flight.push_back((NODES[at], to, bytes));
-                    }
-                    Output::Event(_) => {}
-                }
-            }
-            if receipts.is_empty() {
-                return;
-            }
-            for receipt in receipts {
-                self.nodes[at].handle(self.now, Input::Saved(receipt));
-            }
-        }
-    }
-
-    fn deliver_all(&mut self) {
-        while let Some((from, to, bytes)) = self.in_flight.pop_front() {
-            let message = Node::decode_message(&bytes).expect("what is sent can be read");
-            let at = to.get() as usize - 1;
-            self.nodes[at].handle(self.now, Input::Message { from, message });
-            self.drain(at);
-        }
-    }
-
-    fn advance(&mut self, duration: Duration) {
-        let end = self.now.after(duration);
-        for at in 0..self.nodes.len() {
-            self.drain(at);
-        }
-        self.deliver_all();
+    /// Lets time pass, and returns the number of wake-ups.
+    fn advance(&mut self, duration: Duration) -> u64 {
+        let (end, mut wake_count) = (self.now.after(duration), 0);
+        (0..NODES.len()).for_each(|at| self.run(at));
         while let Some(next) =
             self.nodes.iter().filter_map(Machine::deadline).min().filter(|&next| next <= end)
         {
             self.now = self.now.max(next);
             for at in 0..self.nodes.len() {
                 if self.nodes[at].deadline().is_some_and(|deadline| deadline <= self.now) {
-                    self.wake_count += 1;
+                    wake_count += 1;
                     self.nodes[at].handle(self.now, Input::Wake);
-                    self.drain(at);
+                    self.run(at);
                 }
             }
-            self.deliver_all();
         }
         self.now = end;
-        self.in_flight.shrink_to_fit();
+        // Only the memory of the nodes counts.
+        self.buffers = Buffers::default();
+        wake_count
     }
 
     /// Writes a key in each group.
@@ -135,15 +83,15 @@ fn measure_memory(name: &str, work: impl FnOnce()) -> f64 {
 }
 
 /// Measures the cost of a period without requests.
-fn measure_idle(cluster: &mut Cluster, name: &str, duration: Duration) {
-    (cluster.wake_count, cluster.messages, cluster.bytes) = (0, 0, 0);
+fn measure_idle(cluster: &mut Cluster<Node>, name: &str, duration: Duration) {
+    (cluster.messages, cluster.bytes) = (0, 0);
     let begin = std::time::Instant::now();
-    cluster.advance(duration);
+    let wake_count = cluster.advance(duration);
     let took = begin.elapsed();
     let per = |count: f64| count / duration.as_secs_f64() / NODES.len() as f64;
     println!(
         "{:>12.1} wakes, {:.1} messages, {:.0} bytes sent and {:.6} s of a processor each second on each node, {name}",
-        per(cluster.wake_count as f64),
+        per(wake_count as f64),
         per(cluster.messages as f64),
         per(cluster.bytes as f64),
         per(took.as_secs_f64()),
@@ -155,7 +103,7 @@ fn main() {
     let mut cluster = None;
     let new = measure_memory("new", || cluster = Some(Cluster::new()));
     let mut cluster = cluster.expect("it was made");
-    let led = measure_memory("with a leader, at rest", || cluster.advance(Duration::from_secs(5)));
+    let led = measure_memory("with a leader, at rest", || _ = cluster.advance(Duration::from_secs(5)));
     cluster.assert_quiescent();
     let written = measure_memory("with a key and a session", || cluster.write());
     cluster.assert_quiescent();
