@@ -7,6 +7,7 @@ use quorate::space::Heap;
 use quorate::{ClusterConfig, DurableMachine, Index, Instant, NodeId, Position, Term};
 use quorate_sim::{
     At, BrokenInvariant, Check, Coverage, NodeView, SimRng, SubmitResult, Workload, WorkloadContext, ensure,
+    node_index,
 };
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -383,8 +384,4 @@ impl<M: ReplicatedLog> Workload<M> for Clients {
         let label = if machine.is_leader() { "Leader" } else { "Follower" };
         NodeView::labelled(label).parts("", machine)
     }
-}
-
-const fn node_index(node: NodeId) -> usize {
-    node.get() as usize - 1
 }

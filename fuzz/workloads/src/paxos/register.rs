@@ -16,7 +16,7 @@ use quorate::paxos::synod::Ballot;
 use quorate::space::Heap;
 use quorate::{DurableMachine, Instant, NodeId, RecordKind};
 use quorate_sim::{
-    At, BrokenInvariant, Check, Coverage, SimRng, SubmitResult, Workload, WorkloadContext, ensure,
+    At, BrokenInvariant, Check, Coverage, SimRng, SubmitResult, Workload, WorkloadContext, ensure, node_index,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -451,8 +451,4 @@ impl Workload<Machine> for Clients {
     fn coverage(&self) -> Coverage {
         self.coverage.clone()
     }
-}
-
-const fn node_index(node: NodeId) -> usize {
-    node.get() as usize - 1
 }

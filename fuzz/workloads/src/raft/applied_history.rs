@@ -1,10 +1,9 @@
 //! The state that the workload replicates: a chain of hashes over the applied entries.
 
-use super::workload::node_index;
 use quorate::raft::{Content, Entry};
 use quorate::{Index, NodeId, Position, SnapshotId, Term};
 use quorate_sim::internals::Trace;
-use quorate_sim::{BrokenInvariant, Check, ensure};
+use quorate_sim::{BrokenInvariant, Check, ensure, node_index};
 
 /// The applied entry at an index, and a hash of all entries up to it.
 #[derive(Clone, Copy, Debug, Hash)]

@@ -1,9 +1,9 @@
 //! Checks the results of proposals and reads.
 
-use super::workload::{COMPACTION_TIMER, Machine, Path, Proposals, node_index};
+use super::workload::{COMPACTION_TIMER, Machine, Path, Proposals};
 use quorate::raft::{Content, Event, ReadTicket, Role};
 use quorate::{Index, NodeId, Position};
-use quorate_sim::{At, Check, WorkloadContext, ensure};
+use quorate_sim::{At, Check, WorkloadContext, ensure, node_index};
 use std::time::Duration;
 
 impl Proposals {

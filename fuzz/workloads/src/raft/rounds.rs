@@ -3,10 +3,9 @@
 //! A read without this confirmation is stale only in rare schedules. The heartbeat rounds show it in all.
 //! A lease may replace the confirmation, but only while no later term has a leader.
 
-use super::workload::node_index;
 use quorate::raft::{Message, ReadTicket, Round};
 use quorate::{NodeId, Term};
-use quorate_sim::{At, BrokenInvariant, ensure};
+use quorate_sim::{At, BrokenInvariant, ensure, node_index};
 use std::collections::VecDeque;
 
 /// Orders the heartbeat rounds of all leaders.

@@ -1,11 +1,11 @@
 //! Checks the timers of Raft: elections start neither early nor late, a leader without a quorum steps down, and
 //! one that makes progress does not.
 
-use super::workload::{Machine, node_index};
+use super::workload::Machine;
 use crate::checks::timeouts::{RunningTime, check_deadline};
 use quorate::raft::{Campaign, Message, Role};
 use quorate::{Index, Instant, Machine as _, NodeId, Term};
-use quorate_sim::{At, Check, ensure};
+use quorate_sim::{At, Check, ensure, node_index};
 use std::time::Duration;
 
 /// Time that late wake-ups and pauses may add to the running time of a leader.

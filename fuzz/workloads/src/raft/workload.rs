@@ -16,7 +16,7 @@ use quorate::space::Heap;
 use quorate::{DurableMachine, Index, Instant, NodeId, Position, Raft, Rng, SnapshotId};
 use quorate_sim::{
     At, BrokenInvariant, Check, Coverage, Health, Leases, NodeView, SubmitResult, Workload, WorkloadContext,
-    ensure,
+    ensure, node_index,
 };
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -456,8 +456,4 @@ impl Workload<Machine> for Proposals {
             self.propose(node, context);
         }
     }
-}
-
-pub(super) const fn node_index(node: NodeId) -> usize {
-    node.get() as usize - 1
 }

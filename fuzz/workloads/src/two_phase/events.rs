@@ -3,12 +3,12 @@
 use super::accounts::AccountSteps;
 use super::path::Path;
 use super::transactions::TransactionHistory;
-use super::workload::{DeferredTask, IssuedRequest, Machine, Transfers, node_index};
+use super::workload::{DeferredTask, IssuedRequest, Machine, Transfers};
 use quorate::two_phase::ByRole;
 use quorate::two_phase::coordinator::{self, AbortReason, Outcome};
 use quorate::two_phase::participant::{self, Request};
 use quorate::{TxId, TxTimestamp};
-use quorate_sim::{At, Check, WorkloadContext, ensure};
+use quorate_sim::{At, Check, WorkloadContext, ensure, node_index};
 use std::time::Duration;
 
 impl Transfers {

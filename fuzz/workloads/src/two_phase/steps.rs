@@ -4,13 +4,12 @@
 mod behaviour;
 
 use super::accounts::AccountSteps;
-use super::workload::node_index;
 use behaviour::{Behaviour, Marks};
 use quorate::two_phase::coordinator::{self, Outcome};
 use quorate::two_phase::participant::{self, Request};
 use quorate::two_phase::{ByRole, Message, PrepareId, Record, Vote};
 use quorate::{NodeId, TxId};
-use quorate_sim::{BrokenInvariant, Check};
+use quorate_sim::{BrokenInvariant, Check, node_index};
 use quorate_specification::two_phase::{self as specification, Participant, Phase, Step, TwoPhase, Work};
 use std::collections::{BTreeMap, VecDeque};
 

@@ -14,6 +14,7 @@ use quorate::two_phase::{ByRole, Config, Message, Node, Record, Vote};
 use quorate::{DurableMachine, Instant, NodeId, TxId, TxTimestamp};
 use quorate_sim::{
     At, BrokenInvariant, Check, Coverage, NodeView, SimRng, SubmitResult, Workload, WorkloadContext, ensure,
+    node_index,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -80,10 +81,6 @@ pub struct Transfers {
     /// A coordinator that has ended a transaction, until the simulator asks for it.
     critical_node: Option<NodeId>,
     pub(super) coverage: Coverage,
-}
-
-pub(super) const fn node_index(node: NodeId) -> usize {
-    node.get() as usize - 1
 }
 
 impl Transfers {

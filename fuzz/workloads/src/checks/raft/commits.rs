@@ -1,8 +1,8 @@
 //! Checks of committed entries: they are the same on all nodes, and never change.
 
-use super::history::{History, log_offset, node_index};
+use super::history::{History, log_offset};
 use quorate::Index;
-use quorate_sim::{At, BrokenInvariant, Check, ensure};
+use quorate_sim::{At, BrokenInvariant, Check, ensure, node_index};
 
 impl History {
     /// A node reports that its log is committed up to `commit`.

@@ -1,9 +1,9 @@
 //! The members of a group, as the entries of its log define them (Raft 6), and the invariants of their changes.
 
-use super::history::{History, node_index};
+use super::history::History;
 use quorate::raft::{Content, Member, MemberRole, MembershipChange, Role, Status};
 use quorate::{Index, NodeId, Position};
-use quorate_sim::{At, Check, ensure};
+use quorate_sim::{At, Check, ensure, node_index};
 
 /// The members after an entry, with one bit for each node. The simulator derives them with rules of its own, and
 /// compares them with what the machines believe.

@@ -12,7 +12,7 @@ use super::replayed_log::{EntryHasher, LoggedEntry, ReplayedDisk};
 use super::steps::specification;
 use quorate::raft::{Content, Entry, Message, Record, Role, Status};
 use quorate::{Batch, Index, NodeId, Position, Term};
-use quorate_sim::{At, BrokenInvariant, Check, ensure};
+use quorate_sim::{At, BrokenInvariant, Check, ensure, node_index};
 use quorate_specification::Conformance;
 use quorate_specification::raft::Raft;
 use serde::Serialize;
@@ -423,10 +423,6 @@ impl History {
         }
         self.take_applied(at.node, status.applied)
     }
-}
-
-pub(super) const fn node_index(node: NodeId) -> usize {
-    node.get() as usize - 1
 }
 
 pub(super) fn log_offset(index: Index) -> Option<usize> {

@@ -2,11 +2,11 @@
 //!
 //! No output shows the moment at which a leader counts. That step is taken when its commit index first shows.
 
-use super::history::{History, node_index};
+use super::history::History;
 use crate::checks::refusal;
 use quorate::raft::{Campaign, Content, MembershipChange, Message};
 use quorate::{Index, NodeId, Position};
-use quorate_sim::Check;
+use quorate_sim::{Check, node_index};
 use quorate_specification::Conformance;
 use quorate_specification::raft::{Constants, Kind, Log, Raft, Step};
 

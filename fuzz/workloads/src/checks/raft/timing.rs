@@ -1,10 +1,9 @@
 //! Checks the timing of one Raft group against the health of its nodes: nothing happens too early or too late.
 
-use super::history::node_index;
 use crate::checks::timeouts::RunningTime;
 use quorate::raft::{Config, FollowerStatus, Role, Stall, Status};
 use quorate::{Application, Index, Instant, NodeId, Replicated, Space, Term};
-use quorate_sim::{At, Availability, Check, Health, ensure};
+use quorate_sim::{At, Availability, Check, Health, ensure, node_index};
 use std::time::Duration;
 
 /// After this time no sample of an earlier fault counts: the longest election timeout, and the decay of the
