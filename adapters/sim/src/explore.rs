@@ -111,10 +111,12 @@ pub enum RequestKind {
     Transfer,
     /// A node of `cluster` restarts with an empty disk.
     LoseDisk,
+    /// A request that only one workload has, under a name of its choice.
+    Other(&'static str),
 }
 
 impl RequestKind {
-    /// All kinds, each with its name on the command line.
+    /// The kinds that the command line accepts, each with its name.
     pub const NAMED: [(&str, Self); 9] = [
         ("write", Self::Write),
         ("read", Self::Read),

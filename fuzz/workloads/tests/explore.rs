@@ -43,6 +43,32 @@ fn no_schedule_violates_an_invariant() {
     assert_holds("register", Bounds { nodes: 2, timeouts: 1, requests: &[RequestKind::Write; 2], ..BOUNDS });
 }
 
+#[test]
+fn no_schedule_with_read_only_participants_violates_an_invariant() {
+    use RequestKind::{Other, Read};
+    for request in [Read, Other("one-reader"), Other("one-writer")] {
+        assert_holds("commit", Bounds { requests: &[request], restarts: 1, ..BOUNDS });
+        assert_holds("commit", Bounds { requests: &[request], duplicates: true, ..BOUNDS });
+    }
+}
+
+/// The only participant is the coordinator's node, or the other one of two.
+#[test]
+fn no_schedule_of_a_one_phase_commit_violates_an_invariant() {
+    use RequestKind::{Other, Read, Write};
+    let local = [Write, Read, Other("vote-no")].map(|request| (1, request));
+    let remote = ["remote-write", "remote-read", "remote-vote-no"].map(|name| (2, Other(name)));
+    for (nodes, request) in local.into_iter().chain(remote) {
+        let bounds = Bounds { nodes, requests: &[request], ..BOUNDS };
+        assert_holds("commit", Bounds { timeouts: 2, restarts: 2, ..bounds });
+        let report =
+            search_machine("commit", Bounds { restarts: 1, duplicates: true, max_states: 2_000, ..bounds });
+        assert!(report.counterexample.is_none(), "{}", report.counterexample.unwrap());
+        // The other two searches with duplicates end at the limit of states.
+        assert!(report.is_complete || matches!(request, Other("remote-read" | "remote-vote-no")));
+    }
+}
+
 /// The first search finds a stale read without the rule `raft.read.own-term`, and the last one finds a lost entry without
 /// `raft.quorum.joint`.
 #[test]

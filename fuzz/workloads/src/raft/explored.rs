@@ -106,7 +106,8 @@ impl ExploredWorkload<Machine> for Proposals {
             | RequestKind::Promote
             | RequestKind::Remove
             | RequestKind::Replace
-            | RequestKind::LoseDisk => {
+            | RequestKind::LoseDisk
+            | RequestKind::Other(_) => {
                 return false;
             }
         }

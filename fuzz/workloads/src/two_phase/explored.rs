@@ -1,4 +1,4 @@
-//! The workload for searches: transactions over all nodes, whose applications need no locks.
+//! The workload for searches: transactions whose applications need no locks.
 
 use super::accounts::{AccountStep, AccountSteps};
 use super::steps::Steps;
@@ -12,6 +12,29 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 const HOUR: Duration = Duration::from_secs(60 * 60);
+
+/// The part of a node in a transaction, as the change of its balance.
+type Part = Option<i64>;
+
+const WRITES: Part = Some(1);
+const READS: Part = Some(0);
+const VOTES_NO: Part = Some(-1);
+const ABSENT: Part = None;
+
+const VOTE_NO: RequestKind = RequestKind::Other("vote-no");
+
+/// Each request with the part of the coordinator's node, and that of all other nodes, which stay symmetric. A
+/// transaction with one participant commits in one phase. The tag of a request is its index here.
+const REQUESTS: [(RequestKind, Part, Part); 8] = [
+    (RequestKind::Write, WRITES, WRITES),
+    (RequestKind::Read, READS, READS),
+    (VOTE_NO, VOTES_NO, WRITES),
+    (RequestKind::Other("one-reader"), READS, WRITES),
+    (RequestKind::Other("one-writer"), WRITES, READS),
+    (RequestKind::Other("remote-write"), ABSENT, WRITES),
+    (RequestKind::Other("remote-read"), ABSENT, READS),
+    (RequestKind::Other("remote-vote-no"), ABSENT, VOTES_NO),
+];
 
 /// Transactions that run at the same time. Each step has to be one of the specification.
 #[derive(Clone, Debug, Default, Hash)]
@@ -27,12 +50,13 @@ pub struct Transactions {
 }
 
 impl Transactions {
-    /// The participants of a transaction, which are all nodes. In every other transaction, the coordinator's node votes
-    /// no.
-    fn participants(number: u64, coordinator: NodeId, nodes: &[NodeId]) -> BTreeMap<NodeId, AccountSteps> {
-        let delta = |node| if number.is_multiple_of(2) && node == coordinator { -1 } else { 1 };
-        let steps = |node| AccountSteps(vec![AccountStep { account: 0, delta: delta(node) }]);
-        nodes.iter().map(|&node| (node, steps(node))).collect()
+    fn participants(&self, tag: u64, coordinator: NodeId) -> BTreeMap<NodeId, AccountSteps> {
+        let (_, own, others) = REQUESTS[tag as usize];
+        let participant = |&node| {
+            let delta = if node == coordinator { own } else { others }?;
+            Some((node, AccountSteps(vec![AccountStep { account: 0, delta }])))
+        };
+        self.nodes.iter().filter_map(participant).collect()
     }
 
     fn on_participant_event(
@@ -47,10 +71,12 @@ impl Transactions {
             Event::Prepare { tx, .. } if self.applied.contains(&(node, tx)) => {
                 submit(Request::Acknowledge(tx))
             }
-            Event::Prepare { tx, write_set, .. } if write_set.0.iter().all(|step| step.delta > 0) => {
+            Event::Prepare { tx, write_set, .. } if write_set.0.iter().all(|step| step.delta >= 0) => {
+                let vote =
+                    if write_set.writes() { Request::VotePrepared(tx) } else { Request::VoteReadOnly(tx) };
                 self.prepared.insert((node, tx));
-                self.steps.on_request(node, Request::VotePrepared(tx))?;
-                submit(Request::VotePrepared(tx));
+                self.steps.on_request(node, vote)?;
+                submit(vote);
             }
             Event::Prepare { tx, .. } => submit(Request::VoteAbort(tx)),
             Event::ReacquireLocks { tx, .. } => _ = self.prepared.insert((node, tx)),
@@ -88,7 +114,7 @@ impl Workload<Machine> for Transactions {
     fn on_submitted(
         &mut self,
         at: At,
-        number: u64,
+        tag: u64,
         answer: SubmitResult<Machine>,
         _: &mut WorkloadContext<Machine>,
     ) -> Check {
@@ -96,7 +122,7 @@ impl Workload<Machine> for Transactions {
             return Ok(());
         };
         self.has_ended.insert(tx, false);
-        self.steps.on_begun(tx, &Self::participants(number, at.node, &self.nodes))
+        self.steps.on_begun(tx, &self.participants(tag, at.node))
     }
 
     fn on_sent(&mut self, at: At, to: NodeId, message: &Message<'_, AccountSteps>) -> Check {
@@ -153,7 +179,7 @@ impl Workload<Machine> for Transactions {
     }
 
     fn ask(&mut self, node: NodeId, request: &str, context: &mut WorkloadContext<Machine>) {
-        self.submit(RequestKind::Write, if request == "commit" { 1 } else { 2 }, node, context);
+        self.submit(if request == "commit" { RequestKind::Write } else { VOTE_NO }, 1, node, context);
     }
 }
 
@@ -172,10 +198,13 @@ impl ExploredWorkload<Machine> for Transactions {
         node: NodeId,
         context: &mut WorkloadContext<Machine>,
     ) -> bool {
-        let transaction = Transaction::of(Self::participants(number, node, &self.nodes));
+        // Every other write aborts.
+        let kind = if kind == RequestKind::Write && number.is_multiple_of(2) { VOTE_NO } else { kind };
+        let Some(tag) = REQUESTS.iter().position(|(known, ..)| *known == kind) else { return false };
+        let transaction = Transaction::of(self.participants(tag as u64, node));
         let begin = coordinator::Request::Begin(transaction.expect("each node once"));
-        context.submit(node, number, ByRole::Coordinator(begin));
-        kind == RequestKind::Write
+        context.submit(node, tag as u64, ByRole::Coordinator(begin));
+        true
     }
 
     fn application_hash(&self, node: NodeId) -> u64 {

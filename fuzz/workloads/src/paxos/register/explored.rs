@@ -221,7 +221,8 @@ impl ExploredWorkload<ExploredMachine> for Changes {
             | RequestKind::Remove
             | RequestKind::Replace
             | RequestKind::Transfer
-            | RequestKind::LoseDisk => {
+            | RequestKind::LoseDisk
+            | RequestKind::Other(_) => {
                 return false;
             }
         };
