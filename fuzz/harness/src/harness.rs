@@ -1,7 +1,7 @@
 //! The peers and the clients of a machine that is built on Raft.
 
 use crate::Tape;
-use crate::driver::{Driver, Environment, Job};
+use crate::driver::{Driver, Environment, Job, encoded};
 use crate::generate::{self, FuzzApplication};
 use crate::peer;
 use quorate::codec::{encode, encode_batch};
@@ -9,8 +9,8 @@ use quorate::raft::{self, Config, Role, Status};
 use quorate::replicated::{self, Settings};
 use quorate::space::List;
 use quorate::{
-    DurableMachine, GroupId, NodeId, Position, Raft, Replicated, RestoreError, SnapshotId, SnapshotRequest,
-    Space,
+    DurableMachine, GroupId, NodeId, Position, Raft, Replicated, RestoreError, Snapshot, SnapshotId,
+    SnapshotRequest, Space,
 };
 use serde::Serialize;
 
@@ -24,6 +24,8 @@ pub trait FuzzMachine: DurableMachine {
         self.status_of(GroupId::default())
     }
     fn status_of(&self, group: GroupId) -> Status;
+    /// The contents of a snapshot that a group can load.
+    fn state_of(&self, group: GroupId) -> Vec<u8>;
     fn generate_request(tape: &mut Tape<'_>) -> Self::Request;
     /// Writes the prefix of a Raft message.
     fn put_envelope(group: GroupId, out: &mut Vec<u8>);
@@ -71,6 +73,10 @@ impl<S: Space> FuzzMachine for Raft<Bytes, S> {
         Raft::status(self)
     }
 
+    fn state_of(&self, _: GroupId) -> Vec<u8> {
+        (0..100).collect()
+    }
+
     fn generate_request(tape: &mut Tape<'_>) -> raft::Request<Bytes> {
         match tape.below(4) {
             0 => raft::Request::Read,
@@ -81,7 +87,7 @@ impl<S: Space> FuzzMachine for Raft<Bytes, S> {
     fn put_envelope(_: GroupId, _: &mut Vec<u8>) {}
 
     fn put_peer_message(&self, tape: &mut Tape<'_>, out: &mut Vec<u8>) {
-        peer::put_raft(tape, &self.status(), out, &mut Self::put_command);
+        peer::put_raft(self, GroupId::default(), tape, out);
     }
 
     fn put_command(tape: &mut Tape<'_>, out: &mut Vec<u8>) {
@@ -119,6 +125,10 @@ impl<A: FuzzApplication, S: Space, const SESSIONS: usize, const REPLIES: usize> 
         Self::status(self)
     }
 
+    fn state_of(&self, _: GroupId) -> Vec<u8> {
+        encoded(|sink| self.snapshot().write(sink))
+    }
+
     fn generate_request(tape: &mut Tape<'_>) -> replicated::Request<A> {
         generate::request(tape)
     }
@@ -129,11 +139,9 @@ impl<A: FuzzApplication, S: Space, const SESSIONS: usize, const REPLIES: usize> 
 
     fn put_peer_message(&self, tape: &mut Tape<'_>, out: &mut Vec<u8>) {
         if tape.byte() >= 32 {
-            out.push(0);
-            return peer::put_raft(tape, &self.status(), out, &mut Self::put_command);
+            return peer::put_raft(self, GroupId::default(), tape, out);
         }
-        let operations: Vec<_> = (0..tape.below(6)).map(|_| generate::operation::<A>(tape)).collect();
-        encode(&(1_u8, operations), out).expect("a vector is never full");
+        peer::put_forwarding::<A>(tape, &self.status(), out);
     }
 
     fn put_command(tape: &mut Tape<'_>, out: &mut Vec<u8>) {
@@ -184,7 +192,7 @@ impl<M: FuzzMachine> Environment<M> for RaftPeers {
                 if let Some(at) =
                     driver.machine.snapshot_at().filter(|_| tape.flag() && driver.jobs.is_empty())
                 {
-                    let bytes = vec![at.index.get() as u8; 100];
+                    let bytes = driver.machine.state_of(group);
                     let snapshot = SnapshotId::of(at, &bytes);
                     driver.disk.save_snapshot(snapshot, bytes);
                     driver.jobs.push_back(Job::Write(snapshot));
@@ -211,7 +219,7 @@ impl<M: FuzzMachine> Environment<M> for RaftPeers {
         M::put_event(event, transcript);
         self.open_requests -= usize::from(M::ends_request(event));
         if let Some(SnapshotRequest::Read { len, .. }) = M::snapshot_request(event) {
-            assert!(len <= 48, "a chunk fits into a message");
+            assert!(len <= peer::CHUNK_BYTES, "a chunk fits into a message");
         }
     }
 

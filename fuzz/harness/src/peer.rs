@@ -1,8 +1,18 @@
 //! Generates messages of faulty peers. Most of them refer to existing terms and log entries.
 
 use crate::Tape;
+use crate::generate::{self, FuzzApplication};
+use crate::harness::FuzzMachine;
 use quorate::codec::encode;
 use quorate::raft::Status;
+use quorate::{GroupId, Index, Position, SnapshotId, Term};
+
+/// The tags of Raft's messages, as in `docs/wire.md`. Those with entries and chunks are more frequent.
+const TAGS: [u8; 32] =
+    [0, 1, 2, 2, 2, 2, 3, 3, 4, 5, 6, 6, 7, 8, 9, 2, 0, 1, 2, 2, 2, 11, 3, 12, 4, 10, 6, 13, 7, 8, 9, 2];
+
+/// The size of a chunk in the spaces of all targets.
+pub const CHUNK_BYTES: usize = 48;
 
 /// A term, close to those that the machine compares it with.
 fn term(tape: &mut Tape<'_>, status: &Status) -> u64 {
@@ -14,23 +24,32 @@ fn index(tape: &mut Tape<'_>, status: &Status) -> u64 {
     tape.number_near(&[status.last.get(), status.commit.get(), status.applied.get(), 0])
 }
 
-fn position(tape: &mut Tape<'_>, status: &Status) -> (u64, u64) {
-    (term(tape, status), index(tape, status))
+fn position(tape: &mut Tape<'_>, status: &Status) -> Position {
+    Position { term: Term::new(term(tape, status)), index: Index::new(index(tape, status)) }
 }
 
-/// The position and the size of a snapshot. The size is mostly small.
-fn snapshot(tape: &mut Tape<'_>, status: &Status) -> ((u64, u64), u64) {
-    (position(tape, status), tape.number_near(&[40, 0, 100]))
+fn round(tape: &mut Tape<'_>) -> u64 {
+    tape.number_near(&[1, 2, 4])
 }
 
-/// Writes log entries as in a message or a record: their number, then each entry. `command` writes a
-/// command.
-pub fn put_entries(
-    tape: &mut Tape<'_>,
-    status: &Status,
-    out: &mut Vec<u8>,
-    command: &mut dyn FnMut(&mut Tape<'_>, &mut Vec<u8>),
-) {
+fn micros(tape: &mut Tape<'_>) -> u32 {
+    tape.number_near(&[0, 1_000, 1_000_000, u64::MAX]) as u32
+}
+
+/// A snapshot and an offset in it. Its size and its digest are mostly those of `state`.
+fn snapshot(tape: &mut Tape<'_>, status: &Status, state: &[u8]) -> (SnapshotId, u64) {
+    let valid = SnapshotId::of(position(tape, status), state);
+    let id = match tape.below(8) {
+        0..6 => valid,
+        6 => SnapshotId::new(valid.last_included, tape.number_near(&[valid.size_bytes, 0])),
+        _ => SnapshotId { digest: tape.number(), ..valid },
+    };
+    let offsets = Vec::from_iter((0..valid.size_bytes).step_by(CHUNK_BYTES).chain([id.size_bytes]));
+    (id, tape.number_near(&offsets))
+}
+
+/// Writes log entries as in a message or a record: their number, then each entry.
+pub fn put_entries<M: FuzzMachine>(tape: &mut Tape<'_>, status: &Status, out: &mut Vec<u8>) {
     let count = tape.below(8) as u64;
     encode(&count, out).expect("a vector is never full");
     for _ in 0..count {
@@ -39,45 +58,113 @@ pub fn put_entries(
             out.push(0);
         } else {
             out.push(1);
-            command(tape, out);
+            M::put_command(tape, out);
         }
     }
 }
 
-/// Writes a Raft message of any kind for a machine with this status.
-pub fn put_raft(
-    tape: &mut Tape<'_>,
-    status: &Status,
-    out: &mut Vec<u8>,
-    command: &mut dyn FnMut(&mut Tape<'_>, &mut Vec<u8>),
-) {
-    // Messages with entries are more frequent.
-    let tag = tape.choose(&[0, 1, 2, 2, 2, 2, 3, 3, 4, 5, 6, 6, 7, 8, 9, 2_u8]);
-    out.push(tag);
-    let at = term(tape, status);
+/// Writes a Raft message of any kind for a group of a machine.
+pub fn put_raft<M: FuzzMachine>(machine: &M, group: GroupId, tape: &mut Tape<'_>, out: &mut Vec<u8>) {
+    let (tag, status) = (tape.choose(&TAGS), &machine.status_of(group));
+    M::put_envelope(group, out);
+    encode(&(tag, term(tape, status)), out).expect("a vector is never full");
     let done = match tag {
-        0 => encode(&(at, position(tape, status), tape.flag()), out),
-        1 => encode(&(at, tape.flag(), tape.flag()), out),
-        2 => encode(
-            &(at, position(tape, status), index(tape, status), tape.number_near(&[1, 2, 4]), tape.flag()),
+        0 => encode(&(position(tape, status), tape.choose(&[0, 1, 2, 1_u8])), out),
+        1 => encode(&(tape.flag(), tape.flag()), out),
+        2 => encode(&(position(tape, status), index(tape, status), round(tape), tape.flag()), out),
+        3 => encode(&(index(tape, status), round(tape)), out),
+        4 => encode(&(index(tape, status), position(tape, status), round(tape)), out),
+        5 => Ok(()),
+        6 => {
+            let state = machine.state_of(group);
+            let (round, (id, offset)) = (round(tape), snapshot(tape, status, &state));
+            let valid = state.get(offset as usize..).and_then(|rest| rest.chunks(CHUNK_BYTES).next());
+            let chunk = valid.filter(|_| tape.byte() < 224).unwrap_or_else(|| tape.length_prefixed_bytes());
+            encode(&(round, id, offset, chunk), out)
+        }
+        7 => encode(&(round(tape), snapshot(tape, status, &machine.state_of(group))), out),
+        8 => encode(&tape.number_near(&[1, 2]), out),
+        9 => encode(&(tape.number_near(&[1, 2]), index(tape, status)), out),
+        10 => encode(&index(tape, status), out),
+        11 => encode(
+            &(position(tape, status), index(tape, status), round(tape), micros(tape), micros(tape)),
             out,
         ),
-        3 => encode(&(at, index(tape, status), tape.number_near(&[1, 2, 4])), out),
-        4 => encode(&(at, index(tape, status), position(tape, status), tape.number_near(&[1, 2, 4])), out),
-        5 => encode(&at, out),
-        6 => {
-            let (round, of) = (tape.number_near(&[1, 2, 4]), snapshot(tape, status));
-            encode(&(at, round, of, tape.number_near(&[0, 32, 48, of.1]), tape.length_prefixed_bytes()), out)
-        }
-        7 => {
-            let (round, of) = (tape.number_near(&[1, 2, 4]), snapshot(tape, status));
-            encode(&(at, round, of, tape.number_near(&[0, 48, of.1])), out)
-        }
-        8 => encode(&(at, tape.number_near(&[1, 2])), out),
-        _ => encode(&(at, tape.number_near(&[1, 2]), index(tape, status)), out),
+        12 => encode(&(round(tape), micros(tape), micros(tape), micros(tape)), out),
+        13 => encode(&(position(tape, status), round(tape)), out),
+        _ => unreachable!("add the fields of the message with tag {tag}"),
     };
     done.expect("a vector is never full");
     if tag == 2 {
-        put_entries(tape, status, out, command);
+        put_entries::<M>(tape, status, out);
+    }
+}
+
+/// Writes one of the messages that `Replicated` adds to Raft: forwarded operations, a flush, or its reply.
+pub fn put_forwarding<A: FuzzApplication>(tape: &mut Tape<'_>, status: &Status, out: &mut Vec<u8>) {
+    let done = match tape.byte() {
+        count @ 0..192 => {
+            let operations = Vec::from_iter((0..count % 6).map(|_| generate::operation::<A>(tape)));
+            encode(&(1_u8, operations), out)
+        }
+        192..224 => encode(&(2_u8, tape.number_near(&[1, 2])), out),
+        224.. => encode(&(3_u8, tape.number_near(&[1, 2]), index(tape, status)), out),
+    };
+    done.expect("a vector is never full");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::frame::{LockNode, PlainRaft};
+    use crate::harness::RaftDriver;
+    use crate::transactions::node::BankNode;
+    use quorate::Rng;
+    use quorate::space::Heap;
+    use std::collections::BTreeSet;
+
+    type GroupsNode = BankNode<Heap<3, 16, CHUNK_BYTES>>;
+
+    /// The decoder says which tags exist, so this fails for a new message until the peers send it.
+    fn assert_each_tag_is_sent<M: FuzzMachine>() {
+        let decodes = |bytes: &Vec<u8>| M::decode_message(bytes).is_ok();
+        let exists = |tag: &u8| (0..64).any(|zeros| decodes(&[vec![*tag], vec![0; zeros]].concat()));
+        let (machine, mut rng) = (RaftDriver::<M>::new().machine, Rng::new(1));
+        let messages = (0..2_000).map(|_| {
+            let (input, mut bytes) = ([(); 64].map(|()| rng.next() as u8), Vec::new());
+            machine.put_peer_message(&mut Tape::new(&input), &mut bytes);
+            bytes
+        });
+        let sent = BTreeSet::from_iter(messages.filter(decodes).map(|bytes| bytes[0]));
+        assert_eq!(sent, (0..=u8::MAX).filter(exists).collect());
+    }
+
+    #[test]
+    fn peers_send_each_kind_of_message() {
+        assert_each_tag_is_sent::<PlainRaft>();
+        assert_each_tag_is_sent::<LockNode>();
+        assert_each_tag_is_sent::<GroupsNode>();
+    }
+
+    fn assert_snapshot_is_installed<M: FuzzMachine>() {
+        let (mut driver, group) = (RaftDriver::<M>::new(), GroupId::default());
+        let (install_snapshot, term_1, next_index) = (10, 24, 3);
+        for chunk in 0..driver.machine.state_of(group).len().div_ceil(CHUNK_BYTES) {
+            let input = [install_snapshot, term_1, 0, term_1, next_index, 0, 8 * chunk as u8];
+            let mut bytes = Vec::new();
+            put_raft(&driver.machine, group, &mut Tape::new(&input), &mut bytes);
+            driver.deliver(2, &bytes);
+            driver.poll();
+            driver.sync();
+        }
+        driver.run_without_faults(3).expect("the snapshot is valid");
+        assert_eq!(driver.machine.status().applied, Index::new(1));
+    }
+
+    #[test]
+    fn chunks_of_a_peer_complete_a_snapshot() {
+        assert_snapshot_is_installed::<PlainRaft>();
+        assert_snapshot_is_installed::<LockNode>();
+        assert_snapshot_is_installed::<GroupsNode>();
     }
 }

@@ -121,13 +121,15 @@ pub fn put_unrelated_record<M: FuzzMachine>(tape: &mut Tape<'_>, record: &mut Ve
         0 => return put_value(record, &(tape.number_near(&[3]), Some(tape.number_near(&[1, 2])))),
         1 => put_value(record, &(tape.number_near(&[0, 2, 5]), tape.number_near(&[0, 2, 5]))),
         _ => {
-            let snapshot = tape
-                .flag()
-                .then(|| ((tape.number_near(&[3]), tape.number_near(&[0, 5])), tape.number_near(&[40])));
+            let snapshot = tape.flag().then(|| {
+                let (term, index) =
+                    (Term::new(tape.number_near(&[3])), Index::new(tape.number_near(&[0, 5])));
+                SnapshotId::new(Position { term, index }, tape.number_near(&[40]))
+            });
             put_value(record, &(tape.number_near(&[3]), Some(2_u64), snapshot));
         }
     }
-    peer::put_entries(tape, &status, record, &mut M::put_command);
+    peer::put_entries::<M>(tape, &status, record);
 }
 
 /// Flips bits, and truncates, drops, duplicates or swaps records. Returns whether anything changed.

@@ -4,7 +4,7 @@
 #[path = "../../../core/tests/transaction/bank.rs"]
 mod bank;
 mod generate;
-mod node;
+pub(crate) mod node;
 
 use crate::Tape;
 use crate::driver::{encoded, within_heap_limit};

@@ -3,14 +3,16 @@
 use super::bank::Bank;
 use super::generate::{balance_change, operation};
 use crate::Tape;
+use crate::driver::encoded;
 use crate::generate::{self, FuzzApplication};
 use crate::harness::{self, FuzzMachine};
 use crate::peer;
 use quorate::codec::encode;
+use quorate::multi_raft::QuiescentGroup;
 use quorate::raft::Status;
 use quorate::replicated;
 use quorate::transaction::{self, Event, Participant, Request, Settings, TransactionManager};
-use quorate::{GroupId, Space, TxId};
+use quorate::{GroupId, Index, Position, Snapshot, Space, Term, TxId};
 
 /// Small limits, so that inputs reach them.
 pub type BankNode<S> = TransactionManager<Bank, S, 4, 8>;
@@ -29,6 +31,10 @@ impl<S: Space> FuzzMachine for BankNode<S> {
 
     fn status_of(&self, group: GroupId) -> Status {
         self.groups().get(group).expect("the node hosts the group").status()
+    }
+
+    fn state_of(&self, group: GroupId) -> Vec<u8> {
+        encoded(|sink| self.groups().get(group).expect("the node hosts the group").snapshot().write(sink))
     }
 
     fn generate_request(tape: &mut Tape<'_>) -> Request<Bank> {
@@ -64,21 +70,18 @@ impl<S: Space> FuzzMachine for BankNode<S> {
                 let resting = [(); 2].map(|()| {
                     let (term, last) =
                         (tape.number_near(&[status.term.get()]), tape.number_near(&[status.last.get()]));
-                    (group(tape), term, (tape.number_near(&[status.term.get()]), last))
+                    let (group, last_term) = (group(tape), tape.number_near(&[status.term.get()]));
+                    let last = Position { term: Term::new(last_term), index: Index::new(last) };
+                    QuiescentGroup { group, term: Term::new(term), last }
                 });
                 encode(&(2_u8, tape.number_near(&[1, 2]), &resting[..]), out)
             }
             2 => {
-                let count = tape.below(6);
-                let operations: Vec<_> =
-                    (0..count).map(|_| generate::operation::<Participant<Bank>>(tape)).collect();
-                encode(&(0_u8, of, 1_u8, operations), out)
+                encode(&(0_u8, of), out).expect("a vector is never full");
+                return peer::put_forwarding::<Participant<Bank>>(tape, &status, out);
             }
             3 => encode(&(0_u8, GroupId::new(7), 0_u8), out),
-            _ => {
-                Self::put_envelope(of, out);
-                return peer::put_raft(tape, &status, out, &mut Self::put_command);
-            }
+            _ => return peer::put_raft(self, of, tape, out),
         };
         done.expect("a vector is never full");
     }
