@@ -47,3 +47,12 @@ fn early_step_of_a_transaction_is_refused_there() {
 fn early_step_of_a_lease_is_refused_there() {
     assert_refuses_early_steps::<Lease>("lock", &[("Open", "Grant"), ("Grant", "Rely"), ("Waive", "Close")]);
 }
+
+/// In the first seed a leader steps down before it shows its commit index. In the second, a checkpoint shows a part.
+#[test]
+fn count_that_shows_late_or_in_part_is_a_step() {
+    let bank = SimulatedMachine::by_name("bank").expect("it exists");
+    for seed in [268, 946] {
+        assert_eq!(bank.run(Simulation::random(seed, 5)).violation, None);
+    }
+}

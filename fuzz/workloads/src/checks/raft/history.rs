@@ -9,7 +9,7 @@
 
 use super::configuration::{Configuration, ConfigurationEntry};
 use super::replayed_log::{EntryHasher, LoggedEntry, ReplayedDisk};
-use super::steps::specification;
+use super::steps::{UNSEEN, specification};
 use quorate::raft::{Content, Entry, Message, Record, Role, Status};
 use quorate::{Batch, Index, NodeId, Position, Term};
 use quorate_sim::{At, BrokenInvariant, Check, ensure, node_index};
@@ -296,9 +296,9 @@ impl History {
             Record::HardState { .. } => (Position::ORIGIN, Batch::empty()),
         };
         let commit = if let Record::Append { commit, .. } = *record { Some(commit) } else { None };
-        self.check_entries(at, prev, entries, commit.unwrap_or(Index::new(u32::MAX.into())))?;
+        self.check_entries(at, prev, entries, commit.unwrap_or(UNSEEN))?;
         self.disks[node_index(at.node)].write(record, &mut self.hasher);
-        commit.map_or(Ok(()), |commit| self.count_up_to(at.node.get() as usize, commit.get() as usize))
+        commit.map_or(Ok(()), |commit| self.count_up_to(at.node.get() as usize, commit))
     }
 
     /// A node never removes an entry that it has reported as committed.

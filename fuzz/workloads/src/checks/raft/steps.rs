@@ -1,6 +1,7 @@
 //! Translates the records, messages and statuses of nodes into steps of the specification.
 //!
-//! No output shows the moment at which a leader counts. That step is taken when its commit index first shows.
+//! No output shows the moment at which a leader counts. That step is taken when a commit first shows, and at the
+//! latest before the leader's term ends on its disk.
 
 use super::history::History;
 use crate::checks::refusal;
@@ -9,6 +10,9 @@ use quorate::{Index, NodeId, Position};
 use quorate_sim::{Check, node_index};
 use quorate_specification::Conformance;
 use quorate_specification::raft::{Constants, Kind, Log, Raft, Step};
+
+/// The limit of a count of which no output has shown how far it went.
+pub(super) const UNSEEN: Index = Index::new(u32::MAX as u64);
 
 pub(super) fn specification(nodes: usize, voters: &[NodeId]) -> Conformance<Raft> {
     let (node, first_voters) = ((1..=nodes).collect(), voters.iter().map(|id| id.get() as usize).collect());
@@ -75,15 +79,15 @@ impl History {
         }
         if kind == Kind::Change {
             // The leader may have counted under the voters before this entry.
-            self.count_up_to(n, commit.get() as usize)?;
+            self.count_up_to(n, commit)?;
         }
         self.take(step)
     }
 
     /// Lets a leader count as many of these entries as the specification allows.
-    pub(super) fn count_up_to(&mut self, n: usize, commit: usize) -> Check {
+    pub(super) fn count_up_to(&mut self, n: usize, commit: Index) -> Check {
         let (raft, t) = (&self.specification, self.specification.node(n).term);
-        let known = raft.commit(t);
+        let (known, commit) = (raft.commit(t), commit.get() as usize);
         if commit <= known || raft.leader(t) != Some(n) {
             return Ok(());
         }
@@ -93,12 +97,15 @@ impl History {
         counted.map_or(Ok(()), |k| self.take(Step::Count(n, t, k)))
     }
 
-    /// A node shows its commit index.
+    /// A node shows that an entry is committed. Its commit index may be greater: a snapshot ends before it.
     pub(super) fn take_commit(&mut self, node: NodeId, index: Index) -> Check {
         let n = node.get() as usize;
-        self.count_up_to(n, index.get() as usize)?;
+        self.count_up_to(n, index)?;
         let Some(term) = self.disks[node_index(node)].written.term_at(index) else { return Ok(()) };
         let (last, t) = (log(Position { term, index }), self.specification.node(n).term);
+        if !self.specification.is_committed(last) {
+            self.count_up_to(n, UNSEEN)?;
+        }
         if self.specification.is_committed(last) {
             return Ok(());
         }
@@ -132,6 +139,7 @@ impl History {
         let (t, vote) = (disk.term.get() as usize, disk.vote.map_or(0, NodeId::get) as usize);
         let (before, base, last) = (self.specification.node(n), log(disk.base), log(disk.last()));
         if (t, vote) != (before.term, before.vote) {
+            self.count_up_to(n, UNSEEN)?;
             self.take(Step::Vote(n, t, vote))?;
         }
         if base.len > before.snapshot {
