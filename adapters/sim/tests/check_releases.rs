@@ -84,3 +84,15 @@ fn each_mistake_of_a_release_is_found_and_shrunk() {
     assert_eq!(differing, [Some("nodes agree whenever they were upgraded"); 3]);
     assert_eq!(violated::<NO_WAY_BACK>(), Some("both releases read each other's data"));
 }
+
+/// Each deposit is below 256. But the migration leaves those of version 1 uncounted, on all nodes alike.
+#[test]
+fn claims_see_the_state_after_an_upgrade() {
+    let check = || quorate_sim::check::<New<NONE>>().compare(|state| state.balance).seeds(1);
+    let is_counted = |state: &New<NONE>| state.balance <= 100 + 255 * state.deposits;
+    let at_entry = || check().invariant_at("counted", move |state, _| is_counted(state));
+    let after_command = check().postcondition("counted", move |state, _, _, _| is_counted(state));
+    let violated = [at_entry(), after_command, at_entry().earliest_version(2)]
+        .map(|check| Some(check.find()?.invariant));
+    assert_eq!(violated, [Some("counted"), Some("counted"), None]);
+}

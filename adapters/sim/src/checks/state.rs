@@ -17,10 +17,11 @@ pub use failure::Failure;
 
 use super::replicas;
 use crate::report::{self, Page};
+use crate::trace::Value;
 use crate::world::watchdog::{LOOKS, Watchdog};
 use crate::{BrokenInvariant, Outcome, Simulation, Violation, ensure};
 use commands::Step;
-use copies::{Copies, Flaw, Observer, cut_off};
+use copies::{Applied, Claim, Copies, Flaw, cut_off};
 use quickcheck::{Arbitrary, Gen};
 use quorate::EntryMeta;
 use quorate_driver::replica::{StateError, StateMachine};
@@ -70,8 +71,8 @@ pub trait Checkable: StateMachine<Command: Debug, Reply: Debug> + Debug {}
 
 impl<S: StateMachine<Command: Debug, Reply: Debug> + Debug> Checkable for S {}
 
-/// Checks a state. Returns a hash that equal states share, and its text.
-pub(super) type Inspect<S> = Box<dyn Fn(&S) -> Result<(u64, String), BrokenInvariant>>;
+/// Checks a state. Returns the text by which it is compared.
+pub(super) type Inspect<S> = Box<dyn Fn(&S) -> Result<String, BrokenInvariant>>;
 
 /// The error of a method of the application, as a violation.
 pub(super) fn failed(method: &'static str) -> impl Fn(StateError) -> BrokenInvariant {
@@ -185,11 +186,10 @@ impl<A: Checkable> Checker<A> {
     pub fn invariant_at(
         self,
         name: &'static str,
-        holds: impl Fn(&A, EntryMeta) -> bool + Clone + Send + Sync + 'static,
+        holds: impl Fn(&A, EntryMeta) -> bool + Send + Sync + 'static,
     ) -> Self {
-        self.observe(Setting::new("invariant_at"), move |state, entry, _| {
-            ensure(holds(state, entry), name, || at(state, entry))
-        })
+        let claim = Claim { name, holds: Box::new(move |state, entry, _| holds(state, entry)) };
+        self.set(Setting::new("invariant_at"), |copies| copies.claims.push(claim))
     }
 
     /// Adds a claim about the state after a command, its entry, the command and the reply.
@@ -197,12 +197,12 @@ impl<A: Checkable> Checker<A> {
     pub fn postcondition(
         self,
         name: &'static str,
-        holds: impl Fn(&A, EntryMeta, &A::Command, &A::Reply) -> bool + Clone + Send + Sync + 'static,
+        holds: impl Fn(&A, EntryMeta, &A::Command, &A::Reply) -> bool + Send + Sync + 'static,
     ) -> Self {
-        self.observe(Setting::new("postcondition"), move |state, entry, applied| {
-            let holds = applied.is_none_or(|(command, reply)| holds(state, entry, command, reply));
-            ensure(holds, name, || at(state, entry))
-        })
+        let holds = Box::new(move |state: &A, entry, applied: Applied<A>| {
+            applied.is_none_or(|(command, reply)| holds(state, entry, command, reply))
+        });
+        self.set(Setting::new("postcondition"), |copies| copies.claims.push(Claim { name, holds }))
     }
 
     /// Compares each reply with that of a simpler implementation, whose first state is `model`. It gets no ticks:
@@ -213,13 +213,15 @@ impl<A: Checkable> Checker<A> {
         mut model: M,
         apply: impl Fn(&mut M, EntryMeta, &A::Command) -> A::Reply + Clone + Send + Sync + 'static,
     ) -> Self {
-        self.observe(Setting::new("model"), move |_, entry, applied| {
-            let Some((command, reply)) = applied else { return Ok(()) };
+        let compare = move |entry, command: &A::Command, reply: &A::Reply| {
             let [reply, expected] =
                 [reply, &apply(&mut model, entry, command)].map(|reply| format!("{reply:?}"));
-            ensure(copies::difference("reply", &reply, &expected).is_none(), SAME_AS_MODEL, || {
+            ensure(Value::are_equal(&reply, &expected), SAME_AS_MODEL, || {
                 format!("the state replies {}, and the model {}", cut_off(&reply), cut_off(&expected))
             })
+        };
+        self.set(Setting::new("model"), |copies| {
+            copies.models.push(Box::new(move || Box::new(compare.clone())))
         })
     }
 
@@ -323,24 +325,6 @@ impl<A: Checkable> Checker<A> {
         }
         self
     }
-
-    /// Each copy gets a clone of the observer.
-    fn observe<O>(self, setting: Setting, observer: O) -> Self
-    where
-        O: FnMut(&A, EntryMeta, Option<(&A::Command, &A::Reply)>) -> crate::Check
-            + Clone
-            + Send
-            + Sync
-            + 'static,
-    {
-        self.set(setting, |copies| {
-            copies.observers.push(Box::new(move || Box::new(observer.clone()) as Observer<A>))
-        })
-    }
-}
-
-fn at(state: &impl Debug, entry: EntryMeta) -> String {
-    format!("{} at {:?}", cut_off(&format!("{state:?}")), entry.time)
 }
 
 impl<A: Checkable> Drop for Checker<A> {
@@ -397,11 +381,11 @@ impl<A: Checkable> Copies<A> {
     fn simulate(self: &Arc<Self>, commands: Rc<[A::Command]>, simulation: Simulation) -> Outcome {
         self.begin::<A::Command>(&[]);
         let copies = Arc::clone(self);
-        replicas::run(
-            simulation,
-            commands,
-            (Box::new(move |state| copies.inspect(state)), self.earliest_version.unwrap_or(A::VERSION)),
-        )
+        let inspect = move |state: &A| {
+            copies.note_call();
+            copies.inspect(state)
+        };
+        replicas::run(simulation, commands, (Box::new(inspect), self.earliest_version.unwrap_or(A::VERSION)))
     }
 
     fn examine_cluster(

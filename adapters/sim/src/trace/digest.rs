@@ -1,6 +1,6 @@
 //! The hash of a run.
 
-use super::{Happening, Recorder, Value};
+use super::{Happening, Recorder};
 use quorate::Snapshot;
 use quorate::codec::{BufferFull, Sink};
 
@@ -40,14 +40,6 @@ impl Trace {
         let (words, rest) = bytes.as_chunks::<8>();
         words.iter().for_each(|word| self.mix(u64::from_le_bytes(*word)));
         rest.iter().for_each(|&byte| self.mix(byte.into()));
-    }
-
-    /// A hash of a `Debug` text, in which the order of maps and sets makes no difference.
-    pub(crate) fn hash_of_debug(text: &str) -> u64 {
-        let mut hash = Self::default();
-        let sorted = text.contains(", ").then(|| Value::parse(text).sorted().to_string());
-        hash.mix_bytes(sorted.as_deref().unwrap_or(text).as_bytes());
-        hash.digest
     }
 
     /// Calls a function only if the run is recorded.

@@ -59,6 +59,11 @@ impl<'t> Value<'t> {
         }
     }
 
+    /// Returns true if two texts differ at most in the order of their maps and sets.
+    pub(crate) fn are_equal(one: &str, other: &str) -> bool {
+        one == other || Value::parse(one).sorted() == Value::parse(other).sorted()
+    }
+
     /// Sorts all maps and sets, so that the order of a hash table makes no difference.
     pub(crate) fn sorted(mut self) -> Self {
         self.items =

@@ -6,7 +6,7 @@ use super::locks::Grant;
 use super::{Cluster, Path};
 use crate::checks::state::directory::Image;
 use crate::checks::state::{Checkable, failed};
-use crate::trace::Trace;
+use crate::trace::Value;
 use crate::world::panics;
 use crate::{BrokenInvariant, Check, ProcessFault, ensure};
 use quorate::{EntryMeta, Event, Index, Timestamp, WallTime};
@@ -49,12 +49,12 @@ pub(super) struct History {
     pub(super) open_requests: usize,
 }
 
-/// An entry, as the first node that has applied it saw it. A text comes with its hash.
+/// An entry, as the first node that has applied it saw it.
 pub(super) struct Entry {
     pub(super) meta: EntryMeta,
     /// Its number and its reply.
-    pub(super) command: Option<(u64, (u64, String))>,
-    state: Option<(u64, String)>,
+    pub(super) command: Option<(u64, String)>,
+    state: Option<String>,
     pub(super) deadline: Option<Timestamp>,
 }
 
@@ -377,8 +377,8 @@ impl<S: Checkable> Cluster<S> {
         };
         entry.deadline = state.deadline();
         let first = entry.state.get_or_insert_with(|| found.clone());
-        ensure(first.0 == found.0, "replicas have the same state", || {
-            format!("after {applied}, n{} has {}, and another node had {}", at + 1, found.1, first.1)
+        ensure(Value::are_equal(first, &found), "replicas have the same state", || {
+            format!("after {applied}, n{} has {found}, and another node had {first}", at + 1)
         })
     }
 }
@@ -419,12 +419,11 @@ impl History {
         let detail = || format!("n{} applies command {number} at {index}", at + 1);
         ensure(!self.refused.contains(&number), "a refused command has no effect", detail)?;
         ensure(*self.indexes.entry(number).or_insert(index) == index, "no command is applied twice", detail)?;
-        let (entry, hash) =
-            (self.entries.get_mut(&index).expect("time has passed"), Trace::hash_of_debug(&reply));
-        let (first_number, first) = entry.command.get_or_insert_with(|| (number, (hash, reply.clone())));
+        let entry = self.entries.get_mut(&index).expect("time has passed");
+        let (first_number, first) = entry.command.get_or_insert_with(|| (number, reply.clone()));
         ensure(*first_number == number, "nothing that was applied is lost", detail)?;
-        ensure(first.0 == hash, "replicas give the same replies", || {
-            format!("{}, and replies {reply}; another node has replied {}", detail(), first.1)
+        ensure(Value::are_equal(first, &reply), "replicas give the same replies", || {
+            format!("{}, and replies {reply}; another node has replied {first}", detail())
         })
     }
 }

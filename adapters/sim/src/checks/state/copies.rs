@@ -7,7 +7,7 @@ use super::processes::Route;
 use super::regression::Setting;
 use super::timers::{DUE_TICK, EARLY_TICK, ENDLESS_TICKS, Timers, WallClock};
 use super::{Checkable, Technique, failed, releases};
-use crate::trace::{Trace, Value};
+use crate::trace::Value;
 use crate::world::{panics, watchdog};
 use crate::{BrokenInvariant, ensure};
 use quorate::{EntryMeta, Index, Timestamp, WallTime, codec};
@@ -30,14 +30,28 @@ pub(super) const CLOCK_TICK: Duration = Duration::from_millis(1_020);
 
 type Invariant<A> = (&'static str, Box<dyn Fn(&A) -> bool + Send + Sync>);
 
-/// Follows one copy: its state after each entry, with the command and the reply unless the entry is a tick.
-pub(super) type Observer<A> = Box<
-    dyn FnMut(
-        &A,
-        EntryMeta,
-        Option<(&<A as StateMachine>::Command, &<A as StateMachine>::Reply)>,
-    ) -> crate::Check,
->;
+/// The command of an entry and its reply, unless the entry is a tick.
+pub(super) type Applied<'a, A> = Option<(&'a <A as StateMachine>::Command, &'a <A as StateMachine>::Reply)>;
+
+type Predicate<A> = Box<dyn Fn(&A, EntryMeta, Applied<A>) -> bool + Send + Sync>;
+
+/// What the user claims of the state after each entry of the latest version.
+pub(super) struct Claim<A: Checkable> {
+    pub(super) name: &'static str,
+    pub(super) holds: Predicate<A>,
+}
+
+impl<A: Checkable> Claim<A> {
+    pub(super) fn check(&self, state: &A, entry: EntryMeta, applied: Applied<A>) -> crate::Check {
+        ensure((self.holds)(state, entry, applied), self.name, || {
+            format!("{} at {:?}", cut_off(&format!("{state:?}")), entry.time)
+        })
+    }
+}
+
+/// Follows one copy from its first command on, and checks each reply.
+type Model<A> =
+    Box<dyn FnMut(EntryMeta, &<A as StateMachine>::Command, &<A as StateMachine>::Reply) -> crate::Check>;
 
 type Examine<A> =
     fn(&Copies<A>, &[Step<<A as StateMachine>::Command>]) -> Option<Flaw<<A as StateMachine>::Command>>;
@@ -75,7 +89,8 @@ pub(super) struct Flaw<C> {
 /// What is asked of the copies of an application.
 pub(super) struct Copies<A: Checkable> {
     pub(super) invariants: Vec<Invariant<A>>,
-    pub(super) observers: Vec<Box<dyn Fn() -> Observer<A> + Send + Sync>>,
+    pub(super) claims: Vec<Claim<A>>,
+    pub(super) models: Vec<Box<dyn Fn() -> Model<A> + Send + Sync>>,
     pub(super) describe: Box<dyn Fn(&A) -> String + Send + Sync>,
     pub(super) shrink: Shrink<A::Command>,
     pub(super) earliest_version: Option<u8>,
@@ -101,7 +116,8 @@ impl<A: Checkable> Copies<A> {
         let describe = Box::new(|state: &A| if A::IS_DURABLE { String::new() } else { format!("{state:?}") });
         Self {
             invariants: Vec::new(),
-            observers: Vec::new(),
+            claims: Vec::new(),
+            models: Vec::new(),
             describe,
             shrink,
             earliest_version: None,
@@ -245,8 +261,9 @@ impl<A: Checkable> Copies<A> {
         self.begin(steps);
         let (mut copy, mut entries) =
             (Instance::<A>::open()?, vec![entry_of(0, Timestamp::default(), A::VERSION)]);
-        let mut observers =
-            Vec::from_iter(self.observers.iter().filter(|_| mode == Mode::Original).map(|new| new()));
+        let (claims, models): (&[_], &[_]) =
+            if mode == Mode::Original { (&self.claims, &self.models) } else { (&[], &[]) };
+        let mut models = Vec::from_iter(models.iter().map(|new| new()));
         for at in 0..=steps.len() {
             let step = at.checked_sub(1).map(|at| &steps[at]);
             if let Some(step) = step {
@@ -256,10 +273,11 @@ impl<A: Checkable> Copies<A> {
                 entries.push(entry_of(at, seen[at].time, A::VERSION));
                 let reply;
                 (reply, seen[at].reply) = copy.apply(entries[at], &step.command, mode)?;
-                for observe in &mut observers {
+                for claim in claims {
                     copy.commit(entries[at].index)?;
-                    observe(&copy.state, entries[at], Some((&step.command, &reply)))?;
+                    claim.check(&copy.state, entries[at], Some((&step.command, &reply)))?;
                 }
+                models.iter_mut().try_for_each(|model| model(entries[at], &step.command, &reply))?;
             }
             if has_state(at) && mode == Mode::Crashing {
                 copy = copy.crashed()?;
@@ -278,16 +296,12 @@ impl<A: Checkable> Copies<A> {
                 self.check_invariants(&copy.state)?;
             }
         }
-        Ok(Timers { copies: self, copy, observers, last: entries[steps.len()] })
+        Ok(Timers { copies: self, copy, claims, last: entries[steps.len()] })
     }
 
-    /// Checks the state of a replica. Returns a hash that equal states share, and the text that it is made
-    /// of.
-    pub(super) fn inspect(&self, state: &A) -> Result<(u64, String), BrokenInvariant> {
-        self.note_call();
-        self.check_invariants(state)?;
-        let text = (self.describe)(state);
-        Ok((Trace::hash_of_debug(&text), text))
+    /// Checks a state, and returns the text by which it is compared.
+    pub(super) fn inspect(&self, state: &A) -> Result<String, BrokenInvariant> {
+        self.check_invariants(state).map(|()| (self.describe)(state))
     }
 
     pub(super) fn check_invariants(&self, state: &A) -> crate::Check {

@@ -74,7 +74,7 @@ impl Failure {
         let call = if steps.is_empty() {
             "a call of the application"
         } else {
-            "the last command, or a tick beside it,"
+            "the last command, or a tick, migration or snapshot beside it,"
         };
         let detail =
             format!("{call} has not ended within {patience:?}\n  If it is only slow, raise `patience`.");

@@ -129,10 +129,14 @@ fn follow<Old: Checkable, New: Checkable>(
                 Observation { reply: format!("{:?}", (reply, events)), state: None, time }
             }
             Release::New(new) => {
-                let reply = format!("{:?}", apply(new, (last, entry), command)?);
+                let (reply, events) = apply(new, (last, entry), command)?;
+                for claim in copies.claims.iter().filter(|_| at >= old_steps) {
+                    claim.check(&new.state, entry, command.zip(reply.as_ref()))?;
+                }
+                let reply = format!("{:?}", (reply, events));
                 let digest = new.state.digest(entry.version).map_err(failed("digest"))?;
                 let text = (at >= old_steps).then(|| copies.inspect(&new.state)).transpose()?;
-                let state = text.map(|(_, text)| text).filter(|text| !text.is_empty());
+                let state = text.filter(|text| !text.is_empty());
                 Observation { reply, state: state.or(digest.map(|digest| format!("Digest({digest})"))), time }
             }
         });

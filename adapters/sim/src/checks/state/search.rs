@@ -128,7 +128,7 @@ impl<A: Checkable> Copies<A> {
             note(has(&["compare"]) > 0, "the data on disk", "the data on disk (add `compare`)");
             unseen.push("a crash within a call, and a missing `fsync`".into());
         }
-        tried.push(format!("{clusters} clusters under faults"));
+        tried.push(format!("{clusters} cluster{} under faults", if *clusters == 1 { "" } else { "s" }));
         unseen.push("commands that `Arbitrary` does not make".into());
         unseen.push("differences between hosts, such as files and the environment".into());
         paragraph("tried", &tried.join("; ")) + &paragraph("not seen", &unseen.join("; "))

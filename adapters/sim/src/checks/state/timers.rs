@@ -1,7 +1,7 @@
 //! The laws of timers. After its last command, a copy gets a tick just before each deadline, and ticks at it.
 
 use super::commands::HORIZON;
-use super::copies::{Copies, Instance, Observer, cut_off, entry_of};
+use super::copies::{Claim, Copies, Instance, cut_off, entry_of};
 use super::{Checkable, Technique, failed};
 use crate::trace::Value;
 use crate::{BrokenInvariant, Check, ensure};
@@ -32,7 +32,7 @@ pub(super) enum WallClock {
 pub(super) struct Timers<'c, A: Checkable> {
     pub(super) copies: &'c Copies<A>,
     pub(super) copy: Instance<A>,
-    pub(super) observers: Vec<Observer<A>>,
+    pub(super) claims: &'c [Claim<A>],
     pub(super) last: EntryMeta,
 }
 
@@ -129,10 +129,10 @@ impl<A: Checkable> Timers<'_, A> {
         Ok(!self.copy.state.take_events().is_empty())
     }
 
-    fn check_claims(&mut self) -> Check {
-        let Self { copies, copy, observers, last } = self;
-        let observe = |()| observers.iter_mut().try_for_each(|observe| observe(&copy.state, *last, None));
-        copies.check_invariants(&copy.state).and_then(observe).map_err(
+    fn check_claims(&self) -> Check {
+        let Self { copies, copy, claims, last } = self;
+        let check = |()| claims.iter().try_for_each(|claim| claim.check(&copy.state, *last, None));
+        copies.check_invariants(&copy.state).and_then(check).map_err(
             |BrokenInvariant { invariant, detail }| {
                 BrokenInvariant::new(invariant, format!("after a tick at {:?}: {detail}", elapsed(last.time)))
             },
