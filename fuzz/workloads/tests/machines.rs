@@ -42,6 +42,12 @@ fn group_stays_awake_if_freeing_its_log_makes_a_snapshot_due() {
     }
 }
 
+#[test]
+fn idle_group_may_give_up_the_fill_of_an_absent_node() {
+    let groups = SimulatedMachine::by_name("groups").expect("a machine");
+    assert_eq!(groups.run(Simulation::random(391, 5)).violation, None);
+}
+
 /// In these runs, the leader is lost in a joint configuration, and the new voters alone are a majority.
 #[test]
 fn new_voters_need_not_have_served_before_their_change() {

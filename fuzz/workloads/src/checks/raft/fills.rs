@@ -6,9 +6,6 @@ use quorate_sim::{At, Check, ensure};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A leader waits much longer for a silent follower.
-const PATIENCE: Duration = Duration::from_secs(10);
-
 #[derive(Clone, Copy, Debug)]
 struct Transfer {
     term: Term,
@@ -26,10 +23,12 @@ impl Fills {
         self.0.remove(&(at.node, fill.node));
     }
 
+    /// A transfer may end without a report after it has not advanced for `patience`.
     pub(crate) fn after_step<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>(
         &mut self,
         at: At,
         machine: &Replicated<A, S, SESSIONS, REPLIES>,
+        patience: Duration,
     ) -> Check {
         let term = machine.status().term;
         for follower in machine.followers().filter(|_| machine.disk_usage().is_some()) {
@@ -37,7 +36,7 @@ impl Fills {
                 let is_done = follower.matched >= before.progress.0.last_included.index;
                 before.term == term && !is_done
             });
-            let is_kept = |before: &Transfer| at.now < before.advanced_at.after(PATIENCE);
+            let is_kept = |before: &Transfer| at.now < before.advanced_at.after(patience);
             let sent = follower.snapshot.map(|(snapshot, _)| snapshot);
             ensure(
                 before.filter(is_kept).is_none_or(|before| sent == Some(before.progress.0)),
