@@ -338,6 +338,12 @@ impl Raft {
         self.terms.get(&t).map_or(0, |term| term.commit)
     }
 
+    /// The entries of that leader that a node has stored or acknowledged in its term.
+    #[must_use]
+    pub fn matched(&self, t: Term, n: Node) -> Index {
+        self.terms.get(&t).map_or(0, |term| term.matched[n])
+    }
+
     /// Returns true if `whole` begins with `part`.
     #[must_use]
     pub fn is_prefix(&self, part: Log, whole: Log) -> bool {

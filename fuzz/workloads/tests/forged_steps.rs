@@ -56,3 +56,9 @@ fn count_that_shows_late_or_in_part_is_a_step() {
         assert_eq!(bank.run(Simulation::random(seed, 5)).violation, None);
     }
 }
+
+#[test]
+fn entry_that_is_written_after_a_later_term_is_a_step() {
+    let saga = SimulatedMachine::by_name("saga").expect("it exists");
+    assert_eq!(saga.run(Simulation::random(171, 5)).violation, None);
+}

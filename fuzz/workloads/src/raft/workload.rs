@@ -368,7 +368,7 @@ impl Workload<Machine> for Proposals {
     }
 
     fn on_crash(&mut self, at: At, _: &mut WorkloadContext<Machine>) -> Check {
-        self.history.on_crash(at);
+        self.history.on_crash(at)?;
         self.timing.on_crash(at);
         self.applied.crash(at.node);
         self.rounds.on_crash(at.node);
@@ -392,6 +392,7 @@ impl Workload<Machine> for Proposals {
         self.rounds.on_term(at.node, status.term);
         History::check_one_history(at, machine.has_diverged())?;
         self.history.after_step(at, &status)?;
+        self.history.check_followers(status.term, machine.followers())?;
         if status.role == Role::Leader && self.history.commits_earlier_term(known, status.term) {
             self.hit(Path::InheritedCommit);
         }

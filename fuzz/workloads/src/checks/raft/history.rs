@@ -363,16 +363,18 @@ impl History {
     /// # Errors
     /// The specification does not allow what they store.
     pub fn on_durable(&mut self, at: At, count: usize) -> Check {
-        (0..count).try_for_each(|_| {
-            self.disks[node_index(at.node)].make_next_durable();
-            self.take_durable(at.node)
-        })
+        self.take_synced(at.node, count)
     }
 
     /// A node crashes.
-    pub fn on_crash(&mut self, at: At) {
+    ///
+    /// # Errors
+    /// The specification does not allow what it has stored.
+    pub fn on_crash(&mut self, at: At) -> Check {
+        self.take_deferred(at.node)?;
         self.disks[node_index(at.node)].crash();
         self.reported_commits[node_index(at.node)] = Index::default();
+        Ok(())
     }
 
     /// A node started from its disk.
@@ -406,6 +408,7 @@ impl History {
     /// # Errors
     /// The reported commit index violates an invariant.
     pub fn after_step(&mut self, at: At, status: &Status) -> Check {
+        self.take_deferred(at.node)?;
         let before = self.reported_commits[node_index(at.node)];
         if status.role == Role::Leader {
             self.on_leading(at, status.term)?;

@@ -142,6 +142,8 @@ pub(super) struct ReplayedDisk {
     pub(super) durable: ReplayedLog,
     pending: VecDeque<LogChange>,
     unsynced_entries: VecDeque<LoggedEntry>,
+    /// So many pending changes are synced, and [wait](super::steps) for the outputs of an earlier term.
+    pub(super) deferred: usize,
 }
 
 impl ReplayedDisk {
@@ -173,8 +175,14 @@ impl ReplayedDisk {
         self.written.apply(effect, self.unsynced_entries.range(before..).copied());
     }
 
-    /// The oldest record that is not durable becomes durable.
+    /// Returns true if the next pending change is a later term alone, which may overtake entries.
+    pub(super) fn is_new_term_next(&self) -> bool {
+        matches!(self.pending.front(), Some(LogChange::State { term, .. }) if *term > self.durable.term)
+    }
+
+    /// The oldest deferred change becomes durable.
     pub(super) fn make_next_durable(&mut self) {
+        self.deferred -= 1;
         let Some(effect) = self.pending.pop_front() else { return };
         let count = match effect {
             LogChange::Append { count, .. }

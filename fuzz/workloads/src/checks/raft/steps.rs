@@ -1,12 +1,14 @@
 //! Translates the records, messages and statuses of nodes into steps of the specification.
 //!
-//! No output shows the moment at which a leader counts. That step is taken when a commit first shows, and at the
-//! latest before the leader's term ends on its disk.
+//! A leader appends and counts in memory, so these steps are taken when they first show. That may be after it has
+//! stored a later term. Therefore a new term, and all records behind it, are *deferred* until the node sends a
+//! message, has no more outputs, or crashes: by then it has written all its entries. Before its term ends, a leader
+//! counts what it may have counted.
 
 use super::history::History;
 use crate::checks::refusal;
-use quorate::raft::{Campaign, Content, MembershipChange, Message};
-use quorate::{Index, NodeId, Position};
+use quorate::raft::{Campaign, Content, FollowerStatus, MembershipChange, Message};
+use quorate::{Index, NodeId, Position, Term};
 use quorate_sim::{Check, node_index};
 use quorate_specification::Conformance;
 use quorate_specification::raft::{Constants, Kind, Log, Raft, Step};
@@ -30,6 +32,7 @@ impl History {
 
     pub(super) fn take_message<C>(&mut self, from: NodeId, to: NodeId, message: &Message<'_, C>) -> Check {
         let (n, t) = (from.get() as usize, message.term().get() as usize);
+        self.take_deferred(from)?;
         match *message {
             Message::RequestVote { campaign: Campaign::Election | Campaign::Transfer, .. } => {
                 self.take_own_vote(n, t)
@@ -73,6 +76,9 @@ impl History {
                 (Kind::Change, Step::Change(n, t, self.members_at(entry).voters().collect()))
             }
         };
+        if t > self.specification.node(n).term {
+            self.take_deferred(node)?;
+        }
         if kind == Kind::Placeholder || self.specification.leader(t).is_none() {
             self.take_own_vote(n, t)?;
             return self.take(Step::Elect(n, t, len - 1, kind));
@@ -133,8 +139,44 @@ impl History {
         self.disks[node_index(node)].durable.has_received(index)
     }
 
-    /// A record has become durable. The steps lead to what the disk has now.
-    pub(super) fn take_durable(&mut self, node: NodeId) -> Check {
+    /// A leader shows which entries it believes its followers to have.
+    pub(crate) fn check_followers(
+        &self,
+        term: Term,
+        followers: impl IntoIterator<Item = FollowerStatus>,
+    ) -> Check {
+        let is_wrong = |it: &FollowerStatus| {
+            let stored = self.specification.matched(term.get() as usize, it.id.get() as usize);
+            // No record names the term in which a snapshot has arrived.
+            let installed = self.specification.node(it.id.get() as usize).snapshot;
+            it.matched.get() as usize > stored.max(installed) && !self.is_installing(it.id, it.matched)
+        };
+        followers.into_iter().find(is_wrong).map_or(Ok(()), |it| {
+            Err(refusal(
+                "a leader counts only acknowledgements of its term",
+                format_args!("a match of {} up to {} in {term}", it.id, it.matched),
+            ))
+        })
+    }
+
+    /// Records have been synced.
+    pub(super) fn take_synced(&mut self, node: NodeId, count: usize) -> Check {
+        let at = node_index(node);
+        self.disks[at].deferred += count;
+        while self.disks[at].deferred > 0 && !self.disks[at].is_new_term_next() {
+            self.take_durable(node)?;
+        }
+        Ok(())
+    }
+
+    /// A node has written all entries that it has appended in earlier terms, or never will.
+    pub(super) fn take_deferred(&mut self, node: NodeId) -> Check {
+        (0..self.disks[node_index(node)].deferred).try_for_each(|_| self.take_durable(node))
+    }
+
+    /// The next record is durable. The steps lead to what the disk has with it.
+    fn take_durable(&mut self, node: NodeId) -> Check {
+        self.disks[node_index(node)].make_next_durable();
         let (n, disk) = (node.get() as usize, &self.disks[node_index(node)].durable);
         let (t, vote) = (disk.term.get() as usize, disk.vote.map_or(0, NodeId::get) as usize);
         let (before, base, last) = (self.specification.node(n), log(disk.base), log(disk.last()));

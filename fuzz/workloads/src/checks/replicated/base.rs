@@ -185,7 +185,7 @@ impl<M: Grouped, C: ReplicatedClients<M>> Workload<M> for Checked<C> {
     fn on_crash(&mut self, at: At, _: &mut Context<M>) -> Check {
         let Base { groups, tags, unsynced, .. } = self.0.base_mut();
         for group in groups {
-            group.history.on_crash(at);
+            group.history.on_crash(at)?;
             group.timing.on_crash(at);
         }
         unsynced.remove(&at.node);
