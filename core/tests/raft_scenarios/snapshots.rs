@@ -232,6 +232,20 @@ fn chunk_is_acknowledged_once_durable_and_in_order() {
 }
 
 #[test]
+fn known_snapshot_acknowledges_no_entries_of_an_earlier_leader() {
+    let mut cluster = Cluster::new(3);
+    let entries: Vec<_> = (1..=20).map(|value| entry(1, value)).collect();
+    deliver_as(&mut cluster, 1, 2, append_entries(1, Position::ORIGIN, &entries, 0));
+    let (snapshot, round) = (SnapshotId::new(position(1, 10), 16), Round::default());
+    let chunk = Message::InstallSnapshot { term: term(2), round, snapshot, offset: 0, bytes: &[0; 16] };
+    deliver_as(&mut cluster, 3, 2, chunk);
+    cluster.sync(2);
+    let replies = take_sent(&mut cluster, 2, 3);
+    let reply = replies.last().expect("the follower replies").message();
+    assert!(matches!(reply, Message::AppendEntriesReply { matched, .. } if matched.get() == 10), "{reply:?}");
+}
+
+#[test]
 fn stale_chunk_does_not_abort_a_newer_snapshot_transfer() {
     let mut cluster = Cluster::new(3);
     let bytes = [0; 16];

@@ -315,11 +315,11 @@ impl SnapshotJob {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use quorate::codec::Sink;
 
-    struct Empty;
+    pub(crate) struct Empty;
 
     impl Snapshot for Empty {
         fn write(&self, _: &mut dyn Sink) -> Result<(), BufferFull> {

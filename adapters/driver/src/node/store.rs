@@ -332,3 +332,97 @@ impl Task {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::MemoryDisk;
+    use crate::node::snapshots::tests::Empty;
+    use crate::node::write_batch::tests::add;
+    use quorate::durable::Ledger;
+
+    const NOW: Instant = Instant::from_micros(0);
+
+    /// A job has the record `a1`, and `a2` waits for it.
+    fn busy_store() -> (Store, LogJob, MemoryDisk) {
+        let (disk, mut ledger) = (MemoryDisk::default(), Ledger::new(1));
+        let mut store = Store::new(Box::new(disk.open()), Arc::default(), NOW);
+        add(&mut store.writes, &mut ledger, b"a1");
+        let job = store.poll().expect("a record waits");
+        add(&mut store.writes, &mut ledger, b"a2");
+        (store, job, disk)
+    }
+
+    /// Completes a job, and all that follow. Returns the last result.
+    fn complete(store: &mut Store, done: LogDone) -> Stored {
+        let stored = store.on_done(NOW, done).expect("the disk works");
+        store.poll().map_or(stored, |job| complete(store, job.run()))
+    }
+
+    fn run_without_space(job: LogJob, disk: &MemoryDisk) -> LogDone {
+        disk.set_full(true);
+        let done = job.run();
+        disk.set_full(false);
+        done
+    }
+
+    #[test]
+    fn record_that_did_not_fit_stays_ahead_of_later_ones() {
+        let (mut store, job, disk) = busy_store();
+        complete(&mut store, run_without_space(job, &disk));
+        assert_eq!(disk.contents().records, [b"a1", b"a2"]);
+    }
+
+    #[test]
+    fn closing_store_writes_nothing_after_a_record_that_did_not_fit() {
+        let (mut store, job, disk) = busy_store();
+        store.finish_with(Task::Close, true);
+        complete(&mut store, run_without_space(job, &disk));
+        assert!(store.is_closed() && disk.contents().records.is_empty());
+    }
+
+    #[test]
+    fn task_follows_earlier_records() {
+        let (mut store, job, disk) = busy_store();
+        store.finish_with(Task::Close, true);
+        complete(&mut store, job.run());
+        assert_eq!(disk.contents().records, [b"a1", b"a2"]);
+    }
+
+    #[test]
+    fn failed_sync_gives_no_receipt_and_is_the_last_write() {
+        let (mut store, job, disk) = busy_store();
+        disk.set_paused(true);
+        let job = std::thread::spawn(move || job.run());
+        while disk.paused_operations() == 0 && !job.is_finished() {
+            std::thread::yield_now();
+        }
+        disk.set_failing(true);
+        assert!(store.on_done(NOW, job.join().expect("no panic")).is_err());
+        assert!(store.poll().is_none());
+    }
+
+    #[test]
+    fn later_machine_gets_no_receipt_of_an_earlier_one() {
+        let (mut store, job, _) = busy_store();
+        store.finish_with(Task::Reload(None), false);
+        assert!(matches!(store.on_done(NOW, job.run()), Ok(Stored::Nothing)));
+    }
+
+    #[test]
+    fn reload_and_close_wait_for_the_job_of_a_snapshot() {
+        for task in [Task::Reload(None), Task::Close] {
+            let (mut store, job, _) = busy_store();
+            let begin = store.snapshots.begin_write((GroupId::default(), Position::ORIGIN), &Empty, false);
+            store.add(begin.ok().flatten().expect("no other snapshot is written"));
+            let Stored::Begun(begun) = complete(&mut store, job.run()) else { panic!("the task is last") };
+            store.snapshots.on_begun(NOW, begun).expect("the disk works");
+            let snapshot = store.snapshots.poll().expect("its file is open");
+
+            store.finish_with(task, false);
+            assert!(store.poll().is_none());
+            assert!(matches!(store.snapshots.on_done(NOW, snapshot.run()), Ok(None)));
+            assert!(store.poll().is_some());
+        }
+    }
+}

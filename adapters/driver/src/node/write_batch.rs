@@ -299,7 +299,7 @@ pub(crate) mod tests {
         }
     }
 
-    fn add(writes: &mut WriteBatch, ledger: &mut Ledger, record: &'static [u8]) {
+    pub(crate) fn add(writes: &mut WriteBatch, ledger: &mut Ledger, record: &'static [u8]) {
         ledger.stage();
         writes.add::<SilentMachine>(ledger.write(record, true)).expect("the record can be encoded");
     }

@@ -283,6 +283,36 @@ fn shutdown_under_load_completes_every_request() {
 }
 
 #[test]
+fn shutdown_stores_the_queued_write_of_a_request_that_it_gives_up() {
+    let (node, disk) =
+        start_with_paused_disk(Limits { shutdown_timeout: Duration::from_secs(1), ..Limits::default() });
+    let (_syncing, queued) = (submit_paused(&node, &disk), submit(&node));
+    wait_until_taken(&node, 2);
+    let shutdown = std::thread::spawn(move || node.shutdown());
+    assert!(matches!(wait_for_outcome("addition", queued), Err(RequestError::Stopped(StopReason::Shutdown))));
+    disk.set_paused(false);
+    match run_with_timeout("shutdown", || shutdown.join()).expect("no panic") {
+        StopReason::Shutdown => assert_eq!(machine_records(&disk), 2),
+        too_slow => assert!(too_slow.to_string().contains("check the disk"), "{too_slow}"),
+    }
+}
+
+#[test]
+fn queued_write_of_a_machine_that_has_panicked_is_not_stored() {
+    let (node, disk) = start_with_paused_disk(limits_without_timeouts());
+    let (_syncing, queued) = (submit_paused(&node, &disk), submit(&node));
+    wait_until_taken(&node, 2);
+    let _panicking = node.handle().submit(Request::Panic).expect("the node runs");
+    assert!(matches!(
+        wait_for_outcome("addition", queued),
+        Err(RequestError::Stopped(StopReason::Panicked(_)))
+    ));
+    disk.set_paused(false);
+    run_with_timeout("shutdown", || node.shutdown());
+    assert_eq!(machine_records(&disk), 1);
+}
+
+#[test]
 fn shutdown_reports_a_disk_that_hangs() {
     let (node, disk) =
         start_with_paused_disk(Limits { shutdown_timeout: Duration::from_millis(20), ..Limits::default() });
