@@ -163,6 +163,25 @@ fn query_waits_until_earlier_writes_are_applied() {
 }
 
 #[test]
+fn query_does_not_wait_for_the_read_index_of_a_later_one() {
+    let mut cluster = Cluster::new();
+    let (leader, follower) = (cluster.leader(), cluster.follower());
+    cluster.add(leader, 1);
+    // From now on, the follower applies one entry for each call.
+    cluster.node_mut(follower).pace();
+    cluster.add(leader, 1);
+    let [first, second] = [10, 100].map(|number| {
+        cluster.add(leader, number);
+        let ticket = cluster.request(follower, Request::Query(()));
+        cluster.advance(Duration::from_millis(50));
+        ticket
+    });
+    cluster.act(follower, |node, _| node.pace());
+    assert_outcome!(cluster, follower, first, Outcome::Queried(12));
+    assert!(cluster.outcome(follower, second).is_none());
+}
+
+#[test]
 fn lost_command_is_applied_once() {
     let mut cluster = Cluster::new();
     let follower = cluster.follower();
@@ -423,6 +442,15 @@ fn frequent_leader_changes_do_not_stop_cluster_time() {
 
 fn with_rare_ticks(id: u64) -> Settings<Space> {
     Settings { tick_interval: Duration::from_secs(3600), ..settings(id) }
+}
+
+#[test]
+fn deadline_at_the_time_of_its_own_command_gets_a_tick_at_once() {
+    let mut cluster = Cluster::with(with_rare_ticks);
+    let leader = cluster.leader();
+    cluster.request_outcome(leader, Request::Command(SumCommand::Alarm(Duration::ZERO)));
+    cluster.advance(Duration::from_millis(50));
+    assert_eq!(cluster.app(leader).notifications.len(), 1);
 }
 
 #[test]

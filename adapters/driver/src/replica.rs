@@ -38,6 +38,8 @@ mod state_directory;
 mod state_machine;
 mod status;
 mod submission;
+#[cfg(test)]
+mod tests;
 mod updates;
 mod watch;
 

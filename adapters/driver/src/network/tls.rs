@@ -474,4 +474,27 @@ mod tests {
         assert_eq!(reason(2), reason(3));
         assert!(reason(2).contains("has ended"), "{}", reason(2));
     }
+
+    #[test]
+    fn user_may_not_claim_a_host_that_its_certificate_names() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let authority = Authority::open(directory.path().join("ca"), "list").expect("it is new");
+        let open = |host: &str, role, purpose| {
+            let files = authority.issue(host, vec![host.into()], role, 365).expect("a host");
+            Tls::open_for(&files, purpose).expect("they are valid")
+        };
+        let node = open("a", Role::Node, Purpose::NodeWithClients);
+        for (role, purpose) in [(Role::Node, Purpose::Node), (Role::User("ann".into()), Purpose::Client)] {
+            let mut ends =
+                [open("b", role, purpose).connect("a:1"), node.accept()].map(|end| end.expect("a session"));
+            let mut received = [Vec::new(), Vec::new()];
+            for at in [0, 1].repeat(3) {
+                let mut bytes = Vec::new();
+                ends[at].encrypt(b"hello", &mut bytes);
+                ends[1 - at].decrypt(&bytes, &mut received[1 - at]).expect("it is admitted");
+            }
+            assert!(received[1].starts_with(b"hello"));
+            assert_eq!(ends[1].covers("b:1"), purpose == Purpose::Node);
+        }
+    }
 }

@@ -163,3 +163,47 @@ impl<S: Service> Outputs<S> {
         (self.pending, self.logged, self.has_changed) = (Vec::new(), Status::default(), true);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::network::handshake::LocalNode;
+    use crate::node::snapshots::tests::Empty;
+    use crate::replica::Log;
+    use crate::{Limits, MemoryDisk};
+    use quorate::cluster::{Config, Members, Start};
+    use quorate::{GroupId, Instant, Membership, Position};
+
+    /// Counts the copies of its state.
+    struct Copies(usize);
+
+    impl Service for Copies {
+        type Machine = Log;
+        type Request = ();
+        type Job = std::convert::Infallible;
+
+        const HAS_STATE: bool = true;
+
+        fn on_request(&mut self, _: Instant, (): (), _: &mut Cluster<Log>) {}
+        fn refuse((): (), _: &StopReason) {}
+        fn on_event(&mut self, _: service::Event<'_, Log>) {}
+        fn on_stop(&mut self, _: &StopReason, _: bool) {}
+
+        fn copy_body(&mut self, _: bool) {
+            self.0 += 1;
+        }
+    }
+
+    #[test]
+    fn state_is_not_copied_for_a_snapshot_that_waits_for_another_one() {
+        let local = LocalNode::new(&Members::Managed(Config::new("a:1", Start::Wait)), Membership::Voters, 0);
+        let network = Network::new(local, Limits::default(), Arc::default(), None, 1);
+        let store = Store::new(Box::new(MemoryDisk::default().open()), Arc::default(), Instant::default());
+        let mut outputs = Outputs::new(Copies(0), network, store, Arc::default());
+        for group in [1, 2].map(GroupId::new) {
+            let request = SnapshotRequest::Write { group, last_included: Position::ORIGIN, snapshot: &Empty };
+            outputs.on_snapshot_request(request, true).expect("it is short");
+            assert_eq!(outputs.service.0, 1);
+        }
+    }
+}

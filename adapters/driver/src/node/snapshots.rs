@@ -357,4 +357,15 @@ pub(super) mod tests {
         let abandoned = std::iter::from_fn(|| snapshots.poll_abandoned(now.after(RETRY_DELAY)));
         assert_eq!(Vec::from_iter(abandoned), [2, 1].map(GroupId::new));
     }
+
+    #[test]
+    fn failed_body_is_no_problem_once_no_snapshot_is_wanted() {
+        let (mut snapshots, now) = (Snapshots::new(Arc::default()), Instant::default());
+        assert!(begin(&mut snapshots, 1));
+        snapshots.on_error(now, WriteError::Body(io::Error::other("no copy"))).expect("the node goes on");
+        assert_eq!(snapshots.poll_abandoned(now.after(RETRY_DELAY)), Some(GroupId::new(1)));
+        assert!(snapshots.body_error.is_some(), "the group may ask again");
+        assert_eq!(snapshots.poll_abandoned(now.after(RETRY_DELAY)), None);
+        assert_eq!(snapshots.body_error, None);
+    }
 }

@@ -364,4 +364,14 @@ mod tests {
         feed.write_snapshot(&mut bytes).expect("a vector is never full");
         assert_eq!(bytes, [0xac, 0x02, 5, 9, 3, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0]);
     }
+
+    #[test]
+    fn proposal_of_a_leader_that_lags_does_not_lower_the_version() {
+        let mut feed = Feed::default();
+        for (index, version) in [(1, 2), (2, 1)] {
+            let entry = EntryMeta::new(Index::new(index), Timestamp::default());
+            Application::apply(&mut feed, entry, &Proposal { version, ..Proposal::new(Operation::Tick) });
+            assert_eq!(feed.last.version, 2);
+        }
+    }
 }

@@ -265,3 +265,26 @@ fn unmark(directory: &Path) -> io::Result<()> {
 fn sync_parent(directory: &Path) -> io::Result<()> {
     directory.parent().map_or(Ok(()), sync_directory)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::Locks;
+
+    #[test]
+    fn reply_is_in_the_file_once_its_entry_is_committed() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let (file, index) = (directory.path().join(JOURNAL_FILE), Index::new(1));
+        let mut open = OpenState::<Locks>::open(directory.path()).expect("it is empty");
+        // As for a state on disk.
+        open.journal.store(&file).expect("there is space");
+        let (meta, command, forgotten) =
+            (EntryMeta::new(index, Timestamp::default()), encode(&()).ok(), Vec::new());
+        let entry =
+            Entry { meta, previous_version: 1, command, keeps_reply: true, forgotten, comparison: None };
+        open.apply(&entry).expect("it is valid");
+        open.commit().expect("there is space");
+        let stored = Journal::read(File::open(file).expect("it exists"), index).expect("it is whole");
+        assert!(stored.reply(index).is_some());
+    }
+}

@@ -134,16 +134,16 @@ async fn client_that_never_reads_is_disconnected() {
     let patient = machines.unlisted::<List>(0).limits(|it| it.tcp_user_timeout = std::time::Duration::ZERO);
     let node = ready(patient.alone().serve_query::<Numbers>()).await;
     let mut raw = Raw::connect(&machines).await;
-    // The answers are refusals of some hundred bytes.
+    // The answers are refusals of less than 200 bytes, so they stay below the limit for all clients together.
     let unknown = request((2_u8, "x".repeat(64), 0_u8));
     let error = within(async {
-        for _ in 0..1000 {
+        for _ in 0..600 {
             raw.send(std::iter::repeat_n(unknown.clone(), 1000)).await?;
             node.read(|_| ()).await.expect("it serves meanwhile");
         }
         Ok::<_, std::io::Error>(())
     });
-    let kind = error.await.expect_err("the node does not keep 200 MB").kind();
+    let kind = error.await.expect_err("the node does not keep 100 MB").kind();
     assert!(
         matches!(kind, ErrorKind::ConnectionReset | ErrorKind::BrokenPipe | ErrorKind::ConnectionAborted),
         "{kind}"

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use futures_util::future::select;
 use quorate_tokio::{ErrorKind, Locks};
+use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use crate::nodes::{List, Machines, TIMEOUT, kill, numbers, ready, within};
@@ -132,4 +134,20 @@ async fn singleton_moves_on_when_its_node_is_cut_off_and_its_old_guard_changes_n
     let refused = within(nodes[0].command_under(&stale, 9)).await.expect_err("the lock has passed on");
     assert_eq!((refused.kind(), refused.may_have_taken_effect()), (ErrorKind::LockLost, false));
     assert_eq!(numbers(&nodes[2]).await, [0, 1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn singleton_does_not_go_on_after_a_pause_that_outlasts_its_lease() {
+    let machines = Machines::new();
+    let node = ready(machines.unlisted::<Locks>(0).alone()).await;
+    let (begun, resumed) = (Notify::new(), Notify::new());
+    let mut singleton = Box::pin(node.singleton("task", async |_| {
+        begun.notify_one();
+        resumed.notified().await;
+    }));
+    within(select(&mut singleton, Box::pin(begun.notified()))).await;
+    // The clock moves, and the node has no turn in which it would notice.
+    tokio::time::advance(Duration::from_secs(60)).now_or_never();
+    resumed.notify_one();
+    assert_eq!(singleton.now_or_never(), None);
 }

@@ -4,10 +4,10 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use quorate::codec::{self, BufferFull, Malformed, Sink};
 use quorate::{EntryMeta, State};
-use quorate_tokio::{Change, ErrorKind, ReplicaBuilder, StateMachine, Tokio};
+use quorate_tokio::{Change, ErrorKind, Replica, ReplicaBuilder, StateMachine, Tokio};
 use serde::{Deserialize, Serialize};
 
-use crate::nodes::{Machines, ready, status_where, within};
+use crate::nodes::{Machines, kill, leader, ready, status_where, within};
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Old(u64);
@@ -159,6 +159,35 @@ async fn upgrade_is_finished_without_a_command_and_a_replay_agrees() {
     assert_eq!(new.command(OldCommand::Add(10)).await, Ok(1029));
     new.shutdown().await.expect("it ran");
     assert_eq!(start().await.read(|state| state.0).await, Ok(1029));
+}
+
+/// Returns three idle nodes that run version 2, while version 1 is in force.
+async fn upgraded(machines: &Machines) -> Vec<Replica<Fee<false>>> {
+    for old in machines.three_with::<Old>(|node| node.name("Sum")).await {
+        kill(old).await;
+    }
+    let nodes = machines.three_with(|node| node.name("Sum").timeout(Duration::from_secs(5))).await;
+    // The comparisons after a start are entries too.
+    tokio::time::sleep(Duration::from_secs(20)).await;
+    nodes
+}
+
+#[tokio::test(start_paused = true)]
+async fn upgrade_takes_effect_in_an_idle_cluster() {
+    let machines = Machines::new();
+    let nodes = upgraded(&machines).await;
+    nodes[0].finish_upgrade().await.expect("all run the new release");
+    assert_eq!(nodes[1].read(|state| state.0).await, Ok(1000));
+}
+
+#[tokio::test(start_paused = true)]
+async fn member_that_has_just_stopped_prevents_an_upgrade() {
+    let machines = Machines::new();
+    let mut nodes = upgraded(&machines).await;
+    let follower = (leader(&machines, &nodes[0]).await + 1) % 3;
+    kill(nodes.remove(follower)).await;
+    nodes[0].finish_upgrade().await.expect_err("it may return with the old release");
+    assert_eq!(nodes[0].status().version, 1);
 }
 
 /// Has the commands of [`Old`], and applies them in another way without a new version.

@@ -1,0 +1,142 @@
+//! Replicas whose applications are slow, without threads, sockets or a clock.
+
+mod backlog;
+mod nodes;
+
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::join_all;
+use quorate::cluster::{Fact, Problem};
+use quorate::groups::Stall;
+use quorate::{EntryMeta, State};
+
+use super::{ErrorKind, Handle};
+use crate::Control;
+use nodes::{BACKLOG_ENTRIES, Nodes, SNAPSHOT_ENTRIES, TIMEOUT};
+
+/// The command that makes a [`List`] panic.
+const POISON: u32 = u32::MAX;
+
+/// The numbers so far. The reply is the number.
+#[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
+struct List(Vec<u32>);
+
+impl State for List {
+    type Command = u32;
+    type Reply = u32;
+
+    fn apply(&mut self, _: EntryMeta, number: &u32) -> u32 {
+        self.0.push(*number);
+        assert_ne!(*number, POISON);
+        *number
+    }
+}
+
+async fn append(node: &Handle<List>, count: u32) {
+    let results = join_all((0..count).map(|number| node.command(number))).await;
+    assert_eq!(results.into_iter().find_map(Result::err), None);
+}
+
+#[test]
+fn entries_wait_in_the_log_while_the_backlog_is_full() {
+    let (mut nodes, [leader, follower, _]) = Nodes::start();
+    let before = nodes.progress(1).delivered;
+    nodes.job_times[1] = Duration::MAX;
+    nodes.complete(append(&leader, 100));
+    nodes.run_for(TIMEOUT);
+    assert_eq!(nodes.progress(1).delivered.get() - before.get(), BACKLOG_ENTRIES as u64);
+    nodes.job_times[1] = Duration::ZERO;
+    assert_eq!(nodes.complete(follower.read(|list| list.0.len())), Ok(100));
+}
+
+#[test]
+fn snapshot_waits_on_the_disk_while_the_backlog_is_full() {
+    let (mut nodes, [leader, follower, _]) = Nodes::start();
+    nodes.job_times[1] = Duration::MAX;
+    nodes.complete(append(&leader, 20));
+    nodes.run_for(TIMEOUT);
+    let before = nodes.progress(1).delivered;
+    nodes.set_cut(1, true);
+    nodes.run_for(TIMEOUT);
+    nodes.complete(append(&leader, 3 * SNAPSHOT_ENTRIES));
+    nodes.set_cut(1, false);
+    nodes.run_for(2 * TIMEOUT);
+    assert_eq!(nodes.progress(1).delivered, before);
+    nodes.job_times[1] = Duration::ZERO;
+    assert_eq!(nodes.complete(follower.read(|list| list.0.len() as u32)), Ok(20 + 3 * SNAPSHOT_ENTRIES));
+}
+
+#[test]
+fn application_that_hangs_a_little_later_on_the_followers_causes_no_election() {
+    let (mut nodes, [leader, ..]) = Nodes::start();
+    let before = nodes.progress(0).leader_changes;
+    nodes.job_times = [Duration::MAX; 3];
+    let mut read = pin!(leader.read_stale(|_| ()));
+    assert!(read.as_mut().now_or_never().is_none());
+    nodes.run_for(TIMEOUT / 4);
+    nodes.complete(leader.command(1)).expect_err("it hangs");
+    assert_eq!(nodes.progress(0).leader_changes, before);
+}
+
+/// Returns a follower whose application needs five timeouts for its log, but less than one for its backlog.
+fn slow_follower() -> (Nodes, Handle<List>) {
+    let (mut nodes, [leader, follower, _]) = Nodes::start();
+    nodes.job_times[1] = TIMEOUT / 20;
+    nodes.complete(append(&leader, 1));
+    nodes.run_for(TIMEOUT / 4);
+    nodes.complete(append(&leader, 100));
+    nodes.run_for(TIMEOUT / 4);
+    (nodes, follower)
+}
+
+#[test]
+fn entries_that_wait_in_the_log_for_a_timeout_are_a_stall() {
+    let (mut nodes, follower) = slow_follower();
+    let is_stall = |problem: &Problem| matches!(problem, Problem::Stalled { stall: Stall::Application, .. });
+    assert!(!follower.status().problems.iter().any(is_stall));
+    nodes.run_for(TIMEOUT);
+    assert!(follower.status().problems.iter().any(is_stall));
+}
+
+#[test]
+fn command_behind_too_many_entries_of_other_nodes_has_no_effect() {
+    let (mut nodes, follower) = slow_follower();
+    let error = nodes.complete(follower.command(1)).expect_err("the node is behind");
+    assert!(!error.may_have_taken_effect(), "{error}");
+}
+
+#[test]
+fn repeated_command_whose_reply_is_late_is_in_doubt() {
+    let (mut nodes, [leader, ..]) = Nodes::start();
+    assert_eq!(nodes.complete(leader.command_with_key("key", 7)), Ok(7));
+    nodes.job_times[0] = Duration::MAX;
+    let error = nodes.complete(leader.command_with_key("key", 7)).expect_err("it hangs");
+    assert!(error.may_have_taken_effect(), "{error}");
+}
+
+#[test]
+fn wait_notices_a_command_right_after_its_look() {
+    let (mut nodes, [leader, ..]) = Nodes::start();
+    let mut wait = pin!(leader.wait_for(|list| list.0.first().copied()));
+    assert_eq!(wait.as_mut().now_or_never(), None);
+    assert_eq!(nodes.complete(leader.command(7)), Ok(7));
+    let last = nodes.progress(0).delivered;
+    assert_eq!(nodes.complete(wait), Ok(7));
+    assert_eq!(nodes.progress(0).delivered, last, "it needs no further entry");
+}
+
+#[test]
+fn read_at_an_index_fails_if_the_node_has_lost_that_entry_again() {
+    let (mut nodes, [_, follower, _]) = Nodes::start();
+    let (_, index) = nodes.complete(follower.command_with_index(7)).expect("a majority runs");
+    let mut read = pin!(follower.read_at_least(index, |list| list.0.clone()));
+    assert_eq!(read.as_mut().now_or_never(), None);
+    let requests = nodes.take_requests(1);
+    let before = follower.status().id;
+    nodes.control(1, Control::Report(Fact::Damage));
+    nodes.complete(follower.port.status_where(|status| status.id > before)).expect("it joins again");
+    nodes.pass_requests(1, requests);
+    assert_eq!(nodes.complete(read).map_err(|error| error.kind()), Err(ErrorKind::Unavailable));
+}

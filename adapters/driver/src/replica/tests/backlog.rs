@@ -1,0 +1,96 @@
+//! The order of entries, reads and replies in a backlog.
+
+use futures_channel::oneshot::Receiver;
+use quorate::{EntryMeta, Index, Instant, Timestamp};
+
+use super::{List, POISON, TIMEOUT};
+use crate::Work;
+use crate::driver::handle::reply;
+use crate::replica::applier::{Done, Reader, Task};
+use crate::replica::backlog::{Backlog, Waiter};
+use crate::replica::log::Entry;
+use crate::replica::{Error, encode};
+
+const NOW: Instant = Instant::from_micros(0);
+
+fn open_backlog() -> Backlog<List> {
+    let mut backlog = Backlog::new(TIMEOUT, 1 << 20);
+    backlog.add_task(NOW, Task::Open(Some("unused".into())));
+    run_all(&mut backlog);
+    backlog
+}
+
+fn add_entry(backlog: &mut Backlog<List>, index: u64, number: u32) {
+    let meta = EntryMeta::new(Index::new(index), Timestamp::default());
+    let (command, forgotten) = (encode(&number).ok(), Vec::new());
+    let entry = Entry { meta, previous_version: 1, command, keeps_reply: false, forgotten, comparison: None };
+    backlog.add_entry(NOW, entry);
+}
+
+fn add_caller(backlog: &mut Backlog<List>, index: u64) -> Receiver<Result<(u32, Index), Error>> {
+    let (reply, result) = reply();
+    backlog.add_command(Index::new(index), Waiter { arrived_at: NOW, reply });
+    result
+}
+
+fn run_next(backlog: &mut Backlog<List>) -> Option<Done<List>> {
+    backlog.poll(NOW, Timestamp::default()).map(Work::run)
+}
+
+fn run_all(backlog: &mut Backlog<List>) {
+    while let Some(done) = run_next(backlog) {
+        assert!(backlog.on_done(NOW, done, |_, _, _| {}).is_ok());
+    }
+}
+
+/// The length of the list for a read that comes now, if there is a list.
+fn read_length(backlog: &mut Backlog<List>, is_inline: bool) -> Option<usize> {
+    let (mut read, (reply, mut result)) = (Reader::<List>::new(|seen| seen.state.0.len()), reply());
+    read.is_inline = is_inline;
+    backlog.add_read(read, Waiter { arrived_at: NOW, reply });
+    run_all(backlog);
+    let value = result.try_recv().ok().flatten().expect("it is answered").ok()?;
+    Some(*value.downcast().expect("a length"))
+}
+
+#[test]
+fn read_follows_more_entries_than_one_job_takes() {
+    for is_inline in [false, true] {
+        let mut backlog = open_backlog();
+        (1..=100).for_each(|index| add_entry(&mut backlog, index, 7));
+        assert_eq!(read_length(&mut backlog, is_inline), Some(100));
+    }
+}
+
+#[test]
+fn caller_of_a_skipped_entry_does_not_get_the_next_reply() {
+    let mut backlog = open_backlog();
+    let [mut skipped, mut next] = [1, 2].map(|index| add_caller(&mut backlog, index));
+    add_entry(&mut backlog, 2, 7);
+    run_all(&mut backlog);
+    assert_eq!(skipped.try_recv(), Ok(Some(Err(Error::reply_lost()))));
+    assert_eq!(next.try_recv(), Ok(Some(Ok((7, Index::new(2))))));
+}
+
+#[test]
+fn job_for_an_earlier_machine_answers_no_caller_of_a_later_one() {
+    let mut backlog = open_backlog();
+    add_entry(&mut backlog, 1, 7);
+    let outdated = run_next(&mut backlog).expect("an entry waits");
+    backlog.close(NOW);
+    backlog.add_task(NOW, Task::Open(Some("unused".into())));
+    add_entry(&mut backlog, 1, 8);
+    let mut caller = add_caller(&mut backlog, 1);
+    assert!(backlog.on_done(NOW, outdated, |_, _, _| {}).is_ok());
+    run_all(&mut backlog);
+    assert_eq!(caller.try_recv(), Ok(Some(Ok((8, Index::new(1))))));
+}
+
+#[test]
+fn state_that_has_panicked_is_not_called_again() {
+    let mut backlog = open_backlog();
+    add_entry(&mut backlog, 1, POISON);
+    let failed = run_next(&mut backlog).expect("an entry waits");
+    assert!(backlog.on_done(NOW, failed, |_, _, _| {}).is_err());
+    assert_eq!(read_length(&mut backlog, false), None);
+}

@@ -1,0 +1,188 @@
+//! Three replicas that are stepped by hand. Only their applications take time.
+
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::task::Waker;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use quorate::cluster::{Config, Settings, Start};
+use quorate::{Instant, NodeId, WallTime};
+
+use super::List;
+use crate::driver::handle::Shared;
+use crate::replica::node_port::{self, NodePort};
+use crate::replica::submission::Request;
+use crate::replica::updates::{Progress, Published, Publisher};
+use crate::replica::{ClientHandle, Handle, StateService, log};
+use crate::sync::lock;
+use crate::{
+    Action, Clock, ConnectionId, Control, Job, Limits, MemoryDisk, Node, Queue, Setup, Storage, Work,
+};
+
+pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const SNAPSHOT_ENTRIES: u32 = 256;
+/// The entries that fit in a backlog.
+pub(super) const BACKLOG_ENTRIES: usize = 8;
+const STEP: Duration = Duration::from_millis(10);
+
+pub(super) struct Nodes {
+    hosts: [Host; 3],
+    /// Each direction of each connection.
+    links: Vec<[(usize, ConnectionId); 2]>,
+    now: Instant,
+    /// The time that a job of each application takes.
+    pub(super) job_times: [Duration; 3],
+}
+
+struct Host {
+    node: Node<StateService<List>>,
+    /// Its timers do not work.
+    handle: Handle<List>,
+    /// The job of the application, and the time at which it has begun.
+    job: Option<(Job<StateService<List>>, Instant)>,
+}
+
+impl Nodes {
+    /// Returns once the node 0 leads, and the comparisons after the start are over.
+    pub(super) fn start() -> (Self, [Handle<List>; 3]) {
+        let hosts = [0, 1, 2].map(Host::new);
+        let handles = hosts.each_ref().map(|host| host.handle.clone());
+        let mut nodes =
+            Self { hosts, links: Vec::new(), now: Instant::default(), job_times: Default::default() };
+        nodes.run_for(2 * TIMEOUT);
+        (1..3).for_each(|at| nodes.control(at, Control::Transfer(id(0))));
+        nodes.run_for(TIMEOUT);
+        assert!(handles[0].status().is_leader);
+        (nodes, handles)
+    }
+
+    pub(super) fn control(&mut self, at: usize, control: Control<log::Log>) {
+        self.hosts[at].node.control(control);
+    }
+
+    pub(super) fn set_cut(&mut self, at: usize, is_cut: bool) {
+        (0..3).for_each(|peer| self.control(at, Control::Cut(id(peer), is_cut)));
+    }
+
+    /// Takes the requests that are on their way from a handle to its node.
+    pub(super) fn take_requests(&self, at: usize) -> Vec<Request<List>> {
+        let (inbox, mut requests) = (&self.hosts[at].handle.port.node.0.inbox, Vec::new());
+        inbox.take(Waker::noop(), &mut Vec::new(), &mut requests, usize::MAX);
+        requests
+    }
+
+    pub(super) fn pass_requests(&mut self, at: usize, requests: Vec<Request<List>>) {
+        requests.into_iter().for_each(|request| self.hosts[at].node.request(request));
+    }
+
+    pub(super) fn progress(&self, at: usize) -> Progress {
+        *lock(&self.hosts[at].handle.port.published.progress)
+    }
+
+    pub(super) fn run_for(&mut self, time: Duration) {
+        (0..time.as_millis() / STEP.as_millis()).for_each(|_| self.step());
+    }
+
+    pub(super) fn complete<T>(&mut self, future: impl Future<Output = T>) -> T {
+        let mut future = pin!(future);
+        let poll = |_| {
+            self.step();
+            future.as_mut().now_or_never()
+        };
+        (0..1000).find_map(poll).expect("it ends in time")
+    }
+
+    fn step(&mut self) {
+        self.now = self.now.after(STEP);
+        for at in 0..3 {
+            self.hosts[at].set_time(self.now, self.job_times[at]);
+            self.pass_requests(at, self.take_requests(at));
+            while let Some(action) = self.hosts[at].poll(self.now) {
+                self.carry_out(at, action);
+            }
+        }
+        for &[(from, sender), (to, receiver)] in &self.links {
+            let bytes = self.hosts[from].node.unsent(sender).to_vec();
+            if !bytes.is_empty() {
+                self.hosts[from].node.on_sent(sender, bytes.len());
+                self.hosts[to].node.on_received(receiver, &bytes);
+            }
+        }
+    }
+
+    fn carry_out(&mut self, at: usize, action: Action<Job<StateService<List>>>) {
+        match action {
+            Action::Connect(connection, peer) => {
+                let to = (0..3).find(|to| address(*to) == peer).expect("it is listed");
+                let (near, far) = ((at, connection), (to, self.hosts[to].node.on_accepted(address(at))));
+                self.links.extend([[near, far], [far, near]]);
+            }
+            Action::Close(connection) => {
+                for [_, (to, other)] in self.links.extract_if(.., |[from, _]| *from == (at, connection)) {
+                    self.hosts[to].node.on_disconnected(other, std::io::ErrorKind::ConnectionReset.into());
+                }
+                self.links.retain(|[_, to]| *to != (at, connection));
+            }
+            Action::Run(Queue::Application, job) if !self.job_times[at].is_zero() => {
+                self.hosts[at].job = Some((job, self.now));
+            }
+            Action::Run(_, job) => self.hosts[at].node.on_done(job.run()),
+            Action::Show(_) => {}
+            Action::Stopped(reason) => panic!("{reason}"),
+        }
+    }
+}
+
+impl Host {
+    fn new(at: usize) -> Self {
+        let nodes = [0, 1, 2].map(|at| (id(at), address(at).to_string()));
+        let mut config = Config::new(&nodes[at].1, Start::Listed { id: id(at), nodes: nodes.clone().into() });
+        config.seeds = (0..3).filter(|peer| *peer != at).map(|peer| address(peer).to_string()).collect();
+        let mut machine = log::settings(Duration::from_millis(300), false);
+        (machine.snapshot_entries, machine.raft.trailing_entries) = (SNAPSHOT_ENTRIES as usize, 0);
+        (machine.request_timeout, machine.log_bytes) = (TIMEOUT, 1);
+        let setup = Setup::new(Settings::managed(config, machine));
+
+        let limits = Limits { backlog_bytes: BACKLOG_ENTRIES * 128, ..setup.limits };
+        let (published, mut storage) = (Arc::new(Published::new()), MemoryDisk::default().open());
+        let service =
+            StateService::new("unused".into(), TIMEOUT, &limits, Box::new(Publisher(Arc::clone(&published))));
+        let contents = storage.load().expect("it is empty");
+        let node = Node::new(setup, service, (Box::new(storage), contents), at as u64, Instant::default())
+            .expect("it is new");
+
+        let tasks = Shared::new(node.view(), &limits, Clock::new(Instant::default), Arc::default(), None);
+        let shared = node_port::Shared {
+            name: "List".into(),
+            timeout: TIMEOUT,
+            version: 1,
+            #[cfg(feature = "tls")]
+            tls: None,
+        };
+        let port = Arc::new(NodePort { node: crate::Handle(Arc::clone(&tasks)), published, shared });
+        let client = ClientHandle::new(Arc::clone(&port) as _, tasks, TIMEOUT, at as u64);
+        Self { node, handle: Handle { port, client }, job: None }
+    }
+
+    fn set_time(&mut self, now: Instant, job_time: Duration) {
+        self.node.set_time(now, WallTime::default());
+        if let Some((job, _)) = self.job.take_if(|(_, began_at)| now.since(*began_at) >= job_time) {
+            self.node.on_done(job.run());
+        }
+    }
+
+    fn poll(&mut self, now: Instant) -> Option<Action<Job<StateService<List>>>> {
+        self.node.step(|| now);
+        self.node.poll()
+    }
+}
+
+const fn id(at: usize) -> NodeId {
+    NodeId::new(at as u64 + 1)
+}
+
+fn address(at: usize) -> SocketAddr {
+    ([10, 0, 0, at as u8 + 1], 1).into()
+}
