@@ -336,7 +336,18 @@ impl<C: Command, S: Space> Log<C, S> {
             return self.last_end_bytes;
         }
         let in_memory = self.slot(index).map(|slot| slot.end_bytes);
-        in_memory.or_else(|| self.older.get()?.end_bytes(index)).unwrap_or(self.base_end_bytes)
+        in_memory.or_else(|| self.older_end_bytes(self.older.get()?, index)).unwrap_or(self.base_end_bytes)
+    }
+
+    #[cold]
+    fn older_end_bytes(&self, older: &OlderEntries<C, S>, index: Index) -> Option<u64> {
+        // Rule raft.older.exact: A message with the first trailing entry is not sized by an estimate.
+        if index < self.base.index
+            && let Some(next) = self.slot(index.next())
+        {
+            return Some(next.end_bytes.saturating_sub(entry_size_bytes(&next.item)));
+        }
+        older.end_bytes(index)
     }
 
     fn slot(&self, index: Index) -> Option<&WindowSlot<Entry<C>>> {
@@ -366,5 +377,26 @@ pub(super) fn entry_size_bytes<C: Command>(entry: &Entry<C>) -> u64 {
         Content::Noop | Content::Placeholder | Content::LeaveJoint => FRAMING_BYTES,
         Content::Membership(_) => FRAMING_BYTES + 8,
         Content::Command(command) => FRAMING_BYTES + command.size_bytes() as u64,
+    }
+}
+
+#[cfg(all(test, feature = "alloc"))]
+mod tests {
+    use super::*;
+    use crate::space::Heap;
+    use alloc::{vec, vec::Vec};
+
+    #[test]
+    fn batch_with_a_large_trailing_entry_keeps_its_limit() {
+        let mut log = Log::<Vec<u8>, Heap<3, 16>>::new(Position::ORIGIN, 1 << 30);
+        for bytes in [1, 1, 1, 900, 500] {
+            log.push(
+                Entry { term: Term::new(1), content: Content::Command(vec![0; bytes]) },
+                Epoch::default(),
+            );
+        }
+        let end = log.describe(Index::new(4));
+        log.compact(end, (1, u64::MAX));
+        assert_eq!(log.batch_end(Index::new(3), 1_000), Index::new(4));
     }
 }
