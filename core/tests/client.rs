@@ -73,6 +73,16 @@ fn request_for_another_node_lets_the_others_finish() {
 }
 
 #[test]
+fn command_does_not_acknowledge_an_earlier_one_without_a_reply() {
+    let mut script = Script::new();
+    for call in [1, 2] {
+        script.0.request(script.1, call, 1, Kind::Command).expect("there is room");
+        let Action::Send(Request { id: Some(id), .. }) = script.next() else { panic!("it is sent") };
+        assert!(matches!(id.name, CommandName::Numbered { acknowledged: 0, .. }), "{id:?}");
+    }
+}
+
+#[test]
 fn refusal_of_the_log_ends_the_doubt_and_no_other_does() {
     for (remedy, is_in_doubt) in [(Remedy::Final, false), (Remedy::None, true), (Remedy::NewId, true)] {
         let mut script = Script::new();

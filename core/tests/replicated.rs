@@ -1047,6 +1047,35 @@ fn begin_transfer(cluster: &mut Cluster) -> (u64, u64) {
 }
 
 #[test]
+fn own_snapshot_does_not_end_the_transfer_of_a_later_one() {
+    let mut cluster = Cluster::with(on_disk::<100_000>);
+    let follower = cluster.follower();
+    cluster.host(follower).holds_snapshots = true;
+    cluster.flood(cluster.leader(), 7);
+    let own = cluster.host(follower).held_snapshots.pop().expect("a snapshot is due");
+    assert_eq!(begin_transfer(&mut cluster).1, follower);
+    cluster
+        .act(follower, |node, now| node.handle_snapshot_result(now, SnapshotResult::Written(own)))
+        .expect("it has no data");
+    cluster.sent.clear();
+    cluster.assert_refilled(20);
+    let is_first_chunk = |sent: &Envelope| {
+        matches!(sent.decode::<Node>(), Message::Raft(raft::Message::InstallSnapshot { offset: 0, .. }))
+    };
+    assert!(cluster.sent.iter().any(is_chunk) && !cluster.sent.iter().any(is_first_chunk));
+}
+
+#[test]
+fn restarted_node_reads_no_entries_before_it_has_loaded_its_snapshot() {
+    let mut cluster = Cluster::with(on_disk::<100_000>);
+    (0..10).for_each(|_| _ = cluster.add(1, 1));
+    cluster.restart_unpolled(1);
+    while let Some(output) = cluster.node_mut(1).poll() {
+        assert!(!matches!(output, quorate::Output::Event(Event::ReadEntries { .. })));
+    }
+}
+
+#[test]
 fn transfer_ends_although_the_leader_writes_many_windows() {
     let mut cluster = Cluster::with(on_disk::<100_000>);
     let (leader, follower) = begin_transfer(&mut cluster);

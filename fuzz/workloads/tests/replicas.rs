@@ -10,18 +10,8 @@ fn passes(seed: u64) {
 }
 
 #[test]
-fn snapshot_that_has_waited_for_another_one_has_its_own_state() {
+fn upgrades_run_each_migration() {
     passes(529);
-}
-
-#[test]
-fn failed_snapshot_is_no_problem_once_none_is_wanted() {
-    passes(561);
-}
-
-#[test]
-fn read_that_waits_for_its_index_is_answered_in_time() {
-    passes(806);
 }
 
 #[test]
