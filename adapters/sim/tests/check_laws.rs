@@ -121,6 +121,19 @@ fn invariant_sees_the_time() {
 }
 
 #[test]
+fn each_invariant_sees_a_tick_a_microsecond_before_the_deadline() {
+    let report = panic_of(|| {
+        check::<Metronome>()
+            .invariant_at("it holds", |_, _| true)
+            .invariant_at("it misses", |state, entry| {
+                state.deadline() != Some(entry.time.after(Duration::from_micros(1)))
+            })
+            .replay(b"\x00\x88\x27");
+    });
+    assert!(report.contains("violated: it misses"));
+}
+
+#[test]
 fn commands_arrive_exactly_at_a_deadline_and_just_before_it() {
     for micros in [0, 1] {
         let check = check::<Alarms<NONE>>().postcondition("it misses", move |state, entry, &seconds, _| {
@@ -538,7 +551,7 @@ fn variable_in_a_format_string_is_local() {
     let wanted = false;
     let found =
         check::<Buffer>().invariant("clean", move |it| format!("{wanted:?}") == it.is_dirty.to_string());
-    assert!(assert_finds(found, "clean").contains("replay_in"));
+    assert!(assert_finds(found.invariant("it holds", |_| true), "clean").contains("replay_in"));
 }
 
 #[test]

@@ -5,9 +5,11 @@ mod support;
 use quorate::codec::{self, BufferFull, Malformed, Sink};
 use quorate::durable::{Gated, Ledger};
 use quorate::{DurableMachine, Input, Instant, Machine, NodeId, Output, Records, RestoreError, StoredState};
-use quorate_sim::{At, Check, Faults, Simulation, Workload, WorkloadContext, ensure, simulate};
+use quorate_sim::{
+    At, Check, Deviation, Fault, Faults, Simulation, Workload, WorkloadContext, ensure, simulate,
+};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use support::{assert_has_printed_test, output_of, panic_of};
 
@@ -279,6 +281,17 @@ fn faults_that_hit_nothing_cause_a_warning() {
 fn search_of_a_large_cluster_ends_and_states_its_extent() {
     let (passes, text) = output_of(&[], || simulate(0..0, 64, |_| proposers(Mistake::None)));
     assert!(passes && text.contains("all with one fault in the first 4 choices"));
+}
+
+#[test]
+fn crash_of_all_nodes_spares_none() {
+    let crashes = |choice| {
+        let faults = Faults { duration: Duration::from_secs(1), ..Faults::none() };
+        let simulation = Simulation::new(2, 3, faults).deviating(&[(choice, Deviation::CrashAll)]);
+        simulation.workload(|_| proposers(Mistake::None)).report.faults.count(Fault::Crash as usize)
+    };
+    let usual = crashes(usize::MAX);
+    assert_eq!(BTreeSet::from_iter((0..80).map(crashes)), [usual, usual + 3].into());
 }
 
 #[test]

@@ -57,6 +57,9 @@ fn commit_waits_for_each_record_and_applies_once() {
         .takes(&[Store, Restart, Inform(1, true, 1), Commit(1), Apply(1), End(1), Acknowledge(1, true)])
         .refuses(&Forget, "a commit is kept until all writers acknowledge it")
         .refuses(&Inform(2, false, 1), "no abort is sent while a writer may have to commit")
+        .refuses(&Inform(2, false, 0), "no abort is sent while a writer may have to commit")
+        .takes(&[Inform(2, false, 2)])
+        .refuses(&Release(2), "a participant in doubt does not decide alone")
         .takes(&[Query(2)])
         .refuses(&Refuse(1), "a known transaction is not taken for a new one")
         .takes(&[Agree(1), Prepare(1, false)])
@@ -119,6 +122,7 @@ fn new_leader_does_not_shorten_a_renewed_lease() {
 fn holder_counts_from_its_call_with_a_margin() {
     use lease::Step::*;
     granted()
+        .takes(&[Stamp(3, 5, 5)])
         .refuses(&Rely(1, 0, 2, 1, 990), "a holder counts from a call that the table has executed")
         .refuses(&Rely(1, 0, 2, 0, 991), "a holder leaves a margin for its clock")
         .takes(&[Rely(1, 0, 2, 0, 990)])
@@ -137,6 +141,15 @@ fn joint_configuration_needs_both_majorities_before_it_is_left() {
         .refuses(&Count(1, 1, 2), "committed entries are on the disks of a quorum")
         .refuses(&LeaveJoint(1, 1), "a joint configuration is left only after it is committed")
         .takes(&[Store(3, 1, 0, 2), Count(1, 1, 2), LeaveJoint(1, 1)]);
+}
+
+#[test]
+fn latest_voters_count_also_for_earlier_entries() {
+    use raft::Step::*;
+    elected(Kind::Plain)
+        .takes(&[Store(2, 1, 0, 1), Count(1, 1, 1), Propose(1, 1), Change(1, 1, vec![3].into())])
+        .takes(&[Store(1, 1, 1, 2), Store(2, 1, 1, 2)])
+        .refuses(&Count(1, 1, 2), "committed entries are on the disks of a quorum");
 }
 
 #[test]

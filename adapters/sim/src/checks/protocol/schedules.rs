@@ -104,3 +104,25 @@ impl Search<'_> {
         Ok(Schedule { deviations, choices })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Coverage, Report};
+
+    #[test]
+    fn search_runs_each_deviation_and_each_pair() {
+        let run = |_| {
+            let (faults, paths) = (Coverage::of(&[]), Coverage::of(&[]));
+            let report = Report { events: 1, simulated: Duration::ZERO, faults, paths, digest: 0 };
+            let mut aim = Aim::default();
+            aim.choices = vec![Choice { step: 1, options: &[Deviation::Lose, Deviation::Delay] }; 4];
+            (
+                Outcome { report, violation: None, known_violation: None, history: None, events: Vec::new() },
+                aim,
+            )
+        };
+        let searched = search(0, 3, &run).expect("nothing is violated");
+        assert_eq!((searched[0].schedules, searched[0].choices), (1 + 4 * 2 + 6 * 2 * 2, [4, 4]));
+    }
+}

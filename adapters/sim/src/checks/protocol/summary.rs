@@ -138,3 +138,15 @@ impl Summary {
         faults.iter().map(|fault| self.faults.count(*fault as usize)).sum()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn extent_of_the_search_holds_for_each_speed() {
+        let searched = [[70, 11], [50, 22]].map(|choices| Searched { schedules: 1, choices }).into();
+        let text = Summary { searched, ..Summary::new(3) }.text();
+        assert_eq!(["50", "11", "70", "22"].map(|number| text.contains(number)), [true, true, false, false]);
+    }
+}

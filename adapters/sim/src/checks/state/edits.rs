@@ -128,3 +128,37 @@ fn special_float(kind: &str, rng: &mut Rng) -> Scalar {
     let number = all[rng.below(all.len() as u64) as usize];
     Scalar::Float(if rng.below(2) == 0 { number } else { -number })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn edited<C: Clone + Serialize + DeserializeOwned>(
+        samples: impl Iterator<Item = C>,
+        list: &[C],
+    ) -> Vec<C> {
+        let (editor, mut lists) = (Editor::new(samples), vec![list.to_vec(); 300]);
+        (0..).zip(&mut lists).for_each(|(seed, list)| editor.edit(list.iter_mut(), &mut Rng::new(seed)));
+        lists.concat()
+    }
+
+    #[test]
+    fn keys_get_twins_for_each_narrower_type() {
+        let keys = edited((0..64).map(|bit| 1_u64 << bit), &[1 << 40; 6]);
+        assert!([8, 16, 32].iter().all(|bit| keys.contains(&(1 << 40 | 1 << bit))));
+    }
+
+    #[test]
+    fn floats_get_the_limits_of_their_own_type() {
+        let (narrow, wide): (Vec<_>, Vec<_>) =
+            edited(std::iter::empty(), &[(1_f32, 1_f64)]).into_iter().unzip();
+        assert!(narrow.contains(&f32::MAX) && wide.contains(&f64::MAX));
+    }
+
+    #[test]
+    fn each_variant_keeps_its_own_range() {
+        let samples = (0..100_u32).flat_map(|number| [Ok(number), Err(1_000 + number)]);
+        let commands = edited(samples, &[Err(1_050), Ok(50)]);
+        assert!(commands.iter().all(|command| matches!(command, Ok(0..100) | Err(1_000..1_100))));
+    }
+}
