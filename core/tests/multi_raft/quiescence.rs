@@ -758,3 +758,29 @@ fn leader_tells_a_removed_node_and_releases_it_before_it_quiesces() {
     cluster.add(leader, 0, 1);
     assert_eq!(cluster.status(removed, 0).last, last, "it gets no later entry");
 }
+
+#[test]
+fn slow_syncs_before_a_long_quiescence_do_not_delay_the_election() {
+    let mut cluster = Cluster::quiescent(|id| settings(id, 1));
+    let (leader, followers) = (cluster.leader(0), cluster.followers(0));
+    // Each sync of a follower takes a second, so its election timeout grows to two.
+    followers.iter().for_each(|&id| cluster.host(id).is_disk_stalled = true);
+    for second in 0..8 {
+        if second < 3 {
+            cluster.submit(leader, 0, add(1));
+        }
+        cluster.advance(SECOND);
+        followers.iter().for_each(|&id| cluster.sync(id));
+    }
+    followers.iter().for_each(|&id| cluster.host(id).is_disk_stalled = false);
+    cluster.advance(60 * SECOND);
+    cluster.assert_quiescent();
+
+    // Requests wake the followers before they miss the leader's node.
+    cluster.crash(leader);
+    for id in followers {
+        cluster.submit(id, 0, add(1));
+    }
+    cluster.advance(SECOND);
+    assert!(followers.iter().any(|&id| cluster.status(id, 0).role == Role::Leader));
+}

@@ -15,6 +15,7 @@ mod reads;
 mod snapshots;
 #[path = "../support/raft.rs"]
 mod support;
+mod timeouts;
 mod transfer;
 mod votes;
 

@@ -1,0 +1,66 @@
+//! How long a candidate waits for votes, and a leader for its followers and its disk.
+
+use super::*;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+/// Lets time pass until a leader steps down, and returns that time.
+fn millis_until_step_down(cluster: &mut Cluster, id: u64) -> u64 {
+    let has_stepped_down = |_: &u64| {
+        cluster.run_millis(10);
+        cluster.node(id).status().role != Role::Leader
+    };
+    (10..60_000).step_by(10).find(has_stepped_down).expect("the leader steps down")
+}
+
+#[test]
+fn failed_election_doubles_the_timeout_and_failed_pre_vote_does_not() {
+    for (pre_vote, expected_millis) in [(false, [300, 600, 1200]), (true, [300; 3])] {
+        let mut cluster = Cluster::with(3, |config| config.pre_vote = pre_vote);
+        for millis in expected_millis {
+            // The randomized timeout is shorter than this. No message arrives.
+            cluster.tick(2 * cluster.node(1).election_timeout());
+            assert_eq!(cluster.node(1).election_timeout().as_millis(), millis, "pre-vote: {pre_vote}");
+        }
+    }
+}
+
+#[test]
+fn leader_waits_twice_as_long_after_a_stall_without_a_commit() {
+    let mut cluster = Cluster::new(3);
+    cluster.elect(1);
+    // No entry arrives, and only node 1 can win an election.
+    cluster.lose(|sent| {
+        matches!(
+            (sent.from, sent.message()),
+            (_, Message::AppendEntries { .. }) | (2 | 3, Message::RequestVote { .. })
+        )
+    });
+    cluster.propose(1, 7);
+    let first_millis = millis_until_step_down(&mut cluster, 1);
+    let leads_again = (0..1000).any(|_| {
+        cluster.run_millis(10);
+        leader(&cluster) == Some(1)
+    });
+    assert!(leads_again);
+    let second_millis = millis_until_step_down(&mut cluster, 1);
+    // Each wait is rounded up to a heartbeat interval of 60 ms.
+    assert!(second_millis.abs_diff(2 * first_millis) <= 120, "{first_millis} ms, then {second_millis} ms");
+}
+
+#[test]
+fn leader_whose_disk_hangs_ignores_the_slow_sync_of_a_silent_voter() {
+    for is_silent in [false, true] {
+        let mut cluster = Cluster::new(3);
+        cluster.elect(1);
+        cluster.host(3).is_disk_stalled = true;
+        cluster.propose(1, 7);
+        cluster.advance(5 * SECOND);
+        cluster.host(3).is_paused = is_silent;
+        cluster.host(1).is_disk_stalled = true;
+        cluster.propose(1, 8);
+        cluster.advance(3 * SECOND);
+        let leads = cluster.node(1).status().role == Role::Leader;
+        assert_eq!(leads, !is_silent, "it stays only while it hears that no quorum has faster disks");
+    }
+}
