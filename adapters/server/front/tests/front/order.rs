@@ -96,3 +96,43 @@ fn only_transactions_in_doubt_are_listed_and_forced() {
         ("QUORATE.FORCE 17 abort", "ERR '17' is not a transaction ID such as n1.17"),
     ]);
 }
+
+/// Completes only the writes that the reply to a request needs, and lets the disk hang from then on.
+fn request_then_hang(server: &Standalone, client: &mut TestClient, line: &str) -> String {
+    server.set_disk_hangs(true);
+    client.send_words(line);
+    let has_reply = (0..10).any(|_| {
+        // This completes the pending writes, and not those that they cause.
+        server.set_disk_hangs(true);
+        !client.is_waiting()
+    });
+    assert!(has_reply, "{line}");
+    client.next_reply()
+}
+
+#[test]
+fn script_that_only_reads_sees_a_transaction_that_has_ended() {
+    let ([a, b, ..], server) = (name_in_each_group("k"), Standalone::new(4));
+    let (mut writer, mut reader) = (TestClient::connect(&server), TestClient::connect(&server));
+    writer.assert_replies(&[(&format!("SET {a} old"), "OK"), (&format!("SET {b} old"), "OK")]);
+    // The reply leaves before all groups have applied the decision.
+    assert_eq!(request_then_hang(&server, &mut writer, &format!("MSET {a} new {b} new")), "OK");
+    let script = "return {redis.call('GET', KEYS[1]), redis.call('GET', KEYS[2])}";
+    reader.send_parts(&["EVAL", script, "2", &a, &b]);
+    server.set_disk_hangs(false);
+    assert_eq!(reader.next_reply(), "[\"new\" \"new\"]");
+}
+
+#[test]
+fn subscriber_gets_no_message_of_a_transaction_that_has_ended() {
+    let ([a, b, ..], server) = (name_in_each_group("k"), Standalone::new(4));
+    let (mut publisher, mut subscriber) = (TestClient::connect(&server), TestClient::connect(&server));
+    publisher.assert_replies(&[("CONFIG SET notify-keyspace-events KA", "OK")]);
+    // The reply leaves before all groups have applied the decision, and so published the change of their key.
+    assert_eq!(request_then_hang(&server, &mut publisher, &format!("MSET {a} 1 {b} 1")), "OK");
+    subscriber.send_words("PSUBSCRIBE *");
+    server.set_disk_hangs(false);
+    assert_eq!(subscriber.next_reply(), "[\"psubscribe\" \"*\" 1]");
+    publisher.assert_replies(&[("PUBLISH k new", "1")]);
+    assert_eq!(subscriber.next_reply(), "[\"pmessage\" \"*\" \"k\" \"new\"]");
+}
