@@ -98,8 +98,10 @@ impl History {
             return Ok(());
         }
         let advances = |k| raft.committed_by(n, t, k).is_ok_and(|log| known < log.len && log.len <= commit);
-        let counted =
-            (known + 1..=raft.appended(t).len.min(commit.saturating_add(1))).rfind(|&k| advances(k));
+        // Only entries of its own term count, so the search skips the others.
+        let inherited = self.term_history(Term::new(t as u64)).map_or(0, |term| log(term.previous).len);
+        let counted = (known.max(inherited) + 1..=raft.appended(t).len.min(commit.saturating_add(1)))
+            .rfind(|&k| advances(k));
         counted.map_or(Ok(()), |k| self.take(Step::Count(n, t, k)))
     }
 
