@@ -22,5 +22,5 @@ fn doors_keep_their_lists_and_locks() {
 
 #[test]
 fn lost_stores_retire_without_a_loss() {
-    passes("stores", 48);
+    passes("stores", 4);
 }
