@@ -320,6 +320,12 @@ impl<C: Command, S: Space> Log<C, S> {
         after.forward(count.max(1) as u64)
     }
 
+    /// Total size of the entries after the base, up to `to`, which is not before it.
+    #[inline(always)]
+    pub(super) fn size_bytes_to(&self, to: Index) -> u64 {
+        self.end_bytes(to) - self.base_end_bytes
+    }
+
     /// Total size of the entries after `after`, up to `to`.
     #[cfg_attr(target_pointer_width = "64", inline(always))]
     pub(super) fn bytes_between(&self, after: Index, to: Index) -> u64 {

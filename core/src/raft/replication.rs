@@ -77,14 +77,19 @@ impl<C: Command, S: Space> Raft<C, S> {
         if !self.has_indexes(1) {
             return false;
         }
-        self.fits_behind(self.log.len(), self.log.size_bytes(), entry)
+        if S::IS_ON_HEAP {
+            self.fits_behind(self.log.len(), self.log.size_bytes(), entry)
+        } else {
+            // The same in less code.
+            self.has_room_after(self.log.last().index, entry)
+        }
     }
 
     /// The same if the log ended at `index`.
-    #[cold]
+    #[inline(never)]
     fn has_room_after(&self, index: Index, entry: &Entry<C>) -> bool {
-        let base = self.log.base().index;
-        self.fits_behind(index.since(base) as usize, self.log.bytes_between(base, index), entry)
+        let len = index.get() - self.log.base().index.get();
+        self.fits_behind(len as usize, self.log.size_bytes_to(index), entry)
     }
 
     #[cfg_attr(target_pointer_width = "64", inline(always))]
