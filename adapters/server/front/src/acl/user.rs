@@ -23,6 +23,8 @@ pub(crate) struct User {
     channels: Vec<String>,
     /// The last rule for a command counts. Without one, it is not allowed.
     commands: Vec<CommandRule>,
+    /// The rules for commands allow `ACL SETUSER`.
+    is_administrator: bool,
 }
 
 /// Commands with subcommands, which can have rules of their own.
@@ -166,6 +168,8 @@ impl User {
         if allows || scope != "@all" {
             self.commands.push(CommandRule { allows, scope: scope.to_owned(), categories });
         }
+        self.is_administrator =
+            Row::find(b"acl", b"setuser").is_some_and(|row| self.allows_command(row, b"setuser"));
         Ok(())
     }
 
@@ -214,6 +218,12 @@ impl User {
     pub(crate) fn allows_command(&self, row: &Row, subcommand: &[u8]) -> bool {
         let last = self.commands.iter().rev().find(|rule| rule.covers(row, subcommand));
         last.is_some_and(|rule| rule.allows)
+    }
+
+    /// Returns true if the user is confined to a share of what all users have in common. A user who may run
+    /// `ACL SETUSER` could lift any limit, and has none.
+    pub(crate) const fn is_tenant(&self) -> bool {
+        !self.is_administrator
     }
 
     pub(crate) fn allows_all_commands(&self) -> bool {
@@ -295,6 +305,16 @@ mod tests {
         assert!(!allowed("get", "key") && !allowed("set", "key") && !allowed("config", "GET"));
         let rules = "on +@all -config +config|get -debug";
         assert!(allows(rules, "config", "GET") && !allows(rules, "config", "SET") && !allows("", "ping", ""));
+    }
+
+    #[test]
+    fn tenant_is_a_user_who_cannot_change_users() {
+        for rules in ["", "~* +@all -@admin", "+@all -acl|setuser", "+acl reset"] {
+            assert!(User::parse(rules).is_tenant(), "{rules}");
+        }
+        for rules in ["+@all", "+@admin", "+acl|setuser"] {
+            assert!(!User::parse(rules).is_tenant(), "{rules}");
+        }
     }
 
     #[test]
