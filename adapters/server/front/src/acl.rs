@@ -116,6 +116,10 @@ impl Users {
         Arc::clone(&self.list.lock())
     }
 
+    pub(crate) fn contains(&self, name: &str) -> bool {
+        self.list.lock().users.contains_key(name)
+    }
+
     /// Returns true if this node has read the list from a majority.
     pub(crate) fn is_confirmed(&self) -> bool {
         self.list.lock().is_confirmed

@@ -16,7 +16,7 @@ mod output;
 mod server;
 mod state;
 
-pub(crate) use server::Server;
+pub(crate) use server::{Server, Servers};
 
 use crate::acl::{Client, Permissions, Session};
 use crate::command::{Order, Row};
@@ -75,6 +75,8 @@ pub enum End {
 /// [`input`](Self::input), and polls again if either has moved bytes. Its deadlines are among those of the
 /// [`Front`](crate::Front).
 pub struct Connection {
+    servers: Arc<Servers>,
+    /// The one of them for the user who is logged in.
     server: Arc<Server>,
     state: ConnectionState,
     /// Wakes the connection if the users change, or the server stops.
@@ -132,7 +134,8 @@ enum Next {
 }
 
 impl Connection {
-    pub(crate) fn new(server: Arc<Server>, client: Client) -> Self {
+    pub(crate) fn new(servers: Arc<Servers>, client: Client) -> Self {
+        let server = servers.of(None);
         let (node, session) =
             (&server.node, Session::new(Arc::clone(&server.users), server.clients.add(client)));
         let now = node.timers.now();
@@ -159,6 +162,7 @@ impl Connection {
             stalled_at: [None; 2],
             timer: None,
             server,
+            servers,
         }
     }
 
@@ -256,7 +260,8 @@ impl Connection {
     /// Reacts to the permissions, the server and the end of the input. Returns true if a wait has ended.
     fn follow_changes(&mut self) -> bool {
         let (permissions, is_stopping) =
-            (self.state.refresh_permissions(), self.server.is_stopping.load(Ordering::Relaxed));
+            (self.state.refresh_permissions(), self.servers.is_stopping.load(Ordering::Relaxed));
+        self.follow_user();
         self.is_closing |= is_stopping || permissions == Permissions::Withdrawn;
         let wait = self.step.as_ref().and_then(|step| step.wait.as_ref());
         self.state.client().is_blocked.store(wait.is_some(), Ordering::Relaxed);
@@ -268,6 +273,14 @@ impl Connection {
             self.interrupt((is_stopping && !self.input.has_ended).then_some(Unavailable::Stopped));
         }
         must_end
+    }
+
+    /// Moves to the share of another user after a login, a promotion or a demotion.
+    fn follow_user(&mut self) {
+        let tenant = self.state.caller().filter(|caller| caller.user.is_tenant()).map(|caller| &*caller.name);
+        if tenant != self.server.node.tenant.as_ref().map(|tenant| &*tenant.name) {
+            self.server = self.servers.of(tenant);
+        }
     }
 
     fn take_messages(&mut self, context: &Context<'_>) -> Result<(), End> {

@@ -2,7 +2,7 @@
 
 use crate::acl::{Certificate, Client};
 use crate::admin::{self, maintenance};
-use crate::connection::{Connection, Server};
+use crate::connection::{Connection, Server, Servers};
 use crate::node::machine::{Machine, MachineEvent};
 use crate::node::waits::{Topic, WaitEvent};
 use crate::node::{Host, Node, Placement, Release, Unavailable};
@@ -60,7 +60,7 @@ pub struct Counters {
 /// A front may begin without an ID. It [ends](Self::ended) if its node gives up its data, so no client sees
 /// the state go back. A new one then waits for the next ID.
 pub struct Front {
-    server: Arc<Server>,
+    servers: Arc<Servers>,
     /// What the node does without a request. `None` after its end.
     maintenance: Mutex<Option<BoxFuture<'static, ()>>>,
     is_due: Arc<Due>,
@@ -84,13 +84,13 @@ impl Front {
     #[must_use]
     pub fn new(host: Arc<dyn Host>, config: Config, secret: &[u8; 32]) -> Self {
         let node = Arc::new(Node::new(host, config.groups, secret, config.release));
-        let server = Arc::new(Server::new(Arc::clone(&node), config.idle_timeout, config.script_limits));
+        let server = Server::new(Arc::clone(&node), config.idle_timeout, config.script_limits);
         let (is_due, users) = (Arc::new(Due(AtomicBool::new(true), node.waker())), Arc::clone(&server.users));
         let maintenance = async move {
             join(maintenance::follow_users(&node, &users), maintenance::watch_groups(&node)).await;
         };
         Self {
-            server,
+            servers: Servers::new(server).into(),
             maintenance: Mutex::new(Some(maintenance.boxed())),
             is_due,
             has_begun: AtomicBool::new(false),
@@ -108,7 +108,7 @@ impl Front {
     ) -> Connection {
         self.node().timers.set(time);
         let id = self.clients.fetch_add(1, Ordering::Relaxed) + 1;
-        Connection::new(Arc::clone(&self.server), Client::new(id, address, certificate))
+        Connection::new(Arc::clone(&self.servers), Client::new(id, address, certificate))
     }
 
     /// Wakes the requests whose time has come, and passes those that are queued to the machine.
@@ -145,7 +145,7 @@ impl Front {
 
     /// Lets all connections end, after the replies to their requests in flight.
     pub fn close(&self) {
-        self.server.is_stopping.store(true, Ordering::Relaxed);
+        self.servers.is_stopping.store(true, Ordering::Relaxed);
         self.node().waits.notify_all(&Topic::Connections, WaitEvent::Changed);
     }
 
@@ -174,7 +174,7 @@ impl Front {
     /// # Errors
     /// The job for its hash did not run.
     pub async fn set_password(&self, password: &str) -> Result<(), Unavailable> {
-        self.server.users.set_password(password).await.ok_or(Unavailable::Stopped)
+        self.servers.whole.users.set_password(password).await.ok_or(Unavailable::Stopped)
     }
 
     /// Waits until a majority has confirmed a read of a group.
@@ -241,7 +241,7 @@ impl Front {
     }
 
     fn node(&self) -> &Node {
-        &self.server.node
+        &self.servers.whole.node
     }
 }
 

@@ -14,6 +14,7 @@ mod placement;
 pub(crate) mod pubsub;
 mod requests;
 mod reservations;
+mod tenant;
 mod unavailable;
 mod version;
 pub(crate) mod waits;
@@ -25,6 +26,7 @@ pub(crate) use placement::group_index;
 pub use placement::{GROUPS, Placement};
 pub(crate) use requests::TransactionOutcome;
 pub(crate) use reservations::Attempts;
+pub(crate) use tenant::{SHARES, Tenant};
 pub(crate) use unavailable::DISKS_FULL;
 pub use unavailable::Unavailable;
 pub use version::Release;
@@ -37,16 +39,33 @@ use pubsub::Channels;
 use quorate::{NodeId, Rng, cluster};
 use quorate_kv::lock_sessions::SubsessionCache;
 use requests::Requests;
-use reservations::Reservations;
+use reservations::{Reservations, ScriptQueues};
 use ring::hmac;
 use std::fmt;
+use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Wake, Waker};
 use waits::{Topic, Waits};
 
-/// One node of a cluster, under one ID.
+/// One node of a cluster, under one ID, as the requests of one tenant see it, or those of everybody else.
 pub(crate) struct Node {
+    shared: Arc<Shared>,
+    pub(crate) tenant: Option<Tenant>,
+    admissions: Admissions,
+    script_queues: ScriptQueues,
+}
+
+impl Deref for Node {
+    type Target = Shared;
+
+    fn deref(&self) -> &Shared {
+        &self.shared
+    }
+}
+
+/// The part of a node that is the same for all users.
+pub(crate) struct Shared {
     pub(crate) host: Arc<dyn Host>,
     pub(crate) placement: Arc<Placement>,
     pub(crate) timers: Timers,
@@ -57,7 +76,6 @@ pub(crate) struct Node {
     pub(crate) run_id: u64,
     pub(crate) view: Mutex<View>,
     release: Release,
-    admissions: Admissions,
     reservations: Reservations,
     requests: Mutex<Requests>,
     driver: Arc<Driver>,
@@ -92,7 +110,7 @@ impl Node {
         let number = |name: &[u8]| {
             hmac::sign(&secret, name).as_ref().iter().fold(0, |all, byte| all << 8 | u64::from(*byte))
         };
-        Self {
+        let shared = Shared {
             host,
             placement: Arc::new(Placement::new(groups)),
             timers: Timers::new(Arc::clone(&driver).into()),
@@ -102,13 +120,28 @@ impl Node {
             run_id: number(b"run"),
             view: Mutex::default(),
             release,
-            admissions: Admissions::new(groups),
-            reservations: Reservations::new(groups),
+            reservations: Reservations::default(),
             requests: Mutex::default(),
             driver,
             seed: number(b"seed"),
             secret,
             numbers: AtomicU64::new(0),
+        };
+        Self {
+            shared: shared.into(),
+            tenant: None,
+            admissions: Admissions::new(groups),
+            script_queues: ScriptQueues::new(groups),
+        }
+    }
+
+    /// The same node, within the shares of a tenant.
+    pub(crate) fn for_tenant(&self, name: &str) -> Self {
+        Self {
+            shared: Arc::clone(&self.shared),
+            tenant: Some(Tenant::new(name)),
+            admissions: self.admissions.share(),
+            script_queues: ScriptQueues::new(self.placement.count()),
         }
     }
 

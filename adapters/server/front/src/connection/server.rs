@@ -1,17 +1,18 @@
-//! What all connections of a node share.
+//! The permits that all connections of a node share, and the part of them that each tenant gets.
 
 use super::output::SMALL_BYTES;
 use crate::acl::{ClientList, Users};
 use crate::admin::members;
-use crate::node::{Backup, Node, REQUEST_TIMEOUT, Unavailable, group_index};
+use crate::node::{Backup, Node, REQUEST_TIMEOUT, SHARES, Unavailable, group_index};
 use crate::operation::backup::freeze_groups;
 use crate::resp::Value;
 use crate::script::{ScriptLimits, Scripts};
-use crate::sync::{Permit, Semaphore};
+use crate::sync::{Mutex, Permit, Semaphore};
 use futures_util::stream::{BoxStream, StreamExt};
 use quorate::GroupId;
 use quorate::codec::BufferFull;
 use quorate_kv::keyspace::{OperationReply, Query};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -28,13 +29,37 @@ const WAITING_BYTES: usize = 256 << 20;
 /// Maximum size of the pipelines whose clients do not read yet.
 const BACKLOGS_BYTES: usize = 128 << 20;
 
+/// The server as each user sees it.
+#[derive(Debug)]
+pub(crate) struct Servers {
+    /// For all clients who are no tenants.
+    pub(crate) whole: Arc<Server>,
+    /// By name. A share outlasts its connections, so a tenant gains nothing by connecting again.
+    tenants: Mutex<BTreeMap<String, Arc<Server>>>,
+    pub(crate) is_stopping: AtomicBool,
+}
+
+impl Servers {
+    pub(crate) fn new(whole: Server) -> Self {
+        Self { whole: whole.into(), tenants: Mutex::default(), is_stopping: AtomicBool::new(false) }
+    }
+
+    pub(super) fn of(&self, tenant: Option<&str>) -> Arc<Server> {
+        let Some(name) = tenant else { return Arc::clone(&self.whole) };
+        let mut tenants = self.tenants.lock();
+        if !tenants.contains_key(name) {
+            tenants.retain(|name, _| self.whole.users.contains(name));
+        }
+        Arc::clone(tenants.entry(name.to_owned()).or_insert_with(|| self.whole.share(name).into()))
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct Server {
     pub(crate) node: Arc<Node>,
     pub(crate) users: Arc<Users>,
-    pub(crate) is_stopping: AtomicBool,
     pub(super) scripts: Scripts,
-    pub(super) clients: ClientList,
+    pub(super) clients: Arc<ClientList>,
     /// Time after which a silent client is disconnected.
     pub(super) idle_timeout: Option<Duration>,
     pub(super) large_requests: Semaphore,
@@ -60,9 +85,8 @@ impl Server {
     pub(crate) fn new(node: Arc<Node>, idle_timeout: Option<Duration>, limits: ScriptLimits) -> Self {
         Self {
             users: Arc::new(Users::new(Arc::clone(&node))),
-            is_stopping: AtomicBool::new(false),
             scripts: Scripts::new(Arc::clone(&node), limits),
-            clients: ClientList::default(),
+            clients: Arc::default(),
             idle_timeout,
             large_requests: Semaphore::new(MAX_LARGE),
             large_replies: Semaphore::new(MAX_LARGE),
@@ -71,6 +95,24 @@ impl Server {
             waiting_replies: Semaphore::new(WAITING_BYTES / SMALL_BYTES),
             backlogs: Semaphore::new(BACKLOGS_BYTES / SMALL_BYTES),
             backups: Semaphore::new(1),
+            node,
+        }
+    }
+
+    fn share(&self, tenant: &str) -> Self {
+        let node = Arc::new(self.node.for_tenant(tenant));
+        Self {
+            users: Arc::clone(&self.users),
+            scripts: self.scripts.share(Arc::clone(&node)),
+            clients: Arc::clone(&self.clients),
+            idle_timeout: self.idle_timeout,
+            large_requests: self.large_requests.share(MAX_LARGE / SHARES),
+            large_replies: self.large_replies.share(MAX_LARGE / SHARES),
+            large_queries: self.large_queries.share(MAX_LARGE_QUERIES / SHARES),
+            listings: self.listings.iter().map(|group| group.share(MAX_LISTINGS / SHARES)).collect(),
+            waiting_replies: self.waiting_replies.share(WAITING_BYTES / SMALL_BYTES / SHARES),
+            backlogs: self.backlogs.share(BACKLOGS_BYTES / SMALL_BYTES / SHARES),
+            backups: self.backups.clone(),
             node,
         }
     }

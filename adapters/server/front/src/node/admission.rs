@@ -1,7 +1,7 @@
 //! Admission control: limits the requests in flight on a node, and queues the others.
 
 use super::machine::{IN_FLIGHT, MAX_TRANSACTIONS, MIN_WINDOW_BYTES, REQUESTS};
-use super::{Unavailable, group_index};
+use super::{SHARES, Unavailable, group_index};
 use crate::sync::{Permit, Semaphore, Timers};
 use quorate::transaction::{Request, Transactional};
 use quorate::{Command as _, Instant, saga};
@@ -61,6 +61,10 @@ impl Lane {
     fn new(max_permits: usize, bytes: usize) -> Self {
         Self { permits: Semaphore::new(max_permits), max_permits, bytes_per_permit: bytes / max_permits }
     }
+
+    fn share(&self) -> Self {
+        Self { permits: self.permits.share(self.max_permits / SHARES), ..*self }
+    }
 }
 
 /// The permits of a request in flight.
@@ -85,6 +89,16 @@ impl Admissions {
             groups: (0..groups).map(lanes).collect(),
             transactions: Lane::new(MAX_TRANSACTIONS, TRANSACTIONS_BYTES),
         }
+    }
+
+    /// The part of each lane that one tenant may fill.
+    pub(super) fn share(&self) -> Self {
+        let share = |lanes: &GroupLanes| GroupLanes {
+            commands: lanes.commands.share(),
+            priority: lanes.priority.share(),
+            queries: lanes.queries.share(),
+        };
+        Self { groups: self.groups.iter().map(share).collect(), transactions: self.transactions.share() }
     }
 
     /// Waits for the permits of a request. Fails with [`Unavailable::Busy`] after [`REQUEST_TIMEOUT`].

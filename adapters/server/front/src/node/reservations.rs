@@ -26,28 +26,23 @@ const MAX_RESERVED: usize = 1024;
 /// go on.
 const QUEUES: usize = 64;
 
-#[derive(Debug)]
-pub(super) struct Reservations {
-    /// The keys that are reserved for scripts of any node.
-    keys: Mutex<BTreeMap<Blob, Range<Instant>>>,
-    /// Scripts that begin with the same key run one after the other, so that those of one node do not
-    /// conflict.
-    queues: Vec<Semaphore>,
-}
+/// The keys that are reserved for scripts of any node.
+pub(super) type Reservations = Mutex<BTreeMap<Blob, Range<Instant>>>;
 
-impl Reservations {
+/// Scripts that begin with the same key run one after the other, so that they do not conflict. Different keys
+/// can have the same queue, so each tenant has queues of its own.
+pub(super) struct ScriptQueues(Vec<Semaphore>);
+
+impl ScriptQueues {
     pub(super) fn new(groups: u64) -> Self {
-        Self {
-            keys: Mutex::default(),
-            queues: (0..groups as usize * QUEUES).map(|_| Semaphore::new(1)).collect(),
-        }
+        Self((0..groups as usize * QUEUES).map(|_| Semaphore::new(1)).collect())
     }
 }
 
 impl Node {
     /// Reserves keys that others have changed while a script ran.
     pub(super) fn reserve(&self, keys: &[Blob]) {
-        let (now, mut reserved) = (self.timers.now(), self.reservations.keys.lock());
+        let (now, mut reserved) = (self.timers.now(), self.reservations.lock());
         reserved.retain(|_, time| time.end > now);
         let room = MAX_RESERVED - reserved.len();
         reserved.extend(keys.iter().take(room).map(|key| (key.clone(), now..now.after(MAX_TIME))));
@@ -57,7 +52,7 @@ impl Node {
     /// had them, too. Their attempts began at the same time, so this will show within the time that this one
     /// took.
     pub(super) fn end_reservations(&self, keys: &[Blob]) {
-        let (now, mut reserved) = (self.timers.now(), self.reservations.keys.lock());
+        let (now, mut reserved) = (self.timers.now(), self.reservations.lock());
         for key in keys {
             if let Some(time) = reserved.get_mut(key) {
                 time.end = time.end.min(now.after(now.since(time.start)));
@@ -71,7 +66,7 @@ impl Node {
     pub(crate) async fn await_reservations(&self, keys: impl Fn(&mut dyn FnMut(&[u8], Mode))) {
         let limit = self.timers.after(MAX_TIME);
         let next_end = || {
-            let (reserved, mut end) = (self.reservations.keys.lock(), None);
+            let (reserved, mut end) = (self.reservations.lock(), None);
             if !reserved.is_empty() {
                 keys(&mut |key, mode| {
                     end = end.max(reserved.get(key).filter(|_| mode == Mode::Exclusive).map(|time| time.end))
@@ -103,8 +98,8 @@ impl<'n> Attempts<'n> {
     /// Waits until no other change of this node that begins with this key is attempted.
     pub(crate) async fn queue(&self, key: &Blob) -> Result<Permit, Unavailable> {
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(key) as usize;
-        let queue = &self.node.reservations.queues
-            [group_index(self.node.placement.group(key)) * QUEUES + hash % QUEUES];
+        let queue =
+            &self.node.script_queues.0[group_index(self.node.placement.group(key)) * QUEUES + hash % QUEUES];
         self.node.timers.timeout_at(self.ends_at, queue.acquire(1)).await.ok_or(Unavailable::Busy)
     }
 
@@ -134,7 +129,7 @@ impl Drop for Attempts<'_> {
     /// disconnected.
     fn drop(&mut self) {
         let node = self.node;
-        for key in self.conflicted.drain(..).filter(|key| node.reservations.keys.lock().contains_key(key)) {
+        for key in self.conflicted.drain(..).filter(|key| node.reservations.lock().contains_key(key)) {
             let group = node.placement.group(&key);
             let transaction = Transaction {
                 watched: Vec::new(),

@@ -8,7 +8,9 @@ use crate::command::procedure::Aborted;
 use crate::command::refusal_error;
 use crate::command::script::ScriptCache;
 use crate::node::machine::Machine;
-use crate::node::{Attempts, DISKS_FULL, Node, REQUEST_TIMEOUT, TransactionOutcome, Unavailable, Worker};
+use crate::node::{
+    Attempts, DISKS_FULL, Node, REQUEST_TIMEOUT, SHARES, TransactionOutcome, Unavailable, Worker,
+};
 use crate::operation::keyspace::{await_decisions, commit, commit_all, read};
 use crate::resp::Value;
 use crate::sync::{Permit, Semaphore};
@@ -31,7 +33,7 @@ type Revisions = Vec<(Blob, Option<Index>)>;
 #[derive(Debug)]
 pub(crate) struct Scripts {
     node: Arc<Node>,
-    pub(crate) cache: ScriptCache,
+    pub(crate) cache: Arc<ScriptCache>,
     limits: ScriptLimits,
     /// A job holds its permit, since it goes on if the client disconnects.
     interpreters: Semaphore,
@@ -59,7 +61,17 @@ enum Attempt {
 
 impl Scripts {
     pub(crate) fn new(node: Arc<Node>, limits: ScriptLimits) -> Self {
-        Self { node, cache: ScriptCache::default(), limits, interpreters: Semaphore::new(INTERPRETERS) }
+        Self { node, cache: Arc::default(), limits, interpreters: Semaphore::new(INTERPRETERS) }
+    }
+
+    /// The scripts of the tenant who has this view of the node.
+    pub(crate) fn share(&self, node: Arc<Node>) -> Self {
+        Self {
+            node,
+            cache: Arc::clone(&self.cache),
+            limits: self.limits,
+            interpreters: self.interpreters.share(INTERPRETERS / SHARES),
+        }
     }
 
     /// Stores a script if its syntax is valid, and returns its digest.
