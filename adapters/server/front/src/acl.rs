@@ -31,6 +31,7 @@ use password::Passwords;
 use quorate_kv::keyspace::limits::VALUE_BYTES;
 use quorate_kv::keyspace::{Blob, OperationReply, Query};
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -40,6 +41,8 @@ pub(crate) const USERS_KEY: &str = "quorate:users";
 pub(crate) const FOLLOW_INTERVAL: Duration = Duration::from_millis(250);
 /// A login waits so long for the latest list.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
+/// A client gets no reply to a wrong password before this time is over.
+const WRONG_PASSWORD_PAUSE: Duration = Duration::from_secs(1);
 /// The user of clients that name none. It has all permissions and no password until that is changed.
 const DEFAULT_USER: &str = "default";
 const DEFAULT_RULES: &str = "on nopass ~* &* +@all";
@@ -82,6 +85,8 @@ pub(crate) struct Users {
     /// Held from reading the list to publishing it, so that an older one never replaces a newer one.
     reading: Semaphore,
     passwords: Passwords,
+    /// The second of the last warning of a wrong password. `ACL LOG` counts all of them.
+    warned_in: AtomicU64,
     log: Arc<AccessLog>,
 }
 
@@ -93,6 +98,7 @@ impl Users {
             node_password: Mutex::default(),
             reading: Semaphore::new(1),
             passwords: Passwords::new(Arc::clone(&node)),
+            warned_in: AtomicU64::new(0),
             log: Arc::new(AccessLog::new(node.timers.clone())),
             node,
         }
@@ -188,32 +194,23 @@ impl Users {
                  configuration is correct?",
             ));
         }
-        let mut attempt = self.passwords.attempt(client.ip()).await;
-        let mut checked = None;
+        let (refused_at, mut checked) = (self.node.timers.after(WRONG_PASSWORD_PAUSE), None);
         for _ in 0..2 {
             let user = find();
-            if checked.as_ref() != Some(&user) {
-                let (is_open, hashes) =
-                    user.as_ref().map_or((false, &[][..]), |user| (user.is_open, &user.passwords));
-                let is_valid;
-                (attempt, is_valid) = match is_open {
-                    true => (attempt.release(), true),
-                    false => self
-                        .passwords
-                        .verify(attempt, &name, &login.password, hashes)
-                        .await
-                        .ok_or(Unavailable::Stopped)?,
-                };
-                if let Some(user) = user.clone().filter(|_| is_valid) {
-                    return Ok((name.into_owned(), user));
-                }
+            if checked.as_ref() != Some(&user)
+                && let Some(user) = &user
+                && (user.is_open
+                    || self.passwords.verify(client.ip(), &login.password, &user.passwords).await)
+            {
+                return Ok((name.into_owned(), Arc::clone(user)));
             }
             checked = Some(user);
             // Another node may have changed the user just now.
             self.node.timers.timeout(REFRESH_TIMEOUT, self.refresh()).await;
         }
+        let second = self.node.timers.unix().as_secs();
         let (user, client) = (escaped_excerpt(name.as_bytes()), client.describe());
-        if attempt.is_guess() {
+        if self.warned_in.swap(second, Ordering::Relaxed) != second {
             tracing::warn!(code = "Q407", user, client, "wrong user name or password");
         }
         self.log.add(Refusal {
@@ -223,7 +220,7 @@ impl Users {
             user,
             client,
         });
-        attempt.fail(&self.node.timers).await;
+        self.node.timers.sleep_until(refused_at).await;
         Err(Value::error("WRONGPASS invalid username-password pair or user is disabled."))
     }
 

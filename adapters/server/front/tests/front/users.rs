@@ -268,6 +268,21 @@ fn clients_with_an_old_password_do_not_lock_out_others_at_their_address() {
 }
 
 #[test]
+fn guesses_do_not_lock_out_the_password() {
+    for (guessed, longest_millis) in [("ann", 1_000), ("nobody", 0)] {
+        let (server, _admin) = serve_ann("+@all");
+        log_in(&server);
+        let mut guessers = Vec::from_iter((0..100).map(|_| TestClient::connect(&server)));
+        for (number, guesser) in guessers.iter_mut().enumerate() {
+            guesser.send_words(&format!("AUTH {guessed} guess-{number}"));
+        }
+        let started = server.now();
+        log_in(&server);
+        assert!(server.now().since(started) <= Duration::from_millis(longest_millis), "{guessed}");
+    }
+}
+
+#[test]
 fn client_without_a_login_can_only_log_in() {
     let (server, mut admin) = serve_ann("+@all");
     assert_eq!(admin.request("ACL SETUSER default >password"), "OK");
