@@ -206,6 +206,19 @@ impl<S: Space, const N: usize, const NAME: usize, T: TermsStorage> Holders<S, N,
         }
     }
 
+    /// Ends the delays of a lock, also those that have begun. Returns its holders.
+    pub(super) fn end_delays(&mut self, name: &Name<NAME>) -> &[Holder<NAME, T>] {
+        for holder in self.holders.iter_mut().filter(|holder| holder.name == *name) {
+            if let Some(options) = &mut holder.options {
+                let options: &mut LockOptions = options.borrow_mut();
+                // A holder without a session has a delay. This one began long ago.
+                options.delay = (holder.session == SessionId::NONE).then_some(Ttl::MIN);
+                holder.since = Timestamp::default();
+            }
+        }
+        self.of(name).1
+    }
+
     /// Earliest end of a delay.
     pub(super) fn deadline(&self) -> Option<Timestamp> {
         let delayed = self.holders.iter().filter(|holder| holder.session == SessionId::NONE);

@@ -110,6 +110,10 @@ impl<S: Space, const N: usize> Sessions<S, N> {
         })
     }
 
+    pub(super) fn leases(&self, now: Timestamp) -> impl Iterator<Item = (SessionId, Lease)> {
+        self.sessions.iter().filter_map(move |session| Some((session.id, self.lease(now, session.id)?)))
+    }
+
     pub(super) fn sessions(&self) -> &[Session] {
         &self.sessions
     }

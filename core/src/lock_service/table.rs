@@ -5,7 +5,7 @@ use super::holders::Holder;
 use super::lease::Sessions;
 use super::notifications::{Notifications, SessionEnd};
 use super::options::{TermsStorage, max_holders};
-use super::query::{HeldLock, Query, QueryReply, Revision, Totals};
+use super::query::{HeldLock, Lease, Query, QueryReply, Revision, Totals};
 use super::queues::{LockQueues, Waiter, saturating_u32};
 use super::snapshot::{decode_rows, encode_rows};
 use super::{Command, Limit, Name, NoOptions, Notification, Owner, Reply, SessionId, Ttl, Wait};
@@ -96,6 +96,29 @@ impl<
     /// Sessions that wait for a lock, in the order in which they will get it.
     pub fn waiters(&self, name: &Name<NAME>) -> &[Waiter<NAME, T>] {
         self.queues.waiters_of(name).1
+    }
+
+    /// The holders and the waiters of all locks, by name.
+    pub fn requests(&self) -> (&[Holder<NAME, T>], &[Waiter<NAME, T>]) {
+        (&self.queues.holders.holders, &self.queues.waiters)
+    }
+
+    /// The open sessions, in ascending order, with their leases at this time.
+    pub fn leases(&self, now: Timestamp) -> impl Iterator<Item = (SessionId, Lease)> {
+        self.sessions.leases(now)
+    }
+
+    /// Takes a lock from its holders, for an operator. Returns false if the lock is free.
+    ///
+    /// The next entry, which is due at once, passes the lock on without a delay. The sessions of the holders
+    /// expire then, so their clients learn of the loss. Their other locks keep their delays.
+    pub fn revoke(&mut self, now: EntryMeta, name: &Name<NAME>) -> bool {
+        let holders = self.queues.holders.end_delays(name);
+        holders.iter().for_each(|holder| self.sessions.expire_now(now, holder.session));
+        let is_held = !holders.is_empty();
+        self.schedule_tick(self.earliest_deadline().unwrap_or(now.time));
+        self.assert_invariants();
+        is_held
     }
 
     /// Names of the locks that are held, from `first` on.

@@ -100,6 +100,26 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
         self.sagas.iter().map(Saga::summary)
     }
 
+    /// Returns true if a saga has this name.
+    pub fn contains(&self, name: &T) -> bool {
+        self.find(name).is_ok()
+    }
+
+    /// The sagas that a tick at this time changes or removes. A name can occur twice.
+    pub fn due(&self, now: Timestamp) -> impl Iterator<Item = &T> {
+        let planned = self.agenda.iter().map_while(move |place| match place {
+            Place::Due { at, saga } => (*at <= now).then_some(saga),
+            Place::Ready { .. } => None,
+        });
+        planned.chain(self.deadlines.iter().map_while(move |(at, saga)| (*at <= now).then_some(saga)))
+    }
+
+    /// Removes a saga in any state, for an operator. Its remaining actions and compensations never run.
+    /// Returns false if the saga does not exist.
+    pub fn remove(&mut self, now: EntryMeta, name: &T) -> bool {
+        self.update(now, name, |saga| saga.state = State::Ended { until: now.time }).is_some()
+    }
+
     /// Checks all invariants. It runs after each entry in debug builds only, and on restored snapshots.
     ///
     /// # Errors
