@@ -2,8 +2,8 @@
 //! `ACL LIST` shows make the same user again.
 
 use crate::Tape;
-use quorate_kv::keyspace::{Blob, Command, Condition, Expiry, WriteOperation};
-use quorate_kv::service;
+use quorate::GroupId;
+use quorate_kv::service::{Command, UserRecord};
 use quorate_server_sim::Standalone;
 use std::time::Duration;
 
@@ -71,9 +71,5 @@ fn request<'a>(server: &Standalone, parts: impl IntoIterator<Item = &'a str>) ->
 
 /// Writes the list of users as another node could have done.
 fn store_list(server: &Standalone, list: Vec<u8>) {
-    let key = Blob::from("quorate:users");
-    let group = server.front().placement().group(&key);
-    let (condition, expiry) = (Condition::Always, Expiry::Never);
-    let set = WriteOperation::Set { key, value: list.into(), condition, expiry, return_previous: false };
-    server.submit(group, service::Command::Keyspace(Command::Write(set)));
+    server.submit(GroupId::new(0), Command::SetUsers(UserRecord { revision: 1, list: Some(list.into()) }));
 }

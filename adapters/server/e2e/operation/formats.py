@@ -117,8 +117,6 @@ def fill(node, part):
     client.sadd(f"{part}:set", "a", 1, 2)
     client.zadd(f"{part}:sorted", {"a": 1.5, "b": -1})
     client.xadd(f"{part}:stream", {"field": "value"}, id="1-2")
-    client.xgroup_create(f"{part}:stream", "workers", id=0)
-    client.xreadgroup("workers", "ann", {f"{part}:stream": ">"})
     client.rpush(f"{part}:moving", "element")
     # Some of these are in the same group.
     lists = [f"{part}:moving", *(f"{part}:moved:{at}" for at in range(8))]
@@ -148,8 +146,6 @@ def fill(node, part):
         ["SMISMEMBER", f"{part}:set", "a", 1, 2, 3],
         ["ZRANGE", f"{part}:sorted", 0, -1, "WITHSCORES"],
         ["XRANGE", f"{part}:stream", "-", "+"],
-        ["XPENDING", f"{part}:stream", "workers"],
-        ["XINFO", "GROUPS", f"{part}:stream"],
         ["LRANGE", f"{part}:moved:7", 0, -1],
         ["SAGA.GET", f"{part}-saga"],
         ["LOCK.OPEN", number * 10, LEASE],

@@ -1,6 +1,6 @@
 //! Users and their permissions, as Redis clients know them from its access control lists.
 //!
-//! The list is the value of a key, so all nodes have the same. Each node follows it: a change takes
+//! The first group has the list, so all nodes have the same. Each node follows it: a change takes
 //! effect within [`FOLLOW_INTERVAL`], also for open connections. Until a node has read the list once from a
 //! majority, it executes only commands about the connection and the state of the cluster. It cannot use its
 //! own copy of the list: a node that restarts applies its log only when it has a leader.
@@ -10,7 +10,6 @@ mod caller;
 mod client;
 mod command;
 mod password;
-mod reserved_key;
 mod session;
 mod session_owner;
 mod user;
@@ -28,15 +27,18 @@ use crate::resp::Value;
 use crate::sync::{Mutex, Semaphore};
 use access_log::{AccessLog, Refusal};
 use password::Passwords;
+use quorate::GroupId;
 use quorate_kv::keyspace::limits::VALUE_BYTES;
-use quorate_kv::keyspace::{Blob, OperationReply, Query};
+use quorate_kv::service::{Command, UserRecord};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-/// Key of the list. Its value cannot be read by commands.
-pub(crate) const USERS_KEY: &str = "quorate:users";
+/// The group that has the list.
+const USERS_GROUP: GroupId = GroupId::new(0);
+/// Attempts at a change while other nodes change the list too.
+const MAX_ATTEMPTS: usize = 10;
 /// Time between two looks at the list.
 pub(crate) const FOLLOW_INTERVAL: Duration = Duration::from_millis(250);
 /// A login waits so long for the latest list.
@@ -136,7 +138,7 @@ impl Users {
     /// # Errors
     /// No majority answers.
     pub(crate) async fn refresh(&self) -> Result<(), Unavailable> {
-        self.node.catch_up(self.node.placement.group(USERS_KEY.as_bytes())).await?;
+        self.node.catch_up(USERS_GROUP).await?;
         if !self.is_confirmed() {
             // No request has passed yet, so none sees a key that should have expired while the cluster was
             // off.
@@ -152,9 +154,13 @@ impl Users {
 
     /// Reads the list as this node has applied it.
     pub(crate) async fn read_applied(&self) -> Result<(), Unavailable> {
-        let (key, _reading) = (Blob::from(USERS_KEY), self.reading.acquire(1).await);
-        self.publish(self.node.query_local(self.node.placement.group(&key), Query::Get { key }).await?);
+        let _reading = self.reading.acquire(1).await;
+        self.publish(self.applied().await?.list.as_deref());
         Ok(())
+    }
+
+    async fn applied(&self) -> Result<UserRecord, Unavailable> {
+        self.node.inspect_group(USERS_GROUP, |service, _| service.users.clone()).await
     }
 
     fn replace(&self, list: UserList) {
@@ -164,12 +170,9 @@ impl Users {
         }
     }
 
-    fn publish(&self, stored: OperationReply) {
-        if !matches!(stored, OperationReply::Value(_)) {
-            return;
-        }
+    fn publish(&self, stored: Option<&[u8]>) {
         let mut users: BTreeMap<_, _> =
-            parse_list(&stored).into_iter().map(|(name, rules)| (name, User::parse(&rules))).collect();
+            parse_list(stored).into_iter().map(|(name, rules)| (name, User::parse(&rules))).collect();
         let default = users.entry(DEFAULT_USER.to_owned()).or_insert_with(|| User::parse(DEFAULT_RULES));
         let password = self.node_password.lock().clone();
         if let Some(password) = password {
@@ -226,24 +229,29 @@ impl Users {
 
     /// Changes the list, unless another node changes it at the same time: then it tries again.
     async fn change<T>(&self, change: impl Fn(&mut StoredUsers) -> Result<T, Value>) -> Result<T, Value> {
-        let changed = reserved_key::change(&self.node, USERS_KEY, |stored| {
-            let mut users = parse_list(&stored);
+        for _ in 0..MAX_ATTEMPTS {
+            self.node.catch_up(USERS_GROUP).await?;
+            let stored = self.applied().await?;
+            let mut users = parse_list(stored.list.as_deref());
             let result = change(&mut users)?;
             let value = serde_json::to_string(&users).expect("a map of strings has a JSON form");
             if value.len() > VALUE_BYTES {
                 return Err(Value::error("OOM there are too many users and rules; delete some"));
             }
-            Ok((value, result))
-        });
-        let result = changed.await?;
-        self.refresh().await?;
-        Ok(result)
+            let next =
+                UserRecord { revision: stored.revision.saturating_add(1), list: Some(value.as_str().into()) };
+            if next.list == stored.list || self.node.administer(USERS_GROUP, Command::SetUsers(next)).await? {
+                self.refresh().await?;
+                return Ok(result);
+            }
+        }
+        Err(Unavailable::Busy.into())
     }
 }
 
 /// The rules of each user in the stored list.
-fn parse_list(stored: &OperationReply) -> StoredUsers {
-    let OperationReply::Value(Some(value)) = stored else { return StoredUsers::new() };
+fn parse_list(stored: Option<&[u8]>) -> StoredUsers {
+    let Some(value) = stored else { return StoredUsers::new() };
     serde_json::from_slice(value).unwrap_or_else(|error| {
         tracing::error!(code = "Q408", %error, "the list of users is damaged, so nobody can log in");
         BTreeMap::from([(DEFAULT_USER.to_owned(), String::new())])

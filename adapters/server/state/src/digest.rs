@@ -12,7 +12,7 @@ use quorate::codec::{BufferFull, Sink};
 pub const INTERVAL: u64 = 4096;
 
 /// Increases when the digest of the same state changes.
-pub const VERSION: u8 = 1;
+pub const VERSION: u8 = 2;
 
 /// The digest of a part of the state before an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

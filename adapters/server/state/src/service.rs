@@ -13,7 +13,7 @@ use crate::keyspace::limits::STATE_BYTES;
 use crate::keyspace::{self, AbortReason, Blob, Keyspace, OperationReply, WriteSet};
 use alloc::boxed::Box;
 use alloc::vec::Vec;
-use quorate::codec::{BufferFull, Malformed, Sink};
+use quorate::codec::{BufferFull, Malformed, Sink, decode, encode};
 use quorate::lock_manager::Mode;
 use quorate::lock_service::{LockOptions, Name, Totals};
 use quorate::space::Heap;
@@ -51,10 +51,20 @@ pub type SagaCommand = saga::Command<Blob, SAGA_LENGTH>;
 /// Reply to a query of the saga table.
 pub type SagaQueryReply = saga::QueryReply<Blob, SAGA_LENGTH>;
 
+/// The users of a cluster. They take no room in a keyspace, so a full one does not block a new password.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UserRecord {
+    /// Number of changes so far.
+    pub revision: u64,
+    /// The users as the front encodes them; `None` before the first change.
+    pub list: Option<Blob>,
+}
+
 /// A keyspace, a lock table and a saga table as one application.
 ///
-/// A snapshot has the keyspace, the lock table and the saga table, and then the lengths of the lock table and
-/// of the keyspace as little-endian `u64`s. The lengths come last because a snapshot is written in one pass.
+/// A snapshot has the keyspace, the users, the lock table and the saga table, and then the lengths of the
+/// lock table and of the keyspace as little-endian `u64`s. The lengths come last because a snapshot is
+/// written in one pass.
 ///
 /// ```
 /// use quorate::lock_service::{self, Ttl};
@@ -85,6 +95,8 @@ pub struct Service<
     pub locks: LockTable<SESSIONS, LOCKS, WAITERS>,
     /// Sagas and their steps.
     pub sagas: SagaTable,
+    /// The users. Only the first group has any.
+    pub users: UserRecord,
     /// Notifications of the last entry. They are no part of the state.
     digest: Option<StateDigest>,
     silent: Option<Vec<NodeId>>,
@@ -122,6 +134,8 @@ pub enum Command {
     TimeOfDay(u64),
     /// Tells all nodes which ones do not answer the leader of the group. Changes nothing.
     Silent(Vec<NodeId>),
+    /// Replaces the users, if this is their next revision: [`Reply::Changed`].
+    SetUsers(UserRecord),
 }
 
 /// Reply to a [`Command`], from the same part of the service.
@@ -137,6 +151,8 @@ pub enum Reply {
     HeldAsKey,
     /// Reply to a command of the server itself.
     Done,
+    /// Whether a command of an administrator took effect.
+    Changed(bool),
 }
 
 /// Event that a group reports on every node.
@@ -191,6 +207,7 @@ impl quorate::Command for Command {
             Self::Pipelined(_, command) => 5 + command.size_bytes(),
             Self::TimeOfDay(_) => 10,
             Self::Silent(nodes) => 10 * (1 + nodes.len()),
+            Self::SetUsers(users) => 21 + users.list.as_ref().map_or(0, |list| list.len()),
         }
     }
 }
@@ -218,8 +235,9 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         digester.number(self.keyspace.prepared_count() as u64).number(rows).digest()
     }
 
-    /// Writes the lock table, the saga table, and the length of the first.
+    /// Writes the users, the lock table, the saga table, and the length of the lock table.
     fn write_tables(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+        encode(&self.users, sink)?;
         let length = count_bytes(sink, |sink| self.locks.write_snapshot(sink))?;
         self.sagas.write_snapshot(sink)?;
         sink.put(&length.to_le_bytes())
@@ -286,6 +304,13 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
                 self.keyspace.expire(now, *unix_millis);
                 Reply::Done
             }
+            Command::SetUsers(users) => {
+                let is_next = users.revision.checked_sub(1) == Some(self.users.revision);
+                if is_next {
+                    self.users.clone_from(users);
+                }
+                Reply::Changed(is_next)
+            }
             Command::Silent(nodes) => {
                 self.silent = Some(nodes.clone());
                 Reply::Done
@@ -333,8 +358,9 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
     }
 
     fn load_snapshot(&mut self, bytes: &[u8]) -> Result<(), Malformed> {
-        let (keyspace, tables) = split_parts(bytes)?;
+        let (keyspace, mut tables) = split_parts(bytes)?;
         self.keyspace.load_snapshot(keyspace)?;
+        self.users = decode(&mut tables)?;
         let (locks, sagas) = split_parts(tables)?;
         self.locks.load_snapshot(locks)?;
         self.sagas.load_snapshot(sagas)
@@ -365,7 +391,11 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
                 visit(&pipeline.key(), Mode::Exclusive);
                 Keyspace::<BYTES>::command_keys(command, visit);
             }
-            Command::Lock(_) | Command::Saga(_) | Command::TimeOfDay(_) | Command::Silent(_) => (),
+            Command::Lock(_)
+            | Command::Saga(_)
+            | Command::TimeOfDay(_)
+            | Command::Silent(_)
+            | Command::SetUsers(_) => (),
         }
     }
 
@@ -404,7 +434,7 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
 /// A copy of the service, for another thread.
 struct FrozenService {
     keyspace: FrozenSnapshot,
-    /// The encoded lock table and saga table.
+    /// The other parts, encoded.
     tables: Vec<u8>,
 }
 

@@ -2,7 +2,7 @@
 
 use super::access_log::{AccessLog, Refusal};
 use super::session_owner::SessionOwner;
-use super::{Client, DEFAULT_RULES, DEFAULT_USER, USERS_KEY, User};
+use super::{Client, DEFAULT_RULES, DEFAULT_USER, User};
 use crate::command::script::{LockScript, ScriptCache};
 use crate::command::{
     Access, Categories, Context, EVERY_KEY, NOT_ALLOWED, NOT_INSIDE_MULTI, NameKind, Order, ParseResult,
@@ -136,10 +136,7 @@ impl Caller {
 
     fn allows_key(&self, key: &[u8], access: Access) -> bool {
         // The keys of other databases begin like those of the cluster. A pattern does not mean them.
-        let is_allowed = self.user.allows_all_keys()
-            || !key.starts_with(RESERVED_PREFIX) && self.user.allows_key(key, access);
-        // Nobody reads the hashes of passwords.
-        is_allowed && key != USERS_KEY.as_bytes()
+        self.user.allows_all_keys() || !key.starts_with(RESERVED_PREFIX) && self.user.allows_key(key, access)
     }
 
     /// Returns true if no command of a script could be refused.

@@ -103,7 +103,6 @@ impl Session {
 mod tests {
     use super::*;
     use crate::node::Node;
-    use quorate_kv::keyspace::OperationReply;
 
     #[test]
     fn login_before_the_users_are_known_ends_if_its_password_was_not_checked() {
@@ -115,7 +114,7 @@ mod tests {
             let default = users.list().find(DEFAULT_USER).expect("it has no password yet");
             session.log_in(DEFAULT_USER.to_owned(), default);
             let list = format!("{{\"default\": \"{stored}\"}}");
-            users.publish(OperationReply::Value(Some(list.as_str().into())));
+            users.publish(Some(list.as_bytes()));
             assert_eq!(session.refresh(), permissions);
             assert_eq!(session.caller().is_some(), permissions == Permissions::Reduced);
         }
@@ -131,10 +130,10 @@ mod tests {
             (r#"{"ann": "on nopass"}"#, Permissions::Kept),
         ] {
             let users = Arc::new(Users::new(Node::for_tests()));
-            users.publish(OperationReply::Value(Some(r#"{"ann": "on nopass"}"#.into())));
+            users.publish(Some(br#"{"ann": "on nopass"}"#));
             let mut session = Session::new(Arc::clone(&users), Arc::new(Client::new(1, None, None)));
             let ann = users.list().find("ann").expect("she is on");
-            users.publish(OperationReply::Value(Some(later.into())));
+            users.publish(Some(later.as_bytes()));
             session.refresh();
             session.log_in("ann".to_owned(), ann);
             assert_eq!(session.refresh(), permissions, "{later}");

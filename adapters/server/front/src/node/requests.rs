@@ -147,6 +147,16 @@ impl Node {
         }))
     }
 
+    /// Executes a command of an administrator. Returns whether it took effect.
+    pub(crate) async fn administer(
+        &self,
+        group: GroupId,
+        command: service::Command,
+    ) -> Result<bool, Unavailable> {
+        let outcome = self.submit(Request::Command { group, command }).await?.await?;
+        Ok(matches!(outcome, Outcome::Applied { reply: service::Reply::Changed(true), .. }))
+    }
+
     /// Executes a transaction with one write set for each of its groups. It commits in all of them or in
     /// none, and others see it as a whole.
     pub(crate) async fn transact(

@@ -15,8 +15,6 @@ pub enum Unavailable {
     Busy,
     /// The transaction was aborted: it did not get its locks in time. It had no effect.
     Aborted,
-    /// A group has no room for a change of the users or settings of the cluster. The request had no effect.
-    KeyspaceFull,
     /// Other clients changed the same keys in each attempt. The request had no effect.
     Conflict,
     /// This member runs a release that cannot read the command. The request had no effect.
@@ -45,10 +43,6 @@ impl fmt::Display for Unavailable {
                 "TRYAGAIN transaction timed out while it waited for locked keys or for a group without a quorum; nothing \
                  was changed, try again"
             },
-            Self::KeyspaceFull => {
-                "OOM the keyspace is full, so the cluster cannot store this change; nothing was changed; delete keys, or let \
-                 some expire, and try again"
-            }
             Self::Conflict => "TRYAGAIN other clients changed the same keys all the time; nothing was changed, try again",
             Self::Unconfirmed => {
                 "CLUSTERDOWN no quorum confirmed the request in time; a write may still take effect"

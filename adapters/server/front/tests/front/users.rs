@@ -308,11 +308,9 @@ fn hashes_of_passwords_are_shown_to_administrators_only_by_acl() {
         user.contains("\"commands\" \"-@all +@read -keys\" \"keys\" \"~ann:*\" \"channels\" \"&news\""),
         "{user}"
     );
+    assert!(admin.request("INFO").contains("db0:keys=0"));
     admin
         .assert_replies(&[
-            ("GET quorate:users", NO_KEY),
-            ("SET quorate:users x", NO_KEY),
-            ("EVAL return_redis.call('GET',KEYS[1]) 1 quorate:users", NO_KEY),
             ("ACL USERS", "[\"ann\" \"default\"]"),
             ("ACL GETUSER nobody", "nil"),
             ("ACL DELUSER default", "ERR The 'default' user cannot be removed"),

@@ -127,12 +127,12 @@ fn snapshot_restores_all_parts() {
 
 #[test]
 fn snapshot_bytes_are_stable() {
-    // Each part begins with its version. The keyspace has two counts. The lock table has no deadline, three
-    // counts, and no options. The saga table has one count.
-    let parts: [&[u8]; 5] =
-        [&[1, 0, 0], &[1, 0, 0, 0, 0, 0], &[1, 0], &6_u64.to_le_bytes(), &3_u64.to_le_bytes()];
+    // Each table begins with its version. The keyspace has two counts. The users have a revision and no list.
+    // The lock table has no deadline, three counts, and no options. The saga table has one count.
+    let parts: [&[u8]; 6] =
+        [&[1, 0, 0], &[0, 0], &[1, 0, 0, 0, 0, 0], &[1, 0], &6_u64.to_le_bytes(), &3_u64.to_le_bytes()];
     assert_eq!(snapshot(&<Service>::default()), parts.concat());
-    for version_at in [0, 3, 9] {
+    for version_at in [0, 5, 11] {
         let mut other = parts.concat();
         other[version_at] = 2;
         assert_eq!(<Service>::restore(&other).err(), Some(Malformed::Version(2)));
@@ -180,7 +180,7 @@ fn digests(service: &mut Service) -> Vec<Notification> {
 
 #[test]
 fn releases_with_other_digests_have_another_version() {
-    assert_eq!((VERSION, service().digest(0)), (1, 14_592_226_545_140_842_226), "increase the version");
+    assert_eq!((VERSION, service().digest(0)), (2, 17_194_891_985_385_157_320), "increase the version");
 }
 
 #[test]
@@ -314,4 +314,19 @@ fn batch_ends_before_it_has_searched_much() {
 fn batch_ends_before_its_replies_take_much_memory() {
     let split = [10, 50_000, 500_000].map(|bytes| split_batch(bytes, keyspace::ListCommand::Get, "0"));
     assert_eq!(split, [(100, 0), (2, 98), (0, 100)]);
+}
+
+#[test]
+fn users_change_in_turn_also_beside_a_full_keyspace() {
+    let mut service = Service::<0>::default();
+    let users = |revision, list: &str| UserRecord { revision, list: Some(list.into()) };
+    for (revision, list, is_next) in
+        [(1, "ann", true), (1, "bob", false), (2, "eve", true), (4, "joe", false)]
+    {
+        let reply = service.apply(meta(1, 0), &Command::SetUsers(users(revision, list)));
+        assert_eq!(reply, Reply::Changed(is_next));
+    }
+    let mut bytes = Vec::new();
+    service.write_snapshot(&mut bytes).expect("a vector is never full");
+    assert_eq!(<Service>::restore(&bytes).expect("a snapshot").users, users(2, "eve"));
 }
