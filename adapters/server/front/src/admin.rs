@@ -1,6 +1,5 @@
 //! Commands about the node and its cluster, and what a node does without a request.
 
-mod key_events;
 pub(crate) mod maintenance;
 pub(crate) mod members;
 mod sentinel;
@@ -27,14 +26,6 @@ const REDIS_VERSION: &str = "7.0.0";
 pub(crate) async fn execute(node: &Node, users: &Users, clients: &ClientList, command: NodeCommand) -> Value {
     match command {
         NodeCommand::Acl(command) => users.execute(command).await,
-        NodeCommand::Settings(settings) => {
-            let events = key_events::get(node).await.unwrap_or_else(Value::from);
-            let settings = settings.into_iter().map(|(name, value)| (name, Value::text(value)));
-            Value::map(settings.chain([("notify-keyspace-events", events)]))
-        }
-        NodeCommand::SetKeyEvents(classes) => {
-            key_events::set(node, &classes).await.unwrap_or_else(Value::from)
-        }
         NodeCommand::Clients => Value::text(&clients.describe()),
         NodeCommand::Info => info(node, clients).await.unwrap_or_else(Value::from),
         NodeCommand::Status => {

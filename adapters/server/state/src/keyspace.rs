@@ -38,7 +38,6 @@
 mod blob;
 mod collection;
 mod command;
-mod events;
 mod executor;
 mod footprint;
 pub mod limits;
@@ -63,7 +62,6 @@ pub use command::{
     Operation, OperationReply, Query, Remaining, Reply, ReplyPart, Revision, Stats, TimeOfDay, Transaction,
     WriteOperation,
 };
-pub use events::{EVENTS_KEY, KeyEvent};
 pub use limits::OperationError;
 pub use optimistic::{KeyspaceCopy, OptimisticTransaction};
 pub use participant::{AbortReason, WriteSet};
@@ -73,7 +71,6 @@ pub use value::{Value, ValueKind};
 use alloc::boxed::Box;
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
-use events::{Classes, Observation};
 use executor::Executor;
 use limits::{
     BATCH_REPLY_BYTES, BATCH_SEARCHED_BYTES, REPLY_BYTES, REPLY_VALUE_BYTES, SEARCHED_BYTES, STATE_BYTES,
@@ -210,7 +207,6 @@ impl<const BYTES: u64> Keyspace<BYTES> {
             // Rule keyspace.command: A command does not access keys that a prepared transaction locks.
             command.keys(&mut |key, mode| self.assert_unlocked(key, mode));
         }
-        let observation = Observation::begin(&self.store, |visit| command.keys(&mut |key, _| visit(key)));
         // Rule keyspace.room: Commands leave the room that prepared transactions have reserved.
         let limit_bytes = BYTES - self.prepared.reserved_bytes();
         let reply = match command {
@@ -224,9 +220,6 @@ impl<const BYTES: u64> Keyspace<BYTES> {
                 self.apply_transaction(now, transaction, limit_bytes, is_held)
             }
         };
-        if let Some(observation) = observation {
-            observation.end(&self.store, events::writes(command), &mut self.notifications);
-        }
         self.assert_size_limit();
         reply
     }
@@ -270,14 +263,7 @@ impl<const BYTES: u64> Keyspace<BYTES> {
 
     /// Removes keys whose deadline has passed, in cluster time or at this Unix time.
     pub(crate) fn expire(&mut self, now: EntryMeta, unix_millis: u64) {
-        let is_due = unix_millis > 0 || self.store.deadline().is_some_and(|deadline| deadline <= now.time);
-        let classes = if is_due { Classes::of(&self.store) } else { None };
-        let notifications = &mut self.notifications;
-        self.store.expire(now.time, unix_millis, |key| {
-            if let Some(classes) = &classes {
-                classes.report((b'x', "expired"), key, notifications);
-            }
-        });
+        self.store.expire(now.time, unix_millis);
     }
 
     /// Returns whether all watched keys are unchanged.
@@ -293,7 +279,7 @@ impl<const BYTES: u64> Keyspace<BYTES> {
 
     /// Emits the notifications of a transaction that has taken effect.
     fn notify_all(&mut self, transaction: &Transaction) {
-        events::writes_of(transaction).for_each(|write| self.notify(write));
+        transaction.writes().for_each(|write| self.notify(write));
     }
 
     fn notify(&mut self, write: &WriteOperation) {

@@ -152,19 +152,13 @@ async fn subscription_begins_after_earlier_messages() {
 }
 
 #[tokio::test]
-async fn changes_of_users_and_settings_keep_their_place() {
+async fn changes_of_users_keep_their_place() {
     let data = TempDir::new().expect("a directory");
     let nodes = cluster(3, &data).await;
     let (mut admin, mut other) =
         (TestClient::connect(&nodes[0].1).await, TestClient::connect(&nodes[1].1).await);
     let requests = ["ACL SETUSER ann on nopass ~* +@all", "ACL DELUSER ann", "ACL USERS"];
     assert_eq!(admin.pipeline(&requests).await, ["OK", "1", "[\"default\"]"]);
-    let requests = [
-        "CONFIG SET notify-keyspace-events KEA",
-        "CONFIG SET notify-keyspace-events Kx",
-        "CONFIG GET notify-keyspace-events",
-    ];
-    assert_eq!(admin.pipeline(&requests).await, ["OK", "OK", "[\"notify-keyspace-events\" \"xK\"]"]);
     admin.assert_replies(&[("ACL SETUSER ann on nopass ~* +@all", "OK")]).await;
     let replies = other.pipeline(&["AUTH ann any", "ACL SETUSER ann -get", "GET k"]).await;
     assert!(replies[..2] == ["OK", "OK"] && replies[2].starts_with("NOPERM"), "{replies:?}");

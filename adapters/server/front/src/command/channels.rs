@@ -7,9 +7,9 @@ use crate::node::pubsub::{ChannelKind, ChannelQuery, check_name};
 use crate::resp::{Request, Value};
 use quorate_kv::keyspace::{Message, WriteOperation};
 
-pub(super) fn publish(request: &Request<'_>, is_sharded: bool) -> ParseResult {
+pub(super) fn publish(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     check_name(ChannelKind::Channel, request.part(1)).map_err(Value::error)?;
-    let message = Message { channel: request.blob(1), payload: request.blob(2), is_sharded };
+    let message = Message { channel: request.blob(1), payload: request.blob(2) };
     Ok(ParsedCommand::Write(WriteOperation::Publish(message), AnswerFormat::Receivers(0)))
 }
 
@@ -21,21 +21,13 @@ pub(super) fn unsubscribe(request: &Request<'_>, topic: ChannelKind) -> ParseRes
     Ok(ParsedCommand::Connection(ConnectionCommand::Unsubscribe(topic, request.blobs(1))))
 }
 
-/// `PUBSUB CHANNELS [pattern]`, `PUBSUB NUMSUB [channel ...]`, `PUBSUB NUMPAT`, and the same for shard
-/// channels.
+/// `PUBSUB CHANNELS [pattern]`, `PUBSUB NUMSUB [channel ...]` and `PUBSUB NUMPAT`.
 pub(super) fn pubsub(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
-    let names = |topic| {
-        check_name(ChannelKind::Pattern, request.part(2)).map_err(Value::error)?;
-        Ok::<_, Value>(ChannelQuery::Names(topic, (request.len() > 2).then(|| request.blob(2))))
-    };
     let query = if request.is(1, "channels") {
-        names(ChannelKind::Channel)?
-    } else if request.is(1, "shardchannels") {
-        names(ChannelKind::ShardChannel)?
+        check_name(ChannelKind::Pattern, request.part(2)).map_err(Value::error)?;
+        ChannelQuery::Names((request.len() > 2).then(|| request.blob(2)))
     } else if request.is(1, "numsub") {
-        ChannelQuery::Counts(ChannelKind::Channel, request.blobs(2))
-    } else if request.is(1, "shardnumsub") {
-        ChannelQuery::Counts(ChannelKind::ShardChannel, request.blobs(2))
+        ChannelQuery::Counts(request.blobs(2))
     } else if request.is(1, "numpat") {
         ChannelQuery::PatternCount
     } else {

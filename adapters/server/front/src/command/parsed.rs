@@ -170,9 +170,9 @@ pub(crate) enum ConnectionCommand {
     Select(Database),
     /// `SCRIPT LOAD`.
     LoadScript(Blob),
-    /// `SUBSCRIBE`, `PSUBSCRIBE` and `SSUBSCRIBE`.
+    /// `SUBSCRIBE` and `PSUBSCRIBE`.
     Subscribe(ChannelKind, Vec<Blob>),
-    /// `UNSUBSCRIBE`, `PUNSUBSCRIBE` and `SUNSUBSCRIBE`; without names, all subscriptions of this kind end.
+    /// `UNSUBSCRIBE` and `PUNSUBSCRIBE`; without names, all subscriptions of this kind end.
     Unsubscribe(ChannelKind, Vec<Blob>),
     /// `RESET`.
     Reset,
@@ -197,10 +197,6 @@ pub(crate) enum NodeCommand {
     Channels(ChannelQuery),
     /// `ACL`.
     Acl(AclCommand),
-    /// `CONFIG GET`: these settings, and that of keyspace notifications.
-    Settings(Vec<(&'static str, &'static str)>),
-    /// `CONFIG SET notify-keyspace-events`.
-    SetKeyEvents(String),
     /// `QUORATE.STATUS`.
     Status,
     /// `QUORATE.MEMBERS`.
@@ -230,15 +226,11 @@ pub(crate) enum NodeCommand {
 }
 
 impl NodeCommand {
-    /// Returns true if the command changes the users, the settings, the members or the version of the
-    /// cluster.
+    /// Returns true if the command changes the users, the members or the version of the cluster.
     pub(crate) const fn changes_cluster(&self) -> bool {
         matches!(
             self,
-            Self::Acl(AclCommand::SetUser { .. } | AclCommand::DelUser(_))
-                | Self::SetKeyEvents(_)
-                | Self::Operate(_)
-                | Self::Upgrade
+            Self::Acl(AclCommand::SetUser { .. } | AclCommand::DelUser(_)) | Self::Operate(_) | Self::Upgrade
         )
     }
 }

@@ -62,8 +62,6 @@ pub(crate) enum NameKind {
     /// A lock, a saga or a queue. The patterns for keys apply.
     Name,
     Channel,
-    /// Clients of Redis Cluster take it for a key.
-    ShardChannel,
     Pattern,
 }
 
@@ -193,8 +191,7 @@ impl Row {
     pub(super) fn describe(&self) -> Value {
         let ((min, max), Keys { kind, positions, find, .. }) = (self.arity, self.keys);
         let is_in = |category| self.categories.intersects(Categories(category));
-        let (first, last, step) =
-            if matches!(kind, NameKind::Key | NameKind::ShardChannel) { positions } else { (0, 0, 0) };
+        let (first, last, step) = if kind == NameKind::Key { positions } else { (0, 0, 0) };
         let flags = [
             ("readonly", is_in(READ)),
             ("write", is_in(WRITE)),

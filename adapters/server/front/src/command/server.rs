@@ -181,7 +181,7 @@ pub(super) fn wait(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     }
 }
 
-/// Settings that tools read at their start. That of keyspace notifications can be changed.
+/// Settings that tools read at their start.
 pub(super) fn config(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     const SETTINGS: &[(&str, &str)] = &[
         ("save", ""),
@@ -192,14 +192,6 @@ pub(super) fn config(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
         ("maxmemory-policy", "noeviction"),
         ("timeout", "0"),
     ];
-    const EVENTS: &str = "notify-keyspace-events";
-    if request.is(1, "set") && request.len() == 4 && request.is(2, EVENTS) {
-        let classes = parse_classes(request.part(3));
-        let classes = classes.ok_or_else(|| {
-            Value::error("ERR the classes of events are g, $, l, s, h, z, x, e, t, d, A for all, K and E")
-        })?;
-        return Ok(ParsedCommand::Node(NodeCommand::SetKeyEvents(classes)));
-    }
     if !request.is(1, "get") {
         return Err(Value::error(format!(
             "ERR 'config {}' is not supported",
@@ -209,9 +201,6 @@ pub(super) fn config(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     let requested =
         |name: &str| (2..request.len()).any(|index| request.is(index, name) || request.part(index) == b"*");
     let settings = SETTINGS.iter().filter(|(name, _)| requested(name));
-    if requested(EVENTS) {
-        return Ok(ParsedCommand::Node(NodeCommand::Settings(settings.copied().collect())));
-    }
     Ok(ParsedCommand::Reply(Value::map(settings.map(|(name, value)| (*name, Value::text(value))))))
 }
 
@@ -279,42 +268,10 @@ fn parse_transaction_id(text: &[u8]) -> Option<TxId> {
     str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// The classes of events for which `A` stands.
-const ALL: &str = "g$lshzxetd";
-
-/// Brings the classes of a setting into the order of Redis. `None` if there is no such class.
-fn parse_classes(classes: &[u8]) -> Option<String> {
-    if !classes.iter().all(|class| b"AKE".contains(class) || ALL.as_bytes().contains(class)) {
-        return None;
-    }
-    let has = |class: &char| classes.contains(&(*class as u8));
-    let mut sorted: String = ALL.chars().filter(has).collect();
-    if has(&'A') || sorted == ALL {
-        sorted = "A".to_owned();
-    }
-    sorted.extend(['K', 'E'].iter().filter(|scope| has(scope)));
-    Some(sorted)
-}
-
 pub(crate) const fn leadership_name(leadership: Leadership) -> &'static str {
     match leadership {
         Leadership::Preferred => "preferred",
         Leadership::Normal => "normal",
         Leadership::Avoided => "avoided",
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::parse_classes;
-
-    #[test]
-    fn classes_are_sorted_and_checked() {
-        for (setting, sorted) in
-            [("", ""), ("KEA", "AKE"), ("Exg", "gxE"), ("KExg$lshzetd", "AKE"), ("lKA", "AK")]
-        {
-            assert_eq!(parse_classes(setting.as_bytes()).as_deref(), Some(sorted));
-        }
-        assert_eq!(parse_classes(b"KEn"), None);
     }
 }

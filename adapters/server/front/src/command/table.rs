@@ -5,7 +5,7 @@ use super::AnswerFormat::{Done, Double, Doubles, Entries, Integers, Length, Map,
 use super::ParsedCommand::{Connection, Node, Reply};
 use super::collections::{add_entry, now, pop, random, range, read, write};
 use super::procedure::{bits, element, key, run, set, sort, string};
-use super::row::NameKind::{Channel, Pattern, ShardChannel};
+use super::row::NameKind::{Channel, Pattern};
 use super::row::*;
 use super::{ConnectionCommand as C, Context, NodeCommand as N, ParseResult};
 use super::{acl, channels, collections, keys, lock, saga, script, server, stream};
@@ -82,14 +82,11 @@ pub(crate) static ROWS: &[Row] = &[
     row("delex",                (2, 4),   key(RW),                    WRITE | STRING, USUAL, |r, _| run(r, string::delex)),
     row("expiretime",           (2, 2),   key(R),                     READ | KEYSPACE, USUAL, keys::expiretime),
     row("pexpiretime",          (2, 2),   key(R),                     READ | KEYSPACE, USUAL, keys::expiretime),
-    row("publish",              (3, 3),   channels(Channel, 1),       PUBSUB, USUAL, |r, _| channels::publish(r, false)),
-    row("spublish",             (3, 3),   channels(ShardChannel, 1),  PUBSUB, USUAL, |r, _| channels::publish(r, true)),
+    row("publish",              (3, 3),   channels(Channel, 1),       PUBSUB, USUAL, channels::publish),
     row("subscribe",            (2, ANY), channels(Channel, -1),      PUBSUB, SUBSCRIBED | AT_ONCE | CAUGHT_UP, |r, _| channels::subscribe(r, ChannelKind::Channel)),
     row("psubscribe",           (2, ANY), channels(Pattern, -1),      PUBSUB, SUBSCRIBED | AT_ONCE | CAUGHT_UP, |r, _| channels::subscribe(r, ChannelKind::Pattern)),
-    row("ssubscribe",           (2, ANY), channels(ShardChannel, -1), PUBSUB, SUBSCRIBED | AT_ONCE | CAUGHT_UP, |r, _| channels::subscribe(r, ChannelKind::ShardChannel)),
     row("unsubscribe",          (1, ANY), NONE,                       PUBSUB, SUBSCRIBED | AT_ONCE, |r, _| channels::unsubscribe(r, ChannelKind::Channel)),
     row("punsubscribe",         (1, ANY), NONE,                       PUBSUB, SUBSCRIBED | AT_ONCE, |r, _| channels::unsubscribe(r, ChannelKind::Pattern)),
-    row("sunsubscribe",         (1, ANY), SHARD_ROUTE,                PUBSUB, SUBSCRIBED | AT_ONCE, |r, _| channels::unsubscribe(r, ChannelKind::ShardChannel)),
     row("pubsub",               (2, ANY), NONE,                       PUBSUB, USUAL, channels::pubsub),
     row("dbsize",               (1, 1),   NONE,                       READ | KEYSPACE, USUAL, keys::dbsize),
     row("multi",                (1, 1),   NONE,                       TRANSACTION, USUAL, |_, _| Ok(Connection(C::Multi))),
@@ -117,7 +114,6 @@ pub(crate) static ROWS: &[Row] = &[
     row("readwrite",            (1, 1),   NONE,                       CONNECTION, USUAL, |_, _| Ok(Reply(Value::OK))),
     row("command",              (1, ANY), NONE,                       CONNECTION, LOCAL, server::command),
     row("config",               (2, ANY), NONE,                       ADMIN | DANGEROUS, USUAL, server::config),
-    row("config|set",           (2, ANY), NONE,                       ADMIN | DANGEROUS, AUDITED, server::config),
     row("acl",                  (2, ANY), NONE,                       CONNECTION, USUAL, acl::acl),
     row("acl|cat",              (2, ANY), NONE,                       CONNECTION, USUAL, acl::acl),
     row("acl|deluser",          (2, ANY), NONE,                       ADMIN | DANGEROUS, AUDITED, acl::acl),
@@ -275,8 +271,6 @@ const NONE: Keys = Keys { kind: NameKind::Key, positions: (0, 0, 0), access: (R,
 const ALL_KEYS: Keys = found(0, |_, visit| visit(EVERY_KEY, RW));
 /// Keys, each before its value.
 const PAIRS: Keys = Keys { positions: (1, -1, 2), access: (W, W), ..NONE };
-/// Clients choose a node by these channels, and need no permission.
-const SHARD_ROUTE: Keys = Keys { find: Some(|_, _| {}), ..channels(ShardChannel, -1) };
 const SAGA_STEPS: Keys = Keys { kind: NameKind::Name, ..found(0, of_saga) };
 
 const fn key(access: Access) -> Keys {

@@ -131,9 +131,6 @@ impl Node {
             Notification::Keyspace(keyspace::Notification::Published(message)) => {
                 self.channels.deliver(&message)
             }
-            Notification::Keyspace(keyspace::Notification::Event(event)) => {
-                self.channels.deliver_event(&event)
-            }
             Notification::Keyspace(keyspace::Notification::Conflicted(keys)) => self.reserve(&keys),
             Notification::Keyspace(keyspace::Notification::Committed(keys)) => self.end_reservations(&keys),
             Notification::Keyspace(keyspace::Notification::ElementsAdded { key }) => {

@@ -4,12 +4,11 @@
 //! applies the entry, so clients can publish and subscribe at any node, and all messages have one order. As
 //! in Redis, clients miss the messages that are sent while they are not connected.
 
-use super::Database;
 use crate::glob::{MAX_PATTERN_BYTES, is_match};
 use crate::resp::Value;
 use crate::sync::Mutex;
 use quorate_kv::keyspace::limits::KEY_BYTES;
-use quorate_kv::keyspace::{Blob, KeyEvent, Message};
+use quorate_kv::keyspace::{Blob, Message};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::task::Waker;
@@ -29,12 +28,10 @@ pub(crate) enum ChannelKind {
     Channel,
     /// `PSUBSCRIBE`: all channels whose names match.
     Pattern,
-    /// `SSUBSCRIBE`: a channel of `SPUBLISH`.
-    ShardChannel,
 }
 
 /// A value for each [`ChannelKind`].
-type ByKind<T> = [T; 3];
+type ByKind<T> = [T; 2];
 type Inboxes = ByKind<BTreeMap<Blob, Vec<Arc<Inbox>>>>;
 
 /// The subscriptions of all clients of a node.
@@ -47,38 +44,18 @@ pub(crate) struct Channels {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ChannelQuery {
     /// Which channels have subscribers? The names can be limited by a pattern.
-    Names(ChannelKind, Option<Blob>),
+    Names(Option<Blob>),
     /// How many subscribers does each of these channels have?
-    Counts(ChannelKind, Vec<Blob>),
+    Counts(Vec<Blob>),
     /// How many different patterns are there?
     PatternCount,
 }
 
 impl Channels {
-    /// Delivers the messages about an event: to the clients that observe the key, and to those that observe
-    /// such events.
-    pub(super) fn deliver_event(&self, event: &KeyEvent) {
-        let Some((database, key)) = Database::find(&event.key) else { return };
-        let deliver = |kind: &str, channel: &[u8], payload: &Blob| {
-            let channel = [format!("__{kind}@{database}__:").as_bytes(), channel].concat().into();
-            self.deliver(&Message { channel, payload: payload.clone(), is_sharded: false });
-        };
-        if event.is_sent_by_key {
-            deliver("keyspace", &key, &event.name.into());
-        }
-        if event.is_sent_by_name {
-            deliver("keyevent", event.name.as_bytes(), &key);
-        }
-    }
-
     /// Delivers a message to the clients of this node.
     pub(super) fn deliver(&self, message: &Message) {
         for (pattern, subscribers) in receivers(&self.inboxes.lock(), message) {
-            let kind = match pattern {
-                Some(_) => "pmessage",
-                None if message.is_sharded => "smessage",
-                None => "message",
-            };
+            let kind = if pattern.is_some() { "pmessage" } else { "message" };
             let names = pattern.into_iter().chain([&message.channel, &message.payload]);
             let parts: Vec<_> =
                 std::iter::once(Value::text(kind)).chain(names.cloned().map(Value::Bulk)).collect();
@@ -93,16 +70,18 @@ impl Channels {
 
     pub(crate) fn query(&self, query: ChannelQuery) -> Value {
         match query {
-            ChannelQuery::Names(topic, pattern) => {
+            ChannelQuery::Names(pattern) => {
                 // Comparing them takes longer than copying, and messages are not delivered while the lock is
                 // held.
-                let mut names: Vec<_> = self.inboxes.lock()[topic as usize].keys().cloned().collect();
+                let mut names: Vec<_> =
+                    self.inboxes.lock()[ChannelKind::Channel as usize].keys().cloned().collect();
                 names.retain(|name| pattern.as_ref().is_none_or(|pattern| is_selected(pattern, name)));
                 Value::Array(names.into_iter().map(Value::Bulk).collect())
             }
-            ChannelQuery::Counts(topic, names) => {
+            ChannelQuery::Counts(names) => {
                 let inboxes = self.inboxes.lock();
-                let count = |name: &Blob| inboxes[topic as usize].get(name).map_or(0, Vec::len) as u64;
+                let count =
+                    |name: &Blob| inboxes[ChannelKind::Channel as usize].get(name).map_or(0, Vec::len) as u64;
                 let pairs = names
                     .into_iter()
                     .flat_map(|name| [Value::Bulk(name.clone()), Value::integer(count(&name))]);
@@ -146,11 +125,10 @@ fn receivers<'i>(
     inboxes: &'i Inboxes,
     message: &'i Message,
 ) -> impl Iterator<Item = (Option<&'i Blob>, &'i Vec<Arc<Inbox>>)> {
-    let Message { channel, is_sharded, .. } = message;
-    let topic = if *is_sharded { ChannelKind::ShardChannel } else { ChannelKind::Channel };
-    let named = inboxes[topic as usize].get(channel).map(|subscribers| (None, subscribers));
+    let channel = &message.channel;
+    let named = inboxes[ChannelKind::Channel as usize].get(channel).map(|subscribers| (None, subscribers));
     let patterns = inboxes[ChannelKind::Pattern as usize].iter();
-    let matching = patterns.filter(move |(pattern, _)| !is_sharded && is_selected(pattern, channel));
+    let matching = patterns.filter(move |(pattern, _)| is_selected(pattern, channel));
     named.into_iter().chain(matching.map(|(pattern, subscribers)| (Some(pattern), subscribers)))
 }
 
@@ -205,9 +183,9 @@ impl Subscriber {
 
     /// Returns a confirmation for each name.
     pub(crate) fn subscribe(&mut self, topic: ChannelKind, names: Vec<Blob>) -> Vec<Value> {
-        let kind = ["subscribe", "psubscribe", "ssubscribe"][topic as usize];
+        let kind = ["subscribe", "psubscribe"][topic as usize];
         let subscribe = |name: Blob| match self.add(topic, &name) {
-            Ok(()) => self.confirmation(kind, topic, Value::Bulk(name)),
+            Ok(()) => self.confirmation(kind, Value::Bulk(name)),
             Err(reason) => Value::error(reason),
         };
         names.into_iter().map(subscribe).collect()
@@ -237,29 +215,28 @@ impl Subscriber {
     /// Ends the subscriptions to these names, or all of this kind if there are none. Returns the messages
     /// that came before, and a confirmation for each name.
     pub(crate) fn unsubscribe(&mut self, topic: ChannelKind, mut names: Vec<Blob>) -> Vec<Value> {
-        let kind = ["unsubscribe", "punsubscribe", "sunsubscribe"][topic as usize];
+        let kind = ["unsubscribe", "punsubscribe"][topic as usize];
         if names.is_empty() {
             names = self.topics[topic as usize].iter().cloned().collect();
         }
         let mut confirmations = Vec::new();
         if names.is_empty() {
-            confirmations.push(self.confirmation(kind, topic, Value::Null));
+            confirmations.push(self.confirmation(kind, Value::Null));
         }
         for name in names {
             if self.topics[topic as usize].remove(&name) {
                 self.channels.remove(topic, &name, &self.inbox);
             }
-            confirmations.push(self.confirmation(kind, topic, Value::Bulk(name)));
+            confirmations.push(self.confirmation(kind, Value::Bulk(name)));
         }
         let mut messages = self.take_messages();
         messages.append(&mut confirmations);
         messages
     }
 
-    /// Contains the number of subscriptions that are left. Shard channels are counted by themselves.
-    fn confirmation(&self, kind: &str, topic: ChannelKind, name: Value) -> Value {
-        let [channels, patterns, shard_channels] = self.topics.each_ref().map(BTreeSet::len);
-        let count = if topic == ChannelKind::ShardChannel { shard_channels } else { channels + patterns };
+    /// Contains the number of subscriptions that are left.
+    fn confirmation(&self, kind: &str, name: Value) -> Value {
+        let count: usize = self.topics.iter().map(BTreeSet::len).sum();
         Value::Push(vec![Value::text(kind), name, Value::integer(count as u64)])
     }
 
@@ -279,7 +256,7 @@ impl Subscriber {
 
     /// The channels and patterns of the client.
     pub(crate) fn subscriptions(&self) -> impl Iterator<Item = (ChannelKind, &Blob)> {
-        let kinds = [ChannelKind::Channel, ChannelKind::Pattern, ChannelKind::ShardChannel];
+        let kinds = [ChannelKind::Channel, ChannelKind::Pattern];
         kinds.into_iter().flat_map(|kind| self.topics[kind as usize].iter().map(move |name| (kind, name)))
     }
 }

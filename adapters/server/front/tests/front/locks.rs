@@ -186,7 +186,7 @@ fn name_is_never_a_key_and_the_lock_of_a_session() {
 fn lock_does_not_keep_the_server_from_its_own_keys() {
     let server = Standalone::new(1);
     let (mut ann, session) = open_session(&server, 1, 60_000);
-    let acquire = format!("LOCK.ACQUIRE {session} quorate:events 0");
+    let acquire = format!("LOCK.ACQUIRE {session} quorate:db1:k 0");
     let token = parse_token(&ann.request(&acquire));
-    ann.assert_replies(&[("CONFIG SET notify-keyspace-events KA", "OK"), (&acquire, &token.to_string())]);
+    ann.assert_replies(&[("SELECT 1", "OK"), ("SET k v", "OK"), (&acquire, &token.to_string())]);
 }

@@ -122,17 +122,3 @@ fn script_that_only_reads_sees_a_transaction_that_has_ended() {
     server.set_disk_hangs(false);
     assert_eq!(reader.next_reply(), "[\"new\" \"new\"]");
 }
-
-#[test]
-fn subscriber_gets_no_message_of_a_transaction_that_has_ended() {
-    let ([a, b, ..], server) = (name_in_each_group("k"), Standalone::new(4));
-    let (mut publisher, mut subscriber) = (TestClient::connect(&server), TestClient::connect(&server));
-    publisher.assert_replies(&[("CONFIG SET notify-keyspace-events KA", "OK")]);
-    // The reply leaves before all groups have applied the decision, and so published the change of their key.
-    assert_eq!(request_then_hang(&server, &mut publisher, &format!("MSET {a} 1 {b} 1")), "OK");
-    subscriber.send_words("PSUBSCRIBE *");
-    server.set_disk_hangs(false);
-    assert_eq!(subscriber.next_reply(), "[\"psubscribe\" \"*\" 1]");
-    publisher.assert_replies(&[("PUBLISH k new", "1")]);
-    assert_eq!(subscriber.next_reply(), "[\"pmessage\" \"*\" \"k\" \"new\"]");
-}

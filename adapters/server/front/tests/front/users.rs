@@ -59,7 +59,7 @@ fn transaction_takes_effect_once_its_keys_are_watched() {
 fn change_that_cannot_be_part_of_a_transaction_aborts_it() {
     let (_server, mut admin) = serve_ann("+@all");
     let publish = format!("PUBLISH {} message", "c".repeat(1025));
-    for change in ["ACL DELUSER ann", "CONFIG SET notify-keyspace-events KEA", "SCRIPT FLUSH", &publish] {
+    for change in ["ACL DELUSER ann", "SCRIPT FLUSH", &publish] {
         let replies = admin.pipeline(&["MULTI", "SET a 1", change, "EXEC", "EXISTS a"]);
         assert!(replies[3].starts_with("EXECABORT") && replies[4] == "0", "{replies:?}");
     }

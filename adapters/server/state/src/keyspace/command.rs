@@ -2,7 +2,7 @@
 
 use super::limits::OperationError;
 use super::store::Deadline;
-use super::{Blob, CollectionCommand, KeyEvent, ListEnd, Value, ValueKind};
+use super::{Blob, CollectionCommand, ListEnd, Value, ValueKind};
 use alloc::vec::Vec;
 use quorate::Index;
 use serde::{Deserialize, Serialize};
@@ -25,6 +25,15 @@ pub struct Transaction {
     pub watched: Vec<(Blob, Option<Index>)>,
     /// Operations to apply if each watched key is still at that revision.
     pub operations: Vec<Operation>,
+}
+
+impl Transaction {
+    pub(super) fn writes(&self) -> impl Iterator<Item = &WriteOperation> {
+        self.operations.iter().filter_map(|operation| match operation {
+            Operation::Write(write) => Some(write),
+            Operation::Query(_) => None,
+        })
+    }
 }
 
 /// One step of a transaction.
@@ -197,8 +206,6 @@ pub struct ListMove {
 pub enum Notification {
     /// A message to the subscribers of a channel.
     Published(Message),
-    /// A key has changed or expired.
-    Event(KeyEvent),
     /// A transaction that [requires all](super::WriteSet) was refused because others had changed these keys.
     /// Its client starts again.
     Conflicted(Vec<Blob>),
@@ -218,8 +225,6 @@ pub struct Message {
     pub channel: Blob,
     /// Any bytes.
     pub payload: Blob,
-    /// True for the shard channels of Redis Cluster, which have subscribers of their own.
-    pub is_sharded: bool,
 }
 
 /// Condition of a [`WriteOperation::ExpireIf`]. A key without a deadline counts as one with an infinite

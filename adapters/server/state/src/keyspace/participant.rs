@@ -8,7 +8,6 @@
 //! Locked keys do not expire until the transaction ends: they may live too long, never too short. No new
 //! transaction is prepared on a key whose deadline has passed, so that the key can expire.
 
-use super::events::{Observation, writes_of};
 use super::executor::Executor;
 use super::limits::OperationError;
 use super::prepared::{PreparedTransaction, WriteIntent};
@@ -83,8 +82,6 @@ impl<const BYTES: u64> Transactional for Keyspace<BYTES> {
     }
 
     fn apply_decision(&mut self, now: EntryMeta, tx: TxId, write_set: &WriteSet, commit: bool) {
-        let keys = |visit: &mut dyn FnMut(&Blob)| write_set.transaction.keys(&mut |key, _| visit(key));
-        let observation = if commit { Observation::begin(&self.store, keys) } else { None };
         let transaction = self.prepared.remove(tx, &mut self.store);
         assert!(transaction.is_some() || !commit, "only a prepared transaction commits");
         // Rule keyspace.abort: An aborted transaction changes nothing.
@@ -96,9 +93,6 @@ impl<const BYTES: u64> Transactional for Keyspace<BYTES> {
                 write_set.transaction.keys(&mut |key, _| keys.push(key.clone()));
                 self.notifications.push_back(Notification::Committed(keys));
             }
-        }
-        if let Some(observation) = observation {
-            observation.end(&self.store, writes_of(&write_set.transaction), &mut self.notifications);
         }
         // Rule keyspace.expire.late: A key that reaches its deadline while it is locked expires after the
         // transaction.

@@ -3,7 +3,6 @@
 //! The merged reply is the same as if all keys were in one group, with two exceptions: each group has limits
 //! of its own, and another reply may exceed the limit on size.
 
-use super::events::writes;
 use super::limits::{OperationError, REPLY_BYTES};
 use super::{
     AbortReason, Blob, Command, Operation, OperationReply, Query, Reply, Transaction, WriteOperation,
@@ -77,7 +76,11 @@ impl Command {
         }
         // Rule keyspace.split.messages: All messages are in one log, so that all nodes deliver them in one
         // order.
-        let publishes = writes(&self).any(|write| matches!(write, WriteOperation::Publish(_)));
+        let is_message = |write: &WriteOperation| matches!(write, WriteOperation::Publish(_));
+        let publishes = match &self {
+            Self::Write(write) => is_message(write),
+            Self::Transaction(transaction) => transaction.writes().any(is_message),
+        };
         let default_group = match single_group(|visit| self.keys(&mut |key, _| visit(key)), &group_of) {
             Ok(Some(group)) if publishes && group != GroupId::default() => group,
             Ok(group) => return Ok(Split::SingleGroup(group.unwrap_or_default(), self)),

@@ -293,13 +293,12 @@ impl ValueStore {
         &self.by_key
     }
 
-    /// Removes keys whose deadline has passed in cluster time or in Unix time, and passes them to `report`.
-    pub(super) fn expire(&mut self, time: Timestamp, unix_millis: u64, mut report: impl FnMut(&Blob)) {
+    /// Removes keys whose deadline has passed in cluster time or in Unix time.
+    pub(super) fn expire(&mut self, time: Timestamp, unix_millis: u64) {
         while let Some(key) =
             first_due(&self.deadlines, time).or_else(|| first_due(&self.times_of_day, unix_millis))
         {
             assert!(self.remove(&key), "a key with a deadline exists");
-            report(&key);
         }
     }
 

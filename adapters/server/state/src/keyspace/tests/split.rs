@@ -48,8 +48,7 @@ fn single_group_command_is_not_split() {
 
 #[test]
 fn messages_go_to_the_first_group() {
-    let publish =
-        WriteOperation::Publish(Message { channel: "a".into(), payload: "".into(), is_sharded: false });
+    let publish = WriteOperation::Publish(Message { channel: "a".into(), payload: "".into() });
     assert!(
         matches!(Command::Write(publish.clone()).split(group_of), Ok(Split::SingleGroup(group, _)) if group.get() == 0)
     );
