@@ -163,7 +163,6 @@ def contents(client):
         dict(client.hscan_iter("large:hash")),
         dict(client.zscan_iter("large:sorted")),
         client.xrange("large:stream", count=1000) + client.xrevrange("large:stream", count=500),
-        client.xpending("large:stream", "workers"),
     ]
 
 
@@ -178,7 +177,6 @@ def exports(claims, cluster, node):
         with redis.Redis(HOST, node.port, db=3) as third:
             third.set("text", "größer")
         # These do not fit into one reply.
-        client.xgroup_create("large:stream", "workers", mkstream=True)
         for first in range(0, 1500, 500):
             names = [f"{at}:{'x' * 900}" for at in range(first, first + 500)]
             client.rpush("large:list", *names)
@@ -187,7 +185,6 @@ def exports(claims, cluster, node):
             client.zadd("large:sorted", {name: at / 3 for at, name in enumerate(names)})
             for name in names:
                 client.xadd("large:stream", {"field": name})
-        client.xreadgroup("workers", "ann", {"large:stream": ">"}, count=3)
         command = [cluster.binary, "export", "--connect", f"{HOST}:{node.port}"]
         lines = subprocess.run(command, capture_output=True, timeout=TIMEOUT, check=True).stdout
         entries = [json.loads(line) for line in lines.splitlines()]

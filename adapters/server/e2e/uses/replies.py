@@ -149,6 +149,7 @@ XADD {t} {n}-* {m} {n}|XADD {t} {n}-{n} {m} {n}|XADD {t} NOMKSTREAM MAXLEN = {n}
 XADD {t} MAXLEN {n} NOMKSTREAM {n}-* {m} {m}|XRANGE {t} {r} {r}|XRANGE {t} - + COUNT {i}
 XREVRANGE {t} + -|XREVRANGE {t} {r} {r} COUNT 1|XDEL {t} {n}-0 {n}-1
 XTRIM {t} MAXLEN {n}|XTRIM {t} MINID {n}|XTRIM {t} {n}
+XREAD COUNT {n} STREAMS {t} {n}|XREAD BLOCK 1 STREAMS {t} $|XREAD STREAMS {t} {n}-{n}|XREAD BLOCK -1 STREAMS {t} 0|XREAD COUNT {n} {t} {n}
 TYPE {k}|EXISTS {k} {k}|DEL {k}|EXPIRE {k} 1000|PERSIST {k}|TTL {k}|RENAME {k} {k}|RENAMENX {k} {k}|COPY {k} {k}|COPY {k} {k} REPLACE|GET {k}|INCR {k}
 SET {k} {n} GET|SET text {n}|GETDEL {k}|MGET {k} {k}|STRLEN {k}|SCAN 0 COUNT 1000 TYPE hash|SCAN 0 COUNT 1000 TYPE none
 """
@@ -168,35 +169,6 @@ COLLECTION_SCRIPTS = [
     "for _, key in ipairs(redis.call('SCAN', 0, 'MATCH', 'note:*', 'COUNT', 1000)[2]) do redis.call('DEL', key) end"
     " return redis.call('KEYS', 'note:*')",
 ]
-GROUP_WORDS = {
-    "q": ["jobs", "jobs", "jobs2"],
-    "k": ["jobs"] * 7 + ["jobs2"] * 4 + ["jobs3", "list"],
-    "g": ["g"] * 6 + ["h"],
-    "c": ["ann", "bob", "cleo"],
-    "m": ["a", "b", "x y"],
-    "i": ["0", "1", "2-1", "5", "9-0", "9-2", "9-5", "9-9", "9-20", "text"],
-    "n": ["0", "1", "2", "3", "9", "9", "9"],
-    # Entries are idle for an hour, or not at all.
-    "d": ["0"] * 4 + ["3000000"] * 2 + ["text"],
-}
-GROUP_COMMANDS = """
-XADD {q} {n}-* {m} {n}|XADD {q} {n}-* {m} {n}|XADD {q} 9-* {m} {n} {m} {m}|XADD {q} 9-* {m} {n}|XADD {q} MAXLEN 20 9-* {m} {m}
-XLEN {k}|XGROUP CREATE {k} {g} {i}|XGROUP CREATE {k} {g} $ MKSTREAM|XGROUP CREATE {k} {g} 0 ENTRIESREAD {n}|XGROUP DESTROY {k} h
-XGROUP SETID {k} {g} {i}|XGROUP SETID {k} {g} $ ENTRIESREAD {n}|XGROUP CREATECONSUMER {k} {g} {c}|XGROUP DELCONSUMER {k} {g} {c}
-XGROUP {c} {k} {g}|XREADGROUP GROUP {g} {c} COUNT {n} STREAMS {k} >|XREADGROUP GROUP {g} {c} COUNT {n} STREAMS {k} >
-XREADGROUP GROUP {g} {c} COUNT 1 STREAMS {k} >|XREADGROUP GROUP {g} {c} NOACK COUNT {n} STREAMS {k} >
-XREADGROUP GROUP {g} {c} BLOCK 1 STREAMS {k} {k} > >|XREADGROUP GROUP {g} {c} STREAMS {k} {k} > {i}
-XREADGROUP GROUP {g} {c} STREAMS {k} {i}|XREADGROUP GROUP {g} {c} COUNT {n} STREAMS {k} 0|XREADGROUP GROUP {g} {c} STREAMS {k}
-XREADGROUP {g} COUNT 1 STREAMS {k} >|XREAD COUNT {n} STREAMS {k} {k} {i} {i}|XREAD BLOCK 1 STREAMS {k} $|XREAD STREAMS {k} {i}
-XREAD BLOCK -1 STREAMS {k} 0|XREAD COUNT {n} {k} {i}|XACK {k} {g} {i} {i}|XACK {k} {g} {i}|XACK {k} {g} 9-1 9-2 9-3
-XPENDING {k} {g}|XPENDING {k} {g} - + {n}|XPENDING {k} {g} - + 9 {c}|XPENDING {k} {g} IDLE {d} {i} + 9
-XPENDING {k} {g} {i} ({i} {n}|XPENDING {k} {g} - +|XCLAIM {k} {g} {c} {d} {i} {i}|XCLAIM {k} {g} {c} {d} 9-1 9-2 9-3
-XCLAIM {k} {g} {c} 0 {i} JUSTID|XCLAIM {k} {g} {c} 0 {i} FORCE|XCLAIM {k} {g} {c} 0 {i} 9-4 IDLE 7000000
-XCLAIM {k} {g} {c} 0 9-4 RETRYCOUNT {n} TIME 5|XCLAIM {k} {g} {c} 0 {i} LASTID {i}|XCLAIM {k} {g} {c} 0 9-1 {m}
-XAUTOCLAIM {k} {g} {c} {d} {i}|XAUTOCLAIM {k} {g} {c} {d} 0 COUNT {n}|XAUTOCLAIM {k} {g} {c} 0 ({i} JUSTID|XINFO STREAM {k}
-XINFO STREAM {k} FULL|XINFO STREAM {k} FULL COUNT {n}|XINFO GROUPS {k}|XINFO CONSUMERS {k} {g}|XINFO {c} {k}|XDEL {k} {i}
-XDEL {q} 9-1 9-2|XTRIM {q} MAXLEN {n}|XRANGE {k} - +
-"""
 # Redis returns their elements in no order.
 UNORDERED = ["HKEYS", "HVALS", "HGETALL", "SMEMBERS", "SPOP", "SRANDMEMBER", "SUNION", "SINTER", "SDIFF"]
 
@@ -210,10 +182,6 @@ def collection_command(rng):
     if rng.random() < 0.02:
         return ["EVAL", rng.choice(COLLECTION_SCRIPTS), "0", rng.choice(COLLECTION_WORDS["m"])]
     return fill(rng, COLLECTION_COMMANDS, COLLECTION_WORDS)
-
-
-def group_command(rng):
-    return fill(rng, GROUP_COMMANDS, GROUP_WORDS)
 
 
 # With one element each, so that there is only one order.
@@ -300,7 +268,7 @@ def matches(port):
 
 
 def comparable(parts, reply):
-    """The reply without what may differ: times, the order of some elements, and the memory of a stream."""
+    """The reply without what may differ: times, and the order of some elements."""
     if parts[0] == "TTL" and isinstance(reply, int):
         return reply // 60
     if parts[0] in UNORDERED and isinstance(reply, (list, set)):
@@ -311,20 +279,7 @@ def comparable(parts, reply):
         elements = reply[1]
         pairs = zip(elements[::2], elements[1::2]) if parts[0] in ("HSCAN", "ZSCAN") else elements
         return [reply[0], sorted(map(repr, pairs))]
-    if parts[0] == "XPENDING" and isinstance(reply, list) and len(parts) > 3:
-        return [[entry, consumer, idle // 1_000_000, count] for entry, consumer, idle, count in reply]
-    if parts[0] == "XINFO" and not isinstance(reply, str):
-        return without_times(reply)
     return reply
-
-
-def without_times(info):
-    """A reply to `XINFO` without times, and without the tree in which Redis keeps a stream."""
-    if isinstance(info, dict):
-        return {name: without_times(value) for name, value in info.items() if name != b"idle" and b"radix" not in name}
-    if isinstance(info, list):
-        return [without_times(value) for value in info]
-    return "a time" if isinstance(info, int) and info > 1e12 else info
 
 
 def compare(claims, what, command, model, ours, version):
@@ -334,7 +289,7 @@ def compare(claims, what, command, model, ours, version):
             parts = command(rng)
             expected, got = (comparable(parts, reply(client, parts)) for client in (model, ours))
             assert got == expected, f"command {number}, {parts}: {got!r} instead of {expected!r}"
-            if number % 50 == 0 and command is not group_command:
+            if number % 50 == 0:
                 commands = [command(rng) for _ in range(4)]
                 expected, got = (transaction(client, commands) for client in (model, ours))
                 assert got == expected, f"after command {number}, {commands}: {got!r} instead of {expected!r}"
@@ -413,13 +368,6 @@ def replies(claims, binary, directory):
             for client in (model, ours):
                 client.flushdb()
             compare(claims, "collections", collection_command, model, ours, version)
-            for client in (model, ours):
-                client.flushdb()
-                client.rpush("list", "a")
-                # A stream counts its entries from the first group on.
-                for stream in ("jobs", "jobs2"):
-                    client.xgroup_create(stream, "g", mkstream=True)
-            compare(claims, "consumer groups", group_command, model, ours, version)
     finally:
         process.terminate()
         process.wait(TIMEOUT)

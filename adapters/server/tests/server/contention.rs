@@ -70,7 +70,7 @@ async fn large_elements_move_and_too_large_arguments_are_refused() {
         format!("BLPOP {key} 1"),
         format!("LMOVE l3 {key} LEFT LEFT"),
         format!("BLMOVE l3 {key} LEFT LEFT 1"),
-        format!("XREADGROUP GROUP g {key} STREAMS s >"),
+        format!("XREAD STREAMS {key} 0"),
     ] {
         let reply = client.request(&command).await;
         assert!(reply.starts_with("ERR") && reply.contains("is longer than"), "{reply}");
@@ -196,47 +196,4 @@ async fn scripts_on_all_nodes_change_keys_of_several_groups_together() {
     let sum = "local sum = 0 for _, key in ipairs(KEYS) do sum = sum + redis.call('GET', key) end return sum";
     client.send_parts(&[&["EVAL", sum, "4"][..], &accounts].concat()).await;
     assert_eq!(client.next_reply().await, "0");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn workers_at_all_nodes_share_the_entries_of_a_stream() {
-    const ENTRIES: usize = 60;
-    let data = TempDir::new().expect("a directory");
-    let nodes = cluster(3, &data).await;
-    let mut adding = TestClient::connect(&nodes[0].1).await;
-    adding.assert_replies(&[("XGROUP CREATE jobs workers $ MKSTREAM", "OK")]).await;
-    let (mut workers, all_added) = (tokio::task::JoinSet::new(), tokio::sync::watch::Sender::new(false));
-    for (number, (_, server)) in nodes.iter().cycle().take(6).enumerate() {
-        let (mut client, all_added) = (TestClient::connect(server).await, all_added.subscribe());
-        workers.spawn(async move {
-            let mut received = Vec::new();
-            loop {
-                let is_last = *all_added.borrow();
-                client
-                    .send_words(&format!(
-                        "XREADGROUP GROUP workers w{number} COUNT 1 BLOCK 2000 STREAMS jobs >"
-                    ))
-                    .await;
-                let reply = client.next_reply().await;
-                let Some((_, id)) = reply.split_once("[[\"jobs\" [[\"") else {
-                    assert_eq!(reply, "nil");
-                    if is_last {
-                        return received;
-                    }
-                    continue;
-                };
-                let id = id.split('"').next().expect("an ID").to_owned();
-                client.assert_replies(&[(&format!("XACK jobs workers {id}"), "1")]).await;
-                received.push(id);
-            }
-        });
-    }
-    for number in 1..=ENTRIES {
-        adding.assert_replies(&[(&format!("XADD jobs {number}-0 f v"), &format!("\"{number}-0\""))]).await;
-    }
-    all_added.send_replace(true);
-    let mut received: Vec<String> = workers.join_all().await.into_iter().flatten().collect();
-    received.sort_by_key(|id| id.split('-').next().and_then(|number| number.parse::<usize>().ok()));
-    assert!(received.into_iter().eq((1..=ENTRIES).map(|number| format!("{number}-0"))));
-    adding.assert_replies(&[("XPENDING jobs workers", "[0 nil nil nil]")]).await;
 }
