@@ -49,7 +49,7 @@ impl ScriptTransaction {
                     QueuedReply::Script(call) => Some(script_keys(call)),
                     QueuedReply::Fixed(_)
                     | QueuedReply::Answer(_)
-                    | QueuedReply::Streams(_)
+                    | QueuedReply::Stream(_)
                     | QueuedReply::Scan(_)
                     | QueuedReply::Fence => None,
                 });

@@ -54,12 +54,11 @@ mod write_buffer;
 
 pub use blob::Blob;
 pub use collection::{
-    CollectionCommand, GroupCommand, HashCommand, ListCommand, ListEnd, SetCommand, SortedSetCommand,
-    StreamCommand, parts,
+    CollectionCommand, HashCommand, ListCommand, ListEnd, SetCommand, SortedSetCommand, StreamCommand, parts,
 };
 pub use command::{
     Command, Condition, DeadlineCondition, Expiry, Extension, Item, ListMove, Message, Notification,
-    Operation, OperationReply, Query, Remaining, Reply, ReplyPart, Revision, Stats, TimeOfDay, Transaction,
+    Operation, OperationReply, Query, Remaining, Reply, Revision, Stats, TimeOfDay, Transaction,
     WriteOperation,
 };
 pub use limits::OperationError;
@@ -374,13 +373,12 @@ fn searched_bytes(store: &impl StoreView, query: &Query) -> usize {
 /// The limit or the lock that has refused a write. Unlike an error such as a wrong type, it fails the whole
 /// transaction: the client could not foresee it.
 const fn exceeded_limit(operation: &Operation, reply: &OperationReply) -> Option<OperationError> {
-    use OperationError::{CollectionTooLarge, Full, HeldBySession, StreamTooLong, TooMuchWork, ValueTooLong};
+    use OperationError::{CollectionTooLarge, Full, HeldBySession, TooMuchWork, ValueTooLong};
     match (operation, reply) {
         (
             Operation::Write(_),
             OperationReply::Error(
-                error @ (Full | ValueTooLong | CollectionTooLarge | StreamTooLong | TooMuchWork
-                | HeldBySession),
+                error @ (Full | ValueTooLong | CollectionTooLarge | TooMuchWork | HeldBySession),
             ),
         ) => Some(*error),
         _ => None,
@@ -468,7 +466,7 @@ fn execute_query(store: &impl StoreView, now: Timestamp, query: &Query) -> Opera
 
 /// Subtracts the size of the values from `remaining_bytes`, or replaces the reply by
 /// [`OperationError::ReplyTooLarge`] if they do not fit.
-pub fn cap_reply_bytes(reply: OperationReply, remaining_bytes: &mut usize) -> OperationReply {
+fn cap_reply_bytes(reply: OperationReply, remaining_bytes: &mut usize) -> OperationReply {
     match remaining_bytes.checked_sub(reply_bytes(&reply)) {
         Some(left) => {
             *remaining_bytes = left;
@@ -484,10 +482,10 @@ fn memory_bytes(reply: &OperationReply) -> usize {
     let elements = match reply {
         OperationReply::Values(values) => values.len(),
         OperationReply::Keys { keys, .. } => keys.len(),
-        OperationReply::Nested(parts) => parts.len(),
         // It shares the value.
         OperationReply::Item(_) => return 0,
         OperationReply::Value(_)
+        | OperationReply::NoValues
         | OperationReply::Done
         | OperationReply::ConditionFailed
         | OperationReply::Integer(_)
@@ -511,19 +509,9 @@ fn reply_bytes(reply: &OperationReply) -> usize {
         OperationReply::Item(Some(Item { value, .. })) => value.len(),
         OperationReply::Values(values) => sum(&mut values.iter().flatten()),
         OperationReply::Keys { keys, .. } => sum(&mut keys.iter()),
-        OperationReply::Nested(parts) => {
-            let size = |part: &ReplyPart| match part {
-                ReplyPart::Value(value) => value.len().max(REPLY_VALUE_BYTES),
-                ReplyPart::Null
-                | ReplyPart::NullList
-                | ReplyPart::Integer(_)
-                | ReplyPart::List(_)
-                | ReplyPart::Map(_) => 0,
-            };
-            parts.iter().map(size).sum()
-        }
         OperationReply::Value(None)
         | OperationReply::Item(None)
+        | OperationReply::NoValues
         | OperationReply::Done
         | OperationReply::ConditionFailed
         | OperationReply::Integer(_)

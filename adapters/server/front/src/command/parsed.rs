@@ -60,7 +60,7 @@ impl ParsedCommand {
             Self::Connection(ConnectionCommand::Watch(keys)) => keys.iter_mut().for_each(locate),
             // The keys of each command in it are changed when it runs.
             Self::Script(call) | Self::Wait(Awaited::Element(_, call), _) => call.database = database,
-            Self::Wait(Awaited::Entries(read), _) => read.keys.iter_mut().for_each(locate),
+            Self::Wait(Awaited::Entries(read), _) => locate(&mut read.key),
             Self::Scan(scan) => scan.database = database,
             Self::Lock(_)
             | Self::LockQuery(_)
@@ -79,7 +79,7 @@ pub(crate) enum Awaited {
     /// An element of the first key of the call that has one. The call runs in `MULTI` and in scripts, where
     /// nothing waits.
     Element(Taking, ScriptCall),
-    /// Entries of streams.
+    /// Entries of a stream.
     Entries(StreamRead),
 }
 

@@ -8,7 +8,7 @@ use super::script::ScriptCall;
 use crate::node::Unavailable;
 use crate::resp::Value;
 use quorate_kv::keyspace::limits::VALUE_BYTES;
-use quorate_kv::keyspace::{Blob, OperationError, OperationReply, Remaining, Reply, ReplyPart, parts};
+use quorate_kv::keyspace::{Blob, OperationError, OperationReply, Remaining, Reply, parts};
 
 /// Reply format of a command in the log.
 #[derive(Debug)]
@@ -30,8 +30,8 @@ pub(crate) enum QueuedReply {
     Answer(AnswerFormat),
     /// Converted from the replies to both operations of an [`OwnFence`].
     Fence,
-    /// Converted from the replies to the operations of a [`StreamRead`], one for each of these streams.
-    Streams(Vec<Blob>),
+    /// Converted from the reply to the query of this read.
+    Stream(StreamRead),
     /// Result of a script, which the interpreter runs with the other requests.
     Script(ScriptCall),
     /// Names of keys, which the interpreter lists.
@@ -39,14 +39,9 @@ pub(crate) enum QueuedReply {
 }
 
 impl QueuedReply {
-    /// Returns true if the groups cannot execute the request independently: a consumer group delivers entries
-    /// only if the other streams have it, too.
+    /// Returns true if the groups cannot execute the request independently.
     pub(crate) fn needs_interpreter(&self) -> bool {
-        match self {
-            Self::Script(_) | Self::Scan(_) => true,
-            Self::Streams(names) => names.len() > 1,
-            Self::Fixed(_) | Self::Answer(_) | Self::Fence => false,
-        }
+        matches!(self, Self::Script(_) | Self::Scan(_))
     }
 }
 
@@ -67,10 +62,7 @@ impl ReplyFormat {
                     QueuedReply::Fixed(value) => value,
                     QueuedReply::Answer(format) => format.value(next()),
                     QueuedReply::Fence => OwnFence::value(next(), next()),
-                    QueuedReply::Streams(names) => {
-                        let replies = names.iter().map(|_| next()).collect();
-                        StreamRead::value(&names, replies)
-                    }
+                    QueuedReply::Stream(read) => read.value(next()),
                     QueuedReply::Script(_) | QueuedReply::Scan(_) => {
                         unreachable!("the interpreter runs these transactions")
                     }
@@ -260,26 +252,9 @@ fn default_value(answer: OperationReply) -> Value {
         OperationReply::Stats(stats) => Value::integer(stats.keys),
         OperationReply::Keys { keys, .. } => Value::Array(keys.into_iter().map(Value::Bulk).collect()),
         OperationReply::Item(item) => value(item.and_then(|item| item.value.string().cloned())),
-        OperationReply::Nested(parts) => nested(&mut parts.into_iter(), MAX_DEPTH).unwrap_or(Value::Null),
+        OperationReply::NoValues => Value::NullArray,
         OperationReply::Error(refused) => refusal_error(refused),
     }
-}
-
-/// Maximum number of lists around a part of a nested reply.
-const MAX_DEPTH: usize = 8;
-
-/// Converts the next part and, if it is a list or a map, those after it that belong to it.
-fn nested(parts: &mut impl Iterator<Item = ReplyPart>, depth: usize) -> Option<Value> {
-    let part = parts.next()?;
-    let mut next = || nested(parts, depth.checked_sub(1)?);
-    Some(match part {
-        ReplyPart::Null => Value::Null,
-        ReplyPart::NullList => Value::NullArray,
-        ReplyPart::Integer(number) => Value::Integer(number),
-        ReplyPart::Value(value) => Value::Bulk(value),
-        ReplyPart::List(len) => Value::Array((0..len).map_while(|_| next()).collect()),
-        ReplyPart::Map(len) => Value::Map((0..len).map_while(|_| Some((next()?, next()?))).collect()),
-    })
 }
 
 /// The error reply for an operation that was refused.
@@ -288,8 +263,6 @@ pub(crate) fn refusal_error(refused: OperationError) -> Value {
         OperationError::Full => "OOM",
         OperationError::HeldBySession => "LOCKED",
         OperationError::WrongType => "WRONGTYPE",
-        OperationError::NoGroup => "NOGROUP",
-        OperationError::GroupExists => "BUSYGROUP",
         OperationError::KeyTooLong
         | OperationError::ValueTooLong
         | OperationError::TooManyKeys
@@ -305,8 +278,6 @@ pub(crate) fn refusal_error(refused: OperationError) -> Value {
         | OperationError::Malformed
         | OperationError::IdTooLow
         | OperationError::TooMuchWork
-        | OperationError::NoStream
-        | OperationError::StreamTooLong
         | OperationError::CollectionTooLarge
         | OperationError::CrossGroup => "ERR",
         OperationError::Expiring => "TRYAGAIN",

@@ -13,8 +13,7 @@ use crate::node::pubsub::ChannelKind;
 use crate::resp::{Request, Value};
 use quorate_kv::keyspace::CollectionCommand::{Hash, List, Set, SortedSet, Stream};
 use quorate_kv::keyspace::{
-    GroupCommand as G, HashCommand as H, ListCommand as L, SetCommand as S, SortedSetCommand as Z,
-    StreamCommand as X,
+    HashCommand as H, ListCommand as L, SetCommand as S, SortedSetCommand as Z, StreamCommand as X,
 };
 
 /// Only the limit for requests applies.
@@ -224,13 +223,6 @@ pub(crate) static ROWS: &[Row] = &[
     row("xdel",                 (3, ANY), key(W),                     WRITE | STREAM, USUAL, |r, _| write(r, Stream(X::Delete), Plain, &[])),
     row("xtrim",                (4, 7),   key(W),                     WRITE | STREAM, USUAL, |r, _| write(r, Stream(X::Trim), Plain, &[])),
     row("xread",                (4, ANY), found(0, of_streams),       READ | BLOCKING | STREAM, USUAL, stream::read),
-    row("xreadgroup",           (7, ANY), found(0, of_streams),       WRITE | BLOCKING | STREAM, USUAL, stream::read),
-    row("xack",                 (4, ANY), key(W),                     WRITE | STREAM, USUAL, |r, _| write(r, Stream(X::Groups(G::Acknowledge)), Plain, &[])),
-    row("xpending",             (3, 9),   key(R),                     READ | STREAM, USUAL, |r, c| read(r, Stream(X::Groups(G::Pending)), Plain, &[&now(c)])),
-    row("xclaim",               (6, ANY), key(RW),                    WRITE | STREAM, USUAL, |r, c| write(r, Stream(X::Groups(G::Claim)), Plain, &[&now(c)])),
-    row("xautoclaim",           (6, 9),   key(RW),                    WRITE | STREAM, USUAL, |r, c| write(r, Stream(X::Groups(G::ClaimNext)), Plain, &[&now(c)])),
-    row("xgroup",               (2, ANY), keys(2, 2, W, W),           WRITE | STREAM, USUAL, stream::change_groups),
-    row("xinfo",                (2, ANY), keys(2, 2, R, R),           READ | STREAM, USUAL, stream::describe),
     row("hscan",                (3, ANY), key(R),                     READ | HASH, USUAL, |r, _| run(r, element::scan)),
     row("sscan",                (3, ANY), key(R),                     READ | SET, USUAL, |r, _| run(r, element::scan)),
     row("zscan",                (3, ANY), key(R),                     READ | SORTEDSET, USUAL, |r, _| run(r, element::scan)),
@@ -338,8 +330,7 @@ fn of_script(request: &Request<'_>, visit: &mut Visit<'_>) {
 }
 
 fn of_streams(request: &Request<'_>, visit: &mut Visit<'_>) {
-    let first = stream::first_key(request);
-    (first..first + request.len().saturating_sub(first) / 2).for_each(|at| visit(at, R));
+    stream::key_position(request).into_iter().for_each(|at| visit(at, R));
 }
 
 fn of_saga(request: &Request<'_>, visit: &mut Visit<'_>) {

@@ -73,8 +73,8 @@ impl QueuedTransaction {
             }
             // As in Redis, nothing waits inside a transaction.
             ParsedCommand::Wait(Awaited::Entries(read), _) => {
-                self.push(read.operations())?;
-                QueuedReply::Streams(read.names)
+                self.push(vec![read.query().into()])?;
+                QueuedReply::Stream(read)
             }
             ParsedCommand::Script(call) | ParsedCommand::Wait(Awaited::Element(_, call), _) => {
                 self.bytes += call.size_bytes();

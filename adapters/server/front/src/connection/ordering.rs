@@ -11,8 +11,8 @@ use crate::node::RequestKind;
 use quorate::GroupId;
 use quorate_kv::keyspace::limits::ITEM_BYTES;
 use quorate_kv::keyspace::{
-    CollectionCommand, Command, GroupCommand, HashCommand, ListCommand, Operation, Query, SetCommand,
-    SortedSetCommand, StreamCommand, Transaction, WriteOperation,
+    CollectionCommand, Command, HashCommand, ListCommand, Operation, Query, SetCommand, SortedSetCommand,
+    StreamCommand, Transaction, WriteOperation,
 };
 
 /// Fields of a hash that are returned like single values.
@@ -205,12 +205,7 @@ const fn returns_elements(command: CollectionCommand, arguments: usize) -> bool 
         | CollectionCommand::SortedSet(
             SortedSetCommand::Range | SortedSetCommand::Items | SortedSetCommand::Scan,
         )
-        | CollectionCommand::Stream(
-            StreamCommand::Range
-            | StreamCommand::ReverseRange
-            | StreamCommand::Describe
-            | StreamCommand::Groups(GroupCommand::Pending | GroupCommand::Claim | GroupCommand::ClaimNext),
-        ) => true,
+        | CollectionCommand::Stream(StreamCommand::Range | StreamCommand::ReverseRange) => true,
         _ => false,
     }
 }

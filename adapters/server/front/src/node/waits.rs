@@ -51,7 +51,7 @@ impl Topic {
 
     /// Returns true if each element goes to one task only.
     const fn is_exclusive(&self) -> bool {
-        matches!(self, Self::Queue(_) | Self::Key(_, Reader::Taker | Reader::MemberTaker | Reader::Group(_)))
+        matches!(self, Self::Queue(_) | Self::Key(_, Reader::Taker | Reader::MemberTaker))
     }
 }
 
@@ -62,8 +62,6 @@ pub(crate) enum Reader {
     Taker,
     /// Each member of a sorted set goes to one client.
     MemberTaker,
-    /// Each entry goes to one client of this consumer group.
-    Group(Blob),
     /// Each entry goes to all clients.
     Observer,
 }

@@ -3,22 +3,17 @@
 use super::keyspace::commit;
 use super::moves;
 use crate::command::script::ScriptCall;
-use crate::command::{AnswerFormat, Awaited, StreamRead, Taking};
+use crate::command::{Awaited, StreamRead, Taking};
 use crate::node::waits::{RECHECK_INTERVAL, Reader, Topic};
 use crate::node::{Node, Unavailable};
 use crate::resp::Value;
 use futures_util::future::select_all;
-use futures_util::stream::{self, StreamExt};
-use quorate_kv::keyspace::limits::REPLY_BYTES;
 use quorate_kv::keyspace::{
-    Blob, CollectionCommand, Command, ListMove, Operation, OperationError, OperationReply, Query, Reply,
-    StreamCommand, Transaction, WriteOperation, cap_reply_bytes,
+    CollectionCommand, Command, ListMove, OperationError, OperationReply, Query, Reply, StreamCommand,
+    WriteOperation,
 };
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-
-/// Maximum number of streams that are read for a client at the same time.
-const PARALLEL_READS: usize = 16;
 
 /// What has to change before a client finds something.
 fn topics(awaited: &Awaited) -> Vec<Topic> {
@@ -33,10 +28,7 @@ fn topics(awaited: &Awaited) -> Vec<Topic> {
             };
             (call.keys.iter().map(|name| call.database.key(name)).collect(), reader)
         }
-        Awaited::Entries(read) => (
-            read.keys.clone(),
-            read.group.as_ref().map_or(Reader::Observer, |group| Reader::Group(group.name.clone())),
-        ),
+        Awaited::Entries(read) => (vec![read.key.clone()], Reader::Observer),
     };
     keys.into_iter().map(|key| Topic::Key(key, reader.clone())).collect()
 }
@@ -57,9 +49,11 @@ pub(crate) async fn execute(
     let mut has_waited = false;
     loop {
         is_taking.store(true, Ordering::Relaxed);
-        let value = match &mut awaited {
+        let value = match &awaited {
             Awaited::Element(taking, call) => take_first(node, taking, call, has_waited).await?,
-            Awaited::Entries(read) => read_entries(node, read).await?,
+            Awaited::Entries(read) => {
+                read.value(node.query(node.placement.group(&read.key), read.query()).await?)
+            }
         };
         // Clients of other nodes took each element.
         let has_lost = value == Unavailable::Conflict.into();
@@ -81,7 +75,8 @@ pub(crate) async fn execute(
 
 /// Replaces the ID `$` by that of the present last entry.
 async fn begin_after_last(node: &Node, read: &mut StreamRead) -> Result<(), Unavailable> {
-    for (key, id) in read.keys.iter().zip(&mut read.ids).filter(|(_, id)| ***id == *b"$") {
+    let StreamRead { key, id, .. } = read;
+    if **id == *b"$" {
         let command = CollectionCommand::Stream(StreamCommand::LastId);
         let last = Query::Collection { key: key.clone(), command, arguments: Vec::new() };
         // The read will find out if it is no stream.
@@ -90,50 +85,6 @@ async fn begin_after_last(node: &Node, read: &mut StreamRead) -> Result<(), Unav
         }
     }
     Ok(())
-}
-
-/// Returns null if no stream has entries.
-async fn read_entries(node: &Node, read: &mut StreamRead) -> Result<Value, Unavailable> {
-    read.group.iter_mut().for_each(|reader| reader.unix_millis = node.timers.unix_millis());
-    let operations = read.operations();
-    let found = look(node, &operations, &read.keys).await?;
-    let has_entries = |reply: &OperationReply| *reply != OperationReply::Value(None);
-    let reads = read.names.iter().cloned().zip(operations).zip(&found);
-    let (names, operations): (Vec<_>, Vec<_>) =
-        reads.filter(|(_, reply)| has_entries(reply)).map(|(read, _)| read).unzip();
-    let value = StreamRead::value(&read.names, found);
-    if read.group.is_none() || !matches!(value, Value::Streams(_)) {
-        return Ok(value);
-    }
-    let deliver = Command::Transaction(Transaction { watched: Vec::new(), operations });
-    Ok(match commit(node, deliver).await? {
-        Reply::Transaction(replies) => StreamRead::value(&names, replies),
-        Reply::Operation(reply) => AnswerFormat::Plain.value(reply),
-        Reply::Conflict => unreachable!("no key is watched"),
-    })
-}
-
-/// Shows the entries that the operations would return, as far as they fit into a reply: the next read returns
-/// the others. Delivers nothing, so a client that waits for long writes nothing to the log.
-async fn look(
-    node: &Node,
-    operations: &[Operation],
-    keys: &[Blob],
-) -> Result<Vec<OperationReply>, Unavailable> {
-    let queries = operations
-        .iter()
-        .zip(keys)
-        .map(|(operation, key)| node.query(node.placement.group(key), StreamRead::query(operation.clone())));
-    let queries: Vec<_> = queries.collect();
-    let mut replies = stream::iter(queries).buffered(PARALLEL_READS);
-    let (mut found, mut room) = (Vec::new(), REPLY_BYTES);
-    while let Some(reply) = replies.next().await {
-        match cap_reply_bytes(reply?, &mut room) {
-            OperationReply::Error(OperationError::ReplyTooLarge) if room < REPLY_BYTES => break,
-            reply => found.push(reply),
-        }
-    }
-    Ok(found)
 }
 
 /// Takes an element of the first key that has one. Returns null if there is none. A client that `has_waited`

@@ -7,10 +7,7 @@ use super::read_set::{ReadSet, RunTime};
 use crate::acl::{self, Caller, Place};
 use crate::command::procedure::{Aborted, Keys};
 use crate::command::script::{Code, LuaCall, ScriptCache, ScriptCall};
-use crate::command::{
-    AnswerFormat, Awaited, Categories, NOT_ALLOWED, ParsedCommand, QueuedReply, Row, Scan, ScanKind,
-    StreamRead,
-};
+use crate::command::{Awaited, Categories, NOT_ALLOWED, ParsedCommand, QueuedReply, Row, Scan, ScanKind};
 use crate::glob::{MAX_PATTERN_BYTES, is_match};
 use crate::node::pubsub::Channels;
 use crate::node::{Database, Node, Worker};
@@ -18,7 +15,7 @@ use crate::resp::{MAX_REQUEST_BYTES, Parts, Value};
 use mlua::{Error, Function, Lua, LuaOptions, StdLib, Table, Value as LuaValue};
 use quorate::Rng;
 use quorate_kv::keyspace::limits::REPLY_BYTES;
-use quorate_kv::keyspace::{Blob, Operation, OperationError, OperationReply, Query, cap_reply_bytes};
+use quorate_kv::keyspace::{Blob, Operation, Query};
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -101,8 +98,9 @@ pub(super) fn run(
                 Some(Operation::Query(Query::FencingToken { .. })) | None => Value::error(NOT_ALLOWED),
                 Some(operation) => format.value(transaction.execute(operation.clone())?),
             },
-            QueuedReply::Streams(names) => {
-                read_streams(names, operations.by_ref().take(names.len()).cloned().collect(), transaction)?
+            QueuedReply::Stream(read) => {
+                operations.next();
+                read.value(transaction.execute(read.query().into())?)
             }
             QueuedReply::Fence => {
                 operations.by_ref().take(2).for_each(drop);
@@ -307,7 +305,7 @@ fn request(
         Ok(ParsedCommand::Query(Query::FencingToken { .. }, _)) => return Ok(Value::error(NOT_ALLOWED)),
         Ok(ParsedCommand::Query(query, format)) => (Operation::Query(query), format),
         Ok(ParsedCommand::Wait(Awaited::Entries(read), _)) => {
-            return read_streams(&read.names, read.operations(), transaction);
+            return transaction.execute(read.query().into()).map(|reply| read.value(reply));
         }
         Ok(ParsedCommand::Scan(scan)) => return list_names(scan, environment, transaction),
         Ok(ParsedCommand::Reply(value)) | Err(value) => return Ok(value),
@@ -322,29 +320,6 @@ fn request(
         ) => return Ok(Value::error(NOT_ALLOWED)),
     };
     transaction.execute(operation).map(|reply| format.value(reply))
-}
-
-/// Executes the operations of a [`StreamRead`] up to the first error, such as that the reply is too large.
-/// Delivers nothing if one of the streams has no such group.
-fn read_streams(names: &[Blob], reads: Vec<Operation>, transaction: &mut ReadSet) -> Result<Value, Aborted> {
-    for read in reads.iter().filter(|read| matches!(read, Operation::Write(_))) {
-        let query = StreamRead::query(read.clone());
-        if let error @ OperationReply::Error(OperationError::NoGroup | OperationError::WrongType) =
-            transaction.execute(query.into())?
-        {
-            return Ok(AnswerFormat::Plain.value(error));
-        }
-    }
-    let (mut replies, mut room) = (Vec::new(), REPLY_BYTES);
-    for read in reads {
-        let reply = cap_reply_bytes(transaction.execute(read)?, &mut room);
-        let is_error = matches!(reply, OperationReply::Error(_));
-        replies.push(reply);
-        if is_error {
-            break;
-        }
-    }
-    Ok(StreamRead::value(names, replies))
 }
 
 /// `KEYS`, `DBSIZE`, and `SCAN`, which returns all names at once.

@@ -251,7 +251,7 @@ fn invalid_command_inside_multi_aborts_exec() {
         ("EXEC", "[OK ERR value is not an integer or out of range]"),
         ("MULTI", "OK"),
         ("SET k 2", "QUEUED"),
-        ("XGROUP NONE k g", "ERR unknown subcommand 'NONE' of 'XGROUP'"),
+        ("PUBSUB NONE", "ERR unknown subcommand 'NONE' of 'PUBSUB'"),
         ("EXEC", aborted),
         ("GET k", "\"v\""),
     ];
@@ -571,10 +571,7 @@ fn status_members_and_info_describe_the_cluster() {
     let (server, mut client) = start();
     assert_eq!(client.request("QUORATE.MEMBERS"), "[[1 \"localhost:6379\"]]");
     let reserved = "ERR keys that begin with 'quorate:' belong to the cluster";
-    client.assert_replies(&[
-        ("SET quorate:address:2 elsewhere:1", reserved),
-        ("XREADGROUP GROUP g c STREAMS quorate:db1:jobs >", reserved),
-    ]);
+    client.assert_replies(&[("SET quorate:address:2 elsewhere:1", reserved)]);
     client.assert_replies(&[("SET k v", "OK"), ("DBSIZE", "1")]);
     server.advance(Duration::from_secs(1));
     let shown = client.request("QUORATE.STATUS");

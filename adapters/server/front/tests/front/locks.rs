@@ -145,7 +145,7 @@ fn session_waits_for_a_name_that_is_held_as_a_key() {
 }
 
 /// Requests of which the last one creates the key `backup`.
-const CREATIONS: [&[&str]; 14] = [
+const CREATIONS: [&[&str]; 13] = [
     &["SET backup bob"],
     &["MSET other bob backup bob"],
     &["INCR backup"],
@@ -153,7 +153,6 @@ const CREATIONS: [&[&str]; 14] = [
     &["HINCRBY backup bob 1"],
     &["HSETNX backup bob 1"],
     &["ZADD backup 1 bob"],
-    &["XGROUP CREATE backup bob $ MKSTREAM"],
     &["COPY list backup"],
     &["RENAMENX list backup"],
     &["LMOVE list backup LEFT LEFT"],

@@ -15,7 +15,7 @@ pub use hash::HashCommand;
 pub use list::{ListCommand, ListEnd};
 pub use set::SetCommand;
 pub use sorted_set::SortedSetCommand;
-pub use stream::{GroupCommand, StreamCommand};
+pub use stream::StreamCommand;
 
 pub(super) use hash::Hash;
 pub(super) use list::List;
@@ -64,7 +64,7 @@ impl CollectionCommand {
             Self::SortedSet(command) => {
                 matches!(command, SortedSetCommand::Add | SortedSetCommand::Increment)
             }
-            Self::Stream(command) => command.adds_data(),
+            Self::Stream(command) => matches!(command, StreamCommand::Add),
         }
     }
 
@@ -85,8 +85,7 @@ impl CollectionCommand {
     /// Returns true if clients may wait for the elements that the command adds.
     pub(super) const fn ends_waits(self) -> bool {
         match self {
-            Self::List(_) | Self::SortedSet(_) => self.adds_data(),
-            Self::Stream(command) => command.ends_waits(),
+            Self::List(_) | Self::SortedSet(_) | Self::Stream(_) => self.adds_data(),
             Self::Hash(_) | Self::Set(_) => false,
         }
     }
@@ -123,13 +122,7 @@ pub(super) fn execute(
 
 /// Bytes of a collection that a command goes through to find something.
 pub(super) fn searched_bytes(command: CollectionCommand, arguments: &[Blob], value: &Value) -> usize {
-    if let CollectionCommand::Stream(_) = command {
-        value.head().len()
-    } else if command.searches(arguments) {
-        value.len()
-    } else {
-        0
-    }
+    if command.searches(arguments) { value.len() } else { 0 }
 }
 
 /// Bytes that could be searched in the time in which a command has removed these elements.

@@ -422,25 +422,8 @@ pub enum OperationReply {
         /// Part at which the next [`Query::Scan`] goes on, or `None` at the end.
         next: Option<u32>,
     },
-    /// Lists within lists.
-    Nested(Vec<ReplyPart>),
-}
-
-/// A part of an [`OperationReply::Nested`]. Lists and maps come before their items, as in the Redis protocol.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ReplyPart {
-    /// No value.
-    Null,
-    /// No list.
-    NullList,
-    /// Number.
-    Integer(i64),
-    /// Any bytes.
-    Value(Blob),
-    /// List with this number of items.
-    List(u32),
-    /// Map with this number of names, each before its value.
-    Map(u32),
+    /// The absence of a list of values, which differs from an empty one.
+    NoValues,
 }
 
 /// A copy of a key for an [`OptimisticTransaction`](super::OptimisticTransaction).

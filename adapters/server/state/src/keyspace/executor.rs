@@ -1,7 +1,7 @@
 //! Execution of write operations.
 
 use super::collection::{self, CollectionCommand, ListCommand};
-use super::limits::{COLLECTION_BYTES, REPLY_BYTES, VALUE_BYTES};
+use super::limits::{COLLECTION_BYTES, REPLY_BYTES};
 use super::store::{Deadline, StoreView, StoredValue, entry_bytes};
 use super::value::{Content, Value};
 use super::{
@@ -312,7 +312,9 @@ impl<I: StoreView> Executor<'_, I> {
             self.store.remove(key);
             return Ok(reply);
         }
-        check_collection(&value)?;
+        if value.len() > COLLECTION_BYTES {
+            return Err(OperationError::CollectionTooLarge);
+        }
         if old.is_none() {
             self.check_name(key)?;
         }
@@ -447,17 +449,5 @@ impl<I: StoreView> Executor<'_, I> {
         } else {
             Err(OperationError::Full)
         }
-    }
-}
-
-/// Checks the limits on the size of a collection.
-fn check_collection(value: &Value) -> Result<(), OperationError> {
-    // Only a stream has a head, which grows with its consumer groups.
-    if value.head().len() > VALUE_BYTES {
-        Err(OperationError::StreamTooLong)
-    } else if value.len() > COLLECTION_BYTES {
-        Err(OperationError::CollectionTooLarge)
-    } else {
-        Ok(())
     }
 }

@@ -80,14 +80,6 @@ pub enum OperationError {
     IdTooLow,
     /// The commands of a transaction use more than [`SEARCHED_BYTES`] of collections.
     TooMuchWork,
-    /// The stream or its consumer group does not exist.
-    NoGroup,
-    /// The consumer group exists already.
-    GroupExists,
-    /// The stream for a new consumer group does not exist.
-    NoStream,
-    /// The consumer groups of a stream take more than [`VALUE_BYTES`].
-    StreamTooLong,
     /// A collection is larger than [`COLLECTION_BYTES`].
     CollectionTooLarge,
     /// The write would create a key whose name a lock session holds.
@@ -120,14 +112,6 @@ impl fmt::Display for OperationError {
             }
             Self::TooMuchWork => {
                 f.write_str("too many commands on large collections in one transaction: use several")
-            }
-            Self::NoGroup => f.write_str("No such key or consumer group"),
-            Self::GroupExists => f.write_str("Consumer Group name already exists"),
-            Self::NoStream => f.write_str(
-                "XGROUP requires the key to exist: CREATE creates the stream with the option MKSTREAM",
-            ),
-            Self::StreamTooLong => {
-                f.write_str("the stream has no room for more pending entries: acknowledge some, or trim it")
             }
             Self::CollectionTooLarge => {
                 write!(

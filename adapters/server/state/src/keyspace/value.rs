@@ -110,8 +110,7 @@ impl Value {
     }
 
     /// Encodes a value of its own with the elements from a position on, for a collection that is too large
-    /// for one reply. Returns the next position, which is 0 at the end. Only the first value of a stream has
-    /// its consumer groups.
+    /// for one reply. Returns the next position, which is 0 at the end.
     #[must_use]
     pub fn encode_from(&self, position: usize) -> (Blob, usize) {
         /// Size of the value, unless it has only one element.
@@ -136,7 +135,7 @@ impl Value {
             count += 1;
         };
         let head = match &self.0 {
-            Content::Stream(stream) => stream.head_at(start / parts_of_element + count, position == 0),
+            Content::Stream(stream) => stream.head_at(start / parts_of_element + count),
             _ => self.head().to_vec(),
         };
         // The position after the head alone is 1.

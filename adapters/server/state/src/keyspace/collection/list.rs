@@ -1,8 +1,7 @@
 //! Lists.
 
 use super::{Records, count, is, parse_count, parse_integer, positions, reversed, value, values};
-use crate::keyspace::{Blob, OperationError, OperationReply, ReplyPart};
-use alloc::vec;
+use crate::keyspace::{Blob, OperationError, OperationReply};
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
@@ -159,7 +158,7 @@ impl List {
             (ListCommand::PopFront | ListCommand::PopBack, [number]) => {
                 let number = parse_count(number)?.min(len);
                 if len == 0 {
-                    return Ok(OperationReply::Nested(vec![ReplyPart::NullList]));
+                    return Ok(OperationReply::NoValues);
                 }
                 if command == ListCommand::PopFront {
                     let popped = values(elements.range(0..number).flatten())?;

@@ -1,24 +1,15 @@
 //! Streams.
 
 mod entries;
-mod groups;
-mod reply;
-
-pub use groups::GroupCommand;
 
 use super::{Parts, Records, count, is, parse_count, parse_integer, put_part, value};
-use crate::keyspace::executor::saturating_i64;
-use crate::keyspace::limits::{COLLECTION_BYTES, REPLY_BYTES};
-use crate::keyspace::{Blob, OperationError, OperationReply, ReplyPart};
+use crate::keyspace::limits::{COLLECTION_BYTES, REPLY_BYTES, REPLY_VALUE_BYTES};
+use crate::keyspace::{Blob, OperationError, OperationReply};
 use alloc::collections::BTreeSet;
 use alloc::format;
-use alloc::vec;
 use alloc::vec::Vec;
 use core::ops::Bound;
-use entries::{Entries, ReplyRoom};
-use groups::{Extent, Groups};
-use quorate::codec;
-use reply::{list, put_entry};
+use entries::Entries;
 use serde::{Deserialize, Serialize};
 
 /// A stream with a maximum length keeps its latest entries up to about this size, even if more are allowed.
@@ -42,28 +33,10 @@ pub enum StreamCommand {
     Delete,
     /// A limit: removes the oldest entries. Returns their number.
     Trim,
-    /// `id|$ limit`: returns the entries after this one, or null if there are none. A limit of 0 stands for
-    /// none.
+    /// `id|$ limit`: returns the entries after this one. A limit of 0 stands for none.
     ReadAfter,
     /// Returns the ID of the last entry that was ever added.
     LastId,
-    /// `[FULL [COUNT count]]`: describes the stream; with `FULL`, also its entries and groups, up to this
-    /// number (default 10).
-    Describe,
-    /// A command on the consumer groups.
-    Groups(GroupCommand),
-}
-
-impl StreamCommand {
-    pub(super) const fn adds_data(self) -> bool {
-        matches!(self, Self::Add | Self::Groups(GroupCommand::Create | GroupCommand::CreateConsumer))
-    }
-
-    /// Returns true if clients that wait for entries have to look at the stream. It can be that their group
-    /// is gone.
-    pub(super) const fn ends_waits(self) -> bool {
-        matches!(self, Self::Add | Self::Groups(GroupCommand::Destroy))
-    }
 }
 
 /// ID of an entry: milliseconds and a sequence number.
@@ -72,46 +45,20 @@ type EntryId = (u64, u64);
 /// A stream.
 #[derive(Clone, Debug, Default)]
 pub(in crate::keyspace) struct Stream {
-    /// The encoded [`Head`]. Empty if the stream does not exist.
+    /// The ID of the last entry that was ever added, as a part. Empty if the stream does not exist.
     head: Blob,
     entries: Entries,
-}
-
-/// The last ID and the consumer groups of a stream.
-struct Head {
-    /// The ID of the last entry that was ever added. `None` if the stream does not exist.
-    last: Option<EntryId>,
-    /// `None` before the first group.
-    groups: Option<Groups>,
-}
-
-impl Head {
-    fn decode(encoded: &[u8]) -> Self {
-        let head = Parts(encoded).next().unwrap_or_default();
-        let (id, groups) = head.split_at_checked(ID_BYTES).unwrap_or_default();
-        let groups = if groups.is_empty() { None } else { codec::decode_exact(groups).ok() };
-        Self { last: decode_id(id), groups }
-    }
-
-    fn encode(&self) -> Vec<u8> {
-        let mut encoded = Vec::new();
-        if let Some(last) = self.last {
-            let mut head = encode_id(last).to_vec();
-            let written = self.groups.as_ref().map_or(Ok(()), |groups| codec::encode(groups, &mut head));
-            assert!(written.is_ok(), "a vector is never full");
-            put_part(&mut encoded, &head);
-        }
-        encoded
-    }
 }
 
 impl Stream {
     pub(in crate::keyspace) fn decode(encoded: &[u8]) -> Option<Self> {
         let mut parts = Parts(encoded);
-        parts.next()?;
-        let (head, entries) = encoded.split_at(encoded.len() - parts.0.len());
-        let is_valid = !head.is_empty() && Head::decode(head).encode() == head;
-        is_valid.then_some(Self { head: head.into(), entries: Entries::decode(entries)? })
+        let last = decode_id(parts.next()?)?;
+        Some(Self { head: encode_head(last).into(), entries: Entries::decode(parts.0)? })
+    }
+
+    fn last(&self) -> Option<EntryId> {
+        decode_id(Parts(&self.head).next()?)
     }
 
     /// The part before the entries.
@@ -126,51 +73,19 @@ impl Stream {
     /// Returns true if the IDs rise up to the last one.
     pub(in crate::keyspace) fn is_ordered(&self) -> bool {
         let ids = || self.entries.range(0..usize::MAX).map(|(id, _)| id);
-        let last = Head::decode(&self.head).last;
-        ids().zip(ids().skip(1)).all(|(one, next)| one < next) && ids().last() <= last
+        ids().zip(ids().skip(1)).all(|(one, next)| one < next) && ids().last() <= self.last()
     }
 
-    /// The head that the stream would have with its first `len` entries only, with or without its consumer
-    /// groups.
-    pub(in crate::keyspace) fn head_at(&self, len: usize, has_groups: bool) -> Vec<u8> {
-        let (mut head, left) = (Head::decode(&self.head), self.entries.len().saturating_sub(len));
-        if left > 0 {
-            let last = self.entries.range(len.saturating_sub(1)..len).next();
-            head.last = Some(last.map_or_else(EntryId::default, |(id, _)| id));
+    /// The head that the stream would have with its first `len` entries only.
+    pub(in crate::keyspace) fn head_at(&self, len: usize) -> Vec<u8> {
+        if len >= self.entries.len() {
+            return self.head.to_vec();
         }
-        if let Some(groups) = &mut head.groups {
-            groups.added = groups.added.saturating_sub(saturating_i64(left));
-        }
-        head.groups = head.groups.filter(|_| has_groups);
-        head.encode()
+        let last = self.entries.range(len.saturating_sub(1)..len).next();
+        encode_head(last.map_or_else(EntryId::default, |(id, _)| id))
     }
 
     pub(super) fn execute(
-        &mut self,
-        command: StreamCommand,
-        arguments: &[Blob],
-    ) -> Result<OperationReply, OperationError> {
-        let Head { last, groups } = Head::decode(&self.head);
-        let mut open = OpenStream { last, groups, entries: &mut self.entries };
-        let reply = open.execute(command, arguments)?;
-        let OpenStream { last, groups, .. } = open;
-        let head = Head { last, groups }.encode();
-        if *head != *self.head {
-            self.head = head.into();
-        }
-        Ok(reply)
-    }
-}
-
-/// A stream while a command executes.
-struct OpenStream<'s> {
-    last: Option<EntryId>,
-    groups: Option<Groups>,
-    entries: &'s mut Entries,
-}
-
-impl OpenStream<'_> {
-    fn execute(
         &mut self,
         command: StreamCommand,
         arguments: &[Blob],
@@ -186,20 +101,14 @@ impl OpenStream<'_> {
             }
             (StreamCommand::Delete, ids) => {
                 let ids = ids.iter().map(|id| parse_id(id, 0)).collect::<Result<BTreeSet<_>, _>>()?;
-                let deleted: Vec<_> = ids.into_iter().filter(|id| self.entries.remove(*id)).collect();
-                if let (Some(groups), Some(highest)) = (&mut self.groups, deleted.last()) {
-                    groups.deleted = groups.deleted.max(*highest);
-                }
-                count(deleted.len())
+                count(ids.into_iter().filter(|id| self.entries.remove(*id)).count())
             }
             (StreamCommand::Trim, arguments) => {
                 let (Some(limit), []) = Limit::parse(arguments)? else { return Err(OperationError::Syntax) };
                 count(self.trim(limit))
             }
             (StreamCommand::ReadAfter, [id, limit]) => self.read_after(id, parse_limit(limit)?)?,
-            (StreamCommand::LastId, []) => value(Some(&format_id(self.last.unwrap_or_default()))),
-            (StreamCommand::Describe, options) => self.describe(options)?,
-            (StreamCommand::Groups(command), arguments) => self.execute_on_groups(command, arguments)?,
+            (StreamCommand::LastId, []) => value(Some(&format_id(self.last().unwrap_or_default()))),
             (
                 StreamCommand::Add
                 | StreamCommand::Length
@@ -216,7 +125,7 @@ impl OpenStream<'_> {
         if let [option, rest @ ..] = arguments
             && is(option, "nomkstream")
         {
-            if self.last.is_none() {
+            if self.last().is_none() {
                 return Ok(value(None));
             }
             arguments = rest;
@@ -227,11 +136,8 @@ impl OpenStream<'_> {
             return Err(OperationError::Syntax);
         }
         let id = self.next_id(id, now)?;
-        self.last = Some(id);
+        self.head = encode_head(id).into();
         self.entries.push(id, fields);
-        if let Some(groups) = &mut self.groups {
-            groups.added = groups.added.saturating_add(1);
-        }
         if let Some(limit) = limit {
             self.trim(limit);
         }
@@ -240,7 +146,7 @@ impl OpenStream<'_> {
 
     /// The ID of a new entry, which is higher than that of the last one.
     fn next_id(&self, text: &[u8], now: &[u8]) -> Result<EntryId, OperationError> {
-        let last = self.last.unwrap_or_default();
+        let last = self.last().unwrap_or_default();
         let after = |millis| if millis == last.0 { (millis, last.1.saturating_add(1)) } else { (millis, 0) };
         let id = match text {
             b"*" => after(parse_number(now)?.max(last.0)),
@@ -262,8 +168,8 @@ impl OpenStream<'_> {
             _ => return Err(OperationError::Syntax),
         };
         let bounds = (parse_bound(first, 0)?, parse_bound(last, u64::MAX)?);
-        if limit == 0 && self.last.is_some() {
-            return Ok(OperationReply::Nested(vec![ReplyPart::NullList]));
+        if limit == 0 && self.last().is_some() {
+            return Ok(OperationReply::NoValues);
         }
         let (mut range, mut room) = (self.entries.find_range(bounds), REPLY_BYTES);
         let limit = limit.min(range.len());
@@ -282,24 +188,18 @@ impl OpenStream<'_> {
     /// Returns as many entries as fit into a reply.
     fn read_after(&self, id: &[u8], limit: usize) -> Result<OperationReply, OperationError> {
         // What comes after the last one does not exist yet.
-        let after = if *id == *b"$" { self.last.unwrap_or_default() } else { parse_id(id, 0)? };
-        let new = self.entries.after(after, limit, &mut ReplyRoom::new());
-        if new.is_empty() {
-            return Ok(value(None));
-        }
-        let mut reply = vec![list(new.len())];
-        new.into_iter().for_each(|(id, fields)| put_entry(&mut reply, id, Some(fields)));
-        Ok(OperationReply::Nested(reply))
-    }
-
-    /// The number of entries that were ever added, and the highest deleted ID, are those since the first
-    /// group.
-    fn extent(&self) -> Extent {
-        let len = saturating_i64(self.entries.len());
-        let (added, deleted) =
-            self.groups.as_ref().map_or((len, EntryId::default()), |groups| (groups.added, groups.deleted));
-        let first = self.entries.first().map_or_else(EntryId::default, |(id, _)| id);
-        Extent { len, first, last: self.last.unwrap_or_default(), added, deleted }
+        let after = if *id == *b"$" { self.last().unwrap_or_default() } else { parse_id(id, 0)? };
+        let (range, mut bytes) = (self.entries.find_range((Bound::Excluded(after), Bound::Unbounded)), 0);
+        let entries = self
+            .entries
+            .range(range)
+            .take(limit)
+            .map(|(id, fields)| [Blob::from(format_id(id)), fields.into()]);
+        let fitting = entries.take_while(|[id, fields]| {
+            bytes += id.len().max(REPLY_VALUE_BYTES) + fields.len();
+            bytes <= REPLY_BYTES
+        });
+        Ok(OperationReply::Values(fitting.flatten().map(Some).collect()))
     }
 
     /// Removes the oldest entries. Returns their number.
@@ -383,6 +283,12 @@ const ID_BYTES: usize = 16;
 
 fn encode_id((millis, sequence): EntryId) -> [u8; ID_BYTES] {
     (u128::from(millis) << 64 | u128::from(sequence)).to_le_bytes()
+}
+
+fn encode_head(last: EntryId) -> Vec<u8> {
+    let mut head = Vec::new();
+    put_part(&mut head, &encode_id(last));
+    head
 }
 
 fn decode_id(bytes: &[u8]) -> Option<EntryId> {

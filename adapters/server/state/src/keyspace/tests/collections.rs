@@ -139,33 +139,16 @@ fn stream_with_a_maximum_length_keeps_that_many_entries() {
 #[test]
 #[cfg_attr(miri, ignore = "so large a collection takes an interpreter too long")]
 fn reader_gets_as_many_entries_of_a_large_stream_as_fit_into_a_reply() {
-    let groups = |command| CollectionCommand::Stream(StreamCommand::Groups(command));
     for (entries, size) in [(10, VALUE_BYTES / 2), (12_000, 100)] {
         let (mut keyspace, value) = (<Keyspace>::default(), "x".repeat(size));
-        apply_write(&mut keyspace, at(2, 0), change(groups(GroupCommand::Create), &["g", "0", "MKSTREAM"]));
         for id in 0..entries {
             let add = CollectionCommand::Stream(StreamCommand::Add);
             let added = change(add, &[&format!("{id}-1"), "f", &value, "0"]);
             apply_write(&mut keyspace, at(3 + id, 0), added);
         }
-        let mut read_all = |command, arguments: &[&str]| {
-            let (mut read, mut calls) = (0, 0);
-            while read < entries {
-                match apply_write(&mut keyspace, at(20_000, 0), change(groups(command), arguments)) {
-                    OperationReply::Nested(parts) => {
-                        let fields = parts
-                            .iter()
-                            .filter(|part| matches!(part, ReplyPart::Value(v) if v.len() == size));
-                        read += fields.count() as u64;
-                    }
-                    reply => panic!("{reply:?}"),
-                }
-                calls += 1;
-            }
-            calls
-        };
-        assert!((2..=entries).contains(&read_all(GroupCommand::Read, &["g", "c", ">", "0", "0", "5"])));
-        let claim = ["g", "d", "0", "0-0", "COUNT", "20000", "5"];
-        assert!((1..=entries).contains(&read_all(GroupCommand::ClaimNext, &claim)));
+        let after = CollectionCommand::Stream(StreamCommand::ReadAfter);
+        let OperationReply::Values(parts) = read(&keyspace, after, &["0", "0"]) else { panic!("no entries") };
+        let bytes: usize = parts.iter().flatten().map(|part| part.len()).sum();
+        assert!((REPLY_BYTES - 2 * size..=REPLY_BYTES).contains(&bytes), "{bytes}");
     }
 }

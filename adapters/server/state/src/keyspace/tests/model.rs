@@ -427,15 +427,6 @@ fn collection_command(g: &mut Gen) -> CollectionCommand {
             Stream(StreamCommand::Delete),
             Stream(StreamCommand::Trim),
             Stream(StreamCommand::ReadAfter),
-            Stream(StreamCommand::Describe),
-            Stream(StreamCommand::Groups(GroupCommand::Create)),
-            Stream(StreamCommand::Groups(GroupCommand::Create)),
-            Stream(StreamCommand::Groups(GroupCommand::Read)),
-            Stream(StreamCommand::Groups(GroupCommand::Acknowledge)),
-            Stream(StreamCommand::Groups(GroupCommand::Pending)),
-            Stream(StreamCommand::Groups(GroupCommand::Claim)),
-            Stream(StreamCommand::Groups(GroupCommand::ClaimNext)),
-            Stream(StreamCommand::Groups(GroupCommand::List)),
         ],
     )
 }
@@ -443,7 +434,7 @@ fn collection_command(g: &mut Gen) -> CollectionCommand {
 fn arguments(g: &mut Gen) -> Vec<Blob> {
     let texts = [
         "a", "b", "", "0.5", "-inf", "(1", "[a", "+", "rev", "byscore", "limit", "before", "nx", "incr", "*",
-        "maxlen", "mkstream", ">", "$",
+        "maxlen", "$",
     ];
     let numbers = ["1", "0", "-1", "2", "9223372036854775807", "-9223372036854775808"];
     let some = choose(g, &[0, 1, 1, 2, 2, 2, 3, 4]);

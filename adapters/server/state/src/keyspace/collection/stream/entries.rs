@@ -3,30 +3,8 @@
 use super::{EntryId, ID_BYTES, Parts, decode_id, encode_id};
 use crate::keyspace::Blob;
 use crate::keyspace::collection::{Record, Records, put_part};
-use crate::keyspace::limits::REPLY_BYTES;
 use alloc::vec::Vec;
 use core::ops::{Bound, Range};
-
-/// Length of the longest ID in a reply.
-const ID_TEXT_BYTES: usize = "18446744073709551615-18446744073709551615".len();
-
-/// Space that is left in a reply.
-pub(super) struct ReplyRoom {
-    bytes: usize,
-}
-
-impl ReplyRoom {
-    pub(super) const fn new() -> Self {
-        Self { bytes: REPLY_BYTES }
-    }
-
-    /// Returns false if there is no room for an entry.
-    pub(super) fn take(&mut self, fields: Option<&[u8]>) -> bool {
-        let left = self.bytes.checked_sub(fields.map_or(0, <[u8]>::len) + ID_TEXT_BYTES);
-        self.bytes = left.unwrap_or(self.bytes);
-        left.is_some()
-    }
-}
 
 /// Entries by ID, each with its encoded fields and values.
 #[derive(Clone, Debug, Default)]
@@ -60,14 +38,6 @@ impl Entries {
         self.0.bytes()
     }
 
-    pub(super) fn first(&self) -> Option<Entry<'_>> {
-        self.0.first().map(entry)
-    }
-
-    pub(super) fn last(&self) -> Option<Entry<'_>> {
-        self.0.last().map(entry)
-    }
-
     pub(super) fn range(&self, range: Range<usize>) -> impl Iterator<Item = Entry<'_>> {
         self.0.range(range).map(entry)
     }
@@ -91,18 +61,6 @@ impl Entries {
             Bound::Unbounded => self.len(),
         };
         start..end.max(start)
-    }
-
-    /// Up to `limit` entries after this ID, and as many as fit into a reply.
-    pub(super) fn after(&self, id: EntryId, limit: usize, room: &mut ReplyRoom) -> Vec<Entry<'_>> {
-        let range = self.find_range((Bound::Excluded(id), Bound::Unbounded));
-        self.range(range).take(limit).take_while(|(_, fields)| room.take(Some(fields))).collect()
-    }
-
-    /// The fields and values of an entry.
-    pub(super) fn find(&self, id: EntryId) -> Option<&[u8]> {
-        let (found, fields) = self.range(self.position(id)..usize::MAX).next()?;
-        (found == id).then_some(fields)
     }
 
     pub(super) fn push(&mut self, id: EntryId, fields: &[Blob]) {
