@@ -63,8 +63,8 @@ const VALUES: &str = r"nil true 0 1 -1 2 0.5 4000 2^20 2^29 2^31 -2^31 2^53 2^64
     ('\145'):rep(2^10) ('\221\255\255\255\255'):rep(99) ('('):rep(300) ('%d'):rep(7000) ('%99.99f'):rep(7000) ('x'):rep(2^20)
     ('{'):rep(300) ('(.*)'):rep(40) ('a?'):rep(100) ('b'):rep(2^16) '' '.' '.-b' '(a*)%1b' '%b()' '%f[%w]' '%1%0' '#' '%q'
     '%s' 'c0' 'Bc0s' '!8d' '[[1],{}]' '\27Lua'";
-const COMMANDS: &str = "GET SET APPEND SETRANGE SETBIT BITFIELD BITCOUNT RPUSH LPOS SADD SUNIONSTORE SORT HSET HSCAN \
-    ZADD ZUNIONSTORE EXISTS DEL RENAME DUMP RESTORE XADD INCRBYFLOAT";
+const COMMANDS: &str = "GET SET APPEND GETRANGE GETEX MSETNX DELEX RPUSH LPOS SADD SPOP LMOVE HSET HSCAN \
+    ZADD ZRANGE EXISTS DEL RENAME DUMP RESTORE XADD XREAD";
 const OPERATORS: &str = ".. + % ^ < <= == or";
 const METAMETHODS: &str = "index newindex call concat add lt eq tostring mode metatable gc";
 /// Uses each library, and a variable that programs may have set.

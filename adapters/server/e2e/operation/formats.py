@@ -143,7 +143,7 @@ def fill(node, part):
         ["HMGET", f"{part}:hash", "text", "number", "bytes"],
         ["HGET", f"{part}:copy", "text"],
         ["LRANGE", f"{part}:list", 0, -1],
-        ["SMISMEMBER", f"{part}:set", "a", 1, 2, 3],
+        ["SMEMBERS", f"{part}:set"],
         ["ZRANGE", f"{part}:sorted", 0, -1, "WITHSCORES"],
         ["XRANGE", f"{part}:stream", "-", "+"],
         ["LRANGE", f"{part}:moved:7", 0, -1],

@@ -68,18 +68,10 @@ def command(rng):
             ["STRLEN", key],
             ["APPEND", key, value],
             ["GETRANGE", key, number, rng.choice(NUMBERS)],
-            ["SETRANGE", key, rng.choice(["0", "3", "-1", "text"]), value],
-            ["SETBIT", key, rng.choice(["0", "7", "21", "-1", "text"]), rng.choice(["0", "1", "1", "2"])],
-            ["GETBIT", key, rng.choice(["0", "1", "21", "9999", "-1", "text"])],
-            ["BITCOUNT", key, *rng.choice([[], ["0", "-1"], ["1", "-3"], ["-2", "1"], ["3", "11", "BIT"], ["-9", "-2", "BIT"]])],
             ["INCR", key],
             ["DECR", key],
             ["INCRBY", key, number],
             ["DECRBY", key, number],
-            ["BITFIELD", key, *bit_changes(rng)],
-            ["BITFIELD_RO", key, *bit_changes(rng)[:4]],
-            # A key of its own: Redis adds with more digits, which large numbers show.
-            ["INCRBYFLOAT", "float", rng.choice(["0.5", "-1.25", "text", "3", " 3", "6.103515625e-05", "nan"])],
             ["PEXPIRE", key, millis, *condition],
             ["EXPIRE", key, rng.choice(["1000", "2000", "text"]), *condition],
             ["PERSIST", key],
@@ -90,18 +82,6 @@ def command(rng):
             [rng.choice(["GET", "INCR", "SET", "EXPIRE", "GETRANGE", "MSET"]), key],
         ]
     )
-
-
-def bit_changes(rng):
-    """Random arguments of `BITFIELD`."""
-    changes = []
-    for _ in range(rng.randrange(4)):
-        field = [rng.choice(["u1", "u8", "i5", "u16", "i16", "i33", "u52", "u0", "text"]), rng.choice(["0", "#1", "3", "17", "-1"])]
-        number = rng.choice(["0", "1", "-1", "100", "-129", "70000", "text"])
-        changes += rng.choice(
-            [["GET", *field], ["SET", *field, number], ["INCRBY", *field, number], ["OVERFLOW", rng.choice(["WRAP", "SAT", "FAIL"])]]
-        )
-    return changes
 
 
 # Each name stands for one of these words.
@@ -126,31 +106,26 @@ COLLECTION_COMMANDS = """
 HSET {h} {m} {n} {m} {m}|HSET {h} {m} {n}|HSET {h} {m} {n} {m}|HSETNX {h} {m} {n}|HMSET {h} {m} {m}|HGET {h} {m}
 HMGET {h} {m} {m} {m}|HGETALL {h}|HDEL {h} {m} {m}|HEXISTS {h} {m}|HLEN {h}|HKEYS {h}|HVALS {h}|HSTRLEN {h} {m}
 HINCRBY {h} {m} {i}|HINCRBY {h} {m} {i}|HINCRBYFLOAT {h} {m} 0.5|HSCAN {h} 0|HSCAN {h} 0 MATCH [a-c] COUNT 10
-LPUSH {l} {m} {m} {m}|RPUSH {l} {m} {m}|LPUSHX {l} {m}|RPUSHX {l} {m}|LPOP {l}|RPOP {l}|LPOP {l} {i}|RPOP {l} {n}
+LPUSH {l} {m} {m} {m}|RPUSH {l} {m} {m}|LPOP {l}|RPOP {l}|LPOP {l} {i}|RPOP {l} {n}
 LLEN {l}|LRANGE {l} {i} {i}|LRANGE {l} 0 -1|LINDEX {l} {i}|LSET {l} {i} {m}|LREM {l} {i} {m}|LTRIM {l} {i} -1
 LINSERT {l} BEFORE {m} {m}|LINSERT {l} AFTER {m} {m}|LINSERT {l} {m} {m} {m}|LPOS {l} {m}|RPOPLPUSH {l} {l}
 LMOVE {l} {l} {e} {e}|BLPOP {l} {l} 0.01|BRPOP {l} 0.01|BLMOVE {l} {l} {e} LEFT 0.01|BRPOPLPUSH {l} {l} 0.01|BLPOP {l} -1
-LPOS {l} {m} RANK {i}|LPOS {l} {m} COUNT {i} MAXLEN {n}|LPOS {l} {m} RANK {i} COUNT {n}|BZPOPMIN {z} {z} 0.01|BZPOPMAX {z} 0.01
-SADD {s} {m} {m} {m}|SADD {s} {m}|SREM {s} {m} {m}|SISMEMBER {s} {m}|SMISMEMBER {s} {m} {m}|SCARD {s}|SMEMBERS {s}
-SPOP {s} 100|SRANDMEMBER {s} 100|SUNION {s} {s}|SINTER {s} {s}|SDIFF {s} {s} {s}|SMOVE {s} {s} {m}|SSCAN {s} 0
-SUNIONSTORE {s} {s} {s}|SINTERSTORE {s} {s} {s}|SDIFFSTORE {s} {s} {s}
+BZPOPMIN {z} {z} 0.01
+SADD {s} {m} {m} {m}|SADD {s} {m}|SREM {s} {m} {m}|SISMEMBER {s} {m}|SCARD {s}|SMEMBERS {s}
+SPOP {s} 100|SSCAN {s} 0
 ZADD {z} {f} {m} {f} {m}|ZADD {z} {f} {m}|ZADD {z} {o} {f} {m}|ZADD {z} {o} {o} {f} {m}|ZINCRBY {z} {f} {m}|ZREM {z} {m} {m}
-ZCARD {z}|ZSCORE {z} {m}|ZMSCORE {z} {m} {m}|ZRANK {z} {m}|ZREVRANK {z} {m}|ZCOUNT {z} {b} {b}|ZLEXCOUNT names {x} {x}
+ZCARD {z}|ZSCORE {z} {m}|ZRANK {z} {m}|ZCOUNT {z} {b} {b}|ZLEXCOUNT names {x} {x}
 ZRANGE {z} {i} {i}|ZRANGE {z} 0 -1 WITHSCORES|ZRANGE {z} {i} {i} REV|ZRANGE {z} {b} {b} BYSCORE LIMIT {i} {i}
 ZRANGE {z} {b} {b} BYSCORE REV WITHSCORES|ZRANGE names {x} {x} BYLEX|ZRANGE {z} 0 -1 LIMIT 0 1|ZREVRANGE {z} {i} {i} WITHSCORES
 ZRANGEBYSCORE {z} {b} {b} WITHSCORES LIMIT {n} {n}|ZREVRANGEBYSCORE {z} {b} {b}|ZRANGEBYLEX names {x} {x}
-ZREMRANGEBYRANK {z} {i} {i}|ZREMRANGEBYSCORE {z} {b} {b}|ZREMRANGEBYLEX names {x} {x}|ZADD names 0 {m} 0 {m}|ZPOPMIN {z}|ZPOPMAX {z} {n}|ZSCAN {z} 0
-ZUNIONSTORE {z} 2 {z} {s} WEIGHTS {f} {n}|ZUNIONSTORE {z} {n} {z} {z} AGGREGATE MAX|ZINTERSTORE {z} 2 {z} {z} AGGREGATE MIN
-ZINTERSTORE {z} 2 {s} {z}|ZINTERSTORE {z} {n} {z} {m} WEIGHTS {f}
-SORT {k}|SORT {l}|SORT {k} ALPHA DESC|SORT {s} ALPHA LIMIT {i} {i}|SORT {k} DESC ALPHA ASC STORE {l}|SORT_RO {k} STORE {l}|SORT {k} ALPHA LIMIT 1
-SORT {s} BY note:* GET # GET note:*|SORT_RO {z} BY rank:*->a DESC GET rank:*->a GET rank:a|SORT list BY nosort DESC GET # LIMIT 1 {i}
-SORT {z} BY nosort DESC|SORT {s} BY nosort STORE {l}|SORT {s} BY note:* GET rank:*->b STORE {l}|SET note:{m} {f}|HSET rank:{m} {m} {n}
+ZREMRANGEBYRANK {z} {i} {i}|ZREMRANGEBYSCORE {z} {b} {b}|ZADD names 0 {m} 0 {m}|ZPOPMIN {z}|ZSCAN {z} 0
+SET note:{m} {f}
 XADD {t} {n}-* {m} {n}|XADD {t} {n}-{n} {m} {n}|XADD {t} NOMKSTREAM MAXLEN = {n} {n}-* {m} {m}|XADD {t} {n} {m}|XLEN {t}
 XADD {t} MAXLEN {n} NOMKSTREAM {n}-* {m} {m}|XRANGE {t} {r} {r}|XRANGE {t} - + COUNT {i}
 XREVRANGE {t} + -|XREVRANGE {t} {r} {r} COUNT 1|XDEL {t} {n}-0 {n}-1
 XTRIM {t} MAXLEN {n}|XTRIM {t} MINID {n}|XTRIM {t} {n}
 XREAD COUNT {n} STREAMS {t} {n}|XREAD BLOCK 1 STREAMS {t} $|XREAD STREAMS {t} {n}-{n}|XREAD BLOCK -1 STREAMS {t} 0|XREAD COUNT {n} {t} {n}
-TYPE {k}|EXISTS {k} {k}|DEL {k}|EXPIRE {k} 1000|PERSIST {k}|TTL {k}|RENAME {k} {k}|RENAMENX {k} {k}|COPY {k} {k}|COPY {k} {k} REPLACE|GET {k}|INCR {k}
+TYPE {k}|EXISTS {k} {k}|DEL {k}|EXPIRE {k} 1000|PERSIST {k}|TTL {k}|RENAME {k} {k}|GET {k}|INCR {k}
 SET {k} {n} GET|SET text {n}|GETDEL {k}|MGET {k} {k}|STRLEN {k}|SCAN 0 COUNT 1000 TYPE hash|SCAN 0 COUNT 1000 TYPE none
 """
 COLLECTION_SCRIPTS = [
@@ -170,7 +145,7 @@ COLLECTION_SCRIPTS = [
     " return redis.call('KEYS', 'note:*')",
 ]
 # Redis returns their elements in no order.
-UNORDERED = ["HKEYS", "HVALS", "HGETALL", "SMEMBERS", "SPOP", "SRANDMEMBER", "SUNION", "SINTER", "SDIFF"]
+UNORDERED = ["HKEYS", "HVALS", "HGETALL", "SMEMBERS", "SPOP"]
 
 
 def fill(rng, templates, words):
@@ -186,8 +161,8 @@ def collection_command(rng):
 
 # With one element each, so that there is only one order.
 TYPED_COMMANDS = """
-SADD s a|SMEMBERS s|SUNION s|SINTER s s|SDIFF s|SUNION none|SPOP s 1|ZADD z 1.5 a 2 b 3 c 4 d|ZPOPMIN z|BZPOPMIN z 1|BZPOPMAX none z 1
-ZRANGE z 0 -1 WITHSCORES|ZSCORE z c|HSET h f v|HGETALL h|HSCAN h 0|MULTI|SUNION h|SADD s a|SUNION s|BZPOPMIN z 1|BZPOPMIN z 1
+SADD s a|SMEMBERS s|SMEMBERS none|SPOP s 1|ZADD z 1.5 a 2 b 3 c 4 d|ZPOPMIN z|BZPOPMIN z 1|BZPOPMIN none z 1
+ZRANGE z 0 -1 WITHSCORES|ZSCORE z c|HSET h f v|HGETALL h|HSCAN h 0|MULTI|SMEMBERS h|SADD s a|SMEMBERS s|BZPOPMIN z 1|BZPOPMIN z 1
 BLPOP none 1|BLMOVE none none LEFT LEFT 1|EXEC|LPOP none|LPOP none 2|RPOP none 0|XADD t 1-1 a b|XRANGE t - + COUNT 0
 XREAD STREAMS t 0|XREAD STREAMS t 9|CLIENT SETNAME ''|CLIENT GETNAME
 """
@@ -273,8 +248,6 @@ def comparable(parts, reply):
         return reply // 60
     if parts[0] in UNORDERED and isinstance(reply, (list, set)):
         return sorted(map(repr, reply))
-    if "nosort" in parts and isinstance(reply, list):
-        return len(reply)  # renamed keys can be sets, whose elements have any order
     if "SCAN" in parts[0] and isinstance(reply, list):
         elements = reply[1]
         pairs = zip(elements[::2], elements[1::2]) if parts[0] in ("HSCAN", "ZSCAN") else elements

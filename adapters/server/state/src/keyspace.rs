@@ -393,7 +393,7 @@ fn returns_removed(write: &WriteOperation, reply: &OperationReply) -> bool {
             command,
             CollectionCommand::List(ListCommand::PopFront | ListCommand::PopBack)
                 | CollectionCommand::Set(SetCommand::Pop)
-                | CollectionCommand::SortedSet(SortedSetCommand::PopMin | SortedSetCommand::PopMax)
+                | CollectionCommand::SortedSet(SortedSetCommand::PopMin)
         ),
         _ => false,
     }

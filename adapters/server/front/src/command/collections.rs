@@ -100,13 +100,6 @@ fn parse_move(request: &Request<'_>) -> Result<ListMove, Value> {
     Ok(ListMove { from: request.blob(1), to: request.blob(2), source, target })
 }
 
-pub(super) fn lpos(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
-    match request.len() {
-        3 => read(request, CollectionCommand::List(ListCommand::Find), AnswerFormat::Plain, &[]),
-        _ => procedure::run(request, element::lpos),
-    }
-}
-
 /// A command that waits until it finds an element. Its last argument is the timeout.
 pub(super) fn wait(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     let (taking, mut call) = (parse_taking(request)?, procedure::call(request, element::take));
@@ -121,7 +114,6 @@ pub(super) fn parse_taking(request: &Request<'_>) -> Result<Taking, Value> {
         ("blpop", CollectionCommand::List(ListCommand::PopFront)),
         ("brpop", CollectionCommand::List(ListCommand::PopBack)),
         ("bzpopmin", CollectionCommand::SortedSet(SortedSetCommand::PopMin)),
-        ("bzpopmax", CollectionCommand::SortedSet(SortedSetCommand::PopMax)),
     ];
     match pops.into_iter().find(|(name, _)| request.is(0, name)) {
         Some((_, command)) => Ok(Taking::Pop(command)),

@@ -170,14 +170,6 @@ pub(super) fn dump(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     Ok(ParsedCommand::Query(Query::Item { key: request.blob(1) }, format))
 }
 
-/// `MEMORY USAGE key [SAMPLES count]`
-pub(super) fn memory_usage(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
-    if request.len() < 3 || !request.is(1, "usage") {
-        return Err(Value::error("ERR only MEMORY USAGE is supported"));
-    }
-    Ok(ParsedCommand::Query(Query::Item { key: request.blob(2) }, AnswerFormat::Size))
-}
-
 /// `RESTORE key milliseconds value [REPLACE] [ABSTTL]`, where 0 milliseconds stand for no expiry.
 pub(super) fn restore(request: &Request<'_>, context: &Context<'_>) -> ParseResult {
     if (4..request.len()).any(|at| request.is(at, "replace")) {

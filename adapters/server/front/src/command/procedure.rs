@@ -2,25 +2,15 @@
 //!
 //! A procedure checks everything before its first write, so an error changes nothing.
 
-pub(super) mod bits;
 pub(super) mod element;
 pub(super) mod key;
-pub(super) mod set;
-pub(super) mod sort;
 pub(super) mod string;
 
 use super::script::{Code, ScriptCall};
-use super::{EVERY_KEY, ParseResult, ParsedCommand, Row, not_an_integer, refusal_error, syntax_error};
+use super::{ParseResult, ParsedCommand, Row, not_an_integer, refusal_error, syntax_error};
 use crate::node::Database;
 use crate::resp::{Request, Value};
-use quorate_kv::keyspace::limits::REPLY_BYTES;
-use quorate_kv::keyspace::{
-    Blob, CollectionCommand, Condition, Expiry, Item, Operation, OperationError, OperationReply, Query,
-    ValueKind, WriteOperation, parts,
-};
-
-/// Maximum size of the elements that a procedure reads.
-const ELEMENTS_BYTES: usize = 32 << 20;
+use quorate_kv::keyspace::{Blob, Item, Operation, OperationReply, Query, WriteOperation};
 
 pub(crate) type Procedure = fn(&mut Keys<'_>, &Request<'_>) -> Outcome;
 type Outcome<T = Value> = Result<T, Failure>;
@@ -51,7 +41,7 @@ pub(super) fn run(request: &Request<'_>, procedure: Procedure) -> ParseResult {
 pub(super) fn call(request: &Request<'_>, procedure: Procedure) -> ScriptCall {
     let mut keys = Vec::new();
     if let Some(row) = Row::of(request) {
-        row.keys.visit(request, &mut |at, _| keys.extend((at != EVERY_KEY).then(|| request.blob(at))));
+        row.keys.visit(request, &mut |at, _| keys.push(request.blob(at)));
     }
     ScriptCall { database: Database::default(), keys, code: Code::Procedure(procedure, request.to_parts()) }
 }
@@ -61,7 +51,6 @@ pub(crate) struct Keys<'k> {
     database: Database,
     unix_millis: u64,
     execute: &'k mut dyn FnMut(Operation) -> Result<OperationReply, Aborted>,
-    elements_bytes: usize,
 }
 
 impl<'k> Keys<'k> {
@@ -70,15 +59,12 @@ impl<'k> Keys<'k> {
         unix_millis: u64,
         execute: &'k mut dyn FnMut(Operation) -> Result<OperationReply, Aborted>,
     ) -> Self {
-        Self { database, unix_millis, execute, elements_bytes: 0 }
+        Self { database, unix_millis, execute }
     }
 
     /// Runs a procedure, and returns its reply.
     pub(crate) fn run(mut self, procedure: Procedure, request: &Request<'_>) -> Result<Value, Aborted> {
         match procedure(&mut self, request) {
-            Ok(reply) if reply.weight() > 8 * REPLY_BYTES => {
-                Err(Aborted(refusal_error(OperationError::ReplyTooLarge)))
-            }
             Ok(reply) | Err(Failure::Refused(reply)) => Ok(reply),
             Err(Failure::Aborted(aborted)) => Err(aborted),
         }
@@ -112,88 +98,12 @@ impl<'k> Keys<'k> {
         })
     }
 
-    fn kind(&mut self, key: &Blob) -> Outcome<Option<ValueKind>> {
-        Ok(self.item(key)?.map(|item| item.value.kind()))
-    }
-
     fn string(&mut self, key: &Blob) -> Outcome<Option<Blob>> {
         Ok(if let OperationReply::Value(value) = self.execute(Query::Get { key: key.clone() })? {
             value
         } else {
             None
         })
-    }
-
-    /// Changes a string, and keeps its deadline. Returns its length.
-    fn replace(&mut self, key: Blob, value: Vec<u8>) -> Outcome {
-        let (length, condition, expiry) = (value.len() as u64, Condition::Always, Expiry::Keep);
-        self.execute(WriteOperation::Set {
-            key,
-            value: value.into(),
-            condition,
-            expiry,
-            return_previous: false,
-        })?;
-        Ok(Value::integer(length))
-    }
-
-    fn delete(&mut self, key: Blob) -> Outcome<OperationReply> {
-        self.execute(WriteOperation::Delete { keys: vec![key] })
-    }
-
-    fn read(
-        &mut self,
-        key: &Blob,
-        command: CollectionCommand,
-        arguments: Vec<Blob>,
-    ) -> Outcome<OperationReply> {
-        self.execute(Query::Collection { key: key.clone(), command, arguments })
-    }
-
-    /// The values that a command on a collection returns.
-    fn read_values(
-        &mut self,
-        key: &Blob,
-        command: CollectionCommand,
-        arguments: Vec<Blob>,
-    ) -> Outcome<Vec<Blob>> {
-        let values = if let OperationReply::Values(values) = self.read(key, command, arguments)? {
-            values
-        } else {
-            Vec::new()
-        };
-        self.count(values.into_iter().flatten())
-    }
-
-    /// All elements of a list or of a set, however large the reply with them would be.
-    fn elements(&mut self, key: &Blob, kind: ValueKind) -> Outcome<Vec<Blob>> {
-        match self.item(key)? {
-            None => Ok(Vec::new()),
-            Some(item) if item.value.kind() == kind => {
-                self.count(parts(&item.value.encode()).map(Blob::from))
-            }
-            Some(_) => Err(refusal_error(OperationError::WrongType).into()),
-        }
-    }
-
-    fn count(&mut self, elements: impl Iterator<Item = Blob>) -> Outcome<Vec<Blob>> {
-        let counted = elements.map(|element| {
-            self.elements_bytes += element.len() + 2 * size_of::<Blob>();
-            let too_large = || error("the collections are too large for this command");
-            if self.elements_bytes > ELEMENTS_BYTES { Err(too_large()) } else { Ok(element) }
-        });
-        counted.collect()
-    }
-
-    /// Replaces a key by a collection. `command` adds the arguments to it.
-    fn store(&mut self, key: Blob, command: CollectionCommand, arguments: &[Blob]) -> Outcome<()> {
-        self.delete(key.clone())?;
-        let add = |arguments: &[Blob]| WriteOperation::Collection {
-            key: key.clone(),
-            command,
-            arguments: arguments.to_vec(),
-        };
-        arguments.chunks(1_000).try_for_each(|arguments| self.write_or_abort(add(arguments)).map(drop))
     }
 }
 
@@ -208,17 +118,11 @@ fn integer(request: &Request<'_>, at: usize) -> Outcome<i64> {
     Ok(request.integer(at).ok_or_else(not_an_integer)?)
 }
 
-/// The number for a text, unless its digits are beyond the range of floats.
-fn float(text: &[u8]) -> Option<f64> {
-    let number: f64 = str::from_utf8(text).ok()?.parse().ok()?;
-    (number.is_finite() || number.is_infinite() && !text.iter().any(u8::is_ascii_digit)).then_some(number)
-}
-
 fn bulk(value: Option<Blob>) -> Value {
     value.map_or(Value::Null, Value::Bulk)
 }
 
-/// The positions from `first` to `last` in a string of this length, as `GETRANGE` and `BITCOUNT` count them.
+/// The positions from `first` to `last` in a string of this length, as `GETRANGE` counts them.
 fn positions(first: i64, last: i64, length: usize) -> std::ops::Range<usize> {
     let position =
         |index: i64| usize::try_from(index).unwrap_or_else(|_| length.saturating_add_signed(index as isize));

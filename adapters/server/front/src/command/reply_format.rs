@@ -103,10 +103,6 @@ pub(crate) enum AnswerFormat {
     Members,
     /// A score.
     Double,
-    /// A score or null for each member.
-    Doubles,
-    /// A number for each member.
-    Integers,
     /// Alternating members and scores.
     Scores,
     /// A member and its score.
@@ -117,8 +113,6 @@ pub(crate) enum AnswerFormat {
     Dump,
     /// The next position, the revision of the key, and elements from this position on.
     DumpFrom(usize),
-    /// `MEMORY USAGE`: size of the value.
-    Size,
     /// `PUBLISH`: number of clients of this node that get the message.
     Receivers(usize),
     /// Script that deletes one key: -1 if it was absent.
@@ -157,13 +151,6 @@ impl AnswerFormat {
                 Value::Set(values.into_iter().map(value).collect())
             }
             (Self::Double, OperationReply::Value(score)) => double(score),
-            (Self::Doubles, OperationReply::Values(scores)) => {
-                Value::Array(scores.into_iter().map(double).collect())
-            }
-            (Self::Integers, OperationReply::Values(flags)) => {
-                let flag = |flag: Option<Blob>| Value::Integer((flag.as_deref() == Some(b"1")).into());
-                Value::Array(flags.into_iter().map(flag).collect())
-            }
             (Self::Scores, OperationReply::Values(values)) => Value::Pairs(pairs(values, double)),
             (Self::SingleScore, OperationReply::Values(values)) => {
                 let pairs = pairs(values, double).into_iter();
@@ -197,7 +184,6 @@ impl AnswerFormat {
                     dump_value(item.value.kind(), &part),
                 ])
             }
-            (Self::Size, OperationReply::Item(Some(item))) => Value::integer(item.value.len() as u64),
             (Self::Receivers(count), OperationReply::Done) => Value::integer(count as u64),
             (Self::EqualOrAbsent, OperationReply::Compared { equal: 0, absent }) if absent > 0 => {
                 Value::Integer(-1)

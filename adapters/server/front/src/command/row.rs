@@ -95,12 +95,12 @@ macro_rules! categories {
     };
 }
 
-// The last two have no commands here, but rules for Redis name them.
+// The last three have no commands here, but rules for Redis name them.
 categories! {
-    READ "read" WRITE "write" STRING "string" BITMAP "bitmap" KEYSPACE "keyspace" LOCK "lock" SAGA "saga"
+    READ "read" WRITE "write" STRING "string" KEYSPACE "keyspace" LOCK "lock" SAGA "saga"
     TRANSACTION "transaction" SCRIPTING "scripting" CONNECTION "connection" ADMIN "admin" DANGEROUS "dangerous"
     BLOCKING "blocking" HASH "hash" LIST "list" PUBSUB "pubsub" SET "set" SORTEDSET "sortedset" STREAM "stream"
-    GEO "geo" HYPERLOGLOG "hyperloglog"
+    BITMAP "bitmap" GEO "geo" HYPERLOGLOG "hyperloglog"
 }
 
 impl Categories {
@@ -196,7 +196,7 @@ impl Row {
             ("readonly", is_in(READ)),
             ("write", is_in(WRITE)),
             ("pubsub", is_in(PUBSUB) && self.name != "pubsub"),
-            ("movablekeys", find.is_some() && is_in(SCRIPTING | STREAM | SORTEDSET) && self.name != "zadd"),
+            ("movablekeys", find.is_some() && is_in(SCRIPTING | STREAM)),
         ];
         let flags = flags.into_iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| Value::simple(flag));
         let arity = min as i64 * if min == max { 1 } else { -1 };

@@ -14,8 +14,8 @@ pub(crate) use known::LockScript;
 
 use super::procedure::Procedure;
 use super::{
-    AnswerFormat, ConnectionCommand, Context, ParseResult, ParsedCommand, not_an_integer, syntax_error,
-    unknown_subcommand, wrong_arity,
+    AnswerFormat, ConnectionCommand, Context, ParseResult, ParsedCommand, not_an_integer, unknown_subcommand,
+    wrong_arity,
 };
 use crate::node::Database;
 use crate::resp::{Parts, Request, Value};
@@ -110,15 +110,6 @@ pub(super) fn script(request: &Request<'_>, context: &Context<'_>) -> ParseResul
         return Err(unknown_subcommand(request));
     };
     Ok(ParsedCommand::Reply(reply))
-}
-
-/// `FUNCTION FLUSH [ASYNC | SYNC]`, with which test suites begin. There are no functions.
-pub(super) fn function(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
-    match (request.is(1, "flush"), request.len() == 2 || request.is(2, "async") || request.is(2, "sync")) {
-        (true, true) => Ok(ParsedCommand::Reply(Value::OK)),
-        (true, false) => Err(syntax_error()),
-        (false, _) => Err(unknown_subcommand(request)),
-    }
 }
 
 /// The operation with the effect and the reply of a script, if there is one for this request.

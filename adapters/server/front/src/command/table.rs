@@ -1,10 +1,10 @@
 //! One row for each command. Parsing, permissions, the order of a pipeline, `COMMAND` and the documentation
 //! come from it.
 
-use super::AnswerFormat::{Done, Double, Doubles, Entries, Integers, Length, Map, Members, Plain, Scores};
+use super::AnswerFormat::{Done, Double, Entries, Length, Map, Members, Plain, Scores};
 use super::ParsedCommand::{Connection, Node, Reply};
 use super::collections::{add_entry, now, pop, random, range, read, write};
-use super::procedure::{bits, element, key, run, set, sort, string};
+use super::procedure::{element, key, run, string};
 use super::row::NameKind::{Channel, Pattern};
 use super::row::*;
 use super::{ConnectionCommand as C, Context, NodeCommand as N, ParseResult};
@@ -61,22 +61,11 @@ pub(crate) static ROWS: &[Row] = &[
     row("dump",                 (2, 4),   key(R),                     READ | KEYSPACE, USUAL, keys::dump),
     row("restore",              (4, 6),   key(W),                     WRITE | KEYSPACE, USUAL, keys::restore),
     row("rename",               (3, 3),   keys(1, 2, RW, W),          WRITE | KEYSPACE, USUAL, |r, _| run(r, key::rename)),
-    row("renamenx",             (3, 3),   keys(1, 2, RW, W),          WRITE | KEYSPACE, USUAL, |r, _| run(r, key::rename)),
-    row("copy",                 (3, 6),   keys(1, 2, R, W),           WRITE | KEYSPACE, USUAL, |r, _| run(r, key::copy)),
     row("touch",                (2, ANY), keys(1, -1, R, R),          READ | KEYSPACE, USUAL, keys::exists),
     row("getex",                (2, ANY), key(RW),                    WRITE | STRING, USUAL, |r, _| run(r, string::getex)),
     row("msetnx",               (3, ANY), PAIRS,                      WRITE | STRING, USUAL, |r, _| run(r, string::msetnx)),
     row("append",               (3, 3),   key(W),                     WRITE | STRING, USUAL, |r, _| run(r, string::append)),
     row("getrange",             (4, 4),   key(R),                     READ | STRING, USUAL, |r, _| run(r, string::getrange)),
-    row("substr",               (4, 4),   key(R),                     READ | STRING, USUAL, |r, _| run(r, string::getrange)),
-    row("setrange",             (4, 4),   key(W),                     WRITE | STRING, USUAL, |r, _| run(r, string::setrange)),
-    row("getbit",               (3, 3),   key(R),                     READ | BITMAP, USUAL, |r, _| run(r, bits::getbit)),
-    row("setbit",               (4, 4),   key(RW),                    WRITE | BITMAP, USUAL, |r, _| run(r, bits::setbit)),
-    row("bitcount",             (2, 5),   key(R),                     READ | BITMAP, USUAL, |r, _| run(r, bits::bitcount)),
-    row("bitfield",             (2, ANY), key(RW),                    WRITE | BITMAP, USUAL, |r, _| run(r, bits::bitfield)),
-    row("bitfield_ro",          (2, ANY), key(R),                     READ | BITMAP, USUAL, |r, _| run(r, bits::bitfield)),
-    row("memory",               (2, 5),   keys(2, 2, R, R),           READ, USUAL, keys::memory_usage),
-    row("incrbyfloat",          (3, 3),   key(RW),                    WRITE | STRING, USUAL, |r, _| run(r, string::incrbyfloat)),
     row("delifeq",              (3, 3),   key(RW),                    WRITE | STRING, USUAL, keys::delifeq),
     row("delex",                (2, 4),   key(RW),                    WRITE | STRING, USUAL, |r, _| run(r, string::delex)),
     row("expiretime",           (2, 2),   key(R),                     READ | KEYSPACE, USUAL, keys::expiretime),
@@ -104,7 +93,6 @@ pub(crate) static ROWS: &[Row] = &[
     row("eval_ro",              (3, ANY), found(0, of_script),        READ | SCRIPTING, USUAL, script::eval),
     row("evalsha_ro",           (3, ANY), found(0, of_script),        READ | SCRIPTING, USUAL, script::eval),
     row("script",               (2, ANY), NONE,                       SCRIPTING, AT_ONCE | NO_SCRIPT, script::script),
-    row("function",             (2, 3),   NONE,                       SCRIPTING, NO_SCRIPT, script::function),
     row("cluster",              (2, 2),   NONE,                       CONNECTION, USUAL, server::cluster),
     row("sentinel",             (2, 3),   NONE,                       CONNECTION, LOCAL, server::sentinel),
     row("role",                 (1, 1),   NONE,                       CONNECTION, LOCAL, server::role),
@@ -180,42 +168,33 @@ pub(crate) static ROWS: &[Row] = &[
     row("llen",                 (2, 2),   key(R),                     READ | LIST, USUAL, |r, _| read(r, List(L::Length), Plain, &[])),
     row("lrange",               (4, 4),   key(R),                     READ | LIST, USUAL, |r, _| read(r, List(L::Range), Plain, &[])),
     row("lindex",               (3, 3),   key(R),                     READ | LIST, USUAL, |r, _| read(r, List(L::Get), Plain, &[])),
-    row("lpushx",               (3, ANY), key(W),                     WRITE | LIST, USUAL, |r, _| write(r, List(L::PushFrontIfPresent), Plain, &[])),
-    row("rpushx",               (3, ANY), key(W),                     WRITE | LIST, USUAL, |r, _| write(r, List(L::PushBackIfPresent), Plain, &[])),
     row("lset",                 (4, 4),   key(W),                     WRITE | LIST, USUAL, |r, _| write(r, List(L::Set), Plain, &[])),
     row("lrem",                 (4, 4),   key(W),                     WRITE | LIST, USUAL, |r, _| write(r, List(L::Remove), Plain, &[])),
     row("ltrim",                (4, 4),   key(W),                     WRITE | LIST, USUAL, |r, _| write(r, List(L::Trim), Plain, &[])),
     row("linsert",              (5, 5),   key(W),                     WRITE | LIST, USUAL, |r, _| write(r, List(L::Insert), Plain, &[])),
-    row("lpos",                 (3, ANY), key(R),                     READ | LIST, USUAL, collections::lpos),
+    row("lpos",                 (3, 3),   key(R),                     READ | LIST, USUAL, |r, _| read(r, List(L::Find), Plain, &[])),
     row("sadd",                 (3, ANY), key(W),                     WRITE | SET, USUAL, |r, _| write(r, Set(S::Add), Plain, &[])),
     row("srem",                 (3, ANY), key(W),                     WRITE | SET, USUAL, |r, _| write(r, Set(S::Remove), Plain, &[])),
     row("sismember",            (3, 3),   key(R),                     READ | SET, USUAL, |r, _| read(r, Set(S::Contains), Plain, &[])),
-    row("smismember",           (3, ANY), key(R),                     READ | SET, USUAL, |r, _| read(r, Set(S::ContainsEach), Integers, &[])),
     row("scard",                (2, 2),   key(R),                     READ | SET, USUAL, |r, _| read(r, Set(S::Length), Plain, &[])),
     row("smembers",             (2, 2),   key(R),                     READ | SET, USUAL, |r, _| read(r, Set(S::Members), Members, &[])),
     row("spop",                 (2, 3),   key(RW),                    WRITE | SET, USUAL, |r, c| write(r, Set(S::Pop), Members, &[&random(c)])),
-    row("srandmember",          (2, 3),   key(R),                     READ | SET, USUAL, |r, c| read(r, Set(S::Random), Plain, &[&random(c)])),
     row("zadd",                 (4, ANY), found(1, of_zadd),          WRITE | SORTEDSET, USUAL, |r, _| write(r, SortedSet(Z::Add), Double, &[])),
     row("zincrby",              (4, 4),   key(RW),                    WRITE | SORTEDSET, USUAL, |r, _| write(r, SortedSet(Z::Increment), Double, &[])),
     row("zrem",                 (3, ANY), key(W),                     WRITE | SORTEDSET, USUAL, |r, _| write(r, SortedSet(Z::Remove), Plain, &[])),
     row("zcard",                (2, 2),   key(R),                     READ | SORTEDSET, USUAL, |r, _| read(r, SortedSet(Z::Length), Plain, &[])),
     row("zscore",               (3, 3),   key(R),                     READ | SORTEDSET, USUAL, |r, _| read(r, SortedSet(Z::Score), Double, &[])),
-    row("zmscore",              (3, ANY), key(R),                     READ | SORTEDSET, USUAL, |r, _| read(r, SortedSet(Z::ScoreEach), Doubles, &[])),
     row("zrank",                (3, 3),   key(R),                     READ | SORTEDSET, USUAL, |r, _| read(r, SortedSet(Z::Rank), Plain, &[])),
-    row("zrevrank",             (3, 3),   key(R),                     READ | SORTEDSET, USUAL, |r, _| read(r, SortedSet(Z::ReverseRank), Plain, &[])),
     row("zrange",               (4, 10),  key(R),                     READ | SORTEDSET, USUAL, |r, _| range(r, SortedSet(Z::Range), Plain, &[])),
     row("zrevrange",            (4, 5),   key(R),                     READ | SORTEDSET, USUAL, |r, _| range(r, SortedSet(Z::Range), Plain, &["rev"])),
     row("zrangebyscore",        (4, 8),   key(R),                     READ | SORTEDSET, USUAL, |r, _| range(r, SortedSet(Z::Range), Plain, &["byscore"])),
     row("zrevrangebyscore",     (4, 8),   key(R),                     READ | SORTEDSET, USUAL, |r, _| range(r, SortedSet(Z::Range), Plain, &["byscore", "rev"])),
     row("zrangebylex",          (4, 7),   key(R),                     READ | SORTEDSET, USUAL, |r, _| range(r, SortedSet(Z::Range), Plain, &["bylex"])),
-    row("zrevrangebylex",       (4, 7),   key(R),                     READ | SORTEDSET, USUAL, |r, _| range(r, SortedSet(Z::Range), Plain, &["bylex", "rev"])),
     row("zcount",               (4, 4),   key(R),                     READ | SORTEDSET, USUAL, |r, _| read(r, SortedSet(Z::Count), Plain, &["byscore"])),
     row("zlexcount",            (4, 4),   key(R),                     READ | SORTEDSET, USUAL, |r, _| read(r, SortedSet(Z::Count), Plain, &["bylex"])),
     row("zremrangebyrank",      (4, 4),   key(W),                     WRITE | SORTEDSET, USUAL, |r, _| write(r, SortedSet(Z::RemoveRange), Plain, &[])),
     row("zremrangebyscore",     (4, 4),   key(W),                     WRITE | SORTEDSET, USUAL, |r, _| write(r, SortedSet(Z::RemoveRange), Plain, &["byscore"])),
-    row("zremrangebylex",       (4, 4),   key(W),                     WRITE | SORTEDSET, USUAL, |r, _| write(r, SortedSet(Z::RemoveRange), Plain, &["bylex"])),
     row("zpopmin",              (2, 3),   key(RW),                    WRITE | SORTEDSET, USUAL, |r, _| pop(r, SortedSet(Z::PopMin), Scores, &[])),
-    row("zpopmax",              (2, 3),   key(RW),                    WRITE | SORTEDSET, USUAL, |r, _| pop(r, SortedSet(Z::PopMax), Scores, &[])),
     row("xadd",                 (5, ANY), key(W),                     WRITE | STREAM, USUAL, |r, c| add_entry(r, Stream(X::Add), Plain, &[&now(c)])),
     row("xlen",                 (2, 2),   key(R),                     READ | STREAM, USUAL, |r, _| read(r, Stream(X::Length), Plain, &[])),
     row("xrange",               (4, 6),   key(R),                     READ | STREAM, USUAL, |r, _| read(r, Stream(X::Range), Entries, &[])),
@@ -226,17 +205,6 @@ pub(crate) static ROWS: &[Row] = &[
     row("hscan",                (3, ANY), key(R),                     READ | HASH, USUAL, |r, _| run(r, element::scan)),
     row("sscan",                (3, ANY), key(R),                     READ | SET, USUAL, |r, _| run(r, element::scan)),
     row("zscan",                (3, ANY), key(R),                     READ | SORTEDSET, USUAL, |r, _| run(r, element::scan)),
-    row("smove",                (4, 4),   keys(1, 2, RW, W),          WRITE | SET, USUAL, |r, _| run(r, set::smove)),
-    row("sunion",               (2, ANY), keys(1, -1, R, R),          READ | SET, USUAL, |r, _| run(r, set::combine)),
-    row("sinter",               (2, ANY), keys(1, -1, R, R),          READ | SET, USUAL, |r, _| run(r, set::combine)),
-    row("sdiff",                (2, ANY), keys(1, -1, R, R),          READ | SET, USUAL, |r, _| run(r, set::combine)),
-    row("sunionstore",          (3, ANY), keys(1, -1, W, R),          WRITE | SET, USUAL, |r, _| run(r, set::combine)),
-    row("sinterstore",          (3, ANY), keys(1, -1, W, R),          WRITE | SET, USUAL, |r, _| run(r, set::combine)),
-    row("sdiffstore",           (3, ANY), keys(1, -1, W, R),          WRITE | SET, USUAL, |r, _| run(r, set::combine)),
-    row("sort",                 (2, ANY), found(1, of_sort),          WRITE | DANGEROUS | LIST | SET | SORTEDSET, USUAL, |r, _| run(r, sort::sort)),
-    row("sort_ro",              (2, ANY), found(1, of_sort),          READ | DANGEROUS | LIST | SET | SORTEDSET, USUAL, |r, _| run(r, sort::sort)),
-    row("zunionstore",          (4, ANY), found(1, of_combination),   WRITE | SORTEDSET, USUAL, |r, _| run(r, set::combine_scores)),
-    row("zinterstore",          (4, ANY), found(1, of_combination),   WRITE | SORTEDSET, USUAL, |r, _| run(r, set::combine_scores)),
     row("rpoplpush",            (3, 3),   keys(1, 2, RW, W),          WRITE | LIST, USUAL, collections::lmove),
     row("lmove",                (5, 5),   keys(1, 2, RW, W),          WRITE | LIST, USUAL, collections::lmove),
     row("blpop",                (3, ANY), keys(1, -2, RW, RW),        WRITE | BLOCKING | LIST, USUAL, collections::wait),
@@ -244,7 +212,6 @@ pub(crate) static ROWS: &[Row] = &[
     row("brpoplpush",           (4, 4),   keys(1, 2, RW, W),          WRITE | BLOCKING | LIST, USUAL, collections::wait),
     row("blmove",               (6, 6),   keys(1, 2, RW, W),          WRITE | BLOCKING | LIST, USUAL, collections::wait),
     row("bzpopmin",             (3, ANY), keys(1, -2, RW, RW),        WRITE | BLOCKING | SORTEDSET, USUAL, collections::wait),
-    row("bzpopmax",             (3, ANY), keys(1, -2, RW, RW),        WRITE | BLOCKING | SORTEDSET, USUAL, collections::wait),
 ];
 
 const fn row(
@@ -300,33 +267,10 @@ fn of_zadd(request: &Request<'_>, visit: &mut Visit<'_>) {
     visit(1, if (2..request.len()).take_while(is_option).any(|at| request.is(at, "incr")) { RW } else { W });
 }
 
-/// A pattern needs the full permission for all keys.
-fn of_sort(request: &Request<'_>, visit: &mut Visit<'_>) {
-    visit(1, R);
-    for at in 3..request.len() {
-        if request.is(at - 1, "store") {
-            visit(at, W);
-        } else if (request.is(at - 1, "by") || request.is(at - 1, "get")) && request.part(at).contains(&b'*')
-        {
-            visit(EVERY_KEY, R);
-        }
-    }
-}
-
-/// The positions after a number of keys in the third part.
-fn counted(request: &Request<'_>) -> std::ops::Range<usize> {
-    let count = request.integer(2).and_then(|count| usize::try_from(count).ok()).unwrap_or(0);
-    3..request.len().min(count.saturating_add(3))
-}
-
-fn of_combination(request: &Request<'_>, visit: &mut Visit<'_>) {
-    visit(1, W);
-    counted(request).for_each(|at| visit(at, R));
-}
-
 /// Each command of the script is checked, too.
 fn of_script(request: &Request<'_>, visit: &mut Visit<'_>) {
-    counted(request).for_each(|at| visit(at, Access::NONE));
+    let count = request.integer(2).and_then(|count| usize::try_from(count).ok()).unwrap_or(0);
+    (3..request.len().min(count.saturating_add(3))).for_each(|at| visit(at, Access::NONE));
 }
 
 fn of_streams(request: &Request<'_>, visit: &mut Visit<'_>) {

@@ -195,16 +195,14 @@ const fn returns_elements(command: CollectionCommand, arguments: usize) -> bool 
         CollectionCommand::Hash(HashCommand::GetEach) => arguments > FEW_FIELDS,
         // They return one element, unless the arguments have a number.
         CollectionCommand::List(ListCommand::PopFront | ListCommand::PopBack)
-        | CollectionCommand::SortedSet(SortedSetCommand::PopMin | SortedSetCommand::PopMax) => arguments > 0,
-        CollectionCommand::Set(SetCommand::Pop | SetCommand::Random) => arguments > 1,
+        | CollectionCommand::SortedSet(SortedSetCommand::PopMin) => arguments > 0,
+        CollectionCommand::Set(SetCommand::Pop) => arguments > 1,
         CollectionCommand::Hash(
             HashCommand::Fields | HashCommand::Values | HashCommand::Items | HashCommand::Scan,
         )
         | CollectionCommand::List(ListCommand::Range)
         | CollectionCommand::Set(SetCommand::Members | SetCommand::Scan)
-        | CollectionCommand::SortedSet(
-            SortedSetCommand::Range | SortedSetCommand::Items | SortedSetCommand::Scan,
-        )
+        | CollectionCommand::SortedSet(SortedSetCommand::Range | SortedSetCommand::Scan)
         | CollectionCommand::Stream(StreamCommand::Range | StreamCommand::ReverseRange) => true,
         _ => false,
     }

@@ -682,18 +682,6 @@ fn restore_without_replace_keeps_a_key_that_exists() {
 }
 
 #[test]
-fn bit_field_wraps_saturates_or_fails() {
-    let (_server, mut client) = start();
-    let conversation = [
-        ("BITFIELD b INCRBY u8 #1 257 OVERFLOW SAT INCRBY u8 #1 300 GET i8 #1", "[1 255 -1]"),
-        ("BITFIELD b OVERFLOW FAIL INCRBY u8 #1 1 SET u4 0 15", "[nil 0]"),
-        ("BITFIELD_RO b GET u16 0", "[61695]"),
-        ("BITFIELD_RO b SET u8 0 1", "ERR BITFIELD_RO only supports the GET subcommand"),
-    ];
-    client.assert_replies(&conversation);
-}
-
-#[test]
 fn transaction_lists_keys_after_its_own_writes() {
     let (_server, mut client) = start();
     let conversation = [

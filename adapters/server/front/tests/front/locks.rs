@@ -145,7 +145,7 @@ fn session_waits_for_a_name_that_is_held_as_a_key() {
 }
 
 /// Requests of which the last one creates the key `backup`.
-const CREATIONS: [&[&str]; 13] = [
+const CREATIONS: [&[&str]; 12] = [
     &["SET backup bob"],
     &["MSET other bob backup bob"],
     &["INCR backup"],
@@ -153,8 +153,7 @@ const CREATIONS: [&[&str]; 13] = [
     &["HINCRBY backup bob 1"],
     &["HSETNX backup bob 1"],
     &["ZADD backup 1 bob"],
-    &["COPY list backup"],
-    &["RENAMENX list backup"],
+    &["RENAME list backup"],
     &["LMOVE list backup LEFT LEFT"],
     &["WATCH backup", "MULTI", "DEL list", "SET backup bob PX 60000", "EXEC"],
     &["EVAL redis.call('del','list');redis.pcall('hset',KEYS[1],'bob',1) 1 backup"],

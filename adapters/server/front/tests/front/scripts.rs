@@ -314,7 +314,7 @@ fn script_in_a_transaction_takes_effect_with_the_other_commands() {
     let (server, mut client) = start();
     let mut other = TestClient::connect(&server);
     let queue = |client: &mut TestClient| {
-        client.assert_replies(&[("MULTI", "OK"), ("SET k 1.5", "QUEUED"), ("INCRBYFLOAT k 2", "QUEUED")]);
+        client.assert_replies(&[("MULTI", "OK"), ("SET k 3", "QUEUED"), ("APPEND k .5", "QUEUED")]);
         let script = "redis.call('SET', 'unnamed', ARGV[1]) return {redis.call('GET', KEYS[1]), redis.call('LLEN', 'l')}";
         client.send_parts(&["EVAL", script, "1", "k", "x"]);
         assert_eq!(client.next_reply(), "QUEUED");
@@ -327,7 +327,7 @@ fn script_in_a_transaction_takes_effect_with_the_other_commands() {
     client.assert_replies(&[("WATCH k", "OK")]);
     queue(&mut client);
     client.assert_replies(&[
-        ("EXEC", "[OK \"3.5\" [\"3.5\" 0] 1 [\"l\" \"a\"] nil]"),
+        ("EXEC", "[OK 3 [\"3.5\" 0] 1 [\"l\" \"a\"] nil]"),
         ("MGET k unnamed", "[\"3.5\" \"x\"]"),
         ("MULTI", "OK"),
         ("SET k lost", "QUEUED"),
@@ -352,44 +352,21 @@ fn composed_commands_match_redis() {
         ("GETRANGE k 1 -2", "\"bcde\""),
         ("GETRANGE k -100 100", "\"abcdef\""),
         ("GETRANGE k 4 2", "\"\""),
-        ("SETRANGE k 8 xy", "10"),
-        ("GETRANGE k 8 9", "\"xy\""),
-        ("APPEND k !", "11"),
-        ("SETBIT bits 9 1", "0"),
-        ("SETBIT bits 9 1", "1"),
-        ("SETBIT bits 1 1", "0"),
-        ("GETRANGE bits 0 -1", "\"@@\""),
-        ("GETBIT bits 9", "1"),
-        ("GETBIT bits 900", "0"),
-        ("GETBIT bits -1", "ERR bit offset is not an integer or out of range"),
-        ("SETBIT bits 1 2", "ERR bit is not an integer or out of range"),
-        ("SETBIT bits 4194304 1", "ERR string exceeds maximum allowed size"),
-        ("BITCOUNT bits", "2"),
-        ("BITCOUNT bits 1 -1", "1"),
-        ("BITCOUNT bits 1 9 BIT", "2"),
-        ("BITCOUNT bits 2 8 bit", "0"),
-        ("BITCOUNT bits 1", "ERR syntax error"),
-        ("BITCOUNT none", "0"),
+        ("APPEND k !", "7"),
         ("APPEND fresh !", "1"),
         ("MSETNX a 1 b 2", "1"),
         ("MSETNX b 3 c 4", "0"),
         ("MSETNX b", "ERR wrong number of arguments for 'msetnx' command"),
         ("MGET a b c", "[\"1\" \"2\" nil]"),
-        ("INCRBYFLOAT a 0.1", "\"1.1\""),
-        ("INCRBYFLOAT a -1.1", "\"0\""),
-        ("INCRBYFLOAT large 1e15", "\"1000000000000000\""),
-        ("INCRBYFLOAT small 0.00001", "\"0.00001\""),
-        ("INCRBYFLOAT small 0x1", "ERR value is not a valid float"),
         ("GETRANGE k 01 2", "ERR value is not an integer or out of range"),
-        ("INCRBYFLOAT fresh 1", "ERR value is not a valid float"),
         ("SET b 3 IFEQ 1", "nil"),
         ("SET b 3 IFEQ 2 PX 1000 GET", "\"2\""),
         ("PTTL b", "1000"),
         ("SET b 4 IFNE 3", "nil"),
         ("DELIFEQ b 2", "0"),
         ("DELIFEQ b 3", "1"),
-        ("DELEX a IFNE 0", "0"),
-        ("DELEX a IFEQ 0", "1"),
+        ("DELEX a IFNE 1", "0"),
+        ("DELEX a IFEQ 1", "1"),
         ("TOUCH k a fresh", "2"),
         ("EXPIRETIME a", "-2"),
         ("EXPIRETIME k", "-1"),

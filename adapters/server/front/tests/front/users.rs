@@ -176,8 +176,8 @@ fn refused_command_that_consists_of_others_changes_nothing() {
     ]);
     let mut ann = log_in(&server);
     ann.assert_replies(&[("RENAME {t}src {t}dst", NO_KEY), ("GET {t}dst", "\"new\"")]);
-    admin.assert_replies(&[("DEL {t}src {t}dst", "2"), ("SADD {t}src 1", "1")]);
-    ann.assert_replies(&[("SMOVE {t}src {t}dst 1", NO_KEY), ("EXISTS {t}dst", "0")]);
+    admin.assert_replies(&[("DEL {t}src {t}dst", "2"), ("RPUSH {t}src 1", "1")]);
+    ann.assert_replies(&[("RPOPLPUSH {t}src {t}dst", NO_KEY), ("EXISTS {t}dst", "0")]);
 }
 
 #[test]

@@ -202,7 +202,6 @@ fn removal(command: CollectionCommand, arguments: &[Blob]) -> Option<(Collection
         CollectionCommand::List(ListCommand::PopFront) => (trim, number, -1),
         CollectionCommand::List(ListCommand::PopBack) => (trim, 0, -1 - number),
         CollectionCommand::SortedSet(SortedSetCommand::PopMin) => (remove, 0, number - 1),
-        CollectionCommand::SortedSet(SortedSetCommand::PopMax) => (remove, -number, -1),
         _ => return None,
     };
     Some((command, [first, last].map(|position| position.to_string().as_str().into()).into()))

@@ -271,15 +271,9 @@ fn repeated_part_of_a_collection_is_not_copied_beyond_the_size_of_a_reply() {
         collection::execute(command, None, arguments).expect("valid arguments").0
     };
     let large = Blob::from(vec![b'x'; VALUE_BYTES / 2]);
-    let hash = stored(&["f".into(), large.clone()], CollectionCommand::Hash(HashCommand::Set));
-    let set = stored(&[large], CollectionCommand::Set(SetCommand::Add));
-    for (stored, command, arguments) in [
-        (hash, CollectionCommand::Hash(HashCommand::GetEach), vec!["f".into(); 8_000]),
-        (set, CollectionCommand::Set(SetCommand::Random), vec!["-4096".into(), "7".into()]),
-    ] {
-        let executed = collection::execute(command, Some(&stored), &arguments);
-        assert_eq!(executed, Err(OperationError::ReplyTooLarge));
-    }
+    let hash = stored(&["f".into(), large], CollectionCommand::Hash(HashCommand::Set));
+    let (command, fields) = (CollectionCommand::Hash(HashCommand::GetEach), vec!["f".into(); 8_000]);
+    assert_eq!(collection::execute(command, Some(&hash), &fields), Err(OperationError::ReplyTooLarge));
 }
 
 #[test]

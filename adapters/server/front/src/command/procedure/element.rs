@@ -6,7 +6,9 @@ use crate::command::{AnswerFormat, Taking, syntax_error};
 use crate::glob::{MAX_PATTERN_BYTES, is_match};
 use crate::resp::{Request, Value};
 use quorate_kv::keyspace::CollectionCommand::{Hash, Set, SortedSet};
-use quorate_kv::keyspace::{HashCommand, SetCommand, SortedSetCommand, ValueKind, WriteOperation};
+use quorate_kv::keyspace::{
+    HashCommand, OperationReply, Query, SetCommand, SortedSetCommand, WriteOperation,
+};
 
 /// `HSCAN`, `SSCAN` and `ZSCAN`. A page goes through the whole collection, so it is not made on the thread of
 /// the node. Its size does not depend on `COUNT`.
@@ -31,7 +33,9 @@ pub(crate) fn scan(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
             return Err(syntax_error().into());
         }
     }
-    let page = keys.read_values(&request.blob(1), command, vec![request.blob(2)])?;
+    let query = Query::Collection { key: request.blob(1), command, arguments: vec![request.blob(2)] };
+    let OperationReply::Values(page) = keys.execute(query)? else { unreachable!("a page has values") };
+    let page: Vec<_> = page.into_iter().flatten().collect();
     let Some((cursor, parts)) = page.split_first() else {
         unreachable!("a page begins with the next cursor")
     };
@@ -44,42 +48,6 @@ pub(crate) fn scan(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
         Value::Bulk(cursor.clone()),
         Value::Array(found.cloned().map(Value::Bulk).collect()),
     ]))
-}
-
-/// `LPOS key element [RANK rank] [COUNT count] [MAXLEN length]`
-pub(crate) fn lpos(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
-    let (mut rank, mut count, mut compared) = (1, None, usize::MAX);
-    for at in (3..request.len()).step_by(2) {
-        // 0 stands for no limit.
-        let limit = |name| match usize::try_from(integer(request, at + 1)?) {
-            Ok(0) => Ok(usize::MAX),
-            limit => limit.map_err(|_| error(&format!("{name} can't be negative"))),
-        };
-        if request.is(at, "rank") {
-            rank = integer(request, at + 1)?;
-        } else if request.is(at, "count") {
-            count = Some(limit("COUNT")?);
-        } else if request.is(at, "maxlen") {
-            compared = limit("MAXLEN")?;
-        } else {
-            return Err(syntax_error().into());
-        }
-    }
-    if rank == 0 {
-        return Err(error(
-            "RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use negative \
-             to start from the end of the list",
-        ));
-    }
-    let elements = keys.elements(&request.blob(1), ValueKind::List)?;
-    let positions =
-        (0..elements.len()).take(compared).map(|at| if rank > 0 { at } else { elements.len() - 1 - at });
-    let matches = positions.filter(|at| *elements[*at] == *request.part(2));
-    let mut found = matches.skip(rank.unsigned_abs() as usize - 1).map(|at| Value::integer(at as u64));
-    Ok(match count {
-        Some(count) => Value::Array(found.take(count).collect()),
-        None => found.next().unwrap_or(Value::Null),
-    })
 }
 
 /// A command that would wait for an element, where it must not.

@@ -15,33 +15,14 @@ pub(crate) fn restore(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
     Ok(Value::OK)
 }
 
-/// `COPY from to [REPLACE]`
-pub(crate) fn copy(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
-    let (from, to) = (request.blob(1), request.blob(2));
-    if (3..request.len()).any(|at| !request.is(at, "replace")) {
-        return Err(error("only the option REPLACE is supported"));
-    }
-    if from == to {
-        return Err(error("source and destination objects are the same"));
-    }
-    let has_room = request.len() > 3 || keys.item(&to)?.is_none();
-    let Some(item) = keys.item(&from)?.filter(|_| has_room) else { return Ok(Value::Integer(0)) };
-    keys.execute(copy_of(item, from, to))?;
-    Ok(Value::Integer(1))
-}
-
-/// `RENAME` and `RENAMENX`.
 pub(crate) fn rename(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
-    let (from, to, replaces) = (request.blob(1), request.blob(2), request.is(0, "rename"));
+    let (from, to) = (request.blob(1), request.blob(2));
     let item = keys.item(&from)?.ok_or_else(|| error("no such key"))?;
-    if !replaces && keys.item(&to)?.is_some() {
-        return Ok(Value::Integer(0));
-    }
     if from != to {
         keys.execute(copy_of(item, from.clone(), to))?;
         keys.write_or_abort(WriteOperation::Delete { keys: vec![from] })?;
     }
-    Ok(if replaces { Value::OK } else { Value::Integer(1) })
+    Ok(Value::OK)
 }
 
 /// The operation that gives a key the value and the deadline of another one.

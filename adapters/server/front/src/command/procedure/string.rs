@@ -1,14 +1,11 @@
 //! Procedures on strings.
 
-use super::{Keys, Outcome, bulk, error, float, integer, positions};
+use super::{Keys, Outcome, bulk, integer, positions};
 use crate::command::keys::{Unit, parse_set, set_expiry};
 use crate::command::{AnswerFormat, syntax_error, wrong_arity};
 use crate::resp::{Request, Value};
-use quorate_kv::keyspace::limits::VALUE_BYTES;
 use quorate_kv::keyspace::{Blob, Condition, Expiry, OperationReply, Query, WriteOperation};
 use std::collections::BTreeMap;
-
-pub(super) const TOO_LONG: &str = "string exceeds maximum allowed size";
 
 /// `GETEX key [EX seconds | PX millis | EXAT seconds | PXAT millis | PERSIST]`
 pub(crate) fn getex(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
@@ -51,44 +48,21 @@ pub(crate) fn msetnx(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
 }
 
 /// The bytes of the first key of a request. A key that does not exist has none.
-pub(super) fn bytes(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome<Vec<u8>> {
+fn bytes(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome<Vec<u8>> {
     Ok(keys.string(&request.blob(1))?.map(|value| value.to_vec()).unwrap_or_default())
 }
 
 pub(crate) fn append(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
     let value = [&bytes(keys, request)?, request.part(2)].concat();
-    keys.replace(request.blob(1), value)
+    let (key, length) = (request.blob(1), value.len() as u64);
+    let (value, condition, expiry) = (value.into(), Condition::Always, Expiry::Keep);
+    keys.execute(WriteOperation::Set { key, value, condition, expiry, return_previous: false })?;
+    Ok(Value::integer(length))
 }
 
 pub(crate) fn getrange(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
     let (first, last, value) = (integer(request, 2)?, integer(request, 3)?, bytes(keys, request)?);
     Ok(Value::Bulk(value[positions(first, last, value.len())].into()))
-}
-
-pub(crate) fn setrange(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
-    let offset = usize::try_from(integer(request, 2)?).map_err(|_| error("offset is out of range"))?;
-    let (mut value, part) = (bytes(keys, request)?, request.part(3));
-    if part.is_empty() {
-        return Ok(Value::integer(value.len() as u64));
-    }
-    let end =
-        offset.checked_add(part.len()).filter(|end| *end <= VALUE_BYTES).ok_or_else(|| error(TOO_LONG))?;
-    value.resize(end.max(value.len()), 0);
-    value[offset..end].copy_from_slice(part);
-    keys.replace(request.blob(1), value)
-}
-
-pub(crate) fn incrbyfloat(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
-    let number = keys.string(&request.blob(1))?.map_or(Some(0.0), |value| float(&value));
-    let (number, step) =
-        number.zip(float(request.part(2))).ok_or_else(|| error("value is not a valid float"))?;
-    if !(number + step).is_finite() {
-        return Err(error("increment would produce NaN or Infinity"));
-    }
-    // As in Redis, there is no exponent, and no negative zero.
-    let sum = (number + step + 0.0).to_string();
-    keys.replace(request.blob(1), sum.clone().into_bytes())?;
-    Ok(Value::text(&sum))
 }
 
 /// Returns whether the option `IFEQ value` or `IFNE value` at this position holds.
@@ -105,7 +79,8 @@ pub(crate) fn delex(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
         }
         _ => return Err(syntax_error().into()),
     };
-    Ok(if is_met { AnswerFormat::Plain.value(keys.delete(request.blob(1))?) } else { Value::Integer(0) })
+    let delete = WriteOperation::Delete { keys: vec![request.blob(1)] };
+    Ok(if is_met { AnswerFormat::Plain.value(keys.execute(delete)?) } else { Value::Integer(0) })
 }
 
 /// `SET` with `IFEQ` or `IFNE`.

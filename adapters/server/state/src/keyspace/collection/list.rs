@@ -12,10 +12,6 @@ pub enum ListCommand {
     PushFront,
     /// `element [element ...]`: adds elements after the last. Returns the length.
     PushBack,
-    /// Like [`PushFront`](Self::PushFront) if the list exists.
-    PushFrontIfPresent,
-    /// Like [`PushBack`](Self::PushBack) if the list exists.
-    PushBackIfPresent,
     /// `[count]`: removes and returns the first element or elements.
     PopFront,
     /// `[count]`: removes and returns the last element or elements.
@@ -94,12 +90,7 @@ impl ListEnd {
 impl ListCommand {
     pub(super) const fn adds_data(self) -> bool {
         match self {
-            Self::PushFront
-            | Self::PushBack
-            | Self::PushFrontIfPresent
-            | Self::PushBackIfPresent
-            | Self::Set
-            | Self::Insert => true,
+            Self::PushFront | Self::PushBack | Self::Set | Self::Insert => true,
             Self::PopFront
             | Self::PopBack
             | Self::Length
@@ -140,12 +131,11 @@ impl List {
         let Self(elements) = self;
         let len = elements.len();
         Ok(match (command, arguments) {
-            (ListCommand::PushFrontIfPresent | ListCommand::PushBackIfPresent, _) if len == 0 => count(0),
-            (ListCommand::PushFront | ListCommand::PushFrontIfPresent, added) => {
+            (ListCommand::PushFront, added) => {
                 elements.splice(0..0, added.iter().rev().map(|element| [&**element]));
                 count(elements.len())
             }
-            (ListCommand::PushBack | ListCommand::PushBackIfPresent, added) => {
+            (ListCommand::PushBack, added) => {
                 elements.splice(len..len, added.iter().map(|element| [&**element]));
                 count(elements.len())
             }

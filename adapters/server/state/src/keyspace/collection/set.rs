@@ -1,6 +1,8 @@
 //! Sets.
 
-use super::{Records, count, find, is_ascending, parse_integer, put, scan, take_out, value, values};
+use super::{
+    Records, count, find, is_ascending, parse_count, parse_integer, put, scan, take_out, value, values,
+};
 use crate::keyspace::limits::{REPLY_BYTES, REPLY_VALUE_BYTES};
 use crate::keyspace::{Blob, OperationError, OperationReply};
 use alloc::collections::BTreeMap;
@@ -16,16 +18,12 @@ pub enum SetCommand {
     Remove,
     /// `member`: returns 1 if it is in the set.
     Contains,
-    /// `member [member ...]`: returns `1` or `0` for each.
-    ContainsEach,
     /// Returns the number of members.
     Length,
     /// Returns all members.
     Members,
     /// `[count] seed`: removes and returns random members.
     Pop,
-    /// `[count] seed`: returns random members. They can repeat if the count is negative.
-    Random,
     /// `cursor`: returns the next cursor, or 0 at the end, and some members.
     Scan,
 }
@@ -58,33 +56,22 @@ impl Set {
                 count(removed.iter().filter(|member| take_out(members, member)).count())
             }
             (SetCommand::Contains, [member]) => count(contains(member).into()),
-            (SetCommand::ContainsEach, names) => {
-                values(names.iter().map(|member| if contains(member) { &b"1"[..] } else { b"0" }))?
-            }
             (SetCommand::Length, []) => count(members.len()),
             (SetCommand::Scan, [cursor]) => {
                 let (next, found) = scan(members, cursor)?;
                 values([&*next].into_iter().chain(found.into_iter().flatten()))?
             }
             (SetCommand::Members, []) => values(members.iter().flatten())?,
-            (SetCommand::Pop | SetCommand::Random, [seed]) => {
+            (SetCommand::Pop, [seed]) => {
                 let chosen = choose(members.len(), 1, seed)?;
                 let reply = value(chosen.first().and_then(|at| members.get(*at)).map(|[member]| member));
-                if command == SetCommand::Pop {
-                    remove(members, chosen);
-                }
+                remove(members, chosen);
                 reply
             }
-            (SetCommand::Pop | SetCommand::Random, [number, seed]) => {
-                let number = parse_integer(number)?;
-                if number < 0 && command == SetCommand::Pop {
-                    return Err(OperationError::IndexOutOfRange);
-                }
-                let chosen = choose(members.len(), number, seed)?;
+            (SetCommand::Pop, [number, seed]) => {
+                let chosen = choose(members.len(), parse_count(number)?, seed)?;
                 let reply = values(chosen.iter().flat_map(|at| members.get(*at)).flatten())?;
-                if command == SetCommand::Pop {
-                    remove(members, chosen);
-                }
+                remove(members, chosen);
                 reply
             }
             (
@@ -92,7 +79,6 @@ impl Set {
                 | SetCommand::Length
                 | SetCommand::Members
                 | SetCommand::Pop
-                | SetCommand::Random
                 | SetCommand::Scan,
                 _,
             ) => return Err(OperationError::Syntax),
@@ -106,27 +92,22 @@ fn remove(members: &mut Records<1>, mut positions: Vec<usize>) {
     members.remove_all(&positions);
 }
 
-/// Chooses `number` different positions below `len`, or if it is negative, as many that may repeat. The same
-/// seed gives the same choice on all nodes.
-fn choose(mut len: usize, number: i64, seed: &[u8]) -> Result<Vec<usize>, OperationError> {
-    /// Maximum number of repeated members.
-    const REPEATED: u64 = 4096;
+/// Chooses `number` different positions below `len`. The same seed gives the same choice on all nodes.
+fn choose(mut len: usize, number: usize, seed: &[u8]) -> Result<Vec<usize>, OperationError> {
     let mut state = parse_integer(seed)? as u64;
-    if number > 0 && number.unsigned_abs().min(len as u64) > (REPLY_BYTES / REPLY_VALUE_BYTES) as u64 {
+    if number.min(len) > REPLY_BYTES / REPLY_VALUE_BYTES {
         return Err(OperationError::ReplyTooLarge);
     }
     // A chosen position is replaced by the last one (Fisher and Yates). The others stand for themselves.
     let (mut chosen, mut replaced) = (Vec::new(), BTreeMap::new());
-    for _ in 0..number.unsigned_abs().min(if number < 0 { REPEATED } else { len as u64 }) {
+    for _ in 0..number.min(len) {
         // Knuth's constants for a linear congruential generator.
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         let Some(at) = ((state >> 33) as usize).checked_rem(len) else { break };
         chosen.push(replaced.get(&at).copied().unwrap_or(at));
-        if number > 0 {
-            len -= 1;
-            let last = replaced.get(&len).copied().unwrap_or(len);
-            replaced.insert(at, last);
-        }
+        len -= 1;
+        let last = replaced.get(&len).copied().unwrap_or(len);
+        replaced.insert(at, last);
     }
     Ok(chosen)
 }

@@ -27,12 +27,8 @@ pub enum SortedSetCommand {
     Length,
     /// `member`: returns its score.
     Score,
-    /// `member [member ...]`: returns the score of each.
-    ScoreEach,
     /// `member`: returns the number of members before it.
     Rank,
-    /// `member`: returns the number of members after it.
-    ReverseRank,
     /// Returns the members in a range, each before its score if that is requested.
     Range,
     /// Returns the number of members in a range.
@@ -41,10 +37,6 @@ pub enum SortedSetCommand {
     RemoveRange,
     /// `[count]`: removes and returns the members with the lowest scores, each before its score.
     PopMin,
-    /// `[count]`: removes and returns the members with the highest scores, each before its score.
-    PopMax,
-    /// Returns all members, each before its score.
-    Items,
     /// `cursor`: returns the next cursor, or 0 at the end, and some members, each before its score.
     Scan,
 }
@@ -109,12 +101,8 @@ impl SortedSet {
             }
             (SortedSetCommand::Length, []) => count(len),
             (SortedSetCommand::Score, [member]) => OperationReply::Value(score(member)),
-            (SortedSetCommand::ScoreEach, members) => {
-                OperationReply::Values(members.iter().map(score).collect())
-            }
-            (SortedSetCommand::Rank | SortedSetCommand::ReverseRank, [member]) => match self.score(member) {
-                Some(score) if command == SortedSetCommand::Rank => count(self.rank((member, score))),
-                Some(score) => count(len - 1 - self.rank((member, score))),
+            (SortedSetCommand::Rank, [member]) => match self.score(member) {
+                Some(score) => count(self.rank((member, score))),
                 None => value(None),
             },
             (SortedSetCommand::Range, arguments) => {
@@ -132,12 +120,10 @@ impl SortedSet {
             (SortedSetCommand::RemoveRange, arguments) => {
                 count(self.remove_range(&RangeOptions::parse(arguments)?)?)
             }
-            (SortedSetCommand::PopMin | SortedSetCommand::PopMax, [] | [_]) => {
+            (SortedSetCommand::PopMin, [] | [_]) => {
                 let number = arguments.first().map_or(Ok(1), |number| parse_count(number))?.min(len);
-                let is_reversed = command == SortedSetCommand::PopMax;
-                let range = if is_reversed { len - number..len } else { 0..number };
-                let reply = with_scores(&elements(&self.by_score, range.clone(), is_reversed)?)?;
-                self.remove_positions(range);
+                let reply = with_scores(&elements(&self.by_score, 0..number, false)?)?;
+                self.remove_positions(0..number);
                 reply
             }
             (SortedSetCommand::Scan, [cursor]) => {
@@ -151,16 +137,12 @@ impl SortedSet {
                     reply => reply,
                 }
             }
-            (SortedSetCommand::Items, []) => with_scores(&elements(&self.by_score, 0..len, false)?)?,
             (
                 SortedSetCommand::Increment
                 | SortedSetCommand::Length
                 | SortedSetCommand::Score
                 | SortedSetCommand::Rank
-                | SortedSetCommand::ReverseRank
                 | SortedSetCommand::PopMin
-                | SortedSetCommand::PopMax
-                | SortedSetCommand::Items
                 | SortedSetCommand::Scan,
                 _,
             ) => return Err(OperationError::Syntax),
