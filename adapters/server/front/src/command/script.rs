@@ -1,13 +1,11 @@
 //! Script commands. The scripts of lock libraries are recognized, and replaced by single operations on the
 //! keyspace, which take one entry of the log. An interpreter runs all others.
 //!
-//! A script is recognized by the SHA-1 of its body or by its tokens. Layout, comments, quotes and the names
-//! of local variables do not matter, so a library may reformat its scripts in a new version. It is replaced
-//! only for arguments and users for which the operation does exactly what the interpreter would.
+//! A script is recognized by the SHA-1 of its body. Another layout runs in the interpreter. A script is
+//! replaced only for arguments and users for which the operation does exactly what the interpreter would.
 
 mod cache;
 mod known;
-mod tokens;
 
 pub(crate) use cache::{MAX_SOURCE_BYTES, ScriptCache, digest};
 pub(crate) use known::LockScript;

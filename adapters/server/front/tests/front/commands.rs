@@ -385,28 +385,18 @@ fn the_lock_scripts_of_redis_py_8_2_extend_and_reacquire() {
 
 #[test]
 fn lock_scripts_add_to_or_replace_the_remaining_time() {
-    let script = |time: &str| {
-        format!(
-            "-- one lock
-            local holder = redis.call('get', KEYS[1])
-            if not holder or holder ~= ARGV[1] then return 0 end
-            local left = redis.call('pttl', KEYS[1])
-            if not left then left = 0 end
-            if left < 0 then return 0 end
-            redis.call('pexpire', KEYS[1], {time})
-            return 1"
-        )
-    };
+    let (coredis, redbeat) =
+        ("e03e083d81632b90688e6621ceb7b922dea67c5d", "411b7c153e0ab3ba59d6d1e36cc7858ebd76f2c5");
     let (_server, mut client) = start();
     client.assert_replies(&[("SET k mine NX PX 100000", "OK")]);
-    for (time, value, reply, seconds) in [
-        ("left + ARGV[2]", "mine", "1", "150"),
-        ("ARGV[2]", "mine", "1", "50"),
-        ("ARGV[2]", "other", "0", "50"), //
+    for (digest, value, reply, seconds) in [
+        (coredis, "mine", "1", "150"),
+        (redbeat, "mine", "1", "50"),
+        (redbeat, "other", "0", "50"), //
     ] {
-        client.send_parts(&["EVAL", &script(time), "1", "k", value, "50000"]);
-        assert_eq!(client.next_reply(), reply, "{time}");
-        assert_eq!(client.request("TTL k"), seconds, "{time}");
+        client.send_parts(&["EVALSHA", digest, "1", "k", value, "50000"]);
+        assert_eq!(client.next_reply(), reply, "{digest}");
+        assert_eq!(client.request("TTL k"), seconds, "{digest}");
     }
 }
 

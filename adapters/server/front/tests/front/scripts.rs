@@ -419,19 +419,28 @@ fn recognized_script_does_what_the_interpreter_does() {
          local expiration = redis.call('pttl', KEYS[1]) if not expiration then expiration = 0 end \
          if expiration < 0 then return 0 end redis.call('pexpire', KEYS[1], expiration + ARGV[2]) return 1",
     ];
+    let digests = [
+        "a4aada0b36710970eedaaaeec4a6b7d8c78c4f80",
+        "ba015a80261b616e7a62d35df0b8e3edbe6c9414",
+        "b6b55c439e02c6f52ffb8be7ec8c0d0ac816ea79",
+        "e03e083d81632b90688e6621ceb7b922dea67c5d",
+    ];
     let (_server, mut client) = start();
     for setup in ["DEL k", "SET k mine", "SET k mine PX 5000", "SET k other PX 5000", "RPUSH k mine"] {
-        for (script, millis) in scripts
+        for ((script, digest), millis) in scripts
             .iter()
+            .zip(digests)
             .flat_map(|script| ["700", "0", "-9000", "1.5", "soon"].map(|millis| (script, millis)))
         {
-            let [recognized, interpreted] = ["", "do end "].map(|prefix| {
-                client.pipeline(&["DEL k", setup]);
-                client.send_parts(&["EVAL", &format!("{prefix}{script}"), "1", "k", "mine", millis]);
-                // The line of an error depends on the layout.
-                let reply = client.next_reply().rsplit(':').next().map(String::from);
-                (reply, client.pipeline(&["TYPE k", "PTTL k"]))
-            });
+            let unknown = format!("do end {script}");
+            let [recognized, interpreted] =
+                [("EVALSHA", digest), ("EVAL", &unknown)].map(|(command, code)| {
+                    client.pipeline(&["DEL k", setup]);
+                    client.send_parts(&[command, code, "1", "k", "mine", millis]);
+                    // The line of an error depends on the layout.
+                    let reply = client.next_reply().rsplit(':').next().map(String::from);
+                    (reply, client.pipeline(&["TYPE k", "PTTL k"]))
+                });
             assert_eq!(recognized, interpreted, "{setup}; {script} with {millis}");
         }
     }

@@ -185,12 +185,9 @@ fn user_who_only_writes_cannot_compare_values() {
     let (server, mut admin) = serve_ann("%W~k +@all");
     assert_eq!(admin.request("SET k secret PX 60000"), "OK");
     let mut ann = log_in(&server);
-    for then in ["redis.call('del', KEYS[1]) return 1", "redis.call('pexpire', KEYS[1], ARGV[2]) return 1"] {
-        let script = format!(
-            "local token = redis.call('get', KEYS[1]) if not token or token ~= ARGV[1] then return 0 end {then}"
-        );
-        ann.send_parts(&["EVAL", &script, "1", "k", "guess", "1000"]);
-        assert_eq!(ann.next_reply(), NO_KEY, "{then}");
+    // With these scripts, redis-py releases and extends a lock.
+    for digest in ["c3f8721cbb97f72bc19e972846bd7aaf91901658", "1cac51482acf5858da00f6d685d68f886cd6b6b2"] {
+        assert_eq!(ann.request(&format!("EVALSHA {digest} 1 k guess 1000")), NO_KEY);
     }
 }
 

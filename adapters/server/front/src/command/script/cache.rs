@@ -52,13 +52,8 @@ impl Scripts {
             // Clients send a script again if it is missing.
             *self = Self::default();
         }
-        let known = if body.len() > MAX_SOURCE_BYTES {
-            None
-        } else {
-            known::by_digest(digest).or_else(|| known::by_body(body))
-        };
         self.bytes += body.len();
-        let script = known.map_or_else(|| Script::Lua(body.into()), Script::Lock);
+        let script = known::by_digest(digest).map_or_else(|| Script::Lua(body.into()), Script::Lock);
         self.by_digest.entry(digest.to_owned()).or_insert(script).clone()
     }
 }
@@ -102,23 +97,6 @@ mod tests {
             Script::Lock(script) => Some(script.kind),
             Script::Lua(_) => None,
         }
-    }
-
-    #[test]
-    fn script_is_recognised_in_any_layout() {
-        let unlock = r#"if redis.call("get",KEYS[1]) == ARGV[1] then
-            return redis.call("del",KEYS[1])
-        else
-            return 0 -- held by another
-        end"#;
-        let scripts = ScriptCache::default();
-        let (digest, script) = (scripts.load(unlock.as_bytes()), scripts.evaluate(unlock.as_bytes()));
-        assert_eq!(kind(script.clone()), Some(ScriptKind::Delete));
-        let line = unlock.replace('"', "'").replace("-- held by another", "").replace("'get'", "'GET'");
-        let line = line.split_whitespace().collect::<Vec<_>>().join(" ");
-        assert_eq!(scripts.evaluate(line.as_bytes()), script);
-        assert_eq!(kind(scripts.evaluate(line.replace("KEYS", "keys").as_bytes())), None, "it fails in Lua");
-        assert_eq!(scripts.find(digest.to_uppercase().as_bytes()), Some(script));
     }
 
     #[test]
@@ -166,9 +144,7 @@ mod tests {
             let scripts = ScriptCache::default();
             assert_eq!(digest(body.as_bytes()), sha);
             assert_eq!(scripts.find(sha.as_bytes()).and_then(kind), Some(action));
-            // A later version may rename its variables.
-            let renamed = body.replace("token", "holder").replace("newttl", "ttl");
-            assert_eq!(kind(scripts.evaluate(renamed.as_bytes())), Some(action));
+            assert_eq!(kind(scripts.evaluate(body.as_bytes())), Some(action));
         }
     }
 

@@ -1,9 +1,5 @@
 //! The scripts of lock libraries.
 
-use super::tokens;
-use std::collections::BTreeMap;
-use std::sync::LazyLock;
-
 /// Operation of a script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ScriptKind {
@@ -63,7 +59,6 @@ impl LockScript {
 }
 
 struct KnownScript {
-    /// Recognized by the tokens of its body.
     script: LockScript,
     /// SHA-1 of known bodies of this script. For these, `EVALSHA` needs no `SCRIPT LOAD`.
     digests: &'static [&'static str],
@@ -77,12 +72,11 @@ const fn multi_key(kind: ScriptKind, digests: &'static [&'static str], lua: &'st
     KnownScript { script: LockScript { kind, takes_many_keys: true, lua }, digests }
 }
 
-/// These scripts use local variables only after their declaration: the comparison by tokens relies on it.
 const KNOWN: &[KnownScript] = &[
     // redis-py, valkey-py, coredis
     single_key(
         ScriptKind::Delete,
-        &["c3f8721cbb97f72bc19e972846bd7aaf91901658"],
+        &["c3f8721cbb97f72bc19e972846bd7aaf91901658", "ea535b5ce831428455ea063dc10eadacff025884"],
         "local token = redis.call('get', KEYS[1])
         if not token or token ~= ARGV[1] then return 0 end
         redis.call('del', KEYS[1])
@@ -136,7 +130,7 @@ const KNOWN: &[KnownScript] = &[
     // coredis
     single_key(
         ScriptKind::ExtendBy,
-        &[],
+        &["e03e083d81632b90688e6621ceb7b922dea67c5d"],
         "local token = redis.call('get', KEYS[1])
         if not token or token ~= ARGV[1] then return 0 end
         local expiration = redis.call('pttl', KEYS[1])
@@ -148,7 +142,7 @@ const KNOWN: &[KnownScript] = &[
     // celery-redbeat
     single_key(
         ScriptKind::ExtendTo,
-        &[],
+        &["411b7c153e0ab3ba59d6d1e36cc7858ebd76f2c5"],
         "local token = redis.call('get', KEYS[1])
         if not token or token ~= ARGV[1] then return 0 end
         local expiration = redis.call('pttl', KEYS[1])
@@ -157,13 +151,15 @@ const KNOWN: &[KnownScript] = &[
         redis.call('pexpire', KEYS[1], ARGV[2])
         return 1",
     ),
-    // pottery, redlock-py, rslock, and most others
+    // pottery, redlock-py, rslock, Laravel, and this very text
     single_key(
         ScriptKind::Delete,
         &[
             "a4aada0b36710970eedaaaeec4a6b7d8c78c4f80",
             "4e92fdc63815b3a0a2dd1c1df3694de73607c88d",
             "daf86bbf8740dd3ca86733367a016364b2110627",
+            "647c65a442733a1aa440f99908d249d13b4d6c4a",
+            "e9f69f2beb755be68b5e456ee2ce9aadfbc4ebf4",
         ],
         "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) else return 0 end",
     ),
@@ -213,7 +209,7 @@ const KNOWN: &[KnownScript] = &[
     // redis-semaphore
     single_key(
         ScriptKind::Delete,
-        &[],
+        &["7157921a7cc7cfba979acf6d63f073151df17d12"],
         "local key = KEYS[1]
         local identifier = ARGV[1]
         if redis.call('get', key) == identifier then return redis.call('del', key) end
@@ -221,7 +217,7 @@ const KNOWN: &[KnownScript] = &[
     ),
     single_key(
         ScriptKind::Expire,
-        &[],
+        &["594683e49a64ebaf975caf5f8079a1d097c438f1"],
         "local key = KEYS[1]
         local identifier = ARGV[1]
         local timeout = ARGV[2]
@@ -235,7 +231,7 @@ const KNOWN: &[KnownScript] = &[
     // node-redlock
     multi_key(
         ScriptKind::Create,
-        &["96da70f7716f27d278a5218544df37fd8b0a5e4c"],
+        &["96da70f7716f27d278a5218544df37fd8b0a5e4c", "e5a322e2634ef59a516e8ea150cb085afafee684"],
         "for i, key in ipairs(KEYS) do
             if redis.call('exists', key) == 1 then return 0 end
         end
@@ -244,7 +240,7 @@ const KNOWN: &[KnownScript] = &[
     ),
     multi_key(
         ScriptKind::Expire,
-        &["aed6f382e410db8ba7926d4e5e9aab410bf2a78a"],
+        &["aed6f382e410db8ba7926d4e5e9aab410bf2a78a", "ce46f80993d5dac20dd066eb301a4e37994bdbed"],
         "for i, key in ipairs(KEYS) do
             if redis.call('get', key) ~= ARGV[1] then return 0 end
         end
@@ -253,7 +249,7 @@ const KNOWN: &[KnownScript] = &[
     ),
     multi_key(
         ScriptKind::Delete,
-        &["e4612211c9f8f51c257e26e056b0a654b3187242"],
+        &["e4612211c9f8f51c257e26e056b0a654b3187242", "0f0f23b9048b36752b5be114f357ba083449f908"],
         "local count = 0
         for i, key in ipairs(KEYS) do
             if redis.call('get', key) == ARGV[1] then
@@ -265,19 +261,8 @@ const KNOWN: &[KnownScript] = &[
     ),
 ];
 
-/// The scripts by their tokens.
-static BY_TOKENS: LazyLock<BTreeMap<String, LockScript>> = LazyLock::new(|| {
-    let tokens = KNOWN.iter().map(|known| (tokens::normalize(known.script.lua.as_bytes()), known.script));
-    tokens.collect()
-});
-
 pub(super) fn by_digest(digest: &str) -> Option<LockScript> {
     KNOWN.iter().find(|known| known.digests.contains(&digest)).map(|known| known.script)
-}
-
-/// The script with the same tokens as this body.
-pub(super) fn by_body(body: &[u8]) -> Option<LockScript> {
-    BY_TOKENS.get(&tokens::normalize(body)).copied()
 }
 
 #[cfg(test)]
@@ -285,8 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_two_scripts_have_the_same_tokens_or_digest() {
-        assert_eq!(BY_TOKENS.len(), KNOWN.len());
+    fn no_two_scripts_have_the_same_digest() {
         let mut digests: Vec<_> = KNOWN.iter().flat_map(|known| known.digests).collect();
         let all = digests.len();
         digests.sort_unstable();
