@@ -6,6 +6,7 @@
 mod history;
 mod model;
 mod node;
+mod stage;
 mod standalone;
 mod workload;
 
