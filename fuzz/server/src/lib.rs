@@ -6,20 +6,33 @@
 mod history;
 mod model;
 mod node;
+mod scenes;
 mod stage;
 mod standalone;
 mod workload;
 
 pub use standalone::{Socket, Standalone};
 
+use quorate_sim::{Outcome, Simulation};
 use quorate_workloads::{MACHINES, SimulatedMachine};
 
 /// A cluster of servers, and its clients.
 pub const SERVER: SimulatedMachine =
     SimulatedMachine::new("server", "The lock server, with clients of the Redis protocol", |run| {
-        run.workload(workload::Clients::new)
+        run.workload(|seed| workload::Clients::new(seed, None))
     })
     .defined_as("quorate_server_sim::SERVER");
+
+/// The names of the scenes of [`SERVER`]. Each is also a path, which counts the scenes that reach their ends.
+pub fn scenes() -> impl Iterator<Item = &'static str> {
+    scenes::SCENES.iter().map(|kind| kind.name)
+}
+
+/// A run of [`SERVER`] in which all clients play one of the [`scenes()`].
+#[must_use]
+pub fn run_scene(name: &'static str, run: Simulation) -> Outcome {
+    run.workload(|seed| workload::Clients::new(seed, Some(name)))
+}
 
 /// All machines of this repository: the engines, and the server.
 pub fn machines() -> impl Iterator<Item = &'static SimulatedMachine> {

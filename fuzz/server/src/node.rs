@@ -16,8 +16,8 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-/// The time of day at which the clock of a node reads zero.
-const EPOCH: Duration = Duration::from_secs(1_800_000_000);
+/// The time of day at which a run begins.
+pub(crate) const EPOCH: Duration = Duration::from_secs(1_800_000_000);
 /// Bytes that a socket passes on at a time.
 const READ_BYTES: usize = 16 * 1024;
 
@@ -29,6 +29,8 @@ pub(crate) struct Settings {
     pub(crate) front: quorate_front::Config,
     /// A job takes up to this time.
     pub(crate) max_job_micros: u64,
+    /// The time of day at which the node starts.
+    pub(crate) time_of_day: Duration,
 }
 
 impl Settings {
@@ -47,7 +49,7 @@ impl Settings {
             identity: Some(IdentityFile::Member(identity)),
             ..cluster_settings(config, Release::THIS, quorate_front::LOG_BYTES)
         };
-        Self { cluster, front, max_job_micros: 0 }
+        Self { cluster, front, max_job_micros: 0, time_of_day: EPOCH }
     }
 }
 
@@ -182,6 +184,8 @@ pub(crate) struct Server {
     worker: Worker,
     rng: Rng,
     now: Instant,
+    /// The time of day at which its clock has read zero.
+    epoch: Duration,
     events: VecDeque<(u64, SocketEvent)>,
     /// The machine has no more outputs, so the front has its turn.
     is_drained: bool,
@@ -199,7 +203,7 @@ impl Server {
     }
 
     pub(crate) fn time(&self) -> Time {
-        Time { now: self.now, unix: EPOCH + Duration::from_micros(self.now.as_micros()) }
+        Time { now: self.now, unix: self.epoch + Duration::from_micros(self.now.as_micros()) }
     }
 
     /// Does what the program would do between two polls of the machine. Returns true if that has to be polled
@@ -273,8 +277,9 @@ impl Machine for Server {
         self.on_input(now);
         match request {
             Request::Connect(id) => {
+                let address = ([127, 0, (id >> crate::stage::SCENE_SHIFT) as u8, 1], id as u16);
                 let (connection, is_woken) = (
-                    self.front.connect(self.time(), Some(([127, 0, 0, 1], id as u16).into()), None),
+                    self.front.connect(self.time(), Some(address.into()), None),
                     Arc::new(Flag(true.into())),
                 );
                 self.sockets.insert(
@@ -351,6 +356,7 @@ impl DurableMachine for Server {
             worker: Worker::new(stopwatch),
             rng: Rng::new(0),
             now,
+            epoch: settings.time_of_day - Duration::from_micros(now.as_micros()),
             events: VecDeque::new(),
             is_drained: false,
         }

@@ -1,22 +1,26 @@
 //! Clients of a cluster of servers, and the guarantees that they have.
 //!
 //! They work in rounds, each with keys and locks of its own, so that the [history](crate::history) of a round
-//! is short. In the end, one client reads what is left of all rounds.
+//! is short. In the end, one client reads what is left of all rounds. The [scenes](crate::stage) run beside them.
 
 mod client;
 mod messages;
 
 use crate::history::{self, Entry, Outcome};
 use crate::model::{KEYS, LISTS, LOCKS, Operation};
-use crate::node::{Event, Server, Settings, SocketEvent, address};
+use crate::node::{EPOCH, Event, Server, Settings, SocketEvent, address};
+use crate::scenes::SCENES;
+use crate::stage::{Setup, Stage};
 use client::{Client, Role};
 use messages::Messages;
 use quorate::cluster;
 use quorate::{ClusterId, Instant, NodeId, raft};
 use quorate_front::{Config, ScriptLimits, group_settings};
 use quorate_sim::{
-    At, BrokenInvariant, Check, Coverage, NodeView, SimRng, SubmitResult, Workload, WorkloadContext, ensure,
+    At, BrokenInvariant, Check, Coverage, Disk, Health, NodeView, SimRng, SubmitResult, Workload,
+    WorkloadContext, ensure,
 };
+use std::sync::LazyLock;
 use std::time::Duration;
 
 /// The cluster of the nodes, and one whose clients have an address that has passed to it.
@@ -50,6 +54,10 @@ quorate_sim::paths! {
         Looped = "server: endless script",
     }
 }
+
+/// The names of the paths, and then those of the scenes.
+static PATHS: LazyLock<Vec<&str>> =
+    LazyLock::new(|| Path::NAMES.iter().copied().chain(SCENES.iter().map(|kind| kind.name)).collect());
 
 /// What the clients share.
 struct World {
@@ -99,10 +107,8 @@ fn final_reads() -> Vec<Operation> {
 }
 
 pub(crate) struct Clients {
-    groups: u64,
-    max_job_micros: u64,
-    /// Few faults last as long as the timeout of the program.
-    request_timeout: Duration,
+    setup: Setup,
+    stage: Stage,
     /// The names under which the machines know the nodes.
     address_ids: Vec<NodeId>,
     clients: Vec<Client>,
@@ -110,17 +116,30 @@ pub(crate) struct Clients {
 }
 
 impl Clients {
-    pub(crate) fn new(seed: u64) -> Self {
+    /// With the name of a scene, there are no other clients.
+    pub(crate) fn new(seed: u64, scene: Option<&'static str>) -> Self {
         let mut rng = SimRng::seeded(seed ^ 0x5E4F);
         let mut roles = vec![Role::worker(&mut rng); 2 + rng.below(4) as usize];
         roles.extend([100, 3].map(|steps| Role::Subscriber { steps }));
         roles.extend((rng.below(16) == 0).then_some(Role::Hostile));
         roles.extend((seed % 16 == 8).then_some(Role::Misdirected));
-        let coverage = Coverage::of(Path::NAMES);
-        Self {
+        if scene.is_some() || seed % 2 == 1 {
+            roles.clear();
+        }
+        let coverage = Coverage::of(&PATHS);
+        let setup = Setup {
             groups: rng.choose(&[1, 2, 2, 3, 4]),
             max_job_micros: rng.choose(&[0, 1_000, 50_000]),
-            request_timeout: Duration::from_millis(rng.choose(&[300, 300, 1_000, 5_000])),
+            // Few faults last as long as the timeout of the program.
+            request_timeout: Duration::from_millis(if roles.is_empty() {
+                5_000
+            } else {
+                rng.choose(&[300, 300, 1_000, 5_000])
+            }),
+        };
+        Self {
+            setup,
+            stage: Stage::new(setup, scene),
             address_ids: Vec::new(),
             clients: roles.into_iter().enumerate().map(|(number, role)| Client::new(number, role)).collect(),
             world: World {
@@ -135,7 +154,8 @@ impl Clients {
     }
 
     /// Ends the connections that a function selects by node and socket.
-    fn disconnect(&mut self, is_lost: impl Fn((NodeId, u64)) -> bool) -> Check {
+    fn disconnect(&mut self, is_lost: impl Fn((NodeId, u64)) -> bool, context: &mut Context) -> Check {
+        self.stage.disconnect(&is_lost, context);
         let mut lost = self.clients.iter_mut().filter(|client| client.socket().is_some_and(&is_lost));
         lost.try_for_each(|client| client.on_disconnected(&mut self.world))
     }
@@ -145,8 +165,8 @@ impl Workload<Server> for Clients {
     fn settings(&self, node: NodeId, nodes: &[NodeId]) -> Settings {
         let script_limits = ScriptLimits { time: Duration::MAX, steps: 2_000 };
         let mut settings =
-            Settings::new(CLUSTER, node, nodes, Config { script_limits, ..Config::new(self.groups) });
-        settings.cluster.machine.groups[0].1.request_timeout = self.request_timeout;
+            Settings::new(CLUSTER, node, nodes, Config { script_limits, ..Config::new(self.setup.groups) });
+        settings.cluster.machine.groups[0].1.request_timeout = self.setup.request_timeout;
         settings.cluster.machine.groups[0].1.log_bytes =
             [4 << 10, 64 << 10, 8 << 30][node.get() as usize % 3];
         settings.cluster.configure = |example, identity| {
@@ -159,47 +179,73 @@ impl Workload<Server> for Clients {
             }
             settings
         };
-        Settings { max_job_micros: self.max_job_micros, ..settings }
+        Settings { max_job_micros: self.setup.max_job_micros, ..settings }
     }
 
     fn on_start(&mut self, nodes: &[NodeId]) {
         self.world.nodes = nodes.to_vec();
+        self.stage.set_nodes(nodes);
         self.address_ids = nodes.iter().map(|node| cluster::address_id(&address(*node))).collect();
     }
 
+    fn prepare_start(&mut self, at: At, settings: &mut Settings, _: &mut Disk) -> bool {
+        settings.time_of_day = EPOCH + Duration::from_micros(at.now.as_micros());
+        true
+    }
+
+    fn on_health(&mut self, health: &Health) {
+        self.stage.on_health(health);
+    }
+
     fn on_clients_start(&mut self, context: &mut Context) {
+        Stage::on_clients_start(context);
         (0..self.clients.len() as u64)
             .for_each(|client| context.set_timer(Duration::from_millis(100), client));
     }
 
     fn on_timer(&mut self, now: Instant, timer: u64, context: &mut Context) -> Check {
+        if Stage::owns(timer) {
+            return self.stage.on_timer(now, timer, context);
+        }
         let client = &mut self.clients[timer as usize];
+        if client.is_done(&self.world) && !client.is_waiting() {
+            return Ok(());
+        }
         let pause = client.pause(&mut context.rng);
         context.set_timer(pause, timer);
         client.step(now, &mut self.world, context)
     }
 
-    fn on_submitted(&mut self, _: At, socket: u64, answer: SubmitResult<Server>, _: &mut Context) -> Check {
-        if answer.ticket().is_some() { Ok(()) } else { self.disconnect(|(_, id)| id == socket) }
+    fn on_submitted(
+        &mut self,
+        _: At,
+        socket: u64,
+        answer: SubmitResult<Server>,
+        context: &mut Context,
+    ) -> Check {
+        if answer.ticket().is_some() { Ok(()) } else { self.disconnect(|(_, id)| id == socket, context) }
     }
 
-    fn on_event(&mut self, at: At, event: Event<'_>, _: &mut Context) -> Check {
+    fn on_event(&mut self, at: At, event: Event<'_>, context: &mut Context) -> Check {
         match event {
+            Event::Socket(socket, SocketEvent::Reply(bytes)) if Stage::owns(socket) => {
+                self.stage.on_bytes(at.now, socket, &bytes.0, context)
+            }
             Event::Socket(socket, SocketEvent::Reply(bytes)) => {
                 let mut client =
                     self.clients.iter_mut().filter(|client| client.socket() == Some((at.node, socket)));
                 client.try_for_each(|client| client.on_bytes(&bytes.0, &mut self.world))
             }
-            Event::Socket(socket, SocketEvent::Closed(_)) => self.disconnect(|(_, id)| id == socket),
-            Event::Cluster(cluster::Event::Stopped(stop)) => {
+            Event::Socket(socket, SocketEvent::Closed(_)) => self.disconnect(|(_, id)| id == socket, context),
+            Event::Cluster(cluster::Event::Stopped(stop)) if !self.stage.has_dismissed(at.node) => {
                 Err(BrokenInvariant::new("replicas agree, and keep their data", format!("{at}: {stop:?}")))
             }
             Event::Cluster(_) | Event::Internal => Ok(()),
         }
     }
 
-    fn on_crash(&mut self, at: At, _: &mut Context) -> Check {
-        self.disconnect(|(node, _)| node == at.node)
+    fn on_crash(&mut self, at: At, context: &mut Context) -> Check {
+        self.disconnect(|(node, _)| node == at.node, context)
     }
 
     fn recipient(&self, _: NodeId, address_id: NodeId) -> Option<NodeId> {
@@ -211,6 +257,9 @@ impl Workload<Server> for Clients {
     }
 
     fn after_step(&mut self, at: At, server: &Server) -> Check {
+        if at.clock.is_none() {
+            self.stage.on_clock_jumped();
+        }
         let bytes = server.buffered_bytes();
         ensure(bytes <= MAX_BUFFERED_BYTES, "a connection takes bounded memory", || {
             format!("{at} buffers {bytes} bytes")
@@ -219,28 +268,31 @@ impl Workload<Server> for Clients {
 
     fn on_heal(&mut self, _: Instant, healthy: &[NodeId], _: &mut Context) {
         (self.world.nodes, self.world.is_healed) = (healthy.to_vec(), true);
-        self.clients[0].role = Role::Auditor { round: 0 };
+        self.stage.set_nodes(healthy);
+        if let Some(first) = self.clients.first_mut() {
+            first.role = Role::Auditor { round: 0 };
+        }
     }
 
     fn check_liveness(
         &mut self,
-        _: Instant,
-        _: &[(NodeId, &Server)],
-        _: &mut Context,
+        now: Instant,
+        servers: &[(NodeId, &Server)],
+        context: &mut Context,
     ) -> Result<Option<String>, BrokenInvariant> {
-        let (rounds, busy) =
-            (self.world.rounds.len(), self.clients.iter().filter(|client| client.is_waiting()).count());
-        let Role::Auditor { round } = self.clients[0].role else { unreachable!("the cluster is healed") };
-        Ok((round < rounds || busy > 0)
-            .then(|| format!("{round} of {rounds} rounds were read, {busy} clients wait")))
+        let busy = self.clients.iter().find(|client| client.is_waiting() || !client.is_done(&self.world));
+        let scenes = self.stage.advance(now, servers, busy.is_none(), context)?;
+        Ok(busy.map(|client| format!("{:?} waits", client.role)).or(scenes))
     }
 
     fn liveness_timeout(&self) -> Duration {
-        Duration::from_secs(60 + 2 * self.world.rounds.len() as u64)
+        Duration::from_secs(240 + 2 * self.world.rounds.len() as u64)
     }
 
     fn coverage(&self) -> Coverage {
-        self.world.coverage.clone()
+        let mut coverage = self.world.coverage.clone();
+        self.stage.completed.iter().for_each(|at| coverage.hit(Path::NAMES.len() + at));
+        coverage
     }
 
     fn view(&self, _: NodeId, server: &Server) -> NodeView {

@@ -91,6 +91,11 @@ impl Client {
         self.connection.as_ref().is_some_and(|connection| !connection.expected.is_empty())
     }
 
+    /// Returns true if it begins no further pipeline.
+    pub(super) fn is_done(&self, world: &World) -> bool {
+        world.is_healed && !matches!(self.role, Role::Auditor { round } if round < world.rounds.len())
+    }
+
     /// The time until its next step.
     pub(super) fn pause(&self, rng: &mut SimRng) -> Duration {
         Duration::from_micros(
@@ -104,8 +109,7 @@ impl Client {
     }
 
     pub(super) fn step(&mut self, now: Instant, world: &mut World, context: &mut Context) -> Check {
-        let is_done =
-            world.is_healed && !matches!(self.role, Role::Auditor { round } if round < world.rounds.len());
+        let is_done = self.is_done(world);
         let Some(connection) = &mut self.connection else {
             if !is_done {
                 self.connect(now, world, context);

@@ -1,0 +1,161 @@
+//! Keys and leases end neither early nor late, also across elections, restarts and snapshots.
+
+use crate::stage::{Played, Scene};
+
+/// A duration that began between two times.
+#[derive(Clone, Copy)]
+pub(super) struct Lifetime {
+    pub(super) sent_at: u64,
+    pub(super) replied_at: u64,
+    pub(super) millis: u64,
+}
+
+impl Lifetime {
+    /// It began with a request that has just got its reply.
+    pub(super) fn since(scene: &Scene, sent_at: u64, millis: u64) -> Self {
+        Self { sent_at, replied_at: scene.now(), millis }
+    }
+
+    /// The time until its latest end.
+    pub(super) fn left(self, scene: &Scene) -> u64 {
+        (self.replied_at + self.millis).saturating_sub(scene.now())
+    }
+
+    pub(super) fn ensure_over(self, scene: &Scene) -> Played {
+        scene.ensure_elapsed(self.sent_at, self.millis, scene.now())
+    }
+
+    /// Repeats a read at any nodes until its reply changes from `before` to `after`.
+    pub(super) async fn await_end(self, scene: &Scene, read: &str, before: &str, after: &str) -> Played {
+        loop {
+            let is_due = scene.now() > self.replied_at + self.millis + scene.slack();
+            if scene.retry(read, format!("{before}|{after}")).await?.matches(after) {
+                self.ensure_over(scene)?;
+                return scene.retry(read, after).await.map(drop);
+            }
+            scene.ensure(!is_due || !scene.must_serve(), "nothing ends late", read)?;
+            scene.sleep(if is_due { 400 } else { (self.left(scene) * 7 / 8).max(scene.slack() / 3) }).await;
+        }
+    }
+}
+
+/// A key ends with its last deadline, and its neighbor, whose deadline was removed, stays.
+pub(super) async fn key(scene: Scene) -> Played {
+    let (client, millis) = (scene.connect(), scene.choose(&[60, 300, 1_000, 1_000, 2_000]));
+    let removal = scene.choose(&["PERSIST $n", "SET $n 1", "GETSET $n 1", "MSET $n 1", "PEXPIRE $n 900000"]);
+    client
+        .call(format!("MULTI; SET $n 1 PX {millis}; {removal}; EXEC"), "OK; QUEUED; QUEUED; [OK *]")
+        .await?;
+    let old = scene.choose(&[millis / 3, millis * 5]);
+    let mut ways = vec![
+        format!("SET $k 1 NX PX {millis}"),
+        format!("PSETEX $k {millis} 1"),
+        format!("RPUSH $k 1; PEXPIRE $k {millis}"),
+        format!("MULTI; SET $k 1 PX {old}; PEXPIRE $k {millis}; SET $other 1; EXEC"),
+        format!("MULTI; SET $k 1 PX {old}; DEL $k; SET $k 2 PX {millis}; INCR $k; EXEC"),
+        format!("MULTI; HSET $k a 1; PEXPIRE $k {millis}; HSET $k b 1; EXEC"),
+        format!("MULTI; SET $from 1 PX {millis}; RENAME $from $k; EXEC"),
+        format!("SET $k 1 PX {millis}; SET $k 2 XX KEEPTTL"),
+        format!("SET $k 1; GETEX $k PX {millis}"),
+        format!("EVAL \"return redis.call('set', KEYS[1], 1, 'px', {millis})\" 1 $k"),
+    ];
+    // The clocks of the nodes drift apart.
+    let drift = 1 + (scene.now() + millis) / 400;
+    if let Some(end) = scene.time_of_day().map(|now| now + millis + drift).filter(|_| drift < 40) {
+        ways.extend([format!("SET $k 1 PXAT {end}"), format!("SADD $k 1; PEXPIREAT $k {end}")]);
+    }
+    let (way, sent_at) = (scene.choose(&ways), scene.now());
+    client.call(&way, vec!["*"; way.split(';').count()].join(";")).await?;
+    let lifetime = Lifetime::since(&scene, sent_at, millis);
+    let is_watched = scene.one_in(3) && client.call("WATCH $k; EXISTS $k", "OK; 0|1").await?.matches("1");
+    let (read, before, after) = scene.choose(&[
+        ("EXISTS $k", "1", "0"),
+        ("EXISTS $k $n", "2", "1"),
+        ("PTTL $k", "#|0", "-2"),
+        ("KEYS $k*", "[$k]", "[]"),
+        ("EVAL \"return redis.call('exists', KEYS[1])\" 1 $k", "1", "0"),
+    ]);
+    lifetime.await_end(&scene, read, before, after).await?;
+    if is_watched {
+        client.call("MULTI; DEL $n; EXEC", "OK; QUEUED; nil").await?;
+    }
+    scene.outlast_faults().await;
+    scene.connect().call("GET $n; INCR $k; TTL $k", "1; 1; -1").await.map(drop)
+}
+
+/// Opens a session that outlasts the scene.
+pub(super) async fn open(scene: &Scene) -> Played<u64> {
+    Ok(scene.retry(format!("LOCK.OPEN {} 600000", scene.unique()), "#").await?.number())
+}
+
+/// The locks of a session pass on when its last renewal and their delay have run out.
+pub(super) async fn lease(scene: Scene) -> Played {
+    let (heir, ttl, delay) = (open(&scene).await?, 400 + scene.below(1_200), scene.choose(&[0, 0, 600]));
+    let holder = if scene.one_in(3) { scene.user("$u", "~$* +@all").await? } else { scene.connect() };
+    let (opening, mut sent_at) = (format!("LOCK.OPEN {} {ttl}", scene.unique()), scene.now());
+    let session = holder.call(&opening, "#|-NOSESSION").await?.number();
+    let options = if delay > 0 { format!("DELAY {delay}") } else { String::new() };
+    let mut tokens = Vec::new();
+    for name in ["$a", "$b"].into_iter().filter(|_| session > 0) {
+        let token = holder.call(format!("LOCK.ACQUIRE {session} {name} 0 {options}"), "#|-NOSESSION").await?;
+        tokens.extend(token.matches("#").then(|| (name, token.number())));
+    }
+    if tokens.len() < 2 {
+        return scene.ensure_elapsed(sent_at, ttl, scene.now());
+    }
+    let renewal = format!("LOCK.RENEW {session}");
+    for _ in 0..scene.below(4) {
+        scene.sleep(scene.below(ttl * 3 / 4)).await;
+        let renewed_at = scene.now();
+        let reply = holder.call(scene.choose(&[&renewal, &renewal, &opening]), "OK|#|-NOSESSION").await?;
+        if !reply.matches(&format!("OK|{session}")) {
+            return scene.ensure_elapsed(sent_at, ttl, scene.now());
+        }
+        sent_at = renewed_at;
+    }
+    let (lifetime, waiter) = (Lifetime::since(&scene, sent_at, ttl + delay), scene.connect());
+    let (name, token) = scene.choose(&tokens);
+    if scene.one_in(2) {
+        lifetime.await_end(&scene, &format!("LOCK.LIST {name}"), "[*]", "[]").await?;
+    } else if scene.one_in(2) {
+        // The end of a session also ends its wait.
+        waiter.call(format!("LOCK.ACQUIRE {heir} $c"), "#").await?;
+        holder.send(format!("LOCK.ACQUIRE {session} $c"));
+        holder.expect_within(ttl + scene.slack(), "-NOSESSION").await?;
+        scene.ensure_elapsed(sent_at, ttl, scene.now())?;
+    }
+    waiter.send(format!("LOCK.ACQUIRE {heir} {name}"));
+    waiter
+        .expect_within(lifetime.left(&scene) + scene.slack(), format!("{}..{}", token + 1, i64::MAX))
+        .await?;
+    lifetime.ensure_over(&scene)?;
+    scene.retry(format!("{renewal}; LOCK.RELEASE {session} {name} {token}"), "-NOSESSION; 0").await.map(drop)
+}
+
+/// A session waits for a name that is a key. The time of its request runs meanwhile.
+pub(super) async fn key_before_lock(scene: Scene) -> Played {
+    let (sessions, clients) =
+        ([open(&scene).await?, open(&scene).await?], [scene.connect(), scene.connect()]);
+    let (millis, sent_at) = (300 + scene.below(1_200), scene.now());
+    let fence = clients[0].call(format!("SET $k v NX PX {millis}; FENCE $k v"), "OK; #|nil").await?.number();
+    let (lifetime, wait) = (Lifetime::since(&scene, sent_at, millis), scene.choose(&[100, millis + 600]));
+    let acquire = async |at: usize| {
+        let (client, session) = (&clients[at], sessions[at]);
+        client.send(match scene.one_in(3) {
+            true => format!("LOCK.ACQUIREALL {session} {wait} $k"),
+            false => format!("LOCK.ACQUIRE {session} $k {wait}"),
+        });
+        let higher = format!("{}..{}", fence + 1, i64::MAX);
+        if client
+            .expect_within(wait + scene.slack(), format!("nil|{higher}|[{higher}]"))
+            .await?
+            .matches("nil")
+        {
+            return scene.ensure_elapsed(lifetime.replied_at, wait, scene.now()).map(|()| 0);
+        }
+        lifetime.ensure_over(&scene).map(|()| 1)
+    };
+    let (first, second) = futures_util::future::try_join(acquire(0), acquire(1)).await?;
+    let least = u64::from(scene.must_serve() && wait > millis + scene.slack());
+    scene.ensure((least..=1).contains(&(first + second)), "one waiter gets a free lock", first + second)
+}
