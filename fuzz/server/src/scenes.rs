@@ -4,6 +4,8 @@
 //! for its requests. `tests/seeds.rs` plays each scene by itself.
 
 mod expiry;
+mod members;
+mod waiters;
 
 use crate::stage::{Phase, SceneKind};
 
@@ -23,4 +25,9 @@ pub(crate) const SCENES: &[SceneKind] = scenes! {
     expiry::key, Any, 20;
     expiry::lease, Any, 20;
     expiry::key_before_lock, Any, 10;
+    members::change, Alone, 10;
+    waiters::order, Healthy, 15;
+    waiters::race, Any, 25;
+    waiters::timeout, Any, 10;
+    waiters::streams, Any, 8;
 };

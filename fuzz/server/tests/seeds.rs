@@ -1,8 +1,25 @@
 //! A few seeds of `quorate-sim --machine server`. `.ci/mutants` asks them about the rules that only a cluster
 //! with faults can break.
 
-use quorate_server_sim::SERVER;
-use quorate_sim::Simulation;
+use quorate_server_sim::{SERVER, run_scene, scenes};
+use quorate_sim::{Faults, Simulation};
+
+/// `SCENE=users SEEDS=50` plays the scenes with such a name more often, and with faults.
+#[test]
+fn each_scene_reaches_its_end() {
+    let filter = std::env::var("SCENE").unwrap_or_default();
+    let seeds = std::env::var("SEEDS").map_or(0, |seeds| seeds.parse().expect("SEEDS is a number"));
+    for name in scenes().filter(|name| name.contains(&filter)) {
+        let runs = (0..seeds).map(|seed| Simulation::random(seed, 3));
+        let mut ends = 0;
+        for run in [Simulation::new(1, 3, Faults::none())].into_iter().chain(runs) {
+            let outcome = run_scene(name, run);
+            outcome.violation.inspect(|violation| panic!("{violation}"));
+            ends += outcome.report.paths.iter().filter(|(path, count)| *path == name && *count > 0).count();
+        }
+        assert!(ends > 0, "{name}");
+    }
+}
 
 #[test]
 fn first_seeds_violate_nothing() {
