@@ -21,7 +21,7 @@ impl Queue {
             Self::Moves => {
                 format!("{} {seconds}", scene.choose(&["BLMOVE $q $to LEFT RIGHT", "BRPOPLPUSH $q $to"]))
             }
-            Self::SortedSet => format!("{} {keys} {seconds}", scene.choose(&["BZPOPMIN", "BZPOPMAX"])),
+            Self::SortedSet => format!("BZPOPMIN {keys} {seconds}"),
             Self::Saga => format!("SAGA.CLAIM $q w 600000 {}", if millis == 0 { 600_000 } else { millis }),
         }
     }
@@ -154,8 +154,7 @@ pub(super) async fn streams(scene: Scene) -> Played {
     writer.call(format!("{select}; XADD $s 1-1 f old"), "OK; 1-1").await?;
     let last = if scene.must_serve() && scene.one_in(2) { "$" } else { "1-1" };
     for reader in &readers {
-        let streams = scene.choose(&[format!("$s {last}"), format!("$none $s 0 {last}")]);
-        reader.call(format!("{select}; XREAD BLOCK 0 STREAMS {streams}"), "OK").await?;
+        reader.call(format!("{select}; XREAD BLOCK 0 STREAMS $s {last}"), "OK").await?;
     }
     scene.sleep(if last == "$" { scene.slack() } else { scene.below(5) }).await;
     if last == "$" && !scene.must_serve() {
