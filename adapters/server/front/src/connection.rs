@@ -13,6 +13,7 @@ mod dispatch;
 mod multi;
 mod ordering;
 mod output;
+mod pace;
 mod server;
 mod state;
 
@@ -31,6 +32,7 @@ use futures_util::stream::FuturesOrdered;
 use futures_util::{FutureExt, StreamExt};
 use ordering::InFlight;
 use output::{Origin, Output, SMALL_BYTES, Share};
+use pace::Pace;
 use quorate::Instant;
 use quorate_kv::service::Pipeline;
 use server::BackupStream;
@@ -43,8 +45,8 @@ use std::time::Duration;
 
 /// Size of one read.
 const READ_BYTES: usize = 16 * 1024;
-/// Turns in one poll. Then other connections go first.
-const MAX_TURNS: usize = 64;
+/// Rounds in one poll. Then other connections go first.
+const MAX_ROUNDS: usize = 64;
 /// Time in which a client has to send the rest of a request, or to take a reply.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time in which a client has to ask for the next block of a backup. Meanwhile, the node can make no other
@@ -83,6 +85,7 @@ pub struct Connection {
     changes: Subscription,
     input: Input,
     output: Output,
+    pace: Pace,
     /// The request that waits for the earlier ones.
     next: Option<Next>,
     step: Option<Step>,
@@ -144,6 +147,7 @@ impl Connection {
             changes: node.waits.subscribe(Topic::Connections),
             input: Input::default(),
             output: Output::default(),
+            pace: Pace::default(),
             next: None,
             step: None,
             replies: FuturesOrdered::new(),
@@ -175,6 +179,7 @@ impl Connection {
 
     /// Bytes were appended to the input.
     pub fn on_received(&mut self, now: Instant) {
+        self.charge_transfer(0);
         (self.input.is_starved, self.input.has_room, self.outage) = (false, false, None);
         (self.received_at, self.active_at, self.stalled_at[1]) = (now, now, None);
     }
@@ -197,6 +202,7 @@ impl Connection {
 
     /// The socket has taken the first `count` bytes of the output.
     pub fn on_sent(&mut self, count: usize) {
+        self.charge_transfer(count);
         self.output.on_sent(count);
         if self.output.bytes().is_empty() {
             self.stalled_at[1] = None;
@@ -213,14 +219,17 @@ impl Connection {
     pub fn poll(&mut self, time: Time, context: &mut Context<'_>) -> Poll<End> {
         self.server.node.timers.set(time);
         let _ = self.changes.poll_notified(context);
-        for _ in 0..MAX_TURNS {
+        self.start_stopwatch();
+        for _ in 0..MAX_ROUNDS {
             if let Some(end) = self.failure {
                 return self
                     .step
                     .as_mut()
                     .map_or(Poll::Ready(end), |step| step.future.poll_unpin(context).map(|_| end));
             }
-            match self.turn(context) {
+            let result = self.round(context);
+            self.charge_stopwatch();
+            match result {
                 Ok(true) => {}
                 Ok(false) if self.is_closing && self.is_idle() && self.output.is_empty() => {
                     return Poll::Ready(End::Closed);
@@ -234,7 +243,7 @@ impl Connection {
     }
 
     /// Returns true if there may be more to do.
-    fn turn(&mut self, context: &mut Context<'_>) -> Result<bool, End> {
+    fn round(&mut self, context: &mut Context<'_>) -> Result<bool, End> {
         let mut has_moved = false;
         while let Poll::Ready(Some((value, info))) = self.replies.poll_next_unpin(context) {
             self.reply(value, info);
@@ -247,8 +256,10 @@ impl Connection {
         self.take_messages(context)?;
         has_moved |= self.output.encode(&self.server.large_replies, &self.server.node.timers, context)?;
         self.output.reserve(&self.server.waiting_replies)?;
+        // Rule meter.connection: A connection begins a request only within the share of its user.
+        let has_turn = self.has_turn(context);
         if self.step.is_none() && self.output.has_room() {
-            has_moved |= self.advance();
+            has_moved |= self.advance(has_turn);
         }
         if !has_moved {
             self.make_room(context)?;
@@ -300,11 +311,12 @@ impl Connection {
     }
 
     /// Handles or starts the next request. Returns false if it has to wait.
-    fn advance(&mut self) -> bool {
+    fn advance(&mut self, has_turn: bool) -> bool {
         let next = match self.next.take() {
             Some(next @ Next::Call(Call::Close(_))) => Some(next),
             _ if self.is_closing => None,
-            next => next.or_else(|| self.decode()),
+            None if has_turn => self.decode(),
+            next => next,
         };
         match next {
             Some(Next::Request(request)) if self.is_idle() => self.prepare(request),
@@ -346,6 +358,7 @@ impl Connection {
         let error = match next {
             Ok(Some(next)) => {
                 self.stalled_at[0] = None;
+                self.pace.requests += 1;
                 return Some(next);
             }
             Ok(None) if self.input.requests.len() > GUEST_BYTES && self.state.caller().is_none() => {
@@ -432,6 +445,8 @@ impl Connection {
         if self.failure.is_none() {
             self.step.take_if(|step| step.wait.is_none() && !self.is_closing);
             self.interrupt(None);
+            // Nothing polls these any more, so they must not stay in a queue.
+            (self.pace, self.replies) = Default::default();
             (self.failure, self.input, self.output) = (Some(end), Input::default(), Output::default());
         }
     }

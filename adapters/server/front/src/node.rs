@@ -4,12 +4,14 @@
 //! which the driver empties in its next step.
 
 mod admission;
+mod cost;
 mod database;
 mod events;
 mod expiry;
 mod host;
 mod issuer;
 pub(crate) mod machine;
+mod meter;
 mod placement;
 pub(crate) mod pubsub;
 mod requests;
@@ -22,6 +24,7 @@ pub(crate) mod waits;
 pub(crate) use admission::REQUEST_TIMEOUT;
 pub(crate) use database::Database;
 pub use host::{Backup, DiskStatus, FrozenGroup, Host, Job, RequestKind, Worker};
+pub(crate) use meter::Meter;
 pub(crate) use placement::group_index;
 pub use placement::{GROUPS, Placement};
 pub(crate) use requests::TransactionOutcome;
@@ -35,6 +38,7 @@ use crate::sync::{Mutex, Time, Timers};
 use admission::Admissions;
 use events::View;
 use futures_channel::oneshot;
+use meter::Stopwatch;
 use pubsub::Channels;
 use quorate::{NodeId, Rng, cluster};
 use quorate_kv::lock_sessions::SubsessionCache;
@@ -139,7 +143,7 @@ impl Node {
     pub(crate) fn for_tenant(&self, name: &str) -> Self {
         Self {
             shared: Arc::clone(&self.shared),
-            tenant: Some(Tenant::new(name)),
+            tenant: Some(Tenant::new(name, &self.timers)),
             admissions: self.admissions.share(),
             script_queues: ScriptQueues::new(self.placement.count()),
         }
@@ -202,8 +206,14 @@ impl Node {
         work: impl FnOnce(&mut Worker) -> T + Send + 'static,
     ) -> Option<T> {
         let (sender, result) = oneshot::channel();
-        self.host.run(Job(Box::new(move |worker| _ = sender.send(work(worker)))));
+        let stopwatch = self.stopwatch(|tenant| &tenant.jobs);
+        self.host.run(Job(Box::new(move |worker| _ = sender.send(stopwatch.measure(|| work(worker))))));
         result.await.ok()
+    }
+
+    /// A stopwatch for one of the meters of the tenant.
+    fn stopwatch(&self, meter: fn(&Tenant) -> &Meter) -> Stopwatch {
+        Stopwatch(self.tenant.as_ref().map(|tenant| (meter(tenant).clone(), Arc::clone(&self.host))))
     }
 }
 

@@ -10,6 +10,7 @@ use quorate_driver::{Conditions, Event, Service};
 use quorate_front::{Backup, DiskStatus, Front, Host, Job, Machine, RequestKind, Time, Value, Worker};
 use quorate_kv::keyspace::{OperationReply, Query, Stats};
 use quorate_tokio::StopReason;
+use rustix::time::{ClockId, clock_gettime};
 use std::cell::RefCell;
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -64,6 +65,10 @@ impl Host for Program {
     fn run(&self, job: Job) {
         thread_local!(static WORKER: RefCell<Worker> = RefCell::new(Worker::new(stopwatch)));
         self.runtime.spawn_blocking(|| WORKER.with_borrow_mut(|worker| worker.run(job)));
+    }
+
+    fn processor_time(&self) -> Duration {
+        clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
     }
 
     fn encode_backup(&self, backup: Backup) -> BoxStream<'static, Result<Vec<u8>, BufferFull>> {

@@ -165,7 +165,7 @@ impl<const BYTES: u64> Keyspace<BYTES> {
             }
             let reply = self.query(now, query);
             copied += if query.shares_values() { 0 } else { memory_bytes(&reply) };
-            if copied > BATCH_REPLY_BYTES {
+            if copied > BATCH_REPLY_BYTES || reply == OperationReply::Error(OperationError::ReplyTooLarge) {
                 break;
             }
             replies.push(reply);

@@ -10,13 +10,7 @@ use super::call::{BlockingCall, Call};
 use crate::node::RequestKind;
 use quorate::GroupId;
 use quorate_kv::keyspace::limits::ITEM_BYTES;
-use quorate_kv::keyspace::{
-    CollectionCommand, Command, HashCommand, ListCommand, Operation, Query, SetCommand, SortedSetCommand,
-    StreamCommand, Transaction, WriteOperation,
-};
-
-/// Fields of a hash that are returned like single values.
-const FEW_FIELDS: usize = 16;
+use quorate_kv::keyspace::{Command, Operation, Query, Transaction, WriteOperation};
 
 /// Maximum number of concurrent requests of a connection.
 const IN_FLIGHT: usize = 128;
@@ -160,7 +154,7 @@ pub(super) fn lists_elements(call: &Call) -> bool {
         transaction.operations.iter().any(|operation| match operation {
             Operation::Write(WriteOperation::Collection { command, arguments, .. })
             | Operation::Query(Query::Collection { command, arguments, .. }) => {
-                returns_elements(*command, arguments.len())
+                command.returns_elements(arguments)
             }
             Operation::Write(_) | Operation::Query(_) => false,
         })
@@ -168,7 +162,7 @@ pub(super) fn lists_elements(call: &Call) -> bool {
     match call {
         Call::Query(_, Query::Collection { command, arguments, .. }, _)
         | Call::Command(_, Command::Write(WriteOperation::Collection { command, arguments, .. }), _) => {
-            returns_elements(*command, arguments.len())
+            command.returns_elements(arguments)
         }
         // The copy of a large value.
         Call::Query(_, Query::Item { .. }, _) => true,
@@ -187,23 +181,5 @@ pub(super) fn lists_elements(call: &Call) -> bool {
         | Call::Blocking(_)
         | Call::Push(_)
         | Call::Close(_) => false,
-    }
-}
-
-const fn returns_elements(command: CollectionCommand, arguments: usize) -> bool {
-    match command {
-        CollectionCommand::Hash(HashCommand::GetEach) => arguments > FEW_FIELDS,
-        // They return one element, unless the arguments have a number.
-        CollectionCommand::List(ListCommand::PopFront | ListCommand::PopBack)
-        | CollectionCommand::SortedSet(SortedSetCommand::PopMin) => arguments > 0,
-        CollectionCommand::Set(SetCommand::Pop) => arguments > 1,
-        CollectionCommand::Hash(
-            HashCommand::Fields | HashCommand::Values | HashCommand::Items | HashCommand::Scan,
-        )
-        | CollectionCommand::List(ListCommand::Range)
-        | CollectionCommand::Set(SetCommand::Members | SetCommand::Scan)
-        | CollectionCommand::SortedSet(SortedSetCommand::Range | SortedSetCommand::Scan)
-        | CollectionCommand::Stream(StreamCommand::Range | StreamCommand::ReverseRange) => true,
-        _ => false,
     }
 }

@@ -3,7 +3,7 @@
 use super::output::SMALL_BYTES;
 use crate::acl::{ClientList, Users};
 use crate::admin::members;
-use crate::node::{Backup, Node, REQUEST_TIMEOUT, SHARES, Unavailable, group_index};
+use crate::node::{Backup, Meter, Node, REQUEST_TIMEOUT, SHARES, Unavailable, group_index};
 use crate::operation::backup::freeze_groups;
 use crate::resp::Value;
 use crate::script::{ScriptLimits, Scripts};
@@ -36,12 +36,19 @@ pub(crate) struct Servers {
     pub(crate) whole: Arc<Server>,
     /// By name. A share outlasts its connections, so a tenant gains nothing by connecting again.
     tenants: Mutex<BTreeMap<String, Arc<Server>>>,
+    /// The work of all clients who are not logged in.
+    pub(super) guests: Meter,
     pub(crate) is_stopping: AtomicBool,
 }
 
 impl Servers {
     pub(crate) fn new(whole: Server) -> Self {
-        Self { whole: whole.into(), tenants: Mutex::default(), is_stopping: AtomicBool::new(false) }
+        Self {
+            guests: Meter::new(&whole.node.timers),
+            whole: whole.into(),
+            tenants: Mutex::default(),
+            is_stopping: AtomicBool::new(false),
+        }
     }
 
     pub(super) fn of(&self, tenant: Option<&str>) -> Arc<Server> {

@@ -1,6 +1,7 @@
 //! Admission control: limits the requests in flight on a node, and queues the others.
 
 use super::machine::{IN_FLIGHT, MAX_TRANSACTIONS, MIN_WINDOW_BYTES, REQUESTS};
+use super::tenant::Unpaid;
 use super::{SHARES, Unavailable, group_index};
 use crate::sync::{Permit, Semaphore, Timers};
 use quorate::transaction::{Request, Transactional};
@@ -76,6 +77,7 @@ pub(super) struct Admitted {
     /// Time limit of a request that had to queue. `None` if it did not: then the machine's own timeout
     /// applies.
     pub(super) deadline: Option<Instant>,
+    pub(super) unpaid: Option<Box<Unpaid>>,
 }
 
 impl Admissions {
@@ -119,7 +121,7 @@ impl Admissions {
                 )
             }
         };
-        Ok(Admitted { permit, max_permits, at: timers.now(), deadline })
+        Ok(Admitted { permit, max_permits, at: timers.now(), deadline, unpaid: None })
     }
 
     /// The lane of a request, and its size in bytes.

@@ -18,6 +18,11 @@ pub trait Host: Send + Sync + 'static {
     /// Runs a job soon, where it delays neither the machine nor a connection. Eleven run at most.
     fn run(&self, job: Job);
 
+    /// The processor time that the calling thread has used. Tenants are charged with its differences.
+    fn processor_time(&self) -> Duration {
+        Duration::ZERO
+    }
+
     /// Encodes a backup as blocks for a client, as fast as they are taken.
     fn encode_backup(&self, backup: Backup) -> BoxStream<'static, Result<Vec<u8>, BufferFull>> {
         let _ = backup;

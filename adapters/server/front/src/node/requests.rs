@@ -86,7 +86,10 @@ impl Node {
         if !self.view.lock().accepts(version) {
             self.prepare_for(version).await?;
         }
-        let admitted = self.admissions.admit(&request, &self.timers).await?;
+        let admitted = match &self.tenant {
+            None => self.admissions.admit(&request, &self.timers).await?,
+            Some(tenant) => self.admit_metered(tenant, &request).boxed().await?,
+        };
         let ((reply, outcome), timeout) =
             (oneshot::channel(), admitted.deadline.map(|time| self.timers.sleep_until(time)));
         self.enqueue(Work::Request(request, Some(Client { reply, admitted })));
@@ -291,7 +294,12 @@ impl Node {
         &self,
         read: impl FnOnce(&Machine) -> T + Send + 'static,
     ) -> Result<T, Unavailable> {
-        let (sender, seen) = oneshot::channel();
+        let _permit = match &self.tenant {
+            None => None,
+            Some(tenant) => Some(tenant.meter.turn_with(&tenant.inspections).boxed().await),
+        };
+        let ((sender, seen), stopwatch) = (oneshot::channel(), self.stopwatch(|tenant| &tenant.meter));
+        let read = |machine: &Machine| stopwatch.measure(|| read(machine));
         self.change_requests(|requests| {
             requests.inspections.push(Box::new(|machine| _ = sender.send(machine.map(read))))
         });
@@ -395,11 +403,14 @@ impl Node {
     }
 
     pub(super) fn on_outcome(&self, ticket: Ticket, outcome: Outcome<Service>) {
-        let Some(Client { reply, admitted }) = self.requests.lock().in_flight.remove(&ticket) else { return };
+        let Some(Client { reply, mut admitted }) = self.requests.lock().in_flight.remove(&ticket) else {
+            return;
+        };
         let time = self.timers.now().since(admitted.at);
         if !matches!(outcome, Outcome::Queried(_) | Outcome::Failed(_)) {
             self.host.on_commit(time);
         }
+        admitted.unpaid.take().into_iter().for_each(|unpaid| unpaid.charge(&outcome));
         admitted.release(time);
         // The task may have given up.
         let _ = reply.send(Ok(outcome));

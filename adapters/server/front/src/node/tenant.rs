@@ -1,16 +1,119 @@
 //! A user who is confined to a share of a node.
+//!
+//! A stopwatch measures the work of its connections. The work of the machine is [estimated](super::cost), and
+//! counts once for each node that does it. Both go to one [`Meter`], and requests wait while that is
+//! exhausted.
 
-/// A tenant gets one of so many parts of each kind of permit.
+use super::admission::Admitted;
+use super::cost::{self, Cost};
+use super::machine::Machine;
+use super::{Meter, Node, REQUEST_TIMEOUT, Unavailable};
+use crate::sync::{Permit, Semaphore, Timers};
+use quorate::transaction::{Outcome, Request};
+use quorate_kv::keyspace::{Blob, OperationReply, Query};
+use quorate_kv::service::Service;
+use std::sync::Arc;
+
+/// A tenant gets one of so many parts of a thread, and of each kind of permit.
 pub(crate) const SHARES: usize = 4;
+/// Maximum number of keys and arguments in one request. The machine does nothing else while it applies them.
+pub(super) const MAX_ITEMS: usize = 10_000;
+/// Maximum number of requests in flight whose cost shows only afterwards, and the size of a collection from
+/// which on such a request is the only one.
+const MAX_UNPAID: usize = 8;
+const LARGE_BYTES: usize = 64 << 10;
+/// Maximum number of looks at the machine in one step.
+const MAX_INSPECTIONS: usize = 2;
 
 /// The state that all connections of a tenant at one node have in common.
 #[derive(Debug)]
 pub(crate) struct Tenant {
     pub(crate) name: String,
+    /// Work on the thread of the node.
+    pub(crate) meter: Meter,
+    /// Work on other threads. A long script delays further scripts, and no renewal.
+    pub(crate) jobs: Meter,
+    pub(super) inspections: Semaphore,
+    unpaid: Semaphore,
 }
 
 impl Tenant {
-    pub(super) fn new(name: &str) -> Self {
-        Self { name: name.to_owned() }
+    pub(super) fn new(name: &str, timers: &Timers) -> Self {
+        Self {
+            name: name.to_owned(),
+            meter: Meter::new(timers),
+            jobs: Meter::new(timers),
+            inspections: Semaphore::new(MAX_INSPECTIONS),
+            unpaid: Semaphore::new(MAX_UNPAID),
+        }
+    }
+}
+
+/// The part of the cost of a request that is charged with its outcome.
+#[derive(Debug)]
+pub(super) struct Unpaid {
+    meter: Meter,
+    /// The number of nodes that execute the request.
+    nodes: u32,
+    _permit: Permit,
+}
+
+impl Unpaid {
+    pub(super) fn charge(self, outcome: &Outcome<Service>) {
+        self.meter.charge(cost::of_replies(outcome) * self.nodes);
+    }
+}
+
+impl Node {
+    /// Waits for the permits and for the turn of a tenant's request, and charges it.
+    pub(super) async fn admit_metered(
+        &self,
+        tenant: &Tenant,
+        request: &Request<Service>,
+    ) -> Result<Admitted, Unavailable> {
+        let (cost, is_query) = (Cost::of(request), matches!(request, Request::Query { .. }));
+        if cost.items > MAX_ITEMS && !is_query {
+            return Err(Unavailable::TooManyItems);
+        }
+        let nodes = if is_query { 1 } else { self.member_count() };
+        let (mut largest_bytes, mut unpaid) = (0, None);
+        if cost.is_scan || !cost.collections.is_empty() {
+            largest_bytes = self.largest_bytes(cost.collections.clone()).await?;
+            let is_large = cost.is_scan || largest_bytes.saturating_mul(cost.collections.len()) > LARGE_BYTES;
+            let permit = tenant.unpaid.acquire(if is_large { MAX_UNPAID } else { 1 });
+            let permit = self.timers.timeout(REQUEST_TIMEOUT, permit).await.ok_or(Unavailable::Busy)?;
+            unpaid = Some(Box::new(Unpaid { meter: tenant.meter.clone(), nodes, _permit: permit }));
+        }
+        let mut admitted = self.admissions.admit(request, &self.timers).await?;
+        // Rule meter.machine: A tenant's request reaches the machine only within its share.
+        tenant.meter.turn().await;
+        tenant.meter.charge(cost.time(largest_bytes) * nodes);
+        (admitted.at, admitted.unpaid) = (self.timers.now(), unpaid);
+        Ok(admitted)
+    }
+
+    fn member_count(&self) -> u32 {
+        let cluster = self.cluster();
+        cluster.nodes.iter().filter(|node| node.state != quorate::cluster::NodeState::Removed).count().max(1)
+            as u32
+    }
+
+    /// The size of the largest of these values, as this node has applied them.
+    async fn largest_bytes(&self, keys: Vec<Blob>) -> Result<usize, Unavailable> {
+        let placement = Arc::clone(&self.placement);
+        let size = move |machine: &Machine, key: Blob| {
+            let group = machine.groups().get(placement.group(&key))?;
+            match group
+                .application()
+                .application()
+                .keyspace
+                .query_committed(group.time(), &Query::Item { key })
+            {
+                OperationReply::Item(item) => Some(item?.value.len()),
+                _ => None,
+            }
+        };
+        self.inspect(move |machine| keys.into_iter().filter_map(|key| size(machine, key)).max().unwrap_or(0))
+            .await
     }
 }

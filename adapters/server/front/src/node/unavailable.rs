@@ -1,5 +1,6 @@
 //! Reasons why a request has no outcome.
 
+use super::tenant::MAX_ITEMS;
 use crate::resp::Value;
 use quorate::NodeId;
 use std::fmt;
@@ -15,6 +16,8 @@ pub enum Unavailable {
     Busy,
     /// The transaction was aborted: it did not get its locks in time. It had no effect.
     Aborted,
+    /// The request of a tenant has more keys and arguments than it may. It had no effect.
+    TooManyItems,
     /// Other clients changed the same keys in each attempt. The request had no effect.
     Conflict,
     /// This member runs a release that cannot read the command. The request had no effect.
@@ -43,6 +46,13 @@ impl fmt::Display for Unavailable {
                 "TRYAGAIN transaction timed out while it waited for locked keys or for a group without a quorum; nothing \
                  was changed, try again"
             },
+            Self::TooManyItems => {
+                return write!(
+                    f,
+                    "ERR a tenant's command, transaction or script has at most {MAX_ITEMS} keys and arguments; \
+                     nothing was changed; split it"
+                );
+            }
             Self::Conflict => "TRYAGAIN other clients changed the same keys all the time; nothing was changed, try again",
             Self::Unconfirmed => {
                 "CLUSTERDOWN no quorum confirmed the request in time; a write may still take effect"

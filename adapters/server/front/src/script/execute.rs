@@ -8,9 +8,7 @@ use crate::command::procedure::Aborted;
 use crate::command::refusal_error;
 use crate::command::script::ScriptCache;
 use crate::node::machine::Machine;
-use crate::node::{
-    Attempts, DISKS_FULL, Node, REQUEST_TIMEOUT, SHARES, TransactionOutcome, Unavailable, Worker,
-};
+use crate::node::{Attempts, DISKS_FULL, Node, REQUEST_TIMEOUT, TransactionOutcome, Unavailable, Worker};
 use crate::operation::keyspace::{await_decisions, commit, commit_all, read};
 use crate::resp::Value;
 use crate::sync::{Permit, Semaphore};
@@ -64,21 +62,21 @@ impl Scripts {
         Self { node, cache: Arc::default(), limits, interpreters: Semaphore::new(INTERPRETERS) }
     }
 
-    /// The scripts of the tenant who has this view of the node.
+    /// The scripts of the tenant who has this view of the node. They run one at a time.
     pub(crate) fn share(&self, node: Arc<Node>) -> Self {
         Self {
             node,
             cache: Arc::clone(&self.cache),
             limits: self.limits,
-            interpreters: self.interpreters.share(INTERPRETERS / SHARES),
+            interpreters: self.interpreters.share(1),
         }
     }
 
     /// Stores a script if its syntax is valid, and returns its digest.
     pub(crate) async fn load(&self, body: Blob) -> Result<Value, Value> {
         let (permit, checked) = (self.permit(self.node.timers.after(REQUEST_TIMEOUT)).await?, body.clone());
-        let checked = self.node.run_job(move |_| (interpreter::check_syntax(&checked), permit).0).await;
-        checked.unwrap_or_else(|| Err(Value::error(INTERPRETER_FAILED)))?;
+        let checked = self.node.run_job(move |_| (interpreter::check_syntax(&checked), permit)).await;
+        checked.ok_or_else(|| Value::error(INTERPRETER_FAILED))?.0?;
         Ok(Value::text(&self.cache.load(&body)))
     }
 
@@ -125,7 +123,13 @@ impl Scripts {
     }
 
     async fn permit(&self, ends_at: Instant) -> Result<Permit, Unavailable> {
-        self.node.timers.timeout_at(ends_at, self.interpreters.acquire(1)).await.ok_or(Unavailable::Busy)
+        let permit = async {
+            match &self.node.tenant {
+                None => self.interpreters.acquire(1).await,
+                Some(tenant) => tenant.jobs.turn_with(&self.interpreters).await,
+            }
+        };
+        self.node.timers.timeout_at(ends_at, permit).await.ok_or(Unavailable::Busy)
     }
 
     /// Copies the keys, runs the script, and commits its writes if no key has changed.
@@ -155,15 +159,15 @@ impl Scripts {
             return Ok(Attempt::Ended(Value::NullArray));
         }
         let (script, mut environment) = (Arc::clone(script), Environment::new(node, caller, self.limits));
-        // The permit ends with the script: a commit can take long, if its group has no quorum.
         let run = move |worker: &mut Worker| {
             environment.time = RunTime::start(worker.stopwatch);
             let value = interpreter::run(worker, &environment, &script, &mut keys);
-            drop(permit);
-            (value, !keys.patterns.is_empty(), keys.transaction.into_transaction())
+            (value, !keys.patterns.is_empty(), keys.transaction.into_transaction(), permit)
         };
-        let (value, lists, transaction) =
+        let (value, lists, transaction, permit) =
             node.run_job(run).await.ok_or(Aborted(Value::error(INTERPRETER_FAILED)))?;
+        // A commit can take long, if its group has no quorum.
+        drop(permit);
         let value = value?;
         if lists && !std::mem::replace(&mut needs.lists, true) || !are_held(node, held).await? {
             return Ok(Attempt::Stale);

@@ -82,6 +82,30 @@ impl CollectionCommand {
         }
     }
 
+    /// Returns true if the reply can have many elements.
+    #[must_use]
+    pub const fn returns_elements(self, arguments: &[Blob]) -> bool {
+        /// Fields of a hash that are returned like single values.
+        const FEW_FIELDS: usize = 16;
+        match self {
+            Self::Hash(HashCommand::GetEach) => arguments.len() > FEW_FIELDS,
+            // They return one element, unless the arguments have a number.
+            Self::List(ListCommand::PopFront | ListCommand::PopBack)
+            | Self::SortedSet(SortedSetCommand::PopMin) => !arguments.is_empty(),
+            Self::Set(SetCommand::Pop) => arguments.len() > 1,
+            Self::Hash(
+                HashCommand::Fields | HashCommand::Values | HashCommand::Items | HashCommand::Scan,
+            )
+            | Self::List(ListCommand::Range)
+            | Self::Set(SetCommand::Members | SetCommand::Scan)
+            | Self::SortedSet(SortedSetCommand::Range | SortedSetCommand::Scan)
+            | Self::Stream(StreamCommand::Range | StreamCommand::ReverseRange | StreamCommand::ReadAfter) => {
+                true
+            }
+            _ => false,
+        }
+    }
+
     /// Returns true if clients may wait for the elements that the command adds.
     pub(super) const fn ends_waits(self) -> bool {
         match self {

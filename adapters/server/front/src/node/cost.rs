@@ -1,0 +1,150 @@
+//! Estimates the processor time that a request takes in the machine of one node.
+//!
+//! The machine works on the requests of all users in batches, so no stopwatch can tell whose time it is.
+
+use quorate::Command as _;
+use quorate::transaction::{Outcome, Request};
+use quorate_kv::keyspace::limits::{REPLY_BYTES, SEARCHED_BYTES};
+use quorate_kv::keyspace::{
+    self, Blob, CollectionCommand, Operation, OperationError, OperationReply, Query, Reply, SortedSetCommand,
+    Transaction, WriteOperation,
+};
+use quorate_kv::service::{self, Command, QueryReply, Service};
+use std::time::Duration;
+
+/// Nanoseconds for a request about keys, for one about locks or sagas, and for each group of a transaction.
+const REQUEST: usize = 1_000;
+const TABLE_REQUEST: usize = 10_000;
+const PARTICIPANT: usize = 10_000;
+/// Nanoseconds for each key that is read, and for each key or argument that is written.
+const READ: usize = 300;
+const WRITE: usize = 2_000;
+/// Nanoseconds for each byte of a command. The network and the disk are scarcer than the processor here.
+const LOGGED_BYTE: usize = 16;
+/// Nanoseconds for each byte of the name of a channel, which all patterns are compared with.
+const CHANNEL_BYTE: usize = 50;
+/// Nanoseconds for each byte of a collection that is searched, and for each element of a reply.
+const SEARCHED_BYTE: usize = 2;
+const LISTED: usize = 100;
+
+/// The cost of a request, as far as the request itself shows it.
+#[derive(Debug, Default)]
+pub(super) struct Cost {
+    nanos: usize,
+    /// The number of its keys and arguments.
+    pub(super) items: usize,
+    /// The keys on whose sizes the rest depends.
+    pub(super) collections: Vec<Blob>,
+    searches: usize,
+    /// It lists keys of the keyspace.
+    pub(super) is_scan: bool,
+}
+
+impl Cost {
+    pub(super) fn of(request: &Request<Service>) -> Self {
+        let mut cost = Self { nanos: REQUEST, ..Self::default() };
+        match request {
+            Request::Command { command, .. } => {
+                cost.nanos += command.size_bytes() * LOGGED_BYTE;
+                match command {
+                    Command::Keyspace(command) | Command::Pipelined(_, command) => match command {
+                        keyspace::Command::Write(write) => cost.add_write(write),
+                        keyspace::Command::Transaction(transaction) => cost.add_transaction(transaction),
+                    },
+                    _ => cost.nanos += TABLE_REQUEST,
+                }
+            }
+            Request::Transact { write_sets } => {
+                for (_, part) in write_sets {
+                    cost.nanos += PARTICIPANT + part.size_bytes() * LOGGED_BYTE;
+                    cost.add_transaction(&part.transaction);
+                }
+                // Each key is locked, prepared and released.
+                cost.nanos += cost.items * 2 * WRITE;
+            }
+            Request::Query { query: service::Query::Keyspace(query), .. } => cost.add_query(query),
+            Request::Query { query: service::Query::Batch(queries), .. } => {
+                queries.iter().for_each(|query| cost.add_query(query))
+            }
+            Request::Query { .. } | Request::DecideHeuristically { .. } => cost.nanos += TABLE_REQUEST,
+        }
+        cost
+    }
+
+    /// The time of the request if the largest of its collections has this size. A transaction can give that
+    /// one any of the names.
+    pub(super) fn time(&self, largest_bytes: usize) -> Duration {
+        let searched_bytes = self.searches.saturating_mul(largest_bytes).min(SEARCHED_BYTES);
+        Duration::from_nanos((self.nanos + searched_bytes * SEARCHED_BYTE) as u64)
+    }
+
+    fn add_transaction(&mut self, transaction: &Transaction) {
+        self.nanos += transaction.watched.len() * READ;
+        for operation in &transaction.operations {
+            match operation {
+                Operation::Write(write) => self.add_write(write),
+                Operation::Query(query) => self.add_query(query),
+            }
+        }
+    }
+
+    fn add_write(&mut self, write: &WriteOperation) {
+        write.keys(&mut |_| self.add_items(1, WRITE));
+        match write {
+            WriteOperation::Collection { key, command, arguments } => {
+                self.add_collection(key, *command, arguments)
+            }
+            WriteOperation::Copy { from, .. } => self.collections.push(from.clone()),
+            WriteOperation::Publish(message) => {
+                self.add_items(1, WRITE + message.channel.len() * CHANNEL_BYTE)
+            }
+            _ => {}
+        }
+    }
+
+    fn add_query(&mut self, query: &Query) {
+        query.keys(&mut |_| self.add_items(1, READ));
+        match query {
+            Query::Collection { key, command, arguments } => self.add_collection(key, *command, arguments),
+            Query::Scan { .. } => self.is_scan = true,
+            _ => {}
+        }
+    }
+
+    fn add_collection(&mut self, key: &Blob, command: CollectionCommand, arguments: &[Blob]) {
+        self.add_items(arguments.len(), WRITE);
+        let removes_many = command == CollectionCommand::SortedSet(SortedSetCommand::RemoveRange);
+        self.searches += usize::from(command.searches(arguments));
+        if command.searches(arguments) || command.returns_elements(arguments) || removes_many {
+            self.collections.push(key.clone());
+        }
+    }
+
+    const fn add_items(&mut self, count: usize, nanos: usize) {
+        self.items += count;
+        self.nanos += count * nanos;
+    }
+}
+
+/// The time in which the machine has made the replies of an outcome.
+pub(super) fn of_replies(outcome: &Outcome<Service>) -> Duration {
+    /// The most elements that fit into a reply.
+    const FULL: usize = REPLY_BYTES / 4;
+    let count = |reply: &OperationReply| match reply {
+        OperationReply::Values(values) => values.len(),
+        OperationReply::Keys { keys, .. } => keys.len(),
+        OperationReply::Error(OperationError::ReplyTooLarge) => FULL,
+        _ => 0,
+    };
+    let elements = match outcome {
+        Outcome::Applied { reply: service::Reply::Keyspace(Reply::Operation(reply)), .. }
+        | Outcome::Queried(QueryReply::Keyspace(reply)) => count(reply),
+        Outcome::Applied { reply: service::Reply::Keyspace(Reply::Transaction(replies)), .. }
+        | Outcome::Queried(QueryReply::Batch(replies, _)) => {
+            replies.iter().map(count).sum::<usize>().min(2 * FULL)
+        }
+        Outcome::Committed { results } => results.iter().flatten().map(count).sum(),
+        _ => 0,
+    };
+    Duration::from_nanos((elements * LISTED) as u64)
+}
