@@ -87,7 +87,7 @@ class Node:
 class Cluster:
     """The nodes of a cluster. Their processes end with the `with` block."""
 
-    def __init__(self, binary, directory, size=3, options=()):
+    def __init__(self, binary, directory, size=3, options=(), groups=GROUPS):
         directory.mkdir(exist_ok=True)
         ports = free_ports(2 * size)
         self.binary, self.peer_ports, self.commands = binary, ports[size:], []
@@ -95,7 +95,7 @@ class Cluster:
         self.nodes = [Node(at, binary, cluster, port, directory) for at, port in enumerate(ports[:size], 1)]
         for node, peer_port in zip(self.nodes, self.peer_ports):
             node.peer_port = peer_port
-            node.command += ["--groups", str(GROUPS), *options]
+            node.command += ["--groups", str(groups), *options]
 
     def __enter__(self):
         for node in self.nodes:

@@ -46,6 +46,7 @@ from operation.monitoring import monitoring, page
 from operation.recover import recover
 from operation.security import security
 from operation.service import service
+from operation.tenants import tenants
 from uses.client_libraries import client_libraries
 from uses.elections import elections
 from uses.fencing import fencing
@@ -816,6 +817,7 @@ def main():
         "locks": functools.partial(clients, only_locks=True),
         "distance": distance,
         "costs": costs,
+        "tenants": tenants,
         "page": page,
         "dask": functools.partial(jobs, options=["--dask"]),
         "late-writes": functools.partial(fencing, holders=1000),
@@ -825,7 +827,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("binary", type=pathlib.Path, help="the quorate binary")
     only = "one part; `locks` is the part of `clients` for other redis-py versions, `dask` is `jobs` on Dask,"
-    only += " `late-writes` is a long `fencing`, `stores` and `distance` take minutes, `page` needs chromium, `costs` strace, and `client-libraries` and `redis-py` what `.ci/deep` installs"
+    only += " `late-writes` is a long `fencing`, `stores`, `distance` and `tenants` take minutes, `page` needs chromium, `costs` strace, and `client-libraries` and `redis-py` what `.ci/deep` installs"
     parser.add_argument("--only", choices=[*parts, "service"], help=only)
     parser.add_argument("--repeat", type=int, default=1, help="number of times that each part runs")
     parser.add_argument("--package", type=pathlib.Path, help="the Debian package, for `service`")
@@ -836,7 +838,7 @@ def main():
         parser.error("`service` needs --package and --system")
     if arguments.package:
         parts["service"] = functools.partial(service, package=arguments.package, system=arguments.system)
-    long = ("locks", "stores", "distance", "costs", "page", "dask", "late-writes", "client-libraries", "redis-py")
+    long = ("locks", "stores", "distance", "costs", "tenants", "page", "dask", "late-writes", "client-libraries", "redis-py")
     names = [arguments.only] if arguments.only else [name for name in parts if name not in long]
 
     def too_long(*_):

@@ -1,0 +1,180 @@
+"""An honest tenant beside a hostile one with 100 connections, on real nodes. Needs a release build and an idle machine.
+
+`ATTACKS=scans,pings` selects attacks, and `ATTACK_GROUPS=4` sets the number of groups.
+"""
+
+import contextlib
+import itertools
+import multiprocessing
+import os
+import selectors
+import shutil
+import socket
+import threading
+import time
+
+from claims import equal
+from cluster import Cluster
+
+CONNECTIONS, SECONDS = 100, 4
+MAX_RENEWAL_SECONDS, MIN_RATE = 0.2, 1 / 3
+RULES = "on >secret ~*{0}* &* +@all -@admin"
+PATTERN = "*[" + "a" * 240 + "]"
+LOGIN = "AUTH evil secret"
+
+
+def encode(*requests):
+    parts = ([word.encode() for word in request.split()] for request in requests)
+    return b"".join(b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words) for words in parts)
+
+
+def each(template, count, start=0):
+    return [template.replace("#", str(number)) for number in range(start, start + count)]
+
+
+def words(template, count, start=0):
+    return " ".join(each(template, count, start))
+
+
+def fill(command, template, thousands):
+    return [f"{command} {words(template, 1000, 1000 * number)}" for number in range(thousands)]
+
+
+def multi(requests):
+    return ["MULTI", *requests, "EXEC"]
+
+
+def repeats(*requests, first=(LOGIN,)):
+    """A connection that sends some requests once, and then others without an end."""
+    return encode(*first), encode(*requests)
+
+
+def listens(patterns):
+    return repeats(first=[LOGIN, *(f"PSUBSCRIBE {pattern}" for pattern in patterns)])
+
+
+LONG_LIST = fill("RPUSH evil", "x", 900)
+# By name: the requests that prepare an attack, and the kinds of its connections. The server may refuse any of them.
+ATTACKS = {
+    "pings": lambda: ([], [repeats("PING"), repeats("COMMAND"), repeats("INFO"), repeats("CLUSTER SLOTS")]),
+    "guests": lambda: ([], [repeats("PING", "HELLO 3", first=[])]),
+    "logins": lambda: ([], [repeats(LOGIN, "RESET")]),
+    "guesses": lambda: ([], [repeats(*each(f"AUTH {user} #", 100), first=[]) for user in ("good", "absent")]),
+    "reads": lambda: ([f"SET evil {'v' * 500_000}"], [repeats("GET evil"), repeats(f"MGET {words('evil#', 4000)}"), repeats("GET evil0")]),
+    "writes": lambda: ([], [repeats(*each("SET evil# v", 1000))]),
+    "values": lambda: ([], [repeats(*each(f"SET evil# {'v' * 500_000}", 4))]),
+    "transactions": lambda: ([], [repeats(*multi(each("INCR evil#", 4000))), repeats(f"MSET {words('evil# v', 4000)}")]),
+    "watches": lambda: ([], [repeats(f"WATCH {words('evil#', 4000)}", "UNWATCH"), repeats(f"BLPOP {words('evil#', 4000)} 0.01")]),
+    "members": lambda: ([], [repeats(f"ZADD evil {words('1 #', count)}", f"ZREM evil {words('#', count)}") for count in (2000, 4000, 16_000)]),
+    "removals": lambda: (fill("ZADD evil", "0 #", 150), [repeats("ZREMRANGEBYRANK evil 0 1000"), repeats("ZPOPMIN evil 50000")]),
+    "scans": lambda: (fill("MSET", "evil# v", 50), [repeats(f"KEYS {PATTERN}"), repeats(f"SCAN 0 MATCH {PATTERN} COUNT 1000000")]),
+    "searches": lambda: (LONG_LIST, [repeats("LPOS evil y"), repeats(*multi(["LREM evil 0 y"] * 100))]),
+    "listings": lambda: (LONG_LIST, [repeats("LRANGE evil 0 -1"), repeats(*multi(["LRANGE evil 0 200000"])), repeats("DUMP evil")]),
+    "patterns": lambda: ([], [listens(each(PATTERN + "#", 64)), repeats(*multi([f"PUBLISH {'c' * 200} m"] * 4000))]),
+    "messages": lambda: ([], [*[listens("c" * length + "*" for length in range(32))] * 9, repeats(*multi([f"PUBLISH {'c' * 32} m"] * 4000))]),
+    "channels": lambda: ([], [repeats(f"SUBSCRIBE {words('#', 4000)}", "UNSUBSCRIBE"), repeats(f"PUBSUB CHANNELS {PATTERN}")]),
+    "scripts": lambda: ([], [repeats("EVAL repeat(type)(1)until(false) 0"), repeats("EVAL return(redis.call('INCR',KEYS[1])) 1 evil")]),
+    "sessions": lambda: ([], [repeats(*each("LOCK.OPEN # 1000", 5000)), repeats("LOCK.LIST")]),
+    "sagas": lambda: ([], [repeats(*each("SAGA.START evil# STEP evil x", 5000)), repeats("SAGA.LIST", "SAGA.CLAIM evil me 100")]),
+}
+
+
+class Client:
+    """Returns the first line of each reply."""
+
+    def __init__(self, node, user):
+        self.socket = node.raw()
+        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.replies = self.socket.makefile("rb")
+        equal(self(f"AUTH {user} secret"), "+OK")
+
+    def __call__(self, request):
+        self.socket.sendall(encode(request))
+        return self.replies.readline().decode().strip()
+
+
+def flood(nodes, kinds):
+    """Sends as fast as the nodes read, drops the replies, and replaces the connections that end."""
+    selector, dropped = selectors.DefaultSelector(), bytearray(1 << 20)
+
+    def connect(node, kind):
+        connection = node.raw()
+        connection.setblocking(False)
+        selector.register(connection, selectors.EVENT_READ | selectors.EVENT_WRITE, [node, kind, kind[0]])
+
+    kinds = [(first, memoryview(loop * (1 + 65_536 // (1 + len(loop))))) for first, loop in kinds]
+    for kind, node in itertools.islice(itertools.cycle(itertools.product(kinds, nodes)), CONNECTIONS):
+        connect(node, kind)
+    end = time.monotonic() + 10 * SECONDS
+    while time.monotonic() < end:
+        for (connection, _, _, state), events in selector.select(1):
+            node, kind, unsent = state
+            try:
+                if events & selectors.EVENT_READ and not connection.recv_into(dropped):
+                    raise ConnectionResetError
+                if events & selectors.EVENT_WRITE:
+                    state[2] = unsent[connection.send(unsent) :] or kind[1]
+                    if not state[2]:
+                        selector.modify(connection, selectors.EVENT_READ, state)
+            except ConnectionError:
+                selector.unregister(connection).fileobj.close()
+                connect(node, kind)
+
+
+def measure(writer, holder, session, seconds):
+    """Returns the writes of a second, and the seconds of the slowest renewal."""
+    end, renewals, writes = time.monotonic() + seconds, [], 0
+
+    def renew():
+        while (began := time.monotonic()) < end:
+            renewals.append(float("inf"))
+            with contextlib.suppress(OSError):
+                if holder(f"LOCK.RENEW {session}") == "+OK":
+                    renewals[-1] = time.monotonic() - began
+            time.sleep(0.01)
+
+    renewing = threading.Thread(target=renew)
+    renewing.start()
+    while time.monotonic() < end:
+        equal(writer(f"SET good{writes % 100} v"), "+OK")
+        writes += 1
+    renewing.join()
+    return writes / seconds, max(renewals)
+
+
+def withstand(cluster, preparation, kinds):
+    leader = cluster.leader()
+    admin = leader.client(single_connection_client=True, protocol=2)
+    for user in ("good", "evil", "absent"):
+        admin.execute_command("ACL", "SETUSER", user, *RULES.format(user).split())
+    admin.execute_command("ACL", "SETUSER", "default", ">secret")
+    evil, writer, holder = Client(leader, "evil"), Client(leader, "good"), Client(cluster.others(leader)[0], "good")
+    for request in preparation:
+        evil(request)
+    session = int(holder("LOCK.OPEN 1 60000")[1:])
+    alone, _ = measure(writer, holder, session, SECONDS / 2)
+
+    def terms():
+        status = admin.execute_command("QUORATE.STATUS")
+        return [group[group.index(b"term") + 1] for group in status[status.index(b"groups") + 1]]
+
+    before, attacker = terms(), multiprocessing.get_context("fork").Process(target=flood, args=(cluster.nodes, kinds))
+    attacker.start()
+    try:
+        beside, renewal = measure(writer, holder, session, SECONDS)
+        assert attacker.is_alive(), "the attack has ended early"
+    finally:
+        attacker.kill()
+        attacker.join()
+    elections = sum(terms()) - sum(before)
+    figures = f"renewal {renewal * 1000:.0f} ms, {beside / alone:.0%} of {alone:.0f} writes/s, {elections} elections"
+    assert renewal <= MAX_RENEWAL_SECONDS and beside >= MIN_RATE * alone and elections == 0, figures
+    return figures
+
+
+def tenants(claims, binary, directory):
+    for name in os.environ.get("ATTACKS", ",".join(ATTACKS)).split(","):
+        cluster = Cluster(binary, directory / name, groups=int(os.environ.get("ATTACK_GROUPS", 1)))
+        with cluster, claims.claim(f"a tenant is served beside hostile {name}") as note:
+            note(withstand(cluster, *ATTACKS[name]()))
+        shutil.rmtree(directory / name)
