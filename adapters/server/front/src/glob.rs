@@ -7,7 +7,40 @@ pub(crate) const MAX_PATTERN_BYTES: usize = 256;
 
 /// Compares a text with a pattern as Redis does: `*` stands for any bytes, `?` for one, `[a-c]` and `[^a-c]`
 /// for one of a set, and `\` takes the special meaning from the next one.
-pub(crate) fn is_match(mut pattern: &[u8], mut text: &[u8]) -> bool {
+pub(crate) fn is_match(pattern: &[u8], text: &[u8]) -> bool {
+    compare(pattern, text, |rest, text| Automaton::new(rest).accepts(text))
+}
+
+/// A pattern that is compared with many texts.
+#[derive(Debug)]
+pub(crate) struct Pattern {
+    pub(crate) bytes: Box<[u8]>,
+    /// For the pattern from its first star on, unless it ends there.
+    rest: Option<Automaton>,
+}
+
+impl Pattern {
+    pub(crate) fn new(bytes: &[u8]) -> Self {
+        let mut rest = bytes;
+        while let Some((_, others)) = split(rest).filter(|(element, _)| *element != Element::Star) {
+            rest = others;
+        }
+        Self { bytes: bytes.into(), rest: (rest.len() > 1).then(|| Automaton::new(rest)) }
+    }
+
+    /// As [`is_match`].
+    pub(crate) fn is_match(&self, text: &[u8]) -> bool {
+        compare(&self.bytes, text, |_, text| self.rest.as_ref().is_some_and(|rest| rest.accepts(text)))
+    }
+
+    /// Returns true if a comparison goes through the whole text, and not only through its beginning.
+    pub(crate) const fn searches(&self) -> bool {
+        self.rest.is_some()
+    }
+}
+
+/// `compare_rest` gets the pattern from its first star on, and the text that is left.
+fn compare(mut pattern: &[u8], mut text: &[u8], compare_rest: impl Fn(&[u8], &[u8]) -> bool) -> bool {
     if text.is_empty() {
         // Not even `**` matches it in Redis.
         return matches!(pattern, [] | [b'*']);
@@ -24,7 +57,7 @@ pub(crate) fn is_match(mut pattern: &[u8], mut text: &[u8]) -> bool {
     match pattern {
         [] => text.is_empty(),
         [b'*'] => true,
-        _ => follow_all(pattern, text),
+        _ => compare_rest(pattern, text),
     }
 }
 
@@ -91,39 +124,68 @@ fn split(pattern: &[u8]) -> Option<(Element<'_>, &[u8])> {
 /// all ways to match at once, with a bit for each number of elements that match the text so far (Baeza-Yates
 /// and Gonnet, *A new approach to text searching*, 1992). So no pattern takes more than a few steps for a
 /// byte.
-fn follow_all(mut pattern: &[u8], text: &[u8]) -> bool {
-    let words = pattern.len() / 64 + 1;
-    // The elements that accept a byte, and those before which there is a star.
-    let (mut accepting, mut after_star, mut count) = (vec![[0_u64; 256]; words], vec![0_u64; words], 0);
-    while let Some((element, rest)) = split(pattern) {
-        let (word, bit) = (count / 64, 1 << (count % 64));
-        match element {
-            Element::Star => after_star[word] |= bit,
-            Element::Literal(literal) => accepting[word][usize::from(literal)] |= bit,
-            Element::Any | Element::Set { .. } => (0..=u8::MAX)
-                .filter(|byte| element.accepts(*byte))
-                .for_each(|byte| accepting[word][usize::from(byte)] |= bit),
+#[derive(Debug)]
+struct Automaton {
+    /// The elements that accept each byte, and those before which there is a star.
+    accepting: Box<[Bits; 256]>,
+    after_star: Bits,
+    /// The number of elements. A pattern with more than there are bits matches nothing.
+    count: usize,
+}
+
+type Bits = [u64; MAX_PATTERN_BYTES / 64];
+
+impl Automaton {
+    fn new(mut pattern: &[u8]) -> Self {
+        let (mut accepting, mut after_star, mut count) =
+            (Box::new([Bits::default(); 256]), Bits::default(), 0);
+        while let Some((element, rest)) = split(pattern).filter(|_| count < MAX_PATTERN_BYTES) {
+            let (word, bit) = (count / 64, 1 << (count % 64));
+            match element {
+                Element::Star => after_star[word] |= bit,
+                Element::Literal(literal) => accepting[usize::from(literal)][word] |= bit,
+                Element::Any | Element::Set { .. } => (0..=u8::MAX)
+                    .filter(|byte| element.accepts(*byte))
+                    .for_each(|byte| accepting[usize::from(byte)][word] |= bit),
+            }
+            count += usize::from(element != Element::Star);
+            pattern = rest;
         }
-        count += usize::from(element != Element::Star);
-        pattern = rest;
+        Self { accepting, after_star, count }
     }
-    let mut matching = vec![0_u64; words];
-    matching[0] = 1;
-    for byte in text {
-        let mut carry = 0;
-        for word in 0..words {
-            let accepted = matching[word] & accepting[word][usize::from(*byte)];
-            matching[word] = matching[word] & after_star[word] | accepted << 1 | carry;
-            carry = accepted >> 63;
+
+    fn accepts(&self, text: &[u8]) -> bool {
+        let mut matching = Bits::default();
+        matching[0] = 1;
+        for byte in text {
+            let mut carry = 0;
+            for (word, matching) in matching.iter_mut().enumerate() {
+                let accepted = *matching & self.accepting[usize::from(*byte)][word];
+                *matching = *matching & self.after_star[word] | accepted << 1 | carry;
+                carry = accepted >> 63;
+            }
         }
+        matching.get(self.count / 64).is_some_and(|word| word >> (self.count % 64) & 1 == 1)
     }
-    matching[count / 64] >> (count % 64) & 1 == 1
 }
 
 #[cfg(test)]
 mod tests {
-    use super::is_match;
+    use super::Pattern;
     use std::time::{Duration, Instant};
+
+    fn is_match(pattern: &[u8], text: &[u8]) -> bool {
+        let is_match = super::is_match(pattern, text);
+        assert_eq!(Pattern::new(pattern).is_match(text), is_match);
+        is_match
+    }
+
+    #[test]
+    fn longest_pattern_matches() {
+        let [longest, longer] = [255, 300].map(|length| format!("*{}", "?".repeat(length)).into_bytes());
+        assert!(is_match(&longest, &[0; 255]) && !is_match(&longest, &[0; 254]));
+        assert!(!is_match(&longer, &[0; 299]));
+    }
 
     #[test]
     fn no_pattern_takes_much_longer_than_a_short_one() {

@@ -3,7 +3,7 @@
 use super::keyspace::{await_decisions, commit};
 use crate::acl::Caller;
 use crate::command::{Scan, ScanKind, refusal_error};
-use crate::glob::{MAX_PATTERN_BYTES, is_match};
+use crate::glob::{MAX_PATTERN_BYTES, Pattern};
 use crate::node::{Database, Node, Unavailable};
 use crate::resp::Value;
 use quorate::GroupId;
@@ -41,7 +41,7 @@ pub(crate) async fn execute(
         ScanKind::Some { cursor, count, pattern, kind } => {
             some(node, (database, sees), cursor, count, pattern, kind).await
         }
-        ScanKind::All { pattern } => all(node, (database, sees), &pattern).await,
+        ScanKind::All { pattern } => all(node, (database, sees), &Pattern::new(&pattern)).await,
         ScanKind::Count => count(node, database).await,
         ScanKind::Delete { in_all_databases: false } => delete(node, |key| database.contains(key)).await,
         ScanKind::Delete { in_all_databases: true } => {
@@ -61,14 +61,16 @@ async fn some(
 ) -> Result<Value, Unavailable> {
     let mut names = Vec::new();
     for _ in 0..QUERIES {
-        let (keys, next) = next_keys(node, cursor, count.max(MIN_BATCH), kind).await?;
+        let (keys, next) = next_keys(node, cursor, count.clamp(MIN_BATCH, BATCH), kind).await?;
         names.extend(keys.iter().filter_map(|key| database.name(key)).filter(&sees));
         cursor = next;
         if cursor == 0 || names.len() >= count as usize {
             break;
         }
     }
-    names.retain(|name| pattern.as_ref().is_none_or(|pattern| is_match(pattern, name)));
+    if let Some(pattern) = pattern.as_deref().map(Pattern::new) {
+        names.retain(|name| pattern.is_match(name));
+    }
     let names = names.into_iter().map(Value::Bulk).collect();
     Ok(Value::Array(vec![Value::text(&cursor.to_string()), Value::Array(names)]))
 }
@@ -76,7 +78,7 @@ async fn some(
 async fn all(
     node: &Node,
     (database, sees): (Database, impl Fn(&Blob) -> bool),
-    pattern: &Blob,
+    pattern: &Pattern,
 ) -> Result<Value, Unavailable> {
     let (mut names, mut bytes, mut cursor) = (Vec::new(), 0, 0);
     loop {
@@ -84,7 +86,7 @@ async fn all(
         let matching = keys
             .iter()
             .filter_map(|key| database.name(key))
-            .filter(|name| is_match(pattern, name) && sees(name));
+            .filter(|name| pattern.is_match(name) && sees(name));
         names.extend(matching.map(Value::Bulk).inspect(|name| bytes += name.weight()));
         cursor = next;
         if bytes > REPLY_BYTES {

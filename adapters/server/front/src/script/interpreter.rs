@@ -8,7 +8,7 @@ use crate::acl::{self, Caller, Place};
 use crate::command::procedure::{Aborted, Keys};
 use crate::command::script::{Code, LuaCall, ScriptCache, ScriptCall};
 use crate::command::{Awaited, Categories, NOT_ALLOWED, ParsedCommand, QueuedReply, Row, Scan, ScanKind};
-use crate::glob::{MAX_PATTERN_BYTES, is_match};
+use crate::glob::{MAX_PATTERN_BYTES, Pattern};
 use crate::node::pubsub::Channels;
 use crate::node::{Database, Node, Worker};
 use crate::resp::{MAX_REQUEST_BYTES, Parts, Value};
@@ -338,10 +338,10 @@ fn list_names(
     if pattern.len() > MAX_PATTERN_BYTES {
         return Ok(Value::error(format!("ERR the pattern is longer than {MAX_PATTERN_BYTES} bytes")));
     }
-    let started = environment.time.elapsed();
+    let (started, compiled) = (environment.time.elapsed(), Pattern::new(&pattern));
     let is_selected = |name: &Blob| {
         let is_visible = environment.caller.as_ref().is_some_and(|caller| caller.sees(name));
-        environment.check_time(started).map(|()| is_visible && is_match(&pattern, name))
+        environment.check_time(started).map(|()| is_visible && compiled.is_match(name))
     };
     transaction.load_matching(database, &pattern, is_selected)?;
     let keys = transaction

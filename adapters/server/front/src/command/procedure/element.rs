@@ -3,7 +3,7 @@
 use super::{Keys, Outcome, error, integer};
 use crate::command::collections::parse_taking;
 use crate::command::{AnswerFormat, Taking, syntax_error};
-use crate::glob::{MAX_PATTERN_BYTES, is_match};
+use crate::glob::{MAX_PATTERN_BYTES, Pattern};
 use crate::resp::{Request, Value};
 use quorate_kv::keyspace::CollectionCommand::{Hash, Set, SortedSet};
 use quorate_kv::keyspace::{
@@ -39,8 +39,9 @@ pub(crate) fn scan(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
     let Some((cursor, parts)) = page.split_first() else {
         unreachable!("a page begins with the next cursor")
     };
+    let pattern = pattern.map(|pattern| (pattern.len() <= MAX_PATTERN_BYTES).then(|| Pattern::new(pattern)));
     let is_found = |name: &[u8]| {
-        pattern.is_none_or(|pattern| pattern.len() <= MAX_PATTERN_BYTES && is_match(pattern, name))
+        pattern.as_ref().is_none_or(|valid| valid.as_ref().is_some_and(|pattern| pattern.is_match(name)))
     };
     let found =
         parts.chunks_exact(width).filter(|record| is_found(&record[0])).flat_map(|record| &record[..shown]);
