@@ -260,6 +260,7 @@ impl Workload<Server> for Clients {
         if at.clock.is_none() {
             self.stage.on_clock_jumped();
         }
+        self.world.messages.clocks.insert(at.node, server.time().unix);
         let bytes = server.buffered_bytes();
         ensure(bytes <= MAX_BUFFERED_BYTES, "a connection takes bounded memory", || {
             format!("{at} buffers {bytes} bytes")

@@ -30,7 +30,7 @@ use call::Call;
 use dispatch::{PendingReply, QueryBatch, Step};
 use futures_util::stream::FuturesOrdered;
 use futures_util::{FutureExt, StreamExt};
-use ordering::InFlight;
+use ordering::{CallClass, InFlight};
 use output::{Origin, Output, SMALL_BYTES, Share};
 use pace::Pace;
 use quorate::Instant;
@@ -47,6 +47,8 @@ use std::time::Duration;
 const READ_BYTES: usize = 16 * 1024;
 /// Rounds in one poll. Then other connections go first.
 const MAX_ROUNDS: usize = 64;
+/// Messages that go to the output in one round.
+const MAX_MESSAGES: usize = 256;
 /// Time in which a client has to send the rest of a request, or to take a reply.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time in which a client has to ask for the next block of a backup. Meanwhile, the node can make no other
@@ -253,11 +255,17 @@ impl Connection {
             self.on_done(done);
         }
         has_moved |= self.follow_changes();
-        self.take_messages(context)?;
+        if self.state.is_subscribed() && self.state.subscriber().has_overflowed(context.waker()) {
+            return Err(End::Overloaded);
+        }
+        // Rule meter.connection: A connection takes requests and messages only within the share of its user.
+        let has_turn = self.has_turn(context);
+        if has_turn && self.can_take_messages() {
+            let messages = std::iter::from_fn(|| self.state.subscriber().take_message()).take(MAX_MESSAGES);
+            messages.for_each(|message| self.output.push(message, self.state.protocol(), Origin::Shared));
+        }
         has_moved |= self.output.encode(&self.server.large_replies, &self.server.node.timers, context)?;
         self.output.reserve(&self.server.waiting_replies)?;
-        // Rule meter.connection: A connection begins a request only within the share of its user.
-        let has_turn = self.has_turn(context);
         if self.step.is_none() && self.output.has_room() {
             has_moved |= self.advance(has_turn);
         }
@@ -271,8 +279,7 @@ impl Connection {
     /// Reacts to the permissions, the server and the end of the input. Returns true if a wait has ended.
     fn follow_changes(&mut self) -> bool {
         let (permissions, is_stopping) =
-            (self.state.refresh_permissions(), self.servers.is_stopping.load(Ordering::Relaxed));
-        self.follow_user();
+            (self.refresh_permissions(), self.servers.is_stopping.load(Ordering::Relaxed));
         self.is_closing |= is_stopping || permissions == Permissions::Withdrawn;
         let wait = self.step.as_ref().and_then(|step| step.wait.as_ref());
         self.state.client().is_blocked.store(wait.is_some(), Ordering::Relaxed);
@@ -286,28 +293,30 @@ impl Connection {
         must_end
     }
 
-    /// Moves to the share of another user after a login, a promotion or a demotion.
-    fn follow_user(&mut self) {
+    /// Also moves to the share of another user after a login, a promotion or a demotion.
+    fn refresh_permissions(&mut self) -> Permissions {
+        let permissions = self.state.refresh_permissions();
         let tenant = self.state.caller().filter(|caller| caller.user.is_tenant()).map(|caller| &*caller.name);
         if tenant != self.server.node.tenant.as_ref().map(|tenant| &*tenant.name) {
             self.server = self.servers.of(tenant);
         }
+        permissions
     }
 
-    fn take_messages(&mut self, context: &Context<'_>) -> Result<(), End> {
-        let subscriber = self.state.subscriber();
-        if subscriber.is_subscribed() && subscriber.has_overflowed(context.waker()) {
-            return Err(End::Overloaded);
-        }
-        // The confirmation of a subscription comes before its messages.
-        let is_confirmed = !matches!(self.next, Some(Next::Call(Call::Push(_))));
-        if subscriber.is_subscribed() && is_confirmed && !self.is_closing && self.output.has_room() {
-            subscriber
-                .take_messages()
-                .into_iter()
-                .for_each(|message| self.output.push(message, self.state.protocol(), Origin::Shared));
-        }
-        Ok(())
+    fn can_take_messages(&self) -> bool {
+        // The confirmation of a subscription comes before its messages, and that of its end after them.
+        let is_confirming = || {
+            self.is_subscribing()
+                || matches!(self.next, Some(Next::Call(Call::Subscribe(..) | Call::Push(_))))
+        };
+        self.state.subscriber().has_messages()
+            && !is_confirming()
+            && !self.is_closing
+            && self.output.has_room()
+    }
+
+    fn is_subscribing(&self) -> bool {
+        self.in_flight.class == Some(CallClass::Subscriptions) && !self.replies.is_empty()
     }
 
     /// Handles or starts the next request. Returns false if it has to wait.
@@ -345,11 +354,13 @@ impl Connection {
         if self.state.caller().is_some() {
             self.logged_in_at = self.server.node.timers.now();
         }
-        let (is_idle, state, server) = (self.is_idle(), &mut self.state, &self.server);
+        let (is_idle, is_subscribing) = (self.is_idle(), self.is_subscribing());
+        let (state, server) = (&mut self.state, &self.server);
         let next = self.input.requests.next(|request| {
             let row = Row::of(request);
             let has = |order| row.is_some_and(|row| row.has(order));
-            if state.needs_users(row) || has(Order::CAUGHT_UP) || has(Order::AT_ONCE) && !is_idle {
+            let is_next = is_idle || is_subscribing && has(Order::SUBSCRIBES);
+            if state.needs_users(row) || has(Order::AT_ONCE) && !is_next {
                 Next::Request(request.to_parts())
             } else {
                 Next::Call(state.handle(request, row, server))

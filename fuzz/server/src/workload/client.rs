@@ -1,5 +1,6 @@
 //! A client: it sends pipelines in pieces, loses its patience, and connects to another node.
 
+use super::messages::Moment;
 use super::{Context, OTHER_CLUSTER, Path, World, final_reads};
 use crate::history::{Entry, Outcome};
 use crate::model::{KEYS, LISTS, LOCKS, Operation, list, numbers};
@@ -64,6 +65,7 @@ struct Connection {
     resumes_at: Instant,
     ends_at: Instant,
     messages: Vec<u64>,
+    opened_at: Moment,
 }
 
 #[derive(Debug)]
@@ -152,6 +154,7 @@ impl Client {
             received,
             expected,
             resumes_at: now,
+            opened_at: world.messages.moment(socket, node),
             ends_at: now.after(HEALED_TIMEOUT),
             messages,
         });
@@ -282,7 +285,7 @@ impl Client {
             let reply = text(&frame);
             if let Some(message) = reply.strip_prefix("[message").and_then(|rest| numbers(rest).next()) {
                 world.hit(Path::Delivered);
-                world.messages.on_delivered(message, connection.socket, &connection.messages)?;
+                world.messages.on_delivered(message, connection.opened_at, &connection.messages)?;
                 connection.messages.push(message);
                 continue;
             }
@@ -328,7 +331,10 @@ impl Client {
             (Operation::Create(name, value), _) if reply == "OK" => {
                 _ = self.held.insert((round, *name), Operation::Release(*name, *value))
             }
-            (Operation::Publish(message), _) => _ = world.messages.published_at.insert(*message, now),
+            (Operation::Publish(message), _) => {
+                let moment = self.connection.as_ref().map(|at| world.messages.moment(now, at.node));
+                world.messages.published_at.extend(moment.map(|moment| (*message, moment)));
+            }
             (Operation::Multi(..), _) if reply == "nil" => world.hit(Path::Conflict),
             (Operation::Pop(_, 1..), _) if reply != "nil" => world.hit(Path::Popped),
             (Operation::List(name), Role::Auditor { round: next }) if *name == LISTS[1] => *next = round + 1,

@@ -9,7 +9,7 @@ use quorate_kv::keyspace::{Message, WriteOperation};
 
 pub(super) fn publish(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     check_name(ChannelKind::Channel, request.part(1)).map_err(Value::error)?;
-    let message = Message { channel: request.blob(1), payload: request.blob(2) };
+    let message = Message { channel: request.blob(1), payload: request.blob(2), unix_micros: 0 };
     Ok(ParsedCommand::Write(WriteOperation::Publish(message), AnswerFormat::Receivers(0)))
 }
 

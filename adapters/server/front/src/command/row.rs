@@ -140,8 +140,8 @@ pub(super) const SUBSCRIBED: u8 = 1 << 2;
 /// Not before the earlier requests have completed: it takes effect, or looks at what others change, when it
 /// is handled.
 pub(super) const AT_ONCE: u8 = 1 << 3;
-/// Not before this node has applied all writes that are complete, so that the client gets no old messages.
-pub(super) const CAUGHT_UP: u8 = 1 << 4;
+/// Also while earlier subscriptions wait for their confirmations.
+pub(super) const SUBSCRIBES: u8 = 1 << 4;
 /// Never in a script, since it would not wait for the writes of that.
 pub(super) const NO_SCRIPT: u8 = 1 << 5;
 /// As `NO_SCRIPT`, and with a line in the audit log: it changes the cluster or its users, or needs all keys.
@@ -152,7 +152,7 @@ impl Order {
     pub(crate) const GUEST: Self = Self(GUEST);
     pub(crate) const SUBSCRIBED: Self = Self(SUBSCRIBED);
     pub(crate) const AT_ONCE: Self = Self(AT_ONCE);
-    pub(crate) const CAUGHT_UP: Self = Self(CAUGHT_UP);
+    pub(crate) const SUBSCRIBES: Self = Self(SUBSCRIBES);
     pub(crate) const NO_SCRIPT: Self = Self(NO_SCRIPT);
     pub(crate) const AUDITED: Self = Self(AUDITED);
 }

@@ -4,6 +4,7 @@ use crate::command::lock::{LockQuery, LockSet};
 use crate::command::saga::SagaRequest;
 use crate::command::{AnswerFormat, Awaited, Login, NodeCommand, ReplyFormat, Scan, refusal_error};
 use crate::node::Placement;
+use crate::node::pubsub::Start;
 use crate::resp::Value;
 use crate::script::ScriptTransaction;
 use quorate::GroupId;
@@ -36,7 +37,9 @@ pub(crate) enum Call {
     Node(NodeCommand),
     /// A call that completes before the next request is handled.
     Blocking(BlockingCall),
-    /// Messages of channels, and confirmations of subscriptions.
+    /// Subscriptions that have begun, and their confirmations, which wait until this node has caught up.
+    Subscribe(Start, Vec<Value>),
+    /// The last messages of subscriptions, and the confirmations of their end.
     Push(Vec<Value>),
     /// Send a reply and close the connection.
     Close(Value),
@@ -88,6 +91,7 @@ impl Call {
             | Self::Renew(_)
             | Self::Node(_)
             | Self::Blocking(_)
+            | Self::Subscribe(..)
             | Self::Push(_)
             | Self::Close(_) => false,
         }

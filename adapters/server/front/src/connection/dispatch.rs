@@ -5,7 +5,8 @@ use super::output::Origin;
 use super::server::BackupStream;
 use super::{Connection, Next, Server, ordering};
 use crate::acl::User;
-use crate::command::{self, AnswerFormat, Order, Row, refusal_error};
+use crate::command::{self, AnswerFormat, Row, refusal_error};
+use crate::node::pubsub::Start;
 use crate::node::{DISKS_FULL, Node, RequestKind, Unavailable};
 use crate::operation::{blocking, keyspace, lock, moves, saga, scan};
 use crate::resp::{Parts, Protocol, Value};
@@ -30,6 +31,8 @@ pub(super) struct RequestInfo {
     kind: RequestKind,
     received_at: Instant,
     origin: Origin,
+    /// The reply is a list of confirmations.
+    subscribes: bool,
 }
 
 /// The reply to a request in flight.
@@ -87,23 +90,13 @@ pub(super) enum Done {
 impl Connection {
     /// Has this node learn what a request needs, and then handles it. No request is in flight.
     pub(super) fn prepare(&mut self, request: Parts) {
-        let row = Row::of(&request.request());
-        let needs_users = self.state.needs_users(row);
-        // Rule connection.subscribe: A client gets no message that was published before it subscribed.
-        let catches_up = row.is_some_and(|row| row.has(Order::CAUGHT_UP)) && self.state.caller().is_some();
-        if !needs_users && !catches_up {
+        if !self.state.needs_users(Row::of(&request.request())) {
             return self.on_done(Done::Prepared(request, Ok(())));
         }
         if let Some(outage) = self.outage {
             return self.on_done(Done::Prepared(request, Err(outage)));
         }
-        self.begin(None, |server| async move {
-            let mut result = if needs_users { server.users.refresh().await } else { Ok(()) };
-            if catches_up && result.is_ok() {
-                result = keyspace::await_decisions(&server.node).await;
-            }
-            Done::Prepared(request, result)
-        });
+        self.begin(None, |server| async move { Done::Prepared(request, server.users.refresh().await) });
     }
 
     /// Waits until the requests whose outcome is unknown can no longer take effect, and then starts a call.
@@ -129,6 +122,7 @@ impl Connection {
                 Call::Query(_, query, _) if query.shares_values() => Origin::Shared,
                 _ => Origin::Copy,
             },
+            subscribes: matches!(call, Call::Subscribe(..)),
         };
         let (pipeline, caller) = (self.pipeline, || self.state.caller().cloned());
         let is_listing = ordering::lists_elements(&call);
@@ -190,6 +184,7 @@ impl Connection {
                 admin::execute(&server.node, &server.users, &server.clients, command).await
             }),
             Call::Blocking(call) => self.start_blocking(call, info),
+            Call::Subscribe(start, confirmations) => self.confirm(start, confirmations, info),
             Call::Push(messages) => messages
                 .into_iter()
                 .for_each(|message| self.output.push(message, info.protocol, Origin::Copy)),
@@ -199,6 +194,17 @@ impl Connection {
                 self.is_closing = true;
             }
         }
+    }
+
+    fn confirm(&mut self, start: Start, confirmations: Vec<Value>, info: RequestInfo) {
+        let node = Arc::clone(&self.server.node);
+        let confirmed = async move {
+            // Until the node has caught up, it may apply old messages.
+            keyspace::await_decisions(&node).await?;
+            start.pass();
+            Ok::<_, Unavailable>(Value::Array(confirmations))
+        };
+        self.replies.push_back(confirmed.map(move |reply| (reply.unwrap_or_else(Value::from), info)).boxed());
     }
 
     fn start_blocking(&mut self, call: BlockingCall, info: RequestInfo) {
@@ -303,16 +309,15 @@ impl Connection {
             Done::Prepared(parts, result) => {
                 let request = parts.request();
                 self.outage = result.err();
-                self.next = Some(Next::Call(match (result, self.state.refresh_permissions()) {
+                let permissions = self.refresh_permissions();
+                self.next = Some(Next::Call(match (result, permissions) {
                     (_, Permissions::Withdrawn) => {
                         Call::Close(Value::error("NOAUTH the permissions of this connection were withdrawn"))
                     }
                     (Ok(()), _) => self.state.handle(&request, Row::of(&request), &self.server),
-                    (Err(unavailable), _) => self.state.handle_without_users(
-                        &request,
-                        unavailable.into(),
-                        &self.server.node.placement,
-                    ),
+                    (Err(unavailable), _) => {
+                        self.state.handle_without_users(&request, unavailable.into(), &self.server.node)
+                    }
                 }));
             }
             Done::Settled(call, result) => {
@@ -384,7 +389,15 @@ impl Connection {
         // Rule connection.unknown: No request begins while an earlier one may still take effect.
         self.has_unknown_outcome |= matches!(&value, Value::Error(text) if text.starts_with("CLUSTERDOWN"));
         self.active_at = now;
-        self.output.push(value, info.protocol, info.origin);
+        let mut push = |value| self.output.push(value, info.protocol, info.origin);
+        match value {
+            Value::Array(confirmations) if info.subscribes => confirmations.into_iter().for_each(push),
+            value => {
+                push(value);
+                // The client of a refused subscription expects none of its messages.
+                self.is_closing |= info.subscribes;
+            }
+        }
     }
 
     /// Replies after the requests in flight.

@@ -34,6 +34,8 @@ pub(super) enum CallClass {
     Queries(GroupId),
     /// Their order makes no difference.
     Renewals,
+    /// They have taken effect, in their order.
+    Subscriptions,
     /// The reply is known, and only has to wait for the earlier ones.
     Reply,
     /// The request completes before the connection handles the next one.
@@ -47,6 +49,7 @@ impl CallClass {
             Call::StartSaga(group, _) => Self::SagaStarts(*group),
             Call::Query(group, ..) => Self::Queries(*group),
             Call::Renew(_) => Self::Renewals,
+            Call::Subscribe(..) => Self::Subscriptions,
             Call::Reply(_) => Self::Reply,
             Call::Transaction(_)
             | Call::Move(_)
@@ -64,7 +67,7 @@ impl CallClass {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct InFlight {
     /// `None` if there are only known replies.
-    class: Option<CallClass>,
+    pub(super) class: Option<CallClass>,
     shares: usize,
 }
 
@@ -79,6 +82,8 @@ impl InFlight {
             SEARCH_SHARE
         } else if lists_elements(call) {
             LIST_SHARE
+        } else if let Call::Subscribe(_, confirmations) = call {
+            1 + confirmations.len() * ITEM_BYTES / KEY_BYTES_PER_SHARE
         } else {
             1 + key_bytes / KEY_BYTES_PER_SHARE
         };
@@ -106,7 +111,7 @@ pub(super) const fn kind(call: &Call) -> RequestKind {
         Call::Command(..) | Call::StartSaga(..) | Call::Renew(_) => RequestKind::Write,
         Call::Query(..) => RequestKind::Read,
         Call::Transaction(_) | Call::Move(_) | Call::Script(_) | Call::Scan(_) => RequestKind::Transaction,
-        Call::Blocking(_) | Call::Push(_) | Call::Close(_) => RequestKind::Wait,
+        Call::Blocking(_) | Call::Subscribe(..) | Call::Push(_) | Call::Close(_) => RequestKind::Wait,
         Call::Reply(_) | Call::Node(_) => RequestKind::Local,
     }
 }
@@ -117,6 +122,7 @@ pub(super) const fn uses_cluster(call: &Call) -> bool {
     match call {
         Call::Node(command) => command.changes_cluster(),
         Call::Reply(_)
+        | Call::Subscribe(..)
         | Call::Push(_)
         | Call::Close(_)
         | Call::Blocking(BlockingCall::LogIn(..) | BlockingCall::LoadScript(_)) => false,
@@ -171,6 +177,7 @@ pub(super) fn lists_elements(call: &Call) -> bool {
         | Call::Query(..)
         | Call::Renew(_)
         | Call::StartSaga(..)
+        | Call::Subscribe(..)
         | Call::Reply(_)
         // These run alone.
         | Call::Transaction(_)

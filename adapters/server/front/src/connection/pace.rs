@@ -22,15 +22,18 @@ pub(super) struct Pace {
 }
 
 impl Connection {
-    /// Returns true if the next request may begin now. A turn that the connection cannot use lapses.
+    /// Returns true if the connection may take a request or messages now. An unused turn lapses.
     pub(super) fn has_turn(&mut self, context: &mut Context<'_>) -> bool {
         if self.pace.turn.is_none() {
             let Some(meter) = self.meter().filter(|meter| meter.is_exhausted()).cloned() else { return true };
             let is_free = self.state.caller().is_none() && self.pace.requests < FREE_REQUESTS;
-            if is_free || self.input.is_starved || self.input.requests.len() == 0 {
+            let has_input = !self.input.is_starved && self.input.requests.len() > 0;
+            if is_free || !has_input && !self.can_take_messages() {
                 return true;
             }
-            if self.step.is_none() && self.next.is_none() && self.output.has_room() {
+            if self.step.is_none() && self.next.is_none() && self.output.has_room()
+                || self.can_take_messages()
+            {
                 self.pace.turn = Some(async move { meter.turn().await }.boxed());
             }
         }

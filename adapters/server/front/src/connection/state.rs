@@ -8,8 +8,8 @@ use crate::command::saga::SagaRequest;
 use crate::command::{
     ConnectionCommand, NOT_INSIDE_MULTI, Order, ParsedCommand, QueuedReply, ReplyFormat, Row, refusal_error,
 };
-use crate::node::pubsub::{ChannelKind, Channels, Subscriber};
-use crate::node::{Database, Placement};
+use crate::node::pubsub::{ChannelKind, Channels, Start, Subscriber};
+use crate::node::{Database, Node, Placement};
 use crate::resp::{Protocol, Request, Value};
 use crate::script::ScriptTransaction;
 use quorate::Index;
@@ -126,17 +126,12 @@ impl ConnectionState {
 
     /// Handles a request for which this node could not read the users. A transaction begins and ends
     /// nevertheless, as the client expects. Its commands and its `EXEC` are checked.
-    pub(crate) fn handle_without_users(
-        &mut self,
-        request: &Request<'_>,
-        error: Value,
-        placement: &Placement,
-    ) -> Call {
+    pub(crate) fn handle_without_users(&mut self, request: &Request<'_>, error: Value, node: &Node) -> Call {
         // Rule connection.multi: A transaction begins also if this node cannot reach the others.
         if request.is(0, "multi") {
-            self.handle_connection_command(ConnectionCommand::Multi, placement)
+            self.handle_connection_command(ConnectionCommand::Multi, node)
         } else if request.is(0, "discard") {
-            self.handle_connection_command(ConnectionCommand::Discard, placement)
+            self.handle_connection_command(ConnectionCommand::Discard, node)
         } else {
             self.refuse(request, error)
         }
@@ -166,7 +161,7 @@ impl ConnectionState {
         };
         command.locate(self.database, &node.channels);
         match (command, &mut self.transaction) {
-            (ParsedCommand::Connection(command), _) => self.handle_connection_command(command, placement),
+            (ParsedCommand::Connection(command), _) => self.handle_connection_command(command, node),
             (command, Some(transaction)) => Call::Reply(transaction.enqueue(Ok(command), placement)),
             (ParsedCommand::Query(query, format), None) => route_query(query, format, placement),
             (ParsedCommand::Reply(value), None) => Call::Reply(value),
@@ -250,8 +245,8 @@ impl ConnectionState {
         Some((transaction, watched))
     }
 
-    fn handle_connection_command(&mut self, command: ConnectionCommand, placement: &Placement) -> Call {
-        let is_in_transaction = self.is_in_transaction();
+    fn handle_connection_command(&mut self, command: ConnectionCommand, node: &Node) -> Call {
+        let (is_in_transaction, placement) = (self.is_in_transaction(), &*node.placement);
         Call::Reply(match (command, &mut self.transaction) {
             (ConnectionCommand::Multi, Some(_)) => Value::error("ERR MULTI calls can not be nested"),
             (ConnectionCommand::Multi, transaction @ None) => {
@@ -287,7 +282,7 @@ impl ConnectionState {
                 let mut session = self.session.clone();
                 session.reset();
                 session.client().rename(None);
-                *self = Self::new(session, Arc::clone(self.subscriber.channels()));
+                *self = Self::new(session, Arc::clone(&node.channels));
                 Value::simple("RESET")
             }
             (ConnectionCommand::Quit, _) => return Call::Close(Value::OK),
@@ -306,7 +301,12 @@ impl ConnectionState {
                 Some(transaction),
             ) => transaction.enqueue(Err(Value::error(NOT_INSIDE_MULTI)), placement),
             (ConnectionCommand::Subscribe(topic, names), None) => {
-                return Call::Push(self.subscriber.subscribe(topic, names));
+                let (start, quota) =
+                    (Start::at(node.timers.unix()), node.tenant.as_ref().map(|tenant| &tenant.subscribers));
+                return Call::Subscribe(
+                    start.clone(),
+                    self.subscriber.subscribe(topic, names, &start, quota),
+                );
             }
             (ConnectionCommand::Unsubscribe(topic, names), None) => {
                 return Call::Push(self.subscriber.unsubscribe(topic, names));

@@ -5,7 +5,7 @@
 
 use super::admission::Admitted;
 use super::machine::Machine;
-use super::{Node, Unavailable};
+use super::{Node, Unavailable, pubsub};
 use futures_channel::oneshot;
 use futures_util::future::{FutureExt, try_join_all};
 use quorate::cluster::{self, Cluster, Fact, Operation, Reason, Rejection};
@@ -80,8 +80,9 @@ impl Node {
     /// which these calls end. The returned future has the outcome.
     pub(crate) async fn submit(
         &self,
-        request: Request<Service>,
+        mut request: Request<Service>,
     ) -> Result<impl Future<Output = Result<Outcome<Service>, Unavailable>> + use<>, Unavailable> {
+        pubsub::stamp(&mut request, self.timers.unix());
         let version = (self.release.version_of)(&request);
         if !self.view.lock().accepts(version) {
             self.prepare_for(version).await?;

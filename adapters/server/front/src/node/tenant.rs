@@ -7,6 +7,7 @@
 use super::admission::Admitted;
 use super::cost::{self, Cost};
 use super::machine::Machine;
+use super::pubsub::Quota;
 use super::{Meter, Node, REQUEST_TIMEOUT, Unavailable};
 use crate::sync::{Permit, Semaphore, Timers};
 use quorate::transaction::{Outcome, Request};
@@ -33,15 +34,18 @@ pub(crate) struct Tenant {
     pub(crate) meter: Meter,
     /// Work on other threads. A long script delays further scripts, and no renewal.
     pub(crate) jobs: Meter,
+    pub(crate) subscribers: Arc<Quota>,
     pub(super) inspections: Semaphore,
     unpaid: Semaphore,
 }
 
 impl Tenant {
     pub(super) fn new(name: &str, timers: &Timers) -> Self {
+        let meter = Meter::new(timers);
         Self {
             name: name.to_owned(),
-            meter: Meter::new(timers),
+            subscribers: Quota::new(meter.clone()).into(),
+            meter,
             jobs: Meter::new(timers),
             inspections: Semaphore::new(MAX_INSPECTIONS),
             unpaid: Semaphore::new(MAX_UNPAID),

@@ -225,6 +225,8 @@ pub struct Message {
     pub channel: Blob,
     /// Any bytes.
     pub payload: Blob,
+    /// The time at which a node submitted it, by the clock of that node, in microseconds since 1970.
+    pub unix_micros: u64,
 }
 
 /// Condition of a [`WriteOperation::ExpireIf`]. A key without a deadline counts as one with an infinite

@@ -504,7 +504,7 @@ impl Arbitrary for WriteOperation {
                 source: choose(g, &[ListEnd::Front, ListEnd::Back]),
                 target: choose(g, &[ListEnd::Front, ListEnd::Back]),
             }),
-            12 => Self::Publish(Message { channel: key(g), payload: value(g) }),
+            12 => Self::Publish(Message { unix_micros: 0, channel: key(g), payload: value(g) }),
             _ => Self::CompareOrCreate { key: key(g), value: value(g), millis: millis(g) },
         }
     }

@@ -75,7 +75,7 @@ fn prepared_writes_are_visible_only_after_commit() {
 #[test]
 fn message_is_published_only_on_commit() {
     let mut keyspace: Keyspace = Keyspace::default();
-    let message = Message { channel: "c".into(), payload: "hello".into() };
+    let message = Message { unix_micros: 0, channel: "c".into(), payload: "hello".into() };
     let write_set = write_set([set("k", "1").into(), WriteOperation::Publish(message.clone()).into()]);
     for (tx, commit) in [(1, false), (2, true)] {
         prepare(&mut keyspace, at(2 * tx, 0), tx, &write_set).expect("nothing is in its way");

@@ -48,7 +48,8 @@ fn single_group_command_is_not_split() {
 
 #[test]
 fn messages_go_to_the_first_group() {
-    let publish = WriteOperation::Publish(Message { channel: "a".into(), payload: "".into() });
+    let publish =
+        WriteOperation::Publish(Message { unix_micros: 0, channel: "a".into(), payload: "".into() });
     assert!(
         matches!(Command::Write(publish.clone()).split(group_of), Ok(Split::SingleGroup(group, _)) if group.get() == 0)
     );

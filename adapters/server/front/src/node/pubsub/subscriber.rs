@@ -1,0 +1,252 @@
+//! The subscriptions of one client, its unread messages, and the limits of both.
+
+use super::{ByKind, ChannelKind, Channels, Start, Subscriptions, check_name};
+use crate::glob::{MAX_PATTERN_BYTES, Pattern};
+use crate::node::{Meter, SHARES};
+use crate::resp::Value;
+use crate::sync::{Mutex, Permit, Semaphore};
+use quorate_kv::keyspace::Blob;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::task::Waker;
+use std::time::Duration;
+
+/// Maximum size of the messages that a client has not read. Beyond it, the client is disconnected.
+const INBOX_BYTES: usize = 8 << 20;
+/// Maximum number of subscriptions of a client.
+const MAX_SUBSCRIPTIONS: usize = 4096;
+/// Maximum size of the different patterns on a node. Each message is compared with all of them.
+const PATTERNS_BYTES: usize = 16 * 1024;
+/// The least size that a tenant's pattern counts with.
+const MIN_PATTERN_BYTES: usize = 32;
+/// Maximum number of subscriptions of a tenant at a node, and of messages that its clients have not read.
+const TENANT_SUBSCRIPTIONS: usize = 8192;
+const TENANT_MESSAGES: usize = 1 << 17;
+/// The time in which a message is put into an inbox.
+const DELIVERY: Duration = Duration::from_nanos(200);
+
+/// The limits that all subscribers of a tenant have in common.
+#[derive(Debug)]
+pub(crate) struct Quota {
+    meter: Meter,
+    subscriptions: Semaphore,
+    /// They also bound the deliveries of one step.
+    messages: Semaphore,
+}
+
+impl Quota {
+    pub(crate) fn new(meter: Meter) -> Self {
+        Self {
+            meter,
+            subscriptions: Semaphore::new(TENANT_SUBSCRIPTIONS),
+            messages: Semaphore::new(TENANT_MESSAGES),
+        }
+    }
+
+    fn permit(&self) -> Result<Permit, String> {
+        self.subscriptions.try_acquire(1).ok_or_else(|| {
+            format!("OOM a tenant has at most {TENANT_SUBSCRIPTIONS} subscriptions at a node: end some")
+        })
+    }
+}
+
+/// One subscription of a client.
+#[derive(Debug)]
+pub(super) struct Receiver {
+    inbox: Arc<Mutex<Inbox>>,
+    pub(super) start: Start,
+    quota: Option<Arc<Quota>>,
+    _permit: Option<Permit>,
+}
+
+impl Receiver {
+    /// Puts a message into the inbox. Returns false if that has overflowed.
+    pub(super) fn receive(&self, message: &Arc<Value>) -> bool {
+        let permit = self.quota.as_ref().map(|quota| {
+            quota.meter.charge(DELIVERY);
+            quota.messages.try_acquire(1)
+        });
+        let inbox = &mut *self.inbox.lock();
+        inbox.bytes += message.weight();
+        inbox.has_overflowed |= inbox.bytes > INBOX_BYTES || matches!(permit, Some(None));
+        if !inbox.has_overflowed {
+            inbox.messages.push_back((Arc::clone(message), permit.flatten()));
+        }
+        inbox.waker.take().into_iter().for_each(Waker::wake);
+        !inbox.has_overflowed
+    }
+
+    fn belongs_to(&self, quota: &Arc<Quota>) -> bool {
+        self.quota.as_ref().is_some_and(|own| Arc::ptr_eq(own, quota))
+    }
+}
+
+#[derive(Debug, Default)]
+struct Inbox {
+    messages: VecDeque<(Arc<Value>, Option<Permit>)>,
+    bytes: usize,
+    /// Messages were lost.
+    has_overflowed: bool,
+    /// The task of the connection.
+    waker: Option<Waker>,
+}
+
+/// The subscriptions of a client. They end when this is dropped.
+#[derive(Debug)]
+pub(crate) struct Subscriber {
+    channels: Arc<Channels>,
+    inbox: Arc<Mutex<Inbox>>,
+    names: ByKind<BTreeSet<Blob>>,
+}
+
+impl Subscriber {
+    pub(crate) fn new(channels: Arc<Channels>) -> Self {
+        Self { channels, inbox: Arc::default(), names: ByKind::default() }
+    }
+
+    /// The numbers of its channels and of its patterns.
+    pub(crate) fn counts(&self) -> ByKind<usize> {
+        self.names.each_ref().map(BTreeSet::len)
+    }
+
+    pub(crate) fn is_subscribed(&self) -> bool {
+        self.counts() != [0, 0]
+    }
+
+    /// Returns a confirmation for each name. From the first one that exceeds a limit on, it is an error.
+    pub(crate) fn subscribe(
+        &mut self,
+        kind: ChannelKind,
+        names: Vec<Blob>,
+        start: &Start,
+        quota: Option<&Arc<Quota>>,
+    ) -> Vec<Value> {
+        let mut added = Ok(());
+        let subscribe = |name: Blob| {
+            added = added.clone().and_then(|()| self.add(kind, &name, start, quota));
+            let confirm =
+                |()| self.confirmation(["subscribe", "psubscribe"][kind as usize], Value::Bulk(name));
+            added.clone().map_or_else(Value::error, confirm)
+        };
+        names.into_iter().map(subscribe).collect()
+    }
+
+    fn add(
+        &mut self,
+        kind: ChannelKind,
+        name: &Blob,
+        start: &Start,
+        quota: Option<&Arc<Quota>>,
+    ) -> Result<(), String> {
+        if self.names[kind as usize].contains(name) {
+            return Ok(());
+        }
+        if self.counts().iter().sum::<usize>() == MAX_SUBSCRIPTIONS {
+            return Err(format!("ERR more than {MAX_SUBSCRIPTIONS} subscriptions: use another connection"));
+        }
+        check_name(kind, name)?;
+        let _permit = quota.map(|quota| quota.permit()).transpose()?;
+        let pattern = (kind == ChannelKind::Pattern).then(|| Arc::new(Pattern::new(name)));
+        let all = &mut self.channels.0.lock()[kind as usize];
+        pattern.iter().try_for_each(|pattern| check_room(all, pattern, quota))?;
+        let receiver =
+            Receiver { inbox: Arc::clone(&self.inbox), start: start.clone(), quota: quota.cloned(), _permit };
+        all.entry(name.clone())
+            .or_insert(Subscriptions { pattern, receivers: Vec::new() })
+            .receivers
+            .push(receiver);
+        self.names[kind as usize].insert(name.clone());
+        Ok(())
+    }
+
+    /// Ends the subscriptions to these names, or all of this kind if there are none. Returns the messages
+    /// that came before, and a confirmation for each name.
+    pub(crate) fn unsubscribe(&mut self, kind: ChannelKind, mut names: Vec<Blob>) -> Vec<Value> {
+        let word = ["unsubscribe", "punsubscribe"][kind as usize];
+        if names.is_empty() {
+            names = self.names[kind as usize].iter().cloned().collect();
+        }
+        let mut confirmations =
+            Vec::from_iter(names.is_empty().then(|| self.confirmation(word, Value::Null)));
+        for name in names {
+            if self.names[kind as usize].remove(&name) {
+                self.remove(kind, &name);
+            }
+            confirmations.push(self.confirmation(word, Value::Bulk(name)));
+        }
+        std::iter::from_fn(|| self.take_message()).chain(confirmations).collect()
+    }
+
+    fn remove(&self, kind: ChannelKind, name: &Blob) {
+        let all = &mut self.channels.0.lock()[kind as usize];
+        if let Some(Subscriptions { receivers, .. }) = all.get_mut(name) {
+            receivers.retain(|receiver| !Arc::ptr_eq(&receiver.inbox, &self.inbox));
+            if receivers.is_empty() {
+                all.remove(name);
+            }
+        }
+    }
+
+    /// Contains the number of subscriptions that are left.
+    fn confirmation(&self, word: &str, name: Value) -> Value {
+        Value::Push(vec![Value::text(word), name, Value::integer(self.counts().iter().sum::<usize>() as u64)])
+    }
+
+    pub(crate) fn has_messages(&self) -> bool {
+        self.is_subscribed() && !self.inbox.lock().messages.is_empty()
+    }
+
+    pub(crate) fn take_message(&self) -> Option<Value> {
+        let inbox = &mut *self.inbox.lock();
+        let (message, _) = inbox.messages.pop_front()?;
+        inbox.bytes -= message.weight();
+        Some(Arc::unwrap_or_clone(message))
+    }
+
+    /// Returns true if the client reads too slowly, and has missed messages. The next message wakes the task.
+    pub(crate) fn has_overflowed(&self, task: &Waker) -> bool {
+        let inbox = &mut *self.inbox.lock();
+        inbox.waker = Some(task.clone());
+        inbox.has_overflowed
+    }
+
+    /// The channels and patterns of the client.
+    pub(crate) fn subscriptions(&self) -> impl Iterator<Item = (ChannelKind, &Blob)> {
+        let kinds = [ChannelKind::Channel, ChannelKind::Pattern];
+        kinds.into_iter().flat_map(|kind| self.names[kind as usize].iter().map(move |name| (kind, name)))
+    }
+}
+
+impl Drop for Subscriber {
+    fn drop(&mut self) {
+        self.subscriptions().for_each(|(kind, name)| self.remove(kind, name));
+    }
+}
+
+/// Fails if the patterns of the node or of the tenant would be too large with this one.
+fn check_room(
+    all: &BTreeMap<Blob, Subscriptions>,
+    new: &Pattern,
+    quota: Option<&Arc<Quota>>,
+) -> Result<(), String> {
+    let others = all.iter().filter(|(name, _)| ***name != *new.bytes);
+    if others.clone().map(|(name, _)| name.len()).sum::<usize>() + new.bytes.len() > PATTERNS_BYTES {
+        return Err(format!(
+            "ERR the patterns of all clients of this node exceed {PATTERNS_BYTES} bytes: subscribe to channels"
+        ));
+    }
+    let Some(quota) = quota else { return Ok(()) };
+    let own = others.filter(|(_, other)| other.receivers.iter().any(|receiver| receiver.belongs_to(quota)));
+    let own = own.filter_map(|(_, other)| other.pattern.as_deref()).chain([new]);
+    let size = |pattern: &Pattern| {
+        pattern.bytes.len().max(if pattern.searches() { MAX_PATTERN_BYTES } else { MIN_PATTERN_BYTES })
+    };
+    let share = PATTERNS_BYTES / SHARES;
+    if own.map(size).sum::<usize>() > share {
+        return Err(format!(
+            "OOM the patterns of a tenant have at most {share} bytes at a node, where each counts \
+             {MIN_PATTERN_BYTES} at least, and {MAX_PATTERN_BYTES} with a * before its end: subscribe to channels"
+        ));
+    }
+    Ok(())
+}
