@@ -154,7 +154,7 @@ impl ConnectionState {
             }
         }
         let place = if self.transaction.is_some() { Place::Multi } else { Place::TopLevel };
-        let context = (&*server.scripts.cache, node.timers.unix(), node.random_number());
+        let context = (&server.scripts.cache, node.timers.unix(), node.random_number());
         let mut command = match acl::parse(request, row, self.caller().map(Arc::as_ref), place, context) {
             Ok(command) => command,
             Err(error) => return self.refuse(request, error),

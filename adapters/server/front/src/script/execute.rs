@@ -31,7 +31,7 @@ type Revisions = Vec<(Blob, Option<Index>)>;
 #[derive(Debug)]
 pub(crate) struct Scripts {
     node: Arc<Node>,
-    pub(crate) cache: Arc<ScriptCache>,
+    pub(crate) cache: ScriptCache,
     limits: ScriptLimits,
     /// A job holds its permit, since it goes on if the client disconnects.
     interpreters: Semaphore,
@@ -59,14 +59,14 @@ enum Attempt {
 
 impl Scripts {
     pub(crate) fn new(node: Arc<Node>, limits: ScriptLimits) -> Self {
-        Self { node, cache: Arc::default(), limits, interpreters: Semaphore::new(INTERPRETERS) }
+        Self { node, cache: ScriptCache::default(), limits, interpreters: Semaphore::new(INTERPRETERS) }
     }
 
     /// The scripts of the tenant who has this view of the node. They run one at a time.
     pub(crate) fn share(&self, node: Arc<Node>) -> Self {
         Self {
             node,
-            cache: Arc::clone(&self.cache),
+            cache: self.cache.share(),
             limits: self.limits,
             interpreters: self.interpreters.share(1),
         }

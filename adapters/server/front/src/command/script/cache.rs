@@ -5,6 +5,7 @@ use crate::sync::Mutex;
 use quorate_kv::keyspace::Blob;
 use sha1::{Digest, Sha1};
 use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
 
 /// Maximum number of scripts of either origin, and their total size.
 const MAX_LOADED: usize = 1024;
@@ -28,9 +29,24 @@ pub(crate) enum Script {
     Lua(Blob),
 }
 
-/// The scripts that clients have sent, by SHA-1.
-#[derive(Debug, Default)]
+/// The scripts that clients have sent, by SHA-1. All users can call all scripts, but each tenant has room of
+/// its own, so it displaces or flushes none of another user.
+#[derive(Debug)]
 pub(crate) struct ScriptCache {
+    own: Arc<Room>,
+    all: Arc<Mutex<Vec<Weak<Room>>>>,
+}
+
+impl Default for ScriptCache {
+    fn default() -> Self {
+        let own = Arc::default();
+        Self { all: Mutex::new(vec![Arc::downgrade(&own)]).into(), own }
+    }
+}
+
+#[derive(Debug, Default)]
+struct Room {
+    is_share: bool,
     /// Those of `SCRIPT LOAD`. Their clients may never send them again, so no other script takes their room.
     loaded: Mutex<Scripts>,
     /// Those of `EVAL`.
@@ -59,31 +75,44 @@ impl Scripts {
 }
 
 impl ScriptCache {
+    /// The cache of a tenant.
+    pub(crate) fn share(&self) -> Self {
+        let (own, mut all) = (Arc::new(Room { is_share: true, ..Room::default() }), self.all.lock());
+        all.retain(|room| room.strong_count() > 0);
+        all.push(Arc::downgrade(&own));
+        Self { own, all: Arc::clone(&self.all) }
+    }
+
     /// The script with this SHA-1.
     pub(crate) fn find(&self, digest: &[u8]) -> Option<Script> {
         let digest = str::from_utf8(digest).ok()?.to_ascii_lowercase();
         let find = |scripts: &Mutex<Scripts>| scripts.lock().by_digest.get(&digest).cloned();
+        let find = |room: &Room| find(&room.loaded).or_else(|| find(&room.evaluated));
         known::by_digest(&digest)
             .map(Script::Lock)
-            .or_else(|| find(&self.loaded))
-            .or_else(|| find(&self.evaluated))
+            .or_else(|| find(&self.own))
+            .or_else(|| self.all.lock().iter().find_map(|room| find(&*room.upgrade()?)))
     }
 
     /// Stores a script of `SCRIPT LOAD`, and returns its SHA-1.
     pub(crate) fn load(&self, body: &[u8]) -> String {
         let digest = digest(body);
-        self.loaded.lock().add(&digest, body);
+        self.own.loaded.lock().add(&digest, body);
         digest
     }
 
     /// Stores a script of `EVAL`.
     pub(super) fn evaluate(&self, body: &[u8]) -> Script {
-        self.evaluated.lock().add(&digest(body), body)
+        self.own.evaluated.lock().add(&digest(body), body)
     }
 
-    /// Removes all scripts that clients have sent.
+    /// Removes the scripts of a tenant, or for an administrator those of all users.
     pub(super) fn flush(&self) {
-        (*self.loaded.lock(), *self.evaluated.lock()) = Default::default();
+        for room in self.all.lock().iter().filter_map(Weak::upgrade) {
+            if !self.own.is_share || Arc::ptr_eq(&room, &self.own) {
+                (*room.loaded.lock(), *room.evaluated.lock()) = Default::default();
+            }
+        }
     }
 }
 
