@@ -8,6 +8,7 @@ mod slots;
 use crate::acl::{ClientList, Users};
 use crate::command::NodeCommand;
 use crate::node::machine::Machine;
+use crate::node::waits::{Topic, WaitEvent};
 use crate::node::{DiskStatus, Node, Unavailable};
 use crate::resp::Value;
 use futures_util::future::{join_all, try_join_all};
@@ -27,6 +28,11 @@ pub(crate) async fn execute(node: &Node, users: &Users, clients: &ClientList, co
     match command {
         NodeCommand::Acl(command) => users.execute(command).await,
         NodeCommand::Clients => Value::text(&clients.describe()),
+        NodeCommand::Kill(filter) => {
+            let count = clients.kill(&filter);
+            node.waits.notify_all(&Topic::Connections, WaitEvent::Changed);
+            Value::integer(count as u64)
+        }
         NodeCommand::Info => info(node, clients).await.unwrap_or_else(Value::from),
         NodeCommand::Status => {
             let groups = node.inspect_or_default(|machine| {

@@ -17,8 +17,8 @@ mod stream;
 mod table;
 
 pub(crate) use parsed::{
-    AclCommand, Awaited, ClusterQuery, ConnectionCommand, Login, NodeCommand, OwnFence, ParsedCommand,
-    SERVICE, Scan, ScanKind, SentinelQuery, Taking,
+    AclCommand, Awaited, ClientFilter, ClusterQuery, ConnectionCommand, Login, NodeCommand, OwnFence,
+    ParsedCommand, SERVICE, Scan, ScanKind, SentinelQuery, Taking,
 };
 pub(crate) use reply_format::{AnswerFormat, QueuedReply, ReplyFormat, refusal_error};
 pub(crate) use row::{Access, Categories, EVERY_KEY, NameKind, Order, Row};

@@ -1,5 +1,6 @@
 //! The clients of this node, for logs and `CLIENT LIST`.
 
+use crate::command::ClientFilter;
 use crate::sync::Mutex;
 use quorate_kv::keyspace::Blob;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -16,7 +17,7 @@ pub enum Certificate {
 }
 
 /// The other end of a connection.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Client {
     pub(crate) id: i64,
     pub(crate) address: Option<SocketAddr>,
@@ -25,13 +26,18 @@ pub(crate) struct Client {
     pub(crate) is_blocked: AtomicBool,
     /// It has received a part of a backup, and asks for each further block with the same command.
     pub(crate) is_backing_up: AtomicBool,
+    /// An administrator has ended its connection.
+    pub(super) is_killed: AtomicBool,
+    /// The numbers of its channels and patterns.
+    pub(crate) subscriptions: Mutex<[usize; 2]>,
+    /// Empty without a login.
+    pub(super) user: Mutex<String>,
     name: Mutex<Option<Blob>>,
 }
 
 impl Client {
-    pub(crate) const fn new(id: i64, address: Option<SocketAddr>, certificate: Option<Certificate>) -> Self {
-        let (is_blocked, is_backing_up) = (AtomicBool::new(false), AtomicBool::new(false));
-        Self { id, address, certificate, is_blocked, is_backing_up, name: Mutex::new(None) }
+    pub(crate) fn new(id: i64, address: Option<SocketAddr>, certificate: Option<Certificate>) -> Self {
+        Self { id, address, certificate, ..Self::default() }
     }
 
     pub(crate) fn ip(&self) -> IpAddr {
@@ -74,13 +80,29 @@ impl ClientList {
         (clients.len(), clients.iter().filter(|client| client.is_blocked.load(Ordering::Relaxed)).count())
     }
 
+    /// Marks the selected clients, whose connections end when they are polled. Returns their number.
+    pub(crate) fn kill(&self, filter: &ClientFilter) -> usize {
+        let is_selected = |client: &Arc<Client>| match filter {
+            ClientFilter::Id(id) => client.id == *id,
+            ClientFilter::User(name) => client.user.lock().as_bytes() == &**name,
+        };
+        let clients = self.0.lock();
+        clients
+            .iter()
+            .filter_map(Weak::upgrade)
+            .filter(is_selected)
+            .filter(|client| !client.is_killed.swap(true, Ordering::Relaxed))
+            .count()
+    }
+
     /// A line for each client.
     pub(crate) fn describe(&self) -> String {
         let clients = self.0.lock();
         let describe = |client: Arc<Client>| {
             let name =
                 client.name().map_or_else(String::new, |name| String::from_utf8_lossy(&name).into_owned());
-            format!("{} name={name}\n", client.describe())
+            let ([channels, patterns], user) = (*client.subscriptions.lock(), client.user.lock());
+            format!("{} name={name} sub={channels} psub={patterns} user={user}\n", client.describe())
         };
         clients.iter().filter_map(Weak::upgrade).map(describe).collect()
     }

@@ -2,6 +2,7 @@
 
 use super::{Caller, Certificate, Client, DEFAULT_USER, NODE_USER, User, UserList, Users};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// The login of a connection. It follows changes of the user's permissions.
 #[derive(Clone, Debug)]
@@ -21,7 +22,7 @@ pub(crate) enum Permissions {
     /// It may do all that it could before.
     Kept,
     Reduced,
-    /// The user was removed or switched off.
+    /// The user was removed or switched off, or an administrator has ended the connection.
     Withdrawn,
 }
 
@@ -41,11 +42,13 @@ impl Session {
             Some(Certificate::User(name)) => users.find(name).map(|user| (name.as_str(), user)),
             None => users.find(DEFAULT_USER).filter(|user| user.is_open).map(|user| (DEFAULT_USER, user)),
         };
+        self.client.user.lock().clear();
         self.caller = user.map(|(name, user)| self.new_caller(name.to_owned(), user));
         (self.is_provisional, self.seen) = (!users.is_confirmed, Some(users));
     }
 
     fn new_caller(&self, name: String, user: Arc<User>) -> Arc<Caller> {
+        self.client.user.lock().clone_from(&name);
         Arc::new(Caller { name, user, client: Arc::clone(&self.client), log: Arc::clone(&self.users.log) })
     }
 
@@ -72,6 +75,9 @@ impl Session {
 
     /// Takes over changes of the permissions. A client whose permissions are withdrawn is logged out.
     pub(crate) fn refresh(&mut self) -> Permissions {
+        if self.client.is_killed.load(Ordering::Relaxed) {
+            return Permissions::Withdrawn;
+        }
         if self.seen.as_ref().is_some_and(|seen| Arc::ptr_eq(seen, &self.users.list.lock())) {
             return Permissions::Kept;
         }

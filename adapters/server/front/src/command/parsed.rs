@@ -187,6 +187,8 @@ pub(crate) enum NodeCommand {
     Info,
     /// `CLIENT LIST`.
     Clients,
+    /// `CLIENT KILL`.
+    Kill(ClientFilter),
     /// `CLUSTER`.
     Cluster(ClusterQuery),
     /// `SENTINEL`.
@@ -223,6 +225,13 @@ pub(crate) enum NodeCommand {
         /// True to commit, false to abort.
         commit: bool,
     },
+}
+
+/// The clients that `CLIENT KILL` disconnects.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum ClientFilter {
+    Id(i64),
+    User(Blob),
 }
 
 impl NodeCommand {

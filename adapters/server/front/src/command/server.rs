@@ -1,6 +1,6 @@
 //! Commands about the connection and the server.
 
-use super::{ClusterQuery, EVERY_KEY, Login, NameKind, ROWS, Row, SERVICE, SentinelQuery};
+use super::{ClientFilter, ClusterQuery, EVERY_KEY, Login, NameKind, ROWS, Row, SERVICE, SentinelQuery};
 use super::{
     ConnectionCommand, Context, NodeCommand, ParseResult, ParsedCommand, escaped_excerpt, not_an_integer,
     syntax_error, unknown_subcommand, wrong_arity,
@@ -93,6 +93,13 @@ pub(super) fn client(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
         exactly(2, ParsedCommand::Connection(ConnectionCommand::GetName))
     } else if request.is(1, "list") {
         exactly(2, ParsedCommand::Node(NodeCommand::Clients))
+    } else if request.is(1, "kill") {
+        let filter = match request.integer(3) {
+            Some(id) if request.is(2, "id") => ClientFilter::Id(id),
+            _ if request.is(2, "user") => ClientFilter::User(request.blob(3)),
+            _ => return Err(Value::error("ERR use CLIENT KILL ID id, or CLIENT KILL USER name")),
+        };
+        exactly(4, ParsedCommand::Node(NodeCommand::Kill(filter)))
     } else if request.is(1, "setinfo") {
         exactly(4, ParsedCommand::Reply(Value::OK))
     } else if request.is(1, "no-evict") || request.is(1, "no-touch") {

@@ -89,6 +89,7 @@ pub(crate) static ROWS: &[Row] = &[
     row("auth",                 (2, 3),   NONE,                       CONNECTION, LOCAL | GUEST, server::auth),
     row("select",               (2, 2),   NONE,                       CONNECTION, LOCAL, server::select),
     row("client",               (2, ANY), NONE,                       CONNECTION, LOCAL | AT_ONCE, server::client),
+    row("client|kill",          (2, ANY), NONE,                       CONNECTION | ADMIN | DANGEROUS, AT_ONCE | AUDITED, server::client),
     row("client|list",          (2, ANY), NONE,                       CONNECTION | ADMIN | DANGEROUS, AT_ONCE, server::client),
     row("eval_ro",              (3, ANY), found(0, of_script),        READ | SCRIPTING, USUAL, script::eval),
     row("evalsha_ro",           (3, ANY), found(0, of_script),        READ | SCRIPTING, USUAL, script::eval),

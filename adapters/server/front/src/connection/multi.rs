@@ -88,7 +88,9 @@ impl QueuedTransaction {
                 if command.changes_cluster()
                     || matches!(
                         command,
-                        NodeCommand::Transfer { .. } | NodeCommand::DecideHeuristically { .. }
+                        NodeCommand::Kill(_)
+                            | NodeCommand::Transfer { .. }
+                            | NodeCommand::DecideHeuristically { .. }
                     ) =>
             {
                 return Err(Value::error(NOT_INSIDE_MULTI));

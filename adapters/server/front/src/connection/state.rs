@@ -161,7 +161,11 @@ impl ConnectionState {
         };
         command.locate(self.database, &node.channels);
         match (command, &mut self.transaction) {
-            (ParsedCommand::Connection(command), _) => self.handle_connection_command(command, node),
+            (ParsedCommand::Connection(command), _) => {
+                let call = self.handle_connection_command(command, node);
+                *self.client().subscriptions.lock() = self.subscriber.counts();
+                call
+            }
             (command, Some(transaction)) => Call::Reply(transaction.enqueue(Ok(command), placement)),
             (ParsedCommand::Query(query, format), None) => route_query(query, format, placement),
             (ParsedCommand::Reply(value), None) => Call::Reply(value),

@@ -455,7 +455,7 @@ fn invalid_requests_get_redis_errors() {
         ("SETEX k -1 v", "ERR invalid expire time in 'setex' command"),
         ("EXPIRE k soon", not_an_integer),
         ("SELECT 99", "ERR DB index is out of range"),
-        ("CLIENT KILL", "ERR unknown subcommand 'KILL' of 'CLIENT'"),
+        ("CLIENT PAUSE", "ERR unknown subcommand 'PAUSE' of 'CLIENT'"),
         ("CONFIG SET save x", "ERR 'config SET' is not supported"),
         ("HELLO 4", "NOPROTO unsupported protocol version"),
         ("EXISTS k", "0"),
