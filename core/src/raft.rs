@@ -351,6 +351,16 @@ impl<C: Command, S: Space> Raft<C, S> {
         Position { term: term.unwrap_or_default(), index: self.last_applied }
     }
 
+    /// The commands in the window of the log that follow the last applied entry, the latest first.
+    pub(crate) fn unapplied(&self) -> impl Iterator<Item = &C> {
+        let indexes = core::iter::successors(Some(self.log.last().index), |index| index.prev());
+        let entries =
+            indexes.take_while(|index| *index > self.last_applied).map_while(|index| self.log.entry(index));
+        entries.filter_map(
+            |entry| if let Content::Command(command) = &entry.content { Some(command) } else { None },
+        )
+    }
+
     /// Appends a command to the log, if this node is the leader.
     ///
     /// # Errors

@@ -227,4 +227,12 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     pub const fn applied(&self) -> Index {
         self.applied.index
     }
+
+    /// The commands that this node has in memory and has not applied, the latest first. They may never commit.
+    /// After a restart they follow the snapshot, until a leader is known.
+    pub fn unapplied(&self) -> impl Iterator<Item = &A::Command> {
+        self.raft.unapplied().filter_map(|entry| {
+            if let LogOperation::Apply { command, .. } = &entry.operation { command.as_ref() } else { None }
+        })
+    }
 }

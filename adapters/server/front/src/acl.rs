@@ -2,8 +2,8 @@
 //!
 //! The first group has the list, so all nodes have the same. Each node follows it: a change takes
 //! effect within [`FOLLOW_INTERVAL`], also for open connections. Until a node has read the list once from a
-//! majority, it executes only commands about the connection and the state of the cluster. It cannot use its
-//! own copy of the list: a node that restarts applies its log only when it has a leader.
+//! majority, it executes only commands about the connection and the state of the cluster. Meanwhile the latest
+//! list on its own disk says who may.
 
 mod access_log;
 mod caller;
@@ -21,13 +21,14 @@ pub(crate) use session::{Permissions, Session};
 pub(crate) use user::User;
 
 use crate::command::{Login, escaped_excerpt};
+use crate::node::machine::Machine;
 use crate::node::waits::{Topic, WaitEvent};
 use crate::node::{Node, Unavailable};
 use crate::resp::Value;
-use crate::sync::{Mutex, Semaphore};
+use crate::sync::Mutex;
 use access_log::{AccessLog, Refusal};
 use password::Passwords;
-use quorate::GroupId;
+use quorate::{GroupId, transaction};
 use quorate_kv::keyspace::limits::VALUE_BYTES;
 use quorate_kv::service::{Command, UserRecord};
 use std::collections::BTreeMap;
@@ -77,15 +78,21 @@ impl UserList {
     }
 }
 
+/// The inputs from which a node derives its [`UserList`].
+#[derive(Debug, Default)]
+struct Source {
+    record: UserRecord,
+    is_confirmed: bool,
+    /// Hash of the password that this node demands from the default user.
+    node_password: Option<String>,
+}
+
 /// The users of a cluster, and their logins at this node.
 #[derive(Debug)]
 pub(crate) struct Users {
     node: Arc<Node>,
     list: Mutex<Arc<UserList>>,
-    /// Hash of the password that this node demands from the default user.
-    node_password: Mutex<Option<String>>,
-    /// Held from reading the list to publishing it, so that an older one never replaces a newer one.
-    reading: Semaphore,
+    source: Mutex<Source>,
     passwords: Passwords,
     /// The second of the last warning of a wrong password. `ACL LOG` counts all of them.
     warned_in: AtomicU64,
@@ -97,8 +104,7 @@ impl Users {
         let users = BTreeMap::from([(DEFAULT_USER.to_owned(), Arc::new(User::parse(DEFAULT_RULES)))]);
         Self {
             list: Mutex::new(Arc::new(UserList { users, is_confirmed: false })),
-            node_password: Mutex::default(),
-            reading: Semaphore::new(1),
+            source: Mutex::default(),
             passwords: Passwords::new(Arc::clone(&node)),
             warned_in: AtomicU64::new(0),
             log: Arc::new(AccessLog::new(node.timers.clone())),
@@ -110,14 +116,26 @@ impl Users {
     /// it. `None` if its hash cannot be computed.
     pub(crate) async fn set_password(&self, password: &str) -> Option<()> {
         let hash = self.passwords.hash(password.as_bytes()).await?;
-        let _reading = self.reading.acquire(1).await;
-        *self.node_password.lock() = Some(hash.clone());
-        let mut list = UserList::clone(&self.list());
-        let default = Arc::make_mut(list.users.entry(DEFAULT_USER.to_owned()).or_default());
-        // Until the list is read again, only the new password counts.
-        (default.is_open, default.passwords) = (false, vec![hash]);
-        self.replace(list);
+        let mut source = self.source.lock();
+        source.node_password = Some(hash);
+        self.publish(&source);
         Some(())
+    }
+
+    /// Takes the latest list that a restored machine has, whether or not that has committed.
+    pub(crate) fn on_restored(&self, machine: &Machine) {
+        let Some(group) = machine.groups().get(USERS_GROUP) else { return };
+        let logged = group.unapplied().filter_map(|command| match command {
+            transaction::Command::Application(Command::SetUsers(record)) => Some(record),
+            _ => None,
+        });
+        // Of two records with one revision, the earlier one takes effect. It comes last here.
+        let latest =
+            logged.chain([&group.application().application().users]).max_by_key(|record| record.revision);
+        let mut source = self.source.lock();
+        // Rule users.restart: A node without a majority demands the passwords that its disk has.
+        source.record = latest.cloned().unwrap_or_default();
+        self.publish(&source);
     }
 
     fn list(&self) -> Arc<UserList> {
@@ -154,8 +172,7 @@ impl Users {
 
     /// Reads the list as this node has applied it.
     pub(crate) async fn read_applied(&self) -> Result<(), Unavailable> {
-        let _reading = self.reading.acquire(1).await;
-        self.publish(self.applied().await?.list.as_deref());
+        self.confirm(self.applied().await?);
         Ok(())
     }
 
@@ -163,24 +180,27 @@ impl Users {
         self.node.inspect_group(USERS_GROUP, |service, _| service.users.clone()).await
     }
 
-    fn replace(&self, list: UserList) {
-        if *self.list() != list {
-            *self.list.lock() = Arc::new(list);
-            self.node.waits.notify_all(&Topic::Connections, WaitEvent::Changed);
+    fn confirm(&self, record: UserRecord) {
+        let mut source = self.source.lock();
+        // Another task may have read a later one meanwhile.
+        if !source.is_confirmed || record.revision > source.record.revision {
+            (source.record, source.is_confirmed) = (record, true);
+            self.publish(&source);
         }
     }
 
-    fn publish(&self, stored: Option<&[u8]>) {
+    fn publish(&self, source: &Source) {
+        let stored = source.record.list.as_deref();
         let mut users: BTreeMap<_, _> =
             parse_list(stored).into_iter().map(|(name, rules)| (name, User::parse(&rules))).collect();
         let default = users.entry(DEFAULT_USER.to_owned()).or_insert_with(|| User::parse(DEFAULT_RULES));
-        let password = self.node_password.lock().clone();
-        if let Some(password) = password {
+        if let Some(password) = source.node_password.clone() {
             default.is_open = false;
             default.passwords.push(password);
         }
         let users = users.into_iter().map(|(name, user)| (name, Arc::new(user))).collect();
-        self.replace(UserList { users, is_confirmed: true });
+        *self.list.lock() = Arc::new(UserList { users, is_confirmed: source.is_confirmed });
+        self.node.waits.notify_all(&Topic::Connections, WaitEvent::Changed);
     }
 
     /// Checks a name and a password. Returns the user.

@@ -115,6 +115,7 @@ impl Front {
     pub fn before_poll(&self, time: Time, cluster: &mut Cluster<Machine>) {
         let node = self.node();
         if !self.has_begun.swap(true, Ordering::Relaxed) {
+            cluster.machine().into_iter().for_each(|machine| self.servers.whole.users.on_restored(machine));
             node.on_status(cluster.status());
         }
         node.begin_step(time);

@@ -102,6 +102,8 @@ impl Replica {
             if replica.groups() != config.groups {
                 replica.renew();
             }
+            // The front reads the users in its first step, and no client may come before that.
+            let _ = replica.front().groups().await;
             Ok(replica)
         })
     }

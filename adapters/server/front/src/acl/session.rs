@@ -89,8 +89,11 @@ impl Session {
         let users = self.seen.insert(self.users.list());
         let Some(caller) = &mut self.caller else { return Permissions::Kept };
         let user = if caller.name == NODE_USER { Some(users.node_user()) } else { users.find(&caller.name) };
-        // Before this node knew the users, it may have accepted any password.
-        let was_checked = |user: &Arc<User>| was_confirmed || user.is_open || !caller.user.is_open;
+        // Before this node knew the users, it may have accepted any password, or one that was removed.
+        let has_passwords =
+            |user: &User| caller.user.passwords.iter().all(|hash| user.passwords.contains(hash));
+        let was_checked =
+            |user: &Arc<User>| was_confirmed || user.is_open || !caller.user.is_open && has_passwords(user);
         match user.filter(was_checked) {
             None => {
                 self.caller = None;
@@ -110,6 +113,11 @@ mod tests {
     use super::*;
     use crate::node::Node;
 
+    fn publish(users: &Users, list: &[u8]) {
+        let revision = users.source.lock().record.revision + 1;
+        users.confirm(quorate_kv::service::UserRecord { revision, list: Some(list.into()) });
+    }
+
     #[test]
     fn login_before_the_users_are_known_ends_if_its_password_was_not_checked() {
         for (stored, permissions) in
@@ -120,7 +128,7 @@ mod tests {
             let default = users.list().find(DEFAULT_USER).expect("it has no password yet");
             session.log_in(DEFAULT_USER.to_owned(), default);
             let list = format!("{{\"default\": \"{stored}\"}}");
-            users.publish(Some(list.as_bytes()));
+            publish(&users, list.as_bytes());
             assert_eq!(session.refresh(), permissions);
             assert_eq!(session.caller().is_some(), permissions == Permissions::Reduced);
         }
@@ -136,10 +144,10 @@ mod tests {
             (r#"{"ann": "on nopass"}"#, Permissions::Kept),
         ] {
             let users = Arc::new(Users::new(Node::for_tests()));
-            users.publish(Some(br#"{"ann": "on nopass"}"#));
+            publish(&users, br#"{"ann": "on nopass"}"#);
             let mut session = Session::new(Arc::clone(&users), Arc::new(Client::new(1, None, None)));
             let ann = users.list().find("ann").expect("she is on");
-            users.publish(Some(later.as_bytes()));
+            publish(&users, later.as_bytes());
             session.refresh();
             session.log_in("ann".to_owned(), ann);
             assert_eq!(session.refresh(), permissions, "{later}");

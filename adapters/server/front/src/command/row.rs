@@ -130,7 +130,7 @@ pub(crate) struct Order(pub(super) u8);
 
 /// When this node knows the users of the cluster, and the client is logged in.
 pub(super) const USUAL: u8 = 0;
-/// Also before this node knows the users: it needs no majority. Anyone may be the default user then, so
+/// Also before this node knows the users: it needs no majority. Its list may be outdated then, so
 /// the reply shows nothing of keys, settings or other clients.
 pub(super) const LOCAL: u8 = 1;
 /// Also before the client is logged in.
