@@ -133,6 +133,10 @@ impl Host for Program {
         self.step.wake_by_ref();
     }
 
+    fn processor_time(&self) -> Duration {
+        stopwatch() / 10
+    }
+
     fn run(&self, job: Job) {
         self.jobs.lock().expect("no panic is caught").push(job);
     }

@@ -3,7 +3,9 @@
 //! A scene is an `async fn(Scene) -> Played` with a line in [`SCENES`]. See [`Client`](crate::stage::Client)
 //! for its requests. `tests/seeds.rs` plays each scene by itself.
 
+mod channels;
 mod expiry;
+mod hostile;
 mod members;
 mod waiters;
 
@@ -25,6 +27,13 @@ pub(crate) const SCENES: &[SceneKind] = scenes! {
     expiry::key, Any, 20;
     expiry::lease, Any, 20;
     expiry::key_before_lock, Any, 10;
+    channels::start, Alone, 15;
+    channels::changes, Alone, 15;
+    channels::share, Alone, 4;
+    hostile::flood, Alone, 10;
+    hostile::limits, Alone, 2;
+    hostile::guesses, Alone, 2;
+    hostile::lone_node, Alone, 5;
     members::change, Alone, 10;
     waiters::order, Healthy, 15;
     waiters::race, Any, 25;

@@ -94,6 +94,11 @@ impl Scene {
         self.is_healthy() && u128::from(self.slack()) < self.shared.borrow().setup.request_timeout.as_millis()
     }
 
+    /// Ends the scene unless the cluster [must serve](Self::must_serve).
+    pub(crate) fn require_service(&self) -> Played {
+        if self.must_serve() { Ok(()) } else { Err(Stop::Unknown) }
+    }
+
     /// The time in which a healthy cluster completes a request of several commits.
     pub(crate) fn slack(&self) -> u64 {
         let Shared { health, setup, .. } = &*self.shared.borrow();

@@ -7,6 +7,7 @@ mod commands;
 mod connections;
 mod groups;
 mod locks;
+mod meter;
 mod order;
 mod sagas;
 mod script_limits;

@@ -1,0 +1,84 @@
+//! The share of a node that a tenant gets, on a clock that moves only while the node waits.
+
+use crate::support::TestClient;
+use quorate_server_sim::Standalone;
+use std::time::Duration;
+
+fn tenant(server: &Standalone, name: &str) -> TestClient {
+    let mut client = TestClient::connect(server);
+    client.assert_replies(&[
+        (&format!("ACL SETUSER {name} on nopass ~* &* +@all -@admin"), "OK"),
+        (&format!("AUTH {name} any"), "OK"),
+    ]);
+    client
+}
+
+fn time_of(client: &mut TestClient, requests: &[&str]) -> Duration {
+    let started = client.socket.server().now();
+    client.pipeline(requests);
+    client.socket.server().now().since(started)
+}
+
+#[test]
+fn tenant_gets_a_quarter_of_the_thread_and_others_do_not_wait() {
+    let server = Standalone::new(1);
+    let (mut ann, mut bob) = (tenant(&server, "ann"), tenant(&server, "bob"));
+    // Each takes 2.2 ms, so 50 take 440 ms of a quarter, less the burst and the last one.
+    let delete = format!("DEL{}", " k".repeat(1_000));
+    let millis = time_of(&mut ann, &[&*delete; 50]).as_millis();
+    assert!((400..440).contains(&millis), "{millis}");
+    assert_eq!(time_of(&mut bob, &[&delete]), Duration::ZERO);
+    assert_eq!(time_of(&mut TestClient::connect(&server), &[&*delete; 50]), Duration::ZERO);
+}
+
+#[test]
+fn request_of_many_steps_pauses_between_them() {
+    let mut ann = tenant(&Standalone::new(1), "ann");
+    assert!(time_of(&mut ann, &[&format!("WATCH{}", " k".repeat(4_000))]) > Duration::ZERO);
+}
+
+#[test]
+fn connections_of_a_tenant_take_turns() {
+    let server = Standalone::new(1);
+    let (mut busy, mut quiet) = (tenant(&server, "ann"), tenant(&server, "ann"));
+    let started = server.now();
+    busy.send_bytes(("PING\r\n".repeat(20_000) + "QUIT\r\n").as_bytes());
+    assert!(time_of(&mut quiet, &["SET k v"]) < Duration::from_millis(1));
+    busy.read_to_end();
+    assert!(server.now().since(started) > Duration::from_millis(60));
+}
+
+#[test]
+fn long_script_delays_only_the_scripts_of_its_tenant() {
+    let mut ann = tenant(&Standalone::new(1), "ann");
+    assert!(ann.request("EVAL repeat(type)(1)until(false) 0").starts_with("ERR script ran"));
+    assert_eq!(time_of(&mut ann, &["SET k v"]), Duration::ZERO);
+    assert!(time_of(&mut ann, &["EVAL return(1) 0"]) > Duration::from_millis(300));
+}
+
+#[test]
+fn flood_of_strangers_does_not_delay_a_login() {
+    let server = Standalone::new(1);
+    tenant(&server, "ann");
+    assert_eq!(TestClient::connect(&server).request("ACL SETUSER default off"), "OK");
+    let mut strangers = [(); 20].map(|()| TestClient::connect(&server));
+    strangers.iter_mut().for_each(|stranger| stranger.send_bytes("PING\r\n".repeat(1_000).as_bytes()));
+    assert_eq!(time_of(&mut TestClient::connect(&server), &["AUTH ann any", "GET k"]), Duration::ZERO);
+    assert!(time_of(&mut TestClient::connect(&server), &["PING"; 10]) > Duration::ZERO);
+}
+
+#[test]
+fn subscriptions_and_unread_messages_of_a_tenant_have_limits() {
+    let server = Standalone::new(1);
+    let (mut anns, mut bob) = ([(); 64].map(|()| tenant(&server, "ann")), tenant(&server, "bob"));
+    let subscribe = (0..128).fold("SUBSCRIBE".to_owned(), |all, name| format!("{all} {name}"));
+    for client in anns.iter_mut().chain([&mut bob]) {
+        client.send_words(&subscribe);
+        (0..128).for_each(|_| assert!(client.next_reply().starts_with("[\"subscribe")));
+    }
+    assert!(anns[0].request("SUBSCRIBE more").starts_with("OOM a tenant has at most 8192 subscriptions"));
+    TestClient::connect(&server).pipeline(&[&["MULTI"][..], &["PUBLISH 0 m"; 2_100], &["EXEC"]].concat());
+    assert!(anns.iter().all(|ann| ann.socket.end().is_some()));
+    (0..2_100).for_each(|_| assert!(bob.next_reply().starts_with("[\"message")));
+    assert!(tenant(&server, "ann").request("SUBSCRIBE more").starts_with("[\"subscribe"));
+}
