@@ -168,6 +168,8 @@ pub struct Raft<C: Command, S: Space> {
     resigned_until: Instant,
     /// Until then, the lease of a leader may rest on this node.
     promised_until: S::HeapOnly<Instant>,
+    /// The commit index in the latest heartbeat or rejected append. The log may end before it.
+    leader_commit: S::HeapOnly<Index>,
     heartbeat_at: Instant,
     reads: Reads<S>,
     pending_load: Option<PendingLoad>,

@@ -1,8 +1,10 @@
-//! Replicas that differ, and disks that fill up.
+//! Replicas that differ or fall behind, and disks that fill up.
 
 use crate::groups::{GroupStatus, MemberRole};
-use crate::{GroupId, Index, NodeId};
+use crate::{GroupId, Index, Instant, NodeId};
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
+use alloc::vec::Vec;
+use core::time::Duration;
 use serde::{Deserialize, Serialize};
 
 /// The number of digests that are kept of each node in each group. Replicas reach an entry at different times.
@@ -10,6 +12,8 @@ const KEPT_DIGESTS: usize = 8;
 /// Limits for the share of a disk that is left to the log: a 32nd.
 const MIN_LOG_BYTES: u64 = 16 << 20;
 const MAX_LOG_BYTES: u64 = 512 << 20;
+/// A node whose state is older than this cannot serve clients. An election takes less time.
+const MAX_STALENESS: Duration = Duration::from_secs(2);
 
 /// A hash of the state of a group. All replicas compute one after the same entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,6 +59,37 @@ impl Digests {
             voters.clone().filter(|voter| hash_of(voter.id) == Some(hash)).count()
                 > voters.clone().count() / 2
         })
+    }
+}
+
+/// Measures how far the state of this node is behind its groups, in time. A busy node always lacks some entries, so
+/// their number says little.
+#[derive(Debug, Default)]
+pub(super) struct Freshness {
+    /// This node has applied all entries that it knew to be committed at this time.
+    current_at: Option<Instant>,
+    /// A later time, and the commit index of each group at that time.
+    target: Option<(Instant, Vec<Index>)>,
+}
+
+impl Freshness {
+    /// Looks at the groups. Returns true if the state is recent enough for clients.
+    pub(super) fn update(&mut self, now: Instant, groups: &[GroupStatus]) -> bool {
+        self.check_target(groups);
+        // Rule cluster.serve.stalled: A node that cannot commit does not know how far behind it is.
+        if groups.iter().all(|group| group.stall.is_none()) {
+            self.target.get_or_insert_with(|| (now, groups.iter().map(|group| group.commit).collect()));
+            self.check_target(groups);
+        }
+        self.current_at.is_some_and(|at| now < at.after(MAX_STALENESS))
+    }
+
+    fn check_target(&mut self, groups: &[GroupStatus]) {
+        let Some((at, commits)) = &self.target else { return };
+        // Rule cluster.serve.behind: A node cannot serve before it has applied what its leaders have committed.
+        if groups.iter().zip(commits).all(|(group, commit)| group.applied >= *commit) {
+            (self.current_at, self.target) = (Some(*at), None);
+        }
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::admission::{Places, Relation, Session, Standing};
 use super::controller::Controller;
-use super::health::{Digest, Digests, DiskState};
+use super::health::{Digest, Digests, DiskState, Freshness};
 use super::joiner::PATIENCE;
 use super::lineage::Lineage;
 use super::message::{Condition, MemberGreeting};
@@ -71,6 +71,7 @@ pub(super) struct Node {
     /// Opens once this incarnation is durable.
     begun: Gated<()>,
     stop: Option<Gated<Stop>>,
+    freshness: Freshness,
     digests: Digests,
     digests_due: VecDeque<(Session, Digest)>,
 }
@@ -115,6 +116,7 @@ impl Member {
             begun: ledger.gate(()),
             ledger,
             stop: None,
+            freshness: Freshness::default(),
             digests: Digests::default(),
             digests_due: VecDeque::new(),
         };
@@ -166,6 +168,7 @@ impl Member {
         };
         node.update_standing(&members, leader);
         node.update_sessions();
+        node.condition.can_serve = controller.is_some() && node.keeps_up();
         if let (Some(controller), Some(groups)) = (controller.as_mut(), groups.as_deref_mut()) {
             // Rule cluster.bootstrap.abandon: Only a node without any entry gives up its cluster.
             let is_empty = !node.condition.has_entries;
@@ -291,6 +294,14 @@ impl Node {
 
     pub(super) fn led_groups(&self) -> impl Iterator<Item = &GroupStatus> {
         self.groups.iter().filter(|group| group.leader == Some(self.id()))
+    }
+
+    /// Returns true if this node takes part in all groups, and has a recent state of each.
+    fn keeps_up(&mut self) -> bool {
+        self.freshness.update(self.now, &self.groups)
+            && self.condition.is_ready
+            && self.condition.standing != Standing::Suspended
+            && self.groups.iter().all(|group| !group.lacks_state)
     }
 
     /// Notes the version of the table.

@@ -130,6 +130,8 @@ pub(super) struct Condition {
     pub(super) is_ready: bool,
     pub(super) has_diverged: bool,
     pub(super) is_disk_almost_full: bool,
+    /// It keeps up with all groups. Fixed members seldom greet, and do not report that.
+    pub(super) can_serve: bool,
     pub(super) standing: Standing,
 }
 

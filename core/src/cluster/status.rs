@@ -43,6 +43,9 @@ pub struct NodeStatus {
     pub settled_groups: usize,
     /// It is this node, or has greeted it within the last two seconds.
     pub is_live: bool,
+    /// Clients may be sent to it. It is live, neither joins nor leaves, and reports that it is less than two seconds
+    /// behind the leader of each group.
+    pub can_serve: bool,
 }
 
 /// The progress of a node on its way into the cluster or out of it.

@@ -88,6 +88,9 @@ impl Controller {
                 state: self.state_of(node, &row),
                 settled_groups: node.groups.iter().filter(|group| is_settled(group, &row)).count(),
                 is_live: info.is_some(),
+                can_serve: row.joining.is_none()
+                    && row.removal.is_none()
+                    && node.condition_of(row.id).is_some_and(|condition| condition.can_serve),
                 row: Row { node: info.cloned().unwrap_or(row.node), ..row },
             }
         };

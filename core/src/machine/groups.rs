@@ -7,7 +7,7 @@ use core::fmt;
 use serde::{Deserialize, Serialize};
 #[cfg(feature = "alloc")]
 use {
-    crate::{GroupId, Instant, Term},
+    crate::{GroupId, Index, Instant, Term},
     alloc::vec::Vec,
     core::time::Duration,
 };
@@ -54,6 +54,10 @@ pub struct GroupStatus {
     pub leader: Option<NodeId>,
     /// The log of this node has had an entry.
     pub has_entries: bool,
+    /// The last committed entry of which this node has heard. Its own log may end before that.
+    pub commit: Index,
+    /// The last entry that this node has applied.
+    pub applied: Index,
     /// The members after the last applied entry. Empty while this node does not know them.
     pub members: Vec<Member>,
     /// On the leader: followers that have lost entries which they had acknowledged. They must not vote.

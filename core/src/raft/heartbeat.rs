@@ -9,6 +9,7 @@ use super::output::MessagePlan;
 use super::progress::ProgressState;
 use super::role::RoleState;
 use super::{Raft, timing};
+use crate::space::HeapOnly;
 use crate::{Command, Index, Position, Space};
 
 impl<C: Command, S: Space> Raft<C, S> {
@@ -75,6 +76,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         // Rule raft.timeout.follower: A follower takes the round trip from the heartbeats of its leader.
         self.timing.round_trip_micros = round_trip_micros;
         self.reset_election_timer();
+        self.note_leader_commit(leader_commit);
         if self.log.contains(matched) {
             // A heartbeat commits only entries that agree with the leader's log.
             self.commit_index = self.commit_index.max(leader_commit.min(matched.index));
@@ -93,6 +95,18 @@ impl<C: Command, S: Space> Raft<C, S> {
                 (leader_commit > self.commit_index).then(|| earlier.unwrap_or((self.commit_index, self.now)));
             self.peers_due.insert(from);
         }
+    }
+
+    pub(super) fn note_leader_commit(&mut self, leader_commit: Index) {
+        if let Some(noted) = self.leader_commit.get_mut() {
+            *noted = leader_commit;
+        }
+    }
+
+    /// The last committed entry of which this node has heard, also if its log lacks that entry.
+    #[cfg(feature = "alloc")]
+    pub(crate) fn announced_commit(&self) -> Index {
+        self.leader_commit.get().map_or(self.commit_index, |noted| self.commit_index.max(*noted))
     }
 
     #[cold]

@@ -176,6 +176,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             return self.diverge();
         }
         if !agrees {
+            self.note_leader_commit(leader_commit);
             return self.reject_append(from, prev_log, round);
         }
         let last_before = self.log.last();

@@ -93,6 +93,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             withholds_snapshot: false,
             resigned_until: Instant::default(),
             promised_until: Default::default(),
+            leader_commit: Default::default(),
             heartbeat_at: now,
             reads: Reads::new(0),
             pending_load: None,

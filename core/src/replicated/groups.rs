@@ -17,6 +17,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             term: status.term,
             leader: status.leader,
             has_entries: status.last > Index::default(),
+            commit: self.raft.announced_commit(),
+            applied: status.applied,
             members: self.applied_members().to_vec(),
             outdated_followers: self.outdated_followers().collect(),
             has_successor: self.has_successor(),

@@ -13,5 +13,6 @@ mod hosts;
 mod lineage;
 mod members;
 mod pairs;
+mod serving;
 #[path = "../support/sum.rs"]
 mod sum;
