@@ -44,6 +44,7 @@ pub(crate) async fn execute(node: &Node, users: &Users, clients: &ClientList, co
         }
         NodeCommand::Cluster(query) => slots::query(node, query).await,
         NodeCommand::Sentinel(query) => sentinel::query(node, query).await,
+        NodeCommand::Role => sentinel::role(node).await,
         NodeCommand::CountReplicas => count_replicas(node).await.map_or_else(Value::from, Value::integer),
         NodeCommand::Channels(query) => node.channels.query(query),
         NodeCommand::Members => members::list(&node.cluster()),
@@ -89,6 +90,7 @@ async fn info(node: &Node, clients: &ClientList) -> Result<Value, Unavailable> {
         (env!("CARGO_PKG_VERSION"), node.run_id, members::cluster_name(&node.cluster()));
     let ((connected, blocked), uptime) = (clients.count(), node.timers.now().as_micros() / 1_000_000);
     let (bits, days, megabytes) = (usize::BITS, uptime / 86_400, bytes as f64 / f64::from(1 << 20));
+    let role = if node.can_serve() { "master" } else { "slave" };
     Ok(Value::text(&format!(
         "# Server\r\nredis_version:{REDIS_VERSION}\r\nquorate_version:{version}\r\nredis_mode:standalone\r\n\
          arch_bits:{bits}\r\nrun_id:{run_id:040x}\r\nuptime_in_seconds:{uptime}\r\nuptime_in_days:{days}\r\n\r\n\
@@ -96,7 +98,7 @@ async fn info(node: &Node, clients: &ClientList) -> Result<Value, Unavailable> {
          # Memory\r\nused_memory:{bytes}\r\nused_memory_human:{megabytes:.2}M\r\nmaxmemory:0\r\n\
          maxmemory_policy:noeviction\r\n\r\n\
          # Persistence\r\nloading:0\r\n\r\n\
-         # Replication\r\nrole:master\r\nconnected_slaves:0\r\n\r\n\
+         # Replication\r\nrole:{role}\r\nconnected_slaves:0\r\n\r\n\
          # Cluster\r\ncluster_enabled:0\r\n\r\n\
          # Quorate\r\nnode:{id}\r\ncluster:{cluster}\r\ngroups:{count}\r\ngroups_led:{led}\r\n\r\n\
          # Keyspace\r\ndb0:keys={keys}\r\n",

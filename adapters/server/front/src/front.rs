@@ -212,6 +212,12 @@ impl Front {
         self.node().cluster()
     }
 
+    /// Returns true if clients may be sent to this node: see [`cluster::NodeStatus::can_serve`].
+    #[must_use]
+    pub fn can_serve(&self) -> bool {
+        self.node().can_serve()
+    }
+
     /// The groups, and the one of each key and lock.
     #[must_use]
     pub fn placement(&self) -> &Placement {

@@ -173,6 +173,12 @@ impl Node {
         self.view.lock().status.refuses_data
     }
 
+    /// Returns true if clients may be sent to this node.
+    pub(crate) fn can_serve(&self) -> bool {
+        let view = self.view.lock();
+        view.status.nodes.iter().any(|node| node.can_serve && Ok(node.row.id) == view.id())
+    }
+
     pub(crate) fn id(&self) -> Result<NodeId, Unavailable> {
         self.view.lock().id()
     }

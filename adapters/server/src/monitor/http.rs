@@ -144,7 +144,9 @@ async fn check_readiness(monitor: &Monitor<impl Service>) -> Vec<Check> {
     let problems = monitor.front.cluster().problems.clone();
     let stall = problems.into_iter().find(|problem| matches!(problem, Problem::Stalled { .. }));
     let failure = |readable: bool| (!readable).then(|| "no majority confirmed a read within 1 s".to_owned());
-    let writes = stall.map(|stall| ("writes".to_owned(), Some(stall.to_string())));
+    let cause =
+        stall.map_or("this node joins, leaves or is behind the others".to_owned(), |it| it.to_string());
+    let writes = (!monitor.front.can_serve()).then(|| ("writes".to_owned(), Some(cause)));
     groups.map(|(group, readable)| (format!("group {group}"), failure(readable))).chain(writes).collect()
 }
 

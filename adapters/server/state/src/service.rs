@@ -18,9 +18,7 @@ use quorate::lock_manager::Mode;
 use quorate::lock_service::{LockOptions, Name, Totals};
 use quorate::space::Heap;
 use quorate::transaction::Transactional;
-use quorate::{
-    Application, EntryMeta, FrozenSnapshot, NodeId, Snapshot, Timestamp, TxId, lock_service, saga,
-};
+use quorate::{Application, EntryMeta, FrozenSnapshot, Snapshot, Timestamp, TxId, lock_service, saga};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of open lock sessions in a group.
@@ -97,9 +95,8 @@ pub struct Service<
     pub sagas: SagaTable,
     /// The users. Only the first group has any.
     pub users: UserRecord,
-    /// Notifications of the last entry. They are no part of the state.
+    /// A notification of the last entry. It is no part of the state.
     digest: Option<StateDigest>,
-    silent: Option<Vec<NodeId>>,
 }
 
 /// Commands that a node sends to a group without waiting for replies, and that have to take effect in order.
@@ -132,8 +129,6 @@ pub enum Command {
     /// Removes the keys whose [deadline](keyspace::TimeOfDay) is at or before this Unix time, in
     /// milliseconds.
     TimeOfDay(u64),
-    /// Tells all nodes which ones do not answer the leader of the group. Changes nothing.
-    Silent(Vec<NodeId>),
     /// Replaces the users, if this is their next revision: [`Reply::Changed`].
     SetUsers(UserRecord),
 }
@@ -166,8 +161,6 @@ pub enum Notification {
     Saga(saga::Notification<Blob>),
     /// Notification of the keyspace.
     Keyspace(keyspace::Notification),
-    /// The nodes that do not answer the leader of the group.
-    Silent(Vec<NodeId>),
 }
 
 /// Query of a part of the service.
@@ -206,7 +199,6 @@ impl quorate::Command for Command {
             // The number takes up to five bytes.
             Self::Pipelined(_, command) => 5 + command.size_bytes(),
             Self::TimeOfDay(_) => 10,
-            Self::Silent(nodes) => 10 * (1 + nodes.len()),
             Self::SetUsers(users) => 21 + users.list.as_ref().map_or(0, |list| list.len()),
         }
     }
@@ -311,10 +303,6 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
                 }
                 Reply::Changed(is_next)
             }
-            Command::Silent(nodes) => {
-                self.silent = Some(nodes.clone());
-                Reply::Done
-            }
         }
     }
 
@@ -322,7 +310,6 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         let lock = self.locks.next_notification().map(Notification::Lock);
         lock.or_else(|| self.sagas.next_notification().map(Notification::Saga))
             .or_else(|| self.keyspace.next_notification().map(Notification::Keyspace))
-            .or_else(|| self.silent.take().map(Notification::Silent))
             .or_else(|| self.digest.take().map(Notification::Digest))
     }
 
@@ -391,11 +378,7 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
                 visit(&pipeline.key(), Mode::Exclusive);
                 Keyspace::<BYTES>::command_keys(command, visit);
             }
-            Command::Lock(_)
-            | Command::Saga(_)
-            | Command::TimeOfDay(_)
-            | Command::Silent(_)
-            | Command::SetUsers(_) => (),
+            Command::Lock(_) | Command::Saga(_) | Command::TimeOfDay(_) | Command::SetUsers(_) => (),
         }
     }
 

@@ -20,7 +20,7 @@ impl Command {
                 keyspace::Command::Transaction(transaction) => transaction.version(),
             },
             Self::Lock(command) => lock_version(command),
-            Self::Saga(_) | Self::TimeOfDay(_) | Self::Silent(_) | Self::SetUsers(_) => 1,
+            Self::Saga(_) | Self::TimeOfDay(_) | Self::SetUsers(_) => 1,
         }
     }
 }

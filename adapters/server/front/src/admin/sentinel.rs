@@ -1,18 +1,16 @@
-//! `SENTINEL` as clients use it: to find a node that runs.
+//! `SENTINEL` and `ROLE` as clients use them: to find a node that can serve.
 //!
 //! Each node accepts all commands. So it presents itself as the master of the only service, and the others as
 //! its replicas and as further sentinels. A node that cannot serve names another one as the master.
 
-use super::slots::{Shard, shards};
+use super::slots::{NO_NODE, Shard, shards};
 use crate::command::{SERVICE, SentinelQuery};
 use crate::node::Node;
 use crate::resp::Value;
 
 pub(crate) async fn query(node: &Node, query: SentinelQuery) -> Value {
-    let mut others = match shards(node).await {
-        Ok(shards) => shards,
-        Err(unavailable) => return unavailable.into(),
-    };
+    // Clients ask the next sentinel if this one knows no master, but some give up after an error.
+    let mut others = shards(node).await;
     others.sort_by_key(|shard| !shard.is_own);
     let own = (!others.is_empty()).then(|| others.remove(0));
     let master = own.as_ref().map(|shard| state(shard, SERVICE, "master", others.len()));
@@ -29,6 +27,17 @@ pub(crate) async fn query(node: &Node, query: SentinelQuery) -> Value {
         SentinelQuery::Replicas => list("slave"),
         SentinelQuery::Sentinels => list("sentinel"),
     }
+}
+
+/// Clients check the role of the node that a sentinel has named.
+pub(crate) async fn role(node: &Node) -> Value {
+    let shards = shards(node).await;
+    if node.can_serve() {
+        return Value::Array(vec![Value::text("master"), Value::Integer(0), Value::Array(Vec::new())]);
+    }
+    let Some(Shard { host, port, .. }) = shards.first() else { return Value::error(NO_NODE) };
+    let [role, host, link] = ["slave", host, "sync"].map(Value::text);
+    Value::Array(vec![role, host, Value::integer((*port).into()), link, Value::Integer(-1)])
 }
 
 fn state(shard: &Shard, name: &str, kind: &str, others: usize) -> Value {

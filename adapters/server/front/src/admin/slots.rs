@@ -3,15 +3,20 @@
 //! Every node accepts commands on all keys, so the slots only spread clients over the nodes. Those of a node
 //! that cannot serve belong to the others, and no client is ever redirected.
 
-use super::maintenance::unable_nodes;
 use super::members;
 use crate::command::ClusterQuery;
-use crate::node::{Node, Unavailable};
+use crate::node::Node;
 use crate::resp::Value;
 use quorate::NodeId;
+use std::time::Duration;
 
 /// Number of hash slots of a Redis Cluster.
 const SLOTS: u64 = 16_384;
+/// Time for which a request waits for a node that can serve, as in a cluster that has just started.
+const MAX_WAIT: Duration = Duration::from_secs(2);
+
+pub(super) const NO_NODE: &str =
+    "CLUSTERDOWN this node knows no node that can serve clients; ask another one, or see `quorate status`";
 
 /// A node and its slots, from the first to the last.
 pub(crate) struct Shard {
@@ -31,10 +36,10 @@ pub(crate) async fn query(node: &Node, query: ClusterQuery) -> Value {
     if query == ClusterQuery::MyId {
         return Value::text(&format_id(members::own_id(&node.cluster())));
     }
-    let shards = match shards(node).await {
-        Ok(shards) => shards,
-        Err(unavailable) => return Value::from(unavailable),
-    };
+    let shards = shards(node).await;
+    if shards.is_empty() {
+        return Value::error(NO_NODE);
+    }
     match query {
         ClusterQuery::Info => Value::text(&format!(
             "cluster_enabled:1\r\ncluster_state:ok\r\ncluster_slots_assigned:{SLOTS}\r\ncluster_slots_ok:{SLOTS}\r\n\
@@ -48,33 +53,26 @@ pub(crate) async fn query(node: &Node, query: ClusterQuery) -> Value {
     }
 }
 
-/// Divides the slots among the nodes that can serve and whose address is known. If there is none, this node
-/// has all.
-pub(crate) async fn shards(node: &Node) -> Result<Vec<Shard>, Unavailable> {
-    let (unable, cluster) = (unable_nodes(node).await?, node.cluster());
-    let own_id = members::own_id(&cluster);
-    let can_serve = |id| (id == own_id || node.host.is_connected(id)) && !unable.contains(&id);
-    let is_any = members::addresses(&cluster).any(|(id, _)| can_serve(id));
-    let is_reachable = |id| if is_any { can_serve(id) } else { id == own_id };
-    let nodes =
-        members::addresses(&cluster).filter(|(id, _)| is_reachable(*id)).filter_map(|(id, address)| {
-            let address = address?;
-            let (host, port) = address.rsplit_once(':')?;
-            let host = host.trim_matches(['[', ']']).to_owned();
-            Some(Shard {
-                id: format_id(id),
-                host,
-                port: port.parse().ok()?,
-                slots: (0, 0),
-                is_own: id == own_id,
-            })
-        });
+/// Divides the slots among the nodes that can serve and whose address is known. There may be none.
+pub(super) async fn shards(node: &Node) -> Vec<Shard> {
+    let is_any = node.wait_for(|view| view.status.nodes.iter().any(|one| one.can_serve));
+    node.timers.timeout(MAX_WAIT, is_any).await;
+    let cluster = node.cluster();
+    // Rule front.route.serving: Clients are sent only to nodes that can serve them.
+    let serving = cluster.nodes.iter().filter(|one| one.can_serve);
+    let nodes = serving.filter_map(|one| {
+        let (id, (host, port)) = (one.row.id, one.row.node.client_address.rsplit_once(':')?);
+        let (host, is_own) = (host.trim_matches(['[', ']']).to_owned(), id == members::own_id(&cluster));
+        let shard = Shard { id: format_id(id), host, port: port.parse().ok()?, slots: (0, 0), is_own };
+        // The connection to a process that was killed ends long before its last greeting is old.
+        (is_own || node.host.is_connected(id)).then_some(shard)
+    });
     let mut shards: Vec<_> = nodes.collect();
     let count = shards.len() as u64;
     for (at, shard) in (0..).zip(&mut shards) {
         shard.slots = (at * SLOTS / count, (at + 1) * SLOTS / count - 1);
     }
-    Ok(shards)
+    shards
 }
 
 fn slot_range(shard: &Shard) -> Value {

@@ -193,6 +193,8 @@ pub(crate) enum NodeCommand {
     Cluster(ClusterQuery),
     /// `SENTINEL`.
     Sentinel(SentinelQuery),
+    /// `ROLE`.
+    Role,
     /// `WAIT`.
     CountReplicas,
     /// `PUBSUB`.

@@ -173,12 +173,6 @@ pub(super) fn sentinel(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     Ok(ParsedCommand::Node(NodeCommand::Sentinel(query)))
 }
 
-/// Every node accepts writes.
-pub(super) fn role(_: &Request<'_>, _: &Context<'_>) -> ParseResult {
-    let role = vec![Value::text("master"), Value::Integer(0), Value::Array(Vec::new())];
-    Ok(ParsedCommand::Reply(Value::Array(role)))
-}
-
 /// `WAIT replicas milliseconds`
 pub(super) fn wait(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     match (request.integer(1), request.integer(2)) {

@@ -96,7 +96,7 @@ pub(crate) static ROWS: &[Row] = &[
     row("script",               (2, ANY), NONE,                       SCRIPTING, AT_ONCE | NO_SCRIPT, script::script),
     row("cluster",              (2, 2),   NONE,                       CONNECTION, USUAL, server::cluster),
     row("sentinel",             (2, 3),   NONE,                       CONNECTION, LOCAL, server::sentinel),
-    row("role",                 (1, 1),   NONE,                       CONNECTION, LOCAL, server::role),
+    row("role",                 (1, 1),   NONE,                       CONNECTION, LOCAL, |_, _| Ok(Node(N::Role))),
     row("wait",                 (3, 3),   NONE,                       CONNECTION | BLOCKING, USUAL, server::wait),
     row("readonly",             (1, 1),   NONE,                       CONNECTION, USUAL, |_, _| Ok(Reply(Value::OK))),
     row("readwrite",            (1, 1),   NONE,                       CONNECTION, USUAL, |_, _| Ok(Reply(Value::OK))),

@@ -7,7 +7,7 @@ use quorate::cluster::{self, Digest, Fact};
 use quorate::lock_service::Notification as LockNotification;
 use quorate::raft::Status;
 use quorate::transaction::{Event, Ticket};
-use quorate::{ClusterId, GroupId, Index, Instant, NodeId, replicated};
+use quorate::{ClusterId, GroupId, Index, NodeId, replicated};
 use quorate_kv::digest::StateDigest;
 use quorate_kv::keyspace;
 use quorate_kv::numbering::Numbering;
@@ -22,8 +22,6 @@ pub(crate) struct View {
     standing: Standing,
     /// The latest leader of each group.
     leaders: BTreeMap<GroupId, NodeId>,
-    /// The nodes that the leader of each group has reported as silent, and the time of the report.
-    pub(crate) silent: BTreeMap<GroupId, (Vec<NodeId>, Instant)>,
     pub(crate) leader_changes: u64,
     pub(crate) expired_sessions: u64,
     /// The numbering of the cluster, once this node is a member.
@@ -136,9 +134,6 @@ impl Node {
             Notification::Keyspace(keyspace::Notification::ElementsAdded { key }) => {
                 let readers = Topic::Key(key.clone(), Reader::Taker)..=Topic::Key(key, Reader::Observer);
                 self.waits.notify_range(readers, WaitEvent::Changed);
-            }
-            Notification::Silent(nodes) => {
-                _ = self.view.lock().silent.insert(group, (nodes, self.timers.now()))
             }
             Notification::Digest(StateDigest { version, index, digest }) => {
                 self.report(Fact::Digest(Digest { group, index, scheme: version, hash: digest }));

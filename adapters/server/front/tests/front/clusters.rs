@@ -1,4 +1,4 @@
-//! Clients that reach another cluster than the one of their session or claim.
+//! Clients that reach another cluster than the one of their session or claim, or a node that cannot serve.
 
 use crate::support::TestClient;
 use quorate::ClusterId;
@@ -41,4 +41,28 @@ fn clusters_with_the_same_commands_refuse_each_others_numbers() {
         assert!(ours.request(&format!("LOCK.RENEW {session}")).starts_with("NOSESSION "));
         assert!(theirs.request("LOCK.RENEW 12345").starts_with("NOSESSION "));
     }
+}
+
+#[test]
+fn node_does_not_name_itself_while_its_disk_hangs() {
+    let server = Standalone::new(1);
+    let [mut client, mut writer] = [(); 2].map(|()| TestClient::connect(&server));
+    let master = "SENTINEL GET-MASTER-ADDR-BY-NAME mymaster";
+    let serving = [("ROLE", r#"["master" 0 []]"#), (master, r#"["localhost" "6379"]"#)];
+    assert_eq!(writer.request("SET key 1"), "OK");
+    client.assert_replies(&serving);
+
+    server.set_disk_hangs(true);
+    for _ in 0..2 {
+        assert!(writer.request("SET key 2").starts_with("CLUSTERDOWN "));
+    }
+    client.assert_replies(&[(master, "nil"), ("SENTINEL MASTERS", "[]")]);
+    for request in ["ROLE", "CLUSTER SLOTS", "CLUSTER SHARDS", "CLUSTER NODES", "CLUSTER INFO"] {
+        assert!(client.request(request).starts_with("CLUSTERDOWN this node knows no node"), "{request}");
+    }
+    assert!(client.request("INFO").contains("role:slave"));
+
+    server.set_disk_hangs(false);
+    client.assert_replies(&serving);
+    assert!(client.request("INFO").contains("role:master"));
 }

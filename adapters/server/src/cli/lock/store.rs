@@ -73,7 +73,8 @@ impl Store {
         let mut client = self.connect().await?;
         let info = text(&send(&mut client, &["INFO"]).await?).unwrap_or_default();
         let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-        if field("role") == Some("slave") {
+        // A node of quorate has this role only until it has caught up.
+        if field("role") == Some("slave") && field("quorate_version").is_none() {
             return Err("it is a replica; name its primary".to_owned());
         }
         if field("aof_enabled") == Some("0") {
