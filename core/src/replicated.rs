@@ -24,6 +24,7 @@ mod apply;
 mod call;
 mod catch_up;
 mod clock;
+mod deferral;
 mod detached;
 mod durable_machine;
 mod forward;
@@ -197,6 +198,7 @@ pub struct Replicated<A: Application, S: Space, const SESSIONS: usize = 16, cons
     // Large fields.
     raft: Raft<StampedOperation<A::Command>, S>,
     pending_commands: PendingCommands<A, S>,
+    deferred: S::HeapOnly<deferral::Deferred<A::Command, S>>,
     pending_queries: S::Requests<PendingQuery<A>>,
     /// Part of the replicated state, like the application.
     sessions: Sessions<A::Reply, S, SESSIONS, REPLIES>,
@@ -586,7 +588,12 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Mach
     }
 
     fn deadline(&self) -> Option<Instant> {
-        let raft = self.raft.next_deadline();
+        let mut raft = self.raft.next_deadline();
+        if Self::DEFERS
+            && let Some(until) = self.deferral_deadline()
+        {
+            raft = raft.min(until);
+        }
         let tick = self.next_tick().map(|time| self.clock.instant_at(time));
         let command_timeout = self
             .pending_commands

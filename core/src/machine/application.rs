@@ -128,6 +128,9 @@ pub trait Application: Debug + Default + 'static {
     /// Whether the leader calls [`stamp`](Self::stamp) and [`tick_command`](Self::tick_command).
     const IS_STAMPED: bool = false;
 
+    /// The longest time for which a leader holds back a command that [can wait](Self::can_wait).
+    const MAX_DEFERRAL: Duration = Duration::ZERO;
+
     /// The version of this release, as [`State::VERSION`](crate::State::VERSION).
     const VERSION: u8 = 1;
 
@@ -169,6 +172,13 @@ pub trait Application: Debug + Default + 'static {
     /// Lets the leader add what only it knows to a command that it appends, such as its time of day. Called only
     /// if [`IS_STAMPED`](Self::IS_STAMPED).
     fn stamp(&self, _command: &mut Self::Command) {}
+
+    /// Returns true if no client gains from an early commit of this command, as when it only joins a long queue.
+    /// The leader then appends it just before the next command that cannot wait, so both share a sync. Called only
+    /// on the heap, and if [`MAX_DEFERRAL`](Self::MAX_DEFERRAL) is set.
+    fn can_wait(&self, _command: &Self::Command) -> bool {
+        false
+    }
 
     /// A command that the leader stamps and appends in the place of an empty entry, when the
     /// [`deadline`](Self::deadline) needs one. Called only if [`IS_STAMPED`](Self::IS_STAMPED).

@@ -83,7 +83,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             && self.accepts_calls()
             && !self.delays_calls()
             && call.since <= self.applied.index;
-        if is_ready && self.propose(call.operation(command)) { Ok(()) } else { Err(Reason::Busy) }
+        if is_ready && self.propose_or_defer(call.operation(command)) { Ok(()) } else { Err(Reason::Busy) }
     }
 
     /// Looks a call up in the sessions.

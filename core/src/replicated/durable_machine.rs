@@ -152,6 +152,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             is_out_of_order: false,
             delivery: Delivery::Progressing { since: now },
             pending_flush: None,
+            deferred: Default::default(),
             last_stamp: Timestamp::default(),
             ends_with_command: false,
             is_writing_snapshot: false,

@@ -89,7 +89,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
     /// A request of another follower replaces this one, which is the same as a lost message.
     pub(super) fn on_flush(&mut self, from: NodeId, id: u64) {
-        if self.raft.leader_first_index().is_some() && self.raft.is_peer(from) {
+        let is_its_leader = self.raft.leader_first_index().is_some() && self.raft.is_peer(from);
+        // The answer promises that the log has all commands which have arrived.
+        if is_its_leader && (!Self::DEFERS || self.propose_deferred()) {
             self.pending_flush = Some((from, id));
         }
     }

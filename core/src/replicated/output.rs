@@ -209,6 +209,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Spli
 
     fn plan_output(&mut self) -> Option<ReplicatedPlan<A>> {
         self.update_route();
+        if Self::DEFERS {
+            self.propose_overdue();
+        }
         self.propose_pending();
         self.propose_tick();
         loop {
@@ -233,6 +236,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Spli
             }
             if !self.apply_next() && !self.resend_if_lost() {
                 break;
+            }
+            if Self::DEFERS {
+                self.propose_urgent();
             }
             // The entry may have opened the node's own session, for which commands wait. Lost ones are due as
             // well.
@@ -313,6 +319,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         let route = (status.leader, status.term);
         if self.leader_route != route {
             self.leader_route = route;
+            self.deferred = Default::default();
             // Rule session.resend: Pending commands are sent again when the leader changes.
             self.pending_commands.sent_count = 0;
             self.note_progress();
@@ -360,7 +367,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
                 return;
             };
             let operation = operation.clone();
-            if self.is_waiting_for_transfer() || !self.propose(operation) {
+            if self.is_waiting_for_transfer() || !self.propose_or_defer(operation) {
                 return;
             }
             self.pending_commands.sent_count += 1;
@@ -420,7 +427,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
                 // for it. The sender then reports that, and its later commands go on.
                 command.take_if(|command| encoded_bytes(command) > self.max_command_bytes());
             }
-            if self.is_applied(&operation) || !self.is_waiting_for_transfer() && self.propose(operation) {
+            if self.is_applied(&operation)
+                || !self.is_waiting_for_transfer() && self.propose_or_defer(operation)
+            {
                 Ok(())
             } else {
                 Err(())

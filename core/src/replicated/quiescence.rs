@@ -39,6 +39,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         // Rule quiesce.commands: A node with pending commands does not quiesce.
         let idle = self.pending_commands.len() == 0
             && self.expired.is_none()
+            && self.deferred(0).is_none()
             && !self.is_snapshot_loaded
             && !self.is_writing_snapshot
             // Rule quiesce.timers: A state machine with a deadline does not quiesce, since its time comes from the log.

@@ -170,12 +170,17 @@ fn collect_keys(visit: impl FnOnce(&mut dyn FnMut(&[u8], Mode))) -> Vec<(Key, Mo
 
 impl<A: Transactional<Query: Clone>> Application for Participant<A> {
     const CHECKS_SNAPSHOTS: bool = A::CHECKS_SNAPSHOTS;
+    const MAX_DEFERRAL: core::time::Duration = A::MAX_DEFERRAL;
 
     type Command = CommandOf<A>;
     type Reply = ReplyOf<A>;
     type Query = Query<A::Query>;
     type QueryReply = QueryReply<A::QueryReply, A::Query>;
     type Notification = NotificationOf<A>;
+
+    fn can_wait(&self, command: &CommandOf<A>) -> bool {
+        matches!(command, Command::Application(command) if self.application.can_wait(command))
+    }
 
     fn tick(&mut self, now: EntryMeta) {
         self.application.tick(now);
