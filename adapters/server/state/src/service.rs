@@ -13,9 +13,10 @@ use crate::keyspace::limits::STATE_BYTES;
 use crate::keyspace::{self, AbortReason, Blob, Keyspace, OperationReply, WriteSet};
 use alloc::boxed::Box;
 use alloc::vec::Vec;
+use core::time::Duration;
 use quorate::codec::{BufferFull, Malformed, Sink, decode, encode};
 use quorate::lock_manager::Mode;
-use quorate::lock_service::{LockOptions, Name, Totals};
+use quorate::lock_service::{LockOptions, Name, Totals, Wait};
 use quorate::space::Heap;
 use quorate::transaction::Transactional;
 use quorate::{Application, EntryMeta, FrozenSnapshot, Snapshot, Timestamp, TxId, lock_service, saga};
@@ -259,6 +260,8 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
 {
     /// The state takes gigabytes. Tests cover its encoding.
     const CHECKS_SNAPSHOTS: bool = false;
+    /// A lock that is held for longer gains little from a sync less.
+    const MAX_DEFERRAL: Duration = Duration::from_millis(10);
 
     type Command = Command;
     type Reply = Reply;
@@ -304,6 +307,23 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
                 Reply::Changed(is_next)
             }
         }
+    }
+
+    /// A session that queues behind others needs a release first, and can share its sync.
+    fn can_wait(&self, command: &Command) -> bool {
+        let Command::Lock(
+            LockCommand::Acquire { session, name, wait }
+            | LockCommand::AcquireWith { session, name, wait, .. },
+        ) = command
+        else {
+            return false;
+        };
+        // The time of a wait begins with its entry, so a short one would end noticeably late.
+        let is_short = matches!(wait, Wait::AtMost(time) if *time < 100 * Self::MAX_DEFERRAL);
+        *wait != Wait::No
+            && !is_short
+            && self.locks.waiters(name).len() > 1
+            && self.locks.holders(name).first().is_some_and(|holder| holder.session != *session)
     }
 
     fn next_notification(&mut self) -> Option<Self::Notification> {

@@ -188,3 +188,26 @@ fn lock_does_not_keep_the_server_from_its_own_keys() {
     let token = parse_token(&ann.request(&acquire));
     ann.assert_replies(&[("SELECT 1", "OK"), ("SET k v", "OK"), (&acquire, &token.to_string())]);
 }
+
+#[test]
+fn acquire_behind_waiters_reaches_the_log_with_the_next_release() {
+    let server = Standalone::new(1);
+    let [(mut holder, session), mut waiters @ ..] =
+        [1, 2, 3, 4].map(|number| open_session(&server, number, 60_000));
+    let last_entry = || server.block_on(server.front().groups()).expect("it runs")[0].1.last.get();
+    let token = holder.request(&format!("LOCK.ACQUIRE {session} job"));
+    let before = last_entry();
+    for (waiter, session) in &mut waiters {
+        waiter.send_words(&format!("LOCK.ACQUIRE {session} job"));
+    }
+    assert_eq!(last_entry() - before, 2, "the third waiter takes no sync of its own");
+    let released_at = server.now();
+    assert_eq!(holder.request(&format!("LOCK.RELEASE {session} job {token}")), "1");
+    assert_eq!(last_entry() - before, 4);
+    assert_eq!(holder.request(&format!("LOCK.ACQUIRE {session} job 0")), "nil");
+    for (waiter, session) in &mut waiters {
+        let token = waiter.next_reply();
+        assert_eq!(waiter.request(&format!("LOCK.RELEASE {session} job {token}")), "1");
+    }
+    assert_eq!(server.now(), released_at, "no reply has waited for a timer");
+}
