@@ -173,6 +173,9 @@ async fn shared_lock_and_semaphore_admit_several_commands() {
         let start = || LockProcess::start(nodes.lock(options, "echo up; sleep 1000"));
         let (mut one, mut other) = (start(), start());
         assert_eq!((one.line().await, other.line().await), ("up".to_owned(), "up".to_owned()));
+        let listed = output(quorate(&format!("locks --connect {}", nodes.addresses()))).await.1;
+        let holder = format!("{}: sh (pid ", rustix::system::uname().nodename().to_string_lossy());
+        assert!(listed.matches(&holder).count() == 2 && !listed.contains("sleep"), "{listed}");
         assert_eq!(output(nodes.lock("--wait 0s", "echo run")).await.0, Some(3));
         for mut process in [one, other] {
             process.signal("-TERM").await;

@@ -11,7 +11,10 @@ A leader holds a lock with a value, which others observe.
 import contextlib
 import math
 import os
+import os
 import random
+import socket
+import sys
 import threading
 import time
 from collections.abc import Iterator, Sequence
@@ -25,6 +28,12 @@ from quorate.nodes import ask, now, wait_for_reply
 OBSERVE = 10
 # Seconds for closing a session.
 CLOSE_TIMEOUT = 2
+
+
+def this_program() -> str:
+    """The host, the program and its process, within the 128 bytes of a value."""
+    text = f"{socket.gethostname()}: {os.path.basename(sys.argv[0])} (pid {os.getpid()})"
+    return text.encode(errors="replace")[:128].decode(errors="ignore")
 
 
 def is_expired(error: BaseException) -> bool:
@@ -61,10 +70,10 @@ class Client:
         """Acquires a lock, and waits for it up to `wait` seconds in the order of the requests.
 
         `shared` holders exclude exclusive ones only. With a `limit`, up to as many clients hold the lock. Others can read the
-        `value` while it is held. Raises `NotAcquired` at the end of the wait.
+        `value` while it is held; the default names this host and program. Raises `NotAcquired` at the end of the wait.
         """
         options: list[str | int] = ["SHARED"] if shared else ["LIMIT", limit] if limit > 1 else []
-        options += [] if value is None else ["VALUE", value]
+        options += ["VALUE", this_program() if value is None else value]
         # A node that hangs when the session is opened does not shorten the wait.
         session, deadline = Session(self), now() + wait
         while (lock := session.acquire(name, deadline, options)) is None:

@@ -1,7 +1,11 @@
 //! What to acquire, and how long to wait for it.
 
 use redis::{Cmd, cmd};
+use std::path::Path;
 use std::time::Duration;
+
+/// Maximum size of a value.
+const VALUE_BYTES: usize = 128;
 
 /// A request for a lock. A name alone requests it exclusively, and waits until it is free.
 ///
@@ -17,7 +21,7 @@ use std::time::Duration;
 pub struct Request {
     pub(crate) name: String,
     mode: Mode,
-    value: Option<String>,
+    value: String,
     pub(crate) wait: Duration,
 }
 
@@ -32,7 +36,8 @@ impl Request {
     /// One client holds the lock.
     #[must_use]
     pub fn exclusive(name: impl Into<String>) -> Self {
-        Self { name: name.into(), mode: Mode::Exclusive, value: None, wait: Duration::MAX }
+        Self { name: name.into(), mode: Mode::Exclusive, value: String::new(), wait: Duration::MAX }
+            .program(std::env::args_os().next().unwrap_or_default())
     }
 
     /// Any number of clients hold the lock, while none holds it exclusively.
@@ -55,11 +60,23 @@ impl Request {
     }
 
     /// A text of up to 128 bytes that [observers](crate::Client::observe) see, such as the address of a
-    /// leader.
+    /// leader. The default names this [program](Self::program).
     #[must_use]
     pub fn value(mut self, value: impl Into<String>) -> Self {
-        self.value = Some(value.into());
+        self.value = value.into();
         self
+    }
+
+    /// Sets the value to the host, the file name of a program, and this process: `web1: backup.sh (pid 4242)`.
+    #[must_use]
+    pub fn program(self, path: impl AsRef<Path>) -> Self {
+        let (system, name) = (rustix::system::uname(), path.as_ref().file_name().unwrap_or_default());
+        let (host, name) = (system.nodename().to_string_lossy(), name.to_string_lossy());
+        let mut value = format!("{host}: {name} (pid {})", std::process::id());
+        while value.len() > VALUE_BYTES {
+            value.pop();
+        }
+        self.value(value)
     }
 
     /// The command that waits up to `wait`. A time beyond the integers of the protocol is no limit.
@@ -71,7 +88,7 @@ impl Request {
             Mode::Shared => _ = command.arg("SHARED"),
             Mode::Semaphore(limit) => _ = command.arg("LIMIT").arg(limit),
         }
-        command.arg(self.value.as_ref().map(|value| ("VALUE", value)));
+        command.arg(("VALUE", &self.value));
         command
     }
 }

@@ -78,7 +78,8 @@ impl LockArgs {
         };
         match &self.value {
             Some(value) => request.value(value),
-            None => request,
+            // The arguments of the command may hold secrets.
+            None => request.program(self.command.first().cloned().unwrap_or_default()),
         }
     }
 
