@@ -5,3 +5,4 @@ pub(crate) mod metrics;
 pub(crate) mod observation;
 pub(crate) mod observed_node;
 pub(crate) mod round_trips;
+pub(crate) mod traffic;

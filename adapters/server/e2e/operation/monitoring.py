@@ -69,7 +69,7 @@ def page(claims, binary, directory):
 
         with claims.claim("the page shows nodes, leaders and locks, and takes no name for markup"):
             name = "<b onclick=alert(1)>printer</b>"
-            client.execute_command("LOCK.ACQUIRE", holder, name, 0)
+            client.execute_command("LOCK.ACQUIRE", holder, name, 0, "VALUE", "<i>web1</i>: lpr")
             waiting = threading.Thread(
                 target=lambda: one.client().execute_command("LOCK.ACQUIRE", waiter, name, 300_000), daemon=True
             )
@@ -78,6 +78,8 @@ def page(claims, binary, directory):
             text = shown(two)
             assert "quorate, node 2" in text and "All groups can be used." in text, text
             assert all(f"{HOST}:{node.port}" in text for node in cluster.nodes) and name in text, text
+            assert "<i>web1</i>: lpr" in text, text
+            until("the requests are drawn", lambda: shown(one).count("0 to ") == 2, TIMEOUT)
             client.execute_command("LOCK.CLOSE", holder)
             waiting.join(TIMEOUT)
         with claims.claim("with one node dead, the page says that the next failure stops the cluster"):
@@ -126,6 +128,9 @@ def monitoring(claims, binary, directory):
             equal(metrics(one)["quorate_lock_longest_wait_seconds"], 0)
             client.execute_command("LOCK.OPEN", 3, 100)
             until("the end is counted", lambda: metrics(two)["quorate_lock_sessions_expired_total"] >= 1, TIMEOUT)
+        with claim("the values of the page have the requests of the last minutes"):
+            traffic = lambda: json.loads(get(one, "/status")[1])["traffic"]
+            until("an interval ends", lambda: any(interval["requests"] and interval["mean"] for interval in traffic()), TIMEOUT)
         with claim("without a majority, a node works but is not ready, and says why"):
             for node in (two, three):
                 node.send(signal.SIGKILL)

@@ -45,10 +45,11 @@ const HTML: &str = "text/html; charset=utf-8";
 const CONTENT_SECURITY_POLICY: &str =
     "default-src 'none'; connect-src 'self'; script-src 'unsafe-inline'; style-src 'unsafe-inline'";
 const PATHS: &str = "/         status page\n\
+                     /status   its values, as JSON\n\
                      /livez    does this node work?\n\
                      /readyz   can it read and commit in all groups?\n\
                      /metrics  values for Prometheus\n\
-                     With ?verbose, the first two list their checks.\n";
+                     With ?verbose, /livez and /readyz list their checks.\n";
 
 type Reply = Response<Full<Bytes>>;
 
@@ -116,12 +117,15 @@ async fn answer(
     }
 }
 
-/// Returns true if the request comes from this machine, and not from a web page whose name leads here.
+/// Returns true if the request comes from this machine, and neither through a proxy nor from a web page whose
+/// name leads here.
 fn is_local<B>(from: SocketAddr, request: &Request<B>) -> bool {
     let host = request.headers().get(header::HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
     let is_own_name =
         |host: &str| host == "localhost" || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
-    from.ip().to_canonical().is_loopback() && host.is_some_and(|host| is_own_name(host.host()))
+    let is_relayed =
+        ["forwarded", "x-forwarded-for"].iter().any(|name| request.headers().contains_key(*name));
+    from.ip().to_canonical().is_loopback() && !is_relayed && host.is_some_and(|host| is_own_name(host.host()))
 }
 
 /// Does not depend on other nodes: a restart would not bring back a majority.
@@ -197,5 +201,8 @@ mod tests {
             let request = Request::builder().header(header::HOST, host).body(()).expect("a request");
             assert_eq!(is_local(from, &request), expected, "{host} from {from}");
         }
+        let relayed =
+            Request::builder().header(header::HOST, "127.0.0.1").header("X-Forwarded-For", "10.0.0.1");
+        assert!(!is_local(local, &relayed.body(()).expect("a request")));
     }
 }

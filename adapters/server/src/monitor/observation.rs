@@ -3,6 +3,7 @@
 use super::metrics::ClientMetrics;
 use super::observed_node::{NodeCounters, ObservedNode, as_seconds};
 use super::round_trips::RoundTrips;
+use super::traffic::Interval;
 use futures_util::future::join_all;
 use quorate::NodeId;
 use quorate::cluster::Problem;
@@ -12,8 +13,9 @@ use quorate_tokio::prometheus::NodeFigures;
 use quorate_tokio::tls::Tls;
 use quorate_tokio::{Durations, Histogram};
 use serde::Serialize;
+use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 use tokio::time::timeout;
 
@@ -30,6 +32,9 @@ pub struct Observation {
     pub(crate) readable: Vec<(u64, bool)>,
     /// Client addresses of all members, if known.
     pub(crate) addresses: Vec<(u64, Option<String>)>,
+    /// The members to which clients are sent.
+    serving: Vec<u64>,
+    traffic: VecDeque<Interval>,
     /// Groups and nodes whose data differ.
     pub(crate) differences: u64,
     pub(crate) in_doubt: u64,
@@ -63,6 +68,7 @@ pub(crate) struct Monitor<S: Service> {
     pub(crate) host: Arc<dyn Host>,
     pub(crate) metrics: Arc<ClientMetrics>,
     pub(crate) round_trips: RoundTrips,
+    pub(crate) traffic: Mutex<VecDeque<Interval>>,
     pub(crate) tls: Option<Arc<Tls>>,
     pub(crate) max_connections: usize,
 }
@@ -126,6 +132,8 @@ impl<S: Service> Monitor<S> {
             node,
             readable,
             addresses: client_addresses(&cluster).map(|(id, address)| (id.get(), address)).collect(),
+            serving: cluster.nodes.iter().filter(|one| one.can_serve).map(|one| one.row.id.get()).collect(),
+            traffic: self.traffic.lock().unwrap_or_else(PoisonError::into_inner).clone(),
             differences: cluster.problems.iter().filter(differs).count() as u64,
             in_doubt: in_doubt.len() as u64,
             longest_in_doubt: in_doubt.iter().map(|(_, age)| *age).max().unwrap_or_default(),

@@ -7,8 +7,8 @@
 use super::host::Program;
 use super::replica::{Replica, node_runtime};
 use super::{socket, tls};
-use crate::monitor::http;
 use crate::monitor::observation::Monitor;
+use crate::monitor::{http, traffic};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use quorate_front::{End, Front};
@@ -90,6 +90,7 @@ impl Server {
             host: program.clone(),
             metrics: Arc::clone(&program.metrics),
             round_trips: Arc::clone(round_trips),
+            traffic: Default::default(),
             tls: self.tls.clone(),
             max_connections: self.max_connections,
         });
@@ -98,6 +99,9 @@ impl Server {
         for listener in self.http.drain(..) {
             let monitor = Arc::clone(&monitor);
             pages.spawn(async move { http::serve(&monitor, listener).await });
+        }
+        if !pages.is_empty() {
+            pages.spawn(async move { traffic::record(&monitor.metrics, &monitor.traffic).await });
         }
         let runtime =
             if self.tls.is_some() { tokio::runtime::Handle::current() } else { node_runtime().clone() };
