@@ -249,8 +249,9 @@ impl Member {
         }
         let differing = node.digests.differing.iter().filter(|(_, other)| is_member(*other));
         problems.extend(differing.map(|&(group, node)| Problem::Differs { group, node }));
+        // A node that restarts applies old changes again, so their members may be long gone.
         let members =
-            self.all_groups().flat_map(|group| &group.members).filter(|member| member.role.is_member());
+            self.all_groups().flat_map(|group| group.members.iter().filter(|member| group.keeps(member.id)));
         let members: BTreeSet<_> = members.map(|member| member.id).collect();
         let is_lost = |id: &NodeId| {
             lineage.has_rejected(*id)

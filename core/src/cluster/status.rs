@@ -41,6 +41,9 @@ pub struct NodeStatus {
     pub state: NodeState,
     /// The number of the machine's groups in which it has the role that it should have.
     pub settled_groups: usize,
+    /// One of these groups has it as a member, also at the end of this node's log. The row and the state are
+    /// older while a restarted node applies its log again.
+    pub is_in_groups: bool,
     /// It is this node, or has greeted it within the last two seconds.
     pub is_live: bool,
     /// Clients may be sent to it. It is live, neither joins nor leaves, and reports that it is less than two seconds

@@ -87,6 +87,7 @@ impl Controller {
             NodeStatus {
                 state: self.state_of(node, &row),
                 settled_groups: node.groups.iter().filter(|group| is_settled(group, &row)).count(),
+                is_in_groups: node.groups.iter().any(|group| group.keeps(row.id)),
                 is_live: info.is_some(),
                 can_serve: row.joining.is_none()
                     && row.removal.is_none()

@@ -60,6 +60,8 @@ pub struct GroupStatus {
     pub applied: Index,
     /// The members after the last applied entry. Empty while this node does not know them.
     pub members: Vec<Member>,
+    /// Those of them that a later entry of the log removes.
+    pub departing: Vec<NodeId>,
     /// On the leader: followers that have lost entries which they had acknowledged. They must not vote.
     pub outdated_followers: Vec<NodeId>,
     /// This node leads, and another voter would take over.
@@ -78,6 +80,11 @@ pub struct GroupStatus {
 
 #[cfg(feature = "alloc")]
 impl GroupStatus {
+    /// Returns true for a member that the rest of the log does not remove.
+    pub(crate) fn keeps(&self, id: NodeId) -> bool {
+        self.role_of(id).is_member() && !self.departing.contains(&id)
+    }
+
     pub(crate) fn role_of(&self, id: NodeId) -> MemberRole {
         self.members.iter().find(|member| member.id == id).map_or(MemberRole::Stranger, |member| member.role)
     }

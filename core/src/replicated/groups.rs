@@ -12,6 +12,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         let status = self.status();
         // Leaders that commit nothing may follow each other, before any has waited for long.
         let is_untried = self.raft.leader_first_index().is_some_and(|first| status.commit < first);
+        let stays = |id| self.raft.members().iter().any(|member| member.id == id && member.role.is_member());
+        let members = self.applied_members();
+        let applied = members.iter().filter(|member| member.role.is_member());
         GroupStatus {
             group: GroupId::default(),
             term: status.term,
@@ -19,7 +22,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             has_entries: status.last > Index::default(),
             commit: self.raft.announced_commit(),
             applied: status.applied,
-            members: self.applied_members().to_vec(),
+            members: members.to_vec(),
+            departing: applied.map(|member| member.id).filter(|id| !stays(*id)).collect(),
             outdated_followers: self.outdated_followers().collect(),
             has_successor: self.has_successor(),
             has_diverged: self.has_diverged(),

@@ -48,6 +48,25 @@ fn loss_is_reported_while_a_group_does_not_take_the_successor_in() {
     hosts.until(|hosts| hosts.problems(1).is_empty());
 }
 
+#[test]
+fn restarted_nodes_report_no_loss_that_has_healed() {
+    let mut hosts = Hosts::three();
+    hosts.swap_disk(3, Disk::default());
+    hosts.settle(1, &[1, 2, 4]);
+    hosts.run_seconds(3);
+    (1..=3).for_each(|host| _ = hosts.kill(host));
+    (1..=3).for_each(|host| hosts.relaunch(host));
+    for _ in 0..500 {
+        // The table has the successor long before the group applies its log.
+        hosts.in_flight.retain(|packet| !packet.is_of_machine());
+        hosts.step();
+        assert!(!hosts.problems(1).contains(&Problem::LostData(id(3))));
+    }
+    let kept = hosts.node(1).status().nodes.iter().filter(|node| node.is_in_groups);
+    let kept: Vec<_> = kept.map(|node| node.row.id).collect();
+    assert!(kept.contains(&id(2)) && !kept.contains(&id(3)), "{kept:?}");
+}
+
 /// Seed 10389 of `cluster`: the others may have lost the row of the successor.
 #[test]
 fn loss_is_reported_by_a_node_whose_table_lacks_the_successor() {

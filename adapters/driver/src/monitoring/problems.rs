@@ -24,14 +24,14 @@ pub(crate) fn log_changes(before: &Status, now: &Status) {
     if let Some((cluster, node)) = now.member.filter(|_| now.member != before.member) {
         info!(%node, cluster = format_args!("{:016x}", cluster.get()), "started as a member");
     }
-    for NodeStatus { row, state, .. } in &now.nodes {
+    for NodeStatus { row, state, is_in_groups, .. } in &now.nodes {
         let earlier = before.nodes.iter().find(|earlier| earlier.row.id == row.id);
         // The first status of a node that restarts has all earlier changes.
         let is_news = earlier
             .map_or(*state == NodeState::Joining && row.joining.is_some(), |earlier| earlier.state != *state);
         match (is_news, state, row.removal) {
             (false, ..) => {}
-            (true, NodeState::Leaving, Some(Removal::Silent)) => {
+            (true, NodeState::Leaving, Some(Removal::Silent)) if *is_in_groups => {
                 warn!(code = "Q102", node = %row.id, "a spare replaces a silent node");
             }
             (true, ..) => {
