@@ -61,8 +61,8 @@ use crate::multi_raft::{self, MultiRaft, WithGroup};
 use crate::replicated::output::ReplicatedPlan;
 use crate::replicated::{self, Replicated};
 use crate::{
-    EntryMeta, GroupId, Input, Instant, Machine, NodeId, Output, OutputOf, Rng, Space, SplitPoll, TxId,
-    TxTimestamp,
+    EntryMeta, GroupId, Index, Input, Instant, Machine, NodeId, Output, OutputOf, Rng, Space, SplitPoll,
+    TxId, TxTimestamp,
 };
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -125,6 +125,8 @@ where
     id: NodeId,
     now: Instant,
     rng: Rng,
+    /// The last entry that each group had on the disk when this node started.
+    restored: BTreeMap<GroupId, Index>,
     /// Latest wound-wait timestamp seen.
     latest_timestamp: TxTimestamp,
     /// ID of the newest task.
@@ -352,6 +354,8 @@ where
         tx: TxId,
         /// The operator's decision.
         heuristic_commit: bool,
+        /// The log had reached this entry before the node started, so the node has probably reported it then.
+        is_replayed: bool,
     },
     /// Other event of a group: no outcome and no notification.
     Group(WithGroup<replicated::Event<'a, Participant<A>, S, SESSIONS, REPLIES>>),
@@ -555,7 +559,10 @@ where
                     return Some(Output::Event(Event::Notification { group, notification }));
                 }
                 Notification::HeuristicMixed { tx, heuristic_commit } => {
-                    return Some(Output::Event(Event::HeuristicMixed { group, tx, heuristic_commit }));
+                    let applied = self.groups.get(group).map(|group| group.applied());
+                    let is_replayed = applied <= self.restored.get(&group).copied();
+                    let event = Event::HeuristicMixed { group, tx, heuristic_commit, is_replayed };
+                    return Some(Output::Event(event));
                 }
                 notification => self.on_notification(group, notification),
             }

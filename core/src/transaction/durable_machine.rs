@@ -52,6 +52,7 @@ where
             id,
             now,
             rng: Rng::new(0),
+            restored: BTreeMap::new(),
             latest_timestamp: TxTimestamp::default(),
             last_task_id: 0,
             tasks: BTreeMap::new(),
@@ -82,6 +83,7 @@ where
             ));
         }
         self.groups.restore_in_place(seed, stored)?;
+        self.restored = self.groups.iter().map(|(id, group)| (id, group.status().last)).collect();
         // Seeds the transaction IDs. Two incarnations must never generate the same ones.
         self.rng = Rng::new(mix(self.groups.incarnation() ^ mix(self.id.get())));
         Ok(())

@@ -14,13 +14,16 @@ pub type Cluster = Driver<BankNode, Reports>;
 
 #[derive(Default)]
 pub struct Reports {
-    pub heuristic_mixed: u32,
+    /// `is_replayed` of each report.
+    pub heuristic_mixed: Vec<bool>,
 }
 
 /// Hosts count from 0, so that each leads the group with its number.
 impl App<BankNode> for Reports {
     fn on_event(&mut self, event: &<BankNode as Machine>::Event<'_>) -> Option<Request<Bank>> {
-        self.heuristic_mixed += u32::from(matches!(event, Event::HeuristicMixed { .. }));
+        if let Event::HeuristicMixed { is_replayed, .. } = event {
+            self.heuristic_mixed.push(*is_replayed);
+        }
         None
     }
 

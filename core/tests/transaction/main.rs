@@ -240,8 +240,12 @@ fn heuristic_decision_applies_and_mixed_outcome_is_reported() {
         cluster.run_millis(10_000);
         // Without a decision the transaction is aborted.
         assert_eq!(cluster.balance(1, 1, 1), 100);
-        assert_eq!(cluster.app(1).heuristic_mixed, u32::from(commit));
+        assert_eq!(cluster.app(1).heuristic_mixed, Vec::from_iter(commit.then_some(false)));
         assert!(cluster.is_idle());
+        cluster.crash(1);
+        cluster.restart(1);
+        cluster.run_millis(10_000);
+        assert_eq!(cluster.app(1).heuristic_mixed.last(), commit.then_some(&true));
     }
 }
 

@@ -456,7 +456,7 @@ impl ReplicatedClients<Machine> for Clients {
                     outcome => self.on_outcome(at, tag, outcome),
                 }
             }
-            Event::HeuristicMixed { group, tx, heuristic_commit } => {
+            Event::HeuristicMixed { group, tx, heuristic_commit, .. } => {
                 self.hit(Path::Contradicted);
                 self.heuristics.on_mixed_outcome(group, tx, heuristic_commit)
             }

@@ -59,7 +59,10 @@ impl Node {
         match event {
             Event::Ended { ticket, outcome } => self.on_outcome(ticket, outcome),
             Event::Notification { group, notification } => self.on_notification(group, notification),
-            Event::HeuristicMixed { group, tx, heuristic_commit } => {
+            Event::HeuristicMixed { group, tx, is_replayed: true, .. } => {
+                tracing::info!(%tx, %group, "the log has a heuristic mixed outcome from before this start");
+            }
+            Event::HeuristicMixed { group, tx, heuristic_commit, is_replayed: false } => {
                 let (forced, decided) =
                     if heuristic_commit { ("commit", "abort") } else { ("abort", "commit") };
                 tracing::error!(
