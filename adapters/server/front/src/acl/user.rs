@@ -28,10 +28,8 @@ pub(crate) struct User {
 }
 
 /// Commands with subcommands, which can have rules of their own.
-const CONTAINERS: &[&str] = &[
-    "acl", "client", "cluster", "command", "config", "function", "memory", "pubsub", "script", "sentinel",
-    "xgroup", "xinfo",
-];
+const CONTAINERS: &[&str] =
+    &["acl", "client", "cluster", "command", "config", "pubsub", "script", "sentinel"];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct CommandRule {
@@ -149,10 +147,9 @@ impl User {
         let is_valid = match (Row::find(command.as_bytes(), b""), subcommand) {
             (Some(_), Some(subcommand)) => CONTAINERS.contains(&command) && !subcommand.is_empty(),
             (Some(_), None) => true,
-            // Rules for Redis forbid commands that this server lacks.
+            // Rules for Redis name commands that this server lacks.
             (None, _) => {
-                categories.is_some()
-                    || !allows && command.starts_with(|first: char| first.is_ascii_alphabetic())
+                categories.is_some() || command.starts_with(|first: char| first.is_ascii_alphabetic())
             }
         };
         if !is_valid {
@@ -318,6 +315,12 @@ mod tests {
     }
 
     #[test]
+    fn rule_for_a_missing_command_allows_nothing() {
+        let user = User::parse("on +slowlog|get +latency +memory|usage -debug");
+        assert!(user.is_on && !ROWS.iter().any(|row| user.allows_command(row, b"get")));
+    }
+
+    #[test]
     fn user_includes_one_with_fewer_permissions() {
         let user = |more: &str| User::parse(&format!("on ~a &news +@read {more}"));
         for more in ["~b", "&*", "+set", "+config|get", "allkeys +@all"] {
@@ -361,9 +364,7 @@ mod tests {
     fn invalid_rule_changes_nothing() {
         let mut user = User::parse("on ~* +@all");
         let before = user.clone();
-        for rule in
-            ["~a", "+nothing", "+@nothing", "+get|x", "%X~a", "%Ra", "#5e88", "!5e88", "", "?", "é", "&a b"]
-        {
+        for rule in ["~a", "+@nothing", "+get|x", "%X~a", "%Ra", "#5e88", "!5e88", "", "?", "é", "&a b"] {
             assert!(user.apply(rule).is_err(), "{rule}");
             assert_eq!(user, before);
         }

@@ -312,7 +312,7 @@ fn hashes_of_passwords_are_shown_to_administrators_only_by_acl() {
             ("ACL GETUSER nobody", "nil"),
             ("ACL DELUSER default", "ERR The 'default' user cannot be removed"),
             ("ACL SETUSER ann <wrong", "ERR Error in ACL SETUSER modifier '!': The password you are trying to remove from the user does not exist"),
-            ("ACL SETUSER ann +none", "ERR Error in ACL SETUSER modifier '+none': Unknown command or category name in ACL"),
+            ("ACL SETUSER ann +@none", "ERR Error in ACL SETUSER modifier '+@none': Unknown command or category name in ACL"),
             ("ACL SETUSER ann <secret", "OK"),
         ]);
     assert!(admin.request("ACL LIST").contains("\"user ann on ~ann:* &news -@all +@read -keys\""));
