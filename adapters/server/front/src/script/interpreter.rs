@@ -6,7 +6,7 @@ use super::limits::{self, SMALL_BYTES, ScriptLimits};
 use super::read_set::{ReadSet, RunTime};
 use crate::acl::{self, Caller, Place};
 use crate::command::procedure::{Aborted, Keys};
-use crate::command::script::{Code, LuaCall, ScriptCache, ScriptCall};
+use crate::command::script::{Code, LuaCall, MAX_SOURCE_BYTES, ScriptCache, ScriptCall};
 use crate::command::{Awaited, Categories, NOT_ALLOWED, ParsedCommand, QueuedReply, Row, Scan, ScanKind};
 use crate::glob::{MAX_PATTERN_BYTES, Pattern};
 use crate::node::pubsub::Channels;
@@ -68,10 +68,31 @@ impl Environment {
     }
 }
 
+/// Returns the code after a first line `#!lua [flags=...]`, and whether it has the flag `no-writes`. The
+/// other flags of Redis have no effect.
+fn split_shebang(body: &[u8]) -> mlua::Result<(&[u8], bool)> {
+    const FLAGS: [&str; 6] =
+        ["", "no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"];
+    // The compiler refuses a text that is too long.
+    if !body.starts_with(b"#!") || body.len() > MAX_SOURCE_BYTES {
+        return Ok((body, false));
+    }
+    // The code keeps the end of the line, so errors have the right line numbers.
+    let (line, code) = body.split_at(body.iter().position(|byte| *byte == b'\n').unwrap_or(body.len()));
+    let mut words = str::from_utf8(line).unwrap_or_default().split_ascii_whitespace();
+    let is_lua = words.next() == Some("#!lua") && words.clone().all(|word| word.starts_with("flags="));
+    let mut flags = words.flat_map(|word| word.trim_start_matches("flags=").split(','));
+    if is_lua && flags.clone().all(|flag| FLAGS.contains(&flag)) {
+        return Ok((code, flags.any(|flag| flag == "no-writes")));
+    }
+    let message = format!("begin with #!lua, and optionally flags= with some of {}", FLAGS[1..].join(","));
+    Err(Error::SyntaxError { message, incomplete_input: false })
+}
+
 /// Checks the syntax of a script.
 pub(super) fn check_syntax(body: &[u8]) -> Result<(), Value> {
     Lua::new_with(StdLib::NONE, LuaOptions::default())
-        .and_then(|lua| compile(&lua, body, CHUNK_NAME).map(drop))
+        .and_then(|lua| compile(&lua, split_shebang(body)?.0, CHUNK_NAME).map(drop))
         .map_err(|error| error_value("ERR Error compiling script: ", error.to_string().as_bytes()))
 }
 
@@ -196,18 +217,15 @@ impl Interpreter {
             }
             compiled => compiled?,
         };
+        let is_read_only = lua_call.is_read_only || split_shebang(&lua_call.body)?.1;
         let Self { lua, host, start, .. } = self;
         limits::start(lua, environment.limits, environment.time);
         let transaction = RefCell::new(transaction);
         let execute = |lua: &Lua, (arguments, count): (Table, usize)| {
             let reply = match to_parts(&arguments, count)? {
-                Ok(parts) => request(
-                    environment,
-                    call.database,
-                    lua_call.is_read_only,
-                    &mut transaction.borrow_mut(),
-                    &parts,
-                ),
+                Ok(parts) => {
+                    request(environment, call.database, is_read_only, &mut transaction.borrow_mut(), &parts)
+                }
                 Err(refusal) => Ok(refusal),
             };
             match reply {
@@ -239,7 +257,7 @@ impl Interpreter {
         if let Some(script) = self.compiled.get(body) {
             return Ok(script.clone());
         }
-        let script = compile(&self.lua, body, CHUNK_NAME)?;
+        let script = compile(&self.lua, split_shebang(body)?.0, CHUNK_NAME)?;
         if self.compiled.len() == MAX_COMPILED {
             self.compiled.clear();
         }

@@ -445,3 +445,24 @@ fn recognized_script_does_what_the_interpreter_does() {
         }
     }
 }
+
+#[test]
+fn first_line_of_a_script_may_name_lua_and_flags() {
+    let (_server, mut client) = start();
+    for (line, loaded, reply) in [
+        ("#!lua", "\"", "OK"),
+        ("#!lua flags=allow-oom,no-cluster\r", "\"", "OK"),
+        ("#!lua flags=allow-stale,no-writes", "\"", "read-only"),
+        ("#!lua flags=no-write", "ERR", "begin with #!lua"),
+        ("#!lua name=library", "ERR", "begin with #!lua"),
+        ("#!js", "ERR", "begin with #!lua"),
+    ] {
+        let script = format!("{line}\nreturn redis.call('SET', KEYS[1], 1)");
+        client.send_parts(&["SCRIPT", "LOAD", &script]);
+        assert!(client.next_reply().starts_with(loaded), "{line}");
+        client.send_parts(&["EVAL", &script, "1", "k"]);
+        let found = client.next_reply();
+        assert!(found.contains(reply), "{line}: {found}");
+    }
+    assert_results(&mut client, &[("#!lua\nerror('here')", "ERR user_script:2: here")]);
+}
