@@ -48,6 +48,8 @@ pub(crate) fn main() -> ExitCode {
     let (text, colours) = (screen.clone(), std::io::stderr().is_terminal());
     let logs = move || LogWriter(text.clone());
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(logs).with_ansi(colours);
+    // The report of a failed write would go to the same closed pipe, and panic.
+    let log = log.log_internal_errors(false);
     match arguments.command {
         Command::Serve(ServeArgs { log: LogFormat::Json, .. }) => log.json().flatten_event(true).init(),
         _ => log.init(),

@@ -8,6 +8,14 @@ macro_rules! println {
     }};
 }
 
+/// The same for standard error.
+macro_rules! eprintln {
+    ($($text:tt)*) => {{
+        use std::io::Write as _;
+        let _ = writeln!(std::io::stderr(), $($text)*);
+    }};
+}
+
 mod cli;
 
 fn main() -> std::process::ExitCode {

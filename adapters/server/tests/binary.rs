@@ -1,5 +1,8 @@
 //! Tests of the `quorate` binary: nodes, `status`, `transactions`, `dev` and error messages.
 
+#[path = "binary/surroundings.rs"]
+mod surroundings;
+
 use quorate::cluster::Identity;
 use quorate::{ClusterId, NodeId};
 use quorate_disk::{Log, LogReader, Options};

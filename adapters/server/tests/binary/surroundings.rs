@@ -1,0 +1,26 @@
+//! The binary beside other programs, which may be slow, gone, or not there yet.
+
+use super::*;
+
+/// Prepares a cluster of one node. Returns its directory, its address, and the command that starts it.
+fn prepare() -> (TempDir, String, Command) {
+    let (data, address) = (TempDir::new().expect("a directory"), free_address());
+    init(&free_address(), &address, &data.path().join("node"));
+    let serve = quorate(&["serve", "--data", &path(&data, "node")]);
+    (data, address, serve)
+}
+
+fn path(data: &TempDir, name: &str) -> String {
+    data.path().join(name).display().to_string()
+}
+
+#[test]
+fn node_serves_although_nobody_reads_its_log() {
+    let (_data, address, mut serve) = prepare();
+    let closed = || std::io::pipe().expect("a pipe").1;
+    let mut node = Process(serve.stdout(closed()).stderr(closed()).spawn().expect("it runs"));
+    wait_for_status(&address, 1);
+    assert!(node.terminate());
+    let failed = quorate(&["status", "--connect", &address]).stderr(closed()).status();
+    assert_eq!(failed.expect("it runs").code(), Some(1));
+}
