@@ -46,8 +46,8 @@ pub(crate) enum Command {
     /// The command gets the lock's name in QUORATE_LOCK and a fencing token in QUORATE_TOKEN. The protected
     /// resource should reject a token lower than the highest it has seen.
     ///
-    /// These locks are separate from Redis keys: `quorate lock backup` and `SET backup ... NX` do not exclude
-    /// each other. All programs that share a lock have to take it in the same way.
+    /// A name is a lock or a Redis key, never both: `quorate lock backup` waits while the key `backup`
+    /// exists, and `SET backup ... NX` fails while it holds the lock. This does not apply with --on.
     ///
     /// Exit status: that of the command, or 128 + N if signal N killed it; 3 if the lock was not acquired in
     /// time; 4 if it was lost; 2 if the command line is wrong; 1 for any other failure.

@@ -24,3 +24,15 @@ fn node_serves_although_nobody_reads_its_log() {
     let failed = quorate(&["status", "--connect", &address]).stderr(closed()).status();
     assert_eq!(failed.expect("it runs").code(), Some(1));
 }
+
+#[test]
+fn lock_waits_for_a_key_as_its_help_says() {
+    let (_data, address, serve) = prepare();
+    let _node = Process::started(serve);
+    wait_for_status(&address, 1);
+    assert_eq!(request_until_available(&address, "SET backup mine", 5), "+OK\r\n");
+    let lock = run(&["lock", "backup", "--wait", "0s", "--connect", &address, "--", "true"]);
+    assert_eq!(lock.status.code(), Some(3));
+    let help = String::from_utf8(run(&["lock", "--help"]).stdout).expect("text").replace('\n', " ");
+    assert!(help.contains("waits while the key `backup` exists"), "{help}");
+}
