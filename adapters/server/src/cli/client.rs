@@ -17,6 +17,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 const MAX_REPLY_BYTES: usize = 2 << 20;
 /// Such as the alert of a node that expects TLS.
 const NOT_REDIS: &str = "not a reply of the Redis protocol; if the node uses TLS, pass --tls DIR";
+pub(crate) const NO_ANSWER: &str = "no node answers; start it, or name another one";
 
 /// A connection to a node.
 pub(crate) struct Client {
@@ -35,9 +36,7 @@ impl Client {
     /// Connects and logs in.
     pub(crate) async fn connect(endpoint: &Endpoint) -> Result<Self> {
         with_timeout(REQUEST_TIMEOUT, Self::try_connect(endpoint)).await.map_err(|error| match error.kind() {
-            ErrorKind::ConnectionRefused | ErrorKind::TimedOut => {
-                Error::new(error.kind(), "no node answers; start it, or name another one")
-            }
+            ErrorKind::ConnectionRefused | ErrorKind::TimedOut => Error::new(error.kind(), NO_ANSWER),
             _ => error,
         })
     }

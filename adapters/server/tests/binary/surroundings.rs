@@ -36,3 +36,19 @@ fn lock_waits_for_a_key_as_its_help_says() {
     let help = String::from_utf8(run(&["lock", "--help"]).stdout).expect("text").replace('\n', " ");
     assert!(help.contains("waits while the key `backup` exists"), "{help}");
 }
+
+#[test]
+fn backup_waits_for_a_cluster_that_starts() {
+    let data = TempDir::new().expect("a directory");
+    let (peers, clients): (Vec<_>, Vec<_>) = (0..3).map(|_| (free_address(), free_address())).unzip();
+    let cluster = format!("1={},2={},3={}", peers[0], peers[1], peers[2]);
+    let start = |at: usize, id| Process::start(&serve(id, &cluster, &clients[at], &data.path().join(id)));
+    for file in ["first-start", "restart"] {
+        let _first = start(0, "1");
+        let backup = quorate(&["backup", &path(&data, file), "--connect", &clients[0]]).spawn();
+        let _others = [start(1, "2"), start(2, "3")];
+        let output = backup.and_then(Child::wait_with_output).expect("it runs");
+        assert!(output.status.success(), "{file}: {output:?}");
+        wait_for_status(&clients[0], 3);
+    }
+}

@@ -141,16 +141,7 @@ async fn transfer(to: NodeId, connect: &Endpoint) -> Result<(), BoxError> {
     }
 }
 
-/// Fails if a node cannot become the leader of all groups, because it does not vote.
-pub(crate) async fn check_votes(connect: &Endpoint, id: u64) -> Result<(), BoxError> {
-    let nodes = fetch(connect).await?;
-    let votes = nodes.iter().any(|node| node.id == id && node.state == MEMBER);
-    Ok(votes
-        .then_some(())
-        .ok_or(format!("node {id} does not vote; use a member that `quorate members` lists"))?)
-}
-
-async fn fetch(connect: &Endpoint) -> Result<Vec<NodeMembership>, BoxError> {
+pub(crate) async fn fetch(connect: &Endpoint) -> Result<Vec<NodeMembership>, BoxError> {
     let reply = send_request_within(CHANGE_TIMEOUT, connect, &["QUORATE.NODES"])
         .await
         .map_err(|error| format!("{connect}: {error}"))?;

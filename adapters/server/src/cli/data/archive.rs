@@ -4,8 +4,10 @@ mod file;
 
 use crate::cli::BoxError;
 use crate::cli::arguments::{BackupArgs, BackupCommand, Output, RestoreArgs};
-use crate::cli::client::{Client, field, number, send_request, transfer_leaderships, with_timeout};
-use crate::cli::cluster::membership::check_votes;
+use crate::cli::client::{
+    Client, NO_ANSWER, field, number, send_request, transfer_leaderships, with_timeout,
+};
+use crate::cli::cluster::membership;
 use crate::cli::data::recover::begin_cluster;
 use crate::cli::endpoint::Endpoint;
 use crate::cli::node::prepare::check_unused;
@@ -24,6 +26,9 @@ const BLOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time in which the node has to become the leader of all groups, and the pause between two attempts.
 const LEAD_TIMEOUT: Duration = Duration::from_secs(60);
 const LEAD_INTERVAL: Duration = Duration::from_millis(50);
+/// Time in which a node that starts has to listen, and to show that it votes.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+const NO_VOTE: &str = "does not vote; use a member that `quorate members` lists";
 
 /// Writes a backup, or shows one.
 pub(crate) async fn run(arguments: &BackupArgs) -> Result<(), BoxError> {
@@ -46,8 +51,7 @@ pub(crate) async fn run(arguments: &BackupArgs) -> Result<(), BoxError> {
 
 async fn create(connect: &Endpoint, path: &Path, key: &Key) -> Result<(), BoxError> {
     let mut file = NewBackup::create(path, key.0.as_ref())?;
-    let mut client = Client::connect(connect).await.map_err(|error| format!("{connect}: {error}"))?;
-    let first = begin(&mut client, connect).await?;
+    let (mut client, first) = begin(connect).await?;
     let header: BackupHeader = serde_json::from_slice(&first)?;
     file.blocks.write_block(&first)?;
     let style = ProgressStyle::with_template("{bar:40} {bytes} of about {total_bytes}, {bytes_per_sec}")?;
@@ -63,25 +67,43 @@ async fn create(connect: &Endpoint, path: &Path, key: &Key) -> Result<(), BoxErr
     Ok(())
 }
 
-/// Makes the node the leader of all groups, and gets the first block from it.
-async fn begin(client: &mut Client, connect: &Endpoint) -> Result<Vec<u8>, BoxError> {
-    let status = send_request(connect, &["QUORATE.STATUS"]).await?;
-    let id = field(&status, "id").and_then(number).ok_or("this is no quorate node")?;
-    check_votes(connect, id).await?;
+/// Gets the first block. Waits while the node starts, joins, or becomes the leader of all groups.
+async fn begin(connect: &Endpoint) -> Result<(Client, Vec<u8>), BoxError> {
     let started = Instant::now();
     loop {
-        match next_block(client).await {
-            Ok(first) => return Ok(first.ok_or("the node sent an empty backup")?),
-            Err(error) if !error.to_string().starts_with("TRYAGAIN") => return Err(error),
-            Err(_) if started.elapsed() > LEAD_TIMEOUT => {
-                let reason = "a group has no majority, so its leadership cannot move to the node, or another backup takes long";
-                return Err(format!("{reason}; see `quorate status`").into());
+        let error = match try_begin(connect).await {
+            Ok(begun) => return Ok(begun),
+            Err(error) => error.to_string(),
+        };
+        let is_any = |texts: [&str; 2]| texts.iter().any(|text| error.contains(text));
+        if is_any(["TRYAGAIN", "CLUSTERDOWN"]) {
+            if started.elapsed() > LEAD_TIMEOUT {
+                let reason = "a group has no majority, or another backup takes long";
+                return Err(format!("{reason} ({error}); see `quorate status`").into());
             }
-            Err(_) => {}
+        } else if !is_any([NO_ANSWER, NO_VOTE]) || started.elapsed() > START_TIMEOUT {
+            return Err(error.into());
         }
-        transfer_leaderships(connect, id).await?;
         tokio::time::sleep(LEAD_INTERVAL).await;
     }
+}
+
+/// Asks for the first block, and for the leaderships if the node lacks some.
+async fn try_begin(connect: &Endpoint) -> Result<(Client, Vec<u8>), BoxError> {
+    let nodes = membership::fetch(connect).await?;
+    let status = send_request(connect, &["QUORATE.STATUS"]).await?;
+    let id = field(&status, "id").and_then(number).ok_or("this is no quorate node")?;
+    // A voter counts as joining until it has applied its log.
+    let is_voter = |state: &str| state == "member" || state.starts_with("joining");
+    if nodes.iter().any(|node| node.id == id && !is_voter(&node.state)) {
+        return Err(format!("node {id} {NO_VOTE}").into());
+    }
+    let mut client = Client::connect(connect).await?;
+    let first = next_block(&mut client).await;
+    if first.as_ref().is_err_and(|error| error.to_string().starts_with("TRYAGAIN")) {
+        transfer_leaderships(connect, id).await?;
+    }
+    Ok((client, first?.ok_or("the node sent an empty backup")?))
 }
 
 /// Returns `None` after the last block.
