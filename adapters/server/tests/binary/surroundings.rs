@@ -52,3 +52,23 @@ fn backup_waits_for_a_cluster_that_starts() {
         wait_for_status(&clients[0], 3);
     }
 }
+
+#[test]
+fn restore_keeps_a_password_or_warns_that_there_is_none() {
+    let (data, address, serve) = prepare();
+    let [file, password, open, closed] =
+        ["backup", "password", "open", "closed"].map(|name| path(&data, name));
+    let node = Process::started(serve);
+    assert!(run(&["backup", &file, "--connect", &address]).status.success());
+    drop(node);
+    let warned = run(&["restore", &file, "--data", &open]);
+    assert!(String::from_utf8_lossy(&warned.stderr).contains("--password-file"), "{warned:?}");
+
+    std::fs::write(&password, "secret").expect("there is space");
+    let mut restore = quorate(&["restore", &file, "--data", &closed, "--password-file", &password]);
+    restore.args(["--listen", &address, "--peer-address", &free_address()]);
+    let restored = restore.output().expect("it runs");
+    assert!(String::from_utf8_lossy(&restored.stdout).contains("NEW_DIR --password-file"), "{restored:?}");
+    let _node = Process::start(&["serve", "--data", &closed]);
+    assert_eq!(request_until_available(&address, "GET k", 7), "-NOAUTH");
+}

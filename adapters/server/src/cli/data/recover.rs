@@ -68,14 +68,22 @@ pub(crate) fn begin_cluster(data: &Path, id: NodeId, settings: &NodeSettings) ->
     let NodeSettings { peer_address, listen, advertise, security, .. } = settings;
     let is_local = is_loopback(peer_address) && is_loopback(listen);
     let (own_option, join_option) = match (security.tls.is_some(), is_local) {
-        (true, _) => ("", " --tls DIR --password-file FILE"),
+        (true, _) => ("", " --tls DIR"),
         (false, true) => ("", ""),
         (false, false) => (" --insecure", " --insecure"),
     };
+    let needs_password = security.password_file.is_some() || security.tls.is_some();
+    let password = if needs_password { " --password-file FILE" } else { "" };
+    if security.password_file.is_none() {
+        eprintln!(
+            "quorate: the data do not contain the password of --password-file; if the old nodes had one, \
+             start the new ones with --password-file FILE, or clients need none"
+        );
+    }
     println!(
         "\nThe new cluster has one node, {id}, with its data in {data}. Start it, then let new nodes join:\n\
          \n  quorate serve --data {data}{own_option}\
-         \n  quorate serve --join {contact} --peer-address HOST:PORT --listen HOST:PORT --data NEW_DIR{join_option}",
+         \n  quorate serve --join {contact} --peer-address HOST:PORT --listen HOST:PORT --data NEW_DIR{join_option}{password}",
         id = id.get(),
         data = data.display(),
         contact = advertise.as_ref().unwrap_or(listen),
