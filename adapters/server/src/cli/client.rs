@@ -7,6 +7,7 @@ use redis_protocol::resp2::decode::decode;
 use redis_protocol::resp2::types::OwnedFrame;
 use std::fmt;
 use std::io::{Error, ErrorKind, Result};
+use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -35,15 +36,17 @@ impl fmt::Debug for Client {
 impl Client {
     /// Connects and logs in.
     pub(crate) async fn connect(endpoint: &Endpoint) -> Result<Self> {
-        with_timeout(REQUEST_TIMEOUT, Self::try_connect(endpoint)).await.map_err(|error| match error.kind() {
+        endpoint.check_login().map_err(Error::other)?;
+        let addresses = endpoint.look_up().await?;
+        let connected = with_timeout(REQUEST_TIMEOUT, Self::try_connect(endpoint, &addresses)).await;
+        connected.map_err(|error| match error.kind() {
             ErrorKind::ConnectionRefused | ErrorKind::TimedOut => Error::new(error.kind(), NO_ANSWER),
             _ => error,
         })
     }
 
-    async fn try_connect(endpoint: &Endpoint) -> Result<Self> {
-        endpoint.check_login().map_err(Error::other)?;
-        let socket = TcpStream::connect(&endpoint.address).await?;
+    async fn try_connect(endpoint: &Endpoint, addresses: &[SocketAddr]) -> Result<Self> {
+        let socket = TcpStream::connect(addresses).await?;
         socket.set_nodelay(true)?;
         let stream: Box<dyn Stream> = match endpoint.tls() {
             Some(tls) => {

@@ -3,6 +3,7 @@
 use clap::builder::TypedValueParser;
 use clap::error::ErrorKind;
 use clap::{Arg, Args};
+use quorate_client::Resolver;
 use quorate_tokio::tls::{AUTHORITY_FILE, CERTIFICATE_FILE, KEY_FILE};
 use redis::{ClientTlsConfig, TlsCertificates};
 use std::ffi::OsStr;
@@ -31,6 +32,7 @@ pub(crate) struct Endpoint {
     pub(crate) login: Vec<String>,
     pub(crate) database: u16,
     encryption: Encryption,
+    resolver: Resolver,
 }
 
 #[derive(Clone)]
@@ -65,20 +67,26 @@ impl Endpoint {
             _ => (address, DEFAULT_PORT),
         };
         let database = if database.is_empty() { 0 } else { database.parse().ok()? };
-        let address = format!("{host}:{port}");
-        (!host.is_empty() && port > 0).then_some(Self { address, login, database, encryption })
+        let (address, resolver) = (format!("{host}:{port}"), Resolver::default());
+        (!host.is_empty() && port > 0).then_some(Self { address, login, database, encryption, resolver })
     }
 
     /// A node of a cluster, as `HOST:PORT`.
     pub(crate) fn node(address: &str, password: Option<String>) -> Self {
-        let (address, login) = (address.to_owned(), Vec::new());
-        Self { address, login, database: 0, encryption: Encryption::IfPossible }.with_login(password)
+        let (address, login, resolver) = (address.to_owned(), Vec::new(), Resolver::default());
+        Self { address, login, database: 0, encryption: Encryption::IfPossible, resolver }
+            .with_login(password)
     }
 
     /// Logs in as the default user, if there is a password.
     fn with_login(self, password: Option<String>) -> Self {
         let login = password.map(|password| vec![DEFAULT_USER.to_owned(), password]).unwrap_or_default();
         Self { login, ..self }
+    }
+
+    /// Looks up the address. Only the first call waits for a slow name server.
+    pub(crate) async fn look_up(&self) -> std::io::Result<Vec<std::net::SocketAddr>> {
+        self.resolver.look_up(&self.address).await
     }
 
     /// Another node of the same cluster. If this one has answered without encryption, the cluster has none.

@@ -72,3 +72,33 @@ fn restore_keeps_a_password_or_warns_that_there_is_none() {
     let _node = Process::start(&["serve", "--data", &closed]);
     assert_eq!(request_until_available(&address, "GET k", 7), "-NOAUTH");
 }
+
+#[test]
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+fn commands_wait_for_a_slow_name_server() {
+    const LIBRARY: &str = r#"
+        #include <dlfcn.h>
+        #include <unistd.h>
+        int getaddrinfo(const char *name, const char *port, const void *hints, void *found) {
+            __typeof__(getaddrinfo) *next = dlsym(RTLD_NEXT, "getaddrinfo");
+            sleep(5);
+            return next("127.0.0.1", port, hints, found);
+        }"#;
+    let (data, address, serve) = prepare();
+    let [source, library] = ["slow.c", "slow.so"].map(|name| path(&data, name));
+    std::fs::write(&source, LIBRARY).expect("there is space");
+    let options = ["-D_GNU_SOURCE", "-shared", "-fPIC", &source, "-o", &library, "-ldl"];
+    assert!(Command::new("cc").args(options).status().expect("a C compiler").success());
+    let _node = Process::started(serve);
+    wait_for_status(&address, 1);
+    let name = address.replace("127.0.0.1", "redis://node.test");
+    let commands = [
+        &["lock", "a", "--wait", "1m", "--connect", &name, "--", "true"][..],
+        &["lock", "b", "--wait", "1m", "--on", &name, "--", "true"],
+        &["members", "--connect", &name],
+    ];
+    for child in commands.map(|arguments| quorate(arguments).env("LD_PRELOAD", &library).spawn()) {
+        let output = child.and_then(Child::wait_with_output).expect("it runs");
+        assert!(output.status.success(), "{output:?}");
+    }
+}

@@ -28,12 +28,14 @@ mod error;
 mod nodes;
 mod participants;
 mod request;
+mod resolver;
 mod session;
 
 pub use error::Error;
 pub use participants::{HeldLock, Observer, Participant};
 pub use redis;
 pub use request::Request;
+pub use resolver::Resolver;
 
 use nodes::Nodes;
 use participants::{QUERY_TIMEOUT, parse_locks};

@@ -2,6 +2,7 @@
 
 use crate::clock;
 use crate::error::{Error, describe};
+use crate::resolver::{FAST_LOOKUP, Resolver};
 use redis::aio::MultiplexedConnection;
 use redis::{
     AsyncConnectionConfig, Client, Cmd, ConnectionAddr, RedisError, RedisResult, RetryMethod, Value,
@@ -10,6 +11,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{fmt, io};
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 /// Time limit for a new connection.
@@ -24,6 +26,7 @@ const MAX_IDLE: usize = 8;
 /// The nodes, and the index of the one in use.
 pub(crate) struct Nodes {
     clients: Vec<Client>,
+    resolver: Resolver,
     current: watch::Sender<usize>,
     /// Connections without a request, each with the index of its node.
     idle: Mutex<Vec<(usize, MultiplexedConnection)>>,
@@ -32,11 +35,26 @@ pub(crate) struct Nodes {
 }
 
 impl Nodes {
-    /// Selects the first node that accepts a connection.
+    /// Selects the first node that accepts a connection. Waits for a slow name server if none does.
     pub(crate) async fn connect(clients: Vec<Client>) -> Result<Self, Error> {
         let (current, sessions) = (watch::Sender::new(0), watch::Sender::new(()));
-        let nodes = Self { clients, current, idle: Mutex::default(), sessions };
-        nodes.request_once(CONNECT_TIMEOUT, || redis::cmd("PING")).await?;
+        let nodes =
+            Self { clients, resolver: Resolver::default(), current, idle: Mutex::default(), sessions };
+        let mut lookups = JoinSet::new();
+        for at in 0..nodes.clients.len() {
+            let (resolver, name) = (nodes.resolver.clone(), nodes.address(at).to_string());
+            lookups.spawn(async move { resolver.look_up(&name).await });
+        }
+        let mut lookups = std::pin::pin!(lookups.join_all());
+        let is_slow = timeout(FAST_LOOKUP, &mut lookups).await.is_err();
+        let ping = || nodes.request_once(CONNECT_TIMEOUT, || redis::cmd("PING"));
+        match ping().await {
+            Err(Error::Unavailable(_)) if is_slow => {
+                lookups.await;
+                ping().await?
+            }
+            reply => reply?,
+        };
         Ok(nodes)
     }
 
@@ -127,6 +145,7 @@ impl Nodes {
             None => {
                 let config = AsyncConnectionConfig::new()
                     .set_connection_timeout(Some(CONNECT_TIMEOUT))
+                    .set_dns_resolver(self.resolver.clone())
                     .set_response_timeout(None);
                 self.clients[at].get_multiplexed_async_connection_with_config(&config).await?
             }

@@ -52,6 +52,7 @@ impl Store {
     /// # Errors
     /// The URL of the store, and what to do.
     pub(super) async fn check(&mut self) -> Result<Option<String>, String> {
+        self.url.look_up().await.map_err(|error| self.describe(&error.to_string()))?;
         let checked = timeout(self.timeout, self.try_check()).await;
         checked.unwrap_or_else(|_| Err("it does not answer".to_owned())).map_err(|why| self.describe(&why))
     }
