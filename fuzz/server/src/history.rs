@@ -110,7 +110,10 @@ impl<'e> Search<'e> {
             let reply = if let Outcome::Replied(reply, _) = outcome { Some(&**reply) } else { None };
             self.earlier[at] & left == 0 && {
                 let mut next = model.clone();
-                next.apply(operation, reply) && self.completes(done | self.earlier[at] | 1 << at, &next)
+                // An operation without a reply and without an effect explains nothing.
+                next.apply(operation, reply)
+                    && (reply.is_some() || next != *model)
+                    && self.completes(done | self.earlier[at] | 1 << at, &next)
             }
         })
     }

@@ -8,7 +8,7 @@ use quorate::{
 };
 use quorate_front::{Connection, End, Front, Host, Job, Release, Time, Worker, cluster_settings};
 use std::cell::Cell;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -122,8 +122,18 @@ impl Wake for Flag {
     }
 }
 
+/// Adds a socket to those that have to be polled.
+struct SocketWaker(u64, Arc<Program>);
+
+impl Wake for SocketWaker {
+    fn wake(self: Arc<Self>) {
+        self.1.woken.lock().expect("no panic is caught").insert(self.0);
+    }
+}
+
 #[derive(Default)]
 struct Program {
+    woken: Mutex<BTreeSet<u64>>,
     step: Arc<Flag>,
     jobs: Mutex<Vec<Job>>,
 }
@@ -144,7 +154,7 @@ impl Host for Program {
 
 struct Socket {
     connection: Connection,
-    is_woken: Arc<Flag>,
+    waker: Waker,
     unread: VecDeque<u8>,
     is_paused: bool,
     is_closed: bool,
@@ -153,9 +163,10 @@ struct Socket {
 impl Socket {
     /// Polls the connection, and moves its bytes. Returns those for the client.
     fn poll(&mut self, time: Time) -> (Vec<u8>, Poll<End>) {
-        let (waker, mut sent) = (Waker::from(Arc::clone(&self.is_woken)), Vec::new());
+        let mut sent = Vec::new();
         loop {
-            if let ended @ Poll::Ready(_) = self.connection.poll(time, &mut Context::from_waker(&waker)) {
+            if let ended @ Poll::Ready(_) = self.connection.poll(time, &mut Context::from_waker(&self.waker))
+            {
                 return (sent, ended);
             }
             let count = self.connection.output().len();
@@ -180,6 +191,8 @@ impl Socket {
 pub(crate) struct Server {
     pub(crate) cluster: Inner,
     pub(crate) front: Arc<Front>,
+    /// The most bytes that a connection has ever buffered.
+    pub(crate) peak_buffered_bytes: usize,
     settings: Settings,
     program: Arc<Program>,
     sockets: BTreeMap<u64, Socket>,
@@ -238,29 +251,31 @@ impl Server {
     }
 
     fn poll_sockets(&mut self) -> bool {
-        let (time, mut has_polled) = (self.time(), false);
-        self.sockets.retain(|id, socket| {
-            if !socket.is_woken.take() {
-                return true;
-            }
-            has_polled = true;
+        let (time, woken) =
+            (self.time(), std::mem::take(&mut *self.program.woken.lock().expect("no panic is caught")));
+        for id in &woken {
+            let Some(socket) = self.sockets.get_mut(id) else { continue };
             let (sent, ended) = socket.poll(time);
+            self.peak_buffered_bytes = self.peak_buffered_bytes.max(socket.connection.buffered_bytes());
             self.events.extend((!sent.is_empty()).then_some((*id, SocketEvent::Reply(Bytes(sent)))));
-            ended.map(|end| self.events.push_back((*id, SocketEvent::Closed(end)))).is_pending()
-        });
-        has_polled
+            if let Poll::Ready(end) = ended {
+                self.events.push_back((*id, SocketEvent::Closed(end)));
+                self.sockets.remove(id);
+            }
+        }
+        !woken.is_empty()
     }
 
     fn on_input(&mut self, now: Instant) -> &mut Inner {
         (self.now, self.is_drained) = (now, false);
-        self.program.wake();
+        self.program.step.take();
         self.front.before_poll(self.time(), &mut self.cluster);
         &mut self.cluster
     }
 
     fn socket(&mut self, id: u64) -> Result<&mut Socket, UnknownSocket> {
         let socket = self.sockets.get_mut(&id).ok_or(UnknownSocket)?;
-        socket.is_woken.wake_by_ref();
+        socket.waker.wake_by_ref();
         Ok(socket)
     }
 }
@@ -282,19 +297,12 @@ impl Machine for Server {
         match request {
             Request::Connect(id) => {
                 let address = ([127, 0, (id >> crate::stage::SCENE_SHIFT) as u8, 1], id as u16);
-                let (connection, is_woken) = (
-                    self.front.connect(self.time(), Some(address.into()), None),
-                    Arc::new(Flag(true.into())),
-                );
+                let connection = self.front.connect(self.time(), Some(address.into()), None);
+                let waker = Waker::from(Arc::new(SocketWaker(id, Arc::clone(&self.program))));
+                waker.wake_by_ref();
                 self.sockets.insert(
                     id,
-                    Socket {
-                        connection,
-                        is_woken,
-                        unread: VecDeque::new(),
-                        is_paused: false,
-                        is_closed: false,
-                    },
+                    Socket { connection, waker, unread: VecDeque::new(), is_paused: false, is_closed: false },
                 );
             }
             Request::Send(id, Bytes(bytes)) => self.socket(id)?.unread.extend(bytes),
@@ -353,6 +361,7 @@ impl DurableMachine for Server {
         Self {
             cluster: Inner::unrestored(&settings.cluster, now),
             front: Front::new(program.clone(), settings.front, &[0; 32]).into(),
+            peak_buffered_bytes: 0,
             settings: settings.clone(),
             program,
             sockets: BTreeMap::new(),

@@ -5,6 +5,7 @@
 
 mod client;
 mod messages;
+mod replicas;
 
 use crate::history::{self, Entry, Outcome};
 use crate::model::{KEYS, LISTS, LOCKS, Operation};
@@ -28,6 +29,10 @@ const CLUSTER: ClusterId = ClusterId::new(0x7F3A << 48);
 const OTHER_CLUSTER: ClusterId = ClusterId::new(0x9C01 << 48);
 /// Operations after which a round ends. The last pipeline and the final reads add some.
 const ROUND_LEN: usize = 24;
+/// It also ends after so many without a known outcome, since each multiplies the orders that are searched.
+const ROUND_UNKNOWN: usize = 3;
+/// After so many rounds the clients slow down, so that no seed takes the time of many.
+const BRISK_ROUNDS: usize = 4;
 /// The most that a connection may buffer, while its client asks for ten times as much.
 const MAX_BUFFERED_BYTES: usize = 4 << 20;
 
@@ -82,7 +87,9 @@ impl World {
 
     /// The round for a new pipeline.
     fn round(&mut self) -> usize {
-        if self.rounds.last().is_none_or(|last| last.len() >= ROUND_LEN) {
+        let unknown =
+            |round: &[Entry]| round.iter().filter(|entry| entry.outcome == Outcome::Unknown).count();
+        if self.rounds.last().is_none_or(|last| last.len() >= ROUND_LEN || unknown(last) >= ROUND_UNKNOWN) {
             self.rounds.push(Vec::new());
         }
         self.rounds.len() - 1
@@ -109,6 +116,7 @@ fn final_reads() -> Vec<Operation> {
 pub(crate) struct Clients {
     setup: Setup,
     stage: Stage,
+    replicas: replicas::Replicas,
     /// The names under which the machines know the nodes.
     address_ids: Vec<NodeId>,
     clients: Vec<Client>,
@@ -121,7 +129,7 @@ impl Clients {
         let mut rng = SimRng::seeded(seed ^ 0x5E4F);
         let mut roles = vec![Role::worker(&mut rng); 2 + rng.below(4) as usize];
         roles.extend([100, 3].map(|steps| Role::Subscriber { steps }));
-        roles.extend((rng.below(16) == 0).then_some(Role::Hostile));
+        roles.extend((rng.below(8) == 0).then_some(Role::Hostile));
         roles.extend((seed % 16 == 8).then_some(Role::Misdirected));
         if scene.is_some() || seed % 2 == 1 {
             roles.clear();
@@ -140,6 +148,7 @@ impl Clients {
         Self {
             setup,
             stage: Stage::new(setup, scene),
+            replicas: Default::default(),
             address_ids: Vec::new(),
             clients: roles.into_iter().enumerate().map(|(number, role)| Client::new(number, role)).collect(),
             world: World {
@@ -211,7 +220,8 @@ impl Workload<Server> for Clients {
         if client.is_done(&self.world) && !client.is_waiting() {
             return Ok(());
         }
-        let pause = client.pause(&mut context.rng);
+        let pause = client.pause(&mut context.rng)
+            * (1 + self.world.rounds.len().saturating_sub(BRISK_ROUNDS) as u32);
         context.set_timer(pause, timer);
         client.step(now, &mut self.world, context)
     }
@@ -261,7 +271,8 @@ impl Workload<Server> for Clients {
             self.stage.on_clock_jumped();
         }
         self.world.messages.clocks.insert(at.node, server.time().unix);
-        let bytes = server.buffered_bytes();
+        self.replicas.after_step(at.node, server)?;
+        let bytes = server.peak_buffered_bytes;
         ensure(bytes <= MAX_BUFFERED_BYTES, "a connection takes bounded memory", || {
             format!("{at} buffers {bytes} bytes")
         })

@@ -1,0 +1,56 @@
+//! All nodes have the same state after the same entry, and a snapshot loses nothing of it.
+
+use crate::node::Server;
+
+use quorate::{Application, GroupId, Index, NodeId, Timestamp};
+use quorate_kv::keyspace::{OperationReply, Query};
+use quorate_kv::service::Service;
+use quorate_sim::{Check, ensure};
+use std::collections::BTreeMap;
+
+/// The state is compared after entries this far apart, unless a step passes them.
+const INTERVAL: u64 = 24;
+
+/// The first snapshot after each such entry, and the last entry at which each replica was compared.
+#[derive(Default)]
+pub(super) struct Replicas {
+    snapshots: BTreeMap<(GroupId, Index), Vec<u8>>,
+    compared: BTreeMap<(NodeId, GroupId), Index>,
+}
+
+impl Replicas {
+    pub(super) fn after_step(&mut self, node: NodeId, server: &Server) -> Check {
+        for (id, group) in server.cluster.machine().into_iter().flat_map(|machine| machine.groups().iter()) {
+            let (index, service) = (group.applied(), group.application().application());
+            if index.get() % INTERVAL != INTERVAL - 1
+                || self.compared.insert((node, id), index) == Some(index)
+            {
+                continue;
+            }
+            let (mut snapshot, place) = (Vec::new(), || format!("{node} in {id} after {index}"));
+            service.write_snapshot(&mut snapshot).expect("a vector is never full");
+            if let Some(first) = self.snapshots.get(&(id, index)) {
+                ensure(*first == snapshot, "replicas agree", place)?;
+            } else {
+                let mut copy = Service::default();
+                let is_whole = copy.load_snapshot(&snapshot).is_ok() && observe(&copy) == observe(service);
+                ensure(is_whole, "a snapshot has the whole state", place)?;
+                self.snapshots.insert((id, index), snapshot);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The keys with all their metadata, and what a state derives from them.
+fn observe(service: &Service) -> impl PartialEq + use<> {
+    let query = |query| service.keyspace.query_committed(Timestamp::default(), &query);
+    let mut keys = match query(Query::Scan { part: 0, count: u32::MAX, kind: None }) {
+        OperationReply::Keys { keys, next: None } => keys,
+        _ => Vec::new(),
+    };
+    keys.sort();
+    let items = keys.into_iter().flat_map(|key| [Query::Item { key: key.clone() }, Query::Revision { key }]);
+    let replies: Vec<_> = items.chain([Query::Stats]).map(query).collect();
+    (replies, service.deadline(), service.keyspace.first_time_of_day(), service.locks.totals())
+}
