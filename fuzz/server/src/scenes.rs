@@ -6,7 +6,9 @@
 mod channels;
 mod expiry;
 mod hostile;
+mod locks;
 mod members;
+mod sagas;
 mod waiters;
 
 use crate::stage::{Phase, SceneKind};
@@ -24,19 +26,25 @@ macro_rules! scenes {
 
 /// Each scene with its phase and its weight. The usual weight is 10, and a costly scene has less.
 pub(crate) const SCENES: &[SceneKind] = scenes! {
-    expiry::key, Any, 20;
-    expiry::lease, Any, 20;
-    expiry::key_before_lock, Any, 10;
-    channels::start, Alone, 15;
     channels::changes, Alone, 15;
     channels::share, Alone, 4;
+    channels::start, Alone, 15;
+    expiry::key, Any, 20;
+    expiry::key_before_lock, Any, 10;
+    expiry::lease, Any, 20;
     hostile::flood, Alone, 10;
-    hostile::limits, Alone, 2;
     hostile::guesses, Alone, 2;
+    hostile::limits, Alone, 2;
     hostile::lone_node, Alone, 5;
+    locks::attempts, Healthy, 20;
+    locks::model, Any, 30;
+    locks::names, Any, 10;
+    locks::observers, Any, 8;
     members::change, Alone, 10;
+    sagas::model, Any, 12;
+    sagas::times, Any, 10;
     waiters::order, Healthy, 15;
     waiters::race, Any, 25;
-    waiters::timeout, Any, 10;
     waiters::streams, Any, 8;
+    waiters::timeout, Any, 10;
 };

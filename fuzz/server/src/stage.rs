@@ -208,13 +208,13 @@ impl Stage {
         }
         if self.phase == Phase::Healthy && is_healthy && is_quiet && self.running.is_empty() {
             self.phase = Phase::Alone;
-            if self.only.is_some() || context.rng.below(3) == 0 {
+            if self.only.is_some() || context.rng.below(2) == 0 {
                 self.start(now, &[Phase::Alone], context)?;
             }
         }
         Ok(match self.running.values().next() {
             Some((_, scene, _)) => Some(scene.explain("it does not end")),
-            None => (self.phase != Phase::Alone).then(|| format!("the leaders are {:?}", self.leaders)),
+            None => (self.phase != Phase::Alone).then(|| servers.iter().map(describe).collect()),
         })
     }
 
@@ -270,4 +270,11 @@ impl Stage {
         self.shared.borrow_mut().actions.drain(..).for_each(|action| action(context));
         Ok(())
     }
+}
+
+/// What can keep a node from counting as healthy.
+fn describe((node, server): &(NodeId, &Server)) -> String {
+    let Some(machine) = server.cluster.machine() else { return format!("{node} is no member. ") };
+    let groups = machine.groups().iter().map(|(_, group)| (group.status().leader, group.applied()));
+    format!("{node} has {:?}, and {} in doubt. ", Vec::from_iter(groups), machine.in_doubt().count())
 }

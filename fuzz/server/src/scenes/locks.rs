@@ -1,0 +1,345 @@
+//! Random requests of three sessions for three locks get the replies of a model, at any node.
+
+use super::expiry::open;
+use crate::model::list;
+use crate::stage::{Client, Played, Reply, Scene};
+use futures_util::future::try_join_all;
+
+const NAMES: [&str; 3] = ["$a", "$ab", "$c"];
+const SHARED: usize = usize::MAX;
+
+/// A session that holds a lock, or waits for it with the token 0.
+#[derive(Clone, Copy, PartialEq)]
+struct Claim {
+    session: u64,
+    token: u64,
+    limit: usize,
+    value: &'static str,
+}
+
+impl Claim {
+    fn options(self) -> String {
+        let value = if self.value.is_empty() { String::new() } else { format!("VALUE {}", self.value) };
+        match self.limit {
+            1 => value,
+            SHARED => format!("SHARED {value}"),
+            limit => format!("{value} LIMIT {limit}"),
+        }
+    }
+
+    fn pattern(self) -> String {
+        let or_nil = |number: u64, none| if number == none { "nil".into() } else { number.to_string() };
+        let (token, limit) = (or_nil(self.token, 0), or_nil(self.limit as u64, SHARED as u64));
+        format!("[{} {token} {limit} '{} *]", self.session, self.value)
+    }
+}
+
+#[derive(Default)]
+struct Lock {
+    name: &'static str,
+    holders: Vec<Claim>,
+    waiters: Vec<(Claim, Client)>,
+    /// The highest token before the present step.
+    last_token: u64,
+}
+
+impl Lock {
+    fn held(&self, session: u64) -> Option<Claim> {
+        self.holders.iter().find(|holder| holder.session == session).copied()
+    }
+
+    fn place(&self, session: u64) -> Option<usize> {
+        self.waiters.iter().position(|(waiter, _)| waiter.session == session)
+    }
+
+    fn admits(&self, claim: Claim) -> bool {
+        let others = || self.holders.iter().filter(|holder| holder.session != claim.session);
+        others().chain([&claim]).all(|one| others().count() < one.limit)
+    }
+
+    fn new_token(&self) -> String {
+        format!("{}..{}", self.last_token + 1, i64::MAX)
+    }
+
+    fn grant(&mut self, claim: Claim, token: &Reply) {
+        self.holders.retain(|holder| holder.session != claim.session);
+        self.holders.push(Claim { token: token.number(), ..claim });
+    }
+
+    fn holders(&self) -> String {
+        list(self.holders.iter().map(|holder| holder.pattern()))
+    }
+
+    /// Its item in `LOCK.LIST`.
+    fn row(&self) -> Option<String> {
+        let (held, waiters) =
+            (self.holders.len(), list(self.waiters.iter().map(|(waiter, _)| waiter.pattern())));
+        (held > 0)
+            .then(|| format!("[{} {held} {} {} {waiters}]", self.name, self.holders(), self.waiters.len()))
+    }
+
+    async fn acquire(&mut self, scene: &Scene, claim: Claim) -> Played {
+        let (client, held) = (scene.connect(), self.held(claim.session));
+        let request =
+            |wait| format!("LOCK.ACQUIRE {} {} {wait} {}", claim.session, self.name, claim.options());
+        let any_wait = request(scene.choose(&["", "0", "300000"]));
+        if let Some(held) = held.filter(|held| held.limit <= claim.limit) {
+            client.call(any_wait, held.token.to_string()).await?;
+        } else if (self.waiters.is_empty() || held.is_some()) && self.admits(claim) {
+            let token = client.call(any_wait, self.new_token()).await?;
+            self.grant(claim, &token);
+        } else if scene.one_in(4) {
+            client.call(request("0"), "nil").await?;
+        } else if held.is_some() && self.waiters.iter().any(|(first, _)| self.held(first.session).is_some()) {
+            client.call(request(""), "-DEADLOCK").await?;
+        } else {
+            client.send(request(scene.choose(&["", "300000"])));
+            await_waiters(scene, self.name, self.waiters.len() + 1, Some(&client)).await?;
+            self.waiters.insert(if held.is_some() { 0 } else { self.waiters.len() }, (claim, client));
+        }
+        Ok(())
+    }
+
+    /// A session that waits cancels, disconnects, or repeats its request at another node.
+    async fn change_wait(&mut self, scene: &Scene, place: usize) -> Played {
+        let ((claim, waiter), client) = (self.waiters.remove(place), scene.connect());
+        match scene.below(3) {
+            0 if scene.must_serve() => {
+                drop(waiter);
+                scene.sleep(scene.slack()).await;
+                scene.require_service()
+            }
+            1 if scene.must_serve() => {
+                client.send(format!("LOCK.ACQUIRE {} {} {}", claim.session, self.name, claim.options()));
+                client.expect_silence(scene.slack()).await?;
+                self.waiters.insert(place, (claim, client));
+                scene.require_service()
+            }
+            _ => {
+                let token = self.held(claim.session).map_or("nil".into(), |held| held.token.to_string());
+                client.call(format!("LOCK.CANCEL {} {}", claim.session, self.name), token).await?;
+                waiter.expect_within(0, "nil").await.map(drop)
+            }
+        }
+    }
+
+    /// Releases or updates, sometimes with a token that the session does not have.
+    async fn change_grant(&mut self, scene: &Scene, claim: Claim) -> Played {
+        let token = self.held(claim.session).filter(|_| !scene.one_in(5));
+        let token = token.map_or(self.last_token + scene.below(2), |held| held.token);
+        let at = self.holders.iter().position(|held| (held.session, held.token) == (claim.session, token));
+        let (grant, found) = (format!("{} {} {token}", claim.session, self.name), u8::from(at.is_some()));
+        let (requests, replies) = if scene.one_in(3) {
+            if let Some(held) = at.map(|at| &mut self.holders[at]) {
+                held.limit = held.limit.max(claim.limit);
+                held.value = if claim.value.is_empty() { held.value } else { claim.value };
+            }
+            (format!("LOCK.UPDATE {grant} {}", claim.options()), found.to_string())
+        } else {
+            at.map(|at| self.holders.remove(at));
+            (format!("LOCK.RELEASE {grant}; LOCK.RELEASE {grant}"), format!("{found}; 0"))
+        };
+        scene.connect().call(requests, replies).await.map(drop)
+    }
+
+    /// The first waiters get the lock in time, and the others nothing.
+    async fn pass_on(&mut self) -> Played {
+        while self.waiters.first().is_some_and(|(first, _)| self.admits(*first)) {
+            let (claim, client) = self.waiters.remove(0);
+            let token = client.expect_within(0, self.new_token()).await?;
+            self.grant(claim, &token);
+        }
+        self.last_token = self.holders.iter().map(|holder| holder.token).fold(self.last_token, u64::max);
+        try_join_all(self.waiters.iter().map(|(_, client)| client.expect_silence(0))).await.map(drop)
+    }
+}
+
+/// Waits until a lock has so many waiters, of which this client is one.
+async fn await_waiters(scene: &Scene, name: &str, count: usize, client: Option<&Client>) -> Played {
+    for pause in (0..10).map(|doublings| 20 << doublings) {
+        scene.sleep(pause).await;
+        try_join_all(client.map(|client| client.expect_silence(0))).await?;
+        if scene
+            .retry(format!("LOCK.LIST {name}"), "*")
+            .await?
+            .matches(&format!("[[{name} * * {count} *] ...]"))
+        {
+            return Ok(());
+        }
+    }
+    scene.require_service()?;
+    scene.ensure(false, "the queue of a lock has its waiters", count)
+}
+
+pub(super) async fn model(scene: Scene) -> Played {
+    let mut sessions = try_join_all([(); 3].map(|()| open(&scene))).await?;
+    let mut locks = NAMES.map(|name| Lock { name, ..Lock::default() });
+    let limits = scene.choose(&[[1, 1, 1], [1, SHARED, SHARED], [1, 2, SHARED], [2, 2, 3]]);
+    for _ in 0..14 {
+        let (who, lock) = (scene.below(3) as usize, &mut locks[scene.choose(&[0, 0, 0, 1, 2])]);
+        let (session, client) = (sessions[who], scene.connect());
+        let claim =
+            Claim { session, token: 0, limit: scene.choose(&limits), value: scene.choose(&["", "A", "B"]) };
+        match (scene.below(12), lock.place(session)) {
+            (0, _) => {
+                let requests = format!("LOCK.CLOSE {session}; LOCK.CLOSE {session}; LOCK.RENEW {session}");
+                client.call(requests, "OK; OK; -NOSESSION").await?;
+                scene.connect().call(format!("LOCK.ACQUIRE {session} {}", lock.name), "-NOSESSION").await?;
+                for lock in &mut locks {
+                    lock.holders.retain(|holder| holder.session != session);
+                    if let Some(place) = lock.place(session) {
+                        lock.waiters.remove(place).1.expect_within(0, "-NOSESSION").await?;
+                    }
+                }
+                sessions[who] = open(&scene).await?;
+            }
+            (1 | 2, _) => acquire_all(&scene, &mut locks, session).await?,
+            (_, Some(place)) => lock.change_wait(&scene, place).await?,
+            (3..=7, None) => lock.acquire(&scene, claim).await?,
+            (_, None) => lock.change_grant(&scene, claim).await?,
+        }
+        try_join_all(locks.iter_mut().map(Lock::pass_on)).await?;
+        let (prefix, listed) = scene.choose(&[("$a", 0..2), ("$a", 0..2), ("$ab", 1..2), ("$c", 2..3)]);
+        let rows = client.call(format!("LOCK.LIST {prefix}"), "*").await?;
+        client.check(rows, &list(locks[listed].iter().filter_map(Lock::row)))?;
+    }
+    scene.outlast_faults().await;
+    scene.retry("LOCK.OBSERVE $a 0", format!("[# {}]", locks[0].holders())).await.map(drop)
+}
+
+/// A session gets all locks, or keeps those that it had.
+async fn acquire_all(scene: &Scene, locks: &mut [Lock], session: u64) -> Played {
+    let (wanted, claim) =
+        ([(); 3].map(|()| scene.below(3) as usize), Claim { session, token: 0, limit: 1, value: "" });
+    if locks
+        .iter()
+        .any(|lock| lock.place(session).is_some() || lock.held(session).is_some_and(|held| held.limit > 1))
+    {
+        return Ok(());
+    }
+    let token =
+        |lock: &Lock| lock.held(session).map_or_else(|| lock.new_token(), |held| held.token.to_string());
+    let is_free = wanted.iter().all(|at| locks[*at].admits(claim));
+    let expected = if is_free { list(wanted.iter().map(|at| token(&locks[*at]))) } else { "nil".into() };
+    let request = format!(
+        "LOCK.ACQUIREALL {session} {} {}",
+        scene.choose(&[0, 30]),
+        wanted.map(|at| NAMES[at]).join(" ")
+    );
+    for (at, token) in wanted.into_iter().zip(scene.connect().call(request, expected).await?.items()) {
+        locks[at].grant(locks[at].held(session).unwrap_or(claim), token);
+    }
+    Ok(())
+}
+
+/// Observers learn of each change of the holders in time.
+pub(super) async fn observers(scene: Scene) -> Played {
+    let (client, observers, session) =
+        (scene.connect(), [scene.connect(), scene.connect()], open(&scene).await?);
+    let (mut seen, mut token) = (client.call("LOCK.OBSERVE $l 0", "[# []]").await?, String::new());
+    let end = scene.choose(&["LOCK.RELEASE _ $l #", "LOCK.CLOSE _"]);
+    for (request, holders) in [
+        ("LOCK.ACQUIREALL _ 0 $k $l $m", "[[_ # 1 ' *]]"),
+        ("LOCK.UPDATE _ $l # VALUE B", "[[_ # 1 B *]]"),
+        (end, "[]"),
+    ] {
+        client.send(request.replace('_', &session.to_string()).replace('#', &token));
+        let revision = seen.items()[0].number();
+        for observer in &observers {
+            observer.send(format!("LOCK.OBSERVE $l {revision} {}", scene.choose(&["", "300000"])));
+            scene.sleep(scene.below(8)).await;
+        }
+        token.extend(client.expect("*").await?.items().get(1).map(Reply::to_string));
+        let holders = holders.replace('_', &session.to_string()).replace('#', &token);
+        for observer in &observers {
+            seen = observer.expect_within(0, format!("[{}..{} {holders}]", revision + 1, i64::MAX)).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Requests that wait while they hold locks, and several requests of one session.
+pub(super) async fn attempts(scene: Scene) -> Played {
+    let (holder, session) = (open(&scene).await?, open(&scene).await?);
+    let [client, first, second] = [(); 3].map(|()| scene.connect());
+    let token = client.call(format!("LOCK.ACQUIRE {holder} ${{t}}b"), "#").await?;
+    let (release, acquire) =
+        (format!("LOCK.RELEASE {holder} ${{t}}b {token}"), format!("LOCK.ACQUIRE {session} ${{t}}b"));
+    let (kind, short) = (scene.below(5), 2 * scene.slack());
+    first.send(match kind {
+        0 => format!("LOCK.ACQUIREALL {session} 300000 ${{t}}b $a"),
+        1 => format!("{acquire} {short}"),
+        _ => format!("{acquire} DETECT"),
+    });
+    first.expect_silence(scene.slack()).await?;
+    scene.require_service()?;
+    match kind {
+        // A client that leaves gives back what it has got so far.
+        0 => {
+            await_waiters(&scene, "${t}b", 1, Some(&first)).await?;
+            client.call(format!("LOCK.ACQUIRE {holder} $a 0"), "nil").await?;
+            drop(first);
+            client.call(format!("LOCK.ACQUIRE {holder} $a"), "#").await?;
+            await_waiters(&scene, "${t}b", 0, None).await
+        }
+        // The request with more time goes on.
+        1 | 2 => {
+            second.send(if kind == 1 { acquire } else { format!("{acquire} {short}") });
+            let (brief, patient) = if kind == 1 { (first, second) } else { (second, first) };
+            brief.expect_within(short + 1_000, "nil").await?;
+            patient.expect_silence(scene.below(20)).await?;
+            client.call(release, "1").await?;
+            patient.expect_within(0, "#").await.map(drop)
+        }
+        // Both get the same grant.
+        3 => {
+            second.send(acquire);
+            client.call(release, "1").await?;
+            second.expect(first.expect_within(0, "#").await?.to_string()).await.map(drop)
+        }
+        _ => {
+            await_waiters(&scene, "${t}b", 1, Some(&first)).await?;
+            let requests = format!("LOCK.ACQUIRE {session} ${{t}}a; LOCK.ACQUIRE {holder} ${{t}}a DETECT");
+            let cycle = client.call(requests, "#; -DEADLOCK").await?.to_string();
+            scene.ensure(cycle.contains(&session.to_string()), "a deadlock names its sessions", cycle)
+        }
+    }
+}
+
+/// A name is never a key and the lock of a session, and its tokens rise across both.
+pub(super) async fn names(scene: Scene) -> Played {
+    let (session, client, mut last) = (open(&scene).await?, scene.connect(), 0);
+    client.call("RPUSH $list 1", "1").await?;
+    for _ in 0..2 {
+        let higher = |last: u64| format!("{}..{}", last + 1, i64::MAX);
+        let mode = scene.choose(&["", "SHARED"]);
+        last = client.call(format!("LOCK.ACQUIRE {session} $k {mode}"), higher(last)).await?.number();
+        for _ in 0..3 {
+            let (requests, replies) = scene.choose(&[
+                ("SET $k 1; SET $k 1 NX; SET $k 1 XX; SETNX $k 1", "-LOCKED; nil; nil; 0"),
+                ("MSET $other 1 $k 1; MSETNX $other 1 $k 1; MSETNX $a 1 $k 1", "-LOCKED; 0; 0"),
+                ("INCR $k; APPEND $k 1; HSET $k a 1; XADD $k 1 a 1", "-LOCKED; -LOCKED; -LOCKED; -LOCKED"),
+                ("RENAME $list $k; RPOPLPUSH $list $k", "-LOCKED; -LOCKED"),
+                ("MULTI; SET $other 1; SADD $k 1; EXEC", "OK; QUEUED; QUEUED; -LOCKED"),
+                ("EVAL \"redis.call('set', '$other', 1) redis.call('set', '$k', 1)\" 0", "-LOCKED"),
+                ("EVAL \"return redis.call('setnx', KEYS[1], 1)\" 1 $k", "0"),
+                ("EVALSHA 96da70f7716f27d278a5218544df37fd8b0a5e4c 2 $other $k A 900000", "0"),
+                ("SELECT 1; SET $k 1", "OK; OK"),
+            ]);
+            scene.connect().call(requests, replies).await?;
+        }
+        client
+            .call(format!("EXISTS $k $a $other; LLEN $list; LOCK.RELEASE {session} $k {last}"), "0; 1; 1")
+            .await?;
+        let take = scene.choose(&["SETNX $k A", "EVAL \"return redis.call('setnx', KEYS[1], 'A')\" 1 $k"]);
+        last = scene
+            .connect()
+            .call(format!("{take}; FENCE $k A"), format!("1; {}", higher(last)))
+            .await?
+            .number();
+        let requests =
+            format!("LOCK.ACQUIRE {session} $k 0 {mode}; SET $k A EX 900; EXPIRE $k 800; FENCE $k; DEL $k");
+        client.call(requests, format!("nil; OK; 1; {last}; 1")).await?;
+    }
+    Ok(())
+}
