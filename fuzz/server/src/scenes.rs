@@ -4,11 +4,14 @@
 //! for its requests. `tests/seeds.rs` plays each scene by itself.
 
 mod channels;
+mod connections;
+mod contention;
 mod expiry;
 mod hostile;
 mod locks;
 mod members;
 mod sagas;
+mod scripts;
 mod waiters;
 
 use crate::stage::{Phase, SceneKind};
@@ -29,6 +32,13 @@ pub(crate) const SCENES: &[SceneKind] = scenes! {
     channels::changes, Alone, 15;
     channels::share, Alone, 4;
     channels::start, Alone, 15;
+    connections::end, Any, 6;
+    connections::full_disks, Alone, 10;
+    connections::state, Any, 20;
+    connections::stop, Alone, 10;
+    contention::counters, Any, 15;
+    contention::expiring, Any, 10;
+    contention::write_skew, Any, 10;
     expiry::key, Any, 20;
     expiry::key_before_lock, Any, 10;
     expiry::lease, Any, 20;
@@ -43,6 +53,8 @@ pub(crate) const SCENES: &[SceneKind] = scenes! {
     members::change, Alone, 10;
     sagas::model, Any, 12;
     sagas::times, Any, 10;
+    scripts::limits, Any, 5;
+    scripts::values, Any, 8;
     waiters::order, Healthy, 15;
     waiters::race, Any, 25;
     waiters::streams, Any, 8;
