@@ -6,6 +6,7 @@
 mod history;
 mod model;
 mod node;
+mod redis;
 mod scenes;
 mod stage;
 mod standalone;
