@@ -4,14 +4,17 @@
 //! for its requests. `tests/seeds.rs` plays each scene by itself.
 
 mod channels;
+mod commands;
 mod connections;
 mod contention;
 mod expiry;
 mod hostile;
+mod listings;
 mod locks;
 mod members;
 mod sagas;
 mod scripts;
+mod users;
 mod waiters;
 
 use crate::stage::{Phase, SceneKind};
@@ -32,6 +35,8 @@ pub(crate) const SCENES: &[SceneKind] = scenes! {
     channels::changes, Alone, 15;
     channels::share, Alone, 4;
     channels::start, Alone, 15;
+    commands::restricted, Any, 40;
+    commands::unrestricted, Any, 70;
     connections::end, Any, 6;
     connections::full_disks, Alone, 10;
     connections::state, Any, 20;
@@ -46,6 +51,12 @@ pub(crate) const SCENES: &[SceneKind] = scenes! {
     hostile::guesses, Alone, 2;
     hostile::limits, Alone, 2;
     hostile::lone_node, Alone, 5;
+    listings::databases, Alone, 10;
+    listings::keys, Any, 10;
+    listings::large_collection, Healthy, 10;
+    listings::large_values, Alone, 8;
+    listings::random_members, Any, 5;
+    listings::sagas, Any, 5;
     locks::attempts, Healthy, 20;
     locks::model, Any, 30;
     locks::names, Any, 10;
@@ -55,6 +66,10 @@ pub(crate) const SCENES: &[SceneKind] = scenes! {
     sagas::times, Any, 10;
     scripts::limits, Any, 5;
     scripts::values, Any, 8;
+    users::isolation, Any, 10;
+    users::login, Any, 8;
+    users::permissions, Any, 15;
+    users::revocation, Any, 25;
     waiters::order, Healthy, 15;
     waiters::race, Any, 25;
     waiters::streams, Any, 8;
