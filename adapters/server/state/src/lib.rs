@@ -4,6 +4,7 @@
 //!   replicated log. It takes part in transactions across groups.
 //! - [`service`]: the keyspace with a lock table and a saga table beside it, which is what each group of the
 //!   server replicates.
+//! - [`account`]: the shares of tenants in these tables.
 //! - [`digest`]: digests of the state, by which replicas are compared.
 //! - [`lock_sessions`]: sessions that hold locks in several groups.
 //! - [`numbering`]: the numbers that clients get for sessions and claims, which differ between clusters.
@@ -20,6 +21,7 @@ extern crate alloc;
 #[cfg(test)]
 extern crate std;
 
+pub mod account;
 pub mod digest;
 pub mod keyspace;
 pub mod lock_sessions;
@@ -27,4 +29,5 @@ pub mod numbering;
 pub mod service;
 mod version;
 
+pub use account::Account;
 pub use version::VERSION;
