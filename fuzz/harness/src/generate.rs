@@ -7,7 +7,7 @@ use quorate::{Application, Timestamp};
 use quorate_kv::keyspace::{
     self, Blob, Condition, Expiry, Extension, Operation, Transaction, WriteOperation,
 };
-use quorate_kv::service::{self, LockTable, Service};
+use quorate_kv::service::{self, Service};
 use std::fmt::Debug;
 use std::num::NonZeroU32;
 use std::time::Duration;
@@ -204,20 +204,25 @@ impl<const BYTES: u64> FuzzApplication for keyspace::Keyspace<BYTES> {
     fn assert_invariants(&self) {}
 }
 
+/// A table with the commands of a [`Service`].
+type LockTable = lock_service::LockTable<quorate::space::Heap<1, 1>, 4, 3, 4, 64, Box<LockOptions>>;
+
 impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS: usize> FuzzApplication
     for Service<BYTES, SESSIONS, LOCKS, WAITERS>
 {
     fn generate_command(tape: &mut Tape<'_>) -> service::Command {
-        match tape.flag() {
-            true => service::Command::Keyspace(keyspace::Keyspace::<BYTES>::generate_command(tape)),
-            false => service::Command::Lock(LockTable::<SESSIONS, LOCKS, WAITERS>::generate_command(tape)),
+        let choice = tape.byte();
+        let account = quorate_kv::Account(u32::from(choice >> 6));
+        match choice % 2 == 1 {
+            true => service::Command::Keyspace(keyspace::Keyspace::<BYTES>::generate_command(tape), account),
+            false => service::Command::Lock(LockTable::generate_command(tape), account),
         }
     }
 
     fn generate_query(tape: &mut Tape<'_>) -> service::Query {
         match tape.flag() {
             true => service::Query::Keyspace(keyspace::Keyspace::<BYTES>::generate_query(tape)),
-            false => service::Query::Lock(LockTable::<SESSIONS, LOCKS, WAITERS>::generate_query(tape)),
+            false => service::Query::Lock(LockTable::generate_query(tape)),
         }
     }
 

@@ -18,6 +18,7 @@ pub(crate) use caller::{Caller, Place, parse};
 pub use client::Certificate;
 pub(crate) use client::{Client, ClientList};
 pub(crate) use session::{Permissions, Session};
+pub(crate) use session_owner::SessionOwner;
 pub(crate) use user::User;
 
 use crate::command::{Login, escaped_excerpt};

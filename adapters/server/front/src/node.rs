@@ -41,6 +41,7 @@ use futures_channel::oneshot;
 use meter::Stopwatch;
 use pubsub::Channels;
 use quorate::{NodeId, Rng, cluster};
+use quorate_kv::Account;
 use quorate_kv::lock_sessions::SubsessionCache;
 use requests::Requests;
 use reservations::{Reservations, ScriptQueues};
@@ -56,6 +57,8 @@ use waits::{Topic, Waits};
 pub(crate) struct Node {
     shared: Arc<Shared>,
     pub(crate) tenant: Option<Tenant>,
+    /// The account that is billed for the entries that requests create.
+    pub(crate) account: Account,
     admissions: Admissions,
     script_queues: ScriptQueues,
 }
@@ -134,16 +137,18 @@ impl Node {
         Self {
             shared: shared.into(),
             tenant: None,
+            account: Account::ADMIN,
             admissions: Admissions::new(groups),
             script_queues: ScriptQueues::new(groups),
         }
     }
 
     /// The same node, within the shares of a tenant.
-    pub(crate) fn for_tenant(&self, name: &str) -> Self {
+    pub(crate) fn for_tenant(&self, name: &str, account: Account) -> Self {
         Self {
             shared: Arc::clone(&self.shared),
             tenant: Some(Tenant::new(name, &self.timers)),
+            account,
             admissions: self.admissions.share(),
             script_queues: ScriptQueues::new(self.placement.count()),
         }

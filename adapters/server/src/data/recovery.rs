@@ -144,7 +144,10 @@ mod tests {
                     Ok(machine) => {
                         let mut state = GroupState::new(machine, clock, drop).expect("the clock is right");
                         let delete = WriteOperation::Delete { keys: vec!["log:1".into()] };
-                        let command = service::Command::Keyspace(keyspace::Command::Write(delete));
+                        let command = service::Command::Keyspace(
+                            keyspace::Command::Write(delete),
+                            quorate_kv::Account::ADMIN,
+                        );
                         state.apply(&Command::Application(command));
                         valid += 1;
                     }

@@ -57,7 +57,8 @@ impl Cluster<Node> {
                     expiry: Default::default(),
                     return_previous: false,
                 };
-                let command = service::Command::Keyspace(Command::Write(operation));
+                let command =
+                    service::Command::Keyspace(Command::Write(operation), quorate_kv::Account::ADMIN);
                 let accepted = self.nodes[0].request(self.now, Request::Command { group: GROUP, command });
                 assert!(accepted.is_ok(), "the machine has capacity");
             }

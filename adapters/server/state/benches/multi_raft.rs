@@ -59,9 +59,10 @@ impl Cluster<Node> {
     fn write(&mut self) {
         for number in 0..GROUPS {
             let key = b"key of thirty-two bytes, for size"[..32].into();
-            let request = replicated::Request::Command(service::Command::Keyspace(Command::Write(
-                WriteOperation::Add { key, delta: 1 },
-            )));
+            let request = replicated::Request::Command(service::Command::Keyspace(
+                Command::Write(WriteOperation::Add { key, delta: 1 }),
+                quorate_kv::Account::ADMIN,
+            ));
             let at = number as usize % NODES.len();
             let request = Request { group: GroupId::new(number), request };
             self.nodes[at].request(self.now, request).expect("there is room");

@@ -44,6 +44,7 @@ pub mod limits;
 mod optimistic;
 mod participant;
 mod prepared;
+mod shares;
 mod snapshot;
 mod split;
 mod store;
@@ -67,6 +68,7 @@ pub use participant::{AbortReason, WriteSet};
 pub use split::{ReplyMerge, Split};
 pub use value::{Value, ValueKind};
 
+use crate::Account;
 use alloc::boxed::Box;
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -110,7 +112,7 @@ impl<const BYTES: u64> Application for Keyspace<BYTES> {
     }
 
     fn apply(&mut self, now: EntryMeta, command: &Command) -> Reply {
-        self.apply_beside(now, command, &|_| false)
+        self.apply_beside(now, command, Account::ADMIN, &|_| false)
     }
 
     fn next_notification(&mut self) -> Option<Self::Notification> {
@@ -197,7 +199,13 @@ impl<const BYTES: u64> Keyspace<BYTES> {
     }
 
     /// Like [`apply`](Application::apply), beside a lock table.
-    pub(crate) fn apply_beside(&mut self, now: EntryMeta, command: &Command, is_held: IsHeld<'_>) -> Reply {
+    pub(crate) fn apply_beside(
+        &mut self,
+        now: EntryMeta,
+        command: &Command,
+        account: Account,
+        is_held: IsHeld<'_>,
+    ) -> Reply {
         assert!(self.store.deadline().is_none_or(|deadline| now.time < deadline), "tick comes before apply");
         if let Err(error) = command.check_limits() {
             return Reply::Operation(OperationReply::Error(error));
@@ -209,6 +217,15 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         // Rule keyspace.room: Commands leave the room that prepared transactions have reserved.
         let limit_bytes = BYTES - self.prepared.reserved_bytes();
         let reply = match command {
+            Command::Write(write) if account.is_tenant() => {
+                let mut buffer = WriteBuffer::of(&self.store);
+                let reply = Executor { store: &mut buffer, limit_bytes, is_held }.execute_write(now, write);
+                Reply::Operation(self.bill(buffer, account).map_or_else(OperationReply::Error, |writes| {
+                    self.store.write_all(writes);
+                    self.notify(write);
+                    reply
+                }))
+            }
             Command::Write(write) => {
                 let reply =
                     Executor { store: &mut self.store, limit_bytes, is_held }.execute_write(now, write);
@@ -216,7 +233,7 @@ impl<const BYTES: u64> Keyspace<BYTES> {
                 Reply::Operation(reply)
             }
             Command::Transaction(transaction) => {
-                self.apply_transaction(now, transaction, limit_bytes, is_held)
+                self.apply_transaction(now, transaction, account, limit_bytes, is_held)
             }
         };
         self.assert_size_limit();
@@ -232,6 +249,7 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         &mut self,
         now: EntryMeta,
         transaction: &Transaction,
+        account: Account,
         limit_bytes: u64,
         is_held: IsHeld<'_>,
     ) -> Reply {
@@ -250,11 +268,9 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         if let Some(error) = refusal {
             return Reply::Operation(OperationReply::Error(error));
         }
-        for (key, written) in buffer.writes() {
-            match written {
-                Some(item) => self.store.put(key, item),
-                None => _ = self.store.remove(&key),
-            }
+        match self.bill(buffer, account) {
+            Ok(writes) => self.store.write_all(writes),
+            Err(error) => return Reply::Operation(OperationReply::Error(error)),
         }
         self.notify_all(transaction);
         Reply::Transaction(replies)

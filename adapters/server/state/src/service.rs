@@ -8,6 +8,11 @@
 //! A name has one holder. Clients of Redis take a lock by creating a key, with any command, and others take
 //! it with a session. So a name is never a key and the lock of a session at the same time.
 
+mod shares;
+
+pub use shares::{BilledOptions, SAGA_LIFETIME};
+
+use crate::Account;
 use crate::digest::{Digester, INTERVAL, StateDigest, VERSION};
 use crate::keyspace::limits::STATE_BYTES;
 use crate::keyspace::{self, AbortReason, Blob, Keyspace, OperationReply, WriteSet};
@@ -21,6 +26,7 @@ use quorate::space::Heap;
 use quorate::transaction::Transactional;
 use quorate::{Application, EntryMeta, FrozenSnapshot, Snapshot, Timestamp, TxId, lock_service, saga};
 use serde::{Deserialize, Serialize};
+use shares::Owners;
 
 /// Maximum number of open lock sessions in a group.
 pub const SESSIONS: usize = 16_384;
@@ -39,7 +45,7 @@ pub type LockTable<
     const SESSIONS: usize = { self::SESSIONS },
     const LOCKS: usize = { self::LOCKS },
     const WAITERS: usize = { self::WAITERS },
-> = lock_service::LockTable<Heap<1, 1>, SESSIONS, LOCKS, WAITERS, 64, Box<LockOptions>>;
+> = lock_service::LockTable<Heap<1, 1>, SESSIONS, LOCKS, WAITERS, 64, BilledOptions>;
 /// Command of the lock table. Options are in a box, because most requests have none.
 pub type LockCommand = lock_service::Command<64, Box<LockOptions>>;
 
@@ -61,9 +67,9 @@ pub struct UserRecord {
 
 /// A keyspace, a lock table and a saga table as one application.
 ///
-/// A snapshot has the keyspace, the users, the lock table and the saga table, and then the lengths of the
-/// lock table and of the keyspace as little-endian `u64`s. The lengths come last because a snapshot is
-/// written in one pass.
+/// A snapshot has the keyspace, the users, the accounts of sessions and sagas, the lock table and the saga
+/// table, and then the lengths of the lock table and of the keyspace as little-endian `u64`s. The lengths
+/// come last because a snapshot is written in one pass.
 ///
 /// ```
 /// use quorate::lock_service::{self, Ttl};
@@ -74,7 +80,7 @@ pub struct UserRecord {
 /// let mut service: Service = Service::default();
 /// let now = EntryMeta::new(Index::new(1), Timestamp::default());
 /// let open = LockCommand::Open { client: 7, ttl: Ttl::MAX };
-/// let opened = service.apply(now, &Command::Lock(open));
+/// let opened = service.apply(now, &Command::Lock(open, quorate_kv::Account::ADMIN));
 /// assert!(matches!(opened, Reply::Lock(lock_service::Reply::Opened { .. })));
 ///
 /// let get = keyspace::Query::Get { key: "missing".into() };
@@ -96,8 +102,10 @@ pub struct Service<
     pub sagas: SagaTable,
     /// The users. Only the first group has any.
     pub users: UserRecord,
-    /// A notification of the last entry. It is no part of the state.
+    owners: Owners,
+    /// Notifications of the last entry. They are no part of the state.
     digest: Option<StateDigest>,
+    dropped_sagas: Vec<Notification>,
 }
 
 /// Commands that a node sends to a group without waiting for replies, and that have to take effect in order.
@@ -120,13 +128,13 @@ impl Pipeline {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     /// Changes keys.
-    Keyspace(keyspace::Command),
+    Keyspace(keyspace::Command, Account),
     /// Changes sessions or locks.
-    Lock(LockCommand),
+    Lock(LockCommand, Account),
     /// Changes sagas. In a box, because most commands are smaller.
-    Saga(Box<SagaCommand>),
+    Saga(Box<SagaCommand>, Account),
     /// Changes keys, but not before the earlier commands of its pipeline.
-    Pipelined(Pipeline, keyspace::Command),
+    Pipelined(Pipeline, keyspace::Command, Account),
     /// Removes the keys whose [deadline](keyspace::TimeOfDay) is at or before this Unix time, in
     /// milliseconds.
     TimeOfDay(u64),
@@ -160,6 +168,9 @@ pub enum Notification {
     Digest(StateDigest),
     /// Notification of the saga table.
     Saga(saga::Notification<Blob>),
+    /// This saga was removed before its end. Its steps in these queues may have taken effect, and are not
+    /// compensated.
+    SagaDropped(Blob, Vec<Blob>),
     /// Notification of the keyspace.
     Keyspace(keyspace::Notification),
 }
@@ -193,15 +204,16 @@ pub enum QueryReply {
 
 impl quorate::Command for Command {
     fn size_bytes(&self) -> usize {
-        1 + match self {
-            Self::Keyspace(command) => command.size_bytes(),
-            Self::Lock(command) => command.size_bytes(),
-            Self::Saga(command) => command.size_bytes(),
-            // The number takes up to five bytes.
-            Self::Pipelined(_, command) => 5 + command.size_bytes(),
-            Self::TimeOfDay(_) => 10,
-            Self::SetUsers(users) => 21 + users.list.as_ref().map_or(0, |list| list.len()),
-        }
+        1 + Account::BYTES
+            + match self {
+                Self::Keyspace(command, _) => command.size_bytes(),
+                Self::Lock(command, _) => command.size_bytes(),
+                Self::Saga(command, _) => command.size_bytes(),
+                // The number takes up to five bytes.
+                Self::Pipelined(_, command, _) => 5 + command.size_bytes(),
+                Self::TimeOfDay(_) => 10,
+                Self::SetUsers(users) => 21 + users.list.as_ref().map_or(0, |list| list.len()),
+            }
     }
 }
 
@@ -228,9 +240,9 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         digester.number(self.keyspace.prepared_count() as u64).number(rows).digest()
     }
 
-    /// Writes the users, the lock table, the saga table, and the length of the lock table.
+    /// Writes all parts but the keyspace, and the length of the lock table.
     fn write_tables(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-        encode(&self.users, sink)?;
+        encode(&(&self.users, &self.owners), sink)?;
         let length = count_bytes(sink, |sink| self.locks.write_snapshot(sink))?;
         self.sagas.write_snapshot(sink)?;
         sink.put(&length.to_le_bytes())
@@ -271,8 +283,8 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
 
     fn tick(&mut self, now: EntryMeta) {
         self.keyspace.tick(now);
-        self.locks.tick(now);
-        self.sagas.tick(now);
+        self.tick_locks(now);
+        self.tick_sagas(now);
         if now.index.get().is_multiple_of(INTERVAL) {
             let digest = self.digest(now.index.get() / INTERVAL);
             self.digest = Some(StateDigest { version: VERSION, index: now.index, digest });
@@ -281,10 +293,10 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
 
     fn apply(&mut self, now: EntryMeta, command: &Command) -> Reply {
         match command {
-            Command::Keyspace(command) | Command::Pipelined(_, command) => {
-                Reply::Keyspace(self.keyspace.apply_beside(now, command, &|name| is_held(&self.locks, name)))
-            }
-            Command::Lock(command) => {
+            Command::Keyspace(command, account) | Command::Pipelined(_, command, account) => Reply::Keyspace(
+                self.keyspace.apply_beside(now, command, *account, &|name| is_held(&self.locks, name)),
+            ),
+            Command::Lock(command, account) => {
                 // Rule service.name.session: No session gets a lock while its name is held as a key.
                 if command
                     .acquires()
@@ -292,9 +304,9 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
                 {
                     return Reply::HeldAsKey;
                 }
-                Reply::Lock(self.locks.apply(now, command))
+                Reply::Lock(self.apply_lock(now, command, *account))
             }
-            Command::Saga(command) => Reply::Saga(Box::new(self.sagas.apply(now, command))),
+            Command::Saga(command, account) => Reply::Saga(Box::new(self.apply_saga(now, command, *account))),
             Command::TimeOfDay(unix_millis) => {
                 self.keyspace.expire(now, *unix_millis);
                 Reply::Done
@@ -314,6 +326,7 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         let Command::Lock(
             LockCommand::Acquire { session, name, wait }
             | LockCommand::AcquireWith { session, name, wait, .. },
+            _,
         ) = command
         else {
             return false;
@@ -330,11 +343,15 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         let lock = self.locks.next_notification().map(Notification::Lock);
         lock.or_else(|| self.sagas.next_notification().map(Notification::Saga))
             .or_else(|| self.keyspace.next_notification().map(Notification::Keyspace))
+            .or_else(|| self.dropped_sagas.pop())
             .or_else(|| self.digest.take().map(Notification::Digest))
     }
 
     fn deadline(&self) -> Option<Timestamp> {
-        [self.keyspace.deadline(), self.locks.deadline(), self.sagas.deadline()].into_iter().flatten().min()
+        [self.keyspace.deadline(), self.locks.deadline(), self.sagas.deadline(), self.owners.deadline()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     fn query(&self, now: Timestamp, query: &Query) -> QueryReply {
@@ -368,9 +385,11 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         let (keyspace, mut tables) = split_parts(bytes)?;
         self.keyspace.load_snapshot(keyspace)?;
         self.users = decode(&mut tables)?;
+        self.owners = Owners::decode(&mut tables)?;
         let (locks, sagas) = split_parts(tables)?;
         self.locks.load_snapshot(locks)?;
-        self.sagas.load_snapshot(sagas)
+        self.sagas.load_snapshot(sagas)?;
+        if self.has_billed_entries() { Ok(()) } else { Err(Malformed::Content) }
     }
 }
 
@@ -391,14 +410,14 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
 
     fn command_keys(command: &Command, visit: &mut dyn FnMut(&[u8], Mode)) {
         match command {
-            Command::Keyspace(command) => Keyspace::<BYTES>::command_keys(command, visit),
-            Command::Pipelined(pipeline, command) => {
+            Command::Keyspace(command, _) => Keyspace::<BYTES>::command_keys(command, visit),
+            Command::Pipelined(pipeline, command, _) => {
                 // Rule service.pipeline: The commands of a pipeline conflict, so none overtakes one that
                 // waits.
                 visit(&pipeline.key(), Mode::Exclusive);
                 Keyspace::<BYTES>::command_keys(command, visit);
             }
-            Command::Lock(_) | Command::Saga(_) | Command::TimeOfDay(_) | Command::SetUsers(_) => (),
+            Command::Lock(..) | Command::Saga(..) | Command::TimeOfDay(_) | Command::SetUsers(_) => (),
         }
     }
 

@@ -15,12 +15,12 @@ impl Command {
     #[must_use]
     pub fn version(&self) -> u8 {
         match self {
-            Self::Keyspace(command) | Self::Pipelined(_, command) => match command {
+            Self::Keyspace(command, _) | Self::Pipelined(_, command, _) => match command {
                 keyspace::Command::Write(write) => write_version(write),
                 keyspace::Command::Transaction(transaction) => transaction.version(),
             },
-            Self::Lock(command) => lock_version(command),
-            Self::Saga(_) | Self::TimeOfDay(_) | Self::SetUsers(_) => 1,
+            Self::Lock(command, _) => lock_version(command),
+            Self::Saga(..) | Self::TimeOfDay(_) | Self::SetUsers(_) => 1,
         }
     }
 }

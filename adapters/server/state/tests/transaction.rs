@@ -86,7 +86,7 @@ impl RandomCommands {
     }
 
     fn write_set(&mut self) -> WriteSet {
-        WriteSet { transaction: self.transaction(), requires_all: self.below(3) == 0 }
+        WriteSet::new(self.transaction(), self.below(3) == 0)
     }
 
     fn command(&mut self, waiting: &[TxId]) -> KeyspaceCommand {
@@ -217,7 +217,7 @@ fn unlocked_key_is_writable_when_the_lock_table_is_full() {
             keyspace::Query::Exists { keys: keys.collect() }.into()
         };
         let transaction = Transaction { watched: vec![], operations: (0..128).map(step).collect() };
-        let (tx, write_set) = (TxId { number, ..TX }, WriteSet { transaction, requires_all: false });
+        let (tx, write_set) = (TxId { number, ..TX }, WriteSet::new(transaction, false));
         let prepare = Command::Prepare {
             tx,
             timestamp: TxTimestamp::new(1),
@@ -250,7 +250,7 @@ fn pending_write_sets_are_bounded_in_bytes() {
         let value = vec![0; VALUE_BYTES - 512];
         let items = ["one", "two"].map(|key| (key.into(), value.clone().into()));
         let operations = vec![WriteOperation::SetAll { items: items.into() }.into()];
-        WriteSet { transaction: Transaction { watched: vec![], operations }, requires_all: false }
+        WriteSet::new(Transaction { watched: vec![], operations }, false)
     };
     let prepare = |number, write_set| {
         let tx = TxId { number, ..TX };

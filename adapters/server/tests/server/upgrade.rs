@@ -23,7 +23,7 @@ const NEXT: Release = Release {
     version: VERSION + 1,
     version_of: |request| match request {
         Request::Command {
-            command: service::Command::Pipelined(_, Command::Write(WriteOperation::Persist { .. })),
+            command: service::Command::Pipelined(_, Command::Write(WriteOperation::Persist { .. }), _),
             ..
         } => VERSION + 1,
         other => (Release::THIS.version_of)(other),

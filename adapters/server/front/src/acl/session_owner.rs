@@ -1,5 +1,6 @@
 //! Marks the lock sessions of a user, since others can guess their numbers.
 
+use quorate_kv::Account;
 use sha1::{Digest, Sha1};
 
 /// Bits of a client number that remain random. They tell the sessions of one user apart.
@@ -11,9 +12,14 @@ const RANDOM_BITS: u32 = 43;
 pub(crate) struct SessionOwner(u64);
 
 impl SessionOwner {
-    pub(super) fn new(user: &str) -> Self {
+    pub(crate) fn new(user: &str) -> Self {
         let [first, second, third, ..] = <[u8; 20]>::from(Sha1::digest(user));
         Self(u64::from(u32::from_be_bytes([0, first, second, third]) >> 4))
+    }
+
+    /// The account of this user as a tenant. No two users have the same bits.
+    pub(crate) const fn account(self) -> Account {
+        Account(self.0 as u32 + 1)
     }
 
     /// The number for a session of this user, from the one that its client has chosen.

@@ -5,6 +5,7 @@ use crate::resp::{Request, Value};
 use quorate::lock_service::{
     Limit, LockOptions, Name, Reply, Revision, SessionId, Token, Ttl, Value as HolderValue, Wait,
 };
+use quorate_kv::account::{Account, share};
 use quorate_kv::lock_sessions::is_reserved;
 use quorate_kv::service::{LOCKS, LockCommand as Command, SESSIONS, WAITERS};
 use std::num::NonZeroU32;
@@ -126,7 +127,7 @@ pub(super) fn cancel(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
 }
 
 /// The reply to the client for a reply of the lock table.
-pub(crate) fn reply_value(reply: &Reply) -> Value {
+pub(crate) fn reply_value(reply: &Reply, account: Account) -> Value {
     match reply {
         Reply::Opened { session } => Value::integer(session.get()),
         Reply::Granted { token } => Value::integer(token.get()),
@@ -138,7 +139,7 @@ pub(crate) fn reply_value(reply: &Reply) -> Value {
         Reply::SessionExpired => Value::error(
             "NOSESSION session expired or does not exist; its locks are released; open a new one with LOCK.OPEN",
         ),
-        Reply::Full(limit) => limit_error(*limit),
+        Reply::Full(limit) => limit_error(*limit, account),
         Reply::Deadlock => cycle_error(Vec::new()),
     }
 }
@@ -196,16 +197,23 @@ fn participants_value(participants: Vec<Participant>) -> Value {
 }
 
 /// The error reply when a limit is reached.
-fn limit_error(limit: Limit) -> Value {
-    Value::error(match limit {
-        Limit::Sessions => {
-            format!("OOM limit of {SESSIONS} open lock sessions reached; close sessions or let them expire")
-        }
-        Limit::Locks => {
-            format!("OOM limit of {LOCKS} held locks reached; release locks or let sessions expire")
-        }
-        Limit::Waiters => format!("OOM limit of {WAITERS} waiting lock sessions reached; try again later"),
-    })
+fn limit_error(limit: Limit, account: Account) -> Value {
+    let (what, capacity, remedy) = match limit {
+        Limit::Sessions => ("open lock sessions", SESSIONS, "close sessions or let them expire"),
+        Limit::Locks => ("held or awaited locks", LOCKS, "release locks or let sessions expire"),
+        Limit::Waiters => ("waiting lock sessions", WAITERS, "try again later"),
+    };
+    // The waiters of a tenant count as its locks.
+    full_error(what, capacity, account.is_tenant() && limit != Limit::Waiters, remedy)
+}
+
+/// The error reply when a table is full, or the share of a tenant in it.
+pub(super) fn full_error(what: &str, capacity: usize, is_share: bool, remedy: &str) -> Value {
+    let (limit, scope) = match is_share {
+        true => (share(capacity as u64), " (the share of this user in a group; less if that is nearly full)"),
+        false => (capacity as u64, ""),
+    };
+    Value::error(format!("OOM limit of {limit} {what} reached{scope}; {remedy}"))
 }
 
 fn session(request: &Request<'_>) -> Result<SessionId, Value> {

@@ -246,7 +246,10 @@ fn default_value(answer: OperationReply) -> Value {
 /// The error reply for an operation that was refused.
 pub(crate) fn refusal_error(refused: OperationError) -> Value {
     let kind = match refused {
-        OperationError::Full => "OOM",
+        OperationError::Full
+        | OperationError::ShareFull
+        | OperationError::PreparedShareFull
+        | OperationError::TenantCollectionTooLarge => "OOM",
         OperationError::HeldBySession => "LOCKED",
         OperationError::WrongType => "WRONGTYPE",
         OperationError::KeyTooLong

@@ -1,12 +1,13 @@
 //! Commands about sagas.
 
-use super::lock::{millis, number};
+use super::lock::{full_error, millis, number};
 use super::{Context, ParseResult, ParsedCommand, syntax_error};
 use crate::resp::{Request, Value};
 use quorate::lock_service::{Token, Ttl};
 use quorate::saga::{
     Answer, Command, Operation, Reply, SagaStatus, SagaSummary, Step, StepState, StepStatus, Task, Work,
 };
+use quorate_kv::Account;
 use quorate_kv::keyspace::Blob;
 use quorate_kv::service::{SAGA_LENGTH, SAGA_STEPS, SagaCommand};
 use std::time::Duration;
@@ -139,7 +140,7 @@ pub(super) fn list(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
 }
 
 /// The reply to the client for a reply of the saga table.
-pub(crate) fn reply_value(reply: Reply<Blob>) -> Value {
+pub(crate) fn reply_value(reply: Reply<Blob>, account: Account) -> Value {
     match reply {
         Reply::Started => Value::OK,
         Reply::Claimed(Task { saga, step, operation, token, payload, result }) => {
@@ -160,9 +161,12 @@ pub(crate) fn reply_value(reply: Reply<Blob>) -> Value {
         Reply::Accepted => Value::Integer(1),
         Reply::Stale | Reply::TooLate => Value::Integer(0),
         Reply::Exists => Value::error("ERR a saga with this name and other steps exists"),
-        Reply::Full => Value::error(format!(
-            "OOM limit of {SAGA_STEPS} saga steps reached; add workers, or keep ended sagas for a shorter time"
-        )),
+        Reply::Full => full_error(
+            "saga steps",
+            SAGA_STEPS,
+            account.is_tenant(),
+            "add workers, or keep ended sagas for a shorter time",
+        ),
     }
 }
 

@@ -141,9 +141,12 @@ impl Connection {
                 submitted(submission.await, |reply| format.value(reply), info)
             }),
             Call::StartSaga(group, start) => self.begin(None, |server| async move {
+                let account = server.node.account;
                 submitted(
                     server.node.saga_command(group, start).await,
-                    |reply| reply.map_or_else(Value::from, command::saga::reply_value),
+                    move |reply| {
+                        reply.map_or_else(Value::from, |reply| command::saga::reply_value(reply, account))
+                    },
                     info,
                 )
             }),

@@ -1,7 +1,7 @@
 //! The permits that all connections of a node share, and the part of them that each tenant gets.
 
 use super::output::SMALL_BYTES;
-use crate::acl::{ClientList, Users};
+use crate::acl::{ClientList, SessionOwner, Users};
 use crate::admin::members;
 use crate::node::{Backup, Meter, Node, REQUEST_TIMEOUT, SHARES, Unavailable, group_index};
 use crate::operation::backup::freeze_groups;
@@ -107,7 +107,7 @@ impl Server {
     }
 
     fn share(&self, tenant: &str) -> Self {
-        let node = Arc::new(self.node.for_tenant(tenant));
+        let node = Arc::new(self.node.for_tenant(tenant, SessionOwner::new(tenant).account()));
         Self {
             users: Arc::clone(&self.users),
             scripts: self.scripts.share(Arc::clone(&node)),

@@ -359,7 +359,7 @@ impl ConnectionState {
             replies.iter().any(QueuedReply::needs_interpreter) || operations.iter().any(is_move);
         let transaction = Transaction { watched, operations };
         if needs_interpreter {
-            let write_set = WriteSet { transaction, requires_all: false };
+            let write_set = WriteSet::new(transaction, false);
             return Call::Script(ScriptTransaction::Multi { write_set, replies });
         }
         route_command(Command::Transaction(transaction), ReplyFormat::Transaction(replies), placement)

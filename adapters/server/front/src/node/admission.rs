@@ -158,11 +158,11 @@ impl Admitted {
 /// delay them.
 fn has_priority(command: &Command) -> bool {
     match command {
-        Command::Keyspace(command) | Command::Pipelined(_, command) => !command.adds_data(),
-        Command::Lock(command) => {
+        Command::Keyspace(command, _) | Command::Pipelined(_, command, _) => !command.adds_data(),
+        Command::Lock(command, _) => {
             command.acquires().is_none() && !matches!(command, LockCommand::Open { .. })
         }
-        Command::Saga(command) => !matches!(**command, saga::Command::Start { .. }),
+        Command::Saga(command, _) => !matches!(**command, saga::Command::Start { .. }),
         Command::TimeOfDay(_) | Command::SetUsers(_) => true,
     }
 }
@@ -186,7 +186,7 @@ mod tests {
     fn request(write: WriteOperation) -> Request<Service> {
         Request::Command {
             group: GroupId::default(),
-            command: Command::Keyspace(keyspace::Command::Write(write)),
+            command: Command::Keyspace(keyspace::Command::Write(write), quorate_kv::Account::ADMIN),
         }
     }
 

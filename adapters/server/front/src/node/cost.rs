@@ -47,7 +47,7 @@ impl Cost {
             Request::Command { command, .. } => {
                 cost.nanos += command.size_bytes() * LOGGED_BYTE;
                 match command {
-                    Command::Keyspace(command) | Command::Pipelined(_, command) => match command {
+                    Command::Keyspace(command, _) | Command::Pipelined(_, command, _) => match command {
                         keyspace::Command::Write(write) => cost.add_write(write),
                         keyspace::Command::Transaction(transaction) => cost.add_transaction(transaction),
                     },

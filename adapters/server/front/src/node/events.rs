@@ -128,6 +128,9 @@ impl Node {
     fn on_notification(&self, group: GroupId, notification: Notification) {
         match notification {
             Notification::Lock(notification) => self.on_lock_notification(group, notification),
+            Notification::SagaDropped(saga, uncompensated) => {
+                tracing::warn!(code = "Q410", ?saga, ?uncompensated, "a saga was removed before its end");
+            }
             Notification::Saga(ready) => self.waits.notify_one(&Topic::Queue(ready.queue)),
             Notification::Keyspace(keyspace::Notification::Published(message)) => {
                 self.channels.deliver(&message)

@@ -87,12 +87,13 @@ pub(super) fn stamp(request: &mut Request<Service>, unix: Duration) {
         }
     };
     match request {
-        Request::Command { command: Command::Keyspace(command) | Command::Pipelined(_, command), .. } => {
-            match command {
-                keyspace::Command::Write(write) => stamp(write),
-                keyspace::Command::Transaction(transaction) => stamp_all(transaction),
-            }
-        }
+        Request::Command {
+            command: Command::Keyspace(command, _) | Command::Pipelined(_, command, _),
+            ..
+        } => match command {
+            keyspace::Command::Write(write) => stamp(write),
+            keyspace::Command::Transaction(transaction) => stamp_all(transaction),
+        },
         Request::Transact { write_sets } => {
             write_sets.iter_mut().for_each(|(_, part)| stamp_all(&mut part.transaction))
         }

@@ -118,7 +118,7 @@ impl Node {
 
     /// Executes a command for keys.
     pub(crate) async fn command(&self, group: GroupId, command: Command) -> Result<Reply, Unavailable> {
-        let command = service::Command::Keyspace(command);
+        let command = service::Command::Keyspace(command, self.account);
         self.submit(Request::Command { group, command }).await?.await.map(keyspace_reply)
     }
 
@@ -132,8 +132,8 @@ impl Node {
     ) -> Result<impl Future<Output = Result<Reply, Unavailable>> + use<>, Unavailable> {
         let command = match self.placement.single_group() {
             // Only transactions over several groups make commands wait.
-            Some(_) => service::Command::Keyspace(command),
-            None => service::Command::Pipelined(pipeline, command),
+            Some(_) => service::Command::Keyspace(command, self.account),
+            None => service::Command::Pipelined(pipeline, command, self.account),
         };
         Ok(self.submit(Request::Command { group, command }).await?.map(|outcome| outcome.map(keyspace_reply)))
     }
@@ -144,7 +144,7 @@ impl Node {
         group: GroupId,
         command: Box<SagaCommand>,
     ) -> Result<impl Future<Output = Result<saga::Reply<Blob>, Unavailable>> + use<>, Unavailable> {
-        let command = service::Command::Saga(command);
+        let command = service::Command::Saga(command, self.account);
         Ok(self.submit(Request::Command { group, command }).await?.map(|outcome| match outcome? {
             Outcome::Applied { reply: service::Reply::Saga(reply), .. } => Ok(*reply),
             outcome => unexpected(&outcome),
@@ -165,8 +165,9 @@ impl Node {
     /// none, and others see it as a whole.
     pub(crate) async fn transact(
         &self,
-        write_sets: Vec<(GroupId, WriteSet)>,
+        mut write_sets: Vec<(GroupId, WriteSet)>,
     ) -> Result<TransactionOutcome, Unavailable> {
+        write_sets.iter_mut().for_each(|(_, part)| part.account = self.account);
         Ok(match self.submit(Request::Transact { write_sets }).await?.await? {
             Outcome::Committed { results } => TransactionOutcome::Committed(results),
             Outcome::Aborted { reason, .. } => TransactionOutcome::Aborted(reason),

@@ -136,7 +136,7 @@ impl Drop for Attempts<'_> {
                 operations: vec![Query::Exists { keys: vec![key] }.into()],
             };
             node.submit_and_forget(Request::Transact {
-                write_sets: vec![(group, WriteSet { transaction, requires_all: true })],
+                write_sets: vec![(group, WriteSet::new(transaction, true))],
             });
         }
     }

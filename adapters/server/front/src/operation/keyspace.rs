@@ -57,7 +57,7 @@ pub(crate) async fn commit_all(
 ) -> Result<TransactionOutcome, Unavailable> {
     let mut parts = match Command::Transaction(transaction).split(|key| node.placement.group(key)) {
         Ok(Split::SingleGroup(group, Command::Transaction(transaction))) => {
-            vec![(group, WriteSet { transaction, requires_all: true })]
+            vec![(group, WriteSet::new(transaction, true))]
         }
         Ok(Split::SingleGroup(_, Command::Write(_))) => unreachable!("it was made above"),
         Ok(Split::MultiGroup(parts, _)) => parts,

@@ -89,7 +89,7 @@ async fn check_session(
     }
     let Some(owner) = caller.and_then(Caller::session_owner) else { return Ok(()) };
     let is_own = sessions(node).client(session).await?.is_some_and(|client| owner.has_marked(client));
-    if is_own { Ok(()) } else { Err(command::lock::reply_value(&Reply::SessionExpired)) }
+    if is_own { Ok(()) } else { Err(command::lock::reply_value(&Reply::SessionExpired, node.account)) }
 }
 
 async fn holds(node: &Node, session: SessionId, name: &Name) -> Result<bool, Unavailable> {
@@ -126,10 +126,11 @@ pub(crate) async fn execute(node: &Node, caller: Option<&Caller>, mut command: L
     match sessions(node).execute(command.clone()).await {
         // Others may use names that this user may not know.
         Ok(Reply::Deadlock) if owner.is_none() => queries::explain_deadlock(node, command).await,
-        Ok(Reply::Opened { session }) => {
-            command::lock::reply_value(&Reply::Opened { session: client_number(node.numbering(), session) })
-        }
-        Ok(reply) => command::lock::reply_value(&reply),
+        Ok(Reply::Opened { session }) => command::lock::reply_value(
+            &Reply::Opened { session: client_number(node.numbering(), session) },
+            node.account,
+        ),
+        Ok(reply) => command::lock::reply_value(&reply, node.account),
         Err(unavailable) => Value::from(unavailable),
     }
 }

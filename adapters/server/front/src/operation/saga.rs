@@ -65,7 +65,7 @@ fn client_reply(node: &Node, mut reply: Reply<Blob>) -> Value {
     if let Reply::Claimed(task) = &mut reply {
         task.token = Token::new(node.numbering().to_client(task.token.get()));
     }
-    reply_value(reply)
+    reply_value(reply, node.account)
 }
 
 /// Claims a step of any group, and waits for one if there is none.

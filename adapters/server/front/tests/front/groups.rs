@@ -273,7 +273,10 @@ fn session_expired_in_one_group_expires_everywhere() {
         }));
         server.submit(
             group,
-            Command::Lock(LockCommand::Close { session: owner.expect("it runs").expect("it is held") }),
+            Command::Lock(
+                LockCommand::Close { session: owner.expect("it runs").expect("it is held") },
+                quorate_kv::Account::ADMIN,
+            ),
         );
         let reply = ann.request(&format!("LOCK.RENEW {session}"));
         assert!(reply.starts_with("NOSESSION"), "{reply}");

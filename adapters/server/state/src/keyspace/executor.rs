@@ -321,7 +321,7 @@ impl<I: StoreView> Executor<'_, I> {
         let old_bytes = old.map_or(0, |item| entry_bytes(key, item.value.len()));
         self.check_room(entry_bytes(key, value.len()).saturating_sub(old_bytes))?;
         let (created, deadline) = old.map_or((now.index, None), |item| (item.created, item.deadline));
-        self.store.put(key.clone(), StoredValue { value, created, modified: now.index, deadline });
+        self.store.put(key.clone(), StoredValue::new(value, created, now.index, deadline));
         Ok(reply)
     }
 
@@ -378,7 +378,7 @@ impl<I: StoreView> Executor<'_, I> {
         let old_bytes = before.map_or(0, |before| entry_bytes(to, before.value.len()));
         self.check_room(entry_bytes(to, value.len()).saturating_sub(old_bytes))?;
         let created = before.map_or(now.index, |before| before.created);
-        self.store.put(to.clone(), StoredValue { value, created, modified: now.index, deadline });
+        self.store.put(to.clone(), StoredValue::new(value, created, now.index, deadline));
         Ok(OperationReply::Integer(1))
     }
 
@@ -439,7 +439,7 @@ impl<I: StoreView> Executor<'_, I> {
         let created = previous.map_or(now.index, |before| before.created);
         let content = if is_fenced { Content::FencedString } else { Content::String };
         let value = Value(content(value.clone()));
-        let item = StoredValue { value, created, modified: now.index, deadline };
+        let item = StoredValue::new(value, created, now.index, deadline);
         self.store.put(key.clone(), item);
     }
 

@@ -1,6 +1,7 @@
 //! Limits of a keyspace. They are constants because all replicas must agree on them.
 
 use super::Blob;
+use crate::account::share;
 use core::fmt;
 use serde::{Deserialize, Serialize};
 
@@ -10,6 +11,8 @@ pub const KEY_BYTES: usize = 1024;
 pub const VALUE_BYTES: usize = 512 * 1024;
 /// Maximum size of a hash, list, set, sorted set or stream.
 pub const COLLECTION_BYTES: usize = 64 * 1024 * 1024;
+/// Maximum size to which a tenant can grow a collection. One command may search all of it.
+pub const TENANT_COLLECTION_BYTES: usize = 8 * 1024 * 1024;
 /// Maximum number of keys in one write or query, and of watched keys in a transaction.
 pub const KEYS: usize = 4096;
 /// Maximum number of operations in a transaction.
@@ -84,6 +87,12 @@ pub enum OperationError {
     CollectionTooLarge,
     /// The write would create a key whose name a lock session holds.
     HeldBySession,
+    /// The keys of a tenant would exceed its [share](crate::account).
+    ShareFull,
+    /// The prepared transactions of a tenant would exceed its share of [`PREPARED_BYTES`].
+    PreparedShareFull,
+    /// A tenant would grow a collection beyond [`TENANT_COLLECTION_BYTES`].
+    TenantCollectionTooLarge,
 }
 
 impl fmt::Display for OperationError {
@@ -96,6 +105,23 @@ impl fmt::Display for OperationError {
             Self::CommandTooLarge => write!(f, "command is larger than {COMMAND_BYTES} bytes"),
             Self::ReplyTooLarge => write!(f, "reply is larger than {REPLY_BYTES} bytes"),
             Self::Full => f.write_str("the keyspace is full: delete keys, or let some expire"),
+            Self::ShareFull => write!(
+                f,
+                "this user has reached its share of the keyspace: the limit is {} bytes in a group, or less if \
+                 the group is nearly full; delete keys, or let some expire",
+                share(STATE_BYTES)
+            ),
+            Self::PreparedShareFull => write!(
+                f,
+                "this user has reached its share of transactions in progress: the limit is {} bytes in a group, \
+                 or less if others have many; write fewer large keys at a time",
+                share(PREPARED_BYTES)
+            ),
+            Self::TenantCollectionTooLarge => write!(
+                f,
+                "the limit of this user for a collection is {TENANT_COLLECTION_BYTES} bytes: distribute it over \
+                 several keys"
+            ),
             Self::NotAnInteger => f.write_str("value is not an integer or out of range"),
             Self::Overflow => f.write_str("increment or decrement would overflow"),
             Self::CrossGroup => {

@@ -79,7 +79,7 @@ impl OptimisticTransaction {
             Remaining::Until(time) => Some(Deadline::at(Timestamp::default(), time)),
             Remaining::Unlimited | Remaining::Absent => None,
         };
-        let copy = StoredValue { value, created: modified, modified, deadline };
+        let copy = StoredValue::new(value, modified, modified, deadline);
         self.copies.put(key, copy);
     }
 

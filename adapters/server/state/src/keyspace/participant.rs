@@ -12,11 +12,12 @@ use super::executor::Executor;
 use super::limits::OperationError;
 use super::prepared::{PreparedTransaction, WriteIntent};
 use super::store::StoreView;
-use super::write_buffer::WriteBuffer;
+use super::write_buffer::{WriteBuffer, Writes};
 use super::{
     Blob, CollectionCommand, Command, Condition, IsHeld, Keyspace, ListCommand, Notification, Operation,
     OperationReply, Query, Transaction, WriteOperation, exceeded_limit,
 };
+use crate::Account;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use quorate::lock_manager::Mode;
@@ -32,6 +33,16 @@ pub struct WriteSet {
     /// True if any failed operation or condition aborts the transaction. Otherwise only a write that
     /// exceeds a limit does, and other failed operations do not undo the rest.
     pub requires_all: bool,
+    /// The account that is billed for the writes.
+    pub account: Account,
+}
+
+impl WriteSet {
+    /// A write set that no tenant is billed for.
+    #[must_use]
+    pub const fn new(transaction: Transaction, requires_all: bool) -> Self {
+        Self { transaction, requires_all, account: Account::ADMIN }
+    }
 }
 
 /// Reason for the abort of a transaction.
@@ -47,7 +58,7 @@ pub enum AbortReason {
 
 impl quorate::Command for WriteSet {
     fn size_bytes(&self) -> usize {
-        self.transaction.size_bytes()
+        self.transaction.size_bytes() + Account::BYTES
     }
 }
 
@@ -146,7 +157,7 @@ impl<const BYTES: u64> Keyspace<BYTES> {
             "tick comes before prepare"
         );
         assert!(!self.prepared.contains(tx), "a transaction is prepared once");
-        let WriteSet { transaction, requires_all } = write_set;
+        let WriteSet { transaction, requires_all, account } = write_set;
         // Rule keyspace.limits: A transaction is prepared only within the limits for commands.
         transaction.check_limits().map_err(AbortReason::Error)?;
         let keys = self.keys_to_prepare(now, transaction)?;
@@ -166,7 +177,11 @@ impl<const BYTES: u64> Keyspace<BYTES> {
             // Rule keyspace.condition: A failed operation aborts the transaction.
             check_operation(operation, reply, *requires_all)?;
         }
-        let outcome = PreparedTransaction::of(write_intents(keys, buffer), &self.store);
+        let writes = self.bill(buffer, *account).map_err(AbortReason::Error)?;
+        let outcome = PreparedTransaction::of(write_intents(keys, writes), *account, &self.store);
+        if !self.prepared.has_share_for(&outcome) {
+            return Err(AbortReason::Error(OperationError::PreparedShareFull));
+        }
         // Rule keyspace.prepared.limit: Prepared transactions are limited in size.
         if !self.prepared.has_room_for(&outcome) {
             return Err(AbortReason::Error(OperationError::Full));
@@ -197,8 +212,7 @@ impl<const BYTES: u64> Keyspace<BYTES> {
 }
 
 /// Returns the write intent for each key.
-fn write_intents(keys: BTreeMap<Blob, Mode>, buffer: WriteBuffer<'_>) -> Vec<(Blob, WriteIntent)> {
-    let mut changed = buffer.writes();
+fn write_intents(keys: BTreeMap<Blob, Mode>, mut changed: Writes) -> Vec<(Blob, WriteIntent)> {
     let intent = |(key, mode): (Blob, Mode)| {
         let effect = match changed.remove(&key) {
             Some(Some(item)) => WriteIntent::Put(item),

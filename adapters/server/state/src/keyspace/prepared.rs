@@ -4,6 +4,7 @@ use super::Blob;
 use super::limits::{ITEM_BYTES, PREPARED_BYTES, VALUE_BYTES};
 use super::snapshot::is_valid;
 use super::store::{StoreView, StoredValue, ValueStore, entry_bytes};
+use crate::account::{Account, Usage, is_within_share};
 use alloc::collections::BTreeMap;
 use alloc::collections::btree_map::Entry;
 use alloc::vec::Vec;
@@ -40,13 +41,16 @@ pub(super) struct PreparedTransaction {
     intents: Vec<(Blob, WriteIntent)>,
     /// Growth of the store on commit, which the keyspace reserves.
     growth_bytes: u64,
+    account: Account,
+    /// Growth of the usage of the account on commit.
+    billed_bytes: u64,
     /// Size of the write intents themselves.
     bytes: u64,
 }
 
 impl PreparedTransaction {
     /// Measures the write intents against the current values.
-    pub(super) fn of(intents: Vec<(Blob, WriteIntent)>, store: &ValueStore) -> Self {
+    pub(super) fn of(intents: Vec<(Blob, WriteIntent)>, account: Account, store: &ValueStore) -> Self {
         let (mut before, mut after, mut bytes) = (0, 0, ITEM_BYTES as u64);
         for (key, intent) in &intents {
             let old = store.get(key).map_or(0, |item| entry_bytes(key, item.value.len()));
@@ -61,7 +65,13 @@ impl PreparedTransaction {
                 after += new;
             }
         }
-        Self { intents, growth_bytes: u64::saturating_sub(after, before), bytes }
+        let writes = intents.iter().filter_map(|(key, intent)| match intent {
+            WriteIntent::Put(item) => Some((key, Some(item))),
+            WriteIntent::Delete => Some((key, None)),
+            WriteIntent::Read | WriteIntent::Unchanged => None,
+        });
+        let billed_bytes = if account.is_tenant() { store.billed_growth(account, writes) } else { 0 };
+        Self { intents, growth_bytes: u64::saturating_sub(after, before), account, billed_bytes, bytes }
     }
 
     /// Applies the write intents.
@@ -94,6 +104,10 @@ pub(super) struct PreparedTransactions {
     key_locks: BTreeMap<Blob, KeyLock>,
     reserved_bytes: u64,
     bytes: u64,
+    /// The growth by commits that counts towards the share of each tenant in the keyspace.
+    pub(super) reserved: Usage,
+    /// The part of each tenant in `bytes`.
+    pub(super) usage: Usage,
 }
 
 impl PreparedTransactions {
@@ -127,6 +141,14 @@ impl PreparedTransactions {
     /// Returns whether the transaction fits within [`PREPARED_BYTES`].
     pub(super) const fn has_room_for(&self, transaction: &PreparedTransaction) -> bool {
         self.bytes.saturating_add(transaction.bytes) <= PREPARED_BYTES
+    }
+
+    /// Returns whether the transaction fits within the share of its account.
+    pub(super) fn has_share_for(
+        &self,
+        &PreparedTransaction { account, bytes, .. }: &PreparedTransaction,
+    ) -> bool {
+        !account.is_tenant() || is_within_share(bytes, self.usage.of(account), self.bytes, PREPARED_BYTES)
     }
 
     /// Returns whether a prepared transaction locks the key in a conflicting mode.
@@ -167,6 +189,8 @@ impl PreparedTransactions {
         }
         self.reserved_bytes += transaction.growth_bytes;
         self.bytes += transaction.bytes;
+        self.reserved.add(transaction.account, transaction.billed_bytes);
+        self.usage.add(transaction.account, transaction.bytes);
         self.transactions.insert(tx, transaction);
     }
 
@@ -183,14 +207,16 @@ impl PreparedTransactions {
         }
         self.reserved_bytes -= transaction.growth_bytes;
         self.bytes -= transaction.bytes;
+        self.reserved.subtract(transaction.account, transaction.billed_bytes);
+        self.usage.subtract(transaction.account, transaction.bytes);
         Some(transaction)
     }
 
     pub(super) fn encode(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
         codec::encode(&(self.transactions.len() as u64), sink)?;
-        self.transactions
-            .iter()
-            .try_for_each(|(tx, transaction)| codec::encode(&(tx, &transaction.intents), sink))
+        self.transactions.iter().try_for_each(|(tx, transaction)| {
+            codec::encode(&(tx, &transaction.intents, transaction.account), sink)
+        })
     }
 
     /// Decodes the prepared transactions of a store, which may have at most `limit_bytes` after all commits.
@@ -206,7 +232,7 @@ impl PreparedTransactions {
             let tx: TxId = codec::decode(input)?;
             let intents = prepared.decode_intents(input)?;
             let ascending = prepared.transactions.last_key_value().is_none_or(|(last, _)| *last < tx);
-            let transaction = PreparedTransaction::of(intents, store);
+            let transaction = PreparedTransaction::of(intents, codec::decode(input)?, store);
             let after = prepared
                 .reserved_bytes
                 .saturating_add(transaction.growth_bytes)

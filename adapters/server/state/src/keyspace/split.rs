@@ -293,8 +293,7 @@ impl<P: Fn(&[u8]) -> GroupId> Splitter<P> {
 
     fn write_set_in(&mut self, group: GroupId) -> usize {
         self.write_sets.iter().position(|(of, _)| *of == group).unwrap_or_else(|| {
-            self.write_sets
-                .push((group, WriteSet { transaction: Transaction::default(), requires_all: false }));
+            self.write_sets.push((group, WriteSet::new(Transaction::default(), false)));
             self.write_sets.len() - 1
         })
     }

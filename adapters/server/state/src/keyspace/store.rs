@@ -2,6 +2,7 @@
 
 use super::limits::{ITEM_BYTES, REPLY_BYTES};
 use super::{Blob, Item, OperationError, Remaining, Stats, TimeOfDay, Value, ValueKind};
+use crate::account::{Account, Usage};
 use crate::digest::Digester;
 use alloc::collections::{BTreeMap, BTreeSet, btree_map};
 use alloc::sync::Arc;
@@ -21,6 +22,8 @@ pub(super) struct StoredValue {
     /// Entry that last changed the value or the deadline.
     pub(super) modified: Index,
     pub(super) deadline: Option<Deadline>,
+    /// The account that is [billed](super::shares) for the key.
+    pub(super) account: Account,
 }
 
 /// The end of a key.
@@ -61,6 +64,7 @@ struct EncodedValue {
     modified: Index,
     deadline: EncodedDeadline,
     kind: ValueKind,
+    account: Account,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -71,13 +75,13 @@ enum EncodedDeadline {
 }
 
 impl From<StoredValue> for EncodedValue {
-    fn from(StoredValue { value, created, modified, deadline }: StoredValue) -> Self {
+    fn from(StoredValue { value, created, modified, deadline, account }: StoredValue) -> Self {
         let deadline = match deadline {
             None => EncodedDeadline::None,
             Some(Deadline { time, unix_millis: None }) => EncodedDeadline::Time(time),
             Some(Deadline { time, unix_millis: Some(millis) }) => EncodedDeadline::TimeOfDay(time, millis),
         };
-        Self { value: value.encode(), created, modified, deadline, kind: value.kind() }
+        Self { value: value.encode(), created, modified, deadline, kind: value.kind(), account }
     }
 }
 
@@ -85,18 +89,28 @@ impl TryFrom<EncodedValue> for StoredValue {
     type Error = OperationError;
 
     fn try_from(encoded: EncodedValue) -> Result<Self, OperationError> {
-        let EncodedValue { value, created, modified, deadline, kind } = encoded;
+        let EncodedValue { value, created, modified, deadline, kind, account } = encoded;
         let value = Value::decode(kind, &value).ok_or(OperationError::Malformed)?;
         let deadline = match deadline {
             EncodedDeadline::None => None,
             EncodedDeadline::Time(time) => Some(Deadline { time, unix_millis: None }),
             EncodedDeadline::TimeOfDay(time, millis) => Some(Deadline { time, unix_millis: Some(millis) }),
         };
-        Ok(Self { value, created, modified, deadline })
+        Ok(Self { value, created, modified, deadline, account })
     }
 }
 
 impl StoredValue {
+    /// A value that no tenant is billed for yet.
+    pub(super) const fn new(
+        value: Value,
+        created: Index,
+        modified: Index,
+        deadline: Option<Deadline>,
+    ) -> Self {
+        Self { value, created, modified, deadline, account: Account::ADMIN }
+    }
+
     /// A copy for a transaction.
     pub(super) fn item(&self, now: Timestamp) -> Item {
         Item { value: self.value.clone(), modified: self.modified, remaining: self.remaining(now) }
@@ -111,12 +125,12 @@ impl StoredValue {
     }
 
     fn digest(&self, key: &[u8], round: u64) -> u64 {
-        let Self { value, created, modified, deadline } = self;
+        let Self { value, created, modified, deadline, account } = self;
         let digester = value.digest(Digester::default().bytes(key), round);
         let deadline =
             deadline.map_or(0, |end| end.time.as_micros().wrapping_add(1) ^ end.unix_millis.unwrap_or(0));
         let digester = digester.number(created.get()).number(modified.get()).number(deadline);
-        digester.number(value.kind() as u64).digest()
+        digester.number(value.kind() as u64).number(account.0.into()).digest()
     }
 }
 
@@ -263,6 +277,7 @@ pub(super) struct ValueStore {
     /// The keys whose deadline is a time of day, by that.
     times_of_day: BTreeSet<(u64, Blob)>,
     bytes: u64,
+    pub(super) usage: Usage,
 }
 
 /// Size of a key and its value of `value_bytes`, as counted by [`Stats::bytes`].
@@ -348,11 +363,19 @@ impl StoreView for ValueStore {
         self.by_key.get(key)
     }
 
-    fn put(&mut self, key: Blob, item: StoredValue) {
-        self.bytes += entry_bytes(&key, item.value.len());
+    fn put(&mut self, key: Blob, mut item: StoredValue) {
+        // A store without tenants saves the search.
+        if item.account.is_tenant() || self.usage.tenants().next().is_some() {
+            item.account = self.kept_account(&key, &item).unwrap_or(item.account);
+        }
+        let bytes = entry_bytes(&key, item.value.len());
+        self.bytes += bytes;
+        self.usage.add(item.account, bytes);
         let deadline = item.deadline;
         if let Some(old) = self.by_key.insert(key.clone(), item) {
-            self.bytes -= entry_bytes(&key, old.value.len());
+            let bytes = entry_bytes(&key, old.value.len());
+            self.bytes -= bytes;
+            self.usage.subtract(old.account, bytes);
             self.remove_deadline(key.clone(), old.deadline);
         }
         self.add_deadline(&key, deadline);
@@ -360,7 +383,9 @@ impl StoreView for ValueStore {
 
     fn remove(&mut self, key: &[u8]) -> bool {
         let Some((key, item)) = self.by_key.remove_entry(key) else { return false };
-        self.bytes -= entry_bytes(&key, item.value.len());
+        let bytes = entry_bytes(&key, item.value.len());
+        self.bytes -= bytes;
+        self.usage.subtract(item.account, bytes);
         self.remove_deadline(key, item.deadline);
         true
     }
@@ -380,7 +405,7 @@ mod tests {
 
     fn value() -> StoredValue {
         let index = Index::new(1);
-        StoredValue { value: "v".into(), created: index, modified: index, deadline: None }
+        StoredValue::new("v".into(), index, index, None)
     }
 
     #[test]

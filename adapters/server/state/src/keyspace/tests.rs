@@ -317,7 +317,7 @@ fn optimistic_transaction_removes_more_than_a_reply_can_hold() {
         });
         assert_eq!(popped, Ok(OperationReply::Value(Some(large.clone()))));
     }
-    let write_set = WriteSet { transaction: transaction.into_transaction(), requires_all: true };
+    let write_set = WriteSet::new(transaction.into_transaction(), true);
     let tx = TxId { coordinator: NodeId::new(1), number: 1 };
     assert!(keyspace.prepare(at(5, 0), tx, &write_set).is_ok());
     keyspace.apply_decision(at(5, 0), tx, &write_set, true);
@@ -431,7 +431,7 @@ fn snapshot<const BYTES: u64>(keyspace: &Keyspace<BYTES>) -> Vec<u8> {
 fn snapshot_bytes_are_stable() {
     let mut keyspace: Keyspace = Keyspace::default();
     apply_write(&mut keyspace, at(7, 2), create_lock("k", "one", 1));
-    let golden = [1, 1, 1, b'k', 3, b'o', b'n', b'e', 7, 7, 1, 0xB8, 0x17, 1, 0];
+    let golden = [1, 1, 1, b'k', 3, b'o', b'n', b'e', 7, 7, 1, 0xB8, 0x17, 1, 0, 0];
     assert_eq!(snapshot(&keyspace), golden);
 }
 

@@ -5,12 +5,14 @@ use super::{Blob, Stats};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
+/// New value of each written key, or `None` if the key is deleted.
+pub(super) type Writes = BTreeMap<Blob, Option<StoredValue>>;
+
 /// View of a store with buffered writes, which leaves the store unchanged.
 #[derive(Debug)]
 pub(super) struct WriteBuffer<'i> {
     store: &'i ValueStore,
-    /// New value of each written key, or `None` if the key is deleted.
-    writes: BTreeMap<Blob, Option<StoredValue>>,
+    writes: Writes,
     stats: Stats,
 }
 
@@ -19,8 +21,7 @@ impl<'i> WriteBuffer<'i> {
         Self { store, writes: BTreeMap::new(), stats: store.stats() }
     }
 
-    /// Returns the new value of each written key, or `None` if the key is deleted.
-    pub(super) fn writes(self) -> BTreeMap<Blob, Option<StoredValue>> {
+    pub(super) fn writes(self) -> Writes {
         self.writes
     }
 

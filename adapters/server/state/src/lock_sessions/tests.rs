@@ -1,11 +1,13 @@
 //! Sessions over lock tables in memory. Other operations and time can pass between two steps of an operation.
 
 use super::*;
-use crate::service::LockTable;
 use core::cell::{Cell, RefCell};
 use core::time::Duration;
 use futures_util::FutureExt;
 use quorate::{Application, EntryMeta, Index, Timestamp};
+
+type LockTable =
+    quorate::lock_service::LockTable<quorate::space::Heap<1, 1>, 64, 64, 64, 64, Box<LockOptions>>;
 
 /// A client whose primary group is 0.
 const CLIENT: u64 = 0;

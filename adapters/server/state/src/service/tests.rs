@@ -13,23 +13,26 @@ fn meta(index: u64, seconds: u64) -> EntryMeta {
 
 fn open(client: u64, seconds: u64) -> Command {
     let ttl = Ttl::new(Duration::from_secs(seconds)).expect("within the limits");
-    Command::Lock(LockCommand::Open { client, ttl })
+    Command::Lock(LockCommand::Open { client, ttl }, Account::ADMIN)
 }
 
 fn acquire(session: u64) -> Command {
     let name = Name::new("printer").expect("short enough");
     let session = SessionId::new(session);
-    Command::Lock(LockCommand::Acquire { session, name, wait: Wait::Unlimited })
+    Command::Lock(LockCommand::Acquire { session, name, wait: Wait::Unlimited }, Account::ADMIN)
 }
 
 fn set(key: &str, seconds: u64) -> Command {
-    Command::Keyspace(keyspace::Command::Write(WriteOperation::Set {
-        key: key.into(),
-        value: "v".into(),
-        condition: Condition::Always,
-        expiry: Expiry::In { millis: seconds * 1_000 },
-        return_previous: false,
-    }))
+    Command::Keyspace(
+        keyspace::Command::Write(WriteOperation::Set {
+            key: key.into(),
+            value: "v".into(),
+            condition: Condition::Always,
+            expiry: Expiry::In { millis: seconds * 1_000 },
+            return_previous: false,
+        }),
+        Account::ADMIN,
+    )
 }
 
 /// A key that expires after 9 seconds, a lock session of 8 seconds that holds a lock, and one of 5
@@ -51,13 +54,10 @@ fn service() -> Service {
 fn start_saga(name: &str) -> Command {
     let steps = [saga::Step { queue: "flights".into(), payload: "two seats".into() }].into_iter().collect();
     let keep = Duration::from_secs(7);
-    Command::Saga(Box::new(saga::Command::Start {
-        saga: name.into(),
-        steps,
-        pivot: None,
-        timeout: None,
-        keep,
-    }))
+    Command::Saga(
+        Box::new(saga::Command::Start { saga: name.into(), steps, pivot: None, timeout: None, keep }),
+        Account::ADMIN,
+    )
 }
 
 fn snapshot(service: &Service) -> Vec<u8> {
@@ -105,7 +105,10 @@ fn all_parts_tick_and_the_earliest_deadline_wins() {
     service.apply(meta(9, 9), &start_saga("trip"));
     let ready = Notification::Saga(saga::Notification { queue: "flights".into() });
     assert_eq!((service.next_notification(), service.deadline()), (Some(ready), None));
-    service.apply(meta(10, 9), &Command::Saga(Box::new(saga::Command::Abort { saga: "trip".into() })));
+    service.apply(
+        meta(10, 9),
+        &Command::Saga(Box::new(saga::Command::Abort { saga: "trip".into() }), Account::ADMIN),
+    );
     assert_eq!(seconds(&service), Some(16));
     service.tick(meta(11, 16));
     assert_eq!((service.sagas.step_count(), service.deadline()), (0, None));
@@ -128,11 +131,12 @@ fn snapshot_restores_all_parts() {
 #[test]
 fn snapshot_bytes_are_stable() {
     // Each table begins with its version. The keyspace has two counts. The users have a revision and no list.
-    // The lock table has no deadline, three counts, and no options. The saga table has one count.
+    // The accounts have two counts. The lock table has no deadline, three counts, and no options. The saga
+    // table has one count.
     let parts: [&[u8]; 6] =
-        [&[1, 0, 0], &[0, 0], &[1, 0, 0, 0, 0, 0], &[1, 0], &6_u64.to_le_bytes(), &3_u64.to_le_bytes()];
+        [&[1, 0, 0], &[0; 4], &[1, 0, 0, 0, 0, 0], &[1, 0], &6_u64.to_le_bytes(), &3_u64.to_le_bytes()];
     assert_eq!(snapshot(&<Service>::default()), parts.concat());
-    for version_at in [0, 5, 11] {
+    for version_at in [0, 7, 13] {
         let mut other = parts.concat();
         other[version_at] = 2;
         assert_eq!(<Service>::restore(&other).err(), Some(Malformed::Version(2)));
@@ -152,19 +156,22 @@ fn command_and_reply_bytes_are_stable() {
     let mut bytes = Vec::new();
     let delete = keyspace::Command::Write(WriteOperation::Delete { keys: [].into() });
     let renew = LockCommand::Renew { session: SessionId::new(5) };
-    codec::encode(&[Command::Keyspace(delete), Command::Lock(renew)], &mut bytes)
-        .expect("a vector is never full");
-    assert_eq!(bytes, [0, 0, 1, 0, 1, 1, 5]);
+    codec::encode(
+        &[Command::Keyspace(delete, Account::ADMIN), Command::Lock(renew, Account::ADMIN)],
+        &mut bytes,
+    )
+    .expect("a vector is never full");
+    assert_eq!(bytes, [0, 0, 1, 0, 0, 1, 1, 5, 0]);
     bytes.clear();
     let (conflict, closed) = (keyspace::Reply::Conflict, lock_service::Reply::Closed);
     codec::encode(&[Reply::Keyspace(conflict), Reply::Lock(closed)], &mut bytes)
         .expect("a vector is never full");
     assert_eq!(bytes, [0, 2, 1, 2]);
     bytes.clear();
-    let abort = Command::Saga(Box::new(saga::Command::Abort { saga: "s".into() }));
+    let abort = Command::Saga(Box::new(saga::Command::Abort { saga: "s".into() }), Account::ADMIN);
     codec::encode(&(abort, Reply::Saga(Box::new(saga::Reply::Stale))), &mut bytes)
         .expect("a vector is never full");
-    assert_eq!(bytes, [2, 4, 1, b's', 2, 5]);
+    assert_eq!(bytes, [2, 4, 1, b's', 0, 2, 5]);
 }
 
 /// The digests of all parts of the state, without commands between them.
@@ -180,7 +187,7 @@ fn digests(service: &mut Service) -> Vec<Notification> {
 
 #[test]
 fn releases_with_other_digests_have_another_version() {
-    assert_eq!((VERSION, service().digest(0)), (2, 17_194_891_985_385_157_320), "increase the version");
+    assert_eq!((VERSION, service().digest(0)), (2, 8_607_725_020_234_468_827), "increase the version");
 }
 
 #[test]
@@ -195,7 +202,7 @@ fn only_a_replica_with_another_state_has_other_digests() {
         for number in 0..deleted {
             let keys = [format!("{number:0300}").as_str().into()].into();
             let delete = keyspace::Command::Write(WriteOperation::Delete { keys });
-            service.apply(meta(5_000 + number, 0), &Command::Keyspace(delete));
+            service.apply(meta(5_000 + number, 0), &Command::Keyspace(delete, Account::ADMIN));
         }
         let bytes = snapshot(&service);
         let restore = || <Service>::restore(&bytes).expect("a snapshot");
@@ -236,13 +243,17 @@ fn truncated_or_corrupt_snapshot_is_rejected() {
 fn command_of_a_pipeline_waits_behind_an_earlier_one_on_other_keys() {
     use quorate::transaction::{self, Participant};
     let write = |key| match set(key, 60) {
-        Command::Keyspace(write) => write,
+        Command::Keyspace(write, Account::ADMIN) => write,
         command => unreachable!("{command:?}"),
     };
     let mut participant = Participant::<Service>::default();
     participant.apply(meta(1, 0), &transaction::Command::AcquireReadLocks([(*b"data").into()].into()));
     let mut is_queued = |index, pipeline, key| {
-        let command = transaction::Command::Application(Command::Pipelined(Pipeline(pipeline), write(key)));
+        let command = transaction::Command::Application(Command::Pipelined(
+            Pipeline(pipeline),
+            write(key),
+            Account::ADMIN,
+        ));
         matches!(participant.apply(meta(index, 0), &command), transaction::Reply::Queued { .. })
     };
     assert!(is_queued(2, 7, "data"));
@@ -252,7 +263,10 @@ fn command_of_a_pipeline_waits_behind_an_earlier_one_on_other_keys() {
 
 fn take_key(name: &str) -> Command {
     let (keys, value) = (alloc::vec![name.into()], "me".into());
-    Command::Keyspace(keyspace::Command::Write(WriteOperation::CreateAll { keys, value, millis: 1_000 }))
+    Command::Keyspace(
+        keyspace::Command::Write(WriteOperation::CreateAll { keys, value, millis: 1_000 }),
+        Account::ADMIN,
+    )
 }
 
 #[test]
@@ -275,7 +289,7 @@ fn key_expires_at_its_time_of_day_while_cluster_time_stands() {
     let expire = WriteOperation::ExpireAt { key: "k".into(), time, condition: None };
     let mut service = <Service>::default();
     service.apply(meta(1, 0), &set("k", 9));
-    service.apply(meta(2, 0), &Command::Keyspace(keyspace::Command::Write(expire)));
+    service.apply(meta(2, 0), &Command::Keyspace(keyspace::Command::Write(expire), Account::ADMIN));
     let mut restored = <Service>::default();
     restored.load_snapshot(&snapshot(&service)).expect("its own snapshot");
 
@@ -294,7 +308,7 @@ fn split_batch(element_bytes: usize, command: keyspace::ListCommand, argument: &
         command: list(keyspace::ListCommand::PushBack),
         arguments: alloc::vec![alloc::vec![0; element_bytes].into()],
     };
-    let push = Command::Keyspace(keyspace::Command::Write(push));
+    let push = Command::Keyspace(keyspace::Command::Write(push), Account::ADMIN);
     (1..=4).for_each(|index| _ = service.apply(meta(index, 0), &push));
     let arguments = alloc::vec![argument.into()];
     let query = keyspace::Query::Collection { key: "l".into(), command: list(command), arguments };

@@ -42,7 +42,11 @@ async fn apply(
     group: GroupId,
     command: LockCommand,
 ) -> Result<Option<(Reply, Index)>, Unavailable> {
-    match node.submit(Request::Command { group, command: service::Command::Lock(command) }).await?.await? {
+    match node
+        .submit(Request::Command { group, command: service::Command::Lock(command, node.account) })
+        .await?
+        .await?
+    {
         Outcome::Applied { reply: service::Reply::Lock(reply), entry } => Ok(Some((reply, entry.index))),
         _ => Ok(None),
     }

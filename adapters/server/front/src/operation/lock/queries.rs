@@ -7,11 +7,12 @@ use crate::node::waits::{RECHECK_INTERVAL, Topic};
 use crate::node::{Node, Unavailable};
 use crate::resp::Value;
 use futures_util::future::try_join_all;
-use quorate::lock_service::{LockOptions, Name, Revision, SessionId};
+use quorate::lock_service::{Name, Revision, SessionId};
 use quorate::{GroupId, Timestamp};
+use quorate_kv::Account;
 use quorate_kv::lock_sessions::{client_session, is_reserved};
 use quorate_kv::numbering::Numbering;
-use quorate_kv::service::{LockCommand, LockTable};
+use quorate_kv::service::{BilledOptions, LockCommand, LockTable};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -42,7 +43,7 @@ impl Group {
 
 impl ListedLock {
     fn new(table: &LockTable, now: Timestamp, group: Group, name: &Name, max: usize) -> Self {
-        let participant = |session, token, since, options: &Option<Box<LockOptions>>| Participant {
+        let participant = |session, token, since, options: &Option<BilledOptions>| Participant {
             session: group.client_number(table, session),
             token,
             options: options.as_deref().cloned().unwrap_or_default(),
@@ -131,7 +132,7 @@ pub(crate) async fn explain_deadlock(node: &Node, refused: LockCommand) -> Value
             return Ok(Vec::new());
         };
         let read = move |table: &LockTable, _| {
-            let cycle = table.cycle(session, &name, &options);
+            let cycle = table.cycle(session, &name, &BilledOptions(options, Account::ADMIN));
             let cycle = cycle.iter().filter_map(|waiter| {
                 Some((group.client_number(table, waiter.session)?, waiter.name.clone()))
             });

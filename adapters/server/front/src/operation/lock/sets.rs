@@ -21,7 +21,7 @@ pub(crate) async fn acquire(node: &Node, caller: Option<&Caller>, set: &LockSet,
     };
     match sessions(node).acquire_all(session, &set.names, attempt, wait).await {
         Ok(Ok(tokens)) => Value::Array(tokens.into_iter().map(|token| Value::integer(token.get())).collect()),
-        Ok(Err(refusal)) => reply_value(&refusal),
+        Ok(Err(refusal)) => reply_value(&refusal, node.account),
         Err(unavailable) => Value::from(unavailable),
     }
 }

@@ -560,6 +560,6 @@ impl Arbitrary for Command {
 
 impl Arbitrary for WriteSet {
     fn arbitrary(g: &mut Gen) -> Self {
-        Self { transaction: Transaction::arbitrary(g), requires_all: bool::arbitrary(g) }
+        Self::new(Transaction::arbitrary(g), bool::arbitrary(g))
     }
 }

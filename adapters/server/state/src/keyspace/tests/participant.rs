@@ -9,7 +9,7 @@ const fn tx(number: u64) -> TxId {
 
 fn write_set(operations: impl IntoIterator<Item = Operation>) -> WriteSet {
     let transaction = Transaction { watched: vec![], operations: operations.into_iter().collect() };
-    WriteSet { transaction, requires_all: false }
+    WriteSet::new(transaction, false)
 }
 
 fn strict_write_set(write: WriteOperation) -> WriteSet {
@@ -93,7 +93,7 @@ fn repeated_transaction_reports_what_has_changed_and_its_commit() {
     let watching = |revision| {
         let watched = vec![("a".into(), Some(Index::new(revision))), ("b".into(), None)];
         let operations = vec![set("c", "").into()];
-        WriteSet { transaction: Transaction { watched, operations }, requires_all: true }
+        WriteSet::new(Transaction { watched, operations }, true)
     };
     assert_eq!(prepare(&mut keyspace, at(2, 0), 1, &watching(0)), Err(AbortReason::Conflict));
     assert_eq!(keyspace.next_notification(), Some(Notification::Conflicted(vec!["a".into()])));
@@ -165,10 +165,7 @@ fn changed_watched_key_aborts_and_locks_nothing() {
     apply_write(&mut keyspace, at(3, 0), set("k", "1"));
     let watching = |revision| {
         let watched = vec![("k".into(), Some(Index::new(revision)))];
-        WriteSet {
-            transaction: Transaction { watched, operations: vec![set("other", "").into()] },
-            requires_all: false,
-        }
+        WriteSet::new(Transaction { watched, operations: vec![set("other", "").into()] }, false)
     };
     assert_eq!(prepare(&mut keyspace, at(4, 0), 1, &watching(2)), Err(AbortReason::Conflict));
     apply_write(&mut keyspace, at(5, 0), set("other", "free"));
@@ -386,12 +383,12 @@ fn with_prepared_transactions() -> Keyspace {
 fn prepared_transactions_bytes_are_stable() {
     let golden = [
         &[1, 2][..], // the format, two items
-        &[1, b'a', 1, b'1', 1, 1, 0, 0, 1, b'r', 0, 2, 2, 0, 0],
+        &[1, b'a', 1, b'1', 1, 1, 0, 0, 0, 1, b'r', 0, 2, 2, 0, 0, 0],
         &[2, 1, 7, 4], // two transactions, the first of four keys
         &[1, b'a', 0], // looked at
-        &[1, b'k', 3, 3, b'o', b'n', b'e', 3, 3, 1, 0xE8, 7, 1], // put
-        &[1, b'r', 2, 1, b'x', 1], // removed, kept
-        &[1, 8, 1, 1, b'a', 0],
+        &[1, b'k', 3, 3, b'o', b'n', b'e', 3, 3, 1, 0xE8, 7, 1, 0], // put
+        &[1, b'r', 2, 1, b'x', 1, 0], // removed, kept; the account
+        &[1, 8, 1, 1, b'a', 0, 0],
     ];
     assert_eq!(snapshot(&with_prepared_transactions()), golden.concat());
 }
@@ -401,7 +398,7 @@ fn write_set_bytes_are_stable() {
     let mut bytes = Vec::new();
     codec::encode(&WriteSet { requires_all: true, ..write_set([get_operation("k")]) }, &mut bytes)
         .expect("a vector is never full");
-    assert_eq!(bytes, [0, 1, 1, 0, 1, b'k', 1]);
+    assert_eq!(bytes, [0, 1, 1, 0, 1, b'k', 1, 0]);
 }
 
 #[test]
@@ -412,24 +409,24 @@ fn snapshot_of_another_format_is_refused() {
 #[test]
 fn impossible_prepared_transaction_is_malformed() {
     let restore = |prepared: &[&[u8]]| {
-        let bytes = [&[1, 1, 1, b'a', 1, b'1', 1, 1, 0, 0][..], &prepared.concat()].concat();
+        let bytes = [&[1, 1, 1, b'a', 1, b'1', 1, 1, 0, 0, 0][..], &prepared.concat()].concat();
         Keyspace::<256>::restore(&bytes).map(|_| ())
     };
-    let put: &[u8] = &[1, b'b', 3, 0, 1, 1, 0, 0];
+    let put: &[u8] = &[1, b'b', 3, 0, 1, 1, 0, 0, 0, 0];
     assert_eq!(restore(&[&[1, 1, 7, 1], put]), Err(Malformed::Content), "there is no room for it");
     let restore = |prepared: &[&[u8]]| {
-        let bytes = [&[1, 1, 1, b'a', 1, b'1', 1, 1, 0, 0][..], &prepared.concat()].concat();
+        let bytes = [&[1, 1, 1, b'a', 1, b'1', 1, 1, 0, 0, 0][..], &prepared.concat()].concat();
         Keyspace::<STATE_BYTES>::restore(&bytes).map(|_| ())
     };
     assert_eq!(restore(&[&[1, 1, 7, 1], put]), Ok(()));
-    assert_eq!(restore(&[&[2, 1, 7, 1, 1, b'a', 0], &[1, 8, 1, 1, b'a', 0]]), Ok(()));
+    assert_eq!(restore(&[&[2, 1, 7, 1, 1, b'a', 0, 0], &[1, 8, 1, 1, b'a', 0, 0]]), Ok(()));
     let broken: [&[&[u8]]; 6] = [
-        &[&[2, 1, 7, 1], put, &[1, 8, 1], put],               // held by two
-        &[&[2, 1, 7, 1, 1, b'a', 0], &[1, 8, 1, 1, b'a', 1]], // shared with one who changes it
-        &[&[2, 1, 8, 0], &[1, 7, 0]],                         // out of order
-        &[&[1, 1, 7, 2, 1, b'c', 1, 1, b'b', 1]],             // its keys are
-        &[&[1, 1, 7, 2, 1, b'b', 1, 1, b'b', 1]],             // a key twice
-        &[&[1, 1, 7, 1, 1, b'b', 3, 0, 2, 1, 0, 0]],          // modified before it was created
+        &[&[2, 1, 7, 1], put, &[1, 8, 1], put], // held by two
+        &[&[2, 1, 7, 1, 1, b'a', 0, 0], &[1, 8, 1, 1, b'a', 1, 0]], // shared with one who changes it
+        &[&[2, 1, 8, 0, 0], &[1, 7, 0, 0]],     // out of order
+        &[&[1, 1, 7, 2, 1, b'c', 1, 1, b'b', 1, 0]], // its keys are
+        &[&[1, 1, 7, 2, 1, b'b', 1, 1, b'b', 1, 0]], // a key twice
+        &[&[1, 1, 7, 1, 1, b'b', 3, 0, 2, 1, 0, 0, 0, 0]], // modified before it was created
     ];
     for (at, broken) in broken.into_iter().enumerate() {
         assert_eq!(restore(broken), Err(Malformed::Content), "{at}");
@@ -450,8 +447,9 @@ fn prepared_transaction_of_too_many_keys_is_malformed() {
     // Too many transactions without keys.
     let mut bytes = vec![1, 0];
     codec::encode(&many, &mut bytes).expect("a vector is never full");
-    (0..many)
-        .for_each(|number| codec::encode(&(1_u8, number, 0_u8), &mut bytes).expect("a vector is never full"));
+    (0..many).for_each(|number| {
+        codec::encode(&(1_u8, number, 0_u8, 0_u8), &mut bytes).expect("a vector is never full")
+    });
     assert_eq!(Keyspace::<STATE_BYTES>::restore(&bytes).map(|_| ()), Err(Malformed::Content));
 }
 
@@ -689,7 +687,7 @@ fn transaction_returns_all_values_that_it_removes() {
     assert_eq!(reply, Reply::Transaction(taken.clone()));
 
     fill(&mut keyspace);
-    let write_set = WriteSet { transaction, requires_all: false };
+    let write_set = WriteSet::new(transaction, false);
     assert_eq!(keyspace.prepare(at(3, 0), tx(1), &write_set), Ok(taken));
     keyspace.apply_decision(at(4, 0), tx(1), &write_set, true);
     assert_eq!(keyspace.query(at(5, 0).time, &Query::Stats), OperationReply::Stats(Stats::default()));

@@ -69,10 +69,7 @@ fn each_group_gets_the_operations_on_its_keys() {
         vec![set("a", "1").into(), nothing.clone(), all.into(), create_locks(&["b", "b2"]).into()];
     let parts =
         write_sets(Command::Transaction(Transaction { watched, operations })).expect("it can be split");
-    let write_set = |watched, operations| WriteSet {
-        transaction: Transaction { watched, operations },
-        requires_all: false,
-    };
+    let write_set = |watched, operations| WriteSet::new(Transaction { watched, operations }, false);
     let get = |names| Query::GetAll { keys: keys(names) }.into();
     let first = write_set(vec![("a".into(), None)], vec![set("a", "1").into(), nothing, get(&["a"])]);
     let created = vec![get(&["b", "b2"]), create_locks(&["b", "b2"]).into()];

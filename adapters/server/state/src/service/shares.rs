@@ -1,0 +1,279 @@
+//! Bills sessions, locks and sagas to [accounts](crate::account), and refuses tenants beyond their shares.
+//!
+//! A command that adds no entry is never refused. The keyspace bills its keys itself.
+
+use super::{LockCommand, Notification, SAGA_STEPS, SagaCommand, Service};
+use crate::account::{Account, Usage, is_within_share};
+use crate::keyspace::Blob;
+use alloc::boxed::Box;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
+use core::borrow::{Borrow, BorrowMut};
+use core::ops::Deref;
+use core::time::Duration;
+use quorate::codec::{Malformed, decode};
+use quorate::lock_service::{Command, Limit, LockOptions, Reply, SessionId, Ttl, Wait};
+use quorate::saga::{self, SagaStatus, StepStatus};
+use quorate::{Application, EntryMeta, Timestamp};
+use serde::{Deserialize, Serialize};
+
+/// Time after which the saga of a tenant is removed, also if it has not ended.
+pub const SAGA_LIFETIME: Duration = Duration::from_secs(30 * 86_400);
+
+/// The options of a request for a lock, and its account. A lock keeps both during its delay, when it has no
+/// session any more.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BilledOptions(pub Box<LockOptions>, pub Account);
+
+impl Deref for BilledOptions {
+    type Target = LockOptions;
+
+    fn deref(&self) -> &LockOptions {
+        &self.0
+    }
+}
+
+impl Borrow<LockOptions> for BilledOptions {
+    fn borrow(&self) -> &LockOptions {
+        &self.0
+    }
+}
+
+impl BorrowMut<LockOptions> for BilledOptions {
+    fn borrow_mut(&mut self) -> &mut LockOptions {
+        &mut self.0
+    }
+}
+
+/// The sessions and sagas of tenants. The fields that a snapshot lacks follow from the others.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Owners {
+    sessions: BTreeMap<SessionId, Account>,
+    sagas: BTreeMap<Blob, SagaOwner>,
+    #[serde(skip)]
+    session_usage: Usage,
+    #[serde(skip)]
+    step_usage: Usage,
+    #[serde(skip)]
+    saga_ends: BTreeSet<(Timestamp, Blob)>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct SagaOwner {
+    account: Account,
+    steps: u8,
+    ends_at: Timestamp,
+}
+
+impl Owners {
+    pub(super) fn decode(input: &mut &[u8]) -> Result<Self, Malformed> {
+        let (sessions, sagas): (_, BTreeMap<_, _>) = decode(input)?;
+        let mut owners = Self { sessions, ..Self::default() };
+        owners.sessions.values().for_each(|account| owners.session_usage.add(*account, 1));
+        sagas.into_iter().for_each(|(name, owner)| owners.add_saga(name, owner));
+        Ok(owners)
+    }
+
+    pub(super) fn deadline(&self) -> Option<Timestamp> {
+        self.saga_ends.first().map(|(ends_at, _)| *ends_at)
+    }
+
+    fn add_saga(&mut self, name: Blob, owner: SagaOwner) {
+        self.step_usage.add(owner.account, owner.steps.into());
+        self.saga_ends.insert((owner.ends_at, name.clone()));
+        self.sagas.insert(name, owner);
+    }
+}
+
+impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS: usize>
+    Service<BYTES, SESSIONS, LOCKS, WAITERS>
+{
+    /// The name of each table, and the parts of the tenants in it.
+    #[must_use]
+    pub fn usage(&self) -> [(&'static str, Usage); 5] {
+        let ((keys, prepared), mut locks) = (self.keyspace.usage(), Usage::default());
+        self.lock_accounts().for_each(|account| locks.add(account, 1));
+        [
+            ("sessions", self.owners.session_usage.clone()),
+            ("locks", locks),
+            ("saga-steps", self.owners.step_usage.clone()),
+            ("key-bytes", keys.clone()),
+            ("prepared-bytes", prepared.clone()),
+        ]
+    }
+
+    /// The account that has opened a session.
+    #[must_use]
+    pub fn session_account(&self, session: SessionId) -> Account {
+        self.owners.sessions.get(&session).copied().unwrap_or_default()
+    }
+
+    /// Returns true if all billed sessions and sagas exist.
+    pub(super) fn has_billed_entries(&self) -> bool {
+        self.owners.sessions.keys().all(|session| self.locks.client(*session).is_some())
+            && self.owners.sagas.keys().all(|name| self.sagas.contains(name))
+    }
+
+    pub(super) fn tick_locks(&mut self, now: EntryMeta) {
+        let open = self.locks.totals().sessions;
+        self.locks.tick(now);
+        if self.locks.totals().sessions < open {
+            let has_ended = |session: &SessionId| self.locks.client(*session).is_none();
+            let ended: Vec<_> = self.owners.sessions.keys().copied().filter(has_ended).collect();
+            ended.into_iter().for_each(|session| self.refund_session(session));
+        }
+    }
+
+    pub(super) fn apply_lock(&mut self, now: EntryMeta, command: &LockCommand, account: Account) -> Reply {
+        let (command, open) = (billed(command.clone(), account), self.locks.totals().sessions);
+        if account.is_tenant()
+            && let Some(limit) = self.exceeded_share(&command, account)
+        {
+            return Reply::Full(limit);
+        }
+        let reply = self.locks.apply(now, &command);
+        if let Command::Close { session } = command {
+            self.refund_session(session);
+        } else if let Reply::Opened { session } = reply
+            && account.is_tenant()
+            && self.locks.totals().sessions > open
+        {
+            self.owners.sessions.insert(session, account);
+            self.owners.session_usage.add(account, 1);
+        }
+        reply
+    }
+
+    fn exceeded_share(&self, command: &Command<64, BilledOptions>, account: Account) -> Option<Limit> {
+        if let Command::Open { client, .. } = command {
+            let (own, total) = (self.owners.session_usage.of(account), self.locks.totals().sessions.into());
+            let fits =
+                is_within_share(1, own, total, SESSIONS as u64) || self.locks.session(*client).is_some();
+            return (!fits).then_some(Limit::Sessions);
+        }
+        let Command::AcquireWith { options, session, name, .. } = command else { return None };
+        self.locks.client(*session)?;
+        let held = self.locks.holders(name).iter().find(|holder| holder.session == *session);
+        let is_repeated = held.is_some_and(|held| {
+            held.options.as_ref().is_none_or(|held| held.max_holders <= options.max_holders)
+        }) || self.locks.waiters(name).iter().any(|waiter| waiter.session == *session);
+        let count = |(own, total), of| (own + u64::from(of == account), total + 1);
+        let (own, total) = self.lock_accounts().fold((0, 0), count);
+        (!is_repeated && !is_within_share(1, own, total, LOCKS as u64)).then_some(Limit::Locks)
+    }
+
+    /// The account of each holder, and of each waiter for which the table keeps the room of a holder. All
+    /// waiters of tenants count, because no grant to a waiter can be refused.
+    fn lock_accounts(&self) -> impl Iterator<Item = Account> {
+        let (holders, waiters) = self.locks.requests();
+        let waiting = waiters.iter().filter_map(|waiter| waiter.options.as_ref());
+        let waiting = waiting.filter(|options| options.1.is_tenant() || options.max_holders.get() > 1);
+        let all = holders.iter().map(|holder| holder.options.as_ref()).chain(waiting.map(Some));
+        all.map(|options| options.map_or(Account::ADMIN, |options| options.1))
+    }
+
+    /// Returns the room of a session to its account, if the session has ended.
+    fn refund_session(&mut self, session: SessionId) {
+        if self.locks.client(session).is_none()
+            && let Some(account) = self.owners.sessions.remove(&session)
+        {
+            self.owners.session_usage.subtract(account, 1);
+        }
+    }
+
+    pub(super) fn tick_sagas(&mut self, now: EntryMeta) {
+        let due: Vec<_> = self.sagas.due(now.time).cloned().collect();
+        self.sagas.tick(now);
+        due.iter().for_each(|name| self.refund_saga(name));
+        self.dropped_sagas.clear();
+        while self.owners.deadline().is_some_and(|ends_at| ends_at <= now.time)
+            && let Some((_, name)) = self.owners.saga_ends.pop_first()
+        {
+            self.delete_saga(now, &name);
+        }
+    }
+
+    pub(super) fn apply_saga(
+        &mut self,
+        now: EntryMeta,
+        command: &SagaCommand,
+        account: Account,
+    ) -> saga::Reply<Blob> {
+        if let saga::Command::Start { saga, steps, .. } = command
+            && account.is_tenant()
+            && !self.sagas.contains(saga)
+        {
+            let (own, total) = (self.owners.step_usage.of(account), self.sagas.step_count() as u64);
+            if !is_within_share(steps.len() as u64, own, total, SAGA_STEPS as u64) {
+                return saga::Reply::Full;
+            }
+            let owner =
+                SagaOwner { account, steps: steps.len() as u8, ends_at: now.time.after(SAGA_LIFETIME) };
+            self.owners.add_saga(saga.clone(), owner);
+        }
+        let reply = self.sagas.apply(now, command);
+        if let saga::Command::Start { saga, .. }
+        | saga::Command::Answer { saga, .. }
+        | saga::Command::Abort { saga } = command
+        {
+            self.refund_saga(saga);
+        }
+        reply
+    }
+
+    /// Removes a saga, and reports it unless it has ended. Returns false if it does not exist.
+    pub(super) fn delete_saga(&mut self, now: EntryMeta, name: &Blob) -> bool {
+        let found = self.sagas.query(now.time, &saga::Query::Saga { saga: name.clone() });
+        if let saga::QueryReply::Saga(Some((summary, steps))) = found
+            && !matches!(summary.status, SagaStatus::Done | SagaStatus::Undone)
+        {
+            let started = steps
+                .into_iter()
+                .filter(|step| matches!(step.status, StepStatus::Started | StepStatus::Done));
+            let queues = started.map(|state| state.step.queue).collect();
+            self.dropped_sagas.push(Notification::SagaDropped(summary.saga, queues));
+        }
+        let is_removed = self.sagas.remove(now, name);
+        self.refund_saga(name);
+        is_removed
+    }
+
+    /// Returns the room of a saga to its account, if the saga has left the table.
+    fn refund_saga(&mut self, name: &Blob) {
+        if !self.sagas.contains(name)
+            && let Some((name, owner)) = self.owners.sagas.remove_entry(name)
+        {
+            self.owners.step_usage.subtract(owner.account, owner.steps.into());
+            self.owners.saga_ends.remove(&(owner.ends_at, name));
+        }
+    }
+}
+
+/// Puts the account into a request for a lock. The wait of a tenant ends after a day.
+fn billed(command: LockCommand, account: Account) -> Command<64, BilledOptions> {
+    let acquire = |options, session, name, wait| {
+        let wait = match wait {
+            Wait::AtMost(time) if account.is_tenant() => Wait::AtMost(time.min(Ttl::MAX.duration())),
+            Wait::Unlimited if account.is_tenant() => Wait::AtMost(Ttl::MAX.duration()),
+            Wait::No | Wait::AtMost(_) | Wait::Unlimited => wait,
+        };
+        Command::AcquireWith { options: BilledOptions(options, account), session, name, wait }
+    };
+    match command {
+        Command::AcquireWith { options, session, name, wait } => acquire(options, session, name, wait),
+        Command::Acquire { session, name, wait } if account.is_tenant() => {
+            acquire(Box::default(), session, name, wait)
+        }
+        Command::Acquire { session, name, wait } => Command::Acquire { session, name, wait },
+        // A grant with options keeps its account, and only administrators have others.
+        Command::Update { options, session, name, token } => {
+            Command::Update { options: BilledOptions(options, Account::ADMIN), session, name, token }
+        }
+        Command::Open { client, ttl } => Command::Open { client, ttl },
+        Command::Renew { session } => Command::Renew { session },
+        Command::Close { session } => Command::Close { session },
+        Command::Release { session, name, token } => Command::Release { session, name, token },
+        Command::Cancel { session, name } => Command::Cancel { session, name },
+        Command::Abandon { session, name, attempt } => Command::Abandon { session, name, attempt },
+    }
+}
