@@ -12,6 +12,7 @@ mod command;
 mod password;
 mod session;
 mod session_owner;
+mod tenant;
 mod user;
 
 pub(crate) use caller::{Caller, Place, parse};

@@ -2,6 +2,7 @@
 
 use super::access_log::{AccessLog, Refusal};
 use super::session_owner::SessionOwner;
+use super::tenant::limit_times;
 use super::{Client, DEFAULT_RULES, DEFAULT_USER, User};
 use crate::command::script::{LockScript, ScriptCache};
 use crate::command::{
@@ -73,6 +74,7 @@ pub(crate) fn parse(
         {
             Ok(ParsedCommand::Reply(error))
         }
+        Ok(command) if caller.is_some_and(|caller| caller.user.is_tenant()) => limit_times(command),
         parsed => parsed,
     }
 }

@@ -1,0 +1,51 @@
+//! The longest times for which a tenant can take an entry of a shared table with one request.
+
+use crate::command::saga::SagaRequest;
+use crate::command::{ParseResult, ParsedCommand};
+use crate::resp::Value;
+use quorate::saga::Command;
+use quorate_kv::service::LockCommand;
+use std::time::Duration;
+
+/// Longest lease of a session or a claim, and longest delay of a lock.
+const MAX_LEASE: Duration = Duration::from_secs(3600);
+/// Longest timeout of a saga, and longest time to keep it. Its compensations have the rest of its
+/// [lifetime](quorate_kv::service::SAGA_LIFETIME).
+const MAX_SAGA_TIME: Duration = Duration::from_secs(7 * 86_400);
+
+/// Refuses a longer time, since the client would rely on one that was shortened. Gives each saga a timeout.
+pub(super) fn limit_times(mut command: ParsedCommand) -> ParseResult {
+    match &mut command {
+        ParsedCommand::Lock(LockCommand::Open { ttl, .. })
+        | ParsedCommand::Saga(SagaRequest::Claim { ttl, .. }) => {
+            check("a TTL", ttl.duration(), MAX_LEASE)?;
+        }
+        ParsedCommand::Lock(
+            LockCommand::AcquireWith { options, .. } | LockCommand::Update { options, .. },
+        ) => {
+            options.delay.map_or(Ok(()), |delay| check("DELAY", delay.duration(), MAX_LEASE))?;
+        }
+        ParsedCommand::Saga(SagaRequest::Start(_, saga) | SagaRequest::Change(_, saga)) => {
+            match &mut **saga {
+                Command::Start { timeout, keep, .. } => {
+                    check("TIMEOUT", *timeout.get_or_insert(MAX_SAGA_TIME), MAX_SAGA_TIME)?;
+                    check("KEEP", *keep, MAX_SAGA_TIME)?;
+                }
+                Command::Claim { ttl, .. } | Command::Renew { ttl, .. } => {
+                    check("a TTL", ttl.duration(), MAX_LEASE)?
+                }
+                Command::Answer { .. } | Command::Abort { .. } => {}
+            }
+        }
+        _ => {}
+    }
+    Ok(command)
+}
+
+fn check(what: &str, time: Duration, max: Duration) -> Result<(), Value> {
+    if time <= max {
+        return Ok(());
+    }
+    let max = max.as_millis();
+    Err(Value::error(format!("ERR the limit of this user for {what} is {max} milliseconds; ask for less")))
+}
