@@ -31,6 +31,7 @@ use crate::sync::Mutex;
 use access_log::{AccessLog, Refusal};
 use password::Passwords;
 use quorate::{GroupId, transaction};
+use quorate_kv::Account;
 use quorate_kv::keyspace::limits::VALUE_BYTES;
 use quorate_kv::service::{Command, UserRecord};
 use std::collections::BTreeMap;
@@ -146,6 +147,20 @@ impl Users {
 
     pub(crate) fn contains(&self, name: &str) -> bool {
         self.list.lock().users.contains_key(name)
+    }
+
+    /// Returns a function that names the user of an account: null for the administrators, and a number for a
+    /// user who was deleted.
+    pub(crate) fn account_names(&self) -> impl Fn(Account) -> Value {
+        let entry = |name: &String| (SessionOwner::new(name).account(), Value::text(name));
+        let names: BTreeMap<_, _> =
+            self.list().users.keys().map(entry).chain([(Account::ADMIN, Value::Null)]).collect();
+        move |account| {
+            names
+                .get(&account)
+                .cloned()
+                .unwrap_or_else(|| Value::text(&format!("deleted user {}", account.0)))
+        }
     }
 
     /// Returns true if this node has read the list from a majority.

@@ -4,6 +4,7 @@ pub(crate) mod maintenance;
 pub(crate) mod members;
 mod sentinel;
 mod slots;
+mod tables;
 
 use crate::acl::{ClientList, Users};
 use crate::command::NodeCommand;
@@ -27,6 +28,12 @@ const REDIS_VERSION: &str = "7.0.0";
 pub(crate) async fn execute(node: &Node, users: &Users, clients: &ClientList, command: NodeCommand) -> Value {
     match command {
         NodeCommand::Acl(command) => users.execute(command).await,
+        NodeCommand::Usage => tables::usage(node, users).await.unwrap_or_else(Value::from),
+        NodeCommand::Sessions(after) => {
+            tables::sessions(node, users, after).await.unwrap_or_else(Value::from)
+        }
+        NodeCommand::BreakLock(name) => tables::break_lock(node, name).await.unwrap_or_else(Value::from),
+        NodeCommand::DeleteSaga(name) => tables::delete_saga(node, name).await.unwrap_or_else(Value::from),
         NodeCommand::Clients => Value::text(&clients.describe()),
         NodeCommand::Kill(filter) => {
             let count = clients.kill(&filter);

@@ -116,6 +116,12 @@ pub fn is_reserved(name: &[u8]) -> bool {
     name.starts_with(REGISTRATION_PREFIX)
 }
 
+/// Returns true if the session with this client number belongs to one in another group.
+#[must_use]
+pub const fn is_subsession(client: u64) -> bool {
+    client & SUBSESSION_CLIENT_BIT != 0
+}
+
 /// Makes a request for a lock part of an attempt, which [`LockSessions::abandon`] can undo. Other commands
 /// stay as they are.
 #[must_use]
@@ -135,7 +141,7 @@ pub fn with_attempt(command: Command, attempt: Attempt) -> Command {
 pub const fn client_session((group, count): (GroupId, u64), session: SessionId, client: u64) -> SessionId {
     if count == 1 {
         session
-    } else if client & SUBSESSION_CLIENT_BIT != 0 {
+    } else if is_subsession(client) {
         SessionId::new(client & !SUBSESSION_CLIENT_BIT)
     } else {
         SessionId::new(session.get().saturating_mul(count).saturating_add(group.get()))

@@ -140,6 +140,10 @@ pub enum Command {
     TimeOfDay(u64),
     /// Replaces the users, if this is their next revision: [`Reply::Changed`].
     SetUsers(UserRecord),
+    /// [Takes a lock](lock_service::LockTable::revoke) from its holders: [`Reply::Changed`].
+    BreakLock(Name),
+    /// Removes a saga in any state: [`Reply::Changed`].
+    DeleteSaga(Blob),
 }
 
 /// Reply to a [`Command`], from the same part of the service.
@@ -212,6 +216,8 @@ impl quorate::Command for Command {
                 // The number takes up to five bytes.
                 Self::Pipelined(_, command, _) => 5 + command.size_bytes(),
                 Self::TimeOfDay(_) => 10,
+                Self::BreakLock(name) => 1 + name.len(),
+                Self::DeleteSaga(name) => 10 + name.len(),
                 Self::SetUsers(users) => 21 + users.list.as_ref().map_or(0, |list| list.len()),
             }
     }
@@ -311,6 +317,8 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
                 self.keyspace.expire(now, *unix_millis);
                 Reply::Done
             }
+            Command::BreakLock(name) => Reply::Changed(self.locks.revoke(now, name)),
+            Command::DeleteSaga(name) => Reply::Changed(self.delete_saga(now, name)),
             Command::SetUsers(users) => {
                 let is_next = users.revision.checked_sub(1) == Some(self.users.revision);
                 if is_next {
@@ -417,7 +425,12 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
                 visit(&pipeline.key(), Mode::Exclusive);
                 Keyspace::<BYTES>::command_keys(command, visit);
             }
-            Command::Lock(..) | Command::Saga(..) | Command::TimeOfDay(_) | Command::SetUsers(_) => (),
+            Command::Lock(..)
+            | Command::Saga(..)
+            | Command::TimeOfDay(_)
+            | Command::SetUsers(_)
+            | Command::BreakLock(_)
+            | Command::DeleteSaga(_) => (),
         }
     }
 

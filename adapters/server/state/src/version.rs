@@ -20,7 +20,11 @@ impl Command {
                 keyspace::Command::Transaction(transaction) => transaction.version(),
             },
             Self::Lock(command, _) => lock_version(command),
-            Self::Saga(..) | Self::TimeOfDay(_) | Self::SetUsers(_) => 1,
+            Self::Saga(..)
+            | Self::TimeOfDay(_)
+            | Self::SetUsers(_)
+            | Self::BreakLock(_)
+            | Self::DeleteSaga(_) => 1,
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Commands of the lock table.
 
-use super::{Context, ParseResult, ParsedCommand, escaped_excerpt, syntax_error};
+use super::{Context, NodeCommand, ParseResult, ParsedCommand, escaped_excerpt, syntax_error};
 use crate::resp::{Request, Value};
 use quorate::lock_service::{
     Limit, LockOptions, Name, Reply, Revision, SessionId, Token, Ttl, Value as HolderValue, Wait,
@@ -18,7 +18,7 @@ const OPTIONS: [&str; 5] = ["shared", "limit", "value", "delay", "detect"];
 #[derive(Clone, Debug)]
 pub(crate) enum LockQuery {
     /// `LOCK.LIST`.
-    List { prefix: Name },
+    List { prefix: Name, after: Option<Name> },
     /// `LOCK.OBSERVE`; waits for a change without limit if there is no time.
     Observe { name: Name, seen: Revision, wait: Option<Duration> },
 }
@@ -109,9 +109,35 @@ pub(super) fn acquire_all(request: &Request<'_>, _: &Context<'_>) -> ParseResult
     Ok(ParsedCommand::LockSet(LockSet { session, names, wait }))
 }
 
-/// `LOCK.LIST [prefix]`
+/// `LOCK.LIST [prefix] [AFTER name]`
 pub(super) fn list(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
-    Ok(ParsedCommand::LockQuery(LockQuery::List { prefix: name(request, 1)? }))
+    let after = find_after(request)?.map(|at| name(request, at)).transpose()?;
+    // A part beyond the request is empty.
+    let prefix = name(request, if request.len() == 3 { 3 } else { 1 })?;
+    Ok(ParsedCommand::LockQuery(LockQuery::List { prefix, after }))
+}
+
+/// `LOCK.SESSIONS [AFTER session]`
+pub(super) fn sessions(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    Ok(ParsedCommand::Node(NodeCommand::Sessions(match find_after(request)? {
+        Some(at) => number(request, at, "session")?,
+        None if request.len() == 1 => 0,
+        None => return Err(syntax_error()),
+    })))
+}
+
+/// `LOCK.BREAK name`
+pub(super) fn break_lock(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    Ok(ParsedCommand::Node(NodeCommand::BreakLock(name(request, 1)?)))
+}
+
+/// The position of the entry after which a listing continues, in `command [filter] [AFTER entry]`.
+pub(super) fn find_after(request: &Request<'_>) -> Result<Option<usize>, Value> {
+    match request.len() {
+        ..3 => Ok(None),
+        len if request.is(len - 2, "after") => Ok(Some(len - 1)),
+        _ => Err(syntax_error()),
+    }
 }
 
 /// `LOCK.RELEASE session name token`
@@ -213,7 +239,10 @@ pub(super) fn full_error(what: &str, capacity: usize, is_share: bool, remedy: &s
         true => (share(capacity as u64), " (the share of this user in a group; less if that is nearly full)"),
         false => (capacity as u64, ""),
     };
-    Value::error(format!("OOM limit of {limit} {what} reached{scope}; {remedy}"))
+    Value::error(format!(
+        "OOM limit of {limit} {what} reached{scope}; {remedy}; an administrator sees the shares with \
+         QUORATE.USAGE, and frees entries with LOCK.CLOSE, LOCK.BREAK and SAGA.DELETE"
+    ))
 }
 
 fn session(request: &Request<'_>) -> Result<SessionId, Value> {

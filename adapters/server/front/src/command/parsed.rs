@@ -201,6 +201,14 @@ pub(crate) enum NodeCommand {
     Channels(ChannelQuery),
     /// `ACL`.
     Acl(AclCommand),
+    /// `QUORATE.USAGE`.
+    Usage,
+    /// `LOCK.SESSIONS`, with higher numbers than this one.
+    Sessions(u64),
+    /// `LOCK.BREAK`.
+    BreakLock(quorate::lock_service::Name),
+    /// `SAGA.DELETE`.
+    DeleteSaga(Blob),
     /// `QUORATE.STATUS`.
     Status,
     /// `QUORATE.MEMBERS`.
@@ -237,11 +245,15 @@ pub(crate) enum ClientFilter {
 }
 
 impl NodeCommand {
-    /// Returns true if the command changes the users, the members or the version of the cluster.
+    /// Returns true if the command changes the users, a table, the members or the version of the cluster.
     pub(crate) const fn changes_cluster(&self) -> bool {
         matches!(
             self,
-            Self::Acl(AclCommand::SetUser { .. } | AclCommand::DelUser(_)) | Self::Operate(_) | Self::Upgrade
+            Self::Acl(AclCommand::SetUser { .. } | AclCommand::DelUser(_))
+                | Self::Operate(_)
+                | Self::Upgrade
+                | Self::BreakLock(_)
+                | Self::DeleteSaga(_)
         )
     }
 }

@@ -1,7 +1,7 @@
 //! Commands about sagas.
 
-use super::lock::{full_error, millis, number};
-use super::{Context, ParseResult, ParsedCommand, syntax_error};
+use super::lock::{find_after, full_error, millis, number};
+use super::{Context, NodeCommand, ParseResult, ParsedCommand, syntax_error};
 use crate::resp::{Request, Value};
 use quorate::lock_service::{Token, Ttl};
 use quorate::saga::{
@@ -38,8 +38,8 @@ pub(crate) enum SagaRequest {
     },
     /// Returns a saga and its steps.
     Get(Blob),
-    /// Lists the sagas of all groups, or those with this status.
-    List(Option<SagaStatus>),
+    /// Lists the sagas of all groups, or those with this status, after this name.
+    List(Option<SagaStatus>, Option<Blob>),
 }
 
 /// `SAGA.START saga [TIMEOUT ms] [KEEP ms] STEP queue payload [PIVOT] [STEP ...]`
@@ -127,16 +127,22 @@ pub(super) fn get(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     Ok(ParsedCommand::Saga(SagaRequest::Get(name(request, 1, "saga name")?)))
 }
 
-/// `SAGA.LIST [status]`
+/// `SAGA.DELETE saga`
+pub(super) fn delete(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    Ok(ParsedCommand::Node(NodeCommand::DeleteSaga(name(request, 1, "saga name")?)))
+}
+
+/// `SAGA.LIST [status] [AFTER saga]`
 pub(super) fn list(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     use SagaStatus::{Compensating, Done, Running, Stuck, Undone};
-    if request.len() == 1 {
-        return Ok(ParsedCommand::Saga(SagaRequest::List(None)));
+    let after = find_after(request)?.map(|at| name(request, at, "saga name")).transpose()?;
+    if matches!(request.len(), 1 | 3) {
+        return Ok(ParsedCommand::Saga(SagaRequest::List(None, after)));
     }
     let status =
         [Running, Compensating, Stuck, Done, Undone].into_iter().find(|one| request.is(1, status_name(*one)));
     let unknown = || Value::error("ERR status must be running, compensating, stuck, done or undone");
-    Ok(ParsedCommand::Saga(SagaRequest::List(Some(status.ok_or_else(unknown)?))))
+    Ok(ParsedCommand::Saga(SagaRequest::List(Some(status.ok_or_else(unknown)?), after)))
 }
 
 /// The reply to the client for a reply of the saga table.

@@ -37,7 +37,7 @@ pub(crate) async fn execute(node: &Node, request: SagaRequest, caller: Option<Ar
                 QueryReply::Saga(None) | QueryReply::Sagas(_) | QueryReply::Ready(_) => Value::Null,
             })
         }
-        SagaRequest::List(status) => list(node, status, caller).await,
+        SagaRequest::List(status, after) => list(node, status, after, caller).await,
     };
     executed.unwrap_or_else(Value::from)
 }
@@ -114,11 +114,15 @@ async fn claim(
 async fn list(
     node: &Node,
     status: Option<SagaStatus>,
+    after: Option<Blob>,
     caller: Option<Arc<Caller>>,
 ) -> Result<Value, Unavailable> {
-    let groups =
-        try_join_all(node.placement.groups().map(|group| list_group(node, group, status, caller.as_deref())))
-            .await?;
+    let groups = try_join_all(
+        node.placement
+            .groups()
+            .map(|group| list_group(node, group, status, after.clone(), caller.as_deref())),
+    )
+    .await?;
     let mut sagas: Vec<_> = groups.into_iter().flatten().collect();
     sagas.sort_by(|one, next| one.saga.cmp(&next.saga));
     Ok(Value::Array(sagas.into_iter().take(MAX_LISTED).map(summary_value).collect()))
@@ -128,9 +132,10 @@ async fn list_group(
     node: &Node,
     group: GroupId,
     status: Option<SagaStatus>,
+    mut after: Option<Blob>,
     caller: Option<&Caller>,
 ) -> Result<Vec<SagaSummary<Blob>>, Unavailable> {
-    let (mut sagas, mut after) = (Vec::new(), None);
+    let mut sagas = Vec::new();
     loop {
         let QueryReply::Sagas(page) = node.saga_query(group, Query::Sagas { status, after }).await? else {
             return Ok(sagas);

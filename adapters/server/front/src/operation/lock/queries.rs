@@ -69,18 +69,25 @@ impl ListedLock {
 /// Executes a query. An observer waits for a change.
 pub(crate) async fn execute(node: &Node, caller: Option<Arc<Caller>>, query: LockQuery) -> Value {
     let executed = match query {
-        LockQuery::List { prefix } => list(node, caller, &prefix).await,
+        LockQuery::List { prefix, after } => list(node, caller, &prefix, after).await,
         LockQuery::Observe { name, seen, wait } => observe(node, &name, seen, wait).await,
     };
     executed.unwrap_or_else(Value::from)
 }
 
 /// The first locks of all groups, by name, of those that the caller may use.
-async fn list(node: &Node, caller: Option<Arc<Caller>>, prefix: &Name) -> Result<Value, Unavailable> {
+async fn list(
+    node: &Node,
+    caller: Option<Arc<Caller>>,
+    prefix: &Name,
+    after: Option<Name>,
+) -> Result<Value, Unavailable> {
     let list_group = |id| {
         let (group, prefix, caller) = (Group::new(node, id), prefix.clone(), caller.clone());
+        let after = after.clone();
         node.read_locks(id, move |table, now| {
             let names = table.names(&prefix).take_while(|name| name.starts_with(&prefix));
+            let names = names.skip_while(|name| Some(*name) <= after.as_ref());
             let is_visible = |name: &Name| caller.as_ref().is_some_and(|caller| caller.sees(name));
             let names = names.filter(|name| !is_reserved(name) && is_visible(name)).take(MAX_LISTED);
             names.map(|name| ListedLock::new(table, now, group, name, MAX_SESSIONS)).collect()
