@@ -13,6 +13,7 @@ mod sagas;
 mod script_limits;
 mod scripts;
 mod shared_locks;
+mod shares;
 mod streams;
 mod support;
 mod users;

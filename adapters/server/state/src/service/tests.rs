@@ -1,5 +1,7 @@
 //! Tests of the parts together, of snapshots and of digests.
 
+mod shares;
+
 use super::*;
 use crate::keyspace::{Condition, Expiry, WriteOperation};
 use alloc::format;
