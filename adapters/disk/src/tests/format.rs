@@ -26,7 +26,7 @@ fn hex(bytes: &[u8]) -> String {
 fn segment_header_encoding_is_stable() {
     let expected = concat!(
         "7172742d6c6f6700", // qrt-log
-        "0300000024b99613", // version, checksum so far
+        "040000009d81418e", // version, checksum so far
         "c100000000000000", // cluster
         "0700000000000000", // node
         "0300000000000000", // number
@@ -69,7 +69,7 @@ fn batch_and_high_water_mark_encoding_is_stable() {
     assert_eq!(log.tail_end, 8192);
     let mark = concat!(
         "7172742d6d61726b", // qrt-mark
-        "030000009317fa32", // version, checksum so far
+        "040000002a2f2daf", // version, checksum so far
         "c100000000000000", // cluster
         "0700000000000000", // node
         "0100000000000000", // the last durable batch
@@ -81,16 +81,16 @@ fn batch_and_high_water_mark_encoding_is_stable() {
 #[test]
 fn other_version_is_distinguished_from_damage() {
     let mut header = HEADER.encode();
-    header[8] = 4;
+    header[8] = 3;
     assert_eq!(SegmentHeader::decode(&header), Err(HeaderError::Damaged));
     let checksum = crc32fast::hash(&header[..12]);
     header[12..16].copy_from_slice(&checksum.to_le_bytes());
-    assert_eq!(SegmentHeader::decode(&header), Err(HeaderError::Version(4)));
+    assert_eq!(SegmentHeader::decode(&header), Err(HeaderError::Version(3)));
 
     let disk = MemoryDisk::new();
     drop(open(&disk).unwrap());
     disk.tamper("0000000000000001.log", |bytes| bytes[..16].copy_from_slice(&header[..16]));
-    assert!(matches!(open(&disk), Err(Error::Version { found: 4, .. })));
+    assert!(matches!(open(&disk), Err(Error::Version { found: 3, .. })));
 }
 
 #[test]

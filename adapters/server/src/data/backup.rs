@@ -19,7 +19,7 @@ use std::io::{self, ErrorKind, Read};
 use tokio::sync::mpsc;
 
 /// Version of the format.
-const FORMAT: u32 = 1;
+const FORMAT: u32 = 2;
 /// Blocks that wait for the client.
 const QUEUED_BLOCKS: usize = 4;
 /// The end of the year 9999, in seconds. Later times cannot be shown.
