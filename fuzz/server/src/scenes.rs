@@ -14,6 +14,7 @@ mod locks;
 mod members;
 mod sagas;
 mod scripts;
+mod shares;
 mod users;
 mod waiters;
 
@@ -66,6 +67,9 @@ pub(crate) const SCENES: &[SceneKind] = scenes! {
     sagas::times, Any, 10;
     scripts::limits, Any, 5;
     scripts::values, Any, 8;
+    shares::keys, Any, 8;
+    shares::locks, Alone, 4;
+    shares::sagas, Alone, 4;
     users::isolation, Any, 10;
     users::login, Any, 8;
     users::permissions, Any, 15;
