@@ -12,6 +12,7 @@ mod hostile;
 mod listings;
 mod locks;
 mod members;
+mod routing;
 mod sagas;
 mod scripts;
 mod shares;
@@ -74,6 +75,7 @@ pub(crate) const SCENES: &[SceneKind] = scenes! {
     users::login, Any, 8;
     users::permissions, Any, 15;
     users::revocation, Any, 25;
+    routing::stuck_disk, Alone, 5;
     waiters::order, Healthy, 15;
     waiters::race, Any, 25;
     waiters::streams, Any, 8;
