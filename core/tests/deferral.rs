@@ -80,6 +80,14 @@ fn commands_of_all_nodes_share_one_sync_in_their_order() {
 }
 
 #[test]
+fn command_does_not_wait_if_a_write_is_due() {
+    let (mut cluster, [leader, ..]) = Cluster::new();
+    cluster.offer(leader, Request::Command(2)).expect("the node is idle");
+    cluster.submit(leader, 3);
+    assert_eq!(cluster.history(leader), [2, 3]);
+}
+
+#[test]
 fn later_commands_do_not_extend_the_wait() {
     let (mut cluster, [leader, follower, _]) = Cluster::new();
     for (command, applied) in [(1, &[][..]), (3, &[1, 3])] {

@@ -190,6 +190,11 @@ impl<C: Command, S: Space> Raft<C, S> {
         None
     }
 
+    /// Returns true if the next output is a write.
+    pub(crate) const fn has_unsaved(&self) -> bool {
+        self.ledger.has_unsaved()
+    }
+
     /// Makes a status event due.
     pub(crate) const fn report_status(&mut self) {
         self.status_due = true;

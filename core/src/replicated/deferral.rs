@@ -54,9 +54,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         true
     }
 
-    /// Ends the wait if its time is over.
-    pub(super) fn propose_overdue(&mut self) {
-        if self.deferral_deadline().is_none_or(|until| until <= self.now) {
+    /// Ends the wait if a write is due anyway, or its time is over.
+    pub(super) fn propose_if_due(&mut self) {
+        if self.raft.has_unsaved() || self.deferral_deadline().is_none_or(|until| until <= self.now) {
             self.propose_deferred();
         }
     }

@@ -209,11 +209,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Spli
 
     fn plan_output(&mut self) -> Option<ReplicatedPlan<A>> {
         self.update_route();
-        if Self::DEFERS {
-            self.propose_overdue();
-        }
         self.propose_pending();
         self.propose_tick();
+        if Self::DEFERS {
+            self.propose_if_due();
+        }
         loop {
             if let Some(plan) = self.plan_raft() {
                 return Some(plan);

@@ -278,8 +278,8 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
 {
     /// The state takes gigabytes. Tests cover its encoding.
     const CHECKS_SNAPSHOTS: bool = false;
-    /// A lock that is held for longer gains little from a sync less.
-    const MAX_DEFERRAL: Duration = Duration::from_millis(10);
+    /// Longer than a hand-over, also with slow disks.
+    const MAX_DEFERRAL: Duration = Duration::from_millis(50);
 
     type Command = Command;
     type Reply = Reply;
@@ -340,7 +340,7 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
             return false;
         };
         // The time of a wait begins with its entry, so a short one would end noticeably late.
-        let is_short = matches!(wait, Wait::AtMost(time) if *time < 100 * Self::MAX_DEFERRAL);
+        let is_short = matches!(wait, Wait::AtMost(time) if *time < 20 * Self::MAX_DEFERRAL);
         *wait != Wait::No
             && !is_short
             && self.locks.waiters(name).len() > 1
