@@ -122,6 +122,7 @@ def monitoring(claims, binary, directory):
             waiting.start()
             until("the waiter is shown", lambda: metrics(two)["quorate_lock_waiters"] == 1, TIMEOUT)
             time.sleep(0.1)
+            equal([lock["session"] for lock in json.loads(get(two, "/status")[1])["locks"]], [session])
             assert 0.1 < metrics(one)["quorate_lock_longest_wait_seconds"] < TIMEOUT
             client.execute_command("LOCK.CLOSE", session)
             waiting.join(TIMEOUT)

@@ -9,6 +9,7 @@ use quorate::NodeId;
 use quorate::cluster::Problem;
 use quorate_driver::{Handle, Service};
 use quorate_front::{DiskStatus, Front, Host, Unavailable, client_addresses, in_doubt};
+use quorate_kv::numbering::Numbering;
 use quorate_tokio::prometheus::NodeFigures;
 use quorate_tokio::tls::Tls;
 use quorate_tokio::{Durations, Histogram};
@@ -106,8 +107,12 @@ impl<S: Service> Monitor<S> {
     pub(crate) async fn observe(&self) -> Result<Observation, Unavailable> {
         // These reads also measure the round trips to the peers.
         let readable = self.readable_groups().await;
-        let (node, in_doubt) = (self.observe_node().await?, self.front.inspect(in_doubt).await?);
+        let (mut node, in_doubt) = (self.observe_node().await?, self.front.inspect(in_doubt).await?);
         let cluster = self.front.cluster();
+        let numbering = cluster.member.map(|(cluster, _)| Numbering::of(cluster)).unwrap_or_default();
+        for session in node.locks.iter_mut().filter_map(|lock| lock.session.as_mut()) {
+            *session = numbering.to_client(*session);
+        }
         let differs = |problem: &&Problem| matches!(problem, Problem::Differs { .. } | Problem::Diverged(_));
         let (disk, counters) = (self.host.disk(), &node.counters);
         let certificate_ends_at = self
