@@ -109,6 +109,7 @@ impl InFlight {
 pub(super) const fn kind(call: &Call) -> RequestKind {
     match call {
         Call::Command(..) | Call::StartSaga(..) | Call::Renew(_) => RequestKind::Write,
+        Call::Blocking(BlockingCall::Lock(command)) if command.acquires().is_none() => RequestKind::Write,
         Call::Query(..) => RequestKind::Read,
         Call::Transaction(_) | Call::Move(_) | Call::Script(_) | Call::Scan(_) => RequestKind::Transaction,
         Call::Blocking(_) | Call::Subscribe(..) | Call::Push(_) | Call::Close(_) => RequestKind::Wait,
