@@ -228,7 +228,7 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
 
     fn assert_invariants(&self) {
         self.keyspace.assert_invariants();
-        self.locks.assert_invariants();
+        assert_eq!(self.locks.check_invariants(), Ok(()));
     }
 }
 
