@@ -62,7 +62,7 @@ fn restore_keeps_a_password_or_warns_that_there_is_none() {
     assert!(run(&["backup", &file, "--connect", &address]).status.success());
     drop(node);
     let warned = run(&["restore", &file, "--data", &open]);
-    assert!(String::from_utf8_lossy(&warned.stderr).contains("--password-file"), "{warned:?}");
+    assert!(String::from_utf8_lossy(&warned.stdout).contains("--password-file"), "{warned:?}");
 
     std::fs::write(&password, "secret").expect("there is space");
     let mut restore = quorate(&["restore", &file, "--data", &closed, "--password-file", &password]);

@@ -75,9 +75,9 @@ pub(crate) fn begin_cluster(data: &Path, id: NodeId, settings: &NodeSettings) ->
     let needs_password = security.password_file.is_some() || security.tls.is_some();
     let password = if needs_password { " --password-file FILE" } else { "" };
     if security.password_file.is_none() {
-        eprintln!(
-            "quorate: the data do not contain the password of --password-file; if the old nodes had one, \
-             start the new ones with --password-file FILE, or clients need none"
+        println!(
+            "\nWarning: the data do not contain the password of --password-file. If the old nodes\n\
+             had one, start the new ones with --password-file FILE, or clients need none."
         );
     }
     println!(
