@@ -49,7 +49,7 @@ pub(super) async fn permissions(scene: Scene) -> Played {
         let added = [0, 1, 2].map(|at| rules.add_random(&scene, &commands[at])).join(" ");
         change(&scene, &client, &format!("ACL SETUSER $u {added}")).await?;
         // A request with an invalid rule changes nothing.
-        scene.connect_to(client.node).call("ACL SETUSER $u resetkeys ~* +@all +nothing", "-ERR").await?;
+        scene.connect_to(client.node).call("ACL SETUSER $u resetkeys ~* +@all +@nothing", "-ERR").await?;
         client.call("MULTI", "OK").await?;
         for command in commands {
             client
