@@ -355,6 +355,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
             if self.nodes[node].is_up() {
                 self.resume(node)?;
             } else {
+                self.nodes[node].pace = Pace::Normal;
                 self.schedule_restart(node, 1);
             }
         }
