@@ -68,6 +68,8 @@ pub(crate) struct UserList {
     users: BTreeMap<String, Arc<User>>,
     /// A majority has confirmed the list since the node has started.
     is_confirmed: bool,
+    /// The node has restarted, and not yet loaded the snapshot with its users. No request begins.
+    is_loading: bool,
 }
 
 impl UserList {
@@ -85,6 +87,7 @@ impl UserList {
 #[derive(Debug, Default)]
 struct Source {
     record: UserRecord,
+    is_loading: bool,
     is_confirmed: bool,
     /// Hash of the password that this node demands from the default user.
     node_password: Option<String>,
@@ -106,7 +109,7 @@ impl Users {
     pub(crate) fn new(node: Arc<Node>) -> Self {
         let users = BTreeMap::from([(DEFAULT_USER.to_owned(), Arc::new(User::parse(DEFAULT_RULES)))]);
         Self {
-            list: Mutex::new(Arc::new(UserList { users, is_confirmed: false })),
+            list: Mutex::new(Arc::new(UserList { users, is_confirmed: false, is_loading: false })),
             source: Mutex::default(),
             passwords: Passwords::new(Arc::clone(&node)),
             warned_in: AtomicU64::new(0),
@@ -125,9 +128,10 @@ impl Users {
         Some(())
     }
 
-    /// Takes the latest list that a restored machine has, whether or not that has committed.
-    pub(crate) fn on_restored(&self, machine: &Machine) {
-        let Some(group) = machine.groups().get(USERS_GROUP) else { return };
+    /// Takes the latest list that a restored machine has, whether or not that has committed. Returns false
+    /// if its snapshot is not loaded yet.
+    pub(crate) fn on_restored(&self, machine: &Machine) -> bool {
+        let Some(group) = machine.groups().get(USERS_GROUP) else { return true };
         let logged = group.unapplied().filter_map(|command| match command {
             transaction::Command::Application(Command::SetUsers(record)) => Some(record),
             _ => None,
@@ -138,7 +142,9 @@ impl Users {
         let mut source = self.source.lock();
         // Rule users.restart: A node without a majority demands the passwords that its disk has.
         source.record = latest.cloned().unwrap_or_default();
+        source.is_loading = group.applied().get() == 0 && group.status().commit.get() > 0;
         self.publish(&source);
+        !source.is_loading
     }
 
     fn list(&self) -> Arc<UserList> {
@@ -216,7 +222,8 @@ impl Users {
             default.passwords.push(password);
         }
         let users = users.into_iter().map(|(name, user)| (name, Arc::new(user))).collect();
-        *self.list.lock() = Arc::new(UserList { users, is_confirmed: source.is_confirmed });
+        *self.list.lock() =
+            Arc::new(UserList { users, is_confirmed: source.is_confirmed, is_loading: source.is_loading });
         self.node.waits.notify_all(&Topic::Connections, WaitEvent::Changed);
     }
 

@@ -324,7 +324,7 @@ impl Connection {
         let next = match self.next.take() {
             Some(next @ Next::Call(Call::Close(_))) => Some(next),
             _ if self.is_closing => None,
-            None if has_turn => self.decode(),
+            None if has_turn && !self.state.awaits_users() => self.decode(),
             next => next,
         };
         match next {

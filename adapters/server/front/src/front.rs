@@ -65,6 +65,7 @@ pub struct Front {
     maintenance: Mutex<Option<BoxFuture<'static, ()>>>,
     is_due: Arc<Due>,
     has_begun: AtomicBool,
+    has_users: AtomicBool,
     clients: AtomicI64,
 }
 
@@ -94,6 +95,7 @@ impl Front {
             maintenance: Mutex::new(Some(maintenance.boxed())),
             is_due,
             has_begun: AtomicBool::new(false),
+            has_users: AtomicBool::new(false),
             clients: AtomicI64::new(0),
         }
     }
@@ -114,8 +116,12 @@ impl Front {
     /// Wakes the requests whose time has come, and passes those that are queued to the machine.
     pub fn before_poll(&self, time: Time, cluster: &mut Cluster<Machine>) {
         let node = self.node();
+        if !self.has_users.load(Ordering::Relaxed) {
+            let has_users =
+                cluster.machine().is_none_or(|machine| self.servers.whole.users.on_restored(machine));
+            self.has_users.store(has_users, Ordering::Relaxed);
+        }
         if !self.has_begun.swap(true, Ordering::Relaxed) {
-            cluster.machine().into_iter().for_each(|machine| self.servers.whole.users.on_restored(machine));
             node.on_status(cluster.status());
         }
         node.begin_step(time);

@@ -73,6 +73,10 @@ impl Session {
         self.seen.as_ref().is_some_and(|users| users.is_confirmed)
     }
 
+    pub(crate) fn awaits_users(&self) -> bool {
+        self.seen.as_ref().is_some_and(|users| users.is_loading)
+    }
+
     /// Takes over changes of the permissions. A client whose permissions are withdrawn is logged out.
     pub(crate) fn refresh(&mut self) -> Permissions {
         if self.client.is_killed.load(Ordering::Relaxed) {

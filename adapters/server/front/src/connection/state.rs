@@ -80,6 +80,10 @@ impl ConnectionState {
         self.protocol
     }
 
+    pub(crate) fn awaits_users(&self) -> bool {
+        self.session.awaits_users()
+    }
+
     pub(crate) fn is_subscribed(&self) -> bool {
         self.subscriber.is_subscribed()
     }
