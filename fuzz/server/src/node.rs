@@ -360,7 +360,8 @@ impl DurableMachine for Server {
         let program = Arc::<Program>::default();
         Self {
             cluster: Inner::unrestored(&settings.cluster, now),
-            front: Front::new(program.clone(), settings.front, &[0; 32]).into(),
+            // It is replaced before its first use, and the placement of each group takes time.
+            front: Front::new(program.clone(), quorate_front::Config::new(1), &[0; 32]).into(),
             peak_buffered_bytes: 0,
             settings: settings.clone(),
             program,

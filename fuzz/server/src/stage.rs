@@ -83,6 +83,7 @@ struct Shared {
     node_count: usize,
     health: Health,
     has_clock_jumped: bool,
+    cut_off: Option<NodeId>,
     /// Since then, all nodes have agreed on the leaders. `None` during the faults.
     stable_since: Option<u64>,
     sockets: BTreeMap<u64, Socket>,
@@ -137,6 +138,10 @@ impl Stage {
     /// Returns true if a scene has told a node to stop.
     pub(crate) fn has_dismissed(&self, node: NodeId) -> bool {
         !self.shared.borrow().nodes.contains(&node)
+    }
+
+    pub(crate) fn connects(&self, nodes: [NodeId; 2]) -> bool {
+        self.shared.borrow().cut_off.is_none_or(|node| !nodes.contains(&node))
     }
 
     pub(crate) fn set_nodes(&self, nodes: &[NodeId]) {
@@ -221,7 +226,7 @@ impl Stage {
     /// Notes whether all nodes follow the same leaders as before.
     fn observe(&mut self, now: u64, servers: &[(NodeId, &Server)]) {
         let shared = &mut *self.shared.borrow_mut();
-        let (mut is_stable, mut commits) = (true, vec![0; shared.setup.groups as usize]);
+        let (mut is_stable, mut commits) = (shared.cut_off.is_none(), vec![0; shared.setup.groups as usize]);
         for (_, server) in servers.iter().filter(|(node, _)| shared.nodes.contains(node)) {
             let Some(machine) = server.cluster.machine() else { continue };
             let groups: Vec<_> = machine.groups().iter().map(|(_, group)| group.status()).collect();

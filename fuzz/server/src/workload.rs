@@ -36,6 +36,9 @@ const BRISK_ROUNDS: usize = 4;
 /// The most that a connection may buffer, while its client asks for ten times as much.
 const MAX_BUFFERED_BYTES: usize = 4 << 20;
 
+/// Longer than a client of a scene is silent, unless it means to be.
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
+
 type Context = WorkloadContext<Server>;
 
 quorate_sim::paths! {
@@ -136,7 +139,7 @@ impl Clients {
         }
         let coverage = Coverage::of(&PATHS);
         let setup = Setup {
-            groups: rng.choose(&[1, 2, 2, 3, 4]),
+            groups: rng.choose(&[1, 1, 2, 2, 2, 3, 4]),
             max_job_micros: rng.choose(&[0, 1_000, 50_000]),
             // Few faults last as long as the timeout of the program.
             request_timeout: Duration::from_millis(if roles.is_empty() {
@@ -173,8 +176,12 @@ impl Clients {
 impl Workload<Server> for Clients {
     fn settings(&self, node: NodeId, nodes: &[NodeId]) -> Settings {
         let script_limits = ScriptLimits { time: Duration::MAX, steps: 2_000 };
-        let mut settings =
-            Settings::new(CLUSTER, node, nodes, Config { script_limits, ..Config::new(self.setup.groups) });
+        let mut settings = Settings::new(
+            CLUSTER,
+            node,
+            nodes,
+            Config { script_limits, idle_timeout: Some(IDLE_TIMEOUT), ..Config::new(self.setup.groups) },
+        );
         settings.cluster.machine.groups[0].1.request_timeout = self.setup.request_timeout;
         settings.cluster.machine.groups[0].1.log_bytes =
             [4 << 10, 64 << 10, 8 << 30][node.get() as usize % 3];
@@ -258,8 +265,12 @@ impl Workload<Server> for Clients {
         self.disconnect(|(node, _)| node == at.node, context)
     }
 
-    fn recipient(&self, _: NodeId, address_id: NodeId) -> Option<NodeId> {
-        self.address_ids.iter().position(|known| *known == address_id).map(|at| NodeId::new(at as u64 + 1))
+    fn recipient(&self, from: NodeId, address_id: NodeId) -> Option<NodeId> {
+        self.address_ids
+            .iter()
+            .position(|known| *known == address_id)
+            .map(|at| NodeId::new(at as u64 + 1))
+            .filter(|to| self.stage.connects([from, *to]))
     }
 
     fn address_id(&self, node: NodeId) -> NodeId {

@@ -189,3 +189,22 @@ pub(super) async fn full_disks(scene: Scene) -> Played {
         EVAL \"return redis.call('del', '$l', '$a')\" 0";
     client.call(format!("{others}; LOCK.RENEW {session}"), "1;".repeat(9) + "OK").await.map(drop)
 }
+
+/// A client that stalls or idles is disconnected in time. One that waits or listens is not.
+pub(super) async fn timeouts(scene: Scene) -> Played {
+    let [partial, deaf, idle, active, waiter, subscriber] = [(); 6].map(|()| scene.connect());
+    let idle_millis = crate::workload::IDLE_TIMEOUT.as_millis() as u64;
+    waiter.send("BLPOP $q 0");
+    subscriber.call("SUBSCRIBE $c", "*").await?;
+    deaf.submit(|id| Request::Pause(id, true));
+    deaf.send("PING");
+    partial.send_bytes(b"*1\r\n$4".into());
+    idle.call("PING", "PONG").await?;
+    for (client, millis) in [(partial, 30_000), (deaf, 30_000), (idle, idle_millis)] {
+        client.expect_after(millis, "closed").await?;
+        active.call("PING", "PONG").await?;
+    }
+    active.call("RPUSH $q 1", "1").await?;
+    waiter.call("PING", "[$q 1]; PONG").await?;
+    subscriber.call("PING", "[pong *]").await.map(drop)
+}

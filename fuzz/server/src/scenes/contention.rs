@@ -123,3 +123,19 @@ pub(super) async fn expiring(scene: Scene) -> Played {
     }
     lifetime.await_end(&scene, "GET $k", "104", "nil").await
 }
+
+/// The writes of a pipeline keep their order, also if a transaction has locked the key of the first one.
+pub(super) async fn order(scene: Scene) -> Played {
+    let (writer, rival) = (scene.connect(), scene.connect());
+    for turn in 1..=3 {
+        let [first, second] = ['a', 'b'].map(|name| format!("${{t}}{name}{turn}"));
+        rival.send(format!("MULTI; PERSIST {first}; INCR $c; INCR $d; EXEC"));
+        scene.sleep(scene.below(scene.slack() / 24)).await;
+        let requests = format!("SETNX {first} 1; SETNX {second} 1; FENCE {first}");
+        // Tokens are positions in the log of the group.
+        let token = writer.call(requests, "1; 1; #").await?.number();
+        writer.call(format!("FENCE {second}"), format!("{token}..{}", i64::MAX)).await?;
+        rival.expect("OK; QUEUED; QUEUED; QUEUED; *").await?;
+    }
+    Ok(())
+}

@@ -159,3 +159,53 @@ pub(super) async fn key_before_lock(scene: Scene) -> Played {
     let least = u64::from(scene.must_serve() && wait > millis + scene.slack());
     scene.ensure((least..=1).contains(&(first + second)), "one waiter gets a free lock", first + second)
 }
+
+/// Deadlines in all units, and what keeps them.
+pub(super) async fn units(scene: Scene) -> Played {
+    const AT: u64 = 1_900_000_000;
+    let (client, later) = (scene.connect(), AT + 1);
+    let set = scene.choose(&["SET $k A EXAT _", "SET $k A PXAT _000", "EXPIREAT $k _", "GETEX $k EXAT _"]);
+    client
+        .call(format!("SET $k A; EXPIRETIME $k; {}", set.replace('_', &AT.to_string())), "OK; -1; *")
+        .await?;
+    let requests = format!(
+        "APPEND $k B; RENAME $k $l; EXPIREAT $l {AT} GT; EXPIREAT $l {AT} LT; EXPIREAT $l {later} GT"
+    );
+    scene.connect().call(requests, "2; OK; 0; 0; 1").await?;
+    scene.retry("EXPIRETIME $l; PEXPIRETIME $l; EXPIRETIME $k", format!("{later}; {later}000; -2")).await?;
+    let rounding =
+        "MULTI; SET $k A PX 90700; TTL $k; PEXPIRE $k 90300; TTL $k; PTTL $k; SET $k B PXAT 1; GET $k; EXEC";
+    client.call(rounding, format!("OK; {} [OK 91 1 90 90300 OK nil]", "QUEUED;".repeat(7))).await?;
+    let restore = |arguments| format!("EVAL \"return redis.pcall('restore', '$k', {arguments})\" 0");
+    let [first, second] =
+        ["900000, redis.call('dump', '$l')", "0, redis.call('dump', '$l'), 'replace'"].map(restore);
+    client
+        .call(
+            format!("{first}; {first}; TTL $k; {second}; TTL $k; GET $k"),
+            "OK; -BUSYKEY; 600..900; OK; -1; AB",
+        )
+        .await?;
+    // A key has changed although it has its old value.
+    let change = scene.choose(&["SET $k AB; PING", "DEL $k; SET $k AB", "EXPIRE $k 900; PERSIST $k"]);
+    client.call(format!("WATCH $k; {change}; MULTI; DEL $l; EXEC"), "OK; *; *; OK; QUEUED; nil").await?;
+    let ids = format!("XADD $s * a 1; XADD $s 9 a 1; XADD $s {AT}000 a 1; XADD $s * a 1");
+    client.call(ids, format!("*; -ERR; *; {AT}000-1")).await.map(drop)
+}
+
+/// While all nodes are off, the time of day goes on, and durations do not.
+pub(super) async fn power_cut(scene: Scene) -> Played {
+    let Some(end) = scene.time_of_day().map(|now| now + 30_000) else { return Ok(()) };
+    let (client, writes) = (scene.connect(), scene.choose(&[0, 50]));
+    client
+        .call(format!("SET $a 1 PXAT {end}; SET $b 1 PX 30000; SET $c 1 PXAT {end}0"), "OK; OK; OK")
+        .await?;
+    client.call("INCR $a;".repeat(writes) + "PING", "#;".repeat(writes) + "PONG").await?;
+    scene.require_service()?;
+    for node in scene.nodes() {
+        scene.act(move |context| context.restart(node, std::time::Duration::from_secs(32)));
+    }
+    scene.sleep(32_001).await;
+    scene.retry("EXISTS $b $c", "2").await?;
+    Lifetime::since(&scene, 0, 0).await_end(&scene, "EXISTS $a", "1", "0").await?;
+    scene.retry("PTTL $b", "5000..30000").await.map(drop)
+}

@@ -343,3 +343,25 @@ pub(super) async fn names(scene: Scene) -> Played {
     }
     Ok(())
 }
+
+/// Sessions that want the same locks in any order never wait for each other, and a key races with them.
+pub(super) async fn race(scene: Scene) -> Played {
+    let sessions = [open(&scene).await?, open(&scene).await?];
+    let turns = sessions.map(async |session| {
+        let (client, names) = (scene.connect(), scene.choose(&[["$a", "$b"], ["$b", "$a"]]));
+        client.send(format!("LOCK.ACQUIREALL {session} 300000 {}", names.join(" ")));
+        let tokens = client.expect_within(6 * scene.slack(), "[# #]").await?;
+        let release = |at: usize| format!("LOCK.RELEASE {session} {} {}", names[at], tokens.items()[at]);
+        client.call(format!("{}; {}", release(0), release(1)), "1; 1").await
+    });
+    try_join_all(turns).await?;
+    let ([writer, locker], session) = ([scene.connect(), scene.connect()], sessions[0]);
+    writer.send(scene.choose(&["MSET $a 1 $c 1 $d 1", "MSETNX $a 1 $c 1", "APPEND $a 1"]));
+    scene.sleep(scene.below(scene.slack() / 16)).await;
+    let is_key = locker.call(format!("LOCK.ACQUIRE {session} $a 0"), "#|nil").await?.matches("nil");
+    writer.expect(if is_key { "OK|1" } else { "-LOCKED|0" }).await?;
+    locker
+        .call(format!("LOCK.CLOSE {session}; LOCK.ACQUIRE {session} $a 0"), "OK; -NOSESSION")
+        .await
+        .map(drop)
+}

@@ -192,3 +192,42 @@ pub(super) async fn isolation(scene: Scene) -> Played {
         format!("SET quorate:db1:$a 1; {script} DEL quorate:$a; {script} ACL DELUSER $v; {script} FLUSHALL");
     admin.call(requests, "-; -; -; -").await.map(drop)
 }
+
+/// A password counts for its user, and only until it is removed. Each hash takes a large part of a seed.
+pub(super) async fn passwords(scene: Scene) -> Played {
+    let client = scene.user("$admin", "~* +@all").await?;
+    client.call("ACL SETUSER $u on nopass >old +@all; ACL SETUSER $v on +@all", "OK; OK").await?;
+    client.call("AUTH $u old; AUTH $v old; ACL WHOAMI", "OK; -WRONGPASS; $u").await?;
+    let (rules, old) =
+        scene.choose(&[("resetpass >new", "-WRONGPASS"), ("<old >new", "-WRONGPASS"), (">new", "OK")]);
+    let requests = format!("AUTH $u new; ACL SETUSER $u {rules}; AUTH $u old; AUTH $u new");
+    client.call(requests, format!("-WRONGPASS; OK; {old}; OK")).await.map(drop)
+}
+
+/// A client that is not logged in can do nothing, and not for long.
+pub(super) async fn guest(scene: Scene) -> Played {
+    let admin = scene.user("$u", "~* +@all").await?;
+    admin.call(format!("ACL SETUSER default {}", scene.choose(&["off", "resetpass"])), "OK").await?;
+    let [guest, silent] = [(); 2].map(|()| scene.connect_to(admin.node));
+    silent.call("HELLO 3; INFO; PING; SUBSCRIBE $c; LOCK.LIST; ACL WHOAMI", ["-NOAUTH"; 6].join(";")).await?;
+    guest
+        .call(
+            "MULTI; SET $k 1; AUTH $u any; INCR $k; RESET; GET $k",
+            "-NOAUTH; -NOAUTH; OK; 1; RESET; -NOAUTH",
+        )
+        .await?;
+    silent.expect_after(10_000, "closed").await?;
+    admin.call("PING", "PONG").await.map(drop)
+}
+
+/// Changes of one user at several nodes all take effect.
+pub(super) async fn concurrent_changes(scene: Scene) -> Played {
+    let changes = ["on nopass", "%R~$a &$c", "+@read -keys"];
+    let changes =
+        changes.map(async |rules| scene.connect().call(format!("ACL SETUSER $u {rules}"), "OK").await);
+    futures_util::future::try_join_all(changes).await?;
+    let (client, user) =
+        (scene.connect(), "[flags [on nopass] passwords [] commands * keys %R~$a channels &$c ...]");
+    client.call("ACL SETUSER $u; ACL GETUSER $u", format!("OK; {user}")).await?;
+    client.call("AUTH $u any; GET $a; KEYS *", "OK; nil; -NOPERM").await.map(drop)
+}

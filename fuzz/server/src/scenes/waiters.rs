@@ -165,3 +165,32 @@ pub(super) async fn streams(scene: Scene) -> Played {
         .await
         .map(drop)
 }
+
+/// A node that has missed entries, and may get a snapshot for them, wakes its clients when it has caught up.
+pub(super) async fn behind(scene: Scene) -> Played {
+    let (waiter, queue) = (scene.connect(), scene.choose(&[Queue::List, Queue::SortedSet]));
+    let Some(other) = scene.nodes().into_iter().find(|node| *node != waiter.node) else { return Ok(()) };
+    if !scene.are_all_nodes_up() || scene.nodes().len() < 3 || scene.slack() > 600 {
+        return Ok(());
+    }
+    waiter.send(queue.take(&scene, 0));
+    waiter.expect_silence(100).await?;
+    scene.cut_off(Some(waiter.node));
+    let (writer, add) =
+        (scene.connect_to(other), if queue == Queue::List { "RPUSH $q 1" } else { "ZADD $q 1 1" });
+    writer.call(add, "1").await?;
+    for _ in 0..scene.choose(&[0, 6, 6]) {
+        writer.call(["PERSIST $q"; 30].join(";"), ["0"; 30].join(";")).await?;
+    }
+    scene.cut_off(None);
+    scene.connect_to(waiter.node).call("PERSIST $q", "0").await?;
+    scene.sleep(1_000).await;
+    let since = scene.now();
+    let reply = waiter.receive(scene.slack()).await;
+    scene.ensure(
+        reply.is_some() || !scene.is_healthy_since(since),
+        "the first waiter is woken in time",
+        "",
+    )?;
+    reply.map_or(Ok(()), |reply| waiter.check(reply, &queue.pattern(1)).map(drop))
+}

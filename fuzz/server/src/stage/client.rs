@@ -87,6 +87,9 @@ impl Client {
     pub(crate) async fn expect_after(&self, millis: u64, pattern: impl AsRef<str>) -> Played<Reply> {
         let left = (self.sent_at.get() + millis).saturating_sub(self.scene.now());
         let reply = self.expect_within(left, pattern).await?;
+        if reply == Reply::Closed {
+            self.scene.require_service()?;
+        }
         self.scene.ensure_elapsed(self.sent_at.get(), millis, self.replied_at.get())?;
         Ok(reply)
     }

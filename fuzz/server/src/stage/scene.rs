@@ -86,7 +86,17 @@ impl Scene {
 
     /// Returns true if there was no fault and no election since the scene began.
     pub(crate) fn is_healthy(&self) -> bool {
-        self.shared.borrow().healthy_since().is_some_and(|since| since <= self.own.begun_at)
+        self.is_healthy_since(self.own.begun_at)
+    }
+
+    pub(crate) fn is_healthy_since(&self, time: u64) -> bool {
+        self.shared.borrow().healthy_since().is_some_and(|since| since <= time)
+    }
+
+    /// Loses all messages between one node and the others, or none any more.
+    pub(crate) fn cut_off(&self, node: Option<NodeId>) {
+        let shared = &mut *self.shared.borrow_mut();
+        (shared.cut_off, shared.stable_since) = (node, Some(shared.now));
     }
 
     /// Returns true if the cluster is healthy, and fast enough for the timeout of its requests.

@@ -191,8 +191,9 @@ impl Client {
             (Role::Hostile, _) => return connection.attack(world, context),
             (Role::Misdirected, _) => {
                 let session = Numbering::of(OTHER_CLUSTER).to_client(1 + context.rng.below(40)).to_string();
-                let command = context.rng.choose(&["LOCK.RENEW", "LOCK.CLOSE"]);
-                return connection.push(&[command, &session], Expected::Refusal);
+                let request = context.rng.choose(&["LOCK.RENEW", "LOCK.CLOSE", "SAGA.DONE saga"]);
+                return connection
+                    .push(&Vec::from_iter(request.split(' ').chain([&*session])), Expected::Refusal);
             }
             (Role::Auditor { round }, _) => (round, final_reads()),
             (Role::Worker { kinds, .. }, None) if kinds >> 8 & 0b111 != 0 && context.rng.below(2) == 0 => {
