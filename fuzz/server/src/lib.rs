@@ -24,7 +24,7 @@ pub const SERVER: SimulatedMachine =
     })
     .defined_as("quorate_server_sim::SERVER");
 
-/// The names of the scenes of [`SERVER`]. Each is also a path, which counts the scenes that reach their ends.
+/// The names of the scenes of [`SERVER`]. The paths of a run count the scenes that reach their ends.
 pub fn scenes() -> impl Iterator<Item = &'static str> {
     scenes::SCENES.iter().map(|kind| kind.name)
 }

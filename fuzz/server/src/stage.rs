@@ -65,9 +65,11 @@ pub(crate) struct SceneKind {
     pub(crate) play: fn(Scene) -> LocalBoxFuture<'static, Played>,
 }
 
-/// The settings of the nodes on which the time for a request depends.
+/// The settings of a run that matter to scenes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Setup {
+    /// They take most of the time of the run, so there is only one scene.
+    pub(crate) has_other_clients: bool,
     pub(crate) groups: u64,
     pub(crate) max_job_micros: u64,
     pub(crate) request_timeout: Duration,
@@ -157,8 +159,12 @@ impl Stage {
         self.shared.borrow_mut().has_clock_jumped = true;
     }
 
-    pub(crate) fn on_clients_start(context: &mut Context) {
-        for _ in 0..=context.rng.below(SCENES_WITH_FAULTS) {
+    pub(crate) fn on_clients_start(&self, context: &mut Context) {
+        for _ in 0..=context.rng.below(if self.shared.borrow().setup.has_other_clients {
+            1
+        } else {
+            SCENES_WITH_FAULTS
+        }) {
             let delay = Duration::from_millis(100 + context.rng.below(4_000));
             context.set_timer(delay, START);
         }
@@ -207,6 +213,9 @@ impl Stage {
         let millis = now.as_micros() / 1_000;
         self.observe(millis, servers);
         let is_healthy = self.shared.borrow().healthy_since().is_some_and(|since| since <= millis);
+        if self.shared.borrow().setup.has_other_clients {
+            self.phase = Phase::Alone;
+        }
         if self.phase == Phase::Any && is_healthy {
             self.phase = Phase::Healthy;
             (0..HEALTHY_SCENES).try_for_each(|_| self.start(now, &[Phase::Any, Phase::Healthy], context))?;

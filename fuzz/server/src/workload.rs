@@ -1,7 +1,8 @@
 //! Clients of a cluster of servers, and the guarantees that they have.
 //!
 //! They work in rounds, each with keys and locks of its own, so that the [history](crate::history) of a round
-//! is short. In the end, one client reads what is left of all rounds. The [scenes](crate::stage) run beside them.
+//! is short. In the end, one client reads what is left of all rounds. They work in a third of the seeds, and
+//! the others belong to the [scenes](crate::stage).
 
 mod client;
 mod messages;
@@ -11,7 +12,7 @@ use crate::history::{self, Entry, Outcome};
 use crate::model::{KEYS, LISTS, LOCKS, Operation};
 use crate::node::{EPOCH, Event, Server, Settings, SocketEvent, address};
 use crate::scenes::SCENES;
-use crate::stage::{Setup, Stage};
+use crate::stage::{Phase, Setup, Stage};
 use client::{Client, Role};
 use messages::Messages;
 use quorate::cluster;
@@ -37,7 +38,7 @@ const BRISK_ROUNDS: usize = 4;
 const MAX_BUFFERED_BYTES: usize = 4 << 20;
 
 /// Longer than a client of a scene is silent, unless it means to be.
-pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 
 type Context = WorkloadContext<Server>;
 
@@ -63,9 +64,12 @@ quorate_sim::paths! {
     }
 }
 
-/// The names of the paths, and then those of the scenes.
-static PATHS: LazyLock<Vec<&str>> =
-    LazyLock::new(|| Path::NAMES.iter().copied().chain(SCENES.iter().map(|kind| kind.name)).collect());
+/// The names of the paths, and then those of the scenes. A few hundred seeds need not reach each scene that
+/// runs alone, so these count together.
+static PATHS: LazyLock<Vec<&str>> = LazyLock::new(|| {
+    let scenes = SCENES.iter().filter(|kind| kind.phase != Phase::Alone).map(|kind| kind.name);
+    Path::NAMES.iter().copied().chain(scenes).chain(["scene that runs alone"]).collect()
+});
 
 /// What the clients share.
 struct World {
@@ -133,12 +137,13 @@ impl Clients {
         let mut roles = vec![Role::worker(&mut rng); 2 + rng.below(4) as usize];
         roles.extend([100, 3].map(|steps| Role::Subscriber { steps }));
         roles.extend((rng.below(8) == 0).then_some(Role::Hostile));
-        roles.extend((seed % 16 == 8).then_some(Role::Misdirected));
-        if scene.is_some() || seed % 2 == 1 {
+        roles.extend((seed % 12 == 8).then_some(Role::Misdirected));
+        if scene.is_some() || seed % 3 != 2 {
             roles.clear();
         }
         let coverage = Coverage::of(&PATHS);
         let setup = Setup {
+            has_other_clients: !roles.is_empty(),
             groups: rng.choose(&[1, 1, 2, 2, 2, 3, 4]),
             max_job_micros: rng.choose(&[0, 1_000, 50_000]),
             // Few faults last as long as the timeout of the program.
@@ -214,7 +219,7 @@ impl Workload<Server> for Clients {
     }
 
     fn on_clients_start(&mut self, context: &mut Context) {
-        Stage::on_clients_start(context);
+        self.stage.on_clients_start(context);
         (0..self.clients.len() as u64)
             .for_each(|client| context.set_timer(Duration::from_millis(100), client));
     }
@@ -314,7 +319,9 @@ impl Workload<Server> for Clients {
 
     fn coverage(&self) -> Coverage {
         let mut coverage = self.world.coverage.clone();
-        self.stage.completed.iter().for_each(|at| coverage.hit(Path::NAMES.len() + at));
+        for at in &self.stage.completed {
+            coverage.hit(PATHS.iter().position(|name| *name == SCENES[*at].name).unwrap_or(PATHS.len() - 1));
+        }
         coverage
     }
 
