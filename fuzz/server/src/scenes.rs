@@ -2,6 +2,8 @@
 //!
 //! A scene is an `async fn(Scene) -> Played` with a line in [`SCENES`]. See [`Client`](crate::stage::Client)
 //! for its requests. `tests/seeds.rs` plays each scene by itself.
+//!
+//! A scene is polled as a whole, without wakers. So `try_join_all` needs a known number of futures, up to 30.
 
 mod channels;
 mod commands;
@@ -12,6 +14,7 @@ mod hostile;
 mod listings;
 mod locks;
 mod members;
+mod outages;
 mod routing;
 mod sagas;
 mod scripts;
@@ -44,6 +47,7 @@ pub(crate) const SCENES: &[SceneKind] = scenes! {
     connections::state, Any, 20;
     connections::stop, Alone, 10;
     connections::timeouts, Alone, 6;
+    contention::busy_key, Alone, 12;
     contention::counters, Any, 15;
     contention::expiring, Any, 10;
     contention::order, Any, 8;
@@ -64,11 +68,14 @@ pub(crate) const SCENES: &[SceneKind] = scenes! {
     listings::random_members, Any, 5;
     listings::sagas, Any, 5;
     locks::attempts, Healthy, 20;
+    locks::many, Any, 10;
     locks::model, Any, 30;
     locks::names, Any, 10;
     locks::observers, Any, 8;
     locks::race, Any, 10;
     members::change, Alone, 10;
+    outages::hanging_disks, Alone, 10;
+    outages::minority, Alone, 8;
     routing::stuck_disk, Alone, 5;
     sagas::model, Any, 12;
     sagas::times, Any, 10;

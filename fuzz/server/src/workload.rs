@@ -144,7 +144,7 @@ impl Clients {
         let coverage = Coverage::of(&PATHS);
         let setup = Setup {
             has_other_clients: !roles.is_empty(),
-            groups: rng.choose(&[1, 1, 2, 2, 2, 3, 4]),
+            groups: rng.choose(&[1, 1, 1, 1, 2, 2, 2, 2, 2, 3, 3, 4, 6]),
             max_job_micros: rng.choose(&[0, 1_000, 50_000]),
             // Few faults last as long as the timeout of the program.
             request_timeout: Duration::from_millis(if roles.is_empty() {

@@ -154,18 +154,20 @@ pub(super) async fn stop(scene: Scene) -> Played {
     waiter.send(format!("LOCK.ACQUIRE {session} $l"));
     scene.sleep(scene.slack()).await;
     scene.require_service()?;
-    writer.call("PING; MSET $a 1 $b 1", "PONG").await?;
+    let write = scene.choose(&["DEL $a $b", "BLPOP $a 0"]);
+    writer.call(format!("RPUSH $a 1; LLEN $a; PING; {write}"), "1; 1; PONG").await?;
+    scene.sleep(scene.below(8)).await;
     scene.act(move |context| context.call(node, |server, _| server.front.close()));
     for (client, last) in [(idle, ""), (popper, "-CLUSTERDOWN;"), (waiter, "-CLUSTERDOWN;")] {
         client.expect(format!("{last} closed")).await?;
     }
     // A write that has begun gets its reply.
-    let written = if writer.expect("OK|closed").await?.matches("OK") { 2 } else { 0 };
+    let left = u8::from(!writer.expect("*|closed|-CLUSTERDOWN").await?.matches("*"));
     scene.sleep(scene.slack()).await;
     let Some(other) = scene.nodes().into_iter().find(|other| *other != node) else { return Ok(()) };
     scene
         .connect_to(other)
-        .call("LOCK.LIST $l; EXISTS $a $b", format!("[[$l 1 * 1 *]]; {written}"))
+        .call("LOCK.LIST $l; EXISTS $a $b", format!("[[$l 1 * 1 *]]; {left}"))
         .await
         .map(drop)
 }

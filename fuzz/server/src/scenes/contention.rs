@@ -139,3 +139,26 @@ pub(super) async fn order(scene: Scene) -> Played {
     }
     Ok(())
 }
+
+/// A script gets its turn on a busy key, and holds up the other writes only until it has committed.
+pub(super) async fn busy_key(scene: Scene) -> Played {
+    let (client, writer, is_done) = (scene.connect(), scene.connect(), std::cell::Cell::new(false));
+    // A slow cluster may need longer than a reservation lasts.
+    let time = if scene.slack() < 400 { 50 } else { 10_000 };
+    let script = async {
+        scene.sleep(scene.below(20)).await;
+        client.send("EVAL \"return redis.call('incrby', KEYS[1], redis.call('strlen', KEYS[1]) * 0)\" 1 $k");
+        client
+            .expect_within(time, if time == 50 { "*" } else { "*|-TRYAGAIN" })
+            .await
+            .inspect(|_| is_done.set(true))
+    };
+    let writes = async {
+        for count in (1..=200).take_while(|_| !is_done.get()) {
+            writer.send("INCR $k");
+            writer.expect_within(time, count.to_string()).await?;
+        }
+        Ok(())
+    };
+    try_join(script, writes).await.map(drop)
+}

@@ -365,3 +365,14 @@ pub(super) async fn race(scene: Scene) -> Played {
         .await
         .map(drop)
 }
+
+/// Any node finds the locks of a session in all groups.
+pub(super) async fn many(scene: Scene) -> Played {
+    let (client, opening) = (scene.connect(), format!("LOCK.OPEN {}", scene.unique()));
+    let session = client.call(format!("{opening} 600000"), "#").await?;
+    let names: String = (0..3 * scene.groups()).map(|number| format!(" $l{number}")).collect();
+    client.send(format!("LOCK.ACQUIREALL {session} 0{names}"));
+    client.expect_within(12 * scene.slack(), "[# ...]").await?;
+    scene.connect().call(format!("{opening} 600000; LOCK.CLOSE {session}"), format!("{session}; OK")).await?;
+    scene.retry("LOCK.LIST $l", "[]").await.map(drop)
+}

@@ -31,6 +31,9 @@ const SCRIPTS: &[(&str, &str)] = &[
     ),
     ("local t = { 3, 1, 2 } table.sort(t) return table.concat(t, string.rep('-', 2))", "1--2--3"),
     ("return (", "-ERR"),
+    ("return { struct.unpack('>hB<i', struct.pack('>hB<i', -2, 200, 70000)) }", "[-2 200 70000 8]"),
+    ("return { struct.pack('>H<H', 16706, 16706), struct.size('>ihb') }", "[ABBA 7]"),
+    ("return { cjson.decode('[null]')[1] == cjson.null, (pcall(cjson.decode, '[1')) }", "[1 nil]"),
 ];
 
 pub(super) async fn values(scene: Scene) -> Played {
@@ -91,6 +94,8 @@ pub(super) async fn limits(scene: Scene) -> Played {
         let with = |count| request.replace("SESSION", &session).replace('_', &unit.repeat(count));
         client.call(format!("{}; {}", with(most + 1), with(most)), "-ERR; *").await?;
     }
+    let keys = "COMMAND GETKEYS MSET a 1 b 2; COMMAND GETKEYS EVAL s 1 a b; COMMAND GETKEYS BLPOP a b 0";
+    client.call(keys, "[a b]; [a]; [a b]").await?;
     let invalid = "SELECT 16; SELECT -1; HELLO 4; LOCK.OPEN 1 0; LOCK.OPEN 1 86400001; LOCK.ACQUIRE SESSION $l LIMIT 0; \
         LOCK.ACQUIRE SESSION \0quorate:branch:1; SAGA.START $u TIMEOUT 0 STEP $q P; SAGA.START $u PIVOT STEP $q P; \
         EVAL return 2 $k; MSET $a 1 $b; SCAN 0 COUNT 0; ACL DELUSER default; XREAD STREAMS $a $b 0";

@@ -216,6 +216,12 @@ pub(super) async fn guest(scene: Scene) -> Played {
             "-NOAUTH; -NOAUTH; OK; 1; RESET; -NOAUTH",
         )
         .await?;
+    admin
+        .call(
+            "ACL LOG RESET; PUBLISH $c 1; PUBLISH $c 1; ACL LOG",
+            "OK; -NOPERM; -NOPERM; [[count 2 reason channel ...]]",
+        )
+        .await?;
     silent.expect_after(10_000, "closed").await?;
     admin.call("PING", "PONG").await.map(drop)
 }

@@ -75,6 +75,10 @@ impl Scene {
         self.shared.borrow_mut().nodes.retain(|other| *other != node);
     }
 
+    pub(crate) fn groups(&self) -> u64 {
+        self.shared.borrow().setup.groups
+    }
+
     pub(crate) fn now(&self) -> u64 {
         self.shared.borrow().now
     }
