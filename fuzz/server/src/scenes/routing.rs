@@ -39,7 +39,10 @@ pub(super) async fn stuck_disk(scene: Scene) -> Played {
 async fn check_routes(scene: &Scene, serving: &[NodeId]) -> Played {
     let named = |reply: Reply| {
         let text = reply.to_string();
-        let has_port = |node: &NodeId| text.contains(&(6378 + node.get()).to_string());
+        let has_port = |node: &NodeId| {
+            text.split(|letter: char| !letter.is_ascii_digit())
+                .any(|number| number.parse() == Ok(6378 + node.get()))
+        };
         Vec::from_iter(scene.nodes().into_iter().filter(has_port))
     };
     for node in scene.nodes() {
