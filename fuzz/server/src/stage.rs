@@ -163,7 +163,7 @@ impl Stage {
         for _ in 0..=context.rng.below(if self.shared.borrow().setup.has_other_clients {
             1
         } else {
-            SCENES_WITH_FAULTS
+            self.scaled(SCENES_WITH_FAULTS)
         }) {
             let delay = Duration::from_millis(100 + context.rng.below(4_000));
             context.set_timer(delay, START);
@@ -218,7 +218,8 @@ impl Stage {
         }
         if self.phase == Phase::Any && is_healthy {
             self.phase = Phase::Healthy;
-            (0..HEALTHY_SCENES).try_for_each(|_| self.start(now, &[Phase::Any, Phase::Healthy], context))?;
+            (0..self.scaled(HEALTHY_SCENES))
+                .try_for_each(|_| self.start(now, &[Phase::Any, Phase::Healthy], context))?;
         }
         if self.phase == Phase::Healthy && is_healthy && is_quiet && self.running.is_empty() {
             self.phase = Phase::Alone;
@@ -230,6 +231,11 @@ impl Stage {
             Some((_, scene, _)) => Some(scene.explain("it does not end")),
             None => (self.phase != Phase::Alone).then(|| servers.iter().map(describe).collect()),
         })
+    }
+
+    /// Each request costs a larger cluster more, so it has a scene less in each phase.
+    fn scaled(&self, scenes: u64) -> u64 {
+        scenes - u64::from(self.shared.borrow().node_count > 3)
     }
 
     /// Notes whether all nodes follow the same leaders as before.
