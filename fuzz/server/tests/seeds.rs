@@ -15,7 +15,12 @@ fn each_scene_reaches_its_end() {
         for run in [Simulation::new(1, 3, Faults::none())].into_iter().chain(runs) {
             let outcome = run_scene(name, run);
             outcome.violation.inspect(|violation| panic!("{violation}"));
-            ends += outcome.report.paths.iter().filter(|(path, count)| path.starts_with("scene") && *count > 0).count();
+            ends += outcome
+                .report
+                .paths
+                .iter()
+                .filter(|(path, count)| path.starts_with("scene") && *count > 0)
+                .count();
         }
         assert!(ends > 0, "{name}");
     }
@@ -25,5 +30,15 @@ fn each_scene_reaches_its_end() {
 fn first_seeds_violate_nothing() {
     for seed in 0..=8 {
         assert_eq!(SERVER.run(Simulation::random(seed, 3)).violation, None, "seed {seed}");
+    }
+}
+
+#[test]
+fn subscriber_at_a_node_that_lags_gets_no_old_message() {
+    let mut faults = Faults::none();
+    faults.network.latency.max = 100_000;
+    for seed in 0..24 {
+        let outcome = run_scene("scene channels::start", Simulation::new(seed, 3, faults.clone()));
+        assert_eq!(outcome.violation, None);
     }
 }
