@@ -54,6 +54,7 @@ pub(crate) const SCENES: &[SceneKind] = scenes! {
     contention::write_skew, Any, 10;
     expiry::key, Any, 20;
     expiry::key_before_lock, Any, 10;
+    expiry::crowd, Any, 1;
     expiry::lease, Any, 20;
     expiry::power_cut, Alone, 8;
     expiry::units, Any, 6;

@@ -108,7 +108,7 @@ impl<const BYTES: u64> Application for Keyspace<BYTES> {
     type Notification = Notification;
 
     fn tick(&mut self, now: EntryMeta) {
-        self.expire(now, 0);
+        self.store.expire(now.time);
     }
 
     fn apply(&mut self, now: EntryMeta, command: &Command) -> Reply {
@@ -194,7 +194,12 @@ impl<const BYTES: u64> Keyspace<BYTES> {
 
     /// The locks that expire, among the first `max_keys` keys: each with its fencing token and its deadline.
     pub fn leases(&self, max_keys: usize) -> impl Iterator<Item = (&Blob, quorate::Index, Timestamp)> {
-        let locks = self.store.values().iter().take(max_keys).filter(|(_, stored)| stored.is_fenced());
+        let locks = self
+            .store
+            .values()
+            .iter()
+            .take(max_keys)
+            .filter(|(key, stored)| stored.is_fenced() && self.store.get(key).is_some());
         locks.filter_map(|(key, stored)| Some((key, stored.created, stored.deadline?.time)))
     }
 
@@ -276,9 +281,9 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         Reply::Transaction(replies)
     }
 
-    /// Removes keys whose deadline has passed, in cluster time or at this Unix time.
-    pub(crate) fn expire(&mut self, now: EntryMeta, unix_millis: u64) {
-        self.store.expire(now.time, unix_millis);
+    /// Removes keys whose deadline has passed at this Unix time.
+    pub(crate) fn expire(&mut self, unix_millis: u64) {
+        self.store.expire_at_time_of_day(unix_millis);
     }
 
     /// Returns whether all watched keys are unchanged.

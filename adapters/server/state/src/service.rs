@@ -314,7 +314,7 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
             }
             Command::Saga(command, account) => Reply::Saga(Box::new(self.apply_saga(now, command, *account))),
             Command::TimeOfDay(unix_millis) => {
-                self.keyspace.expire(now, *unix_millis);
+                self.keyspace.expire(*unix_millis);
                 Reply::Done
             }
             Command::BreakLock(name) => Reply::Changed(self.locks.revoke(now, name)),

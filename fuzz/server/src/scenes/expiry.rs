@@ -83,6 +83,37 @@ pub(super) async fn key(scene: Scene) -> Played {
     scene.connect().call("GET $n; INCR $k; TTL $k", "1; 1; -1").await.map(drop)
 }
 
+/// More keys expire at once than some entries remove. None of them is seen afterwards, in any way.
+pub(super) async fn crowd(scene: Scene) -> Played {
+    let (client, sent_at) = (scene.connect(), scene.now());
+    let sets: String = (0..1_500).map(|key| format!("SET {{$}}{key} 5 PX 200; ")).collect();
+    let last = "SET {$}x 5 PX 200; SET {$}y 5 PX 200";
+    client.call(format!("MULTI; {sets}{last}; EXEC"), format!("OK; {}*", "QUEUED; ".repeat(1_502))).await?;
+    let lifetime = Lifetime::since(&scene, sent_at, 200);
+    scene.sleep((sent_at + 200).saturating_sub(scene.now())).await;
+    while client.call("EXISTS {$}0", "0|1").await?.matches("1") {
+        scene.sleep(1 + (scene.now() - sent_at) / 100).await;
+    }
+    lifetime.ensure_over(&scene)?;
+    let (read, absent) = scene.choose(&[
+        ("GET {$}y", "nil"),
+        ("DEL {$}y", "0"),
+        ("KEYS {$}y", "[]"),
+        ("PERSIST {$}y", "0"),
+        ("STRLEN {$}y", "0"),
+        ("MGET {$}y a b", "[nil nil nil]"),
+    ]);
+    let (write, written) = scene.choose(&[
+        ("INCR {$}x", "1"),
+        ("SET {$}x 1 NX", "OK"),
+        ("APPEND {$}x 1", "1"),
+        ("MULTI; INCR {$}x; DEL a b; EXEC", "OK; QUEUED; QUEUED; [1 0]"),
+    ]);
+    client.call(format!("{read}; {write}"), format!("{absent}; {written}")).await?;
+    scene.sleep(3 * scene.slack()).await;
+    scene.retry("KEYS {$}*; GET {$}x; TTL {$}x", "[{$}x]; 1; -1").await.map(drop)
+}
+
 /// Opens a session that outlasts the scene.
 pub(super) async fn open(scene: &Scene) -> Played<u64> {
     Ok(scene.retry(format!("LOCK.OPEN {} 600000", scene.unique()), "#").await?.number())

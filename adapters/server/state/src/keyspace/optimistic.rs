@@ -25,12 +25,15 @@ impl KeyspaceCopy {
     /// The copy of a key, for [`OptimisticTransaction::load`].
     #[must_use]
     pub fn item(&self, key: &[u8]) -> Option<Item> {
-        self.values.get(key).map(|stored| stored.item(self.now))
+        self.values
+            .get(key)
+            .filter(|stored| self.values.overdue(stored).is_none())
+            .map(|stored| stored.item(self.now))
     }
 
     /// All keys, in ascending order.
     pub fn keys(&self) -> impl Iterator<Item = &Blob> {
-        self.values.iter().map(|(key, _)| key)
+        self.values.iter().filter(|(_, stored)| self.values.overdue(stored).is_none()).map(|(key, _)| key)
     }
 }
 

@@ -107,7 +107,7 @@ impl<const BYTES: u64> Transactional for Keyspace<BYTES> {
         }
         // Rule keyspace.expire.late: A key that reaches its deadline while it is locked expires after the
         // transaction.
-        self.expire(now, 0);
+        self.store.expire(now.time);
         self.assert_size_limit();
     }
 

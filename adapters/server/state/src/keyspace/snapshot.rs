@@ -5,6 +5,7 @@
 //! keys       count, then each key with its value and metadata, in ascending order
 //! prepared   count, then each prepared transaction in ascending order: its ID, and a count of keys, then
 //! each key with its write intent, in ascending order, and its account
+//! overdue    optional time up to which keys have expired that were not removed yet
 //! ```
 
 use super::Blob;
@@ -35,7 +36,8 @@ pub(super) fn encode(
 ) -> Result<(), BufferFull> {
     codec::encode(&(FORMAT, values.len()), sink)?;
     values.iter().try_for_each(|item| codec::encode(&item, sink))?;
-    prepared.encode(sink)
+    prepared.encode(sink)?;
+    codec::encode(&values.overdue_at, sink)
 }
 
 /// Decodes a store of at most `limit_bytes`, and its prepared transactions.
@@ -63,6 +65,7 @@ pub(super) fn decode(
         }
     }
     let prepared = PreparedTransactions::decode(&mut bytes, &mut store, limit_bytes)?;
+    store.set_overdue_at(codec::decode(&mut bytes)?);
     if bytes.is_empty() { Ok((store, prepared)) } else { Err(Malformed::Trailing) }
 }
 

@@ -138,6 +138,13 @@ impl StoredValue {
 /// between them.
 const DIGEST_BYTES: u64 = 128 << 10;
 
+/// Maximum number of expired keys that an entry removes, and the time after which the next entry goes on. A
+/// client can give a million keys one deadline.
+const EXPIRIES: usize = 64;
+const EXPIRY_INTERVAL: Duration = Duration::from_millis(1);
+/// Maximum number of keys that a report of the time of day removes. The others exist until the next report.
+const REPORTED_EXPIRIES: usize = 16_384;
+
 /// Number of parts of the values. A write to a part that a copy shares clones that part, which takes well
 /// below a millisecond in the largest keyspace.
 const PARTS: usize = 1024;
@@ -151,11 +158,13 @@ pub(super) struct Values {
     /// By a hash of the key. Either a single part, or [`PARTS`].
     parts: Arc<[Arc<BTreeMap<Blob, StoredValue>>]>,
     len: u64,
+    /// The time of the last entry, if that has left keys which have expired. They take room, and do not exist.
+    pub(super) overdue_at: Option<Timestamp>,
 }
 
 impl Default for Values {
     fn default() -> Self {
-        Self { parts: [Arc::default()].into(), len: 0 }
+        Self { parts: [Arc::default()].into(), len: 0, overdue_at: None }
     }
 }
 
@@ -182,6 +191,12 @@ impl Values {
         self.parts.get(self.part_of(key))?.get(key)
     }
 
+    /// The deadline of a value, if that has expired and awaits its removal.
+    pub(super) fn overdue(&self, item: &StoredValue) -> Option<Timestamp> {
+        let (now, deadline) = (self.overdue_at?, item.deadline?.time);
+        (deadline <= now).then_some(deadline)
+    }
+
     fn insert(&mut self, key: Blob, value: StoredValue) -> Option<StoredValue> {
         if self.parts.len() == 1 && self.len == SINGLE_PART_LEN {
             self.split();
@@ -205,7 +220,8 @@ impl Values {
 
     /// Distributes the values of a single part.
     fn split(&mut self) {
-        let single = core::mem::replace(self, Self { parts: vec![Arc::default(); PARTS].into(), len: 0 });
+        let single =
+            core::mem::replace(self, Self { parts: vec![Arc::default(); PARTS].into(), len: 0, ..*self });
         for (key, value) in single.iter() {
             self.insert(key.clone(), value.clone());
         }
@@ -308,13 +324,31 @@ impl ValueStore {
         &self.by_key
     }
 
-    /// Removes keys whose deadline has passed in cluster time or in Unix time.
-    pub(super) fn expire(&mut self, time: Timestamp, unix_millis: u64) {
-        while let Some(key) =
-            first_due(&self.deadlines, time).or_else(|| first_due(&self.times_of_day, unix_millis))
-        {
-            assert!(self.remove(&key), "a key with a deadline exists");
+    /// Ends all keys whose deadline has passed, and removes some of them.
+    pub(super) fn expire(&mut self, now: Timestamp) {
+        self.remove_due(EXPIRIES, |store| first_due(&store.deadlines, now));
+        self.set_overdue_at(first_due(&self.deadlines, now).map(|_| now));
+    }
+
+    /// Removes keys whose deadline has passed at this Unix time.
+    pub(super) fn expire_at_time_of_day(&mut self, unix_millis: u64) {
+        self.remove_due(REPORTED_EXPIRIES, |store| first_due(&store.times_of_day, unix_millis));
+    }
+
+    fn remove_due(&mut self, limit: usize, next: impl Fn(&Self) -> Option<Blob>) {
+        for _ in 0..limit {
+            let Some(key) = next(self) else { return };
+            self.remove(&key);
         }
+    }
+
+    pub(super) const fn set_overdue_at(&mut self, time: Option<Timestamp>) {
+        self.by_key.overdue_at = time;
+    }
+
+    /// A key whose expiry is suspended exists beyond its deadline.
+    fn has_expired(&self, key: &[u8], item: &StoredValue) -> bool {
+        self.by_key.overdue(item).is_some_and(|deadline| self.deadlines.contains(&(deadline, key.into())))
     }
 
     pub(super) fn first_time_of_day(&self) -> Option<u64> {
@@ -322,13 +356,15 @@ impl ValueStore {
     }
 
     pub(super) fn deadline(&self) -> Option<Timestamp> {
-        self.deadlines.first().map(|(deadline, _)| *deadline)
+        let next = self.by_key.overdue_at.map(|time| time.after(EXPIRY_INTERVAL));
+        next.or(self.deadlines.first().map(|(deadline, _)| *deadline))
     }
 
     /// Keeps a key from expiring until [`resume_expiry`](Self::resume_expiry).
     pub(super) fn suspend_expiry(&mut self, key: &Blob) {
-        if let Some(item) = self.by_key.get(key) {
-            self.remove_deadline(key.clone(), item.deadline);
+        match self.get(key) {
+            Some(item) => self.remove_deadline(key.clone(), item.deadline),
+            None => _ = self.remove(key),
         }
     }
 
@@ -360,7 +396,8 @@ fn first_due<T: Ord>(index: &BTreeSet<(T, Blob)>, now: T) -> Option<Blob> {
 
 impl StoreView for ValueStore {
     fn get(&self, key: &[u8]) -> Option<&StoredValue> {
-        self.by_key.get(key)
+        // Rule keyspace.overdue: A key that has expired does not exist, also before it is removed.
+        self.by_key.get(key).filter(|item| !self.has_expired(key, item))
     }
 
     fn put(&mut self, key: Blob, mut item: StoredValue) {
@@ -386,8 +423,9 @@ impl StoreView for ValueStore {
         let bytes = entry_bytes(&key, item.value.len());
         self.bytes -= bytes;
         self.usage.subtract(item.account, bytes);
+        let has_existed = !self.has_expired(&key, &item);
         self.remove_deadline(key, item.deadline);
-        true
+        has_existed
     }
 
     fn stats(&self) -> Stats {
@@ -395,7 +433,9 @@ impl StoreView for ValueStore {
     }
 
     fn scan(&self, part: u32, count: u32) -> (Vec<Blob>, Option<u32>) {
-        self.by_key.scan(part, count)
+        let (mut keys, next) = self.by_key.scan(part, count);
+        keys.retain(|key| self.by_key.overdue_at.is_none() || self.get(key).is_some());
+        (keys, next)
     }
 }
 

@@ -431,7 +431,7 @@ fn snapshot<const BYTES: u64>(keyspace: &Keyspace<BYTES>) -> Vec<u8> {
 fn snapshot_bytes_are_stable() {
     let mut keyspace: Keyspace = Keyspace::default();
     apply_write(&mut keyspace, at(7, 2), create_lock("k", "one", 1));
-    let golden = [1, 1, 1, b'k', 3, b'o', b'n', b'e', 7, 7, 1, 0xB8, 0x17, 1, 0, 0];
+    let golden = [1, 1, 1, b'k', 3, b'o', b'n', b'e', 7, 7, 1, 0xB8, 0x17, 1, 0, 0, 0];
     assert_eq!(snapshot(&keyspace), golden);
 }
 
@@ -587,4 +587,24 @@ fn transaction_has_limited_work_on_collections() {
     let limit = 2 * SEARCHED_BYTES / VALUE_BYTES;
     assert_eq!(search(limit - 10), Reply::Transaction(vec![OperationReply::Integer(0); limit - 10]));
     assert_eq!(search(limit + 10), Reply::Operation(OperationReply::Error(OperationError::TooMuchWork)));
+}
+
+#[test]
+fn many_keys_end_at_once_and_are_removed_in_portions() {
+    let (mut keyspace, mut restored): (Keyspace, Keyspace) = Default::default();
+    let keys = Vec::from_iter((0..1_000).map(|key: u32| Blob::from(&key.to_be_bytes()[..])));
+    let create = WriteOperation::CreateAll { keys: keys.clone(), value: "5".into(), millis: 10 };
+    apply_write(&mut keyspace, at(1, 0), create);
+    let (add, last) = (WriteOperation::Add { key: keys[999].clone(), delta: 1 }, keys[998].clone());
+    assert_eq!(apply_write(&mut keyspace, at(2, 10), add), OperationReply::Integer(1));
+    assert_eq!(keyspace.store.stats().keys, 1_000 - 64);
+
+    restored.load_snapshot(&snapshot(&keyspace)).expect("it is valid");
+    let (now, exists) = (at(2, 10).time, Query::Exists { keys });
+    assert_eq!(restored.query(now, &exists), OperationReply::Integer(1));
+    assert_eq!((restored.copy(now).item(&last), restored.copy(now).keys().count()), (None, 1));
+    for index in 3..18 {
+        restored.tick(EntryMeta::new(Index::new(index), restored.deadline().expect("keys are left")));
+    }
+    assert_eq!((restored.store.stats().keys, restored.deadline()), (1, None));
 }

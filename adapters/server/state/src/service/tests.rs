@@ -132,13 +132,13 @@ fn snapshot_restores_all_parts() {
 
 #[test]
 fn snapshot_bytes_are_stable() {
-    // Each table begins with its version. The keyspace has two counts. The users have a revision and no list.
-    // The accounts have two counts. The lock table has no deadline, three counts, and no options. The saga
-    // table has one count.
+    // Each table begins with its version. The keyspace has two counts and no overdue keys. The users have a
+    // revision and no list. The accounts have two counts. The lock table has no deadline, three counts, and no
+    // options. The saga table has one count.
     let parts: [&[u8]; 6] =
-        [&[1, 0, 0], &[0; 4], &[1, 0, 0, 0, 0, 0], &[1, 0], &6_u64.to_le_bytes(), &3_u64.to_le_bytes()];
+        [&[1, 0, 0, 0], &[0; 4], &[1, 0, 0, 0, 0, 0], &[1, 0], &6_u64.to_le_bytes(), &4_u64.to_le_bytes()];
     assert_eq!(snapshot(&<Service>::default()), parts.concat());
-    for version_at in [0, 7, 13] {
+    for version_at in [0, 8, 14] {
         let mut other = parts.concat();
         other[version_at] = 2;
         assert_eq!(<Service>::restore(&other).err(), Some(Malformed::Version(2)));

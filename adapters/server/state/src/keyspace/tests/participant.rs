@@ -389,6 +389,7 @@ fn prepared_transactions_bytes_are_stable() {
         &[1, b'k', 3, 3, b'o', b'n', b'e', 3, 3, 1, 0xE8, 7, 1, 0], // put
         &[1, b'r', 2, 1, b'x', 1, 0], // removed, kept; the account
         &[1, 8, 1, 1, b'a', 0, 0],
+        &[0], // no key is overdue
     ];
     assert_eq!(snapshot(&with_prepared_transactions()), golden.concat());
 }
@@ -409,13 +410,13 @@ fn snapshot_of_another_format_is_refused() {
 #[test]
 fn impossible_prepared_transaction_is_malformed() {
     let restore = |prepared: &[&[u8]]| {
-        let bytes = [&[1, 1, 1, b'a', 1, b'1', 1, 1, 0, 0, 0][..], &prepared.concat()].concat();
+        let bytes = [&[1, 1, 1, b'a', 1, b'1', 1, 1, 0, 0, 0][..], &prepared.concat(), &[0]].concat();
         Keyspace::<256>::restore(&bytes).map(|_| ())
     };
     let put: &[u8] = &[1, b'b', 3, 0, 1, 1, 0, 0, 0, 0];
     assert_eq!(restore(&[&[1, 1, 7, 1], put]), Err(Malformed::Content), "there is no room for it");
     let restore = |prepared: &[&[u8]]| {
-        let bytes = [&[1, 1, 1, b'a', 1, b'1', 1, 1, 0, 0, 0][..], &prepared.concat()].concat();
+        let bytes = [&[1, 1, 1, b'a', 1, b'1', 1, 1, 0, 0, 0][..], &prepared.concat(), &[0]].concat();
         Keyspace::<STATE_BYTES>::restore(&bytes).map(|_| ())
     };
     assert_eq!(restore(&[&[1, 1, 7, 1], put]), Ok(()));
@@ -443,6 +444,7 @@ fn prepared_transaction_of_too_many_keys_is_malformed() {
         codec::encode(&(Blob::from(&key.to_be_bytes()[..]), 0_u8), &mut bytes)
             .expect("a vector is never full");
     });
+    bytes.extend([0, 0]);
     assert_eq!(Keyspace::<STATE_BYTES>::restore(&bytes).map(|_| ()), Err(Malformed::Content));
     // Too many transactions without keys.
     let mut bytes = vec![1, 0];
@@ -450,6 +452,7 @@ fn prepared_transaction_of_too_many_keys_is_malformed() {
     (0..many).for_each(|number| {
         codec::encode(&(1_u8, number, 0_u8, 0_u8), &mut bytes).expect("a vector is never full")
     });
+    bytes.push(0);
     assert_eq!(Keyspace::<STATE_BYTES>::restore(&bytes).map(|_| ()), Err(Malformed::Content));
 }
 
