@@ -266,6 +266,7 @@ impl<const BYTES: u64> Keyspace<BYTES> {
             now,
             &transaction.operations,
             false,
+            account,
         );
         let mut results = transaction.operations.iter().zip(&replies);
         let refusal = results.find_map(|(operation, reply)| exceeded_limit(operation, reply));
@@ -341,12 +342,14 @@ impl<I: StoreView> Executor<'_, I> {
         now: EntryMeta,
         operations: &[Operation],
         limits_writes: bool,
+        account: Account,
     ) -> Vec<OperationReply> {
         let (mut room, mut is_full, mut searched_bytes) = (REPLY_BYTES, false, 0);
+        let max_bytes = if account.is_tenant() { limits::TENANT_COLLECTION_BYTES } else { SEARCHED_BYTES };
         let replies = operations.iter().map(|operation| {
             searched_bytes += self.searched_bytes(operation);
             let reply = match operation {
-                _ if searched_bytes > SEARCHED_BYTES => OperationReply::Error(OperationError::TooMuchWork),
+                _ if searched_bytes > max_bytes => OperationReply::Error(OperationError::TooMuchWork),
                 Operation::Write(write) => self.execute_write(now, write),
                 // It would take time on all nodes for nothing.
                 Operation::Query(_) if is_full => OperationReply::Error(OperationError::ReplyTooLarge),

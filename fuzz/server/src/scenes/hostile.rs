@@ -61,6 +61,10 @@ pub(super) async fn limits(scene: Scene) -> Played {
     admin.call(format!("{call}; SCRIPT FLUSH; {call}"), "77; OK; -NOSCRIPT").await?;
     let large = format!("SREM $s{}", " x".repeat(10_000));
     evil.call(&large, "-ERR").await?;
+    evil.call(format!("RPUSH $l {}", "v".repeat(100_000)), "1").await?;
+    let (searches, queued) = (format!("MULTI; {}EXEC", "LREM $l 0 x; ".repeat(90)), "QUEUED; ".repeat(90));
+    evil.call(&searches, format!("OK; {queued}-")).await?;
+    admin.call(&searches, format!("OK; {queued}[0 ...]")).await?;
     admin.call("ACL SETUSER $evil ~* +@all", "OK").await?;
     evil.call(&large, "0").await.map(drop)
 }

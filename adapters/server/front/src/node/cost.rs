@@ -4,7 +4,7 @@
 
 use quorate::Command as _;
 use quorate::transaction::{Outcome, Request};
-use quorate_kv::keyspace::limits::{REPLY_BYTES, SEARCHED_BYTES};
+use quorate_kv::keyspace::limits::{REPLY_BYTES, TENANT_COLLECTION_BYTES};
 use quorate_kv::keyspace::{
     self, Blob, CollectionCommand, Operation, OperationError, OperationReply, Query, Reply, SortedSetCommand,
     Transaction, WriteOperation,
@@ -74,7 +74,8 @@ impl Cost {
     /// The time of the request if the largest of its collections has this size. A transaction can give that
     /// one any of the names.
     pub(super) fn time(&self, largest_bytes: usize) -> Duration {
-        let searched_bytes = self.searches.saturating_mul(largest_bytes).min(SEARCHED_BYTES);
+        let searched_bytes =
+            self.searches.saturating_mul(largest_bytes).min(TENANT_COLLECTION_BYTES.max(largest_bytes));
         Duration::from_nanos((self.nanos + searched_bytes * SEARCHED_BYTE) as u64)
     }
 

@@ -172,6 +172,7 @@ impl<const BYTES: u64> Keyspace<BYTES> {
             now,
             &transaction.operations,
             *requires_all,
+            *account,
         );
         for (operation, reply) in transaction.operations.iter().zip(&replies) {
             // Rule keyspace.condition: A failed operation aborts the transaction.
