@@ -11,7 +11,6 @@ A leader holds a lock with a value, which others observe.
 import contextlib
 import math
 import os
-import os
 import random
 import socket
 import sys
