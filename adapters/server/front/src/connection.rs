@@ -246,7 +246,7 @@ impl Connection {
 
     /// Returns true if there may be more to do.
     fn round(&mut self, context: &mut Context<'_>) -> Result<bool, End> {
-        let mut has_moved = false;
+        let (mut has_moved, is_behind) = (false, self.output.can_encode());
         while let Poll::Ready(Some((value, info))) = self.replies.poll_next_unpin(context) {
             self.reply(value, info);
         }
@@ -259,12 +259,15 @@ impl Connection {
             return Err(End::Overloaded);
         }
         // Rule meter.connection: A connection takes requests and messages only within the share of its user.
-        let has_turn = self.has_turn(context);
+        let has_turn = self.has_turn(is_behind, context);
         if has_turn && self.can_take_messages() {
             let messages = std::iter::from_fn(|| self.state.subscriber().take_message()).take(MAX_MESSAGES);
             messages.for_each(|message| self.output.push(message, self.state.protocol(), Origin::Shared));
         }
-        has_moved |= self.output.encode(&self.server.large_replies, &self.server.node.timers, context)?;
+        // A few bytes of requests can have megabytes of replies. Only their first portion needs no turn.
+        if has_turn || !is_behind {
+            has_moved |= self.output.encode(&self.server.large_replies, &self.server.node.timers, context)?;
+        }
         self.output.reserve(&self.server.waiting_replies)?;
         if self.step.is_none() && self.output.has_room() {
             has_moved |= self.advance(has_turn);

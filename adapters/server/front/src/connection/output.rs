@@ -108,6 +108,11 @@ impl Output {
         self.values.is_empty() && self.takes_bytes()
     }
 
+    /// Returns true if values wait, and the client is ready for them.
+    pub(super) fn can_encode(&self) -> bool {
+        !self.values.is_empty() && self.takes_bytes()
+    }
+
     fn takes_bytes(&self) -> bool {
         !self.is_congested && self.bytes.len() < SMALL_BYTES
     }

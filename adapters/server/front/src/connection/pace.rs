@@ -22,18 +22,18 @@ pub(super) struct Pace {
 }
 
 impl Connection {
-    /// Returns true if the connection may take a request or messages now. An unused turn lapses.
-    pub(super) fn has_turn(&mut self, context: &mut Context<'_>) -> bool {
+    /// Returns true if the connection may take a request or messages now, or encode the replies with which it
+    /// `is_behind`. An unused turn lapses.
+    pub(super) fn has_turn(&mut self, is_behind: bool, context: &mut Context<'_>) -> bool {
         if self.pace.turn.is_none() {
             let Some(meter) = self.meter().filter(|meter| meter.is_exhausted()).cloned() else { return true };
             let is_free = self.state.caller().is_none() && self.pace.requests < FREE_REQUESTS;
             let has_input = !self.input.is_starved && self.input.requests.len() > 0;
-            if is_free || !has_input && !self.can_take_messages() {
+            let has_output = is_behind || self.can_take_messages();
+            if is_free || !has_input && !has_output {
                 return true;
             }
-            if self.step.is_none() && self.next.is_none() && self.output.has_room()
-                || self.can_take_messages()
-            {
+            if has_output || self.step.is_none() && self.next.is_none() && self.output.has_room() {
                 self.pace.turn = Some(async move { meter.turn().await }.boxed());
             }
         }
