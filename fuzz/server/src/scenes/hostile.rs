@@ -17,13 +17,19 @@ pub(super) async fn flood(scene: Scene) -> Played {
     let session = honest.call(format!("LOCK.OPEN {} 600000", scene.unique()), "#").await?;
     let (nodes, long) = (scene.nodes().len() as u64, "v".repeat(1_000));
     // The preparation, the request, its number for each connection, and the least microseconds for it.
-    let (preparation, request, count, micros) = match scene.below(7) {
+    let (preparation, request, count, micros) = match scene.below(8) {
         0 => ("PING".into(), "PING".into(), 1_500, 1),
         1 => ("PING".into(), format!("DEL{}", " $k".repeat(400)), 4, 800 * nodes),
         2 => ("PING".into(), format!("SET $k {}", long.repeat(30)), 4, 480 * nodes),
         3 => ("PING".into(), format!("PUBLISH {long} m"), 20, 60 * nodes),
         4 => (format!("RPUSH $k {}", long.repeat(400)), "LREM $k 0 x".into(), 3, 800 * nodes),
         5 => (format!("SET $k {}", long.repeat(60)), "GET $k".into(), 30, 40),
+        6 => (
+            (0..2_000).fold("ZADD $k".to_owned(), |all, member| all + &format!(" 0 {member:0>80}")),
+            "ZREMRANGEBYRANK $k 0 49".into(),
+            2,
+            300 * nodes,
+        ),
         _ => (format!("RPUSH $k{}", " 12345".repeat(8_000)), "LRANGE $k 0 -1".into(), 2, 800),
     };
     first.call(preparation, "*").await?;

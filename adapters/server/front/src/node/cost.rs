@@ -26,6 +26,9 @@ const CHANNEL_BYTE: usize = 50;
 /// Nanoseconds for each byte of a collection that is searched, and for each element of a reply.
 const SEARCHED_BYTE: usize = 2;
 const LISTED: usize = 100;
+/// Nanoseconds for each member of a range that is removed. For many, the set is rebuilt instead.
+const REMOVED: usize = 10_000;
+const REBUILT_BYTE: usize = 4;
 
 /// The cost of a request, as far as the request itself shows it.
 #[derive(Debug, Default)]
@@ -36,6 +39,7 @@ pub(super) struct Cost {
     /// The keys on whose sizes the rest depends.
     pub(super) collections: Vec<Blob>,
     searches: usize,
+    removals: usize,
     /// It lists keys of the keyspace.
     pub(super) is_scan: bool,
 }
@@ -79,6 +83,31 @@ impl Cost {
         Duration::from_nanos((self.nanos + searched_bytes * SEARCHED_BYTE) as u64)
     }
 
+    /// The further time that the replies show.
+    pub(super) fn time_of(&self, outcome: &Outcome<Service>, largest_bytes: usize) -> Duration {
+        /// The most elements that fit into a reply.
+        const FULL: usize = REPLY_BYTES / 4;
+        let (mut listed, mut counted) = (0, 0_usize);
+        let mut add = |reply: &OperationReply| match reply {
+            OperationReply::Values(values) => listed += values.len(),
+            OperationReply::Keys { keys, .. } => listed += keys.len(),
+            OperationReply::Error(OperationError::ReplyTooLarge) => listed += FULL,
+            OperationReply::Integer(count) => counted = counted.saturating_add(count.unsigned_abs() as usize),
+            _ => {}
+        };
+        match outcome {
+            Outcome::Applied { reply: service::Reply::Keyspace(Reply::Operation(reply)), .. }
+            | Outcome::Queried(QueryReply::Keyspace(reply)) => add(reply),
+            Outcome::Applied { reply: service::Reply::Keyspace(Reply::Transaction(replies)), .. }
+            | Outcome::Queried(QueryReply::Batch(replies, _)) => replies.iter().for_each(add),
+            Outcome::Committed { results } => results.iter().flatten().for_each(add),
+            _ => {}
+        }
+        let removing = counted.saturating_add(listed).saturating_mul(REMOVED);
+        let rebuilding = self.removals.saturating_mul(largest_bytes * REBUILT_BYTE);
+        Duration::from_nanos((listed.min(2 * FULL) * LISTED + removing.min(rebuilding)) as u64)
+    }
+
     fn add_transaction(&mut self, transaction: &Transaction) {
         self.nanos += transaction.watched.len() * READ;
         for operation in &transaction.operations {
@@ -114,7 +143,9 @@ impl Cost {
 
     fn add_collection(&mut self, key: &Blob, command: CollectionCommand, arguments: &[Blob]) {
         self.add_items(arguments.len(), WRITE);
-        let removes_many = command == CollectionCommand::SortedSet(SortedSetCommand::RemoveRange);
+        let removes_many = command == CollectionCommand::SortedSet(SortedSetCommand::RemoveRange)
+            || command == CollectionCommand::SortedSet(SortedSetCommand::PopMin) && !arguments.is_empty();
+        self.removals += usize::from(removes_many);
         self.searches += usize::from(command.searches(arguments));
         if command.searches(arguments) || command.returns_elements(arguments) || removes_many {
             self.collections.push(key.clone());
@@ -125,27 +156,4 @@ impl Cost {
         self.items += count;
         self.nanos += count * nanos;
     }
-}
-
-/// The time in which the machine has made the replies of an outcome.
-pub(super) fn of_replies(outcome: &Outcome<Service>) -> Duration {
-    /// The most elements that fit into a reply.
-    const FULL: usize = REPLY_BYTES / 4;
-    let count = |reply: &OperationReply| match reply {
-        OperationReply::Values(values) => values.len(),
-        OperationReply::Keys { keys, .. } => keys.len(),
-        OperationReply::Error(OperationError::ReplyTooLarge) => FULL,
-        _ => 0,
-    };
-    let elements = match outcome {
-        Outcome::Applied { reply: service::Reply::Keyspace(Reply::Operation(reply)), .. }
-        | Outcome::Queried(QueryReply::Keyspace(reply)) => count(reply),
-        Outcome::Applied { reply: service::Reply::Keyspace(Reply::Transaction(replies)), .. }
-        | Outcome::Queried(QueryReply::Batch(replies, _)) => {
-            replies.iter().map(count).sum::<usize>().min(2 * FULL)
-        }
-        Outcome::Committed { results } => results.iter().flatten().map(count).sum(),
-        _ => 0,
-    };
-    Duration::from_nanos((elements * LISTED) as u64)
 }

@@ -5,7 +5,7 @@
 //! exhausted.
 
 use super::admission::Admitted;
-use super::cost::{self, Cost};
+use super::cost::Cost;
 use super::machine::Machine;
 use super::pubsub::Quota;
 use super::{Meter, Node, REQUEST_TIMEOUT, Unavailable};
@@ -59,12 +59,14 @@ pub(super) struct Unpaid {
     meter: Meter,
     /// The number of nodes that execute the request.
     nodes: u32,
+    cost: Cost,
+    largest_bytes: usize,
     _permit: Permit,
 }
 
 impl Unpaid {
     pub(super) fn charge(self, outcome: &Outcome<Service>) {
-        self.meter.charge(cost::of_replies(outcome) * self.nodes);
+        self.meter.charge(self.cost.time_of(outcome, self.largest_bytes) * self.nodes);
     }
 }
 
@@ -80,19 +82,20 @@ impl Node {
             return Err(Unavailable::TooManyItems);
         }
         let nodes = if is_query { 1 } else { self.member_count() };
-        let (mut largest_bytes, mut unpaid) = (0, None);
+        let (mut largest_bytes, mut permit) = (0, None);
         if cost.is_scan || !cost.collections.is_empty() {
             largest_bytes = self.largest_bytes(cost.collections.clone()).await?;
             let is_large = cost.is_scan || largest_bytes.saturating_mul(cost.collections.len()) > LARGE_BYTES;
-            let permit = tenant.unpaid.acquire(if is_large { MAX_UNPAID } else { 1 });
-            let permit = self.timers.timeout(REQUEST_TIMEOUT, permit).await.ok_or(Unavailable::Busy)?;
-            unpaid = Some(Box::new(Unpaid { meter: tenant.meter.clone(), nodes, _permit: permit }));
+            let acquired = tenant.unpaid.acquire(if is_large { MAX_UNPAID } else { 1 });
+            permit = Some(self.timers.timeout(REQUEST_TIMEOUT, acquired).await.ok_or(Unavailable::Busy)?);
         }
         let mut admitted = self.admissions.admit(request, &self.timers).await?;
         // Rule meter.machine: A tenant's request reaches the machine only within its share.
         tenant.meter.turn().await;
         tenant.meter.charge(cost.time(largest_bytes) * nodes);
-        (admitted.at, admitted.unpaid) = (self.timers.now(), unpaid);
+        let unpaid =
+            |_permit| Box::new(Unpaid { meter: tenant.meter.clone(), nodes, cost, largest_bytes, _permit });
+        (admitted.at, admitted.unpaid) = (self.timers.now(), permit.map(unpaid));
         Ok(admitted)
     }
 
