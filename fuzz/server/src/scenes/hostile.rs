@@ -8,7 +8,7 @@ use std::time::Duration;
 const TENANT: &str = "~$* &* +@all -@admin";
 /// The work that a node does for one user at once, and in each millisecond, as `docs/tenants.md` has them.
 const BURST_MICROS: u64 = 5_000;
-const SHARE_MICROS: u64 = 250;
+const SHARE_MICROS: u64 = 167;
 
 /// A tenant's connections send much at one moment. At no time has its node done more than one burst, one
 /// request of each kind of work, and its share of the time. So the work of each step is bounded, too.

@@ -1,33 +1,47 @@
 //! Limits work to a share of a thread: a token bucket in the form of the generic cell rate algorithm.
 
-use super::{Host, SHARES};
+use super::Host;
 use crate::sync::{Mutex, Permit, Semaphore, Timers};
 use quorate::Instant;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// A user gets one of so many parts of a thread.
+const SHARES: u32 = 6;
 /// Time by which work may be ahead of its share.
-const BURST: Duration = Duration::from_millis(20);
+const BURST: Duration = Duration::from_millis(30);
+/// The shortest pause. A trickle of small writes would keep the disks busy all the time, and batches do not.
+const PAUSE: Duration = Duration::from_millis(15);
 
 /// The work of one user. No work is interrupted: the user pays afterwards, with a pause. Clones share it.
 #[derive(Clone, Debug)]
 pub(crate) struct Meter {
     timers: Timers,
-    /// The reading of the clock at which all work so far is within the share.
-    paid_at: Arc<Mutex<Duration>>,
+    debt: Arc<Mutex<Debt>>,
     queue: Semaphore,
+}
+
+#[derive(Debug, Default)]
+struct Debt {
+    /// The time at which all work so far is within the share.
+    paid_at: Instant,
+    /// The end of the last pause.
+    resumes_at: Instant,
 }
 
 impl Meter {
     pub(crate) fn new(timers: &Timers) -> Self {
-        Self { timers: timers.clone(), paid_at: Arc::default(), queue: Semaphore::new(1) }
+        Self { timers: timers.clone(), debt: Arc::default(), queue: Semaphore::new(1) }
     }
 
     /// Counts work that has taken this processor time, or will.
     pub(crate) fn charge(&self, work: Duration) {
-        let (now, mut paid_at) = (self.timers.now().since(Instant::default()), self.paid_at.lock());
+        let (now, mut debt) = (self.timers.now(), self.debt.lock());
         // Rule meter.share: Work counts so many times as a thread has shares.
-        *paid_at = now.max(*paid_at) + work * SHARES as u32;
+        debt.paid_at = now.max(debt.paid_at).after(work * SHARES);
+        if let Some(excess) = debt.paid_at.since(now).checked_sub(BURST) {
+            debt.resumes_at = now.after(excess + PAUSE);
+        }
     }
 
     /// Returns true if further work has to wait for its [turn](Self::turn).
@@ -52,7 +66,7 @@ impl Meter {
     }
 
     fn resumes_at(&self) -> Instant {
-        Instant::default().after(self.paid_at.lock().saturating_sub(BURST))
+        self.debt.lock().resumes_at
     }
 }
 

@@ -15,7 +15,7 @@ use quorate_kv::keyspace::{Blob, OperationReply, Query};
 use quorate_kv::service::Service;
 use std::sync::Arc;
 
-/// A tenant gets one of so many parts of a thread, and of each kind of permit.
+/// A tenant gets one of so many parts of each kind of permit.
 pub(crate) const SHARES: usize = 4;
 /// Maximum number of keys and arguments in one request. The machine does nothing else while it applies them.
 pub(super) const MAX_ITEMS: usize = 10_000;

@@ -20,13 +20,13 @@ fn time_of(client: &mut TestClient, requests: &[&str]) -> Duration {
 }
 
 #[test]
-fn tenant_gets_a_quarter_of_the_thread_and_others_do_not_wait() {
+fn tenant_gets_a_sixth_of_the_thread_and_others_do_not_wait() {
     let server = Standalone::new(1);
     let (mut ann, mut bob) = (tenant(&server, "ann"), tenant(&server, "bob"));
-    // Each takes 2.2 ms, so 50 take 440 ms of a quarter, less the burst and the last one.
+    // Each takes 2.2 ms, so 50 take 660 ms of a sixth, less the burst and the last one.
     let delete = format!("DEL{}", " k".repeat(1_000));
     let millis = time_of(&mut ann, &[&*delete; 50]).as_millis();
-    assert!((400..440).contains(&millis), "{millis}");
+    assert!((600..660).contains(&millis), "{millis}");
     assert_eq!(time_of(&mut bob, &[&delete]), Duration::ZERO);
     assert_eq!(time_of(&mut TestClient::connect(&server), &[&*delete; 50]), Duration::ZERO);
 }
@@ -43,9 +43,10 @@ fn connections_of_a_tenant_take_turns() {
     let (mut busy, mut quiet) = (tenant(&server, "ann"), tenant(&server, "ann"));
     let started = server.now();
     busy.send_bytes(("PING\r\n".repeat(20_000) + "QUIT\r\n").as_bytes());
-    assert!(time_of(&mut quiet, &["SET k v"]) < Duration::from_millis(1));
+    // It may meet one pause before it is parsed, and one before it goes to the machine.
+    assert!(time_of(&mut quiet, &["SET k v"]) < Duration::from_millis(31));
     busy.read_to_end();
-    assert!(server.now().since(started) > Duration::from_millis(60));
+    assert!(server.now().since(started) > Duration::from_millis(90));
 }
 
 #[test]
