@@ -174,8 +174,12 @@ fn new_front(program: &Arc<Program>, config: Config) -> Arc<Front> {
 /// requests that have arrived share one step of a machine.
 pub(super) fn node_runtime() -> &'static runtime::Handle {
     static RUNTIME: LazyLock<runtime::Handle> = LazyLock::new(|| {
-        let runtime =
-            runtime::Builder::new_current_thread().enable_all().build().expect("the system has a poller");
+        // By default, busy clients have up to 61 turns before the sockets of the peers are looked at.
+        let runtime = runtime::Builder::new_current_thread()
+            .event_interval(8)
+            .enable_all()
+            .build()
+            .expect("the system has a poller");
         let (handle, thread) =
             (runtime.handle().clone(), std::thread::Builder::new().name("quorate-node".into()));
         thread
