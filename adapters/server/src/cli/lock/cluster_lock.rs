@@ -25,6 +25,9 @@ impl ClusterLock {
     ) -> Result<Self, RunError> {
         match Client::connect_with(nodes).await {
             Ok(client) => Ok(Self { client: client.with_ttl(ttl), request, lock: None }),
+            Err(Error::Unavailable(errors)) if errors.contains("WRONGPASS") => Err(RunError::Other(format!(
+                "the login was refused ({errors}); check the user and the password"
+            ))),
             Err(Error::Unavailable(errors)) => Err(RunError::Other(format!(
                 "no node can be reached ({errors}); start the cluster, or pass its addresses with --connect"
             ))),
@@ -39,6 +42,7 @@ impl LockClient for ClusterLock {
         match self.client.lock(request).await {
             Ok(lock) => Ok(self.lock.insert(lock).token()),
             Err(error @ Error::NotAcquired) => Err(RunError::NotAcquired(error.to_string())),
+            Err(error @ Error::Refused(_)) => Err(RunError::Other(error.to_string())),
             Err(error) => Err(RunError::Other(format!("{error}; see `quorate status`"))),
         }
     }
