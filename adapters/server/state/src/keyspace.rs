@@ -344,19 +344,23 @@ impl<I: StoreView> Executor<'_, I> {
         limits_writes: bool,
         account: Account,
     ) -> Vec<OperationReply> {
-        let (mut room, mut is_full, mut searched_bytes) = (REPLY_BYTES, false, 0);
+        let (mut room, mut is_full, mut searched_bytes, mut returned_bytes) = (REPLY_BYTES, false, 0, 0);
         let max_bytes = if account.is_tenant() { limits::TENANT_COLLECTION_BYTES } else { SEARCHED_BYTES };
         let replies = operations.iter().map(|operation| {
-            searched_bytes += self.searched_bytes(operation);
+            let (searched, rebuilt) = (self.searched_bytes(operation), self.rebuilt_bytes(operation));
+            searched_bytes += searched;
+            // Quick operations go on. Otherwise a limiter could never drop a long window.
+            let is_refused =
+                searched_bytes > max_bytes && searched + rebuilt > 0 || returned_bytes > max_bytes;
             let reply = match operation {
-                _ if searched_bytes > max_bytes => OperationReply::Error(OperationError::TooMuchWork),
+                _ if is_refused => OperationReply::Error(OperationError::TooMuchWork),
                 Operation::Write(write) => self.execute_write(now, write),
                 // It would take time on all nodes for nothing.
                 Operation::Query(_) if is_full => OperationReply::Error(OperationError::ReplyTooLarge),
                 Operation::Query(query) => execute_query(self.store, now.time, query),
             };
             if let Operation::Write(WriteOperation::Collection { command, .. }) = operation {
-                searched_bytes += collection::removal_bytes(*command, &reply);
+                searched_bytes += collection::removal_bytes(*command, &reply).min(2 * rebuilt);
             }
             // Rule keyspace.reply: A write that takes effect returns what it has removed, since this exists
             // nowhere else.
@@ -365,7 +369,7 @@ impl<I: StoreView> Executor<'_, I> {
                 && returns_removed(write, &reply)
             {
                 // They take memory until the transaction ends.
-                searched_bytes += reply_bytes(&reply);
+                returned_bytes += reply_bytes(&reply);
                 return reply;
             }
             let reply = cap_reply_bytes(reply, &mut room);
@@ -373,6 +377,18 @@ impl<I: StoreView> Executor<'_, I> {
             reply
         });
         replies.collect()
+    }
+
+    /// Bytes of a collection that an operation may rebuild. That takes as long as two searches.
+    fn rebuilt_bytes(&self, operation: &Operation) -> usize {
+        let Operation::Write(WriteOperation::Collection { key, command, arguments }) = operation else {
+            return 0;
+        };
+        command
+            .removes_many(arguments)
+            .then(|| self.store.get(key))
+            .flatten()
+            .map_or(0, |item| item.value.len())
     }
 
     /// Bytes of collections that an operation may go through.

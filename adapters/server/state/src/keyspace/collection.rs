@@ -82,6 +82,17 @@ impl CollectionCommand {
         }
     }
 
+    /// Returns true if the command may remove many members, each of which takes time.
+    #[must_use]
+    pub const fn removes_many(self, arguments: &[Blob]) -> bool {
+        match self {
+            Self::Set(SetCommand::Pop) | Self::SortedSet(SortedSetCommand::PopMin) => {
+                self.returns_elements(arguments)
+            }
+            _ => matches!(self, Self::SortedSet(SortedSetCommand::RemoveRange)),
+        }
+    }
+
     /// Returns true if the reply can have many elements.
     #[must_use]
     pub const fn returns_elements(self, arguments: &[Blob]) -> bool {
