@@ -67,6 +67,12 @@ ATTACKS = {
     "watches": lambda: ([], [repeats(f"WATCH {words('evil#', 4000)}", "UNWATCH"), repeats(f"BLPOP {words('evil#', 4000)} 0.01")]),
     "members": lambda: ([], [repeats(f"ZADD evil {words('1 #', count)}", f"ZREM evil {words('#', count)}") for count in (2000, 4000, 16_000)]),
     "removals": lambda: (fill("ZADD evil", "0 #", 150), [repeats("ZREMRANGEBYRANK evil 0 1000"), repeats("ZPOPMIN evil 50000")]),
+    "rollbacks": lambda: (
+        fill("SADD evil", "#", 300),
+        [repeats(*multi([work, *["SSCAN evil 0"] * 3, "SPOP evil 2"])) for work in ("SPOP evil 150000", "SPOP evil 9000", "SMEMBERS evil")],
+    ),
+    "deletions": lambda: ([], [repeats(f"DEL {words('evil#' + 'k' * 990, 1000)}")]),
+    "declarations": lambda: ([], [repeats(f"EVAL return(redis.call('INCR',KEYS[1])) 4000 {words(f'evil{at}-#', 4000)}") for at in range(30)]),
     "scans": lambda: (fill("MSET", "evil# v", 50), [repeats(f"KEYS {PATTERN}"), repeats(f"SCAN 0 MATCH {PATTERN} COUNT 1000000")]),
     "searches": lambda: (LONG_LIST, [repeats("LPOS evil y"), repeats(*multi(["LREM evil 0 y"] * 100))]),
     "listings": lambda: (LONG_LIST, [repeats("LRANGE evil 0 -1"), repeats(*multi(["LRANGE evil 0 200000"])), repeats("DUMP evil")]),

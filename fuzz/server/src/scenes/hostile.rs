@@ -76,6 +76,21 @@ pub(super) async fn limits(scene: Scene) -> Played {
     evil.call(&large, "0").await.map(drop)
 }
 
+/// A tenant pays for a transaction that is undone, and cannot pop any number of members.
+pub(super) async fn debts(scene: Scene) -> Played {
+    let evil = scene.user("$evil", TENANT).await?;
+    let (good, members) = (scene.connect_to(evil.node), (0..3_000).map(|member| format!(" {member:0>60}")));
+    evil.call(format!("SADD ${{t}}s{}", String::from_iter(members)), "3000").await?;
+    evil.call("SPOP ${t}s 10001", "-ERR").await?;
+    let session = super::expiry::open(&scene).await?;
+    good.call(format!("LOCK.ACQUIRE {session} ${{t}}v"), "#").await?;
+    let begun_at = scene.now();
+    for _ in 0..4 {
+        evil.call("MULTI; SMEMBERS ${t}s; SET ${t}v x; EXEC", "OK; QUEUED; QUEUED; -LOCKED").await?;
+    }
+    scene.ensure_elapsed(begun_at, 40, scene.now())
+}
+
 /// Strangers guess a password from the address of a client that knows it.
 pub(super) async fn guesses(scene: Scene) -> Played {
     let client = scene.connect();

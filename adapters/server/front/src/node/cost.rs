@@ -6,7 +6,7 @@ use quorate::Command as _;
 use quorate::transaction::{Outcome, Request};
 use quorate_kv::keyspace::limits::{REPLY_BYTES, TENANT_COLLECTION_BYTES};
 use quorate_kv::keyspace::{
-    self, Blob, CollectionCommand, Operation, OperationError, OperationReply, Query, Reply, SortedSetCommand,
+    self, Blob, CollectionCommand, Operation, OperationError, OperationReply, Query, Reply, SetCommand,
     Transaction, WriteOperation,
 };
 use quorate_kv::service::{self, Command, QueryReply, Service};
@@ -29,13 +29,18 @@ const LISTED: usize = 100;
 /// Nanoseconds for each member of a range that is removed. For many, the set is rebuilt instead.
 const REMOVED: usize = 10_000;
 const REBUILT_BYTE: usize = 4;
+const MIN_ELEMENT_BYTES: usize = 4;
 
 /// The cost of a request, as far as the request itself shows it.
 #[derive(Debug, Default)]
 pub(super) struct Cost {
     nanos: usize,
     /// The number of its keys and arguments.
-    pub(super) items: usize,
+    items: usize,
+    /// The number of members that it wants to draw from sets.
+    drawn: usize,
+    /// It commits the writes of a script, whose run has been charged.
+    is_script: bool,
     /// The keys on whose sizes the rest depends.
     pub(super) collections: Vec<Blob>,
     searches: usize,
@@ -62,6 +67,7 @@ impl Cost {
                 for (_, part) in write_sets {
                     cost.nanos += PARTICIPANT + part.size_bytes() * LOGGED_BYTE;
                     cost.add_transaction(&part.transaction);
+                    cost.is_script = part.requires_all;
                 }
                 // Each key is locked, prepared and released.
                 cost.nanos += cost.items * 2 * WRITE;
@@ -75,6 +81,15 @@ impl Cost {
         cost
     }
 
+    /// The number of keys, arguments and drawn members, if the largest collection has this size.
+    pub(super) fn items(&self, largest_bytes: usize) -> usize {
+        self.items + self.drawn.min(self.max_elements(largest_bytes))
+    }
+
+    const fn max_elements(&self, largest_bytes: usize) -> usize {
+        self.collections.len().saturating_mul(largest_bytes / MIN_ELEMENT_BYTES)
+    }
+
     /// The time of the request if the largest of its collections has this size. A transaction can give that
     /// one any of the names.
     pub(super) fn time(&self, largest_bytes: usize) -> Duration {
@@ -86,7 +101,7 @@ impl Cost {
     /// The further time that the replies show.
     pub(super) fn time_of(&self, outcome: &Outcome<Service>, largest_bytes: usize) -> Duration {
         /// The most elements that fit into a reply.
-        const FULL: usize = REPLY_BYTES / 4;
+        const FULL: usize = REPLY_BYTES / MIN_ELEMENT_BYTES;
         let (mut listed, mut counted) = (0, 0_usize);
         let mut add = |reply: &OperationReply| match reply {
             OperationReply::Values(values) => listed += values.len(),
@@ -96,6 +111,16 @@ impl Cost {
             _ => {}
         };
         match outcome {
+            // A transaction that was undone does not show its work, so it counts with the most.
+            Outcome::Applied {
+                reply: service::Reply::Keyspace(Reply::Operation(OperationReply::Error(_))),
+                ..
+            }
+            | Outcome::Aborted { .. }
+                if !self.is_script =>
+            {
+                listed = self.max_elements(largest_bytes)
+            }
             Outcome::Applied { reply: service::Reply::Keyspace(Reply::Operation(reply)), .. }
             | Outcome::Queried(QueryReply::Keyspace(reply)) => add(reply),
             Outcome::Applied { reply: service::Reply::Keyspace(Reply::Transaction(replies)), .. }
@@ -105,11 +130,14 @@ impl Cost {
         }
         let removing = counted.saturating_add(listed).saturating_mul(REMOVED);
         let rebuilding = self.removals.saturating_mul(largest_bytes * REBUILT_BYTE);
-        Duration::from_nanos((listed.min(2 * FULL) * LISTED + removing.min(rebuilding)) as u64)
+        Duration::from_nanos(
+            (listed.min(2 * FULL) * LISTED + removing.min(rebuilding) + self.drawn.min(listed) * WRITE)
+                as u64,
+        )
     }
 
     fn add_transaction(&mut self, transaction: &Transaction) {
-        self.nanos += transaction.watched.len() * READ;
+        self.add_items(transaction.watched.len(), READ);
         for operation in &transaction.operations {
             match operation {
                 Operation::Write(write) => self.add_write(write),
@@ -143,8 +171,11 @@ impl Cost {
 
     fn add_collection(&mut self, key: &Blob, command: CollectionCommand, arguments: &[Blob]) {
         self.add_items(arguments.len(), WRITE);
-        let removes_many = command == CollectionCommand::SortedSet(SortedSetCommand::RemoveRange)
-            || command == CollectionCommand::SortedSet(SortedSetCommand::PopMin) && !arguments.is_empty();
+        let removes_many = command.removes_many(arguments);
+        if let (CollectionCommand::Set(SetCommand::Pop), [count, _seed]) = (command, arguments) {
+            let count = str::from_utf8(count).ok().and_then(|count| count.parse().ok());
+            self.drawn = self.drawn.saturating_add(count.unwrap_or(0));
+        }
         self.removals += usize::from(removes_many);
         self.searches += usize::from(command.searches(arguments));
         if command.searches(arguments) || command.returns_elements(arguments) || removes_many {

@@ -78,9 +78,7 @@ impl Node {
         request: &Request<Service>,
     ) -> Result<Admitted, Unavailable> {
         let (cost, is_query) = (Cost::of(request), matches!(request, Request::Query { .. }));
-        if cost.items > MAX_ITEMS && !is_query {
-            return Err(Unavailable::TooManyItems);
-        }
+
         let nodes = if is_query { 1 } else { self.member_count() };
         let (mut largest_bytes, mut permit) = (0, None);
         if cost.is_scan || !cost.collections.is_empty() {
@@ -88,6 +86,9 @@ impl Node {
             let is_large = cost.is_scan || largest_bytes.saturating_mul(cost.collections.len()) > LARGE_BYTES;
             let acquired = tenant.unpaid.acquire(if is_large { MAX_UNPAID } else { 1 });
             permit = Some(self.timers.timeout(REQUEST_TIMEOUT, acquired).await.ok_or(Unavailable::Busy)?);
+        }
+        if cost.items(largest_bytes) > MAX_ITEMS && !is_query {
+            return Err(Unavailable::TooManyItems);
         }
         let mut admitted = self.admissions.admit(request, &self.timers).await?;
         // Rule meter.machine: A tenant's request reaches the machine only within its share.

@@ -49,8 +49,8 @@ impl fmt::Display for Unavailable {
             Self::TooManyItems => {
                 return write!(
                     f,
-                    "ERR a tenant's command, transaction or script has at most {MAX_ITEMS} keys and arguments; \
-                     nothing was changed; split it"
+                    "ERR a tenant's command, transaction or script has at most {MAX_ITEMS} keys, arguments and \
+                     members of SPOP; nothing was changed; split it"
                 );
             }
             Self::Conflict => "TRYAGAIN other clients changed the same keys all the time; nothing was changed, try again",
