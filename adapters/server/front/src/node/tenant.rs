@@ -71,7 +71,7 @@ impl Unpaid {
 }
 
 impl Node {
-    /// Waits for the permits and for the turn of a tenant's request, and charges it.
+    /// Waits for the turn of a tenant's request, charges it, and waits for its permits.
     pub(super) async fn admit_metered(
         &self,
         tenant: &Tenant,
@@ -90,13 +90,15 @@ impl Node {
         if cost.items(largest_bytes) > MAX_ITEMS && !is_query {
             return Err(Unavailable::TooManyItems);
         }
-        let mut admitted = self.admissions.admit(request, &self.timers).await?;
+
         // Rule meter.machine: A tenant's request reaches the machine only within its share.
-        tenant.meter.turn().await;
+        self.timers.timeout(REQUEST_TIMEOUT, tenant.meter.turn()).await.ok_or(Unavailable::Busy)?;
         tenant.meter.charge(cost.time(largest_bytes) * nodes);
         let unpaid =
             |_permit| Box::new(Unpaid { meter: tenant.meter.clone(), nodes, cost, largest_bytes, _permit });
-        (admitted.at, admitted.unpaid) = (self.timers.now(), permit.map(unpaid));
+        // Others need these permits, so the tenant must not pause with them.
+        let mut admitted = self.admissions.admit(request, &self.timers).await?;
+        admitted.unpaid = permit.map(unpaid);
         Ok(admitted)
     }
 

@@ -83,3 +83,31 @@ fn subscriptions_and_unread_messages_of_a_tenant_have_limits() {
     (0..2_100).for_each(|_| assert!(bob.next_reply().starts_with("[\"message")));
     assert!(tenant(&server, "ann").request("SUBSCRIBE more").starts_with("[\"subscribe"));
 }
+
+#[test]
+fn tenant_in_debt_holds_no_permits_that_others_need() {
+    let server = Standalone::new(1);
+    let (mut anns, mut bob) = ([(); 3].map(|()| tenant(&server, "ann")), tenant(&server, "bob"));
+    // Two of these queue behind a slow request. Each needs all permits for releases, and leaves a debt.
+    let delete = format!("DEL{}", format!(" {}", "k".repeat(990)).repeat(1_000));
+    server.set_disk_hangs(true);
+    for (ann, request) in anns.iter_mut().zip(["DEL k", &delete, &delete]) {
+        ann.send_words(request);
+        server.advance(Duration::from_millis(1));
+    }
+    server.set_disk_hangs(false);
+    for _ in 0..30 {
+        assert_eq!(time_of(&mut bob, &["DEL k"]), Duration::ZERO);
+        server.advance(Duration::from_millis(10));
+    }
+}
+
+#[test]
+fn limiter_of_a_tenant_drops_a_long_window() {
+    let mut ann = tenant(&Standalone::new(1), "ann");
+    for start in [0, 3_000, 6_000] {
+        ann.request(&(start..start + 3_000).fold("ZADD w".to_owned(), |all, at| all + &format!(" 1 {at}")));
+    }
+    ann.pipeline(&["MULTI", "ZREMRANGEBYSCORE w 0 1", "ZREMRANGEBYSCORE v 0 1", "ZADD w 2 now", "EXEC"]);
+    ann.assert_replies(&[("ZCARD w", "1")]);
+}
