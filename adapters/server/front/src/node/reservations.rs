@@ -129,12 +129,13 @@ impl Drop for Attempts<'_> {
     /// disconnected.
     fn drop(&mut self) {
         let node = self.node;
+        let mut by_group = BTreeMap::<_, Vec<_>>::new();
         for key in self.conflicted.drain(..).filter(|key| node.reservations.lock().contains_key(key)) {
-            let group = node.placement.group(&key);
-            let transaction = Transaction {
-                watched: Vec::new(),
-                operations: vec![Query::Exists { keys: vec![key] }.into()],
-            };
+            by_group.entry(node.placement.group(&key)).or_default().push(key);
+        }
+        for (group, keys) in by_group {
+            let transaction =
+                Transaction { watched: Vec::new(), operations: vec![Query::Exists { keys }.into()] };
             node.submit_and_forget(Request::Transact {
                 write_sets: vec![(group, WriteSet::new(transaction, true))],
             });
