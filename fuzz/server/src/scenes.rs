@@ -58,6 +58,7 @@ pub(crate) const SCENES: &[SceneKind] = scenes! {
     expiry::lease, Any, 20;
     expiry::power_cut, Alone, 8;
     expiry::units, Any, 6;
+    hostile::connections, Alone, 3;
     hostile::debts, Alone, 2;
     hostile::flood, Alone, 10;
     hostile::guesses, Alone, 2;

@@ -82,6 +82,8 @@ pub struct Connection {
     servers: Arc<Servers>,
     /// The one of them for the user who is logged in.
     server: Arc<Server>,
+    /// Counts the connection among those of its tenant.
+    counted: Arc<()>,
     state: ConnectionState,
     /// Wakes the connection if the users change, or the server stops.
     changes: Subscription,
@@ -167,6 +169,7 @@ impl Connection {
             logged_in_at: now,
             stalled_at: [None; 2],
             timer: None,
+            counted: Arc::default(),
             server,
             servers,
         }
@@ -302,6 +305,12 @@ impl Connection {
         let tenant = self.state.caller().filter(|caller| caller.user.is_tenant()).map(|caller| &*caller.name);
         if tenant != self.server.node.tenant.as_ref().map(|tenant| &*tenant.name) {
             self.server = self.servers.of(tenant);
+            self.counted = Arc::clone(&self.server.connections);
+            let limit = self.servers.tenant_connections.load(Ordering::Relaxed);
+            if tenant.is_some() && Arc::strong_count(&self.counted) - 1 > limit {
+                let error = format!("OOM a tenant has at most {limit} connections to a node: close some");
+                self.next = Some(Next::Call(Call::Close(Value::error(error))));
+            }
         }
         permissions
     }

@@ -150,6 +150,11 @@ impl Front {
         self.node().deadline()
     }
 
+    /// The driver accepts this many connections. A tenant gets half of them.
+    pub fn set_max_connections(&self, count: usize) {
+        self.servers.tenant_connections.store(count.div_ceil(2), Ordering::Relaxed);
+    }
+
     /// Lets all connections end, after the replies to their requests in flight.
     pub fn close(&self) {
         self.servers.is_stopping.store(true, Ordering::Relaxed);

@@ -120,6 +120,7 @@ impl Server {
 
     async fn serve(&self, listener: TcpListener, mut stop: watch::Receiver<bool>, turn: &Turn) {
         let (front, program) = (self.replica.front(), &self.replica.program);
+        front.set_max_connections(self.max_connections);
         let (mut clients, mut refused, mut failed) =
             (FuturesUnordered::new(), Repeated::default(), Repeated::default());
         let mut stop = pin!(stop.wait_for(|stop| *stop).map(drop));

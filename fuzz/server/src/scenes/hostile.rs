@@ -91,6 +91,18 @@ pub(super) async fn debts(scene: Scene) -> Played {
     scene.ensure_elapsed(begun_at, 40, scene.now())
 }
 
+/// A tenant gets half of the connections, and gets the room of one back that it has left.
+pub(super) async fn connections(scene: Scene) -> Played {
+    let first = scene.user("$evil", TENANT).await?;
+    let (node, [second, third, fourth]) = (first.node, [(); 3].map(|()| scene.connect_to(first.node)));
+    scene.act(move |context| context.call(node, |server, _| server.front.set_max_connections(4)));
+    scene.sleep(10).await;
+    second.call("AUTH $evil any; PING", "OK; PONG").await?;
+    third.call("AUTH $evil any; SET $k 1", "OK; -OOM; closed").await?;
+    first.call("RESET; GET $k", "RESET; nil").await?;
+    fourth.call("AUTH $evil any; PING", "OK; PONG").await.map(drop)
+}
+
 /// Strangers guess a password from the address of a client that knows it.
 pub(super) async fn guesses(scene: Scene) -> Played {
     let client = scene.connect();

@@ -14,7 +14,7 @@ use quorate::codec::BufferFull;
 use quorate_kv::keyspace::{OperationReply, Query};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::Duration;
 
 /// Maximum number of large requests that clients send at the same time, and of large replies that they
@@ -39,6 +39,8 @@ pub(crate) struct Servers {
     /// The work of all clients who are not logged in.
     pub(super) guests: Meter,
     pub(crate) is_stopping: AtomicBool,
+    /// Maximum number of connections of one tenant.
+    pub(crate) tenant_connections: AtomicUsize,
 }
 
 impl Servers {
@@ -48,6 +50,7 @@ impl Servers {
             whole: whole.into(),
             tenants: Mutex::default(),
             is_stopping: AtomicBool::new(false),
+            tenant_connections: AtomicUsize::new(usize::MAX),
         }
     }
 
@@ -69,6 +72,8 @@ pub(crate) struct Server {
     pub(super) clients: Arc<ClientList>,
     /// Time after which a silent client is disconnected.
     pub(super) idle_timeout: Option<Duration>,
+    /// Each connection of the tenant has a clone.
+    pub(super) connections: Arc<()>,
     pub(super) large_requests: Semaphore,
     pub(super) large_replies: Semaphore,
     large_queries: Semaphore,
@@ -95,6 +100,7 @@ impl Server {
             scripts: Scripts::new(Arc::clone(&node), limits),
             clients: Arc::default(),
             idle_timeout,
+            connections: Arc::default(),
             large_requests: Semaphore::new(MAX_LARGE),
             large_replies: Semaphore::new(MAX_LARGE),
             large_queries: Semaphore::new(MAX_LARGE_QUERIES),
@@ -113,6 +119,7 @@ impl Server {
             scripts: self.scripts.share(Arc::clone(&node)),
             clients: Arc::clone(&self.clients),
             idle_timeout: self.idle_timeout,
+            connections: Arc::default(),
             large_requests: self.large_requests.share(MAX_LARGE / SHARES),
             large_replies: self.large_replies.share(MAX_LARGE / SHARES),
             large_queries: self.large_queries.share(MAX_LARGE_QUERIES / SHARES),
