@@ -87,6 +87,7 @@ pub(crate) const SCENES: &[SceneKind] = scenes! {
     shares::keys, Any, 8;
     shares::locks, Alone, 4;
     shares::sagas, Alone, 4;
+    shares::sessions, Healthy, 4;
     users::concurrent_changes, Any, 5;
     users::guest, Alone, 6;
     users::isolation, Any, 10;

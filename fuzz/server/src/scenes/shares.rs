@@ -146,3 +146,21 @@ pub(super) async fn keys(scene: Scene) -> Played {
     }
     Ok(())
 }
+
+/// A session is listed once while it lasts, and not for longer, in however many groups it has locks.
+pub(super) async fn sessions(scene: Scene) -> Played {
+    let (admin, tenant) = (scene.connect(), scene.user("$u", "~$* +@all -@admin").await?);
+    let ttl = 6 * scene.slack();
+    let session = tenant.call(format!("LOCK.OPEN 1 {ttl}"), "#").await?.number();
+    let ends_at = scene.now() + ttl;
+    scene.sleep(ttl / 3).await;
+    tenant.call(format!("LOCK.ACQUIRE {session} $a"), "#|-NOSESSION").await?;
+    for (expected, time) in [(1, 0), (0, ends_at + scene.slack())] {
+        scene.sleep(time.saturating_sub(scene.now())).await;
+        let rows = admin.call("LOCK.SESSIONS", "*").await?;
+        let count = rows.items().iter().filter(|row| row.matches("[# $u ...]")).count();
+        scene.require_service()?;
+        scene.ensure(count == expected, "a listing has each item once", rows)?;
+    }
+    Ok(())
+}

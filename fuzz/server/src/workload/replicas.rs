@@ -52,5 +52,11 @@ fn observe(service: &Service) -> impl PartialEq + use<> {
     keys.sort();
     let items = keys.into_iter().flat_map(|key| [Query::Item { key: key.clone() }, Query::Revision { key }]);
     let replies: Vec<_> = items.chain([Query::Stats]).map(query).collect();
-    (replies, service.deadline(), service.keyspace.first_time_of_day(), service.locks.totals())
+    (
+        replies,
+        service.deadline(),
+        service.keyspace.first_time_of_day(),
+        service.locks.totals(),
+        service.usage(),
+    )
 }
