@@ -265,7 +265,9 @@ pub(super) async fn attempts(scene: Scene) -> Played {
     let token = client.call(format!("LOCK.ACQUIRE {holder} ${{t}}b"), "#").await?;
     let (release, acquire) =
         (format!("LOCK.RELEASE {holder} ${{t}}b {token}"), format!("LOCK.ACQUIRE {session} ${{t}}b"));
-    let (kind, short) = (scene.below(5), 2 * scene.slack());
+    // The second request may give up just when the first one looks at the table again, after five seconds.
+    let racing = 4_000_u64.saturating_sub(scene.slack() + scene.below(scene.slack() / 4));
+    let (kind, short) = (scene.below(5), scene.choose(&[0, racing]).max(2 * scene.slack()));
     first.send(match kind {
         0 => format!("LOCK.ACQUIREALL {session} 300000 ${{t}}b $a"),
         1 => format!("{acquire} {short}"),

@@ -5,6 +5,7 @@
 
 use crate::node::waits::{RECHECK_INTERVAL, Subscription, Topic, WaitEvent};
 use crate::node::{Node, Unavailable};
+use futures_util::FutureExt;
 use quorate::lock_service::{Attempt, LockStatus, Name, Query, QueryReply, Reply, SessionId, Wait};
 use quorate::transaction::{Outcome, Request};
 use quorate::{GroupId, Index, Instant};
@@ -93,6 +94,7 @@ impl Acquire<'_> {
         requested_at: Index,
     ) -> Result<Option<Reply>, Unavailable> {
         let (timers, reported_at) = (&self.node.timers, self.ends_at.map(|end| end.after(REPORT_TIME)));
+        let has_time = || self.ends_at.is_none_or(|end| timers.now() < end);
         loop {
             let recheck_at = timers.after(RECHECK_INTERVAL);
             let event = timers
@@ -103,14 +105,16 @@ impl Acquire<'_> {
                 }
                 WaitEvent::SessionEnded => return Ok(Some(Reply::SessionExpired)),
                 // Another request of the session had less time, or was abandoned.
-                WaitEvent::TimedOut if self.ends_at.is_none_or(|end| timers.now() < end) => return Ok(None),
+                WaitEvent::TimedOut if has_time() => return Ok(None),
                 WaitEvent::Granted(_) | WaitEvent::TimedOut | WaitEvent::Changed => {}
             }
             if let Some(reply) = self.result(requested_at).await? {
-                return Ok(Some(reply));
+                // The same can happen during the queries.
+                let has_timed_out = matches!(events.notified().now_or_never(), Some(WaitEvent::TimedOut));
+                return Ok((reply != Reply::Held || !has_timed_out || !has_time()).then_some(reply));
             }
-            // Another request of the session has more time. If it is an earlier one, it ends, too: after this
-            // one has failed, its client does not expect the lock.
+            // Another request of the session has more time. If it is an earlier one, it has to ask again:
+            // its client may be gone, and that of this one does not expect the lock.
             if reported_at.is_some_and(|time| timers.now() >= time) {
                 if let LockCommand::AcquireWith { options, .. } = &self.command
                     && let Some(Attempt { id: attempt, .. }) = options.attempt
