@@ -30,7 +30,7 @@ pub(super) async fn flood(scene: Scene) -> Played {
             2,
             300 * nodes,
         ),
-        _ => (format!("RPUSH $k{}", " 12345".repeat(8_000)), "LRANGE $k 0 -1".into(), 2, 800),
+        _ => (format!("RPUSH $k{}", " 12345".repeat(8_000)), "LRANGE $k 0 -1".into(), 2, 1_600),
     };
     first.call(preparation, "*").await?;
     let clients = [(); 8].map(|()| scene.connect_to(first.node));

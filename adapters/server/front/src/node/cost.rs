@@ -45,6 +45,8 @@ pub(super) struct Cost {
     pub(super) collections: Vec<Blob>,
     searches: usize,
     removals: usize,
+    /// The number of queries in its batch.
+    batched: usize,
     /// It lists keys of the keyspace.
     pub(super) is_scan: bool,
 }
@@ -74,7 +76,8 @@ impl Cost {
             }
             Request::Query { query: service::Query::Keyspace(query), .. } => cost.add_query(query),
             Request::Query { query: service::Query::Batch(queries), .. } => {
-                queries.iter().for_each(|query| cost.add_query(query))
+                cost.batched = queries.len();
+                queries.iter().for_each(|query| cost.add_query(query));
             }
             Request::Query { .. } | Request::DecideHeuristically { .. } => cost.nanos += TABLE_REQUEST,
         }
@@ -111,16 +114,7 @@ impl Cost {
             _ => {}
         };
         match outcome {
-            // A transaction that was undone does not show its work, so it counts with the most.
-            Outcome::Applied {
-                reply: service::Reply::Keyspace(Reply::Operation(OperationReply::Error(_))),
-                ..
-            }
-            | Outcome::Aborted { .. }
-                if !self.is_script =>
-            {
-                listed = self.max_elements(largest_bytes)
-            }
+            _ if self.hides_work(outcome) => listed = self.max_elements(largest_bytes),
             Outcome::Applied { reply: service::Reply::Keyspace(Reply::Operation(reply)), .. }
             | Outcome::Queried(QueryReply::Keyspace(reply)) => add(reply),
             Outcome::Applied { reply: service::Reply::Keyspace(Reply::Transaction(replies)), .. }
@@ -134,6 +128,19 @@ impl Cost {
             (listed.min(2 * FULL) * LISTED + removing.min(rebuilding) + self.drawn.min(listed) * WRITE)
                 as u64,
         )
+    }
+
+    /// Returns true if the machine may have dropped replies: those of a transaction that it has undone, or one
+    /// that was too large for its batch. They count with the most that they can have had.
+    fn hides_work(&self, outcome: &Outcome<Service>) -> bool {
+        match outcome {
+            Outcome::Applied { reply: service::Reply::Keyspace(Reply::Operation(reply)), .. } => {
+                matches!(reply, OperationReply::Error(_))
+            }
+            Outcome::Aborted { .. } => !self.is_script,
+            Outcome::Queried(QueryReply::Batch(replies, _)) => replies.len() < self.batched,
+            _ => false,
+        }
     }
 
     fn add_transaction(&mut self, transaction: &Transaction) {
