@@ -94,10 +94,10 @@ impl Passwords {
         let next = *queue.next.lock();
         timers.sleep_until(next).await;
         *queue.next.lock() = timers.after(GUESS_INTERVAL);
-        let is_correct = self.find(password, hashes).await.is_some();
-        if is_correct {
-            *queue.next.lock() = next;
-        }
+        let (begun_at, is_correct) = (timers.now(), self.find(password, hashes).await.is_some());
+        // Guesses that need hashes get half of a core. A longer pause would keep the right password waiting.
+        let pause = GUESS_INTERVAL.max(2 * timers.now().since(begun_at));
+        *queue.next.lock() = if is_correct { next } else { begun_at.after(pause) };
         is_correct
     }
 
