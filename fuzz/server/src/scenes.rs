@@ -79,6 +79,7 @@ pub(crate) const SCENES: &[SceneKind] = scenes! {
     members::change, Alone, 10;
     outages::hanging_disks, Alone, 10;
     outages::minority, Alone, 8;
+    routing::restarts, Alone, 5;
     routing::stuck_disk, Alone, 5;
     sagas::model, Any, 12;
     sagas::times, Any, 10;

@@ -35,6 +35,22 @@ pub(super) async fn stuck_disk(scene: Scene) -> Played {
     check_routes(&scene, &all).await
 }
 
+/// A client that asks while the nodes come back is not left with the address of a single one.
+pub(super) async fn restarts(scene: Scene) -> Played {
+    scene.require_service()?;
+    if !scene.are_all_nodes_up() || scene.nodes().len() < 3 {
+        return Ok(());
+    }
+    for node in scene.nodes() {
+        let delay = Duration::from_millis(1 + scene.below(200));
+        scene.act(move |context| context.restart(node, delay));
+    }
+    scene.sleep(250).await;
+    let sent_at = scene.now();
+    let slots = scene.connect().call("CLUSTER SLOTS", "*").await?;
+    if slots.items().len() < 2 { scene.ensure_elapsed(sent_at, 2_000, scene.now()) } else { Ok(()) }
+}
+
 /// Checks that each node names exactly these nodes, in each way.
 async fn check_routes(scene: &Scene, serving: &[NodeId]) -> Played {
     let named = |reply: Reply| {

@@ -10,7 +10,7 @@ use crate::resp::Value;
 
 pub(crate) async fn query(node: &Node, query: SentinelQuery) -> Value {
     // Clients ask the next sentinel if this one knows no master, but some give up after an error.
-    let mut others = shards(node).await;
+    let mut others = shards(node, 1).await;
     others.sort_by_key(|shard| !shard.is_own);
     let own = (!others.is_empty()).then(|| others.remove(0));
     let master = own.as_ref().map(|shard| state(shard, SERVICE, "master", others.len()));
@@ -31,7 +31,7 @@ pub(crate) async fn query(node: &Node, query: SentinelQuery) -> Value {
 
 /// Clients check the role of the node that a sentinel has named.
 pub(crate) async fn role(node: &Node) -> Value {
-    let shards = shards(node).await;
+    let shards = shards(node, 1).await;
     if node.can_serve() {
         return Value::Array(vec![Value::text("master"), Value::Integer(0), Value::Array(Vec::new())]);
     }

@@ -6,13 +6,15 @@
 use super::members;
 use crate::command::ClusterQuery;
 use crate::node::Node;
+use crate::node::waits::Topic;
 use crate::resp::Value;
 use quorate::NodeId;
+use quorate::cluster::Status;
 use std::time::Duration;
 
 /// Number of hash slots of a Redis Cluster.
 const SLOTS: u64 = 16_384;
-/// Time for which a request waits for a node that can serve, as in a cluster that has just started.
+/// Time for which a request waits for nodes that can serve, as in a cluster that has just started.
 const MAX_WAIT: Duration = Duration::from_secs(2);
 
 pub(super) const NO_NODE: &str =
@@ -36,7 +38,8 @@ pub(crate) async fn query(node: &Node, query: ClusterQuery) -> Value {
     if query == ClusterQuery::MyId {
         return Value::text(&format_id(members::own_id(&node.cluster())));
     }
-    let shards = shards(node).await;
+    // Clients forget the nodes that a reply lacks. With a single one, they would not survive its failure.
+    let shards = shards(node, 2).await;
     if shards.is_empty() {
         return Value::error(NO_NODE);
     }
@@ -53,16 +56,29 @@ pub(crate) async fn query(node: &Node, query: ClusterQuery) -> Value {
     }
 }
 
+/// Waits a moment for the `wanted` number of shards, as far as the cluster has so many nodes.
+pub(super) async fn shards(node: &Node, wanted: usize) -> Vec<Shard> {
+    let (changes, ends_at) = (node.waits.subscribe(Topic::Cluster), node.timers.after(MAX_WAIT));
+    loop {
+        let cluster = node.cluster();
+        let settled =
+            cluster.nodes.iter().filter(|one| one.row.joining.is_none() && one.row.removal.is_none());
+        let shards = current_shards(node, &cluster);
+        if shards.len() >= settled.count().clamp(1, wanted)
+            || node.timers.timeout_at(ends_at, changes.notified()).await.is_none()
+        {
+            return shards;
+        }
+    }
+}
+
 /// Divides the slots among the nodes that can serve and whose address is known. There may be none.
-pub(super) async fn shards(node: &Node) -> Vec<Shard> {
-    let is_any = node.wait_for(|view| view.status.nodes.iter().any(|one| one.can_serve));
-    node.timers.timeout(MAX_WAIT, is_any).await;
-    let cluster = node.cluster();
+fn current_shards(node: &Node, cluster: &Status) -> Vec<Shard> {
     // Rule front.route.serving: Clients are sent only to nodes that can serve them.
     let serving = cluster.nodes.iter().filter(|one| one.can_serve);
     let nodes = serving.filter_map(|one| {
         let (id, (host, port)) = (one.row.id, one.row.node.client_address.rsplit_once(':')?);
-        let (host, is_own) = (host.trim_matches(['[', ']']).to_owned(), id == members::own_id(&cluster));
+        let (host, is_own) = (host.trim_matches(['[', ']']).to_owned(), id == members::own_id(cluster));
         let shard = Shard { id: format_id(id), host, port: port.parse().ok()?, slots: (0, 0), is_own };
         // The connection to a process that was killed ends long before its last greeting is old.
         (is_own || node.host.is_connected(id)).then_some(shard)
