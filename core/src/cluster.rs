@@ -2,7 +2,7 @@
 //!
 //! `Cluster` (feature `alloc`) wraps another machine. It decides which nodes that machine hears, and which nodes
 //! are members of its Raft groups. [`Lineage`], the part that detects lost data, also works alone and needs no
-//! allocator. `docs/protocols/cluster.md` has the invariants, and what cannot be known.
+//! allocator. `docs/protocols/reference/cluster.md` has the invariants, and what cannot be known.
 //!
 //! **Guarantees.** A healthy majority serves, whatever the other nodes claim. A cluster begins by an explicit act,
 //! or when three or more nodes with the same list all meet empty. An ID is given to one data directory, once. No

@@ -24,7 +24,7 @@
 //! with all changes that others know of. [`Replica`] stores a change before it sends it, and takes a new
 //! incarnation if its store is empty. It then [retires](Totals::retire) the earlier actors of its node in the
 //! counters that the document [lists](Document::for_each_counter). `S::PEERS` limits the actors that are not
-//! retired. `docs/protocols/counters.md` has the assumptions.
+//! retired. `docs/protocols/reference/counters.md` has the assumptions.
 
 mod counters;
 mod documents;

@@ -25,7 +25,7 @@
 //!
 //! Time advances only with log entries ([`EntryMeta::time`](crate::EntryMeta)), and between two entries not
 //! faster than real time. Then no lease is too short. A leader must keep time advancing, or the sessions of
-//! crashed clients do not expire. `docs/decisions/0001-cluster-time.md` describes how.
+//! crashed clients do not expire. `docs/internals/decisions/0001-cluster-time.md` describes how.
 //!
 //! # States
 //!

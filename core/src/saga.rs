@@ -4,7 +4,7 @@
 //! claim the steps, perform them at their services, and answer. A work queue is a table of sagas with one step.
 //!
 //! **A step can run more than once, and can still run after its lease.** Its service must recognise a repeated
-//! or late operation by the saga, the step and the [`Operation`]. `docs/protocols/saga.md` has a table for that.
+//! or late operation by the saga, the step and the [`Operation`]. `docs/protocols/reference/sagas.md` has a table for that.
 //!
 //! # Guarantees
 //!

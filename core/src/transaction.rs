@@ -3,7 +3,7 @@
 //! Each group is a [`Replicated`] [`Participant`]: the application, with a lock manager and transaction
 //! records beside it. Each node hosts all groups ([`MultiRaft`]) and coordinates the transactions of its
 //! clients. The protocol is two-phase commit. The participants are groups, and the decision is an entry in
-//! the log of a group, so no single node that fails can block a transaction. `docs/protocols/commit.md`
+//! the log of a group, so no single node that fails can block a transaction. `docs/protocols/reference/two-phase-commit.md`
 //! compares this module with [`two_phase`](crate::two_phase).
 //!
 //! # Guarantees
@@ -16,7 +16,7 @@
 //! # How a transaction runs
 //!
 //! The node that accepts the request is the *coordinator*. One of the groups is the *commit group*: its log
-//! entry [`Command::PrepareAndDecide`] is the commit. `docs/protocols/transactions.md` explains each step, and
+//! entry [`Command::PrepareAndDecide`] is the commit. `docs/protocols/reference/transactions.md` explains each step, and
 //! what happens after failures.
 //!
 //! ```text

@@ -83,7 +83,7 @@ fn links_between_documents_resolve() {
 #[test]
 fn programs_in_documents_are_examples() {
     let read = |path: &str| fs::read_to_string(root().join(path)).expect("text");
-    for (page, example) in [("README.md", "seats"), ("docs/tutorial.md", "tutorial")] {
+    for (page, example) in [("README.md", "seats"), ("docs/library/tutorial.md", "tutorial")] {
         let program = read(&format!("adapters/tokio/examples/{example}.rs"));
         let (_, code) = program.split_once("\n\nuse ").expect("it has a heading");
         assert!(read(page).contains(code), "{page} differs from the example {example}");
@@ -117,7 +117,7 @@ fn specification_names_functions_and_rules_that_exist() {
 fn guide_to_protocols_quotes_its_example() {
     let read = |path: &str| fs::read_to_string(root().join(path)).expect("text").replace("    ", "");
     let (guide, example) =
-        (read("docs/own-protocol.md"), read("adapters/sim/examples/simulated_register.rs"));
+        (read("docs/testing/guides/own-protocol.md"), read("adapters/sim/examples/simulated_register.rs"));
     let blocks: Vec<_> = guide.split("```").filter_map(|block| block.strip_prefix("rust")).collect();
     assert!(blocks.len() > 5, "only {} blocks are Rust", blocks.len());
     for item in blocks.iter().flat_map(|block| block.split("\n\n")) {

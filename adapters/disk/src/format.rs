@@ -1,4 +1,4 @@
-//! Encoding of segments and of file headers. `docs/storage.md` describes the format. All numbers are
+//! Encoding of segments and of file headers. `docs/internals/reference/storage-formats.md` describes the format. All numbers are
 //! little-endian.
 
 use crc32fast::Hasher;

@@ -17,7 +17,7 @@
 //! - Many groups share one log and one sync. The checkpoint of a group does not affect the others.
 //!
 //! Assumptions: a power failure changes only those sectors of 4,096 bytes that are being written, and a sync
-//! returns only after the data is durable. `docs/storage.md` describes the format, and which damage it cannot
+//! returns only after the data is durable. `docs/internals/reference/storage-formats.md` describes the format, and which damage it cannot
 //! detect.
 #![cfg(any(unix, windows))]
 

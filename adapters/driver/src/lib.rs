@@ -1,7 +1,7 @@
 //! A node of [`quorate`] without I/O, and what runs it on any runtime.
 //!
 //! Most programs use `quorate-tokio` or `quorate-threads`, which add only sockets and a timer to this crate.
-//! `docs/driver.md` describes how to add another runtime.
+//! `docs/library/reference/drivers-and-storage.md` describes how to add another runtime.
 //!
 //! - A [`Node`] is one value that decides everything: handshakes, batches of writes, the order of applying,
 //!   snapshots, and its own end. It takes bytes, requests, the time and the results of jobs. It returns

@@ -34,7 +34,7 @@
 //! }
 //! ```
 //!
-//! `docs/embedding.md` starts from the templates for the nRF52840 and the ESP32-C3, and has the sizes, the
+//! `docs/boards/tutorial.md` starts from the templates for the nRF52840 and the ESP32-C3, and has the sizes, the
 //! life of the flash and that of a battery.
 //!
 //! # Features

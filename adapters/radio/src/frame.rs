@@ -6,7 +6,7 @@
 //!
 //! Numbers are varints as in postcard (seven bits a byte, lowest first); the checksum is little-endian. IDs
 //! are not shortened, so frames of two clusters or nodes cannot be confused. An authenticated frame has a key
-//! hint before the message, and a tag of 16 bytes instead of the checksum. `docs/wire.md` has the table.
+//! hint before the message, and a tag of 16 bytes instead of the checksum. `docs/internals/reference/wire-format.md` has the table.
 
 use crate::MessageKind;
 use crc::{CRC_32_ISO_HDLC, Crc, Table};

@@ -1,4 +1,4 @@
-//! The flash store meets requirements 9 to 14 of `docs/driver.md`, whenever its power is cut.
+//! The flash store meets requirements 9 to 14 of `docs/library/reference/drivers-and-storage.md`, whenever its power is cut.
 
 use embassy_futures::yield_now;
 use embedded_storage::nor_flash::{ErrorType, NorFlash, ReadNorFlash};

@@ -34,7 +34,7 @@ fn page_lists_the_metrics_of_the_program() {
     });
     let rows: Vec<_> = rows.collect();
     assert_eq!(
-        documented_rows("docs/metrics.md", "quorate_"),
+        documented_rows("docs/server/reference/metrics.md", "quorate_"),
         rows,
         "the page should have:\n{}",
         rows.join("\n")
@@ -52,7 +52,7 @@ fn page_lists_the_problems_of_the_program() {
     });
     let rows: Vec<_> = rows.collect();
     assert_eq!(
-        documented_rows("docs/operations.md", "Q"),
+        documented_rows("docs/server/guides/operations.md", "Q"),
         rows,
         "the page should have:\n{}",
         rows.join("\n")

@@ -80,5 +80,5 @@ pub mod internals {
 }
 
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/checking.md")]
+#[doc = include_str!("../../../docs/testing/tutorial.md")]
 struct Guide;

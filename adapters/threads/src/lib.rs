@@ -32,7 +32,7 @@
 //! ```
 //!
 //! [`ReplicaBuilder`] has its settings. A [`StateMachine`] may live on disk, and each replica grants
-//! [locks](ClientHandle::lock). `docs/tutorial.md` and `docs/library.md` in the repository lead through all of it.
+//! [locks](ClientHandle::lock). `docs/library/tutorial.md` and `docs/library/guides/replicas.md` in the repository lead through all of it.
 //!
 //! [`Registers`], [`Mutex`], [`SharedCounter`], [`Quota`] and [`Fleet`] run the other engines.
 //!

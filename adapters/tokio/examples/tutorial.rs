@@ -1,4 +1,4 @@
-//! The program of `docs/tutorial.md`.
+//! The program of `docs/library/tutorial.md`.
 
 use quorate::{EntryMeta, State};
 use quorate_tokio::{Error, Replica};

@@ -34,7 +34,7 @@
 //!
 //! [`ReplicaBuilder`] has its settings, and [`ReplicaHandle`] its requests. A [`StateMachine`] may live on
 //! disk. Each replica grants [locks](ClientHandle::lock), and [`Transactions`] commits to several
-//! databases together. `docs/tutorial.md` and `docs/library.md` in the repository lead through all of it.
+//! databases together. `docs/library/tutorial.md` and `docs/library/guides/replicas.md` in the repository lead through all of it.
 //!
 //! [`Registers`], [`Mutex`], [`SharedCounter`], [`Quota`] and [`Fleet`] run the other engines.
 //!
@@ -166,14 +166,14 @@ pub type Builder<M> = quorate_driver::Builder<quorate_driver::Bare<M>, Tokio>;
 pub type Handle<M> = quorate_driver::Handle<quorate_driver::Bare<M>>;
 
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/library.md")]
-#[doc = include_str!("../../../docs/transactions.md")]
+#[doc = include_str!("../../../docs/library/guides/replicas.md")]
+#[doc = include_str!("../../../docs/library/guides/two-phase-commit.md")]
 struct Guide;
 
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/protocols/paxos.md")]
-#[doc = include_str!("../../../docs/protocols/mutex.md")]
-#[doc = include_str!("../../../docs/protocols/membership.md")]
-#[doc = include_str!("../../../docs/protocols/counters.md")]
-#[doc = include_str!("../../../docs/protocols/saga.md")]
+#[doc = include_str!("../../../docs/protocols/reference/paxos.md")]
+#[doc = include_str!("../../../docs/protocols/reference/mutual-exclusion.md")]
+#[doc = include_str!("../../../docs/protocols/reference/swim.md")]
+#[doc = include_str!("../../../docs/protocols/reference/counters.md")]
+#[doc = include_str!("../../../docs/protocols/reference/sagas.md")]
 struct DoorPages;

@@ -1,7 +1,7 @@
 //! The start of a node from its store, and the encoding of its messages and records.
 //!
 //! A message is a tag, then the session in eight bytes unless it is a greeting, then its content. A record is a tag
-//! and its content. `docs/wire.md` and `docs/storage.md` describe the formats.
+//! and its content. `docs/internals/reference/wire-format.md` and `docs/internals/reference/storage-formats.md` describe the formats.
 
 use super::controller::{Controller, TableGroup};
 use super::joiner::{Directory, Joiner};

@@ -1,7 +1,7 @@
 //! Storage, messages and records of a node with many groups.
 //!
 //! A message is a tag and its fields, with the message of the group last. A record is the format version, the
-//! group and the record of the group. Numbers are in postcard format. `docs/wire.md` and `docs/storage.md`
+//! group and the record of the group. Numbers are in postcard format. `docs/internals/reference/wire-format.md` and `docs/internals/reference/storage-formats.md`
 //! describe the formats.
 
 use super::peer::Peer;

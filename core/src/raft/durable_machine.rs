@@ -1,7 +1,7 @@
 //! Driver interface of Raft, and the encoding of its messages and records.
 //!
 //! A message is a tag followed by its fields; a record has its format version before them. Numbers are
-//! encoded with postcard, and tags follow the order of the variants. `docs/wire.md` and `docs/storage.md`
+//! encoded with postcard, and tags follow the order of the variants. `docs/internals/reference/wire-format.md` and `docs/internals/reference/storage-formats.md`
 //! define the formats.
 
 use super::membership::MEMBERS_MISSING;

@@ -20,7 +20,7 @@
 //! old voters and one of the new ones. The leader appends `LeaveJoint` once the change is committed. A joint
 //! configuration can be amended, as its old voters stay the same. So a node is replaced in one step, without a
 //! moment in which fewer nodes may fail. A leader appends no change, not even `LeaveJoint`, before it has
-//! committed an entry of its own term. `docs/protocols/raft.md` shows why these rules are safe.
+//! committed an entry of its own term. `docs/protocols/reference/raft.md` shows why these rules are safe.
 //!
 //! A new node starts from a snapshot in which it is a member. It never uses a configuration that is older than
 //! its own membership, and no ID is used twice.

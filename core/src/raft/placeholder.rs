@@ -9,7 +9,7 @@
 //! 3. When those are compacted, the leader appends the empty entry, which commits the placeholder too.
 //!
 //! A committed placeholder is thus followed by another entry on every later leader, and is never replaced.
-//! `docs/protocols/raft.md` has the whole argument.
+//! `docs/protocols/reference/raft.md` has the whole argument.
 
 use super::role::RoleState;
 use super::{Content, Entry, Raft};

@@ -11,7 +11,7 @@
 //!
 //! A leader *fills* a follower from the first chunk of a snapshot until the follower has caught up, or makes
 //! no progress. Meanwhile it keeps that snapshot and all entries that the follower lacks, up to the limit.
-//! `docs/decisions/log-on-disk.md` has the reasons. Only [`Replicated`](crate::Replicated) on the heap has such a log.
+//! `docs/internals/decisions/0013-log-on-disk.md` has the reasons. Only [`Replicated`](crate::Replicated) on the heap has such a log.
 
 use super::durable_machine::decode_record;
 use super::older::{MAX_SPANS, OlderEntries};

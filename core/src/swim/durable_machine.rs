@@ -1,4 +1,4 @@
-//! Interface to drivers, and the encoding of messages and records. `docs/wire.md` and `docs/storage.md`
+//! Interface to drivers, and the encoding of messages and records. `docs/internals/reference/wire-format.md` and `docs/internals/reference/storage-formats.md`
 //! describe both.
 
 use super::{Config, Message, Swim};

@@ -7,7 +7,7 @@ use quorate::codec::encode;
 use quorate::raft::Status;
 use quorate::{GroupId, Index, Position, SnapshotId, Term};
 
-/// The tags of Raft's messages, as in `docs/wire.md`. Those with entries and chunks are more frequent.
+/// The tags of Raft's messages, as in `docs/internals/reference/wire-format.md`. Those with entries and chunks are more frequent.
 const TAGS: [u8; 32] =
     [0, 1, 2, 2, 2, 2, 3, 3, 4, 5, 6, 6, 7, 8, 9, 2, 0, 1, 2, 2, 2, 11, 3, 12, 4, 10, 6, 13, 7, 8, 9, 2];
 

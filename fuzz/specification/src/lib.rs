@@ -1,4 +1,4 @@
-//! The actions of the TLA+ modules in `docs/specification`, in Rust.
+//! The actions of the TLA+ modules in `docs/internals/specification`, in Rust.
 //!
 //! A workload translates what its nodes do into steps, and a [`Conformance`] refuses the first one that the
 //! specification does not allow. A [`Trace`] of such steps can be replayed against the TLA+ itself.

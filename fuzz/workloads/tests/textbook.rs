@@ -237,7 +237,7 @@ fn assert_bytes<M: DurableMachine>(message: &M::Message<'_>, golden: &[u8]) {
     assert_eq!((bytes.as_slice(), again.as_slice()), (golden, golden));
 }
 
-/// The tables of `docs/wire.md` and `docs/storage.md`. A change here is a change of the format, and needs a
+/// The tables of `docs/internals/reference/wire-format.md` and `docs/internals/reference/storage-formats.md`. A change here is a change of the format, and needs a
 /// new `codec::VERSION`.
 #[test]
 fn messages_and_records_have_golden_bytes() {
@@ -423,7 +423,7 @@ fn vote_yes(event: three_phase::Event) -> Option<three_phase::Request> {
     }
 }
 
-/// The table of `docs/protocols/commit.md`. A message takes 1 ms and a sync 0.2 ms.
+/// The table of `docs/protocols/reference/two-phase-commit.md`. A message takes 1 ms and a sync 0.2 ms.
 #[test]
 fn atomic_commit_costs() {
     let two_phase = measure(4, Meter::<TwoPhase>::new(two_phase::Config::new, take_part), || {
@@ -451,7 +451,7 @@ fn atomic_commit_costs() {
     assert_eq!(register, (6, 4, 2_200));
 }
 
-/// The numbers of `docs/protocols/elections.md` and `docs/protocols/mutex.md`.
+/// The numbers of `docs/protocols/reference/elections.md` and `docs/protocols/reference/mutual-exclusion.md`.
 #[test]
 fn elections_and_mutual_exclusion_cost() {
     fn election<A: Algorithm>() -> usize {

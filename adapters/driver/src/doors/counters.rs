@@ -22,7 +22,7 @@ type Parts = crdt::Quota<Space, 8192>;
 type Machine = Replica<Parts, Space>;
 
 /// One node of a counter. It counts without the other nodes, and all agree once they have exchanged their changes.
-/// A node that has lost data goes on. `docs/protocols/counters.md` says which changes can be lost then.
+/// A node that has lost data goes on. `docs/protocols/reference/counters.md` says which changes can be lost then.
 #[must_use = "dropping the node stops it as in a crash"]
 pub struct SharedCounter<R: Runtime>(Arc<Door<Bare<Counts>, R>>);
 

@@ -1,7 +1,7 @@
 //! Sagas with typed steps, and the loop of their workers.
 //!
 //! [`Sagas`] is a [`Replica`] of the [saga table](quorate::saga), which makes all decisions. Its nodes join, leave
-//! and heal as those of any replica. `docs/protocols/saga.md` begins with a program.
+//! and heal as those of any replica. `docs/protocols/reference/sagas.md` begins with a program.
 
 use std::borrow::Borrow;
 use std::marker::PhantomData;

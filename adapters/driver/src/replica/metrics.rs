@@ -32,7 +32,7 @@ impl AsRef<NodeFigures> for Observation {
 }
 
 impl<S: StateMachine> Handle<S> {
-    /// The metrics of this node, for `Registry::register_collector` of `prometheus-client`. `docs/metrics.md`
+    /// The metrics of this node, for `Registry::register_collector` of `prometheus-client`. `docs/server/reference/metrics.md`
     /// lists them.
     #[must_use]
     pub fn metrics(&self) -> Box<dyn Collector> {

@@ -27,7 +27,7 @@ struct Metrics(Arc<Worker>);
 
 impl<T, R: Runtime> Transactions<T, R> {
     /// The metrics of the replica and of its resource, for `Registry::register_collector` of `prometheus-client`.
-    /// `docs/metrics.md` lists them.
+    /// `docs/server/reference/metrics.md` lists them.
     #[must_use]
     pub fn metrics(&self) -> Box<dyn Collector> {
         Box::new(Metrics(Arc::clone(&self.worker)))

@@ -25,5 +25,5 @@ pub use medium::{Arrival, ChannelBusy, Conditions, Counters, Medium, Station};
 pub use world::World;
 
 #[cfg(doctest)]
-#[doc = include_str!("../../../../docs/air.md")]
+#[doc = include_str!("../../../../docs/boards/guides/simulated-boards.md")]
 struct Guide;

@@ -2,7 +2,7 @@
 //!
 //! The images in `src/bin` contain a machine, its codec and an empty driver. Their size minus that of `bare`
 //! is the size of the machine. `world` runs three nodes on the board and measures the stack.
-//! `adapters/radio/sizes/sizes.py` builds all images and prints the tables of `docs/embedding.md`.
+//! `adapters/radio/sizes/sizes.py` builds all images and prints the tables of `docs/boards/tutorial.md`.
 #![no_std]
 #![deny(unsafe_code)]
 

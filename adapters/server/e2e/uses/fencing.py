@@ -1,4 +1,4 @@
-"""The checks of fencing tokens in docs/fencing, in real stores, while holders that were paused past their lease write late."""
+"""The checks of fencing tokens in docs/server/guides/fencing, in real stores, while holders that were paused past their lease write late."""
 
 import concurrent.futures
 import contextlib
@@ -24,7 +24,7 @@ import redis
 from claims import NotInstalled, equal, until
 from cluster import HOST, TIMEOUT, Cluster, free_ports
 from uses.sagas import postgres
-CHECKS = pathlib.Path(__file__).parents[4] / "docs" / "fencing"
+CHECKS = pathlib.Path(__file__).parents[4] / "docs/server/guides/fencing"
 sys.path.append(str(CHECKS))
 # A lease that ends while its holder is paused, in milliseconds.
 LEASE = 2000

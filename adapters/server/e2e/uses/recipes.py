@@ -17,7 +17,7 @@ PAGES = ["from-etcd.md", "from-zookeeper.md"]
 
 def secured(claims, binary, directory):
     """Runs the commands of the page for operators that start a cluster with TLS and a password."""
-    page = (ROOT / "docs" / "operations.md").read_text()
+    page = (ROOT / "docs/server/guides/operations.md").read_text()
     script = re.search(r"^## Three nodes with TLS.*?^```sh\n(.*?)^```", page, re.M | re.S)[1]
     for documented, port in zip(("7411", "7511"), free_ports(2)):
         script = script.replace(documented, str(port))
@@ -44,7 +44,7 @@ def recipes(claims, binary, directory):
     with Cluster(binary, directory) as cluster:
         cluster.leader()
         for page in PAGES:
-            blocks = re.findall(r"^```python\n(.*?)^```", (ROOT / "docs" / page).read_text(), re.M | re.S)
+            blocks = re.findall(r"^```python\n(.*?)^```", (ROOT / "docs/server/guides" / page).read_text(), re.M | re.S)
             # The pages use the ports of `quorate dev`.
             program = "\n".join(blocks)
             for number, node in enumerate(cluster.nodes, 7411):

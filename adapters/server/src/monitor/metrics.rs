@@ -14,7 +14,7 @@ use std::fmt;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
-/// All metrics, as `quorate metrics` and docs/metrics.md list them.
+/// All metrics, as `quorate metrics` and docs/server/reference/metrics.md list them.
 #[rustfmt::skip]
 pub static METRICS: &[Metric<Observation>] = &[
     Metric::new("quorate_build_info", "version", Gauge, "Always 1. The label is the version of the node.", |_| vec![(env!("CARGO_PKG_VERSION").to_owned(), Sample::Number(1.0))]),

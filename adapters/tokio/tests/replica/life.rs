@@ -239,9 +239,9 @@ async fn metrics_count_commands() {
     {
         assert!(text.lines().any(|one| one == line), "{line} is not in {text}");
     }
-    let documented = include_str!("../../../../docs/metrics.md");
+    let documented = include_str!("../../../../docs/server/reference/metrics.md");
     for name in text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()) {
-        assert!(documented.contains(name), "docs/metrics.md lacks {name}");
+        assert!(documented.contains(name), "docs/server/reference/metrics.md lacks {name}");
     }
 }
 

@@ -2,7 +2,7 @@
 
 An attempt writes its files under names that no other attempt uses. When they are complete, it records the names in quorate.
 The first record of a part wins, and readers use the recorded files only. So attempts can be repeated, run side by side, and
-finish late. docs/protocols/map-reduce.md explains why this is safe, and where other ways are not.
+finish late. docs/protocols/reference/map-reduce.md explains why this is safe, and where other ways are not.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""Locks, semaphores and elections with fencing tokens. docs/protocols/lock.md has the guarantees.
+"""Locks, semaphores and elections with fencing tokens. docs/protocols/reference/lock-service.md has the guarantees.
 
     client = Client(["10.0.0.1:7411", "10.0.0.2:7411", "10.0.0.3:7411"])
     with client.lock("report") as lock:

@@ -1,4 +1,4 @@
-//! Limits the time and the memory of a script. `docs/decisions/scripts.md` explains the design, with
+//! Limits the time and the memory of a script. `docs/internals/decisions/0011-lua-scripts.md` explains the design, with
 //! measurements.
 //!
 //! The limits are checked between the instructions of Lua, and in each loop of the host. Nothing can

@@ -14,7 +14,7 @@ struct Problem {
     remedy: &'static str,
 }
 
-/// All problems, as docs/operations.md lists them.
+/// All problems, as docs/server/guides/operations.md lists them.
 #[rustfmt::skip]
 static PROBLEMS: &[Problem] = &[
     problem("Q101", "QuorateNoMajority", "A group has no majority", "Half of its voters or more are down, cannot reach each other, or have disks that hang. Its keys and locks cannot be used.", "`quorate status` names the nodes that do not answer: start them, or repair the network. If a majority of the disks is lost for good, see `quorate recover --help`."),
