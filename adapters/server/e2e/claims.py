@@ -78,3 +78,12 @@ def despite_stalls(act, attempts=4):
         with contextlib.suppress(AssertionError):
             return act()
     return act()
+
+
+def refused(kind, act):
+    """Expects `act` to raise an error of this kind, and returns its message."""
+    try:
+        act()
+    except kind as error:
+        return str(error)
+    raise AssertionError("no error was raised")
