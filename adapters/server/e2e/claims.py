@@ -31,7 +31,10 @@ class Claims:
             self.failed += 1
             where = traceback.extract_tb(error.__traceback__)[-1]
             reason = str(error) or where.line
-            print(f"FAILED  {text}: {type(error).__name__}: {reason} ({where.name}, line {where.lineno})", flush=True)
+            print(
+                f"FAILED  {text}: {type(error).__name__}: {reason} ({where.name}, line {where.lineno})",
+                flush=True,
+            )
         else:
             self.passed += 1
             noted = "".join(f"; {note}" for note in notes)

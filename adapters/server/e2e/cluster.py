@@ -116,14 +116,21 @@ class Cluster:
     def status(self, node, *arguments):
         """Runs `quorate status` with a node."""
         command = [self.binary, "status", "--connect", f"{HOST}:{node.port}", *arguments]
-        return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=TIMEOUT)
+        return subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=TIMEOUT
+        )
 
     def locked(self, name, *command, wait="60s", nodes=None):
         """Starts `quorate lock` with a command."""
         connect = ",".join(f"{HOST}:{node.port}" for node in nodes or self.nodes)
         arguments = [self.binary, "lock", name, "--connect", connect, "--ttl", "10s", "--grace", "1s"]
         arguments += ["--wait", wait, "--", *command]
-        pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+        pipes = {
+            "stdin": subprocess.DEVNULL,
+            "stdout": subprocess.PIPE,
+            "stderr": subprocess.STDOUT,
+            "text": True,
+        }
         process = subprocess.Popen(arguments, **pipes)
         self.commands.append(process)
         return process
@@ -136,7 +143,9 @@ class Cluster:
     def transactions(self):
         """The output of `quorate transactions` with the first node."""
         command = [self.binary, "transactions", "--connect", f"{HOST}:{self.nodes[0].port}", "-o", "json"]
-        shown = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=TIMEOUT)
+        shown = subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=TIMEOUT
+        )
         return json.loads(shown.stdout) if shown.stdout else None
 
     def leader(self, group=0):
@@ -146,7 +155,9 @@ class Cluster:
             running = [node for node in self.nodes if node.runs()]
             views = [self.view(node) for node in running]
             leaders = {view and led_by(view, group) for view in views}
-            reached = all(view and sum(one["reachable"] for one in view["nodes"]) == len(running) for view in views)
+            reached = all(
+                view and sum(one["reachable"] for one in view["nodes"]) == len(running) for view in views
+            )
             led = [node for node in running if leaders == {node.number}]
             return led[0] if reached and led else None
 

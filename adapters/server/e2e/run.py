@@ -90,14 +90,27 @@ def main():
     parser.add_argument("--only", choices=[*parts, "service"], help=only)
     parser.add_argument("--repeat", type=int, default=1, help="number of times that each part runs")
     parser.add_argument("--package", type=pathlib.Path, help="the Debian package, for `service`")
-    parser.add_argument("--system", type=pathlib.Path, help="a directory with Debian and systemd, for `service`")
+    parser.add_argument(
+        "--system", type=pathlib.Path, help="a directory with Debian and systemd, for `service`"
+    )
     arguments = parser.parse_args()
     binary = str(arguments.binary.resolve())
     if arguments.only == "service" and not (arguments.package and arguments.system):
         parser.error("`service` needs --package and --system")
     if arguments.package:
         parts["service"] = functools.partial(service, package=arguments.package, system=arguments.system)
-    long = ("locks", "stores", "distance", "costs", "tenants", "page", "dask", "late-writes", "client-libraries", "redis-py")
+    long = (
+        "locks",
+        "stores",
+        "distance",
+        "costs",
+        "tenants",
+        "page",
+        "dask",
+        "late-writes",
+        "client-libraries",
+        "redis-py",
+    )
     names = [arguments.only] if arguments.only else [name for name in parts if name not in long]
 
     def too_long(*_):

@@ -45,7 +45,9 @@ def bad_input(claims, cluster):
         for connection in half:
             connection.close()
         assert good.ping() and good.get("half") is None
-    with claims.claim("an oversized key or value gets an error that states the limit, and the connection stays open"):
+    with claims.claim(
+        "an oversized key or value gets an error that states the limit, and the connection stays open"
+    ):
         for key, value, limit in (("k" * 1025, "v", "1024"), ("k", b"v" * ((512 << 10) + 1), "524288")):
             reason = refused(ResponseError, lambda: good.set(key, value))
             assert limit in reason, reason

@@ -38,7 +38,9 @@ def transactions(claims, one, two):
 def groups(claims, one, two):
     """Requests for keys of several groups."""
     keys = [f"spread:{number}" for number in range(40)]
-    with claims.claim("MSET writes keys of all groups at once, MGET reads them, and DEL and EXISTS count them"):
+    with claims.claim(
+        "MSET writes keys of all groups at once, MGET reads them, and DEL and EXISTS count them"
+    ):
         assert one.mset({key: number for number, key in enumerate(keys)})
         equal(two.mget(keys), [b"%d" % number for number in range(40)])
         equal([two.exists(*keys), one.delete(*keys[:30]), two.exists(*keys)], [40, 30, 10])
@@ -59,11 +61,15 @@ def groups(claims, one, two):
                     pipe.delete(key)
                 refused(WatchError, pipe.execute)
         equal(two.exists(*keys), 40)
-    with claims.claim("keys with the same {tag} are in one group: a script may take several of them inside MULTI"):
+    with claims.claim(
+        "keys with the same {tag} are in one group: a script may take several of them inside MULTI"
+    ):
         with one.pipeline(transaction=True) as pipe:
             pipe.evalsha(CREATE_ALL, 2, "{tag}a", "{tag}b", "mine", 1000 * LONG)
             equal(pipe.set("elsewhere", 1).execute(), [2, True])
-    with claims.claim("a script takes locks of all groups or none, and inside MULTI is refused with what to do"):
+    with claims.claim(
+        "a script takes locks of all groups or none, and inside MULTI is refused with what to do"
+    ):
         equal(two.evalsha(CREATE_ALL, 40, *(f"lock:{key}" for key in keys), "mine", 60_000), 40)
         equal(one.evalsha(CREATE_ALL, 3, "lock:free", "lock:free:2", "lock:spread:7", "mine", 60_000), 0)
         equal(one.exists("lock:free", "lock:free:2"), 0)
@@ -110,20 +116,36 @@ def sentinel(claims, nodes):
 
 
 def status(claims, cluster):
-    with claims.claim("each group is led by its preferred node, so that leaders are spread over all nodes") as note:
+    with claims.claim(
+        "each group is led by its preferred node, so that leaders are spread over all nodes"
+    ) as note:
         start = time.monotonic()
         led = lambda: [cluster.leader(group).number for group in range(GROUPS)]
         until("they are", lambda: led() == [1 + group % 3 for group in range(GROUPS)], TIMEOUT)
         note(f"after {time.monotonic() - start:.2f} s")
-    with claims.claim("quorate status -o json lists the leader of each group, and role and progress of each node"):
+    with claims.claim(
+        "quorate status -o json lists the leader of each group, and role and progress of each node"
+    ):
 
         def shows():
             leader = cluster.leader()
             for source in cluster.nodes:
                 view = cluster.view(source)
                 assert view, "it shows nothing"
-                equal(sorted(view), ["differing_states", "diverged_nodes", "groups", "nodes", "other_clusters", "other_histories",
-                                     "redundancy", "refuses_data", "stalls"])
+                equal(
+                    sorted(view),
+                    [
+                        "differing_states",
+                        "diverged_nodes",
+                        "groups",
+                        "nodes",
+                        "other_clusters",
+                        "other_histories",
+                        "redundancy",
+                        "refuses_data",
+                        "stalls",
+                    ],
+                )
                 equal([group["group"] for group in view["groups"]], list(range(GROUPS)))
                 equal(led_by(view, 0), leader.number)
                 equal([node["id"] for node in view["nodes"]], [1, 2, 3])
@@ -135,7 +157,9 @@ def status(claims, cluster):
                         equal(sorted(group), ["applied", "commit", "group", "leader", "role", "term"])
                         led = led_by(view, group["group"])
                         equal(group["role"], "leader" if node.number == led else "follower")
-                        assert all(isinstance(group[name], int) for name in ("term", "commit", "applied")), group
+                        assert all(isinstance(group[name], int) for name in ("term", "commit", "applied")), (
+                            group
+                        )
                         assert group["applied"] <= group["commit"], group
 
         # Leaders may change between two requests.

@@ -60,7 +60,11 @@ def bank(claims, cluster):
     with claims.claim("all transactions are decided: none is in doubt on any node") as note:
         start = time.monotonic()
         cluster.leader()
-        until("nothing is in doubt", lambda: cluster.transactions() == {"transactions": [], "unreachable": []}, TIMEOUT)
+        until(
+            "nothing is in doubt",
+            lambda: cluster.transactions() == {"transactions": [], "unreachable": []},
+            TIMEOUT,
+        )
         note(f"after {time.monotonic() - start:.2f} s")
 
 
@@ -79,7 +83,9 @@ def kill_the_leader(claims, cluster, writers):
     token, grant = held.local.token, fence(one, held)
     ann, bob = open_session(one, LONG), open_session(two, LONG)
     first, line = acquire(one, ann, "line", 0), []
-    waiter = threading.Thread(target=lambda: line.append(acquire(two, bob, "line", TIMEOUT * 1000)), daemon=True)
+    waiter = threading.Thread(
+        target=lambda: line.append(acquire(two, bob, "line", TIMEOUT * 1000)), daemon=True
+    )
     waiter.start()
     # Runs longer than the lease of 10 s, so that it has to be renewed.
     command = cluster.locked("command", "sh", "-c", "echo held; sleep 14; echo done")
@@ -91,7 +97,9 @@ def kill_the_leader(claims, cluster, writers):
         went_on = until("a write", lambda: first_written_after(writers, killed), TIMEOUT)
         assert went_on - killed < OUTAGE_SECONDS, f"it took {went_on - killed:.2f} s"
         note(f"it took {went_on - killed:.2f} s")
-    with claims.claim("a lock that was held before is still held, with the same token, on the remaining nodes"):
+    with claims.claim(
+        "a lock that was held before is still held, with the same token, on the remaining nodes"
+    ):
         equal([fence(one, held), fence(two, held)], [grant, grant])
         equal([one.get("held"), two.get("held")], [token, token])
         assert 0 < two.pttl("held") <= 1000 * LONG
@@ -122,7 +130,9 @@ def kill_the_leader(claims, cluster, writers):
             assert all(group["leader"] not in (None, leader.number) for group in view["groups"]), view
 
         eventually("it does", shows, TIMEOUT)
-    with claims.claim("a client in cluster mode finds the other nodes, and writes to all slots without the killed one"):
+    with claims.claim(
+        "a client in cluster mode finds the other nodes, and writes to all slots without the killed one"
+    ):
 
         def writes():
             nodes = [ClusterNode(HOST, node.port) for node in cluster.nodes]
@@ -258,7 +268,13 @@ def without_a_quorum(claims, cluster):
         note(", ".join(f"{name} {seconds:.1f} s" for name, seconds in took.items()))
     for node in others:
         node.start()
-    with claims.claim("with a quorum again, all transactions are decided, and took effect entirely or not at all"):
+    with claims.claim(
+        "with a quorum again, all transactions are decided, and took effect entirely or not at all"
+    ):
         cluster.leader()
-        until("nothing is in doubt", lambda: cluster.transactions() == {"transactions": [], "unreachable": []}, TIMEOUT)
+        until(
+            "nothing is in doubt",
+            lambda: cluster.transactions() == {"transactions": [], "unreachable": []},
+            TIMEOUT,
+        )
         assert len(set(others[0].client().mget(keys[1:]))) == 1

@@ -68,7 +68,9 @@ def locks(claims, one, two):
     with claim("the asyncio lock is acquired, extended, reacquired and released"):
 
         async def hold():
-            async with redis.asyncio.Redis(host=HOST, port=one.connection_pool.connection_kwargs["port"]) as client:
+            async with redis.asyncio.Redis(
+                host=HOST, port=one.connection_pool.connection_kwargs["port"]
+            ) as client:
                 async with client.lock("async", timeout=200) as lock:
                     await lock.extend(300)
                     assert 400_000 < two.pttl("async") <= 500_000
@@ -127,13 +129,17 @@ def scripts(claims, one, two):
                 return count(["hits", "all"], [1], client=client)
 
         with concurrent.futures.ThreadPoolExecutor(16) as clients:
-            hits = list(clients.map(lambda at: until("a hit", lambda: hit((one, two)[at % 2]), TIMEOUT), range(200)))
+            hits = list(
+                clients.map(lambda at: until("a hit", lambda: hit((one, two)[at % 2]), TIMEOUT), range(200))
+            )
         equal(sorted(hits), list(range(1, 201)))
         equal((two.get("hits"), one.get("all")), (b"200", b"200"))
 
 
 def tokens(claims, nodes):
-    with claims.claim("fencing tokens rise with each acquisition through any node, and a lock has one holder") as note:
+    with claims.claim(
+        "fencing tokens rise with each acquisition through any node, and a lock has one holder"
+    ) as note:
         granted, inside = [], []
 
         def worker(node):
@@ -202,7 +208,9 @@ def table(claims, one, two):
         assert acquire(two, bob, "table", 0) > token
         one.execute_command("LOCK.CLOSE", ann)
         one.execute_command("LOCK.CLOSE", bob)
-    with claims.claim("the lock of an expired session is granted to the next waiter, and not earlier") as note:
+    with claims.claim(
+        "the lock of an expired session is granted to the next waiter, and not earlier"
+    ) as note:
         bob = open_session(two, LONG)
 
         def held_by_ann():
@@ -225,7 +233,9 @@ def lock_command(claims, cluster):
         said, _ = process.communicate(timeout=TIMEOUT)
         return process.returncode, said.split()
 
-    with claims.claim("quorate lock passes the lock's name and token to a command, and returns its exit status"):
+    with claims.claim(
+        "quorate lock passes the lock's name and token to a command, and returns its exit status"
+    ):
         status, said = run("command", "sh", "-c", "echo $QUORATE_LOCK $QUORATE_TOKEN; exit 7")
         equal((status, said[0]), (7, "command"))
         assert int(run("command", "sh", "-c", "echo $QUORATE_TOKEN")[1][0]) > int(said[1])

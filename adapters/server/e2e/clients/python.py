@@ -94,7 +94,9 @@ def redlock_py():
     import redlock
 
     hour = 3_600_000  # it has no extension
-    locks, others = (redlock.Redlock([{"host": servers[0][0], "port": servers[0][1]}], retry_count=1) for _ in range(2))
+    locks, others = (
+        redlock.Redlock([{"host": servers[0][0], "port": servers[0][1]}], retry_count=1) for _ in range(2)
+    )
     lock = locks.lock(library, hour)
     assert lock and not others.lock(library, hour)
 
@@ -112,7 +114,9 @@ def pottery():
     import redis
 
     masters = {redis.Redis(*servers[0])}
-    lock, other = (pottery.Redlock(key=library, masters=masters, auto_release_time=LEASE_SECONDS) for _ in range(2))
+    lock, other = (
+        pottery.Redlock(key=library, masters=masters, auto_release_time=LEASE_SECONDS) for _ in range(2)
+    )
     lock.num_extensions = float("inf")
     assert lock.acquire(blocking=False) and not other.acquire(blocking=False)
     return lock.extend, lock.release
@@ -146,7 +150,10 @@ def django_redis():
 
     options = {"SENTINELS": servers, "CLIENT_CLASS": "django_redis.client.SentinelClient"}
     cache = {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": "redis://mymaster/1", "OPTIONS": options}
-    settings.configure(CACHES={"default": cache}, DJANGO_REDIS_CONNECTION_FACTORY="django_redis.pool.SentinelConnectionFactory")
+    settings.configure(
+        CACHES={"default": cache},
+        DJANGO_REDIS_CONNECTION_FACTORY="django_redis.pool.SentinelConnectionFactory",
+    )
     django.setup()
     from django.core.cache import cache
 
@@ -154,7 +161,9 @@ def django_redis():
     assert cache.get_many(["page:1", "page:2"]) == {"page:1": "one", "page:2": "two"}
     assert cache.delete_pattern("page:*") == 2
     lock = cache.lock(library, timeout=LEASE_SECONDS)
-    assert lock.acquire(blocking=False) and not cache.lock(library, timeout=LEASE_SECONDS).acquire(blocking=False)
+    assert lock.acquire(blocking=False) and not cache.lock(library, timeout=LEASE_SECONDS).acquire(
+        blocking=False
+    )
     return lambda: lock.extend(LEASE_SECONDS, replace_ttl=True), lock.release
 
 
@@ -202,7 +211,11 @@ def redbeat():
     from redbeat import RedBeatScheduler, RedBeatSchedulerEntry
     from redbeat.schedulers import acquire_distributed_beat_lock
 
-    settings = {"redbeat_redis_url": url, "redbeat_lock_timeout": LEASE_SECONDS, "task_default_queue": library}
+    settings = {
+        "redbeat_redis_url": url,
+        "redbeat_lock_timeout": LEASE_SECONDS,
+        "task_default_queue": library,
+    }
     app = Celery(library, broker=url, **settings)
     RedBeatSchedulerEntry("entry", "task", schedule(run_every=0.01), app=app).save()
     scheduler = RedBeatScheduler(app=app, lazy=True)

@@ -10,6 +10,7 @@ from claims import equal, until
 from cluster import GROUPS, HOST, TIMEOUT, Cluster, Writer, free_ports
 from operation.healing import empty
 from operation.members import REMOVED, REPLACED_SECONDS, join, latest_id, listed, run, votes
+
 # Time in which groups become quiescent, without a node that is down.
 IDLE_SECONDS = 2
 
@@ -38,38 +39,67 @@ def addresses(claims, binary, directory):
             for node, port in zip(cluster.nodes, ports):
                 stop([node])
                 if node is three:
-                    node.command = [binary, "serve", "--data", str(node.data), "--peer-address", f"{HOST}:{port}"]
+                    node.command = [
+                        binary,
+                        "serve",
+                        "--data",
+                        str(node.data),
+                        "--peer-address",
+                        f"{HOST}:{port}",
+                    ]
                 else:
                     # The addresses of the others in its --cluster are the first ones.
                     own = f"{node.number}={HOST}:"
-                    node.command = [part.replace(f"{own}{node.peer_port}", f"{own}{port}") for part in node.command]
+                    node.command = [
+                        part.replace(f"{own}{node.peer_port}", f"{own}{port}") for part in node.command
+                    ]
                 node.start()
                 until("it serves its clients", lambda node=node: reads(node), TIMEOUT)
             stop(cluster.nodes)
             for node in cluster.nodes:
                 node.start()
             until("all serve their clients", lambda: all(map(reads, cluster.nodes)), TIMEOUT)
-        with claim("they are listed at their new addresses, and a new machine at an earlier one replaces nobody"):
+        with claim(
+            "they are listed at their new addresses, and a new machine at an earlier one replaces nobody"
+        ):
             moved = lambda: {number: entry["peer_address"] for number, entry in listed(cluster, one).items()}
-            until("they are listed", lambda: moved() == dict(enumerate((f"{HOST}:{port}" for port in ports), 1)), TIMEOUT)
+            until(
+                "they are listed",
+                lambda: moved() == dict(enumerate((f"{HOST}:{port}" for port in ports), 1)),
+                TIMEOUT,
+            )
             (spare,) = Cluster(binary, directory / "spare", 1).nodes
             cluster.nodes.append(spare)
             spare.peer_port = two.peer_port
-            own = ["--listen", f"{HOST}:{spare.port}", "--peer-address", f"{HOST}:{spare.peer_port}", "--data", str(spare.data)]
+            own = [
+                "--listen",
+                f"{HOST}:{spare.port}",
+                "--peer-address",
+                f"{HOST}:{spare.peer_port}",
+                "--data",
+                str(spare.data),
+            ]
             joined = run(cluster, "join", f"{HOST}:{one.port}", "--spare", *own)
             assert "the node is prepared" in joined.stdout, joined
             spare.command = [binary, "serve", "--data", str(spare.data)]
             spare.start()
             until("it is a spare", lambda: listed(cluster, one).get(4, {}).get("state") == "spare", TIMEOUT)
             stop([spare])
-            equal([number for number, entry in listed(cluster, one).items() if not entry["removed"]], [1, 2, 3, 4])
+            equal(
+                [number for number, entry in listed(cluster, one).items() if not entry["removed"]],
+                [1, 2, 3, 4],
+            )
         with claim("a node whose port for clients changes is reached at the latest one"):
             for port in free_ports(2):
                 stop([one])
                 one.port = port
                 one.command[one.command.index("--listen") + 1] = f"{HOST}:{port}"
                 one.start()
-                until("it is listed there", lambda port=port: listed(cluster, two)[1]["address"] == f"{HOST}:{port}", TIMEOUT)
+                until(
+                    "it is listed there",
+                    lambda port=port: listed(cluster, two)[1]["address"] == f"{HOST}:{port}",
+                    TIMEOUT,
+                )
             until("all groups have a leader", lambda: cluster.status(two).returncode == 0, TIMEOUT)
         with claim("a spare that starts again finds the leaders of idle groups"):
             for _ in range(2):
@@ -90,7 +120,11 @@ def addresses(claims, binary, directory):
             until("it serves its clients", lambda: reads(moved), TIMEOUT)
         with claim("a node that moves finds a new leader of all groups, which joined while it was down"):
             one, two, _ = cluster.nodes
-            until("the others know its address", lambda: address in (two.data / "identity.json").read_text(), TIMEOUT)
+            until(
+                "the others know its address",
+                lambda: address in (two.data / "identity.json").read_text(),
+                TIMEOUT,
+            )
             stop([two])
             (new,) = Cluster(binary, directory / "new", 1).nodes
             cluster.nodes.append(new)
@@ -98,7 +132,9 @@ def addresses(claims, binary, directory):
             until("it votes", lambda: votes(cluster, moved, new.number), REPLACED_SECONDS)
             equal(one.ended(), REMOVED)
             transfer = ["members", "transfer", str(new.number), "--connect", f"{HOST}:{new.port}"]
-            until("it leads", lambda: f"leads {GROUPS} of {GROUPS}" in run(cluster, *transfer).stdout, TIMEOUT)
+            until(
+                "it leads", lambda: f"leads {GROUPS} of {GROUPS}" in run(cluster, *transfer).stdout, TIMEOUT
+            )
             writer = Writer(new)
             writer.start()
             # The other peer cannot write its file of identity meanwhile.
@@ -110,7 +146,9 @@ def addresses(claims, binary, directory):
             two.start()
             until("it serves its clients", lambda: reads(two), TIMEOUT)
             writer.stop()
-        with claim("a node that cannot store the new address of a peer goes on, starts again, and stores it later"):
+        with claim(
+            "a node that cannot store the new address of a peer goes on, starts again, and stores it later"
+        ):
             until("it has tried", lambda: "cannot write" in moved.log.read_text(), TIMEOUT)
             stop([moved])
             moved.start()

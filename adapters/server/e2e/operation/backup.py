@@ -13,6 +13,7 @@ from claims import equal, until
 from cluster import GROUPS, HOST, TIMEOUT, Cluster, Writer, free_ports
 from operation.members import REPLACED_SECONDS, join, latest_id, pings, run, token, votes
 from operation.recover import LONG, transfers
+
 # Keys that `transfers` sets in one transaction.
 SPREAD = [f"spread:{number}" for number in range(20)]
 
@@ -137,7 +138,10 @@ def backup(claims, binary, directory):
         with claim("exported keys are imported with their values and expiry"):
             client.flushdb()
             imported = subprocess.run(
-                [binary, "import", "--connect", f"{HOST}:{one.port}"], input=exported, capture_output=True, timeout=TIMEOUT
+                [binary, "import", "--connect", f"{HOST}:{one.port}"],
+                input=exported,
+                capture_output=True,
+                timeout=TIMEOUT,
             )
             equal((imported.returncode, imported.stderr), (0, b""))
             equal(client.get(b"\xff\x00"), b"\r\n\xfe")
@@ -149,9 +153,14 @@ def backup(claims, binary, directory):
         with claim("an import skips blank lines, and writes all lines before an invalid one"):
             lines = b'{"key":"a","value":"b"}\n\n{"key":"a","valeu":"c"}\n'
             refused = subprocess.run(
-                [binary, "import", "--connect", f"{HOST}:{one.port}"], input=lines, capture_output=True, timeout=TIMEOUT
+                [binary, "import", "--connect", f"{HOST}:{one.port}"],
+                input=lines,
+                capture_output=True,
+                timeout=TIMEOUT,
             )
-            assert refused.returncode == 1 and b"line 3: unknown field `valeu`" in refused.stderr, refused.stderr
+            assert refused.returncode == 1 and b"line 3: unknown field `valeu`" in refused.stderr, (
+                refused.stderr
+            )
             equal(client.get("a"), b"b")
 
 

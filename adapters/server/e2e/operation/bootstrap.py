@@ -8,13 +8,16 @@ from claims import equal, until
 from cluster import GROUPS, HOST, TIMEOUT, Cluster
 from operation.members import REPLACED_SECONDS, join, latest_id, listed, run, votes
 
+
 def grow(cluster, directory, sizes):
     """Adds nodes to a cluster, and writes a key."""
     for number in sizes:
         (node,) = Cluster(cluster.binary, directory / f"joined-{number}", 1).nodes
         cluster.nodes.append(node)
         join(cluster, node, cluster.nodes[:1])
-        until("it votes", lambda node=node: votes(cluster, cluster.nodes[0], latest_id(node)), REPLACED_SECONDS)
+        until(
+            "it votes", lambda node=node: votes(cluster, cluster.nodes[0], latest_id(node)), REPLACED_SECONDS
+        )
     assert cluster.nodes[0].client().set("kept", "yes")
 
 
@@ -47,13 +50,17 @@ def bootstrap(claims, binary, directory):
         cluster.leader()
         grow(cluster, directory, (2, 3))
         others = cluster.nodes[1:]
-        with claim("after a power cut, the only listed node waits without its volume, and heals when the others are back"):
+        with claim(
+            "after a power cut, the only listed node waits without its volume, and heals when the others are back"
+        ):
             for node in others:
                 node.send(signal.SIGKILL)
                 node.ended()
             empty_all([one])
             one.start()
-            until("it says why it waits", lambda: "waits for its cluster" in cluster.status(one).stderr, TIMEOUT)
+            until(
+                "it says why it waits", lambda: "waits for its cluster" in cluster.status(one).stderr, TIMEOUT
+            )
             for node in others:
                 node.start()
             until("it votes under a new ID", lambda: votes(cluster, one, latest_id(one)), REPLACED_SECONDS)
@@ -63,7 +70,12 @@ def bootstrap(claims, binary, directory):
             equal(run(cluster, "members", "remove", "4", "--connect", f"{HOST}:{last.port}").returncode, 0)
             one.ended()
             # Two voters are no majority without one of them.
-            equal(run(cluster, "members", "demote", str(joined.number), "--connect", f"{HOST}:{last.port}").returncode, 0)
+            equal(
+                run(
+                    cluster, "members", "demote", str(joined.number), "--connect", f"{HOST}:{last.port}"
+                ).returncode,
+                0,
+            )
             empty_all([joined])
             joined.start()
             is_learner = lambda: listed(cluster, last).get(5, {}).get("state") == "learner"

@@ -14,8 +14,16 @@ CASES = [("set", 1, 60), ("set", 64, 12), ("get", 1, 30), ("get", 64, 6)]
 
 
 def switches(cluster):
-    files = (file for node in cluster.nodes for file in pathlib.Path(f"/proc/{node.process.pid}/task").glob("*/status"))
-    return sum(int(count) for file in files for count in re.findall(r"^voluntary_ctxt_switches:\s*(\d+)", file.read_text(), re.M))
+    files = (
+        file
+        for node in cluster.nodes
+        for file in pathlib.Path(f"/proc/{node.process.pid}/task").glob("*/status")
+    )
+    return sum(
+        int(count)
+        for file in files
+        for count in re.findall(r"^voluntary_ctxt_switches:\s*(\d+)", file.read_text(), re.M)
+    )
 
 
 def costs(claims, binary, directory):
@@ -23,12 +31,28 @@ def costs(claims, binary, directory):
         cluster.leader()
         for command, clients, limit in CASES:
             count = REQUESTS if clients > 1 else REQUESTS // 10
-            load = ["redis-benchmark", "-h", HOST, "-p", cluster.nodes[0].port, "-t", command, "-d", 256, "-c", clients, "-n", count]
+            load = [
+                "redis-benchmark",
+                "-h",
+                HOST,
+                "-p",
+                cluster.nodes[0].port,
+                "-t",
+                command,
+                "-d",
+                256,
+                "-c",
+                clients,
+                "-n",
+                count,
+            ]
 
             def run():
                 subprocess.run([*map(str, load)], check=True, capture_output=True, timeout=TIMEOUT)
 
-            with claims.claim(f"a {command.upper()} of {clients} clients takes at most {limit} system calls") as note:
+            with claims.claim(
+                f"a {command.upper()} of {clients} clients takes at most {limit} system calls"
+            ) as note:
                 before = switches(cluster)
                 run()
                 waits = switches(cluster) - before
@@ -39,6 +63,11 @@ def costs(claims, binary, directory):
                         run()
                     finally:
                         tracer.send_signal(signal.SIGINT)
-                calls = {name: int(number) / count for number, name in re.findall(r"(\d+) (\w+)", table.read_text())}
-                note(f"{calls['total']:.1f} calls, {calls.get('pwrite64', 0):.2f} writes to files, {waits / count:.2f} waits of threads")
+                calls = {
+                    name: int(number) / count
+                    for number, name in re.findall(r"(\d+) (\w+)", table.read_text())
+                }
+                note(
+                    f"{calls['total']:.1f} calls, {calls.get('pwrite64', 0):.2f} writes to files, {waits / count:.2f} waits of threads"
+                )
                 assert calls["total"] <= limit, calls

@@ -114,7 +114,9 @@ class Dev:
     def table(self):
         """Role, term and leader of each node in each group."""
         rows = [found.groups() for line in self.screen.frame if (found := ROW.match(line))]
-        return {(int(group), int(node)): (role, int(term), leader) for group, node, role, term, leader, *_ in rows}
+        return {
+            (int(group), int(node)): (role, int(term), leader) for group, node, role, term, leader, *_ in rows
+        }
 
     def roles(self):
         return {role for role, *_ in self.table().values()}
@@ -153,7 +155,9 @@ def slot_owners(port, node):
 def dev(claims, binary, directory):
     port, data = free_port(), directory / "dev"
     with Dev(binary, port, data) as cluster:
-        with claims.claim("quorate dev shows a table that fits 80 columns, and explains its columns and keys"):
+        with claims.claim(
+            "quorate dev shows a table that fits 80 columns, and explains its columns and keys"
+        ):
             until("each group has a leader", cluster.led, TIMEOUT)
             text = cluster.text()
             for line in ("term     number of the election", "Keys: 1-3 kill or restart that node, q stops"):
@@ -162,13 +166,21 @@ def dev(claims, binary, directory):
             holder = client(port)
             holder.set("backup", "me", nx=True, px=600_000)
             session = holder.execute_command("LOCK.OPEN", 1, 600_000)
-            tokens = holder.execute_command("FENCE", "backup"), holder.execute_command("LOCK.ACQUIRE", session, "job", "VALUE", "ann")
-            for line in f"lock backup: a Redis client, token {tokens[0]},", f"lock job: ann, token {tokens[1]},":
+            tokens = (
+                holder.execute_command("FENCE", "backup"),
+                holder.execute_command("LOCK.ACQUIRE", session, "job", "VALUE", "ann"),
+            )
+            for line in (
+                f"lock backup: a Redis client, token {tokens[0]},",
+                f"lock job: ann, token {tokens[1]},",
+            ):
                 until(line, lambda: line in cluster.text(), TIMEOUT)
         before = until("each group has a leader", cluster.led, TIMEOUT)
         killed = next(node for (group, node), (role, *_) in before.items() if (group, role) == (0, "leader"))
         others = [node for node in range(1, NODES + 1) if node != killed]
-        with claims.claim("a key kills a node: its port closes, the others elect leaders and serve clients") as note:
+        with claims.claim(
+            "a key kills a node: its port closes, the others elect leaders and serve clients"
+        ) as note:
             start = time.monotonic()
             cluster.press(str(killed))
 
@@ -181,7 +193,9 @@ def dev(claims, binary, directory):
             assert max(after[0, other][1] for other in others) > before[0, killed][1], "the term did not rise"
             until("its port is closed", lambda: refuses(port + killed - 1), TIMEOUT)
             for other in others:
-                eventually("the others serve all slots", lambda: equal(slot_owners(port, other), others), TIMEOUT)
+                eventually(
+                    "the others serve all slots", lambda: equal(slot_owners(port, other), others), TIMEOUT
+                )
             assert client(port + others[0] - 1).set("dev", "written")
             equal(client(port + others[1] - 1).get("dev"), b"written")
         with claims.claim("meanwhile quorate status prints only its table, and warns on standard error"):
@@ -201,7 +215,9 @@ def dev(claims, binary, directory):
             time.sleep(IDLE_SECONDS)
             for other in others:
                 cluster.press(str(other))
-            until("no group has a leader", lambda: cluster.roles() & {"killed", "leader"} == {"killed"}, TIMEOUT)
+            until(
+                "no group has a leader", lambda: cluster.roles() & {"killed", "leader"} == {"killed"}, TIMEOUT
+            )
             until("they run again", lambda: restart_killed(cluster), TIMEOUT)
             until("each group has a leader", cluster.led, TIMEOUT)
         ends(claims, cluster, "q", lambda: cluster.press("q"))

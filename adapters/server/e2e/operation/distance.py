@@ -10,6 +10,7 @@ import time
 
 from claims import equal, until
 from cluster import HOST, TIMEOUT, Cluster, Writer, free_ports
+
 # Round trip and duration of a sync, in seconds.
 CONDITIONS = [(0.001, 0), (0.3, 0), (0.8, 0), (0, 0.35)]
 STEADY_SECONDS = 30
@@ -44,7 +45,9 @@ class Network:
             node = await asyncio.open_connection(HOST, port)
         except OSError:
             return caller[1].close()
-        await asyncio.gather(self.forward(caller[0], node[1]), self.forward(node[0], caller[1]), return_exceptions=True)
+        await asyncio.gather(
+            self.forward(caller[0], node[1]), self.forward(node[0], caller[1]), return_exceptions=True
+        )
 
     async def forward(self, source, target):
         try:
@@ -75,7 +78,18 @@ def wait_until_steady(cluster):
 
 def slow_environment(directory, sync):
     library = directory / "slow.so"
-    command = ["cc", "-shared", "-fPIC", f"-DMICROS={round(sync * 1e6)}", "-x", "c", "-", "-o", str(library), "-ldl"]
+    command = [
+        "cc",
+        "-shared",
+        "-fPIC",
+        f"-DMICROS={round(sync * 1e6)}",
+        "-x",
+        "c",
+        "-",
+        "-o",
+        str(library),
+        "-ldl",
+    ]
     subprocess.run(command, input=SLOW_SYNC, text=True, check=True)
     return {**os.environ, "LD_PRELOAD": str(library)}
 
@@ -99,14 +113,18 @@ def distance(claims, binary, directory):
                 equal(leaders(cluster.nodes[0]), before)
                 assert all(writer.acknowledged for writer in writers)
                 note(f"{sum(len(writer.acknowledged) for writer in writers)} writes in {STEADY_SECONDS} s")
-            with claims.claim(f"with {name}, a killed leader is replaced within ten of them and a second") as note:
+            with claims.claim(
+                f"with {name}, a killed leader is replaced within ten of them and a second"
+            ) as note:
                 took = []
                 for killed in cluster.nodes[:KILLS]:
                     wait_until_steady(cluster)
                     killed.send(signal.SIGKILL)
                     start, others = time.monotonic(), cluster.others(killed)
                     leads = lambda node: [leader == node.number for leader, _ in leaders(node)]
-                    until("the others lead all groups", lambda: all(map(any, zip(*map(leads, others)))), TIMEOUT)
+                    until(
+                        "the others lead all groups", lambda: all(map(any, zip(*map(leads, others)))), TIMEOUT
+                    )
                     took.append(time.monotonic() - start)
                     killed.ended()
                     killed.start()

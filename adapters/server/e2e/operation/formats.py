@@ -19,6 +19,7 @@ import zlib
 
 from claims import equal, until
 from cluster import HOST, TIMEOUT, Node, free_ports
+
 GOLDEN = pathlib.Path(__file__).parents[1] / "golden"
 # Longest lease of a lock session. The time of a cluster stops with its nodes.
 LEASE = 86_400_000
@@ -89,7 +90,10 @@ def check_golden(node, name):
 def formats(claims, binary, directory):
     for file in sorted(GOLDEN.iterdir()):
         if file.suffix != ".json":
-            with claims.claim(f"a node starts with {file.name}"), running(open_node(binary, file, directory)) as node:
+            with (
+                claims.claim(f"a node starts with {file.name}"),
+                running(open_node(binary, file, directory)) as node,
+            ):
                 check_golden(node, file.name.removesuffix(".backup").removesuffix(".tar.gz"))
     with claims.claim("a node does not start on data of another version, says so, and changes nothing"):
         (directory / "other").mkdir()

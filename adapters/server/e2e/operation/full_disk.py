@@ -10,6 +10,7 @@ import redis
 
 from claims import equal, eventually, until
 from cluster import TIMEOUT, Cluster
+
 DISK_MIB = 192
 VALUE = b"v" * 100_000
 # Maximum number of values; more than fit on a disk.
@@ -51,7 +52,9 @@ def almost_full(cluster, node):
 
 def applied(cluster, node):
     """The entries that each node has applied, by group."""
-    return [{one["group"]: one["applied"] for one in shown["groups"]} for shown in cluster.view(node)["nodes"]]
+    return [
+        {one["group"]: one["applied"] for one in shown["groups"]} for shown in cluster.view(node)["nodes"]
+    ]
 
 
 def full_disk(claims, binary, directory):
@@ -72,7 +75,9 @@ def run(claims, cluster):
     client = one.client()
     written = []
 
-    with claim("when the disks are almost full, writes that add data are refused, and all else goes on") as note:
+    with claim(
+        "when the disks are almost full, writes that add data are refused, and all else goes on"
+    ) as note:
         lock = client.lock("kept", timeout=600)
         assert lock.acquire(blocking=False)
         for number in range(VALUES):
@@ -99,7 +104,9 @@ def run(claims, cluster):
         until("writes are accepted", lambda: not is_refused(client), TIMEOUT)
         until("all disks have space", lambda: not almost_full(cluster, two), TIMEOUT)
         note(f"after {time.monotonic() - start:.1f} s")
-    with claim("a node whose disk alone is full does not stop the others, and catches up when it has space") as note:
+    with claim(
+        "a node whose disk alone is full does not stop the others, and catches up when it has space"
+    ) as note:
         leader = cluster.leader()
         others = cluster.others(leader)
         client = others[0].client()
@@ -112,7 +119,11 @@ def run(claims, cluster):
             if number % 20 == 0:
                 fill(leader)
         note(f"slowest write {slowest:.1f} s")
-        until("status shows the disk", lambda: fill(leader) or almost_full(cluster, others[0]) == [leader.number], TIMEOUT)
+        until(
+            "status shows the disk",
+            lambda: fill(leader) or almost_full(cluster, others[0]) == [leader.number],
+            TIMEOUT,
+        )
         assert leader.runs()
         (leader.data / "filler").unlink()
         eventually("it catches up", lambda: equal_all(applied(cluster, others[0])), TIMEOUT)

@@ -8,6 +8,7 @@ import time
 from claims import despite_stalls, equal, until
 from cluster import TIMEOUT, Cluster, Writer, free_ports
 from operation.members import REPLACED_SECONDS, join, latest_id, listed, token, votes
+
 # Maximum time without acknowledged writes when a node hands over its leaderships.
 HANDOVER_SECONDS = 1
 REPLACE_AFTER = "5s"
@@ -38,7 +39,9 @@ def is_whole(cluster):
     """Whether all nodes run, and have a leader for all groups."""
     views = [cluster.view(node) for node in cluster.nodes]
     return all(
-        view and all(node["reachable"] for node in view["nodes"]) and all(group["leader"] for group in view["groups"])
+        view
+        and all(node["reachable"] for node in view["nodes"])
+        and all(group["leader"] for group in view["groups"])
         for view in views
     )
 
@@ -93,7 +96,9 @@ def healing(claims, binary, directory):
                 start = time.monotonic()
                 three.start()
                 until("it has a new ID", lambda: latest_id(three) > previous, REPLACED_SECONDS)
-                until("it votes in all groups", lambda: votes(cluster, one, latest_id(three)), REPLACED_SECONDS)
+                until(
+                    "it votes in all groups", lambda: votes(cluster, one, latest_id(three)), REPLACED_SECONDS
+                )
                 took.append(time.monotonic() - start)
                 assert damage is delete_log or (three.data / f"node-{previous}").is_dir()
             note(f"{len(took)} kinds of damage, after {max(took):.1f} s at most")
@@ -127,7 +132,11 @@ def healing(claims, binary, directory):
             spare.port, spare.peer_port = free_ports(2)
             cluster.nodes.append(spare)
             join(cluster, spare, [one], "--spare")
-            until("it is a spare", lambda: listed(cluster, one).get(spare.number, {}).get("state") == "spare", TIMEOUT)
+            until(
+                "it is a spare",
+                lambda: listed(cluster, one).get(spare.number, {}).get("state") == "spare",
+                TIMEOUT,
+            )
             previous, start = latest_id(two), time.monotonic()
             two.send(signal.SIGKILL)
             two.ended()

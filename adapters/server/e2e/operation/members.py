@@ -11,6 +11,7 @@ import redis
 
 from claims import equal, until
 from cluster import HOST, TIMEOUT, Cluster, Writer, free_ports
+
 # Exit status of a node that was removed.
 REMOVED = 5
 # Maximum time until a new machine votes in all groups.
@@ -21,7 +22,9 @@ MAX_ELECTIONS = 24
 
 def run(cluster, *arguments):
     command = [cluster.binary, *arguments]
-    return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=2 * TIMEOUT)
+    return subprocess.run(
+        command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=2 * TIMEOUT
+    )
 
 
 def listed(cluster, node):
@@ -97,13 +100,20 @@ def members(claims, binary, directory):
             two.command = [cluster.binary, "serve", "--data", str(two.data)]
             two.start()
             until("it serves its clients", lambda: pings(two), TIMEOUT)
-        with claim(f"a node is removed through itself, stops with exit status {REMOVED}, and says how to use the machine again"):
+        with claim(
+            f"a node is removed through itself, stops with exit status {REMOVED}, and says how to use the machine again"
+        ):
             removed = run(cluster, "members", "remove", "2", "--connect", f"{HOST}:{two.port}")
             equal((removed.stdout.splitlines()[-1:], removed.returncode), (["node 2: removed"], 0))
             writers[1].stop()
             equal(two.ended(), REMOVED)
-            assert "was removed: let it rejoin with its directory, or let it join with an empty one" in two.log.read_text()
-        with claim("all machines of the first cluster are replaced, and no acknowledged write is lost") as note:
+            assert (
+                "was removed: let it rejoin with its directory, or let it join with an empty one"
+                in two.log.read_text()
+            )
+        with claim(
+            "all machines of the first cluster are replaced, and no acknowledged write is lost"
+        ) as note:
             join(cluster, two, [three])
             until("the machine votes", lambda: votes(cluster, three, two.number), REPLACED_SECONDS)
             writers[0].stop()
@@ -120,8 +130,12 @@ def members(claims, binary, directory):
             after = token(one)
             assert after > before, (before, after)
             note(f"{len(written)} writes; fencing tokens went from {before} to {after}")
-        with claim("a preferred node leads all groups, an avoided one none, and a learner serves without a vote"):
-            change = lambda *arguments: equal(run(cluster, "members", *arguments, "--connect", f"{HOST}:{one.port}").returncode, 0)
+        with claim(
+            "a preferred node leads all groups, an avoided one none, and a learner serves without a vote"
+        ):
+            change = lambda *arguments: equal(
+                run(cluster, "members", *arguments, "--connect", f"{HOST}:{one.port}").returncode, 0
+            )
             leaders = lambda: {group["leader"] for group in cluster.view(one)["groups"]}
             change("leadership", str(two.number), "preferred")
             until("it leads all groups", lambda: leaders() == {two.number}, TIMEOUT)
@@ -139,7 +153,9 @@ def members(claims, binary, directory):
             ):
                 refused = run(cluster, *arguments)
                 assert refused.returncode == 1 and reason in refused.stderr, refused.stderr
-        with claim("nodes that stop together do not return their leaderships to each other until the time is up") as note:
+        with claim(
+            "nodes that stop together do not return their leaderships to each other until the time is up"
+        ) as note:
             nodes = [node for node in cluster.nodes if node.runs()]
             before = elections(nodes)
             for node in nodes:

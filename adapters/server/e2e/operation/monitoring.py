@@ -13,6 +13,7 @@ import urllib.request
 
 from claims import equal, until
 from cluster import HOST, TIMEOUT, Cluster, free_ports
+
 # Time limit of an answer. A node may wait for a majority for a second.
 ANSWER_SECONDS = 10
 
@@ -62,8 +63,17 @@ def page(claims, binary, directory):
 
         def shown(node):
             """The text of the page after three seconds, without markup."""
-            command = ["chromium", "--headless", "--no-sandbox", "--disable-gpu", "--virtual-time-budget=3000", "--dump-dom"]
-            browser = subprocess.run([*command, f"http://{HOST}:{node.http}"], capture_output=True, text=True, timeout=TIMEOUT)
+            command = [
+                "chromium",
+                "--headless",
+                "--no-sandbox",
+                "--disable-gpu",
+                "--virtual-time-budget=3000",
+                "--dump-dom",
+            ]
+            browser = subprocess.run(
+                [*command, f"http://{HOST}:{node.http}"], capture_output=True, text=True, timeout=TIMEOUT
+            )
             body = browser.stdout.split("<footer>")[0].split("</style>")[1]
             return html.unescape(re.sub(r"<[^>]*>", " ", body))
 
@@ -71,7 +81,8 @@ def page(claims, binary, directory):
             name = "<b onclick=alert(1)>printer</b>"
             client.execute_command("LOCK.ACQUIRE", holder, name, 0, "VALUE", "<i>web1</i>: lpr")
             waiting = threading.Thread(
-                target=lambda: one.client().execute_command("LOCK.ACQUIRE", waiter, name, 300_000), daemon=True
+                target=lambda: one.client().execute_command("LOCK.ACQUIRE", waiter, name, 300_000),
+                daemon=True,
             )
             waiting.start()
             until("the waiter is shown", lambda: metrics(two)["quorate_lock_waiters"] == 1, TIMEOUT)
@@ -98,7 +109,11 @@ def monitoring(claims, binary, directory):
     with monitored(binary, directory) as cluster:
         one, two, three = cluster.nodes
         with claim("each node of a new cluster becomes ready"):
-            until("all are ready", lambda: all(get(node, "/readyz") == (200, "ok\n") for node in cluster.nodes), TIMEOUT)
+            until(
+                "all are ready",
+                lambda: all(get(node, "/readyz") == (200, "ok\n") for node in cluster.nodes),
+                TIMEOUT,
+            )
             equal(get(one, "/livez?verbose"), (200, "node: ok\ndisk: ok\n"))
         with claim("requests, commits, syncs and round trips are measured"):
             before, client = metrics(one), one.client()
@@ -107,17 +122,22 @@ def monitoring(claims, binary, directory):
                 client.get(f"key:{number}")
             after = metrics(one)
             # The client also sends its name and version.
-            assert after["quorate_request_seconds_count"] - before["quorate_request_seconds_count"] >= 100, after
+            assert after["quorate_request_seconds_count"] - before["quorate_request_seconds_count"] >= 100, (
+                after
+            )
             assert after["quorate_commit_seconds_count"] - before["quorate_commit_seconds_count"] >= 50, after
             assert after["quorate_disk_sync_seconds_sum"] > before["quorate_disk_sync_seconds_sum"], after
             assert after["quorate_keyspace_keys"] >= 50, after
-            trips = lambda: sum(metrics(node)["quorate_peer_round_trip_seconds_count"] for node in cluster.nodes)
+            trips = lambda: sum(
+                metrics(node)["quorate_peer_round_trip_seconds_count"] for node in cluster.nodes
+            )
             until("round trips are measured", lambda: trips() > 0, TIMEOUT)
         with claim("a session that waits for a lock is shown, and one that expires is counted"):
             session, waiter = (client.execute_command("LOCK.OPEN", number, 60_000) for number in (1, 2))
             client.execute_command("LOCK.ACQUIRE", session, "printer", 0)
             waiting = threading.Thread(
-                target=lambda: one.client().execute_command("LOCK.ACQUIRE", waiter, "printer", 30_000), daemon=True
+                target=lambda: one.client().execute_command("LOCK.ACQUIRE", waiter, "printer", 30_000),
+                daemon=True,
             )
             waiting.start()
             until("the waiter is shown", lambda: metrics(two)["quorate_lock_waiters"] == 1, TIMEOUT)
@@ -128,10 +148,18 @@ def monitoring(claims, binary, directory):
             waiting.join(TIMEOUT)
             equal(metrics(one)["quorate_lock_longest_wait_seconds"], 0)
             client.execute_command("LOCK.OPEN", 3, 100)
-            until("the end is counted", lambda: metrics(two)["quorate_lock_sessions_expired_total"] >= 1, TIMEOUT)
+            until(
+                "the end is counted",
+                lambda: metrics(two)["quorate_lock_sessions_expired_total"] >= 1,
+                TIMEOUT,
+            )
         with claim("the values of the page have the requests of the last minutes"):
             traffic = lambda: json.loads(get(one, "/status")[1])["traffic"]
-            until("an interval ends", lambda: any(interval["requests"] and interval["mean"] for interval in traffic()), TIMEOUT)
+            until(
+                "an interval ends",
+                lambda: any(interval["requests"] and interval["mean"] for interval in traffic()),
+                TIMEOUT,
+            )
         with claim("without a majority, a node works but is not ready, and says why"):
             for node in (two, three):
                 node.send(signal.SIGKILL)
@@ -145,7 +173,9 @@ def monitoring(claims, binary, directory):
         with claim("the log has elections, and the loss of the majority with its code"):
             elected = [line for line in logged(one) if line["message"] == "elected a leader"]
             assert {line["group"] for line in elected} == {"g0", "g1", "g2", "g3"}, elected
-            until("the loss is logged", lambda: any(line.get("code") == "Q101" for line in logged(one)), TIMEOUT)
+            until(
+                "the loss is logged", lambda: any(line.get("code") == "Q101" for line in logged(one)), TIMEOUT
+            )
         with claim("only GET and known paths are answered"):
             equal(get(one, "/keys")[0], 404)
             request = urllib.request.Request(f"http://{HOST}:{one.http}/metrics", method="POST")

@@ -12,6 +12,7 @@ import redis
 from claims import equal, eventually, until
 from cluster import HOST, TIMEOUT, Cluster, Writer, free_ports
 from operation.members import REPLACED_SECONDS, join, latest_id, listed, pings, run, token, votes
+
 # Milliseconds until a lock expires; longer than all claims take.
 LONG = 600_000
 
@@ -80,7 +81,9 @@ def recover(claims, binary, directory):
             assert shown.returncode == 1 and "--accept-data-loss" in shown.stderr, shown
             assert not new.exists()
         port, peer_port = free_ports(2)
-        with claim("a new cluster starts from the disk of one node, with all acknowledged writes that it had") as note:
+        with claim(
+            "a new cluster starts from the disk of one node, with all acknowledged writes that it had"
+        ) as note:
             addresses = ["--listen", f"{HOST}:{port}", "--peer-address", f"{HOST}:{peer_port}"]
             recovered = run(cluster, *command, "--accept-data-loss", *addresses)
             equal((recovered.returncode, recovered.stderr), (0, ""))
@@ -95,7 +98,9 @@ def recover(claims, binary, directory):
             equal([key for key, value in written if client.get(key) != str(value).encode()], [])
             equal(int(client.get("counter")), sum(writer.counted for writer in writers))
             note(f"{len(written)} writes")
-        with claim("its locks are still held, and its fencing tokens are greater than all earlier ones") as note:
+        with claim(
+            "its locks are still held, and its fencing tokens are greater than all earlier ones"
+        ) as note:
             assert client.get("held") == b"holder" and not client.set("held", "other", nx=True)
             assert 0 < client.pttl("held") <= LONG
             equal(client.execute_command("LOCK.ACQUIRE", session, "nightly"), granted)
@@ -126,7 +131,9 @@ def recover(claims, binary, directory):
 
             def is_reported():
                 shown = cluster.status(first)
-                assert shown.returncode == 1 and f"{left.peer_port} belongs to another cluster" in shown.stdout, shown
+                assert (
+                    shown.returncode == 1 and f"{left.peer_port} belongs to another cluster" in shown.stdout
+                ), shown
 
             eventually("status reports it", is_reported, TIMEOUT)
             assert client.set("after", "recovery")

@@ -13,6 +13,7 @@ from redis.exceptions import NoPermissionError
 
 from claims import equal, eventually, until
 from cluster import HOST, TIMEOUT, Cluster
+
 PASSWORD = "correct horse"
 # A node looks at its certificates every second.
 RELOAD_SECONDS = 2.5
@@ -43,7 +44,9 @@ class SecureCluster(Cluster):
         """A client that trusts the authorities in the directory."""
         options["password"] = password
         authority = str(self.certificates / "ca.crt")
-        return redis.Redis(HOST, node.port, ssl=True, ssl_ca_certs=authority, socket_timeout=TIMEOUT, **options)
+        return redis.Redis(
+            HOST, node.port, ssl=True, ssl_ca_certs=authority, socket_timeout=TIMEOUT, **options
+        )
 
     def status(self, node, *arguments):
         return super().status(node, "--tls", str(self.certificates), *arguments)
@@ -117,7 +120,9 @@ def refused(act):
 def users(claims, cluster):
     one, two = cluster.nodes[:2]
     admin = cluster.client(one)
-    with claims.claim("a user of redis-py's ACL commands logs in at another node, and uses only its own keys") as note:
+    with claims.claim(
+        "a user of redis-py's ACL commands logs in at another node, and uses only its own keys"
+    ) as note:
         key_permissions = {"keys": ["billing:*"], "categories": ["+@all", "-@dangerous"]}
         assert admin.acl_setuser("billing", enabled=True, passwords=["+secret"], **key_permissions)
         equal(admin.acl_getuser("billing")["keys"], ["~billing:*"])
@@ -134,7 +139,9 @@ def users(claims, cluster):
             refused(pipe.set("billing:1", 1).set("salaries", 1).execute)
         equal(billing.get("billing:1"), None)
         equal(cluster.client(two).acl_log()[0]["username"], "billing")  # each node has its own log
-    with claims.claim("a right that is withdrawn at one node ends for the open connections of another") as note:
+    with claims.claim(
+        "a right that is withdrawn at one node ends for the open connections of another"
+    ) as note:
         admin.acl_setuser("billing", enabled=True, commands=["-set"])
         began = time.monotonic()
 
@@ -177,7 +184,9 @@ def lost_disk(claims, cluster):
 def exchange(claims, cluster):
     load = Load(cluster)
     load.start()
-    with claims.claim("the authority and all certificates are replaced under load, and no request fails") as note:
+    with claims.claim(
+        "the authority and all certificates are replaced under load, and no request fails"
+    ) as note:
         issuer = lambda: json.loads(
             subprocess.run(
                 [cluster.binary, "certificates", "-o", "json", "--dir", str(cluster.certificates)],

@@ -11,6 +11,7 @@ from redis.retry import Retry
 
 from claims import equal, until
 from cluster import TIMEOUT, Writer
+
 PORT = 7411
 PASSWORD = "correct horse"
 CONFIGURATION = """
@@ -28,24 +29,46 @@ class Machine:
 
     def __init__(self, number, system, directory):
         self.number, self.host, self.directory = number, f"127.0.0.{number}", directory
-        command = ["systemd-nspawn", "--register=no", "--keep-unit", "--quiet", "--volatile=overlay", "--boot"]
+        command = [
+            "systemd-nspawn",
+            "--register=no",
+            "--keep-unit",
+            "--quiet",
+            "--volatile=overlay",
+            "--boot",
+        ]
         command += [f"--machine=quorate-{number}", f"--directory={system}", f"--bind-ro={directory}:/mnt"]
         with open(directory / f"node-{number}.log", "wb") as log:
             # Otherwise systemd expects the control groups of this machine to be of the newer kind.
             environment = {**os.environ, "SYSTEMD_NSPAWN_UNIFIED_HIERARCHY": "0"}
-            self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment)
+            self.process = subprocess.Popen(
+                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=environment
+            )
         until("the container starts", self.init, TIMEOUT)
         until("it has booted", lambda: self.run("systemctl is-system-running").stdout == "running\n", TIMEOUT)
 
     def init(self):
         """The process with the ID 1 in the container."""
-        found = subprocess.run(["pgrep", "--parent", str(self.process.pid), "systemd"], capture_output=True, text=True)
+        found = subprocess.run(
+            ["pgrep", "--parent", str(self.process.pid), "systemd"], capture_output=True, text=True
+        )
         return found.stdout.strip()
 
     def run(self, command):
         """Runs a shell command in the container."""
-        inside = ["nsenter", "--mount", "--uts", "--ipc", "--pid", "--root", "--wd", f"--target={self.init()}"]
-        return subprocess.run([*inside, "sh", "-ec", command], capture_output=True, text=True, timeout=TIMEOUT)
+        inside = [
+            "nsenter",
+            "--mount",
+            "--uts",
+            "--ipc",
+            "--pid",
+            "--root",
+            "--wd",
+            f"--target={self.init()}",
+        ]
+        return subprocess.run(
+            [*inside, "sh", "-ec", command], capture_output=True, text=True, timeout=TIMEOUT
+        )
 
     def succeed(self, command):
         done = self.run(command)
@@ -77,11 +100,17 @@ def service(claims, binary, directory, package, system):
             for machine in machines:
                 configuration = CONFIGURATION.format(number=machine.number)
                 (directory / "quorate.toml").write_text(configuration)
-                machine.succeed("dpkg --install /mnt/quorate.deb && cp /mnt/quorate.toml /etc/quorate/quorate.toml")
-                machine.succeed(f"install -D -o quorate -m 600 -t /etc/quorate/tls /mnt/certificates/{machine.host}/*")
+                machine.succeed(
+                    "dpkg --install /mnt/quorate.deb && cp /mnt/quorate.toml /etc/quorate/quorate.toml"
+                )
+                machine.succeed(
+                    f"install -D -o quorate -m 600 -t /etc/quorate/tls /mnt/certificates/{machine.host}/*"
+                )
                 machine.succeed("install -o quorate -m 600 /mnt/password /etc/quorate/password")
                 machine.succeed("systemctl enable --now quorate")
-            until("the cluster is healthy", lambda: all(machine.is_healthy() for machine in machines), TIMEOUT)
+            until(
+                "the cluster is healthy", lambda: all(machine.is_healthy() for machine in machines), TIMEOUT
+            )
         one, two, three = machines
         writer = Writer(one)
         writer.start()
@@ -89,7 +118,11 @@ def service(claims, binary, directory, package, system):
             two.succeed("systemctl restart quorate")
             until("the cluster is healthy", two.is_healthy, TIMEOUT)
             three.succeed("systemctl kill --signal KILL quorate")
-            until("systemd starts it again", lambda: three.run("systemctl is-active quorate").returncode == 0, TIMEOUT)
+            until(
+                "systemd starts it again",
+                lambda: three.run("systemctl is-active quorate").returncode == 0,
+                TIMEOUT,
+            )
             until("the cluster is healthy", three.is_healthy, TIMEOUT)
             two.succeed("dpkg --install /mnt/quorate.deb")
             until("the cluster is healthy", two.is_healthy, TIMEOUT)

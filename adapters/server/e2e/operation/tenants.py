@@ -25,7 +25,10 @@ LOGIN = "AUTH evil secret"
 
 def encode(*requests):
     parts = ([word.encode() for word in request.split()] for request in requests)
-    return b"".join(b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words) for words in parts)
+    return b"".join(
+        b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words)
+        for words in parts
+    )
 
 
 def each(template, count, start=0):
@@ -60,28 +63,85 @@ ATTACKS = {
     "guests": lambda: ([], [repeats("PING", "HELLO 3", first=[])]),
     "logins": lambda: ([], [repeats(LOGIN, "RESET")]),
     "guesses": lambda: ([], [repeats(*each(f"AUTH {user} #", 100), first=[]) for user in ("good", "absent")]),
-    "reads": lambda: ([f"SET evil {'v' * 500_000}"], [repeats("GET evil"), repeats(f"MGET {words('evil#', 4000)}"), repeats("GET evil0")]),
+    "reads": lambda: (
+        [f"SET evil {'v' * 500_000}"],
+        [repeats("GET evil"), repeats(f"MGET {words('evil#', 4000)}"), repeats("GET evil0")],
+    ),
     "writes": lambda: ([], [repeats(*each("SET evil# v", 1000))]),
     "values": lambda: ([], [repeats(*each(f"SET evil# {'v' * 500_000}", 4))]),
-    "transactions": lambda: ([], [repeats(*multi(each("INCR evil#", 4000))), repeats(f"MSET {words('evil# v', 4000)}")]),
-    "watches": lambda: ([], [repeats(f"WATCH {words('evil#', 4000)}", "UNWATCH"), repeats(f"BLPOP {words('evil#', 4000)} 0.01")]),
-    "members": lambda: ([], [repeats(f"ZADD evil {words('1 #', count)}", f"ZREM evil {words('#', count)}") for count in (2000, 4000, 16_000)]),
-    "removals": lambda: (fill("ZADD evil", "0 #", 150), [repeats("ZREMRANGEBYRANK evil 0 1000"), repeats("ZPOPMIN evil 50000")]),
+    "transactions": lambda: (
+        [],
+        [repeats(*multi(each("INCR evil#", 4000))), repeats(f"MSET {words('evil# v', 4000)}")],
+    ),
+    "watches": lambda: (
+        [],
+        [repeats(f"WATCH {words('evil#', 4000)}", "UNWATCH"), repeats(f"BLPOP {words('evil#', 4000)} 0.01")],
+    ),
+    "members": lambda: (
+        [],
+        [
+            repeats(f"ZADD evil {words('1 #', count)}", f"ZREM evil {words('#', count)}")
+            for count in (2000, 4000, 16_000)
+        ],
+    ),
+    "removals": lambda: (
+        fill("ZADD evil", "0 #", 150),
+        [repeats("ZREMRANGEBYRANK evil 0 1000"), repeats("ZPOPMIN evil 50000")],
+    ),
     "rollbacks": lambda: (
         fill("SADD evil", "#", 300),
-        [repeats(*multi([work, *["SSCAN evil 0"] * 3, "SPOP evil 2"])) for work in ("SPOP evil 150000", "SPOP evil 9000", "SMEMBERS evil")],
+        [
+            repeats(*multi([work, *["SSCAN evil 0"] * 3, "SPOP evil 2"]))
+            for work in ("SPOP evil 150000", "SPOP evil 9000", "SMEMBERS evil")
+        ],
     ),
     "deletions": lambda: ([], [repeats(f"DEL {words('evil#' + 'k' * 990, 1000)}")]),
-    "declarations": lambda: ([], [repeats(f"EVAL return(redis.call('INCR',KEYS[1])) 4000 {words(f'evil{at}-#', 4000)}") for at in range(30)]),
-    "scans": lambda: (fill("MSET", "evil# v", 50), [repeats(f"KEYS {PATTERN}"), repeats(f"SCAN 0 MATCH {PATTERN} COUNT 1000000")]),
+    "declarations": lambda: (
+        [],
+        [
+            repeats(f"EVAL return(redis.call('INCR',KEYS[1])) 4000 {words(f'evil{at}-#', 4000)}")
+            for at in range(30)
+        ],
+    ),
+    "scans": lambda: (
+        fill("MSET", "evil# v", 50),
+        [repeats(f"KEYS {PATTERN}"), repeats(f"SCAN 0 MATCH {PATTERN} COUNT 1000000")],
+    ),
     "searches": lambda: (LONG_LIST, [repeats("LPOS evil y"), repeats(*multi(["LREM evil 0 y"] * 100))]),
-    "listings": lambda: (LONG_LIST, [repeats("LRANGE evil 0 -1"), repeats(*multi(["LRANGE evil 0 200000"])), repeats("DUMP evil")]),
-    "patterns": lambda: ([], [listens(each(PATTERN + "#", 64)), repeats(*multi([f"PUBLISH {'c' * 200} m"] * 4000))]),
-    "messages": lambda: ([], [*[listens("c" * length + "*" for length in range(32))] * 9, repeats(*multi([f"PUBLISH {'c' * 32} m"] * 4000))]),
-    "channels": lambda: ([], [repeats(f"SUBSCRIBE {words('#', 4000)}", "UNSUBSCRIBE"), repeats(f"PUBSUB CHANNELS {PATTERN}")]),
-    "scripts": lambda: ([], [repeats("EVAL repeat(type)(1)until(false) 0"), repeats("EVAL return(redis.call('INCR',KEYS[1])) 1 evil")]),
+    "listings": lambda: (
+        LONG_LIST,
+        [repeats("LRANGE evil 0 -1"), repeats(*multi(["LRANGE evil 0 200000"])), repeats("DUMP evil")],
+    ),
+    "patterns": lambda: (
+        [],
+        [listens(each(PATTERN + "#", 64)), repeats(*multi([f"PUBLISH {'c' * 200} m"] * 4000))],
+    ),
+    "messages": lambda: (
+        [],
+        [
+            *[listens("c" * length + "*" for length in range(32))] * 9,
+            repeats(*multi([f"PUBLISH {'c' * 32} m"] * 4000)),
+        ],
+    ),
+    "channels": lambda: (
+        [],
+        [repeats(f"SUBSCRIBE {words('#', 4000)}", "UNSUBSCRIBE"), repeats(f"PUBSUB CHANNELS {PATTERN}")],
+    ),
+    "scripts": lambda: (
+        [],
+        [
+            repeats("EVAL repeat(type)(1)until(false) 0"),
+            repeats("EVAL return(redis.call('INCR',KEYS[1])) 1 evil"),
+        ],
+    ),
     "sessions": lambda: ([], [repeats(*each("LOCK.OPEN # 1000", 5000)), repeats("LOCK.LIST")]),
-    "sagas": lambda: ([], [repeats(*each("SAGA.START evil# STEP evil x", 5000)), repeats("SAGA.LIST", "SAGA.CLAIM evil me 100")]),
+    "sagas": lambda: (
+        [],
+        [
+            repeats(*each("SAGA.START evil# STEP evil x", 5000)),
+            repeats("SAGA.LIST", "SAGA.CLAIM evil me 100"),
+        ],
+    ),
 }
 
 
@@ -154,7 +214,11 @@ def withstand(cluster, preparation, kinds):
     for user in ("good", "evil", "absent"):
         admin.execute_command("ACL", "SETUSER", user, *RULES.format(user).split())
     admin.execute_command("ACL", "SETUSER", "default", ">secret")
-    evil, writer, holder = Client(leader, "evil"), Client(leader, "good"), Client(cluster.others(leader)[0], "good")
+    evil, writer, holder = (
+        Client(leader, "evil"),
+        Client(leader, "good"),
+        Client(cluster.others(leader)[0], "good"),
+    )
     for request in preparation:
         evil(request)
     session = int(holder("LOCK.OPEN 1 60000")[1:])
@@ -164,7 +228,10 @@ def withstand(cluster, preparation, kinds):
         status = admin.execute_command("QUORATE.STATUS")
         return [group[group.index(b"term") + 1] for group in status[status.index(b"groups") + 1]]
 
-    before, attacker = terms(), multiprocessing.get_context("fork").Process(target=flood, args=(cluster.nodes, kinds))
+    before, attacker = (
+        terms(),
+        multiprocessing.get_context("fork").Process(target=flood, args=(cluster.nodes, kinds)),
+    )
     attacker.start()
     try:
         beside, renewal = measure(writer, holder, session, SECONDS)

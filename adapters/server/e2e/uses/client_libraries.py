@@ -15,6 +15,7 @@ import time
 
 from claims import until
 from cluster import HOST, TIMEOUT, Cluster
+
 PROGRAMS = pathlib.Path(__file__).parents[1] / "clients"
 # Extensions that show that a client goes on after a node was killed. The first one may have come before.
 EXTENSIONS = 3
@@ -96,7 +97,9 @@ class Client:
         """Waits for further extensions, unless the client has failed before."""
         wanted = self.extensions + EXTENSIONS
         try:
-            self.failure or until(when, lambda: self.extensions >= wanted or self.process.poll() is not None, TIMEOUT)
+            self.failure or until(
+                when, lambda: self.extensions >= wanted or self.process.poll() is not None, TIMEOUT
+            )
             assert self.failure or self.extensions >= wanted, "the program has ended"
         except AssertionError as error:
             self.failure = f"{error}, {when}"
@@ -131,6 +134,8 @@ def client_libraries(claims, binary, directory):
                 for client in clients:
                     client.goes_on(f"after node {node.number} has restarted")
             for client in clients:
-                with claims.claim(f"{language}: {client.library} keeps its lock while each node is killed") as note:
+                with claims.claim(
+                    f"{language}: {client.library} keeps its lock while each node is killed"
+                ) as note:
                     client.end()
                     note(f"longest pause {client.pause:.1f} s")

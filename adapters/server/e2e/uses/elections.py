@@ -50,11 +50,15 @@ class Candidates:
 
     def leader(self):
         """The latest token and its process."""
-        return max(((token, process) for token, _, process in self.lines()), key=lambda found: found[0], default=None)
+        return max(
+            ((token, process) for token, _, process in self.lines()), key=lambda found: found[0], default=None
+        )
 
 
 def one_leads(claims, cluster, kind, candidates):
-    with claims.claim(f"{kind}: one process leads at a time, although leaders are killed and paused, and a node dies") as note:
+    with claims.claim(
+        f"{kind}: one process leads at a time, although leaders are killed and paused, and a node dies"
+    ) as note:
         previous = 0
 
         def elected():
@@ -92,7 +96,9 @@ def elections(claims, binary, directory):
     if rust.exists():
         programs["Rust"] = [rust]
     else:
-        claims.skip("the Rust client", f"{rust} is not there; `cargo build -p quorate-client --examples` builds it")
+        claims.skip(
+            "the Rust client", f"{rust} is not there; `cargo build -p quorate-client --examples` builds it"
+        )
     for kind, program in programs.items():
         with Cluster(binary, directory / kind) as cluster:
             cluster.leader()
@@ -105,7 +111,9 @@ def elections(claims, binary, directory):
                         seen.append(holders)
 
             threading.Thread(target=watch, daemon=True).start()
-            candidates = Candidates(cluster, directory / f"{kind}-logs", [*program, ",".join(nodes), "reports", str(TTL)])
+            candidates = Candidates(
+                cluster, directory / f"{kind}-logs", [*program, ",".join(nodes), "reports", str(TTL)]
+            )
             one_leads(claims, cluster, kind, candidates)
             with claims.claim(f"{kind}: an observer sees all leaders, in the order of their tokens"):
 
@@ -113,5 +121,7 @@ def elections(claims, binary, directory):
                     return [holder.token for holders in list(seen) for holder in holders]
 
                 # A leader may print a line before the observer learns of it, or lose the lock before it prints one.
-                until("the observer has seen all leaders", lambda: candidates.tokens() <= set(tokens()), TIMEOUT)
+                until(
+                    "the observer has seen all leaders", lambda: candidates.tokens() <= set(tokens()), TIMEOUT
+                )
                 equal(tokens(), sorted(set(tokens())))

@@ -24,6 +24,7 @@ import redis
 from claims import NotInstalled, equal, until
 from cluster import HOST, TIMEOUT, Cluster, free_ports
 from uses.sagas import postgres
+
 CHECKS = pathlib.Path(__file__).parents[4] / "docs/server/guides/fencing"
 sys.path.append(str(CHECKS))
 # A lease that ends while its holder is paused, in milliseconds.
@@ -39,7 +40,9 @@ def paused_holders(cluster, count):
         client = clients[number % len(clients)]
         while True:
             session = client.execute_command("LOCK.OPEN", random.getrandbits(63), lease)
-            with contextlib.suppress(redis.exceptions.ResponseError):  # it has ended before the lock was granted
+            with contextlib.suppress(
+                redis.exceptions.ResponseError
+            ):  # it has ended before the lock was granted
                 return client.execute_command("LOCK.ACQUIRE", session, f"report:{number}", 1000 * TIMEOUT)
 
     with concurrent.futures.ThreadPoolExecutor(16) as threads:
@@ -72,9 +75,16 @@ def postgresql(directory):
             [command] = re.findall("sh -c '(psql .*)'", CHECKS.with_suffix(".md").read_text())
             script = f"BEGIN; SELECT fence('{name}', :token); UPDATE report SET text = '{text}' WHERE name = '{name}'; COMMIT;"
             (directory / "report.sql").write_text(script)
-            login = {"PGHOST": HOST, "PGPORT": str(database.info.port), "PGUSER": "test", "PGDATABASE": "postgres"}
+            login = {
+                "PGHOST": HOST,
+                "PGPORT": str(database.info.port),
+                "PGUSER": "test",
+                "PGDATABASE": "postgres",
+            }
             environment = os.environ | login | {"QUORATE_TOKEN": str(token)}
-            return subprocess.run(["sh", "-c", command], cwd=directory, env=environment, capture_output=True).returncode
+            return subprocess.run(
+                ["sh", "-c", command], cwd=directory, env=environment, capture_output=True
+            ).returncode
 
         yield write, read, psycopg.DatabaseError, run_script
 
@@ -212,7 +222,9 @@ def fencing(claims, binary, directory, holders=30):
         kind = store.__name__.replace("_", " ")
         try:
             with store(directory) as (write, read, stale, *programs):
-                with claims.claim(f"{kind}: {holders} holders that were paused past their leases write late, and are refused"):
+                with claims.claim(
+                    f"{kind}: {holders} holders that were paused past their leases write late, and are refused"
+                ):
                     for number, (paused, token) in enumerate(tokens):
                         name = f"report:{number}"
                         write(name, paused, "in time")

@@ -12,6 +12,7 @@ import sys
 
 from claims import equal, until
 from cluster import HOST, TIMEOUT, Cluster
+
 ROOT = pathlib.Path(__file__).parents[4]
 PYTHON = ROOT / "adapters" / "server" / "clients" / "python"
 sys.path.append(str(PYTHON))
@@ -66,10 +67,17 @@ def jobs(claims, binary, directory, options=()):
         leader = cluster.leader()
         nodes = tuple(f"{HOST}:{node.port}" for node in cluster.nodes)
         records(claims, nodes)
-        command = [sys.executable, PYTHON / "examples" / "word_count.py", ",".join(nodes), *write_texts(directory)]
+        command = [
+            sys.executable,
+            PYTHON / "examples" / "word_count.py",
+            ",".join(nodes),
+            *write_texts(directory),
+        ]
         command += ["--name", "words", "--workers", "3", *options]
         environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
-        process = subprocess.Popen(command, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True)
+        process = subprocess.Popen(
+            command, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True
+        )
         cluster.commands.append(process)
         job = Job(nodes, "words:map", TEXTS)
 

@@ -9,6 +9,7 @@ import threading
 
 from claims import equal
 from cluster import HOST, Cluster
+
 LEASE_SECONDS = 60
 
 
@@ -28,7 +29,14 @@ def redis_py(claims, binary, directory):
         cluster.leader()
         for tests in "tests/test_lock.py", "tests/test_asyncio/test_lock.py":
             with claims.claim(f"{tests} of redis-py passes"):
-                command = [sys.executable, "-m", "pytest", "-q", tests, f"--redis-url=redis://{HOST}:{cluster.nodes[0].port}/9"]
+                command = [
+                    sys.executable,
+                    "-m",
+                    "pytest",
+                    "-q",
+                    tests,
+                    f"--redis-url=redis://{HOST}:{cluster.nodes[0].port}/9",
+                ]
                 equal(subprocess.run(command, cwd=pathlib.Path(redis.__file__).parents[1]).returncode, 0)
 
 

@@ -12,6 +12,7 @@ import redis
 
 from claims import despite_stalls, equal, until
 from cluster import HOST, TIMEOUT, Cluster, free_ports
+
 COMMANDS = 3_000
 # Earlier versions do not know all options.
 OLDEST = 7
@@ -44,7 +45,17 @@ def command(rng):
     key, other, value = rng.choice(KEYS), rng.choice(KEYS), rng.choice(VALUES)
     number, millis = rng.choice(NUMBERS), rng.choice(MILLIS)
     options = rng.choice(
-        [[], ["NX"], ["XX"], ["GET"], ["KEEPTTL"], ["PX", millis], ["EX", "1000"], ["NX", "PX", millis], ["XX", "GET"]]
+        [
+            [],
+            ["NX"],
+            ["XX"],
+            ["GET"],
+            ["KEEPTTL"],
+            ["PX", millis],
+            ["EX", "1000"],
+            ["NX", "PX", millis],
+            ["XX", "GET"],
+        ]
     )
     condition = rng.choice([[], ["NX"], ["XX"], ["GT"], ["LT"], ["GT", "XX"]])
     return rng.choice(
@@ -150,7 +161,10 @@ UNORDERED = ["HKEYS", "HVALS", "HGETALL", "SMEMBERS", "SPOP"]
 
 def fill(rng, templates, words):
     template = rng.choice(templates.strip().replace("\n", "|").split("|"))
-    return [part.format(**{name: rng.choice(choices) for name, choices in words.items()}) for part in template.split()]
+    return [
+        part.format(**{name: rng.choice(choices) for name, choices in words.items()})
+        for part in template.split()
+    ]
 
 
 def collection_command(rng):
@@ -180,13 +194,22 @@ def encoded_replies(port, protocol):
 
 
 # Commands that wait, in this order, and then pushes, each of which ends the wait of one client.
-WAITS = ["BLPOP l1 l2 0", "BRPOP l2 0", "BLMOVE l2 l3 LEFT LEFT 0", "BZPOPMIN l1 z 0", "BRPOP l2 l1 0", "BLPOP l2 0"]
+WAITS = [
+    "BLPOP l1 l2 0",
+    "BRPOP l2 0",
+    "BLMOVE l2 l3 LEFT LEFT 0",
+    "BZPOPMIN l1 z 0",
+    "BRPOP l2 l1 0",
+    "BLPOP l2 0",
+]
 PUSHES = ["RPUSH l2 a", "RPUSH l2 b", "ZADD z 1 c", "RPUSH l2 d", "RPUSH l1 e", "RPUSH l2 f"]
 
 
 def takers(port):
     """The clients whose wait ends with each push, and their replies."""
-    clients = [redis.Redis(HOST, port, socket_timeout=TIMEOUT).connection_pool.get_connection() for _ in WAITS]
+    clients = [
+        redis.Redis(HOST, port, socket_timeout=TIMEOUT).connection_pool.get_connection() for _ in WAITS
+    ]
     pushing, order = redis.Redis(HOST, port), []
     pushing.delete("l1", "l2", "l3", "z")
     try:
@@ -198,7 +221,13 @@ def takers(port):
             until("a wait ends", lambda: any(client.can_read(0) for client in clients), TIMEOUT)
             # Others have looked, too.
             time.sleep(0.2)
-            order.append([(number, client.read_response()) for number, client in enumerate(clients) if client.can_read(0)])
+            order.append(
+                [
+                    (number, client.read_response())
+                    for number, client in enumerate(clients)
+                    if client.can_read(0)
+                ]
+            )
     finally:
         for client in clients:
             client.disconnect()
@@ -214,7 +243,9 @@ def pattern_cases():
     """Random patterns, most of them with a set, and the names with which they are compared."""
     rng = random.Random(7)
     word = lambda most: "".join(rng.choices(PATTERN_BYTES, k=rng.randint(0, most)))
-    patterns = {rng.choice([word(5), f"[{word(4)}]{word(1)}", f"{word(1)}[{word(5)}"]) for _ in range(PATTERNS)}
+    patterns = {
+        rng.choice([word(5), f"[{word(4)}]{word(1)}", f"{word(1)}[{word(5)}"]) for _ in range(PATTERNS)
+    }
     names = {"", "b", "5", *PATTERN_BYTES, *(word(3) for _ in range(60))}
     return sorted(patterns | {"*", "**", "[0-9]", "[9-0]"}), sorted(names)
 
@@ -297,7 +328,9 @@ def routing(client):
     flags, commands = {b"readonly", b"write", b"pubsub", b"movablekeys"}, {}
     for name, _, *described in client.execute_command("COMMAND"):
         # Redis 7 describes the keys of commands such as `XINFO` with their subcommands.
-        keyed = [subcommand[2:] for subcommand in (described[7] if len(described) > 7 else []) if subcommand[3]]
+        keyed = [
+            subcommand[2:] for subcommand in (described[7] if len(described) > 7 else []) if subcommand[3]
+        ]
         all_flags, *positions = (keyed or [described])[0][:4]
         commands[name.lower()] = (flags.intersection(all_flags), positions)
     return commands
@@ -322,11 +355,17 @@ def replies(claims, binary, directory):
             until("Redis runs", lambda: model.ping(), TIMEOUT)
             with claims.claim("COMMAND describes flags and keys of each command as Redis does"):
                 expected, got = routing(model), routing(ours)
-                different = {name: (got[name], expected[name]) for name in got.keys() & expected if got[name] != expected[name]}
+                different = {
+                    name: (got[name], expected[name])
+                    for name in got.keys() & expected
+                    if got[name] != expected[name]
+                }
                 assert len(got) > 100 and not different, different
             with claims.claim("sets, scores, maps and nulls have the types of Redis in both protocols"):
                 for protocol in (2, 3):
-                    expected, got = (encoded_replies(each, protocol) for each in (port, cluster.nodes[0].port))
+                    expected, got = (
+                        encoded_replies(each, protocol) for each in (port, cluster.nodes[0].port)
+                    )
                     assert got == expected, f"{got} instead of {expected}"
             with claims.claim("clients that wait get elements in the order of Redis"):
                 despite_stalls(lambda: equal(takers(cluster.nodes[0].port), takers(port)))
@@ -334,7 +373,11 @@ def replies(claims, binary, directory):
                     client.flushdb()
             with claims.claim("random patterns match the keys and channels that they match in Redis") as note:
                 expected, got = (matches(each) for each in (port, cluster.nodes[0].port))
-                different = {case: (got.get(case), expected.get(case)) for case in got | expected if got.get(case) != expected.get(case)}
+                different = {
+                    case: (got.get(case), expected.get(case))
+                    for case in got | expected
+                    if got.get(case) != expected.get(case)
+                }
                 assert not different, f"{len(different)} differ, such as {next(iter(different.items()))}"
                 note(f"{len(expected)} cases")
             compare(claims, "strings", command, model, ours, version)

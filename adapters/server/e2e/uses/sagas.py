@@ -16,6 +16,7 @@ import time
 
 from claims import NotInstalled, equal
 from cluster import HOST, TIMEOUT, Cluster, free_ports
+
 EXAMPLES = pathlib.Path(__file__).parents[2] / "examples"
 sys.path.append(str(EXAMPLES))
 from barrier import TABLE, Barrier  # noqa: E402 (in the folder above)
@@ -32,7 +33,9 @@ def sagas(claims, binary, directory):
         command = [sys.executable, str(EXAMPLES / "trip.py"), nodes, "--trips", "30", "--seconds", "8"]
         process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True)
         cluster.commands.append(process)
-        with claims.claim("each trip over three services that are killed is booked as a whole or undone") as note:
+        with claims.claim(
+            "each trip over three services that are killed is booked as a whole or undone"
+        ) as note:
             equal(process.stdout.readline(), "started\n")
             time.sleep(2)
             leader = cluster.leader()
@@ -132,17 +135,23 @@ def check_barrier(claims, name, connect, mark, begin):
         cursor.execute("CREATE TABLE effects (step INTEGER PRIMARY KEY, number INTEGER CHECK (number >= 0))")
         for step in range(RACES + 2):
             cursor.execute(f"INSERT INTO effects VALUES ({step}, 0)")
-        with claims.claim(f"{name}: a repeated action takes effect once and returns its result, and is compensated once"):
+        with claims.claim(
+            f"{name}: a repeated action takes effect once and returns its result, and is compensated once"
+        ):
             equal([operate(database, "action", RACES) for _ in range(2)], ["booked", "booked"])
             equal(effect(database, RACES), 1)
             for _ in range(2):
                 operate(database, "compensation", RACES)
                 equal(effect(database, RACES), 0)
-        with claims.claim(f"{name}: a compensation without an action has no effect, and blocks the late action"):
+        with claims.claim(
+            f"{name}: a compensation without an action has no effect, and blocks the late action"
+        ):
             for operation in ("compensation", "compensation", "action", "compensation"):
                 equal(operate(database, operation, RACES + 1), None)
                 equal(effect(database, RACES + 1), 0)
-        with claims.claim(f"{name}: operations that race leave each step booked once, or not at all if compensated"):
+        with claims.claim(
+            f"{name}: operations that race leave each step booked once, or not at all if compensated"
+        ):
             compensated = [random.random() < 0.5 for _ in range(RACES)]
             failures = []
 

@@ -17,6 +17,7 @@ import redis
 
 from claims import equal, until
 from cluster import HOST, TIMEOUT, Cluster, Node, free_ports
+
 # Lease that ends during a claim, and one that does not, in seconds.
 SHORT, LONG = 5, 60
 # Duration of the random faults.
@@ -141,10 +142,14 @@ def held(process):
 def lock_on(claims, stores, kind):
     """Claims about one kind of store."""
     claim, one = claims.claim, stores.nodes[0]
-    with claim(f"{kind}: quorate lock --on passes the token, returns the status of the command, and tokens rise"):
+    with claim(
+        f"{kind}: quorate lock --on passes the token, returns the status of the command, and tokens rise"
+    ):
         equal(stores.run("first", "echo $QUORATE_LOCK $QUORATE_TOKEN; exit 7"), (7, "first 1\n", ""))
         equal([stores.token("first") for _ in range(3)], [2, 3, 4])
-    with claim(f"{kind}: a waiting client gets the lock when it is released, and another gives up with status 3"):
+    with claim(
+        f"{kind}: a waiting client gets the lock when it is released, and another gives up with status 3"
+    ):
         holder = stores.locked("wanted", "echo 1; sleep 600")
         held(holder)
         waiting = stores.locked("wanted", "echo run")
@@ -167,7 +172,9 @@ def lock_on(claims, stores, kind):
         holder.terminate()
         holder.wait(TIMEOUT)
         equal(stores.token("stored"), token + 1)
-    with claim(f"{kind}: a client that is cut off from a majority stops its command, and another one takes over"):
+    with claim(
+        f"{kind}: a client that is cut off from a majority stops its command, and another one takes over"
+    ):
         links = [Link(store) for store in stores.nodes]
         holder = stores.locked("cut", "echo $QUORATE_TOKEN; sleep 600", ttl=SHORT, through=links)
         [token] = held(holder)
@@ -189,7 +196,9 @@ def lock_on(claims, stores, kind):
 
 
 def paused_holder(claims, stores, kind):
-    with claims.claim(f"{kind}: a holder that was paused past its lease is stopped, and has an older token") as note:
+    with claims.claim(
+        f"{kind}: a holder that was paused past its lease is stopped, and has an older token"
+    ) as note:
         script = "echo $$ $PPID $QUORATE_TOKEN; sleep 600"
         holder = stores.locked("paused", script, ttl=SHORT)
         command, parent, token = held(holder)
@@ -207,7 +216,9 @@ def paused_holder(claims, stores, kind):
 
 
 def paused_redlock(claims, stores, kind):
-    with claims.claim(f"{kind}: with Redlock, a paused holder goes on after another client has acquired the lock"):
+    with claims.claim(
+        f"{kind}: with Redlock, a paused holder goes on after another client has acquired the lock"
+    ):
         ports = [str(store.port) for store in stores.nodes]
         command = [sys.executable, "-c", REDLOCK_JOB, *ports]
         job = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
@@ -221,15 +232,26 @@ def paused_redlock(claims, stores, kind):
 
 def random_faults(claims, stores, kind):
     """Clients compete while one store at a time is killed, paused or cut off."""
-    links, grants, end = [[Link(store) for store in stores.nodes] for _ in range(3)], [], time.monotonic() + FAULTS_SECONDS
+    links, grants, end = (
+        [[Link(store) for store in stores.nodes] for _ in range(3)],
+        [],
+        time.monotonic() + FAULTS_SECONDS,
+    )
     log = stores.nodes[0].data.parent / "grants"
     log.touch()
 
     def compete(through):
         while time.monotonic() < end:
-            stores.run("contended", f"echo in $QUORATE_TOKEN >>{log}; sleep 0.1; echo out >>{log}", SHORT, through=through)
+            stores.run(
+                "contended",
+                f"echo in $QUORATE_TOKEN >>{log}; sleep 0.1; echo out >>{log}",
+                SHORT,
+                through=through,
+            )
 
-    with claims.claim(f"{kind}: the lock has one holder at a time while stores are killed, paused and cut off") as note:
+    with claims.claim(
+        f"{kind}: the lock has one holder at a time while stores are killed, paused and cut off"
+    ) as note:
         clients = [threading.Thread(target=compete, args=[through], daemon=True) for through in links]
         for client in clients:
             client.start()
@@ -276,7 +298,12 @@ class Redlock:
             return value
         for store in self.stores:
             with contextlib.suppress(redis.exceptions.RedisError):
-                store.eval("return redis.call('GET', KEYS[1]) == ARGV[1] and redis.call('DEL', KEYS[1])", 1, name, value)
+                store.eval(
+                    "return redis.call('GET', KEYS[1]) == ARGV[1] and redis.call('DEL', KEYS[1])",
+                    1,
+                    name,
+                    value,
+                )
         return None
 
 
@@ -296,7 +323,9 @@ def restarts(claims, binary, server, directory, kind):
             other = Redlock([store.port for store in stores.nodes]).acquire("job", LONG)
             status, _, errors = stores.run("job", "true", wait=0)
         if options:
-            with claim(f"{kind} with {name}: after the restart of a store, Redlock does not grant a held lock"):
+            with claim(
+                f"{kind} with {name}: after the restart of a store, Redlock does not grant a held lock"
+            ):
                 equal(other, None)
             with claim(f"{kind} with {name}: nor does quorate lock"):
                 equal((status, "forgets locks" in errors), (3, False))
@@ -314,7 +343,9 @@ def stores(claims, binary, directory):
         if server is None:
             claims.skip(name, "it is not installed")
             continue
-        version = subprocess.run([server, "--version"], capture_output=True, text=True, check=True).stdout.split()[2]
+        version = subprocess.run(
+            [server, "--version"], capture_output=True, text=True, check=True
+        ).stdout.split()[2]
         kind = f"{name} {version[2:]}"
         kinds[kind] = [RedisServer(at, server, directory / name) for at in (1, 2, 3)]
         restarts(claims, binary, server, directory / f"{name}-restarts", kind)
