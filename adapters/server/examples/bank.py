@@ -74,7 +74,9 @@ class Bank:
 
     def open(self):
         """Sets the initial balance of all accounts in one command."""
-        self.try_until(Client(self.addresses), lambda node: node.mset(dict.fromkeys(self.accounts, DEPOSIT)), 30)
+        self.try_until(
+            Client(self.addresses), lambda node: node.mset(dict.fromkeys(self.accounts, DEPOSIT)), 30
+        )
         self.last = time.monotonic()
 
     def try_until(self, client, act, seconds):

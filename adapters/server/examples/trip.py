@@ -84,7 +84,15 @@ class Service:
     def __init__(self, name, arguments, directory):
         self.path = directory / f"{name}.sqlite"
         room = arguments.trips * 2 // 3 if name == "cars" else arguments.trips
-        self.command = [sys.executable, __file__, arguments.nodes, "--service", name, str(self.path), str(room)]
+        self.command = [
+            sys.executable,
+            __file__,
+            arguments.nodes,
+            "--service",
+            name,
+            str(self.path),
+            str(room),
+        ]
         self.start()
 
     def start(self):
@@ -124,7 +132,9 @@ def run(arguments, directory):
         for service in services:
             service.kill()
     statuses = list(trips.values())
-    print(f"{statuses.count('done')} trips booked, {statuses.count('undone')} undone, {kills} services killed")
+    print(
+        f"{statuses.count('done')} trips booked, {statuses.count('undone')} undone, {kills} services killed"
+    )
     return trips, [service.bookings() for service in services]
 
 

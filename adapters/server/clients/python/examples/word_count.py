@@ -72,7 +72,9 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("nodes", help="HOST:PORT,HOST:PORT,...")
     parser.add_argument("files", nargs="+")
-    parser.add_argument("--name", default=uuid.uuid4().hex, help="name of the job, which continues if it exists")
+    parser.add_argument(
+        "--name", default=uuid.uuid4().hex, help="name of the job, which continues if it exists"
+    )
     parser.add_argument("--workers", type=int, default=os.cpu_count())
     parser.add_argument("--reducers", type=int, default=4)
     parser.add_argument("--dask", action="store_true", help="run on Dask instead of a pool of processes")
@@ -88,7 +90,9 @@ def main() -> int:
         counted = load(path for files in reduced for path in files)
         written, used = len(os.listdir(directory)), sum(map(len, mapped + reduced))
     plain = sum(map(words, arguments.files), Counter[str]())
-    print(f"{counted.total()} words, {len(counted)} different; {used} files count, {written - used} others do not")
+    print(
+        f"{counted.total()} words, {len(counted)} different; {used} files count, {written - used} others do not"
+    )
     if counted != plain:
         print(f"a plain count finds {plain.total()} words, {len(plain)} different")
     return int(counted != plain)

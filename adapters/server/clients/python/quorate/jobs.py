@@ -78,7 +78,11 @@ def run(
                 ages = [time.monotonic() - since for other, since in running.values() if other == part]
                 if not ages and started[part] == tries:
                     raise RuntimeError(f"part {part} of job {job.name} failed {tries} times") from failure
-                is_late = len(missing) <= job.parts / 4 and seconds and min(ages, default=0) > 1.5 * statistics.median(seconds)
+                is_late = (
+                    len(missing) <= job.parts / 4
+                    and seconds
+                    and min(ages, default=0) > 1.5 * statistics.median(seconds)
+                )
                 if len(running) < workers and started[part] < tries and (is_late or not ages):
                     try:
                         future = executor.submit(_attempt, job, attempt, part, uuid.uuid4().hex)

@@ -64,7 +64,13 @@ class Client:
     timeout: float = 60
 
     def lock(
-        self, name: str, *, shared: bool = False, limit: int = 1, value: str | None = None, wait: float = math.inf
+        self,
+        name: str,
+        *,
+        shared: bool = False,
+        limit: int = 1,
+        value: str | None = None,
+        wait: float = math.inf,
     ) -> "Lock":
         """Acquires a lock, and waits for it up to `wait` seconds in the order of the requests.
 
@@ -122,7 +128,9 @@ class Session:
         try:
             while True:
                 # The nodes answer renewals while the lock is not available.
-                token = ask(self.client.nodes, request, self.client.timeout, lambda: min(deadline, self.renewed_at))
+                token = ask(
+                    self.client.nodes, request, self.client.timeout, lambda: min(deadline, self.renewed_at)
+                )
                 if self.remaining() == 0:
                     # The session can last in the cluster, whose time stands still without a majority.
                     self.close()
@@ -139,11 +147,16 @@ class Session:
             raise
 
     def renew(self) -> None:
-        kept: dict[str, redis.Redis] = {}  # a new connection would have to find the node's address, which can take long
+        kept: dict[
+            str, redis.Redis
+        ] = {}  # a new connection would have to find the node's address, which can take long
         while not self.is_over.wait(self.client.ttl / 4) and (left := self.remaining()) > 0:
             try:
                 self.renewed_at, _ = ask(
-                    self.client.nodes, lambda node: (now(), node.execute_command("LOCK.RENEW", self.number)), left, kept=kept
+                    self.client.nodes,
+                    lambda node: (now(), node.execute_command("LOCK.RENEW", self.number)),
+                    left,
+                    kept=kept,
                 )
             except redis.exceptions.RedisError as error:
                 if is_expired(error):
@@ -154,7 +167,9 @@ class Session:
             return
         self.is_over.set()
         with contextlib.suppress(redis.exceptions.RedisError):  # no node answers: the lease ends by itself
-            ask(self.client.nodes, lambda node: node.execute_command("LOCK.CLOSE", self.number), CLOSE_TIMEOUT)
+            ask(
+                self.client.nodes, lambda node: node.execute_command("LOCK.CLOSE", self.number), CLOSE_TIMEOUT
+            )
 
 
 class Lock:

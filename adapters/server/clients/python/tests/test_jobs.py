@@ -44,18 +44,30 @@ def attempt(directory: str, part: int) -> list[str]:
 class JobTest(unittest.TestCase):
     def test_program_ends_although_an_attempt_hangs(self) -> None:
         with tempfile.TemporaryDirectory() as directory:
-            program = subprocess.run([sys.executable, __file__, directory], stdout=subprocess.PIPE, timeout=15)
+            program = subprocess.run(
+                [sys.executable, __file__, directory], stdout=subprocess.PIPE, timeout=15
+            )
         self.assertEqual((program.returncode, program.stdout), (0, b"[['0'], ['1'], ['2'], ['3']]\n"))
 
     @unittest.skipUnless(importlib.util.find_spec("distributed"), "needs Dask: `.ci/deep` installs it")
     def test_dask_runs_retries_and_backups(self) -> None:
         from distributed import Client
 
-        with tempfile.TemporaryDirectory() as name, Client(n_workers=2, threads_per_worker=1, dashboard_address=None) as client:
+        with (
+            tempfile.TemporaryDirectory() as name,
+            Client(n_workers=2, threads_per_worker=1, dashboard_address=None) as client,
+        ):
             files = run(Records((), name, 4), functools.partial(attempt, name), client.get_executor, 2)
         self.assertEqual(files, [["0"], ["1"], ["2"], ["3"]])
 
 
 if __name__ == "__main__":
     name = sys.argv[1]
-    print(run(Records((), name, 4), functools.partial(attempt, name), functools.partial(ProcessPoolExecutor, 2), 2))
+    print(
+        run(
+            Records((), name, 4),
+            functools.partial(attempt, name),
+            functools.partial(ProcessPoolExecutor, 2),
+            2,
+        )
+    )

@@ -33,7 +33,9 @@ class LockTest(unittest.TestCase):
                 with contextlib.suppress(ConnectionError):  # the client has left
                     while data := self.request.recv(4096):
                         for name in re.findall(r"\*\d+\r\n\$\d+\r\n([\w.]+)", data.decode()):
-                            self.request.sendall(f"{reply(name) or REPLIES[name]}\r\n".encode(errors="surrogateescape"))
+                            self.request.sendall(
+                                f"{reply(name) or REPLIES[name]}\r\n".encode(errors="surrogateescape")
+                            )
 
         server = socketserver.ThreadingTCPServer(("127.0.0.1", 0), Connection)
         server.daemon_threads = True
@@ -75,7 +77,10 @@ class LockTest(unittest.TestCase):
             self.assertTrue(lock.holds(), "it is renewed")
 
     def test_lease_begins_when_the_node_that_answers_is_asked(self) -> None:
-        nodes = [self.hanging_node("CLIENT"), self.node(lambda command: ":7" if command == "LOCK.ACQUIRE" else None)]
+        nodes = [
+            self.hanging_node("CLIENT"),
+            self.node(lambda command: ":7" if command == "LOCK.ACQUIRE" else None),
+        ]
         with Client(nodes, ttl=1, timeout=4.5).lock("x") as lock:
             self.assertTrue(lock.holds())
 
@@ -113,13 +118,22 @@ class LockTest(unittest.TestCase):
 
     def test_wait_is_not_shortened_by_a_node_that_hangs_before(self) -> None:
         replies = iter(["$-1", ":7"])
-        nodes = [self.hanging_node("LOCK.OPEN"), self.node(lambda command: next(replies) if command == "LOCK.ACQUIRE" else None)]
+        nodes = [
+            self.hanging_node("LOCK.OPEN"),
+            self.node(lambda command: next(replies) if command == "LOCK.ACQUIRE" else None),
+        ]
         with Client(nodes, timeout=3).lock("x", wait=0.8) as lock:
             self.assertEqual(lock.token, 7)
 
     def test_wait_moves_on_from_a_node_that_hangs(self) -> None:
-        nodes = [self.hanging_node("LOCK.ACQUIRE"), self.node(lambda command: ":7" if command == "LOCK.ACQUIRE" else None)]
-        with mock.patch("quorate.nodes.PING_INTERVAL", 0.1), Client(nodes, ttl=3, timeout=3).lock("x") as lock:
+        nodes = [
+            self.hanging_node("LOCK.ACQUIRE"),
+            self.node(lambda command: ":7" if command == "LOCK.ACQUIRE" else None),
+        ]
+        with (
+            mock.patch("quorate.nodes.PING_INTERVAL", 0.1),
+            Client(nodes, ttl=3, timeout=3).lock("x") as lock,
+        ):
             self.assertEqual(lock.token, 7)
 
     def test_wait_moves_on_from_a_node_that_stops_after_a_long_time(self) -> None:
@@ -161,7 +175,10 @@ class LockTest(unittest.TestCase):
             time.sleep(1.5)
             return DOWN
 
-        nodes = [self.node(stop), self.node(lambda command: "*2\r\n:1\r\n*0" if command == "LOCK.OBSERVE" else None)]
+        nodes = [
+            self.node(stop),
+            self.node(lambda command: "*2\r\n:1\r\n*0" if command == "LOCK.OBSERVE" else None),
+        ]
         self.assertEqual(next(Client(nodes, timeout=1).observe("x")), [])
 
     def test_wrong_password_fails_once_each_node_has_refused_it(self) -> None:
