@@ -75,8 +75,10 @@ def eventually(what, act, seconds):
 
 
 def despite_stalls(act, attempts=4):
-    """Returns the result of `act`, which measures or relies on time. A stall of the machine can fail one attempt,
-    and a defect fails all."""
+    """Returns the result of `act`, which measures or relies on time.
+
+    A stall of the machine can fail one attempt, and a defect fails all.
+    """
     for _ in range(attempts - 1):
         with contextlib.suppress(AssertionError):
             return act()

@@ -168,7 +168,8 @@ class Cluster:
 
 
 class Writer(threading.Thread):
-    """Writes through one node without pause, and records acknowledged writes and those with an unknown outcome."""
+    """Writes through one node without pause, and records acknowledged writes and those with an unknown
+    outcome."""
 
     def __init__(self, node):
         super().__init__(daemon=True)

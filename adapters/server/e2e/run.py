@@ -86,7 +86,11 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("binary", type=pathlib.Path, help="the quorate binary")
     only = "one part; `locks` is the part of `clients` for other redis-py versions, `dask` is `jobs` on Dask,"
-    only += " `late-writes` is a long `fencing`, `stores`, `distance` and `tenants` take minutes, `page` needs chromium, `costs` strace, and `client-libraries` and `redis-py` what `.ci/deep` installs"
+    only += (
+        " `late-writes` is a long `fencing`, `stores`, `distance` and `tenants` take minutes,"
+        " `page` needs chromium, `costs` strace, and `client-libraries` and `redis-py` what `.ci/deep`"
+        " installs"
+    )
     parser.add_argument("--only", choices=[*parts, "service"], help=only)
     parser.add_argument("--repeat", type=int, default=1, help="number of times that each part runs")
     parser.add_argument("--package", type=pathlib.Path, help="the Debian package, for `service`")

@@ -4,9 +4,10 @@
     quorate dev
     python3 adapters/server/examples/bank.py 127.0.0.1:7411,127.0.0.1:7412,127.0.0.1:7413
 
-A transfer watches two accounts and moves money from one to the other if the balance allows it. It is one transaction, which
-takes effect in both groups or in neither. So the sum over all accounts never changes and no account is overdrawn, also if
-nodes fail. Audits read all accounts with one MGET. Exits with 1 if an audit finds another sum or an overdrawn account.
+A transfer watches two accounts and moves money from one to the other if the balance allows it. It is one
+transaction, which takes effect in both groups or in neither. So the sum over all accounts never changes and
+no account is overdrawn, also if nodes fail. Audits read all accounts with one MGET. Exits with 1 if an audit
+finds another sum or an overdrawn account.
 """
 
 import argparse

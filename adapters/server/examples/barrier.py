@@ -1,8 +1,8 @@
 """The barrier of a saga: performs each operation once in the database of a service.
 
-A worker may repeat an operation, and a slow one may begin an action after its compensation. The operations of a step
-therefore share a table with a unique key, which they change in the same transaction as the data of the service.
-Works with SQLite and PostgreSQL; `docs/protocols/reference/sagas.md` explains the statements.
+A worker may repeat an operation, and a slow one may begin an action after its compensation. The operations of
+a step therefore share a table with a unique key, which they change in the same transaction as the data of the
+service. Works with SQLite and PostgreSQL; `docs/protocols/reference/sagas.md` explains the statements.
 """
 
 TABLE = """
@@ -42,7 +42,10 @@ class Barrier:
         return self.cursor.fetchone()[0]
 
     def compensation(self, saga, step, perform):
-        """Compensates an action once. Without an action there is nothing to undo, but a late one is blocked."""
+        """Compensates an action once.
+
+        Without an action there is nothing to undo, but a late one is blocked.
+        """
         is_without_action = self.enters(saga, step, "action")
         if self.enters(saga, step, "compensation") and not is_without_action:
             perform()

@@ -4,9 +4,10 @@
     quorate dev
     python3 adapters/server/examples/trip.py 127.0.0.1:7411,127.0.0.1:7412,127.0.0.1:7413
 
-A trip is a saga with a flight, a hotel and a car. Each service is a process with a database of its own. It claims the
-steps of its queue, and books or cancels in one transaction. There are fewer cars than trips, so some trips are undone.
-The services are killed and restarted all the time. Exits with 1 if a trip ends with a part of its bookings.
+A trip is a saga with a flight, a hotel and a car. Each service is a process with a database of its own. It
+claims the steps of its queue, and books or cancels in one transaction. There are fewer cars than trips, so
+some trips are undone. The services are killed and restarted all the time. Exits with 1 if a trip ends with a
+part of its bookings.
 """
 
 import argparse

@@ -75,7 +75,10 @@ def first_written_after(writers, moment):
 
 
 def kill_the_leader(claims, cluster, writers):
-    """Kills the leader during writes and while locks are held. Returns the killed node and a running `quorate lock`."""
+    """Kills the leader during writes and while locks are held.
+
+    Returns the killed node and a running `quorate lock`.
+    """
     leader = cluster.leader()
     one, two = (node.client() for node in cluster.others(leader))
     held = leader.client().lock("held", timeout=LONG)

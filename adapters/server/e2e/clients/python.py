@@ -5,7 +5,10 @@ import sys
 import threading
 
 LEASE_SECONDS, SHORT_SECONDS = 60, 0.05
-EXTEND = "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('PEXPIRE', KEYS[1], ARGV[2]) end return 0"
+EXTEND = (
+    "if redis.call('GET', KEYS[1]) == ARGV[1] then return"
+    " redis.call('PEXPIRE', KEYS[1], ARGV[2]) end return 0"
+)
 RELEASE = "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0"
 
 library, *nodes = sys.argv[1:]

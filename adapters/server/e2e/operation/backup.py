@@ -1,4 +1,5 @@
-"""Claims about backups: one is made under load, everything else is destroyed, and a new cluster starts from it."""
+"""Claims about backups: one is made under load, everything else is destroyed, and a new cluster starts from
+it."""
 
 import json
 import shutil

@@ -51,7 +51,8 @@ def bootstrap(claims, binary, directory):
         grow(cluster, directory, (2, 3))
         others = cluster.nodes[1:]
         with claim(
-            "after a power cut, the only listed node waits without its volume, and heals when the others are back"
+            "after a power cut, the only listed node waits without its volume,"
+            " and heals when the others are back"
         ):
             for node in others:
                 node.send(signal.SIGKILL)

@@ -1,4 +1,7 @@
-"""System calls, writes and switches of threads for each request, on three nodes together. Needs `strace` and `redis-benchmark`."""
+"""System calls, writes and switches of threads for each request, on three nodes together.
+
+Needs `strace` and `redis-benchmark`.
+"""
 
 import pathlib
 import re
@@ -68,6 +71,7 @@ def costs(claims, binary, directory):
                     for number, name in re.findall(r"(\d+) (\w+)", table.read_text())
                 }
                 note(
-                    f"{calls['total']:.1f} calls, {calls.get('pwrite64', 0):.2f} writes to files, {waits / count:.2f} waits of threads"
+                    f"{calls['total']:.1f} calls, {calls.get('pwrite64', 0):.2f} writes to"
+                    f" files, {waits / count:.2f} waits of threads"
                 )
                 assert calls["total"] <= limit, calls

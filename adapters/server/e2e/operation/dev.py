@@ -231,7 +231,10 @@ def dev(claims, binary, directory):
 
 
 def restart_killed(cluster):
-    """Presses the keys of killed nodes, and returns true if there are none. A key has no effect while its node still stops."""
+    """Presses the keys of killed nodes, and returns true if there are none.
+
+    A key has no effect while its node still stops.
+    """
     killed = {node for (_, node), (role, *_) in cluster.table().items() if role == "killed"}
     for node in killed:
         cluster.press(str(node))

@@ -21,7 +21,8 @@ SLOW_SYNC = """
 #include <dlfcn.h>
 #include <fcntl.h>
 #include <unistd.h>
-#define SLOW(name) int name(int file) { usleep(MICROS); return ((int (*)(int))dlsym(RTLD_NEXT, #name))(file); }
+#define SLOW(name) int name(int file) \\
+    { usleep(MICROS); return ((int (*)(int))dlsym(RTLD_NEXT, #name))(file); }
 SLOW(fsync) SLOW(fdatasync)
 ssize_t pwrite64(int file, const void *bytes, size_t length, off64_t offset) {
     if (fcntl(file, F_GETFL) & O_DSYNC) usleep(MICROS);

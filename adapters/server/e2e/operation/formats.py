@@ -1,7 +1,7 @@
 """Claims about formats: a node reads the golden data directories and backups, and refuses another version.
 
-Each file in `golden` has data of all kinds, one half in snapshots and the other one in the log. The JSON file beside it has
-requests and their replies. This writes the files of a version:
+Each file in `golden` has data of all kinds, one half in snapshots and the other one in the log. The JSON file
+beside it has requests and their replies. This writes the files of a version:
 
     PYTHONPATH=adapters/server/e2e python3 -m operation.formats target/release/quorate version-1
 """
@@ -131,8 +131,8 @@ def fill(node, part):
     client.acl_setuser(part, enabled=True, passwords=["+secret"], keys=[f"{part}:*"], categories=["+@read"])
     holder, waiter = (run("LOCK.OPEN", number * 10 + at, LEASE) for at in range(2))
     token = run("LOCK.ACQUIRE", holder, f"{part}-lock", 0, "VALUE", "address")
-    shared = run("LOCK.ACQUIRE", holder, f"{part}-shared", 0, "SHARED", "DELAY", 1000)
-    semaphore = run("LOCK.ACQUIRE", holder, f"{part}-semaphore", 0, "LIMIT", 2)
+    run("LOCK.ACQUIRE", holder, f"{part}-shared", 0, "SHARED", "DELAY", 1000)
+    run("LOCK.ACQUIRE", holder, f"{part}-semaphore", 0, "LIMIT", 2)
     node.waiting = node.raw()  # still when the node is copied
     node.waiting.sendall(f"LOCK.ACQUIRE {waiter} {part}-lock\r\n".encode())
     until("it waits", lambda: run("LOCK.LIST", f"{part}-lock")[0][3] == 1, TIMEOUT)

@@ -23,7 +23,10 @@ def longest_gap(writers, begin, end):
 
 
 def empty(cluster, node, other):
-    """Kills a node and deletes its directory, then starts it as before. Returns the seconds until it votes again."""
+    """Kills a node and deletes its directory, then starts it as before.
+
+    Returns the seconds until it votes again.
+    """
     previous = latest_id(node)
     node.send(signal.SIGKILL)
     node.ended()

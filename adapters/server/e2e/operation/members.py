@@ -16,7 +16,8 @@ from cluster import HOST, TIMEOUT, Cluster, Writer, free_ports
 REMOVED = 5
 # Maximum time until a new machine votes in all groups.
 REPLACED_SECONDS = 60
-# Three nodes report each election of four groups, whose leaders change at most twice: a node that stops does not take over.
+# Three nodes report each election of four groups, whose leaders change at most twice: a node that stops does
+# not take over.
 MAX_ELECTIONS = 24
 
 
@@ -101,7 +102,8 @@ def members(claims, binary, directory):
             two.start()
             until("it serves its clients", lambda: pings(two), TIMEOUT)
         with claim(
-            f"a node is removed through itself, stops with exit status {REMOVED}, and says how to use the machine again"
+            f"a node is removed through itself, stops with exit status {REMOVED},"
+            " and says how to use the machine again"
         ):
             removed = run(cluster, "members", "remove", "2", "--connect", f"{HOST}:{two.port}")
             equal((removed.stdout.splitlines()[-1:], removed.returncode), (["node 2: removed"], 0))

@@ -1,4 +1,7 @@
-"""The Debian package in three containers with systemd, set up as docs/server/guides/operations.md says. Needs root."""
+"""The Debian package in three containers with systemd, set up as docs/server/guides/operations.md says.
+
+Needs root.
+"""
 
 import os
 import signal

@@ -1,4 +1,6 @@
-"""An honest tenant beside a hostile one with 100 connections, on real nodes. Needs a release build and an idle machine.
+"""An honest tenant beside a hostile one with 100 connections, on real nodes.
+
+Needs a release build and an idle machine.
 
 `ATTACKS=scans,pings` selects attacks, and `ATTACK_GROUPS=4` sets the number of groups.
 """
@@ -57,7 +59,8 @@ def listens(patterns):
 
 
 LONG_LIST = fill("RPUSH evil", "x", 900)
-# By name: the requests that prepare an attack, and the kinds of its connections. The server may refuse any of them.
+# By name: the requests that prepare an attack, and the kinds of its connections. The server may refuse any of
+# them.
 ATTACKS = {
     "pings": lambda: ([], [repeats("PING"), repeats("COMMAND"), repeats("INFO"), repeats("CLUSTER SLOTS")]),
     "guests": lambda: ([], [repeats("PING", "HELLO 3", first=[])]),
@@ -240,7 +243,10 @@ def withstand(cluster, preparation, kinds):
         attacker.kill()
         attacker.join()
     elections = sum(terms()) - sum(before)
-    figures = f"renewal {renewal * 1000:.0f} ms, {beside / alone:.0%} of {alone:.0f} writes/s, {elections} elections"
+    figures = (
+        f"renewal {renewal * 1000:.0f} ms, {beside / alone:.0%} of"
+        f" {alone:.0f} writes/s, {elections} elections"
+    )
     assert renewal <= MAX_RENEWAL_SECONDS and beside >= MIN_RATE * alone and elections == 0, figures
     return figures
 

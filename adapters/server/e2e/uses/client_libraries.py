@@ -1,8 +1,8 @@
 """Client libraries of several languages, unmodified, while each node is killed in turn.
 
-A program in `clients` runs for each library. Its arguments are the library and the addresses of the nodes. It tries what the
-library offers, acquires a lock, and extends it until its input ends. It writes a line for each extension, and errors to
-standard error. A lock that is lost cannot be extended any more.
+A program in `clients` runs for each library. Its arguments are the library and the addresses of the nodes. It
+tries what the library offers, acquires a lock, and extends it until its input ends. It writes a line for each
+extension, and errors to standard error. A lock that is lost cannot be extended any more.
 """
 
 import pathlib

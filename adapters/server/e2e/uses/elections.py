@@ -120,7 +120,8 @@ def elections(claims, binary, directory):
                 def tokens():
                     return [holder.token for holders in list(seen) for holder in holders]
 
-                # A leader may print a line before the observer learns of it, or lose the lock before it prints one.
+                # A leader may print a line before the observer learns of it, or lose the lock before it
+                # prints one.
                 until(
                     "the observer has seen all leaders", lambda: candidates.tokens() <= set(tokens()), TIMEOUT
                 )

@@ -1,4 +1,5 @@
-"""The checks of fencing tokens in docs/server/guides/fencing, in real stores, while holders that were paused past their lease write late."""
+"""The checks of fencing tokens in docs/server/guides/fencing, in real stores, while holders that were paused
+past their lease write late."""
 
 import concurrent.futures
 import contextlib
@@ -33,7 +34,8 @@ SQLITE_FENCE = "INSERT INTO fence VALUES (?, ?) ON CONFLICT DO UPDATE SET token 
 
 
 def paused_holders(cluster, count):
-    """For each of `count` locks, the token of a holder that was paused past its lease, and that of the next holder."""
+    """For each of `count` locks, the token of a holder that was paused past its lease, and that of the next
+    holder."""
     clients = [node.client() for node in cluster.nodes]
 
     def acquire(number, lease):
@@ -50,8 +52,8 @@ def paused_holders(cluster, count):
         return list(zip(paused, threads.map(lambda number: acquire(number, 1000 * TIMEOUT), range(count))))
 
 
-# Each store yields a function that writes a report with a token, one that reads it, and the error of a stale token. Databases
-# also yield one that writes it with a script for their program, and returns the exit status.
+# Each store yields a function that writes a report with a token, one that reads it, and the error of a stale
+# token. Databases also yield one that writes it with a script for their program, and returns the exit status.
 
 
 @contextlib.contextmanager
@@ -73,7 +75,10 @@ def postgresql(directory):
 
         def run_script(name, token, text):
             [command] = re.findall("sh -c '(psql .*)'", CHECKS.with_suffix(".md").read_text())
-            script = f"BEGIN; SELECT fence('{name}', :token); UPDATE report SET text = '{text}' WHERE name = '{name}'; COMMIT;"
+            script = (
+                f"BEGIN; SELECT fence('{name}', :token); UPDATE report SET text ="
+                f" '{text}' WHERE name = '{name}'; COMMIT;"
+            )
             (directory / "report.sql").write_text(script)
             login = {
                 "PGHOST": HOST,
@@ -106,7 +111,10 @@ def sqlite(directory):
 
         def run_script(name, token, text):
             fence = SQLITE_FENCE.replace("?, ?", f"'{name}', {token}")
-            script = f"BEGIN IMMEDIATE;\n{fence};\nUPDATE report SET text = '{text}' WHERE name = '{name}';\nCOMMIT;\n"
+            script = (
+                f"BEGIN IMMEDIATE;\n{fence};\nUPDATE report SET text = '{text}'"
+                f" WHERE name = '{name}';\nCOMMIT;\n"
+            )
             command = ["sqlite3", "-bail", directory / "report.sqlite"]
             return subprocess.run(command, input=script, text=True, stderr=subprocess.DEVNULL).returncode
 
@@ -223,7 +231,8 @@ def fencing(claims, binary, directory, holders=30):
         try:
             with store(directory) as (write, read, stale, *programs):
                 with claims.claim(
-                    f"{kind}: {holders} holders that were paused past their leases write late, and are refused"
+                    f"{kind}: {holders} holders that were paused past their"
+                    " leases write late, and are refused"
                 ):
                     for number, (paused, token) in enumerate(tokens):
                         name = f"report:{number}"

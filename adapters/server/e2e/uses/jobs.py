@@ -33,7 +33,10 @@ def children(process):
 
 
 def signal_worker(process, number):
-    """Sends a signal to one of the workers, and returns its process ID. `None` if the job has ended before."""
+    """Sends a signal to one of the workers, and returns its process ID.
+
+    `None` if the job has ended before.
+    """
 
     def attempt():
         with contextlib.suppress(IndexError, ProcessLookupError):  # between two phases
@@ -91,7 +94,8 @@ def jobs(claims, binary, directory, options=()):
             leader.ended()
             recorded(TEXTS // 2)
             late = signal_worker(process, signal.SIGSTOP)
-            # A backup attempt does its part, unless the others wait for it because it was fetching its next part.
+            # A backup attempt does its part, unless the others wait for it because it was fetching its next
+            # part.
             with contextlib.suppress(AssertionError):
                 recorded(TEXTS, 5)
             # A job that has ended without the worker has killed it.

@@ -23,9 +23,11 @@ MILLIS = ["1000000", "2000000", "0", "-1", "text", "9223372036854775807"]
 SCRIPTS = [
     "return redis.call('GET', KEYS[1])",
     "return {redis.call('INCRBY', KEYS[1], 2), redis.call('EXISTS', KEYS[1], 'none')}",
-    "local r = redis.pcall('INCR', KEYS[1]) if type(r) == 'table' then return r.err:sub(1, 3) end return 'a number'",
+    "local r = redis.pcall('INCR', KEYS[1]) if type(r) == 'table' then return"
+    " r.err:sub(1, 3) end return 'a number'",
     "redis.call('SET', KEYS[1], ARGV[1]) return redis.call('STRLEN', KEYS[1])",
-    "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return redis.status_reply('KEPT')",
+    "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL',"
+    " KEYS[1]) end return redis.status_reply('KEPT')",
     "return cjson.encode({redis.call('MGET', KEYS[1], 'a')[1] or 'none', #ARGV[1]})",
     "return {1, 2.9, 'three', false, 'five'}",
     "return {('a=1, b=22'):gsub('(%w+)=(%w+)', '%2=%1')}",
@@ -36,7 +38,8 @@ SCRIPTS = [
     "return cjson.encode({{}, {1, nil, 3}, {a = '/\\\"\\n'}})",
     "return redis.call('MSETNX', KEYS[1], ARGV[1], 'b', ARGV[1])",
     "local fine, reply = pcall(redis.call, 'INCR', KEYS[1]) return {tostring(fine), type(reply)}",
-    "return {tostring(pcall(redis.call, 'APPEND', KEYS[1])), tostring(pcall(redis.call, 'APPEND', KEYS[1], 1, 2))}",
+    "return {tostring(pcall(redis.call, 'APPEND', KEYS[1])),"
+    " tostring(pcall(redis.call, 'APPEND', KEYS[1], 1, 2))}",
 ]
 
 
@@ -114,45 +117,58 @@ COLLECTION_WORDS = {
     "e": ["LEFT", "RIGHT", "text"],
 }
 COLLECTION_COMMANDS = """
-HSET {h} {m} {n} {m} {m}|HSET {h} {m} {n}|HSET {h} {m} {n} {m}|HSETNX {h} {m} {n}|HMSET {h} {m} {m}|HGET {h} {m}
-HMGET {h} {m} {m} {m}|HGETALL {h}|HDEL {h} {m} {m}|HEXISTS {h} {m}|HLEN {h}|HKEYS {h}|HVALS {h}|HSTRLEN {h} {m}
+HSET {h} {m} {n} {m} {m}|HSET {h} {m} {n}|HSET {h} {m} {n} {m}
+HSETNX {h} {m} {n}|HMSET {h} {m} {m}|HGET {h} {m}
+HMGET {h} {m} {m} {m}|HGETALL {h}|HDEL {h} {m} {m}|HEXISTS {h} {m}
+HLEN {h}|HKEYS {h}|HVALS {h}|HSTRLEN {h} {m}
 HINCRBY {h} {m} {i}|HINCRBY {h} {m} {i}|HINCRBYFLOAT {h} {m} 0.5|HSCAN {h} 0|HSCAN {h} 0 MATCH [a-c] COUNT 10
 LPUSH {l} {m} {m} {m}|RPUSH {l} {m} {m}|LPOP {l}|RPOP {l}|LPOP {l} {i}|RPOP {l} {n}
 LLEN {l}|LRANGE {l} {i} {i}|LRANGE {l} 0 -1|LINDEX {l} {i}|LSET {l} {i} {m}|LREM {l} {i} {m}|LTRIM {l} {i} -1
 LINSERT {l} BEFORE {m} {m}|LINSERT {l} AFTER {m} {m}|LINSERT {l} {m} {m} {m}|LPOS {l} {m}|RPOPLPUSH {l} {l}
-LMOVE {l} {l} {e} {e}|BLPOP {l} {l} 0.01|BRPOP {l} 0.01|BLMOVE {l} {l} {e} LEFT 0.01|BRPOPLPUSH {l} {l} 0.01|BLPOP {l} -1
+LMOVE {l} {l} {e} {e}|BLPOP {l} {l} 0.01|BRPOP {l} 0.01
+BLMOVE {l} {l} {e} LEFT 0.01|BRPOPLPUSH {l} {l} 0.01|BLPOP {l} -1
 BZPOPMIN {z} {z} 0.01
 SADD {s} {m} {m} {m}|SADD {s} {m}|SREM {s} {m} {m}|SISMEMBER {s} {m}|SCARD {s}|SMEMBERS {s}
 SPOP {s} 100|SSCAN {s} 0
-ZADD {z} {f} {m} {f} {m}|ZADD {z} {f} {m}|ZADD {z} {o} {f} {m}|ZADD {z} {o} {o} {f} {m}|ZINCRBY {z} {f} {m}|ZREM {z} {m} {m}
+ZADD {z} {f} {m} {f} {m}|ZADD {z} {f} {m}|ZADD {z} {o} {f} {m}
+ZADD {z} {o} {o} {f} {m}|ZINCRBY {z} {f} {m}|ZREM {z} {m} {m}
 ZCARD {z}|ZSCORE {z} {m}|ZRANK {z} {m}|ZCOUNT {z} {b} {b}|ZLEXCOUNT names {x} {x}
 ZRANGE {z} {i} {i}|ZRANGE {z} 0 -1 WITHSCORES|ZRANGE {z} {i} {i} REV|ZRANGE {z} {b} {b} BYSCORE LIMIT {i} {i}
-ZRANGE {z} {b} {b} BYSCORE REV WITHSCORES|ZRANGE names {x} {x} BYLEX|ZRANGE {z} 0 -1 LIMIT 0 1|ZREVRANGE {z} {i} {i} WITHSCORES
+ZRANGE {z} {b} {b} BYSCORE REV WITHSCORES|ZRANGE names {x} {x} BYLEX
+ZRANGE {z} 0 -1 LIMIT 0 1|ZREVRANGE {z} {i} {i} WITHSCORES
 ZRANGEBYSCORE {z} {b} {b} WITHSCORES LIMIT {n} {n}|ZREVRANGEBYSCORE {z} {b} {b}|ZRANGEBYLEX names {x} {x}
 ZREMRANGEBYRANK {z} {i} {i}|ZREMRANGEBYSCORE {z} {b} {b}|ZADD names 0 {m} 0 {m}|ZPOPMIN {z}|ZSCAN {z} 0
 SET note:{m} {f}
-XADD {t} {n}-* {m} {n}|XADD {t} {n}-{n} {m} {n}|XADD {t} NOMKSTREAM MAXLEN = {n} {n}-* {m} {m}|XADD {t} {n} {m}|XLEN {t}
+XADD {t} {n}-* {m} {n}|XADD {t} {n}-{n} {m} {n}
+XADD {t} NOMKSTREAM MAXLEN = {n} {n}-* {m} {m}|XADD {t} {n} {m}|XLEN {t}
 XADD {t} MAXLEN {n} NOMKSTREAM {n}-* {m} {m}|XRANGE {t} {r} {r}|XRANGE {t} - + COUNT {i}
 XREVRANGE {t} + -|XREVRANGE {t} {r} {r} COUNT 1|XDEL {t} {n}-0 {n}-1
 XTRIM {t} MAXLEN {n}|XTRIM {t} MINID {n}|XTRIM {t} {n}
-XREAD COUNT {n} STREAMS {t} {n}|XREAD BLOCK 1 STREAMS {t} $|XREAD STREAMS {t} {n}-{n}|XREAD BLOCK -1 STREAMS {t} 0|XREAD COUNT {n} {t} {n}
+XREAD COUNT {n} STREAMS {t} {n}|XREAD BLOCK 1 STREAMS {t} $|XREAD STREAMS {t} {n}-{n}
+XREAD BLOCK -1 STREAMS {t} 0|XREAD COUNT {n} {t} {n}
 TYPE {k}|EXISTS {k} {k}|DEL {k}|EXPIRE {k} 1000|PERSIST {k}|TTL {k}|RENAME {k} {k}|GET {k}|INCR {k}
-SET {k} {n} GET|SET text {n}|GETDEL {k}|MGET {k} {k}|STRLEN {k}|SCAN 0 COUNT 1000 TYPE hash|SCAN 0 COUNT 1000 TYPE none
+SET {k} {n} GET|SET text {n}|GETDEL {k}|MGET {k} {k}|STRLEN {k}
+SCAN 0 COUNT 1000 TYPE hash|SCAN 0 COUNT 1000 TYPE none
 """
 COLLECTION_SCRIPTS = [
     "return {cmsgpack.unpack(cmsgpack.pack(1, 'two', {3, {4}}, false, nil, {key = ARGV[1]}.key))}",
-    "return {bit.band(#ARGV[1], 6, 3), bit.bxor(2^40 + 5, -1), bit.ror(1, 1), bit.tohex(bit.bnot(255)), bit.arshift(-9, 1)}",
+    "return {bit.band(#ARGV[1], 6, 3), bit.bxor(2^40 + 5, -1), bit.ror(1, 1),"
+    " bit.tohex(bit.bnot(255)), bit.arshift(-9, 1)}",
     "local packed = struct.pack('>Bc0hi3<!4 dLs', #ARGV[1], ARGV[1], -2, '70000', 0.5, 7, 'x')"
     " return {packed, struct.unpack('>Bc0hi3<!4 dLs', packed)}",
-    "return {struct.size('!bihdT'), struct.unpack('bBxHf', struct.pack('bBxHf', -1, 255, 513, 1.5)), (pcall(struct.unpack, 'd', 'x'))}",
+    "return {struct.size('!bihdT'), struct.unpack('bBxHf', struct.pack('bBxHf', -1, 255,"
+    " 513, 1.5)), (pcall(struct.unpack, 'd', 'x'))}",
     "return cmsgpack.pack({ARGV[1], 300, -5, true, 1.5, {a = 'b'}})",
     "redis.call('HSET', 'hash', 'a', 1, 'b', ARGV[1]) return redis.call('HMGET', 'hash', 'a', 'b', 'none')",
     "redis.call('ZREMRANGEBYSCORE', 'sorted', '-inf', 1) redis.call('ZADD', 'sorted', 1.5, ARGV[1])"
     " return {redis.call('ZCARD', 'sorted') > 0, redis.call('ZSCORE', 'sorted', ARGV[1])}",
-    "redis.call('RPUSH', 'list', ARGV[1], 'b') return {redis.call('LRANGE', 'list', -2, -1), redis.call('TYPE', 'list')}",
+    "redis.call('RPUSH', 'list', ARGV[1], 'b') return {redis.call('LRANGE',"
+    " 'list', -2, -1), redis.call('TYPE', 'list')}",
     "return {redis.call('SADD', 'set', ARGV[1]), redis.call('SISMEMBER', 'set', ARGV[1])}",
-    "redis.call('SET', 'note:' .. ARGV[1], 1) return #redis.call('KEYS', 'note:*') + #redis.call('KEYS', '*t*')",
-    "for _, key in ipairs(redis.call('SCAN', 0, 'MATCH', 'note:*', 'COUNT', 1000)[2]) do redis.call('DEL', key) end"
+    "redis.call('SET', 'note:' .. ARGV[1], 1) return #redis.call('KEYS',"
+    " 'note:*') + #redis.call('KEYS', '*t*')",
+    "for _, key in ipairs(redis.call('SCAN', 0, 'MATCH', 'note:*', 'COUNT',"
+    " 1000)[2]) do redis.call('DEL', key) end"
     " return redis.call('KEYS', 'note:*')",
 ]
 # Redis returns their elements in no order.
@@ -176,8 +192,10 @@ def collection_command(rng):
 # With one element each, so that there is only one order.
 TYPED_COMMANDS = """
 SADD s a|SMEMBERS s|SMEMBERS none|SPOP s 1|ZADD z 1.5 a 2 b 3 c 4 d|ZPOPMIN z|BZPOPMIN z 1|BZPOPMIN none z 1
-ZRANGE z 0 -1 WITHSCORES|ZSCORE z c|HSET h f v|HGETALL h|HSCAN h 0|MULTI|SMEMBERS h|SADD s a|SMEMBERS s|BZPOPMIN z 1|BZPOPMIN z 1
-BLPOP none 1|BLMOVE none none LEFT LEFT 1|EXEC|LPOP none|LPOP none 2|RPOP none 0|XADD t 1-1 a b|XRANGE t - + COUNT 0
+ZRANGE z 0 -1 WITHSCORES|ZSCORE z c|HSET h f v|HGETALL h|HSCAN h 0|MULTI|SMEMBERS h
+SADD s a|SMEMBERS s|BZPOPMIN z 1|BZPOPMIN z 1
+BLPOP none 1|BLMOVE none none LEFT LEFT 1|EXEC|LPOP none|LPOP none 2
+RPOP none 0|XADD t 1-1 a b|XRANGE t - + COUNT 0
 XREAD STREAMS t 0|XREAD STREAMS t 9|CLIENT SETNAME ''|CLIENT GETNAME
 """
 
@@ -234,7 +252,8 @@ def takers(port):
     return order
 
 
-# Bytes of patterns. Names have the same ones. Redis compares higher bytes in another way on each kind of processor.
+# Bytes of patterns. Names have the same ones. Redis compares higher bytes in another way on each kind of
+# processor.
 PATTERN_BYTES = "ac09-^]\\[*?"
 PATTERNS = 400
 

@@ -308,7 +308,10 @@ class Redlock:
 
 
 def restarts(claims, binary, server, directory, kind):
-    """The first client does not reach the third store. The second store restarts, and then comes another client."""
+    """The first client does not reach the third store.
+
+    The second store restarts, and then comes another client.
+    """
     claim = claims.claim
     for options in ((), DURABLE):
         name = " ".join(options) or "its default configuration"

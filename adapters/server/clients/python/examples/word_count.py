@@ -2,11 +2,11 @@
 
     pip install ./adapters/server/clients/python             # and `distributed` for --dask
     quorate dev
-    python3 adapters/server/clients/python/examples/word_count.py 127.0.0.1:7411,127.0.0.1:7412,127.0.0.1:7413 docs/*.md
+    python3 adapters/server/clients/python/examples/word_count.py 127.0.0.1:7411,127.0.0.1:7412 docs/*.md
 
-Each file is a part of the first job: it sorts the words into as many files as there are reducers. Each reducer is a part of the
-second job. Attempts may be killed, paused or repeated: each part counts once. The result is compared with a plain count, and
-the exit status is 1 if it differs.
+Each file is a part of the first job: it sorts the words into as many files as there are reducers. Each
+reducer is a part of the second job. Attempts may be killed, paused or repeated: each part counts once. The
+result is compared with a plain count, and the exit status is 1 if it differs.
 """
 
 import argparse
@@ -91,7 +91,8 @@ def main() -> int:
         written, used = len(os.listdir(directory)), sum(map(len, mapped + reduced))
     plain = sum(map(words, arguments.files), Counter[str]())
     print(
-        f"{counted.total()} words, {len(counted)} different; {used} files count, {written - used} others do not"
+        f"{counted.total()} words, {len(counted)} different;"
+        f" {used} files count, {written - used} others do not"
     )
     if counted != plain:
         print(f"a plain count finds {plain.total()} words, {len(plain)} different")

@@ -1,4 +1,5 @@
-"""Locks, semaphores and elections of a quorate cluster, with fencing tokens; and results of distributed jobs that count once."""
+"""Locks, semaphores and elections of a quorate cluster, with fencing tokens; and results of distributed jobs
+that count once."""
 
 from quorate.jobs import Job, run
 from quorate.locks import Client, Holder, Lock, NotAcquired

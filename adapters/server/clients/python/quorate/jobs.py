@@ -1,8 +1,9 @@
 """Counts each part of a distributed job once, however many attempts run.
 
-An attempt writes its files under names that no other attempt uses. When they are complete, it records the names in quorate.
-The first record of a part wins, and readers use the recorded files only. So attempts can be repeated, run side by side, and
-finish late. docs/protocols/reference/map-reduce.md explains why this is safe, and where other ways are not.
+An attempt writes its files under names that no other attempt uses. When they are complete, it records the
+names in quorate. The first record of a part wins, and readers use the recorded files only. So attempts can be
+repeated, run side by side, and finish late. docs/protocols/reference/map-reduce.md explains why this is safe,
+and where other ways are not.
 """
 
 import json
@@ -21,7 +22,8 @@ from quorate.nodes import ask
 class Job:
     """A job with numbered parts. Its name must be new: records of an earlier job with this name would count.
 
-    `nodes` are the client addresses of the cluster. A command fails if none of them answers within `timeout` seconds.
+    `nodes` are the client addresses of the cluster. A command fails if none of them answers within `timeout`
+    seconds.
     """
 
     nodes: tuple[str, ...]
@@ -30,7 +32,10 @@ class Job:
     timeout: float = 60
 
     def commit(self, part: int, files: Sequence[str]) -> bool:
-        """Records the complete files of an attempt. Returns False if another attempt was first: its files count."""
+        """Records the complete files of an attempt.
+
+        Returns False if another attempt was first: its files count.
+        """
         if not 0 <= part < self.parts:
             raise ValueError(f"job {self.name} has the parts 0 to {self.parts - 1}, not {part}")
         mine = json.dumps(list(files)).encode()
@@ -64,10 +69,10 @@ def run(
 ) -> list[list[str]]:
     """Runs `attempt(part)` until each part has a record, and returns the files that count.
 
-    `attempt` writes files and returns their names; at most `workers` run at once. `executors` creates an executor, and
-    another one when that breaks because a worker died. Once three quarters of the parts are done, a part gets a backup
-    attempt if its last one has taken 1.5 times the median. A part fails after `tries` attempts. At the end, late attempts are
-    killed if they run in a `ProcessPoolExecutor`.
+    `attempt` writes files and returns their names; at most `workers` run at once. `executors` creates an
+    executor, and another one when that breaks because a worker died. Once three quarters of the parts are
+    done, a part gets a backup attempt if its last one has taken 1.5 times the median. A part fails after
+    `tries` attempts. At the end, late attempts are killed if they run in a `ProcessPoolExecutor`.
     """
     executor, started, seconds = executors(), Counter[int](), list[float]()
     running: dict[Future[float], tuple[int, float]] = {}
@@ -100,7 +105,8 @@ def run(
     finally:
         for future in running:
             future.cancel()
-        # The program would wait for late attempts at its end. Python has a public function for this from 3.14 on.
+        # The program would wait for late attempts at its end. Python has a public function for this from 3.14
+        # on.
         processes = list((getattr(executor, "_processes", None) or {}).values())
         executor.shutdown(wait=False)
         for process in processes:
@@ -111,7 +117,10 @@ def run(
 
 
 def _attempt(job: Job, attempt: Callable[[int], Sequence[str]], part: int, _unique: str) -> float:
-    """Runs in a worker. Returns the duration. Without `_unique`, Dask would take all attempts at a part for one task."""
+    """Runs in a worker.
+
+    Returns the duration. Without `_unique`, Dask would take all attempts at a part for one task.
+    """
     start = time.monotonic()
     job.commit(part, attempt(part))
     return time.monotonic() - start

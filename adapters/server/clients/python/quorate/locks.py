@@ -1,4 +1,5 @@
-"""Locks, semaphores and elections with fencing tokens. docs/protocols/reference/lock-service.md has the guarantees.
+"""Locks, semaphores and elections with fencing tokens. docs/protocols/reference/lock-service.md has the
+guarantees.
 
     client = Client(["10.0.0.1:7411", "10.0.0.2:7411", "10.0.0.3:7411"])
     with client.lock("report") as lock:
@@ -54,9 +55,12 @@ class Holder:
 
 @dataclass(frozen=True)
 class Client:
-    """A client of the cluster. `nodes` are its addresses: `HOST:PORT`, or URLs such as `rediss://USER:PASSWORD@HOST:PORT`.
+    """A client of the cluster.
 
-    If this process dies, its locks are free after `ttl` seconds. A request fails if no node answers within `timeout` seconds.
+    `nodes` are its addresses: `HOST:PORT`, or URLs such as `rediss://USER:PASSWORD@HOST:PORT`.
+
+    If this process dies, its locks are free after `ttl` seconds. A request fails if no node answers within
+    `timeout` seconds.
     """
 
     nodes: Sequence[str]
@@ -74,8 +78,9 @@ class Client:
     ) -> "Lock":
         """Acquires a lock, and waits for it up to `wait` seconds in the order of the requests.
 
-        `shared` holders exclude exclusive ones only. With a `limit`, up to as many clients hold the lock. Others can read the
-        `value` while it is held; the default names this host and program. Raises `NotAcquired` at the end of the wait.
+        `shared` holders exclude exclusive ones only. With a `limit`, up to as many clients hold the lock.
+        Others can read the `value` while it is held; the default names this host and program. Raises
+        `NotAcquired` at the end of the wait.
         """
         options: list[str | int] = ["SHARED"] if shared else ["LIMIT", limit] if limit > 1 else []
         options += ["VALUE", this_program() if value is None else value]
@@ -109,7 +114,8 @@ class Session:
 
     def remaining(self) -> float:
         """Seconds for which the session lasts if nobody renews it."""
-        # The lease of the cluster begins after the renewal was sent. A hundredth is a margin for a slow clock.
+        # The lease of the cluster begins after the renewal was sent. A hundredth is a margin for a slow
+        # clock.
         end = self.renewed_at + 0.99 * self.client.ttl
         return 0 if self.is_over.is_set() or self.is_forked() else max(0, end - now())
 
@@ -188,14 +194,17 @@ class Lock:
         return self.remaining() > 0
 
     def remaining(self) -> float:
-        """Seconds for which the lock is held if nobody renews it. Less than half of the lease is a sign of trouble."""
+        """Seconds for which the lock is held if nobody renews it.
+
+        Less than half of the lease is a sign of trouble.
+        """
         return self._session.remaining()
 
     def set_value(self, value: str) -> bool:
         """Replaces the value that others read. Returns False if the lock is lost.
 
-        If a node hangs, another one gets the same request. The first one may execute it later, even after the next value was
-        set. Where this matters, set the value again from time to time.
+        If a node hangs, another one gets the same request. The first one may execute it later, even after the
+        next value was set. Where this matters, set the value again from time to time.
         """
         request = ["LOCK.UPDATE", self._session.number, self._name, self.token, "VALUE", value]
         client = self._session.client

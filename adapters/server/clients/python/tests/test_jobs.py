@@ -1,4 +1,7 @@
-"""Jobs with attempts that fail or hang. The program of the first test is this file, started with a directory."""
+"""Jobs with attempts that fail or hang.
+
+The program of the first test is this file, started with a directory.
+"""
 
 import functools
 import importlib.util

@@ -1,6 +1,6 @@
 """The lock client at nodes that fail, which are sockets of this process.
 
-`PYTHONPATH=adapters/server/clients/python python3 -m unittest discover adapters/server/clients/python/tests` runs these tests.
+In adapters/server/clients/python, `python3 -m unittest discover tests` runs these tests.
 """
 
 import contextlib
@@ -26,7 +26,10 @@ REPLIES = {"CLIENT": "+OK", "PING": "+PONG", "LOCK.OPEN": ":1", "LOCK.RENEW": "+
 
 class LockTest(unittest.TestCase):
     def node(self, reply: Callable[[str], str | None]) -> str:
-        """Starts a node, and returns its address. `reply` returns the reply to a command, or `None` for that of `REPLIES`."""
+        """Starts a node, and returns its address.
+
+        `reply` returns the reply to a command, or `None` for that of `REPLIES`.
+        """
 
         class Connection(socketserver.BaseRequestHandler):
             def handle(self) -> None:
