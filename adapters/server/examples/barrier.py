@@ -2,7 +2,7 @@
 
 A worker may repeat an operation, and a slow one may begin an action after its compensation. The operations of
 a step therefore share a table with a unique key, which they change in the same transaction as the data of the
-service. Works with SQLite and PostgreSQL; `docs/protocols/reference/sagas.md` explains the statements.
+service. Works with SQLite and PostgreSQL; `docs/protocols/guides/saga-barrier.md` explains the statements.
 """
 
 TABLE = """

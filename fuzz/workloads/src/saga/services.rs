@@ -1,5 +1,5 @@
 //! The services at which workers perform steps. They recognise repeated and late operations by the table that
-//! `docs/protocols/reference/sagas.md` describes.
+//! `docs/protocols/guides/saga-barrier.md` describes.
 
 use quorate::lock_service::Name;
 use quorate::saga::Operation;
