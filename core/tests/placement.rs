@@ -76,7 +76,7 @@ fn moved_fraction(moves: impl Iterator<Item = Move<u64>>) -> f64 {
 
 /// Returns the rows of the tables below a heading of the document, without the table headers.
 fn table_rows(heading: &str) -> Vec<Vec<String>> {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/protocols/reference/placement.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/protocols/reference/placement-hashes.md");
     let text = std::fs::read_to_string(path).expect("the document");
     let (_, section) = text.split_once(&format!("## {heading}\n")).expect("the heading");
     let section = section.split("\n## ").next().unwrap_or_default();
