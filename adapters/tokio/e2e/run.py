@@ -97,19 +97,18 @@ def addresses(count):
 
 def tutorial(scope):
     """the steps of the tutorial print what it says"""
-    start = lambda port: Process(scope, "tutorial", port)
-    one, two, three = [node.ready() for node in [start(7501), start(7502), start(7503)]]
-    equal([one.insist("reserve 7 Ann"), two.insist("reserve 7 Bob")], ["reserved: true", "reserved: false"])
-    equal(three.insist("show"), '{7: "Ann"}')
+    run = lambda line: Process(scope, "tutorial", *line.split())
+    one, two, three = [run(f"node {port}") for port in [7501, 7502, 7503]]
+    equal([one.line(), two.line(), three.line()], ["7501 is ready", "7502 is ready", "7503 is ready"])
+    equal([run("reserve 7 Ann").line(), run("reserve 7 Bob").line()], ["reserved: true", "reserved: false"])
+    equal(run("show").line(), '{7: "Ann"}')
     one.kill()
-    equal(two.insist("reserve 8 Bob"), "reserved: true")
-    start(7501).ready().kill()
+    equal(run("reserve 8 Bob").line(), "reserved: true")
     shutil.rmtree(scope.directory / "data-7501")
-    start(7501).ready()
+    equal(run("node 7501").line(), "7501 is ready")
     three.kill()
-    four = start(7504).ready()
-    equal(four.insist("remove 127.0.0.1:7503"), "removed")
-    equal(four.insist("show"), '{7: "Ann", 8: "Bob"}')
+    equal(run("node 7504 replaces 127.0.0.1:7503").line(), "7504 is ready")
+    equal(run("show").line(), '{7: "Ann", 8: "Bob"}')
 
 
 def seats(scope):

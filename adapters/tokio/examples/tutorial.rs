@@ -1,12 +1,14 @@
-//! The program of `docs/library/tutorial.md`.
+//! The nodes and the client of `docs/library/tutorial.md`.
 
-use quorate::{EntryMeta, State};
-use quorate_tokio::{Error, Replica};
+use quorate::{EntryMeta, State, Timestamp};
+use quorate_tokio::{Client, Error, Query, Replica, StateError};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use tokio::io::{AsyncBufReadExt, BufReader};
 
-/// Who has which seat.
-#[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
+const FIRST_NODES: [&str; 3] = ["127.0.0.1:7501", "127.0.0.1:7502", "127.0.0.1:7503"];
+
+/// The guest of each seat.
+#[derive(Debug, Default, Serialize, Deserialize)]
 struct Seats(BTreeMap<u32, String>);
 
 impl State for Seats {
@@ -19,31 +21,42 @@ impl State for Seats {
     }
 }
 
-async fn answer(seats: &Replica<Seats>, line: &str) -> Result<String, Error> {
-    Ok(match line.split_whitespace().collect::<Vec<_>>()[..] {
-        ["reserve", seat, guest] => match seat.parse() {
-            Ok(seat) => format!("reserved: {}", seats.command((seat, guest.into())).await?),
-            Err(_) => "a seat is a number".into(),
-        },
-        ["show"] => seats.read(|seats| format!("{:?}", seats.0)).await?,
-        ["status"] => seats.status().to_string(),
-        ["remove", address] => seats.remove(address).await.map(|()| "removed".into())?,
-        _ => "reserve SEAT GUEST | show | status | remove ADDRESS".into(),
-    })
+/// A read that a client can send.
+#[derive(Serialize, Deserialize)]
+struct Show;
+
+impl Query<Seats> for Show {
+    type Reply = BTreeMap<u32, String>;
+
+    fn run(self, seats: &Seats, _: Timestamp) -> Result<Self::Reply, StateError> {
+        Ok(seats.0.clone())
+    }
+}
+
+async fn serve(port: &str, replaced: Option<&str>) -> Result<(), Error> {
+    let node = Replica::<Seats>::at(format!("127.0.0.1:{port}"), format!("data-{port}"));
+    let node = node.cluster(FIRST_NODES).serve_clients().serve_query::<Show>().start().await?;
+    node.ready().await?;
+    if let Some(address) = replaced {
+        node.remove(address).await?;
+    }
+    println!("{port} is ready");
+    node.stopped().await
 }
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let port = std::env::args().nth(1).ok_or("name a port")?;
-    let first_nodes = ["127.0.0.1:7501", "127.0.0.1:7502", "127.0.0.1:7503"];
-    let seats = Replica::<Seats>::at(format!("127.0.0.1:{port}"), format!("data-{port}"));
-    let seats = seats.cluster(first_nodes).start().await?;
-    seats.ready().await?;
-    println!("ready");
-
-    let mut lines = BufReader::new(tokio::io::stdin()).lines();
-    while let Some(line) = lines.next_line().await? {
-        println!("{}", answer(&seats, &line).await.unwrap_or_else(|error| format!("error: {error}")));
+    let connect = || Client::<Seats>::of(FIRST_NODES).connect();
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+        ["node", port] => serve(port, None).await?,
+        ["node", port, "replaces", address] => serve(port, Some(address)).await?,
+        ["reserve", seat, guest] => {
+            let is_reserved = connect().await?.command((seat.parse()?, guest.into())).await?;
+            println!("reserved: {is_reserved}");
+        }
+        ["show"] => println!("{:?}", connect().await?.query(Show).await?),
+        _ => return Err("usage: node PORT [replaces ADDRESS] | reserve SEAT GUEST | show".into()),
     }
-    Ok(seats.shutdown().await?)
+    Ok(())
 }
