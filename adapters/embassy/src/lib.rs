@@ -34,8 +34,7 @@
 //! }
 //! ```
 //!
-//! `docs/boards/tutorial.md` starts from the templates for the nRF52840 and the ESP32-C3, and has the sizes, the
-//! life of the flash and that of a battery.
+//! In the repository, `docs/boards/tutorial.md` leads from simulated boards to an image for the nRF52840.
 //!
 //! # Features
 //!

@@ -27,7 +27,7 @@ const FAULTS: usize = 6;
 /// - a state, a command or a reply does not decode again, or exceeds its `MaxSize`;
 /// - a board stops, panics, is not served after the faults, or does not catch up.
 ///
-/// The radio and the flash are those of an nRF52840. `docs/boards/guides/simulated-boards.md` has an example.
+/// The radio and the flash are those of an nRF52840. `docs/boards/tutorial.md` has an example.
 pub struct Firmware {
     version: u8,
     voters: usize,

@@ -2,7 +2,8 @@
 //!
 //! The images in `src/bin` contain a machine, its codec and an empty driver. Their size minus that of `bare`
 //! is the size of the machine. `world` runs three nodes on the board and measures the stack.
-//! `adapters/radio/sizes/sizes.py` builds all images and prints the tables of `docs/boards/tutorial.md`.
+//! `adapters/radio/sizes/sizes.py` builds all images and prints the table of
+//! `docs/boards/reference/measurements.md`.
 #![no_std]
 #![deny(unsafe_code)]
 
