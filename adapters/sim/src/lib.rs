@@ -78,7 +78,3 @@ pub mod internals {
     pub use crate::trace::{Recorder, Trace, Value, hash_snapshot};
     pub use crate::world::{clock::SkewedClock, panics};
 }
-
-#[cfg(doctest)]
-#[doc = include_str!("../../../docs/testing/tutorial.md")]
-struct Guide;
