@@ -2,7 +2,7 @@
 //! misbehaves.
 //!
 //! `cargo fuzz` searches for failing inputs with libFuzzer. The test `corpus` replays the inputs in
-//! `fuzz/corpus` in any build. `docs/testing/reference/simulator.md` describes both.
+//! `fuzz/corpus` in any build. `docs/testing/guides/fuzzing.md` describes both.
 //!
 //! A target reads its input from front to back, one byte per decision ([`Tape`]). A changed byte then changes
 //! one decision, which helps the fuzzer, and a real run can be written down as an input.
