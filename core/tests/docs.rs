@@ -34,6 +34,11 @@ fn between<'t>(text: &'t str, open: &'t str, close: char) -> impl Iterator<Item 
     text.split(open).skip(1).filter_map(move |rest| rest.split_once(close).map(|(inside, _)| inside))
 }
 
+/// The label and the target of each line such as `[label]: page.md`.
+fn link_definitions(text: &str) -> impl Iterator<Item = (&str, &str)> {
+    text.lines().filter_map(|line| line.strip_prefix('[')?.split_once("]: "))
+}
+
 #[test]
 fn documented_tests_and_fields_exist() {
     let sources: Vec<_> =
@@ -60,7 +65,8 @@ fn documented_tests_and_fields_exist() {
 fn links_between_documents_resolve() {
     let mut resolved = 0;
     for (path, text) in documents() {
-        for link in between(&text, "](", ')').filter(|link| !link.starts_with("http")) {
+        let defined = link_definitions(&text).map(|(_, link)| link);
+        for link in between(&text, "](", ')').chain(defined).filter(|link| !link.starts_with("http")) {
             let (file, heading) = link.split_once('#').unwrap_or((link, ""));
             let target = if file.is_empty() { path.clone() } else { path.with_file_name("").join(file) };
             assert!(target.exists(), "{}: {link}", path.display());
@@ -77,6 +83,35 @@ fn links_between_documents_resolve() {
         }
     }
     assert!(resolved > 20, "only {resolved} links lead to headings");
+}
+
+#[test]
+fn pages_of_the_library_are_in_its_api_reference() {
+    let read = |path: &Path| fs::read_to_string(root().join(path)).expect("text");
+    let modules = read("adapters/tokio/src/guide.rs".as_ref());
+    let items = read("adapters/tokio/src/guide_links.txt".as_ref());
+    for path in files(&root().join("docs/library"), "md") {
+        let (text, page) = (read(&path), path.file_name().expect("a file").display());
+        assert!(modules.contains(&format!("/{page}")), "guide.rs lacks {page}");
+        for link in between(&text, "](", ')') {
+            assert!(link.starts_with("http"), "{page}: rustdoc cannot follow {link}; give it a label");
+        }
+        for label in between(&text, "][", ']') {
+            let defines = |text| link_definitions(text).any(|(defined, _)| defined == label);
+            assert!(defines(&text) && defines(&items), "define [{label}] in {page} and in guide_links.txt");
+        }
+    }
+}
+
+#[test]
+fn index_lists_every_example() {
+    let index = fs::read_to_string(root().join("docs/examples.md")).expect("text");
+    let listed: Vec<_> = between(&index, "](../", ')').map(|link| root().join(link)).collect();
+    let mut examples = [files(&root(), "rs"), files(&root(), "py")].concat();
+    examples.retain(|path| path.parent().is_some_and(|folder| folder.ends_with("examples")));
+    assert!(examples.len() > 25, "only {} examples were found", examples.len());
+    examples.retain(|path| !listed.contains(path));
+    assert!(examples.is_empty(), "docs/examples.md lacks {examples:?}");
 }
 
 /// `adapters/tokio/e2e` runs these examples.

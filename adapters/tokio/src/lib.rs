@@ -34,7 +34,7 @@
 //!
 //! [`ReplicaBuilder`] has its settings, and [`ReplicaHandle`] its requests. A [`StateMachine`] may live on
 //! disk. Each replica grants [locks](ClientHandle::lock), and [`Transactions`] commits to several
-//! databases together. `docs/library/tutorial.md` and `docs/library/guides/replicas.md` in the repository lead through all of it.
+//! databases together. [The guide](guide) leads through all of it.
 //!
 //! [`Registers`], [`Mutex`], [`SharedCounter`], [`Quota`] and [`Fleet`] run the other engines.
 //!
@@ -73,6 +73,8 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod cluster;
+#[cfg(any(doc, doctest))]
+pub mod guide;
 #[cfg(feature = "postgres")]
 pub mod postgres;
 mod runtime;
@@ -164,11 +166,6 @@ pub type Builder<M> = quorate_driver::Builder<quorate_driver::Bare<M>, Tokio>;
 
 /// The requests to a [`Node`].
 pub type Handle<M> = quorate_driver::Handle<quorate_driver::Bare<M>>;
-
-#[cfg(doctest)]
-#[doc = include_str!("../../../docs/library/guides/replicas.md")]
-#[doc = include_str!("../../../docs/library/guides/two-phase-commit.md")]
-struct Guide;
 
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/protocols/reference/paxos.md")]
