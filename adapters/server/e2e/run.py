@@ -38,7 +38,6 @@ from uses.elections import elections
 from uses.fencing import fencing
 from uses.jobs import jobs
 from uses.libraries import libraries, redis_py
-from uses.recipes import recipes
 from uses.replies import replies
 from uses.sagas import barrier, sagas
 from uses.stores import stores
@@ -66,7 +65,6 @@ def main():
         "libraries": libraries,
         "elections": elections,
         "fencing": fencing,
-        "recipes": recipes,
         "jobs": jobs,
         "barrier": barrier,
         "sagas": sagas,
