@@ -52,7 +52,7 @@ fn page_lists_the_problems_of_the_program() {
     });
     let rows: Vec<_> = rows.collect();
     assert_eq!(
-        documented_rows("docs/server/guides/operations.md", "Q"),
+        documented_rows("docs/server/reference/problems.md", "Q"),
         rows,
         "the page should have:\n{}",
         rows.join("\n")
