@@ -1,4 +1,4 @@
-# Alerts for Prometheus. Each description names a code, which `quorate explain` and docs/server/guides/operations.md explain.
+# Alerts for Prometheus. Each description names a code, which `quorate explain` and docs/server/reference/problems.md explain.
 # `job` distinguishes clusters, `instance` nodes.
 groups:
   - name: quorate

@@ -1,4 +1,4 @@
-"""The Debian package in three containers with systemd, set up as docs/server/guides/operations.md says.
+"""The Debian package in three containers with systemd, set up as docs/server/guides/deployment.md says.
 
 Needs root.
 """
