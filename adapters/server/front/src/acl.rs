@@ -2,8 +2,8 @@
 //!
 //! The first group has the list, so all nodes have the same. Each node follows it: a change takes
 //! effect within [`FOLLOW_INTERVAL`], also for open connections. Until a node has read the list once from a
-//! majority, it executes only commands about the connection and the state of the cluster. Meanwhile the latest
-//! list on its own disk says who may.
+//! majority, it executes only commands about the connection and the state of the cluster. Meanwhile it checks
+//! logins against the latest list on its own disk.
 
 mod access_log;
 mod caller;
@@ -45,15 +45,15 @@ const USERS_GROUP: GroupId = GroupId::new(0);
 const MAX_ATTEMPTS: usize = 10;
 /// Time between two looks at the list.
 pub(crate) const FOLLOW_INTERVAL: Duration = Duration::from_millis(250);
-/// A login waits so long for the latest list.
+/// Longest time for which a login waits for the latest list.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
 /// A client gets no reply to a wrong password before this time is over.
 const WRONG_PASSWORD_PAUSE: Duration = Duration::from_secs(1);
 /// The user of clients that name none. It has all permissions and no password until that is changed.
 const DEFAULT_USER: &str = "default";
 const DEFAULT_RULES: &str = "on nopass ~* &* +@all";
-/// The login of nodes by their certificates. No user can have this name. It joins the cluster and shows its
-/// state.
+/// The user of a client that presents a node's certificate. It may only join the cluster and read its state.
+/// The name has a space, so no other user can have it.
 const NODE_USER: &str = "a node";
 const NODE_RULES: &str =
     "on +quorate.join +quorate.status +quorate.members +quorate.nodes +quorate.transactions +info +ping";
@@ -76,10 +76,6 @@ impl UserList {
     /// The user with this name, if it may log in.
     fn find(&self, name: &str) -> Option<Arc<User>> {
         self.users.get(name).filter(|user| user.is_on).cloned()
-    }
-
-    fn node_user(&self) -> Arc<User> {
-        Arc::clone(&NODE)
     }
 }
 
@@ -136,7 +132,8 @@ impl Users {
             transaction::Command::Application(Command::SetUsers(record)) => Some(record),
             _ => None,
         });
-        // Of two records with one revision, the earlier one takes effect. It comes last here.
+        // Of two records with one revision, the earlier one takes effect. `max_by_key` returns the last
+        // maximum, and the records come newest first.
         let latest =
             logged.chain([&group.application().application().users]).max_by_key(|record| record.revision);
         let mut source = self.source.lock();
@@ -181,8 +178,8 @@ impl Users {
     pub(crate) async fn refresh(&self) -> Result<(), Unavailable> {
         self.node.catch_up(USERS_GROUP).await?;
         if !self.is_confirmed() {
-            // No request has passed yet, so none sees a key that should have expired while the cluster was
-            // off.
+            // Keys may have expired while the cluster was off. All requests for keys wait for the first
+            // confirmation of the users, so this is the moment to remove those keys.
             self.node.timers.timeout(REFRESH_TIMEOUT, self.node.await_expiries()).await;
         }
         self.read_applied().await

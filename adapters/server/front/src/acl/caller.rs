@@ -29,7 +29,7 @@ pub(crate) struct Caller {
     pub(super) log: Arc<AccessLog>,
 }
 
-/// Where a command stands.
+/// The context in which a client sends a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Place {
     TopLevel,
@@ -58,19 +58,17 @@ pub(crate) fn parse(
     if !row.has(Order::GUEST) {
         caller.ok_or_else(|| Value::error(NOT_LOGGED_IN))?.check(request, row, place)?;
     }
-    // It acts at once, also if the transaction is discarded.
+    // `SCRIPT FLUSH` acts while it is parsed, so it would take effect even if the transaction is discarded.
     if place == Place::Multi && row.name == "script" && request.is(1, "flush") {
         return Err(Value::error(NOT_INSIDE_MULTI));
     }
     let may_run = &|script, keys: &[Blob]| caller.is_some_and(|caller| caller.may_run(script, keys));
     let context = Context { scripts, unix, random, may_run };
     match if request.len() > max { Err(wrong_arity(row.command())) } else { (row.parse)(request, &context) } {
-        // As in Redis, a wrong argument lets only this command of the transaction fail. `PUBLISH` has no
-        // wrong ones, but a limit.
+        // As in Redis, a wrong argument lets only this command of the transaction fail. The only error of
+        // `PUBLISH` is an exceeded limit, which aborts the whole transaction.
         Err(error)
-            if place == Place::Multi
-                && error != unknown_subcommand(request)
-                && !row.name.ends_with("publish") =>
+            if place == Place::Multi && error != unknown_subcommand(request) && row.name != "publish" =>
         {
             Ok(ParsedCommand::Reply(error))
         }
@@ -80,7 +78,7 @@ pub(crate) fn parse(
 }
 
 impl Caller {
-    /// The default user of no server.
+    /// A caller with all permissions, for scripts that run without a server.
     pub(crate) fn unrestricted() -> Self {
         let (user, log) = (User::parse(DEFAULT_RULES), AccessLog::new(Timers::new(Waker::noop().clone())));
         Self {
@@ -137,7 +135,8 @@ impl Caller {
     }
 
     fn allows_key(&self, key: &[u8], access: Access) -> bool {
-        // The keys of other databases begin like those of the cluster. A pattern does not mean them.
+        // Other databases store their keys under the reserved prefix. A pattern such as `q*` matches that
+        // prefix, but must not give access to those keys.
         self.user.allows_all_keys() || !key.starts_with(RESERVED_PREFIX) && self.user.allows_key(key, access)
     }
 
@@ -175,7 +174,7 @@ impl Caller {
 fn describe(request: &Request<'_>) -> String {
     /// Length of the longest rule of a user.
     const PART_BYTES: usize = 256;
-    /// A user can have fewer rules.
+    /// More than the rules that a user can have, so that `ACL SETUSER` is logged in full.
     const PARTS: usize = 512;
     let is_setting = request.is(0, "config");
     let part = |index| match request.part(index) {

@@ -16,10 +16,10 @@ pub(crate) struct Session {
     is_provisional: bool,
 }
 
-/// What has become of the permissions of a connection.
+/// The change of a connection's permissions since its last request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Permissions {
-    /// It may do all that it could before.
+    /// The client may do all that it could before.
     Kept,
     Reduced,
     /// The user was removed or switched off, or an administrator has ended the connection.
@@ -38,7 +38,7 @@ impl Session {
     pub(crate) fn reset(&mut self) {
         let users = self.users.list();
         let user = match &self.client.certificate {
-            Some(Certificate::Node) => Some((NODE_USER, users.node_user())),
+            Some(Certificate::Node) => Some((NODE_USER, Arc::clone(&super::NODE))),
             Some(Certificate::User(name)) => users.find(name).map(|user| (name.as_str(), user)),
             None => users.find(DEFAULT_USER).filter(|user| user.is_open).map(|user| (DEFAULT_USER, user)),
         };
@@ -92,7 +92,8 @@ impl Session {
         let was_confirmed = self.is_confirmed();
         let users = self.seen.insert(self.users.list());
         let Some(caller) = &mut self.caller else { return Permissions::Kept };
-        let user = if caller.name == NODE_USER { Some(users.node_user()) } else { users.find(&caller.name) };
+        let user =
+            if caller.name == NODE_USER { Some(Arc::clone(&super::NODE)) } else { users.find(&caller.name) };
         // Before this node knew the users, it may have accepted any password, or one that was removed.
         let has_passwords =
             |user: &User| caller.user.passwords.iter().all(|hash| user.passwords.contains(hash));

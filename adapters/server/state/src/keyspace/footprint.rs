@@ -28,9 +28,7 @@ impl Command {
             Self::Transaction(transaction) => transaction.check_limits(),
         }
     }
-}
 
-impl Command {
     /// Returns `true` if the command can make the keyspace larger. False for a command that only extends,
     /// releases or renews locks.
     #[must_use]
@@ -82,7 +80,7 @@ impl quorate::Command for Command {
         match self {
             Self::Write(write) => {
                 let mut sizes = SizeCheck::default();
-                // The count stops at the first limit, which is at least as large as the limit itself.
+                // The count stops at the first exceeded limit. `check_limits` refuses such a command.
                 let _ = write.count_sizes(&mut sizes);
                 sizes.bytes()
             }
@@ -142,9 +140,7 @@ impl Query {
             Self::Stats | Self::Scan { .. } => Ok(()),
         }
     }
-}
 
-impl Query {
     /// Changes the keys that the query reads.
     pub fn map_keys(&mut self, change: &mut dyn FnMut(&mut Blob)) {
         match self {
@@ -256,7 +252,7 @@ impl Transaction {
 
     pub(super) fn size_bytes(&self) -> usize {
         let mut sizes = SizeCheck::default();
-        // The count stops at the first limit, which is at least as large as the limit itself.
+        // The count stops at the first exceeded limit. `check_limits` refuses such a command.
         let _ = self.count_sizes(&mut sizes);
         sizes.bytes()
     }

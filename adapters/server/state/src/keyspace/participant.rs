@@ -126,7 +126,7 @@ impl<const BYTES: u64> Transactional for Keyspace<BYTES> {
 }
 
 impl<const BYTES: u64> Keyspace<BYTES> {
-    /// Like [`prepare`](Transactional::prepare), beside a lock table.
+    /// Like [`prepare`](Transactional::prepare), but creates no key whose name `is_held`.
     pub(crate) fn prepare_beside(
         &mut self,
         now: EntryMeta,
@@ -241,14 +241,18 @@ const fn taken_from(operation: &Operation) -> Option<&Blob> {
 }
 
 /// Returns an error if this reply aborts the transaction.
-fn check_operation(operation: &Operation, reply: &OperationReply, all_met: bool) -> Result<(), AbortReason> {
+fn check_operation(
+    operation: &Operation,
+    reply: &OperationReply,
+    requires_all: bool,
+) -> Result<(), AbortReason> {
     // Rule keyspace.whole.prepare: A write that exceeds a limit in one group aborts the transaction in all.
     if let Some(error) = exceeded_limit(operation, reply) {
         return Err(AbortReason::Error(error));
     }
     match (operation, reply) {
-        (_, OperationReply::Error(refused)) if all_met => Err(AbortReason::Error(*refused)),
-        (Operation::Write(write), answer) if all_met && !is_condition_met(write, answer) => {
+        (_, OperationReply::Error(refused)) if requires_all => Err(AbortReason::Error(*refused)),
+        (Operation::Write(write), answer) if requires_all && !is_condition_met(write, answer) => {
             Err(AbortReason::ConditionFailed(answer.clone()))
         }
         (Operation::Write(_) | Operation::Query(_), _) => Ok(()),

@@ -1,7 +1,7 @@
 //! Splits commands and queries whose keys are in several groups, and merges the replies.
 //!
 //! The merged reply is the same as if all keys were in one group, with two exceptions: each group has limits
-//! of its own, and another reply may exceed the limit on size.
+//! of its own, and if the replies are too large together, a different one may be the first to be refused.
 
 use super::limits::{OperationError, REPLY_BYTES};
 use super::{
@@ -329,13 +329,6 @@ fn merge_replies(replies: Vec<OperationReply>, order: &[usize]) -> Option<Operat
         (OperationReply::Done, OperationReply::Done) => Some(OperationReply::Done),
         (OperationReply::Integer(sum), OperationReply::Integer(more)) => {
             Some(OperationReply::Integer(sum.saturating_add(more)))
-        }
-        (
-            OperationReply::Compared { equal, absent },
-            OperationReply::Compared { equal: more, absent: gone },
-        ) => {
-            let (equal, absent) = (equal.saturating_add(more), absent.saturating_add(gone));
-            Some(OperationReply::Compared { equal, absent })
         }
         (_, _) => None,
     })
