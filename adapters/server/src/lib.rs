@@ -1,7 +1,7 @@
 //! The quorate lock server on sockets, files and threads.
 //!
-//! All that it decides is in [`quorate_front`]. A [`Replica`] runs a node and its front, and a [`Server`]
-//! moves the bytes of at most [`MAX_CONNECTIONS`] clients.
+//! All decisions about requests are made in [`quorate_front`]. A [`Replica`] runs a node and its front, and a
+//! [`Server`] moves the bytes of at most [`MAX_CONNECTIONS`] clients.
 
 mod data;
 mod monitor;

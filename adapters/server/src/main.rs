@@ -1,6 +1,6 @@
 //! The `quorate` command: runs nodes, and commands that are clients of them.
 
-/// Prints a line. That of the standard library panics if nobody reads it, as in `quorate status | head -n 1`.
+/// Prints a line. The standard macro panics if nobody reads the output, as in `quorate status | head -n 1`.
 macro_rules! println {
     ($($text:tt)*) => {{
         use std::io::Write as _;

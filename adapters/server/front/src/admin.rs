@@ -72,7 +72,8 @@ pub(crate) async fn execute(node: &Node, users: &Users, clients: &ClientList, co
     }
 }
 
-/// Counts the other nodes that have each acknowledged write at least. A majority of the voters has it.
+/// The reply to `WAIT`. A majority of the voters has each acknowledged write, so this is the size of the
+/// smallest majority of any group, less one.
 async fn count_replicas(node: &Node) -> Result<u64, Unavailable> {
     let count_voters = |members: Vec<Member>| {
         members.iter().filter(|member| member.role == MemberRole::Voter).count() as u64
@@ -157,9 +158,9 @@ fn format_status(
             Problem::Diverged(node) => diverged.push(number(node)),
             Problem::OtherCluster { address, .. } => others.push(Value::text(address)),
             Problem::OtherHistory { address } => histories.push(Value::text(address)),
-            // The groups say without a delay that writes fail.
+            // `stalls` has the same from the groups, and earlier.
             Problem::Stalled { .. } | Problem::TooOld { .. } => {}
-            // The state of a server is in its snapshots.
+            // Only an application with its own storage can lose its state; the server has none.
             Problem::LostState => {}
             Problem::AwaitsId(_) => lost.extend(cluster.member.iter().map(|(_, id)| number(id))),
             // A node with these has no ID, and reports them when it is asked for the members.

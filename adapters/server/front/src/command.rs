@@ -33,7 +33,7 @@ use script::{LockScript, ScriptCache};
 
 pub(crate) const NOT_INSIDE_MULTI: &str = "ERR Command not allowed inside a transaction";
 pub(crate) const NOT_ALLOWED: &str = "ERR This Redis command is not allowed from script";
-/// Keys of the server itself, such as the list of users.
+/// Prefix of the keys that clients cannot write. Databases other than 0 store their keys under it.
 pub(crate) const RESERVED_PREFIX: &[u8] = b"quorate:";
 
 /// A request, or the reply that refuses it.

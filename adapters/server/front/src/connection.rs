@@ -80,7 +80,7 @@ pub enum End {
 /// [`Front`](crate::Front).
 pub struct Connection {
     servers: Arc<Servers>,
-    /// The one of them for the user who is logged in.
+    /// The share of the user who is logged in.
     server: Arc<Server>,
     /// Counts the connection among those of its tenant.
     counted: Arc<()>,
@@ -109,14 +109,14 @@ pub struct Connection {
     backup: Option<BackupStream>,
     /// No further request begins.
     is_closing: bool,
-    /// It ends without further output.
+    /// If set, the connection ends without further output.
     failure: Option<End>,
     received_at: Instant,
     /// The time of the last bytes from the client, or of the last reply.
     active_at: Instant,
     /// The last time at which the client was logged in, or else its first one.
     logged_in_at: Instant,
-    /// Since then, the client has had to send the rest of a request, and to take the output.
+    /// Since when the connection has waited for the rest of a request (0), and for the client to read (1).
     stalled_at: [Option<Instant>; 2],
     timer: Option<Sleep>,
 }
@@ -125,7 +125,7 @@ pub struct Connection {
 #[derive(Default)]
 struct Input {
     requests: RequestDecoder,
-    /// They end before a request does.
+    /// The buffer holds no complete request.
     is_starved: bool,
     has_room: bool,
     has_ended: bool,
@@ -135,7 +135,7 @@ struct Input {
 }
 
 enum Next {
-    /// It is handled when no other one is in flight.
+    /// A request that is parsed only when no other one is in flight.
     Request(Parts),
     Call(Call),
 }
@@ -431,7 +431,8 @@ impl Connection {
         let timers = &self.server.node.timers;
         let (now, length) = (timers.now(), self.input.requests.len());
         let awaits_input = self.input.is_starved && self.is_idle() && self.output.is_empty();
-        // The end of the connection would not be noticed behind many requests.
+        // A client that waits for a lock may have filled the input buffer. Then the socket is not read, and a
+        // disconnect would go unnoticed. So such a wait gets a time limit.
         let is_hidden = length >= READ_BYTES && self.step.as_ref().is_some_and(|step| step.wait.is_some());
         let is_stalled = [awaits_input && length > 0 || is_hidden, !self.output.bytes().is_empty()];
         for (since, is_stalled) in self.stalled_at.iter_mut().zip(is_stalled) {

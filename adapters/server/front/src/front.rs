@@ -1,4 +1,4 @@
-//! The side of the driver.
+//! The interface through which a driver runs the front of one node.
 
 use crate::acl::{Certificate, Client};
 use crate::admin::{self, maintenance};
@@ -43,7 +43,7 @@ impl Config {
 /// Figures about a node since the start of its front.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Elections that another node has won than the one before, in all groups.
+    /// Elections whose winner differs from the previous leader, in all groups.
     pub leader_changes: u64,
     /// Lock sessions that were not renewed in time.
     pub expired_sessions: u64,
@@ -263,7 +263,7 @@ impl Front {
     }
 }
 
-/// The waits of its tasks refer to the node, and their wakers to them.
+/// Waiting tasks refer to the node, which holds their wakers. Ending the waits breaks that cycle.
 impl Drop for Front {
     fn drop(&mut self) {
         self.end();

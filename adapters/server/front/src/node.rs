@@ -53,7 +53,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Wake, Waker};
 use waits::{Topic, Waits};
 
-/// One node of a cluster, under one ID, as the requests of one tenant see it, or those of everybody else.
+/// One running node of a cluster, under one ID. Each tenant has a value of its own, with its shares of the
+/// node. All other users have one in common.
 pub(crate) struct Node {
     shared: Arc<Shared>,
     pub(crate) tenant: Option<Tenant>,
@@ -79,7 +80,7 @@ pub(crate) struct Shared {
     pub(crate) waits: Waits,
     pub(crate) channels: Arc<Channels>,
     pub(crate) subsessions: Mutex<SubsessionCache>,
-    /// By it, clients recognize this node at several addresses.
+    /// Random, and shown by `INFO`. Clients compare it to detect that two addresses are the same node.
     pub(crate) run_id: u64,
     pub(crate) view: Mutex<View>,
     release: Release,

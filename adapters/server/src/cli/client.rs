@@ -16,7 +16,7 @@ use tokio::net::TcpStream;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// Largest accepted reply.
 const MAX_REPLY_BYTES: usize = 2 << 20;
-/// Such as the alert of a node that expects TLS.
+/// The error for a reply that cannot be decoded, such as the alert of a node that expects TLS.
 const NOT_REDIS: &str = "not a reply of the Redis protocol; if the node uses TLS, pass --tls DIR";
 pub(crate) const NO_ANSWER: &str = "no node answers; start it, or name another one";
 
@@ -86,7 +86,8 @@ impl Client {
             self.stream.write_all(&request).await?;
             self.stream.flush().await
         };
-        // A broken pipe means that nobody reads the output of this program.
+        // `main` takes a broken pipe for a closed standard output, and exits with 0. So a broken connection
+        // gets another kind of error.
         written.await.map_err(|error| match error.kind() {
             ErrorKind::BrokenPipe => ErrorKind::ConnectionReset.into(),
             _ => error,
@@ -164,7 +165,6 @@ pub(crate) async fn transfer_leaderships(contact: &Endpoint, to: u64) -> std::re
     Ok(())
 }
 
-/// Items of an array.
 pub(crate) fn items(frame: &OwnedFrame) -> Option<&[OwnedFrame]> {
     match frame {
         OwnedFrame::Array(items) => Some(items),

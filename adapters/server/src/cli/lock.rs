@@ -139,7 +139,7 @@ async fn acquire_and_run(
     let mut guard = Guard::start(command, name, token, deadline.get())
         .map_err(|error| RunError::Other(format!("cannot start a process: {error}")))?;
     let mut jeopardy = std::pin::pin!(lock.keep(grace, |lease_end| {
-        // The end differs a little at each call, also if the lease was not renewed.
+        // The end differs a little at each call, even without a renewal. Rounding it down saves orders.
         let end = command_end(lease_end).as_millis() as u64 / 16 * 16;
         let end = Duration::from_millis(end);
         if deadline.replace(end) != end {
@@ -198,7 +198,7 @@ struct Signals(Vec<(Signal, unix::Signal)>);
 impl Signals {
     fn new() -> io::Result<Self> {
         let ignored = ignored_signals();
-        // A terminal stops its programs with this one. That would stop the renewals, but not the command.
+        // Ctrl-Z sends SIGTSTP, which would stop the renewals, but not the command.
         let _ignored = signal(SignalKind::from_raw(Signal::TSTP.as_raw()))?;
         let forwarded = [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT].into_iter();
         let forwarded = forwarded.filter(|forwarded| ignored >> (forwarded.as_raw() - 1) & 1 == 0);
@@ -218,8 +218,8 @@ impl Signals {
     }
 }
 
-/// The signals that this process has ignored from its start, as `nohup` wants it, or a script that runs it in
-/// the background. Bit 0 is signal 1.
+/// The signals that this process has ignored from its start. `nohup` ignores SIGHUP, and a script ignores
+/// SIGINT and SIGQUIT for its background jobs. Bit 0 is signal 1.
 fn ignored_signals() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));

@@ -16,7 +16,7 @@ pub(crate) struct Security {
     /// Encrypt all connections with the ca.crt, tls.crt and tls.key in this directory. `quorate certificates`
     /// makes them.
     ///
-    /// All nodes and clients need certificates then. New files are used without a restart.
+    /// Each node needs a certificate then, and each client the ca.crt. New files are used without a restart.
     #[arg(long, value_name = "DIR")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) tls: Option<PathBuf>,

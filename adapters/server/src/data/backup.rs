@@ -34,9 +34,9 @@ pub struct BackupHeader {
     pub format: u32,
     /// Latest version of the [commands](quorate_kv::VERSION) that can have made the states.
     pub version: u8,
-    /// Version of the node that made the backup.
+    /// Release of the node that made the backup.
     pub release: String,
-    /// Key of the cluster.
+    /// ID of the cluster, as 16 hexadecimal digits.
     pub cluster: String,
     /// Unix time in seconds.
     pub created: u64,
@@ -155,7 +155,7 @@ impl<R: Read> BackupReader<R> {
         let bytes = blocks.next_block()?;
         let not_a_backup = |_| io::Error::new(ErrorKind::InvalidData, "this is no backup of quorate");
         let header: serde_json::Value = serde_json::from_slice(&bytes).map_err(not_a_backup)?;
-        // Before the other fields, which may differ.
+        // The versions are checked first, since another format may have other fields.
         if let (Some(format), Some(version)) = (header["format"].as_u64(), header["version"].as_u64())
             && (format != u64::from(FORMAT) || version > u64::from(VERSION))
         {

@@ -9,10 +9,10 @@ pub struct ExportedKey {
     /// Number of its database.
     #[serde(default, skip_serializing_if = "is_default")]
     pub database: u8,
-    /// The key.
+    /// The name in its database. In JSON it is a text, or `{"base64": ...}` if it is not UTF-8.
     #[serde(with = "text_or_base64")]
     pub key: Vec<u8>,
-    /// The value.
+    /// Encoded in JSON like the key.
     #[serde(with = "text_or_base64")]
     pub value: Vec<u8>,
     /// True if the value is no string. Then it has the form of `DUMP`.

@@ -48,7 +48,7 @@ pub(crate) struct NodeCounters {
 /// Raft status of a group on a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct GroupStatus {
-    /// The group.
+    /// Number of the group, from 0.
     pub group: u64,
     /// Role of the node, such as `leader`.
     pub role: String,
@@ -112,7 +112,7 @@ pub(crate) struct ObservedPeer {
 /// A lock that sessions hold, or a key that is a lock.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct HeldLock {
-    /// Its name.
+    /// Name of the lock or key. Bytes that are not UTF-8 are replaced.
     pub name: String,
     /// The session of its first holder. `None` if that has expired, and the lock is delayed.
     pub session: Option<u64>,

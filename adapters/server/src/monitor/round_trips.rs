@@ -13,7 +13,7 @@ use tokio::time::sleep;
 /// Time between two measurements. Heartbeats and reads make the round trips.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Those to each member since the start of this node.
+/// The round trips to each member since the start of this node.
 pub(crate) type RoundTrips = Arc<Mutex<BTreeMap<NodeId, Histogram>>>;
 
 /// Records the latest round trip to each follower, in each group that this node leads. Ends with the node.

@@ -154,7 +154,7 @@ impl Service for FrontService {
             (sizes.iter().sum(), sizes.into_iter().max().unwrap_or(0));
     }
 
-    /// The front has seen the event, unless the node ends.
+    /// A node that only gives up its ID has told the front by an event. A final stop has no such event.
     fn on_stop(&mut self, _: &StopReason, is_final: bool) {
         if is_final {
             self.program.has_stopped.store(true, Ordering::SeqCst);

@@ -94,7 +94,7 @@ impl Server {
             tls: self.tls.clone(),
             max_connections: self.max_connections,
         });
-        // They end with the task of the server, also if that is aborted.
+        // These tasks end with the task of the server, also if that is aborted.
         let mut pages = JoinSet::new();
         for listener in self.http.drain(..) {
             let monitor = Arc::clone(&monitor);
@@ -211,7 +211,8 @@ impl Turn {
         let mut client = pin!(AssertUnwindSafe(client).catch_unwind());
         let ended = poll_fn(|context| {
             let polled = client.as_mut().poll(context);
-            // The set of all clients yields when they wake themselves. Those that were not polled keep their places.
+            // `FuturesUnordered` yields when its clients wake themselves. Those that were not polled keep
+            // their places.
             if self.is_over() {
                 context.waker().wake_by_ref();
             }

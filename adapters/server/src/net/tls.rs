@@ -17,8 +17,8 @@ pub trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Send + Sync + Unpin> Stream for S {}
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Handshakes at the same time. Further clients wait. There is room for many that do not go on, so that they
-/// cannot keep out others.
+/// Handshakes at the same time. Further clients wait. The limit is high, so that a few clients who stall
+/// their handshakes cannot keep out the others.
 static HANDSHAKES: Semaphore = Semaphore::const_new(1024);
 
 /// Completes the handshake with a client. Returns its certificate's owner, if it has presented one.

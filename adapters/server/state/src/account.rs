@@ -41,7 +41,7 @@ pub(crate) const fn is_within_share(added: u64, own: u64, total: u64, capacity: 
 pub struct Usage(BTreeMap<Account, u64>);
 
 impl Usage {
-    /// The part of one tenant.
+    /// The part of a tenant, in entries or bytes as the table counts. Always 0 for administrators.
     #[must_use]
     pub fn of(&self, account: Account) -> u64 {
         self.0.get(&account).copied().unwrap_or(0)

@@ -19,7 +19,7 @@ pub const VERSION: u8 = 2;
 pub struct StateDigest {
     /// [`VERSION`] of the node. Digests of different versions are not compared.
     pub version: u8,
-    /// The entry. It also says which part it is.
+    /// Index of the entry, which also selects the part of the state.
     pub index: Index,
     /// Equal on replicas with the same state.
     pub digest: u64,

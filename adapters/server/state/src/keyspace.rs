@@ -5,8 +5,8 @@
 //! each creation gets a higher one.
 //!
 //! The keyspace participates in transactions across groups with a [`WriteSet`], in two steps. It makes the
-//! assumptions of [`Application`]: entries come in order, each after a `tick` with its time. Values are bytes
-//! only, and queries do not match patterns.
+//! assumptions of [`Application`]: entries come in order, each after a `tick` with its time. A value is a
+//! string of bytes or a collection ([`ValueKind`]).
 //!
 //! ```
 //! use quorate::{Application, EntryMeta, Index, Timestamp};
@@ -26,8 +26,8 @@
 //! };
 //! let mut keyspace: Keyspace = Keyspace::default();
 //! assert_eq!(keyspace.apply(at(5, 0), &acquire("one")), Reply::Operation(OperationReply::Done));
-//! assert_eq!(keyspace.apply(at(6, 999), &acquire("two")),
-//! Reply::Operation(OperationReply::ConditionFailed));
+//! let refused = keyspace.apply(at(6, 999), &acquire("two"));
+//! assert_eq!(refused, Reply::Operation(OperationReply::ConditionFailed));
 //!
 //! keyspace.tick(at(7, 1_000));
 //! assert_eq!(keyspace.apply(at(7, 1_000), &acquire("two")), Reply::Operation(OperationReply::Done));
@@ -98,7 +98,7 @@ pub struct Keyspace<const BYTES: u64 = STATE_BYTES> {
 }
 
 impl<const BYTES: u64> Application for Keyspace<BYTES> {
-    /// The state takes gigabytes. Tests cover its encoding.
+    /// The state can take hundreds of megabytes, too much to check as it runs. Tests cover its encoding.
     const CHECKS_SNAPSHOTS: bool = false;
 
     type Command = Command;
@@ -175,7 +175,7 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         replies
     }
 
-    /// A copy of all keys, which shares them. `now` is the cluster time.
+    /// A copy of all keys, in constant time: the copy shares their memory. `now` is the cluster time.
     #[must_use]
     pub fn copy(&self, now: Timestamp) -> KeyspaceCopy {
         KeyspaceCopy { values: self.store.values().clone(), now }
@@ -203,7 +203,7 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         locks.filter_map(|(key, stored)| Some((key, stored.created, stored.deadline?.time)))
     }
 
-    /// Like [`apply`](Application::apply), beside a lock table.
+    /// Like [`apply`](Application::apply), but bills `account`, and creates no key whose name `is_held`.
     pub(crate) fn apply_beside(
         &mut self,
         now: EntryMeta,
@@ -287,7 +287,6 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         self.store.expire_at_time_of_day(unix_millis);
     }
 
-    /// Returns whether all watched keys are unchanged.
     fn are_watched_unchanged(&self, transaction: &Transaction) -> bool {
         self.changed_keys(transaction).next().is_none()
     }
@@ -335,8 +334,8 @@ impl<const BYTES: u64> Keyspace<BYTES> {
 }
 
 impl<I: StoreView> Executor<'_, I> {
-    /// The replies are limited in size. Without `limits_writes`, values that are removed are returned
-    /// nevertheless.
+    /// Executes the operations of a transaction. Their replies share [`REPLY_BYTES`]. A write that returns
+    /// what it has removed, such as a pop, is exempt unless `limits_writes` is set.
     fn execute_all(
         &mut self,
         now: EntryMeta,
@@ -349,13 +348,14 @@ impl<I: StoreView> Executor<'_, I> {
         let replies = operations.iter().map(|operation| {
             let (searched, rebuilt) = (self.searched_bytes(operation), self.rebuilt_bytes(operation));
             searched_bytes += searched;
-            // Quick operations go on. Otherwise a limiter could never drop a long window.
+            // A rate limiter removes its old entries and then adds one. The removal may use up the budget, so
+            // operations that search nothing still run. Otherwise that transaction would always fail.
             let is_refused =
                 searched_bytes > max_bytes && searched + rebuilt > 0 || returned_bytes > max_bytes;
             let reply = match operation {
                 _ if is_refused => OperationReply::Error(OperationError::TooMuchWork),
                 Operation::Write(write) => self.execute_write(now, write),
-                // It would take time on all nodes for nothing.
+                // The reply would be dropped, after all nodes have spent time on the query.
                 Operation::Query(_) if is_full => OperationReply::Error(OperationError::ReplyTooLarge),
                 Operation::Query(query) => execute_query(self.store, now.time, query),
             };
@@ -368,7 +368,7 @@ impl<I: StoreView> Executor<'_, I> {
                 && !limits_writes
                 && returns_removed(write, &reply)
             {
-                // They take memory until the transaction ends.
+                // The removed values take memory until the transaction ends.
                 returned_bytes += reply_bytes(&reply);
                 return reply;
             }
@@ -439,11 +439,11 @@ fn returns_removed(write: &WriteOperation, reply: &OperationReply) -> bool {
     }
 }
 
-/// The reply to a query for this node, which is not stored.
+/// Executes a query outside the log, and refuses a reply beyond [`REPLY_BYTES`].
 fn query_within_limits(store: &impl StoreView, now: Timestamp, query: &Query) -> OperationReply {
     let reply = execute_query(store, now, query);
     match reply {
-        // It shares the value.
+        // An item shares its value with the keyspace, so it takes no memory.
         OperationReply::Item(_) => reply,
         reply => cap_reply_bytes(reply, &mut REPLY_BYTES.clone()),
     }
@@ -522,7 +522,7 @@ fn memory_bytes(reply: &OperationReply) -> usize {
     let elements = match reply {
         OperationReply::Values(values) => values.len(),
         OperationReply::Keys { keys, .. } => keys.len(),
-        // It shares the value.
+        // An item shares its value with the keyspace, so it takes no memory.
         OperationReply::Item(_) => return 0,
         OperationReply::Value(_)
         | OperationReply::NoValues

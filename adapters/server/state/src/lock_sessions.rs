@@ -135,8 +135,8 @@ pub fn with_attempt(command: Command, attempt: Attempt) -> Command {
     Command::AcquireWith { options, session, name, wait }
 }
 
-/// The number that a client has for its session, of which this is the one in a group. `client` is the number
-/// with which that was opened. The group comes with the number of groups.
+/// The number by which a client knows `session`, a primary session or a subsession in `group`, of `count`
+/// groups. `client` is the number with which `session` was opened.
 #[must_use]
 pub const fn client_session((group, count): (GroupId, u64), session: SessionId, client: u64) -> SessionId {
     if count == 1 {

@@ -276,9 +276,9 @@ const DIGEST_ROWS: u64 = 256;
 impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS: usize> Application
     for Service<BYTES, SESSIONS, LOCKS, WAITERS>
 {
-    /// The state takes gigabytes. Tests cover its encoding.
+    /// The state can take hundreds of megabytes, too much to check as it runs. Tests cover its encoding.
     const CHECKS_SNAPSHOTS: bool = false;
-    /// Longer than a hand-over, also with slow disks.
+    /// Longer than a lock takes to pass to the next waiter, also with slow disks.
     const MAX_DEFERRAL: Duration = Duration::from_millis(50);
 
     type Command = Command;
@@ -329,7 +329,8 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         }
     }
 
-    /// A session that queues behind others needs a release first, and can share its sync.
+    /// A session that queues behind others gets nothing before the next release. So its entry can wait for
+    /// the entry of that release, and both share one sync.
     fn can_wait(&self, command: &Command) -> bool {
         let Command::Lock(
             LockCommand::Acquire { session, name, wait }

@@ -1,5 +1,4 @@
-"""Locks, semaphores and elections of a quorate cluster, with fencing tokens; and results of distributed jobs
-that count once."""
+"""A client of a quorate cluster: locks with fencing tokens, and jobs whose results count once."""
 
 from quorate.jobs import Job, run
 from quorate.locks import Client, Holder, Lock, NotAcquired

@@ -1,5 +1,4 @@
-"""Locks, semaphores and elections with fencing tokens. docs/protocols/reference/lock-service.md has the
-guarantees.
+"""Locks, semaphores and elections with fencing tokens.
 
     client = Client(["10.0.0.1:7411", "10.0.0.2:7411", "10.0.0.3:7411"])
     with client.lock("report") as lock:
@@ -7,6 +6,7 @@ guarantees.
             write_page(token=lock.token)  # rejects a token lower than the highest it has seen
 
 A leader holds a lock with a value, which others observe.
+docs/protocols/reference/lock-service.md has the guarantees.
 """
 
 import contextlib
@@ -153,9 +153,8 @@ class Session:
             raise
 
     def renew(self) -> None:
-        kept: dict[
-            str, redis.Redis
-        ] = {}  # a new connection would have to find the node's address, which can take long
+        # A new connection would have to look up the node's address, which can take long.
+        kept: dict[str, redis.Redis] = {}
         while not self.is_over.wait(self.client.ttl / 4) and (left := self.remaining()) > 0:
             try:
                 self.renewed_at, _ = ask(

@@ -125,8 +125,8 @@ impl Nodes {
         Err(Error::Unavailable(errors.join("; ")))
     }
 
-    /// Waits until a node does not answer. This tests a node that has a request that may wait, but no
-    /// renewals of sessions.
+    /// Waits until a node does not answer. Renewals test only the current node. A request that waits at
+    /// another node needs these pings to notice a failure.
     async fn failure(&self, at: usize) -> RedisError {
         loop {
             match timeout(CONNECT_TIMEOUT, self.send(at, redis::cmd("PING"))).await {

@@ -1,4 +1,4 @@
-//! Who holds a lock, and who waits for it.
+//! The holders and waiters of locks.
 
 use crate::clock;
 use crate::error::Error;
@@ -35,7 +35,7 @@ pub struct Participant {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HeldLock {
-    /// Its name.
+    /// Up to 64 bytes. Bytes that are not UTF-8 are replaced.
     pub name: String,
     /// Number of holders.
     pub holder_count: u64,

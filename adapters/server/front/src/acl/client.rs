@@ -22,9 +22,9 @@ pub(crate) struct Client {
     pub(crate) id: i64,
     pub(crate) address: Option<SocketAddr>,
     pub(crate) certificate: Option<Certificate>,
-    /// It waits for an element, a lock or a step.
+    /// The client waits for an element, a lock or a step.
     pub(crate) is_blocked: AtomicBool,
-    /// It has received a part of a backup, and asks for each further block with the same command.
+    /// The client has received a part of a backup, and asks for each further block with the same command.
     pub(crate) is_backing_up: AtomicBool,
     /// An administrator has ended its connection.
     pub(super) is_killed: AtomicBool,
@@ -44,7 +44,7 @@ impl Client {
         self.address.map_or(Ipv4Addr::UNSPECIFIED.into(), |address| address.ip())
     }
 
-    /// The name that it has given itself.
+    /// The name from `CLIENT SETNAME` or `HELLO`.
     pub(crate) fn name(&self) -> Option<Blob> {
         self.name.lock().clone()
     }

@@ -68,7 +68,7 @@ impl Users {
             Value::error(format!("ERR a user name has 1 to {NAME_BYTES} bytes, and no spaces"))
         })?;
         let refuse = |rule: &str, reason: &str| {
-            // It may be a password.
+            // The rule may contain a password, which the reply must not repeat.
             let rule = if rule.starts_with(['>', '<', '#', '!']) { &rule[..1] } else { rule };
             let rule = escaped_excerpt(rule.as_bytes());
             Value::error(format!("ERR Error in ACL SETUSER modifier '{rule}': {reason}"))

@@ -1,8 +1,9 @@
 //! Checks passwords, which takes some milliseconds of a core and some memory on purpose.
 //!
-//! Behind a load balancer, clients that guess and clients that know their password have one address. So a
-//! guess must cost little of what both wait for. A node that remembers the password of a hash refuses all
-//! others without computing the hash, and a client waits for its refusal outside of any queue.
+//! Behind a load balancer, clients that guess and clients that know their password have one address. Both
+//! wait in one queue, so a guess must not hold that queue for long. Once a node has seen the right password
+//! for a hash, it refuses all others without computing the hash. The pause before a refusal is spent outside
+//! the queue.
 
 use crate::node::Node;
 use crate::sync::{Mutex, Semaphore, Timers};
@@ -23,7 +24,7 @@ const SALT_BYTES: usize = 16;
 const HASHERS: usize = 2;
 /// Time from a wrong password to the next check for the same user and address.
 const GUESS_INTERVAL: Duration = Duration::from_millis(10);
-/// Number of queues from which on the idle ones are forgotten.
+/// With more queues than this, the idle ones are removed.
 const KEPT_QUEUES: usize = 64;
 /// Maximum number of remembered passwords, and the time for which each is remembered after its last use.
 const REMEMBERED: usize = 1024;

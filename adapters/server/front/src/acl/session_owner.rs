@@ -17,7 +17,7 @@ impl SessionOwner {
         Self(u64::from(u32::from_be_bytes([0, first, second, third]) >> 4))
     }
 
-    /// The account of this user as a tenant. No two users have the same bits.
+    /// The account of this user as a tenant. `ACL SETUSER` refuses a name whose bits another user has.
     pub(crate) const fn account(self) -> Account {
         Account(self.0 as u32 + 1)
     }

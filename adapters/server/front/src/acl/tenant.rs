@@ -13,7 +13,8 @@ const MAX_LEASE: Duration = Duration::from_secs(3600);
 /// [lifetime](quorate_kv::service::SAGA_LIFETIME).
 const MAX_SAGA_TIME: Duration = Duration::from_secs(7 * 86_400);
 
-/// Refuses a longer time, since the client would rely on one that was shortened. Gives each saga a timeout.
+/// Refuses a time beyond its limit. If the time were shortened instead, the client would rely on a lease that
+/// it does not have. Gives each saga a timeout.
 pub(super) fn limit_times(mut command: ParsedCommand) -> ParseResult {
     match &mut command {
         ParsedCommand::Lock(LockCommand::Open { ttl, .. })

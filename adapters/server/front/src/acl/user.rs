@@ -6,7 +6,7 @@ use std::fmt::Write;
 
 /// Maximum number of passwords, of patterns and of rules for commands.
 const MAX_RULES: usize = 128;
-/// Each password takes as long as the others when one is checked.
+/// A login may have to compute the hash for each password of its user.
 const MAX_PASSWORDS: usize = 4;
 /// Maximum length of a pattern, since each key is compared with it.
 const MAX_PATTERN_BYTES: usize = 256;
@@ -89,7 +89,7 @@ impl User {
             "allcommands" => return self.apply("+@all"),
             "nocommands" => return self.apply("-@all"),
             "reset" => *self = Self::default(),
-            // The only state of these options here.
+            // Accepted for compatibility: payloads are always checked, and there are no selectors.
             "sanitize-payload" | "clearselectors" => {}
             lower => match rule.split_at_checked(1) {
                 Some(("+", _)) => self.set_commands(true, &lower[1..])?,
@@ -155,7 +155,7 @@ impl User {
         if !is_valid {
             return Err("Unknown command or category name in ACL".to_owned());
         }
-        // The new rule covers these.
+        // Earlier rules that the new one overrides are dropped.
         let is_covered = |old: &str| {
             scope == "@all"
                 || old == scope

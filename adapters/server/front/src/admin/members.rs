@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 /// What a new node has to know before it asks a cluster for an ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SeedNodes {
-    /// The cluster.
+    /// ID of the cluster, which the new node expects of its peers.
     pub cluster: ClusterId,
     /// Its number of groups.
     pub groups: u64,
@@ -23,7 +23,7 @@ pub struct SeedNodes {
 /// A node and its roles in the groups, as `quorate members` shows them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeMembership {
-    /// The node.
+    /// ID that the cluster has given to the node.
     pub id: u64,
     /// `member`, `spare`, `learner` or `removed`; or `joining`, `demoted` or `leaving` with the number of
     /// groups that are done.

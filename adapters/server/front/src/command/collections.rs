@@ -53,7 +53,7 @@ pub(super) fn read(
     Ok(ParsedCommand::Query(Query::Collection { key, command, arguments }, format))
 }
 
-/// The members have their scores if the client wants them.
+/// `ZRANGE` and its older forms. The format of the reply depends on `WITHSCORES`.
 pub(super) fn range(
     request: &Request<'_>,
     command: CollectionCommand,
@@ -64,7 +64,7 @@ pub(super) fn range(
     read(request, command, if with_scores { AnswerFormat::Scores } else { format }, added)
 }
 
-/// A single member does not come in a list of members.
+/// `ZPOPMIN`. Without a count, the reply is one member and its score, not a list of pairs.
 pub(super) fn pop(
     request: &Request<'_>,
     command: CollectionCommand,

@@ -61,7 +61,7 @@ fn set_option<T>(option: &mut Option<T>, value: T) -> Result<(), Value> {
     }
 }
 
-/// A `Set` operation for the commands that are older than the options of `SET`.
+/// A `Set` of the request's first key to the part at position `value`.
 fn set_change(
     request: &Request<'_>,
     value: usize,

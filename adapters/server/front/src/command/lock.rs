@@ -112,7 +112,7 @@ pub(super) fn acquire_all(request: &Request<'_>, _: &Context<'_>) -> ParseResult
 /// `LOCK.LIST [prefix] [AFTER name]`
 pub(super) fn list(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     let after = find_after(request)?.map(|at| name(request, at)).transpose()?;
-    // A part beyond the request is empty.
+    // `LOCK.LIST AFTER name` has no prefix. Its part 3 does not exist, and reads as empty.
     let prefix = name(request, if request.len() == 3 { 3 } else { 1 })?;
     Ok(ParsedCommand::LockQuery(LockQuery::List { prefix, after }))
 }

@@ -16,9 +16,7 @@ use std::time::Duration;
 /// A valid request.
 #[derive(Debug)]
 pub(crate) enum ParsedCommand {
-    /// Changes keys.
     Write(WriteOperation, AnswerFormat),
-    /// Reads keys.
     Query(Query, AnswerFormat),
     /// `FENCE` with a value.
     Fence(OwnFence),
@@ -28,13 +26,10 @@ pub(crate) enum ParsedCommand {
     Wait(Awaited, Option<Duration>),
     /// Goes through all keys.
     Scan(Scan),
-    /// A command for the lock table.
     Lock(LockCommand),
-    /// A query of the lock table.
     LockQuery(lock::LockQuery),
     /// Several locks at once.
     LockSet(lock::LockSet),
-    /// A request about sagas.
     Saga(saga::SagaRequest),
     /// A reply that needs no state.
     Reply(Value),
@@ -135,15 +130,10 @@ impl OwnFence {
 /// A command that reads or changes the state of the connection.
 #[derive(Debug)]
 pub(crate) enum ConnectionCommand {
-    /// `MULTI`.
     Multi,
-    /// `EXEC`.
     Exec,
-    /// `DISCARD`.
     Discard,
-    /// `WATCH`.
     Watch(Vec<Blob>),
-    /// `UNWATCH`.
     Unwatch,
     /// `AUTH`.
     LogIn(Login),
@@ -158,7 +148,6 @@ pub(crate) enum ConnectionCommand {
         /// Arguments of `AUTH`.
         login: Option<Login>,
     },
-    /// `CLIENT ID`.
     ClientId,
     /// `CLIENT SETNAME`.
     SetName(Blob),
@@ -166,7 +155,6 @@ pub(crate) enum ConnectionCommand {
     GetName,
     /// `QUORATE.BACKUP`.
     Backup,
-    /// `SELECT`.
     Select(Database),
     /// `SCRIPT LOAD`.
     LoadScript(Blob),
@@ -174,32 +162,25 @@ pub(crate) enum ConnectionCommand {
     Subscribe(ChannelKind, Vec<Blob>),
     /// `UNSUBSCRIBE` and `PUNSUBSCRIBE`; without names, all subscriptions of this kind end.
     Unsubscribe(ChannelKind, Vec<Blob>),
-    /// `RESET`.
     Reset,
-    /// `QUIT`.
     Quit,
 }
 
 /// A command about the node and its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum NodeCommand {
-    /// `INFO`.
     Info,
     /// `CLIENT LIST`.
     Clients,
     /// `CLIENT KILL`.
     Kill(ClientFilter),
-    /// `CLUSTER`.
     Cluster(ClusterQuery),
-    /// `SENTINEL`.
     Sentinel(SentinelQuery),
-    /// `ROLE`.
     Role,
     /// `WAIT`.
     CountReplicas,
     /// `PUBSUB`.
     Channels(ChannelQuery),
-    /// `ACL`.
     Acl(AclCommand),
     /// `QUORATE.USAGE`.
     Usage,

@@ -168,7 +168,7 @@ impl AnswerFormat {
                 let entries = std::iter::from_fn(|| Some([values.next()?, values.next()?]));
                 Value::Array(entries.map(entry).collect())
             }
-            // Nor could `RESTORE` accept it.
+            // `RESTORE` could not accept so large a value.
             (Self::Dump, OperationReply::Item(Some(item))) if item.value.len() > VALUE_BYTES => {
                 refusal_error(OperationError::ValueTooLong)
             }

@@ -51,7 +51,7 @@ pub(crate) struct Keys {
     pub(super) positions: (usize, isize, usize),
     /// The use of the first one, and of the others.
     pub(super) access: (Access, Access),
-    /// Replaces both, if options or numbers in the request matter.
+    /// Replaces `positions` and `access`, if options or numbers in the request matter.
     pub(super) find: Option<FindKeys>,
 }
 
@@ -142,7 +142,7 @@ pub(super) const SUBSCRIBED: u8 = 1 << 2;
 pub(super) const AT_ONCE: u8 = 1 << 3;
 /// Also while earlier subscriptions wait for their confirmations.
 pub(super) const SUBSCRIBES: u8 = 1 << 4;
-/// Never in a script, since it would not wait for the writes of that.
+/// Never in a script: the command would act before the script's writes commit, and again at each retry.
 pub(super) const NO_SCRIPT: u8 = 1 << 5;
 /// As `NO_SCRIPT`, and with a line in the audit log: it changes the cluster or its users, or needs all keys.
 pub(super) const AUDITED: u8 = 1 << 6 | NO_SCRIPT;

@@ -24,9 +24,7 @@ const MAX_WAIT: Duration = Duration::from_secs(86_400);
 /// A valid request about sagas.
 #[derive(Debug)]
 pub(crate) enum SagaRequest {
-    /// Starts a saga.
     Start(Blob, Box<SagaCommand>),
-    /// Changes a saga.
     Change(Blob, Box<SagaCommand>),
     /// Claims a step from a queue in any group.
     Claim {

@@ -1,8 +1,9 @@
 //! Script commands. The scripts of lock libraries are recognized, and replaced by single operations on the
 //! keyspace, which take one entry of the log. An interpreter runs all others.
 //!
-//! A script is recognized by the SHA-1 of its body. Another layout runs in the interpreter. A script is
-//! replaced only for arguments and users for which the operation does exactly what the interpreter would.
+//! A script is recognized by the SHA-1 of its body. The same script with other white space runs in the
+//! interpreter. A script is replaced only for arguments and users for which the operation does exactly what
+//! the interpreter would.
 
 mod cache;
 mod known;
@@ -113,7 +114,8 @@ pub(super) fn script(request: &Request<'_>, context: &Context<'_>) -> ParseResul
 /// The operation with the effect and the reply of a script, if there is one for this request.
 fn translate(script: LockScript, keys: &[Blob], request: &Request<'_>) -> Option<ParsedCommand> {
     let first = 3 + keys.len();
-    // A script that reads several values stops in the middle, at a key of another type.
+    // A script that reads several values stops halfway at a key of another type, and an operation does not.
+    // So of the scripts for several keys, only the one that reads no value is replaced.
     let takes_many_keys = script.kind == ScriptKind::Create;
     if request.len() < first + script.argument_count() || keys.len() > 1 && !takes_many_keys {
         return None;

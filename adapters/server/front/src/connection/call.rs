@@ -31,9 +31,7 @@ pub(crate) enum Call {
     Scan(Scan),
     /// The renewal of a lock session.
     Renew(LockCommand),
-    /// The start of a saga.
     StartSaga(GroupId, Box<SagaCommand>),
-    /// A command about the node.
     Node(NodeCommand),
     /// A call that completes before the next request is handled.
     Blocking(BlockingCall),
@@ -50,13 +48,10 @@ pub(crate) enum Call {
 pub(crate) enum BlockingCall {
     /// A command that waits, at most for this time.
     Wait(Awaited, Option<Duration>),
-    /// A command of the lock table.
     Lock(LockCommand),
-    /// A query of the lock table.
     LockQuery(LockQuery),
     /// Several locks at once.
     LockSet(LockSet),
-    /// A request about sagas.
     Saga(SagaRequest),
     /// Check and store a script.
     LoadScript(Blob),
@@ -84,7 +79,7 @@ impl Call {
             Self::StartSaga(..) => true,
             Self::Reply(_)
             | Self::Query(..)
-            // These check it when they commit.
+            // Moves and scripts check the space on the disks themselves.
             | Self::Move(_)
             | Self::Script(_)
             | Self::Scan(_)

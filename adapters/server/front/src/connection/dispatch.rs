@@ -49,14 +49,15 @@ pub(super) struct QueryBatch {
 /// The step that has to complete before the next request begins.
 pub(super) struct Step {
     pub(super) future: BoxFuture<'static, Done>,
-    /// If the step may take any time.
+    /// Set for a step that may wait without a time limit.
     pub(super) wait: Option<LongWait>,
 }
 
 /// A request that ends early if its client disconnects or loses permissions, or if the server stops.
 pub(super) struct LongWait {
     info: RequestInfo,
-    /// While it takes an element, only the client ends it: otherwise, nobody would get the element.
+    /// True while an element is being removed for the client. The server does not interrupt the request then,
+    /// since nobody would get the element.
     is_taking: Option<Arc<AtomicBool>>,
     /// The attempt of a session at some locks.
     attempt: Option<(SessionId, Vec<Name>, u64)>,
@@ -70,7 +71,7 @@ impl LongWait {
 
 /// The result of a [`Step`].
 pub(super) enum Done {
-    /// This node knows what it has to know before a request can be handled.
+    /// This node has tried to read the users, if the request needs them.
     Prepared(Parts, Result<(), Unavailable>),
     /// No earlier request can take effect any more.
     Settled(Box<Call>, Result<(), Unavailable>),
@@ -88,7 +89,7 @@ pub(super) enum Done {
 }
 
 impl Connection {
-    /// Has this node learn what a request needs, and then handles it. No request is in flight.
+    /// Reads the users if a request needs them, and then handles it. No request is in flight.
     pub(super) fn prepare(&mut self, request: Parts) {
         if !self.state.needs_users(Row::of(&request.request())) {
             return self.on_done(Done::Prepared(request, Ok(())));

@@ -14,10 +14,10 @@ use quorate_kv::keyspace::{Command, Operation, Query, Transaction, WriteOperatio
 
 /// Maximum number of concurrent requests of a connection.
 const IN_FLIGHT: usize = 128;
-/// A request for the elements of a collection counts as so many: its reply can take some MiB.
+/// A request for the elements of a collection counts as this many requests: its reply can take some MiB.
 const LIST_SHARE: usize = 16;
-/// A command that searches a collection counts as so many, so that two are never in flight together. Their
-/// group would apply them without a pause. A batch of queries ends by itself.
+/// A command that searches a collection counts as this many requests, so that two are never in flight
+/// together. Their group would apply them without a pause. A batch of queries ends by itself.
 const SEARCH_SHARE: usize = IN_FLIGHT / 2 + 1;
 /// A query counts once more for this size of its keys, so that the keys of a batch fit into a log entry if it
 /// has to lock them.
@@ -72,7 +72,6 @@ pub(super) struct InFlight {
 }
 
 impl InFlight {
-    /// One request.
     pub(super) fn of(call: &Call) -> Self {
         let mut key_bytes = 0;
         if let Call::Query(_, query, _) = call {

@@ -10,7 +10,7 @@ use quorate_kv::keyspace::limits::BATCH_REPLY_BYTES;
 use std::collections::VecDeque;
 use std::task::{Context, Poll};
 
-/// Largest request and reply that need no permit, and the size from which on no more is encoded.
+/// Largest request and reply that need no permit. Encoding pauses while this much is unsent.
 pub(super) const SMALL_BYTES: usize = 64 * 1024;
 
 /// The permit for one large request or reply, of those that all connections share.

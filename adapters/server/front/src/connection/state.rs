@@ -103,7 +103,7 @@ impl ConnectionState {
         if permissions != Permissions::Reduced {
             return permissions;
         }
-        // The permissions for its commands were checked before.
+        // The queued commands were checked against the old permissions.
         self.transaction.iter_mut().for_each(QueuedTransaction::abort);
         let is_allowed = |(kind, name): (ChannelKind, &Blob)| {
             self.caller().is_some_and(|caller| caller.user.allows_channel(name, kind == ChannelKind::Pattern))
@@ -121,8 +121,8 @@ impl ConnectionState {
 
     /// Returns true if a request cannot be handled before this node has read the users of the cluster.
     pub(crate) fn needs_users(&self, row: Option<&Row>) -> bool {
-        // The users may log this client in by its certificate. Its next commands would then use the wrong
-        // database.
+        // A client with a certificate may be logged in only once the users are known. If its `SELECT` were
+        // refused before that, its next commands would succeed in the wrong database.
         let is_refused_select =
             || self.session.caller().is_none() && row.is_some_and(|row| row.name == "select");
         !self.session.is_confirmed() && (!row.is_some_and(|row| row.has(Order::LOCAL)) || is_refused_select())
@@ -209,7 +209,7 @@ impl ConnectionState {
 
     /// Notes that the client relies on these keys being watched.
     fn expect_watched(&mut self, keys: &[Blob]) {
-        // No client can watch more keys, so that one of them stays unmet.
+        // A client can watch at most `KEYS` keys. If some are left out here, others stay unmet anyway.
         let room = (2 * KEYS).saturating_sub(self.unmet.len());
         self.unmet.extend(keys.iter().take(room).map(|key| Precondition::watch(key)));
     }

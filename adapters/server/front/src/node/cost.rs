@@ -39,7 +39,7 @@ pub(super) struct Cost {
     items: usize,
     /// The number of members that it wants to draw from sets.
     drawn: usize,
-    /// It commits the writes of a script, whose run has been charged.
+    /// The request commits the writes of a script, whose run has been charged.
     is_script: bool,
     /// The keys on whose sizes the rest depends.
     pub(super) collections: Vec<Blob>,
@@ -47,7 +47,7 @@ pub(super) struct Cost {
     removals: usize,
     /// The number of queries in its batch.
     batched: usize,
-    /// It lists keys of the keyspace.
+    /// The request lists keys of the keyspace.
     pub(super) is_scan: bool,
 }
 
@@ -93,8 +93,8 @@ impl Cost {
         self.collections.len().saturating_mul(largest_bytes / MIN_ELEMENT_BYTES)
     }
 
-    /// The time of the request if the largest of its collections has this size. A transaction can give that
-    /// one any of the names.
+    /// The time of the request if the largest of its collections has this size. Each search counts with that
+    /// size, since a transaction can copy the largest collection to any of its keys.
     pub(super) fn time(&self, largest_bytes: usize) -> Duration {
         let searched_bytes =
             self.searches.saturating_mul(largest_bytes).min(TENANT_COLLECTION_BYTES.max(largest_bytes));
@@ -130,8 +130,8 @@ impl Cost {
         )
     }
 
-    /// Returns true if the machine may have dropped replies: those of a transaction that it has undone, or one
-    /// that was too large for its batch. They count with the most that they can have had.
+    /// Returns true if the machine may have dropped replies: those of a transaction that it has undone, or
+    /// one that was too large for its batch. They count with the most that they can have had.
     fn hides_work(&self, outcome: &Outcome<Service>) -> bool {
         match outcome {
             Outcome::Applied { reply: service::Reply::Keyspace(Reply::Operation(reply)), .. } => {

@@ -71,7 +71,7 @@ impl Node {
                 );
             }
             Event::Group(event) => match event.inner {
-                // The entries that it covers have no notifications.
+                // The entries that a snapshot covers are not applied, so their notifications are missing.
                 replicated::Event::SnapshotLoaded { .. } => self.waits.notify_everyone(),
                 replicated::Event::Status(status) => self.on_group_status(event.group, status),
                 replicated::Event::RequestCompleted { .. }

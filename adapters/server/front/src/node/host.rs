@@ -15,7 +15,8 @@ pub trait Host: Send + Sync + 'static {
     /// Asks for a step soon.
     fn wake(&self);
 
-    /// Runs a job soon, where it delays neither the machine nor a connection. Eleven run at most.
+    /// Runs a job soon, where it delays neither the machine nor a connection. The front limits the number of
+    /// jobs that run at a time.
     fn run(&self, job: Job);
 
     /// The processor time that the calling thread has used. Tenants are charged with its differences.
@@ -101,7 +102,7 @@ pub struct FrozenGroup {
     pub last: Position,
     /// The size of its keyspace.
     pub stats: quorate_kv::keyspace::Stats,
-    /// The state.
+    /// Shares memory with the group, and can be encoded on another thread.
     pub state: FrozenSnapshot,
 }
 
@@ -131,7 +132,7 @@ pub enum RequestKind {
     Write,
     /// Uses several groups, or runs a script.
     Transaction,
-    /// Waits for a lock, or for a task.
+    /// Waits for a lock, an element or a step of a saga.
     Wait,
     /// Needs no group.
     Local,

@@ -57,7 +57,7 @@ pub fn group_settings(
     election_timeout: Duration,
     log_bytes: u64,
 ) -> transaction::Settings<Space> {
-    // The number may come from the invitation of a stranger.
+    // A joining node gets the number of groups from a peer, which may send any value.
     let (id, groups) = (identity.id, identity.groups.clamp(1, GROUPS));
     let raft = raft::Config {
         election_timeout,

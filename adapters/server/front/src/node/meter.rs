@@ -6,7 +6,7 @@ use quorate::Instant;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A user gets one of so many parts of a thread.
+/// A user gets the time of one thread divided by this number.
 const SHARES: u32 = 6;
 /// Time by which work may be ahead of its share.
 const BURST: Duration = Duration::from_millis(30);

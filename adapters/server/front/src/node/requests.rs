@@ -22,8 +22,8 @@ use std::time::Duration;
 /// Time between two looks at the requests whose clients have given up.
 const SETTLE_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Requests in flight from which on new ones [wait for others](Requests::is_collecting), and their longest
-/// wait.
+/// With this many requests in flight, new ones are [collected](Requests::is_collecting) into a batch, for at
+/// most `MAX_COLLECTING`.
 const BUSY_REQUESTS: usize = 8;
 const MAX_COLLECTING: Duration = Duration::from_millis(2);
 
@@ -308,7 +308,7 @@ impl Node {
         seen.await.unwrap_or(Err(Unavailable::Stopped))
     }
 
-    /// Like [`inspect`](Self::inspect), for what a node without an ID has none of.
+    /// Like [`inspect`](Self::inspect), but returns the default while the node has no ID.
     pub(crate) async fn inspect_or_default<T: Default + Send + 'static>(
         &self,
         read: impl FnOnce(&Machine) -> T + Send + 'static,

@@ -48,9 +48,9 @@ impl Node {
         reserved.extend(keys.iter().take(room).map(|key| (key.clone(), now..now.after(MAX_TIME))));
     }
 
-    /// Ends the reservations of the keys of a script that has committed, unless it conflicts with others that
-    /// had them, too. Their attempts began at the same time, so this will show within the time that this one
-    /// took.
+    /// Shortens the reservations of the keys of a script that has committed. Other scripts may have retried
+    /// on the same keys at the same time, and will now conflict again. They need about as long as this one
+    /// took, so the keys stay reserved for that time.
     pub(super) fn end_reservations(&self, keys: &[Blob]) {
         let (now, mut reserved) = (self.timers.now(), self.reservations.lock());
         for key in keys {

@@ -15,12 +15,12 @@ use quorate_kv::keyspace::{Blob, OperationReply, Query};
 use quorate_kv::service::Service;
 use std::sync::Arc;
 
-/// A tenant gets one of so many parts of each kind of permit.
+/// A tenant gets the permits of each kind divided by this number.
 pub(crate) const SHARES: usize = 4;
 /// Maximum number of keys and arguments in one request. The machine does nothing else while it applies them.
 pub(super) const MAX_ITEMS: usize = 10_000;
-/// Maximum number of requests in flight whose cost shows only afterwards, and the size of a collection from
-/// which on such a request is the only one.
+/// Maximum number of requests in flight whose cost shows only afterwards. Such a request runs alone if its
+/// collections may exceed `LARGE_BYTES`.
 const MAX_UNPAID: usize = 8;
 const LARGE_BYTES: usize = 64 << 10;
 /// Maximum number of looks at the machine in one step.
@@ -96,7 +96,7 @@ impl Node {
         tenant.meter.charge(cost.time(largest_bytes) * nodes);
         let unpaid =
             |_permit| Box::new(Unpaid { meter: tenant.meter.clone(), nodes, cost, largest_bytes, _permit });
-        // Others need these permits, so the tenant must not pause with them.
+        // Admission comes last: a tenant that held its permits during a pause would delay other users.
         let mut admitted = self.admissions.admit(request, &self.timers).await?;
         admitted.unpaid = permit.map(unpaid);
         Ok(admitted)

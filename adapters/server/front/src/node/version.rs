@@ -36,7 +36,7 @@ fn version_of(request: &Request<Service>) -> u8 {
 }
 
 impl Node {
-    /// Waits for a cluster that begins at this moment, and makes it use a version.
+    /// Waits briefly until this node is a member, then raises the cluster to `version` if it is below.
     pub(super) fn prepare_for(&self, version: u8) -> BoxFuture<'_, Result<(), Unavailable>> {
         async move {
             self.timers.timeout(REQUEST_TIMEOUT, self.joined()).await.ok_or(Unavailable::NotMember)??;

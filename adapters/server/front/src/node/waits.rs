@@ -95,9 +95,9 @@ struct Waiter {
     waker: Option<Waker>,
     /// The event that the task has not taken yet.
     event: Option<WaitEvent>,
-    /// It was notified as the only one, and has not waited since.
+    /// The task was notified as the only one, and has not waited since.
     is_chosen: bool,
-    /// It has got an event other than a grant.
+    /// The task has got an event other than a grant.
     was_interrupted: bool,
     since: Instant,
 }
@@ -177,8 +177,8 @@ fn choose(waiters: &BTreeMap<u64, Arc<Mutex<Waiter>>>) {
     }
 }
 
-/// One wait. If it was notified as the only one, the next one is notified when it ends: there can be more
-/// than it has taken.
+/// One wait. A push of several elements wakes only one task. So when the wait of that task ends, the next
+/// task is woken to look for the rest.
 #[derive(Debug)]
 pub(crate) struct Subscription {
     waits: Waits,

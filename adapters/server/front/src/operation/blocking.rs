@@ -19,8 +19,8 @@ use std::time::Duration;
 fn topics(awaited: &Awaited) -> Vec<Topic> {
     let (keys, reader) = match awaited {
         Awaited::Element(taking, call) => {
-            // A client that waits for the other type would find nothing, and others would miss the
-            // notification.
+            // Only one waiter of a topic is woken. If `BZPOPMIN` were woken for a list, it would find nothing
+            // while `BLPOP` sleeps on. So each type has its own topic.
             let reader = if let Taking::Pop(CollectionCommand::SortedSet(_)) = taking {
                 Reader::MemberTaker
             } else {
@@ -96,7 +96,7 @@ async fn take_first(
     has_waited: bool,
 ) -> Result<Value, Unavailable> {
     for name in &call.keys {
-        // A client that waits for long writes nothing to the log.
+        // A query comes first, so that the polls of an idle client add no entries to the log.
         let key = call.database.key(name);
         if node.query(node.placement.group(&key), Query::Exists { keys: vec![key.clone()] }).await?
             == OperationReply::Integer(0)

@@ -78,7 +78,8 @@ async fn check_session(
     let (group, index) = sessions(node).opened_at(session);
     let is_usable = match (node.issuer(group, index).await?, effect) {
         (Issuer::This, _) => true,
-        // A session from old data only runs out. Its client may still rely on the old cluster.
+        // The session was restored from a backup, and its client may still use the old cluster. So it cannot
+        // be renewed or get further locks here.
         (Issuer::Earlier, Effect::Extends) => false,
         (Issuer::Earlier, Effect::Acquires(name)) => holds(node, session, name).await?,
         (Issuer::Earlier, Effect::Settles) => sessions(node).client(session).await?.is_some(),
@@ -124,7 +125,7 @@ pub(crate) async fn execute(node: &Node, caller: Option<&Caller>, mut command: L
         }
     }
     match sessions(node).execute(command.clone()).await {
-        // Others may use names that this user may not know.
+        // The cycle names locks of other users, so only a user with access to all names sees it.
         Ok(Reply::Deadlock) if owner.is_none() => queries::explain_deadlock(node, command).await,
         Ok(Reply::Opened { session }) => command::lock::reply_value(
             &Reply::Opened { session: client_number(node.numbering(), session) },

@@ -37,9 +37,9 @@ async fn move_between_groups(
         command: CollectionCommand::List(command),
         arguments,
     };
-    // The moves of this node do not conflict.
+    // This node's moves from one list run one at a time, so they do not conflict.
     let mut attempts = Attempts::new(node);
-    // Clients that wait for an element go on waiting then.
+    // A timeout counts as a conflict, after which a blocking command goes on waiting.
     let _turn = attempts.queue(from).await.map_err(|_| Unavailable::Conflict)?;
     loop {
         attempts.next(slice::from_ref(from)).await?;

@@ -50,7 +50,7 @@ async fn change(node: &Node, group: GroupId, mut command: Box<SagaCommand>) -> R
     } else {
         Issuer::This
     };
-    // A claim from old data can be answered, and otherwise runs out.
+    // A claim that was restored from a backup can be answered, but not renewed.
     if issuer == Issuer::Other || issuer == Issuer::Earlier && matches!(*command, Command::Renew { .. }) {
         return Ok(wrong_cluster());
     }

@@ -226,7 +226,7 @@ impl<'a> Request<'a> {
     }
 }
 
-/// A request that did not arrive as an array.
+/// A request that owns its bytes: a line of text, a command of a script, or a copy that is kept.
 #[derive(Debug, Default)]
 pub(crate) struct Parts {
     /// All parts, one after the other.

@@ -22,15 +22,15 @@ pub enum Value {
     Simple(Cow<'static, str>),
     /// Error message; its first word is the kind of error.
     Error(Cow<'static, str>),
-    /// Integer.
+    /// A count, a token or a time; 0 and 1 also stand for false and true.
     Integer(i64),
     /// Bulk string; any bytes.
     Bulk(Blob),
-    /// Null.
+    /// A missing value; in RESP2 a bulk string of length -1.
     Null,
     /// Null array; in RESP3 the same as null.
     NullArray,
-    /// Array.
+    /// Values in an order, of any types.
     Array(Vec<Value>),
     /// Map; in RESP2 an array of alternating keys and values.
     Map(Vec<(Value, Value)>),
@@ -50,13 +50,13 @@ impl Value {
     /// The reply `OK`.
     pub const OK: Self = Self::simple("OK");
 
-    /// A simple string.
+    /// A simple string. `text` must not contain a line end.
     #[must_use]
     pub const fn simple(text: &'static str) -> Self {
         Self::Simple(Cow::Borrowed(text))
     }
 
-    /// An error with this message.
+    /// An error. `text` begins with its kind, such as `ERR`, and must not contain a line end.
     pub fn error(text: impl Into<Cow<'static, str>>) -> Self {
         Self::Error(text.into())
     }

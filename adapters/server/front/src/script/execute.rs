@@ -42,7 +42,7 @@ pub(crate) struct Scripts {
 struct Needs {
     keys: Vec<Blob>,
     only_reads: bool,
-    /// It lists the names of keys.
+    /// The script lists the names of keys.
     lists: bool,
 }
 
@@ -144,7 +144,8 @@ impl Scripts {
         if needs.lists {
             await_decisions(node).await?;
         }
-        // A script that only read sees one state now, so it ends however often others write.
+        // If the last attempt only read, this one gets all its keys at one moment. It needs no check
+        // afterwards, so writers cannot make it retry for ever.
         let latest = if needs.only_reads { read_at_once(node, &needs.keys).await? } else { Vec::new() };
         let (read_at_once, permit) = (latest.len(), self.permit(ends_at).await?);
         // After the wait for the permit, so that the copies are not stale.
@@ -257,8 +258,9 @@ async fn are_unchanged(node: &Node, revisions: &Revisions) -> Result<bool, Abort
     let (absent, present): (Revisions, Revisions) =
         revisions.iter().cloned().partition(|(_, revision)| revision.is_none());
     if !absent.is_empty() {
-        // They may have existed since they were read, but not at this moment. The others did not change
-        // before a later one.
+        // An absent key has no revision, and may have been created and deleted since it was read. So all
+        // absent keys are checked at one moment. The later check of the others shows that they were unchanged
+        // at that moment, too.
         match read(node, Query::Exists { keys: absent.into_iter().map(|(key, _)| key).collect() }).await? {
             OperationReply::Integer(0) => {}
             OperationReply::Error(refused) => return Err(Aborted(refusal_error(refused))),

@@ -25,7 +25,8 @@ use std::time::Duration;
 const TRANSACTION_TIME_LIMIT: Duration = Duration::from_secs(5);
 /// Maximum size of the replies of a transaction in memory.
 const REPLIES_BYTES: usize = 8 << 20;
-/// Maximum memory of an interpreter between two scripts. It leaves the next one a megabyte of full speed.
+/// Maximum memory of an interpreter between two scripts. The next script can allocate a megabyte before it is
+/// checked after each instruction.
 const MAX_RETAINED_BYTES: usize = SMALL_BYTES - (1 << 20);
 /// Maximum number of compiled scripts in an interpreter.
 const MAX_COMPILED: usize = 64;
@@ -211,7 +212,7 @@ impl Interpreter {
         transaction: &mut ReadSet,
     ) -> mlua::Result<Value> {
         let script = match self.compile(&lua_call.body) {
-            // It has written nothing, so only this command of a transaction fails.
+            // The script has written nothing, so only this command of a transaction fails.
             Err(error @ Error::SyntaxError { .. }) => {
                 return Ok(error_value("ERR ", error.to_string().as_bytes()));
             }
@@ -278,7 +279,7 @@ fn to_parts(arguments: &Table, count: usize) -> mlua::Result<Result<Parts, Value
     for index in 1..=count {
         match arguments.raw_get(index)? {
             LuaValue::String(text) => {
-                // They can be the same large string many times.
+                // The arguments can be one large string many times, which Lua stores only once.
                 bytes += text.as_bytes().len();
                 if bytes > MAX_REQUEST_BYTES {
                     let error = format!("ERR a command in a script has at most {MAX_REQUEST_BYTES} bytes");
@@ -313,7 +314,7 @@ fn request(
         || row.is_some_and(|row| row.categories.intersects(Categories::WRITE));
     let (operation, format) = match command {
         Ok(_) if writes && is_read_only => return Ok(Value::error(READ_ONLY)),
-        // The script would be replaced by an operation if it is a known one.
+        // Scripts cannot call scripts. The name is checked, since a known script parses as a plain write.
         _ if row.is_some_and(|row| row.name.starts_with("eval")) => return Ok(Value::error(NOT_ALLOWED)),
         Ok(ParsedCommand::Script(call) | ParsedCommand::Wait(Awaited::Element(_, call), _)) => {
             return run_procedure(environment, &call, transaction);

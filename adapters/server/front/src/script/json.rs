@@ -11,19 +11,17 @@ const MAX_DEPTH: usize = 128;
 /// A table with a greater index is an array only if at least half of the elements exist.
 const DENSE: usize = 10;
 
-/// Encodes a value.
 pub(super) fn encode(lua: &Lua, value: &Value) -> Result<Vec<u8>> {
     let mut text = Vec::new();
     append(lua, value, MAX_DEPTH, &mut text)?;
     Ok(text)
 }
 
-/// Decodes a text.
 pub(super) fn decode(lua: &Lua, text: &[u8]) -> Result<Value> {
     if text.len() > MAX_ENCODED_BYTES {
         return Err(Error::runtime(format!("Cannot parse a text of more than {MAX_ENCODED_BYTES} bytes")));
     }
-    // It refuses a depth of more than 128.
+    // The parser refuses a depth of more than 128.
     let mut parser = serde_json::Deserializer::from_slice(text);
     let value = Decoder(lua).deserialize(&mut parser).map_err(Error::runtime)?;
     parser.end().map_err(Error::runtime)?;

@@ -1,14 +1,15 @@
 -- The environment of scripts: what Redis offers, without access to the machine.
 --
--- The host ends a script that cannot read its keys, or uses too much time or memory. A script must not catch that error, so each
--- function that catches errors calls `host.check` afterwards, which raises the error again.
+-- The host ends a script that cannot read its keys, or uses too much time or memory. A script must not catch
+-- that error, so each function that catches errors calls `host.check` afterwards, which raises the error
+-- again.
 --
--- Nothing can interrupt a function of Lua's own library. A script gets only those that take linear time in the size of their
--- arguments; the others are replaced or limited here. From `host.trust` to the next `host.check`, a step may take all memory, and no
--- code of the script may run.
+-- Nothing can interrupt a function of Lua's own library. A script gets only those that take linear time in
+-- the size of their arguments; the others are replaced or limited here. From `host.trust` to the next
+-- `host.check`, a step may take all memory, and no code of the script may run.
 --
--- Many scripts run after each other, and none can change what the next one sees: each has global variables of its own,
--- with copies of the tables.
+-- Many scripts run after each other, and none can change what the next one sees: each has global variables of
+-- its own, with copies of the tables.
 local host = ...
 local error, pcall, xpcall, tonumber, type, select, unpack = error, pcall, xpcall, tonumber, type, select, unpack
 local getmetatable, pairs, rawget, rawset = getmetatable, pairs, rawget, rawset
@@ -218,8 +219,8 @@ function string.find(text, pattern, from, is_plain)
     return search(text, pattern, from or 1)
 end
 
--- The comparison is a function of Lua, which can be interrupted. It cannot reach the copy, so it cannot make `sort` add a key
--- right after the garbage collector has made room for a larger table.
+-- The comparison is a function of Lua, which can be interrupted. It cannot reach the copy, so it cannot make
+-- `sort` add a key right after the garbage collector has made room for a larger table.
 function table.sort(list, is_less)
     local copy, length = {}, getn(list)
     for at = 1, length do copy[at] = rawget(list, at) end
@@ -311,8 +312,8 @@ function string.gsub(text, pattern, replacement, limit)
     return table.concat(parts), count
 end
 
--- The generator of Lua itself is shared by the whole process. As in Redis, each script gets the same numbers unless it sets a
--- seed (Park and Miller, Random number generators: good ones are hard to find, 1988).
+-- The generator of Lua itself is shared by the whole process. Here the host gives each run a random seed,
+-- which the script may replace (Park and Miller, Random number generators: good ones are hard to find, 1988).
 local state
 local function next_state()
     state = state * 16807 % 2147483647

@@ -1,5 +1,5 @@
-//! Limits the time and the memory of a script. `docs/internals/decisions/0011-lua-scripts.md` explains the design, with
-//! measurements.
+//! Limits the time and the memory of a script. `docs/internals/decisions/0011-lua-scripts.md` explains the
+//! design, with measurements.
 //!
 //! The limits are checked between the instructions of Lua, and in each loop of the host. Nothing can
 //! interrupt a *step*, which is what happens between two checks, so the memory that a step may take is
@@ -147,8 +147,8 @@ pub(super) fn suspend(lua: &Lua) -> Result<()> {
 /// Checks the limits, and sets those of the next step of Lua code.
 pub(super) fn resume(lua: &Lua) -> Result<()> {
     let (mut meter, used_bytes) = (Meter::of(lua)?, lua.used_memory());
-    // It also keeps the limit above the used memory. Otherwise the garbage collector could fail to shrink a
-    // stack.
+    // The check also keeps the limit above the used memory. Otherwise the garbage collector could fail to
+    // shrink a stack.
     let elapsed = meter.check(used_bytes)?;
     let (instructions, bytes) = if meter.is_trusted {
         (TRUSTED_STEP_INSTRUCTIONS, MEMORY_BYTES)

@@ -98,7 +98,7 @@ impl Semaphore {
     }
 }
 
-/// A place in the queue.
+/// A place in the queue, by the number of its arrival. Dropping it wakes the next task.
 struct Place<'s>(&'s Semaphore, u64);
 
 impl Drop for Place<'_> {

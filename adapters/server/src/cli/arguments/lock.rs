@@ -9,7 +9,7 @@ use quorate_client::Request;
 use std::ffi::OsString;
 use std::time::Duration;
 
-/// Least default of `quorate lock --wait`.
+/// Default of `quorate lock --wait`. With `--on`, a long lease raises it.
 const DEFAULT_WAIT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]

@@ -119,7 +119,7 @@ struct Report {
     text: String,
     /// The cluster works, but some voters are down. For standard error, so that scripts get the table alone.
     warning: Option<String>,
-    /// Tells if all groups can be used.
+    /// Success if all groups can be used.
     exit_code: ExitCode,
 }
 

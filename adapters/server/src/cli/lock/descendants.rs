@@ -36,7 +36,7 @@ pub(super) fn signal_children(child: Pid, signal: Signal, signalled: &mut HashSe
     for group in groups(child, false, signalled) {
         signalled.insert(group);
         send(group, signal);
-        // A suspended process handles the signal only then.
+        // A suspended process handles the signal only when it continues.
         send(group, Signal::CONT);
     }
 }

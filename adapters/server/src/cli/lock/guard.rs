@@ -42,8 +42,7 @@ const ORPHAN_INTERVAL: Duration = Duration::from_millis(100);
 /// The guard, as `quorate lock` sees it. Dropping it kills the command.
 #[derive(Debug)]
 pub(super) struct Guard {
-    /// Ends with the status of the command, after a signal only when all that the command has started has
-    /// ended.
+    /// Exits with the status of the command. After a signal, it first waits for the command's descendants.
     pub(super) process: Child,
     id: Pid,
     pub(super) orders: Orders,
@@ -132,7 +131,8 @@ pub(crate) async fn run(arguments: GuardArgs) -> Result<ExitCode, BoxError> {
     if let Some(status) = run_command(arguments, orders, input).await? {
         return Ok(ExitCode::from(status));
     }
-    // The command could have had any exit status. This fails if `quorate lock` has ended.
+    // No exit status can report the expiry, since the command may use any. So a byte on the socket does. The
+    // write fails if `quorate lock` has ended.
     let _ = report.write_all(b"\n");
     Ok(ExitCode::FAILURE)
 }
@@ -197,8 +197,8 @@ async fn run_command(
 
 /// Waits until a deadline is over, and for orders that have arrived before.
 ///
-/// When this process goes on after a pause, its timers end before it has looked at the socket. Both happen
-/// again in this order: socket, timers.
+/// If this process was paused, its timer fires before it has read the later deadlines in its socket. The
+/// extra sleep lets the runtime poll the socket first.
 async fn expiry(deadline: Duration) {
     clock::sleep_until(deadline).await;
     sleep(Duration::from_millis(1)).await;

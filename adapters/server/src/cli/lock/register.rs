@@ -157,7 +157,8 @@ impl Register {
         Proposer::new(self.highest.next(self.proposer), self.quorum)
     }
 
-    /// Sends a request to all stores. Returns when `count` does, or when each store has answered or failed.
+    /// Sends a request to all stores. Ends when `count` returns true, or when each store has answered or
+    /// failed.
     async fn ask(&mut self, request: Request, mut count: impl FnMut(usize, Answer) -> bool) {
         let number = self.requests.borrow().0 + 1;
         self.requests.send_replace((number, request));

@@ -87,7 +87,7 @@ impl Store {
         }
         self.connection = Some(client);
         self.try_ask(Request::Read).await?;
-        // A node without a cluster has the key 0.
+        // A node without a cluster reports the cluster ID 0.
         let cluster = field("cluster").filter(|key| key.bytes().any(|digit| digit != b'0'));
         Ok(cluster.or_else(|| field("run_id")).map(str::to_owned))
     }

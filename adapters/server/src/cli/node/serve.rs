@@ -28,7 +28,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Exit status of a node that was removed from its cluster.
 const REMOVED_STATUS: u8 = 5;
 
-/// What a node has for as long as its process runs.
+/// The settings and sockets of the process. They stay when the node gets a new ID.
 struct Process {
     arguments: ServeArgs,
     settings: NodeSettings,
@@ -109,7 +109,7 @@ impl Process {
             peers: bind(settings.peer_listen.as_ref().unwrap_or(&settings.peer_address), refusal).await?,
             clients: bind(&settings.listen, refusal).await?,
             http: match &settings.http {
-                // It reveals nothing secret.
+                // The pages reveal no secrets, so any address is allowed.
                 Some(address) => Some(bind(address, None).await?),
                 None => None,
             },

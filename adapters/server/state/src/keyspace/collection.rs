@@ -160,7 +160,7 @@ pub(super) fn searched_bytes(command: CollectionCommand, arguments: &[Blob], val
     if command.searches(arguments) { value.len() } else { 0 }
 }
 
-/// Bytes that could be searched in the time in which a command has removed these elements.
+/// The cost of the removals that a reply reports, as the bytes that could be searched in the same time.
 pub(super) fn removal_bytes(command: CollectionCommand, reply: &OperationReply) -> usize {
     const ELEMENT: usize = 1024;
     let removed = match (command, reply) {
@@ -291,7 +291,7 @@ fn is_ascending<const PARTS: usize>(records: &Records<PARTS>) -> bool {
     records.iter().zip(records.iter().skip(1)).all(|(one, next)| name(&one) < name(&next))
 }
 
-/// The record with this first part, among records in the order of these.
+/// The record with this first part, among records that are sorted by their first parts.
 fn find<'r, const PARTS: usize>(records: &'r Records<PARTS>, key: &[u8]) -> Option<Record<'r, PARTS>> {
     let at = records.partition_point(|record| name(&record) < key);
     records.get(at).filter(|record| name(record) == key)
@@ -330,7 +330,7 @@ fn scan<'r, const PARTS: usize>(
     let mut end = start.saturating_add(share).min(HASHES);
     let hash = |record: &Record<'_, PARTS>| u64::from(hash(name(record)));
     let mut found: Vec<_> = records.iter().filter(|record| (start..end).contains(&hash(record))).collect();
-    // One record fits into a reply.
+    // Halves the range of hashes until its records fit into a reply. A single record always fits.
     while found.iter().flatten().map(|part| part.len()).sum::<usize>() > REPLY_BYTES / 2 && end - start > 1 {
         end = start + (end - start) / 2;
         found.retain(|record| hash(record) < end);

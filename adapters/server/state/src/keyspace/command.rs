@@ -18,7 +18,8 @@ pub enum Command {
 
 /// Operations that take effect together, if no watched key has changed.
 ///
-/// A failed operation does not undo the others.
+/// A failed operation does not undo the others, unless it is a write that exceeds a limit or that would
+/// create a key whose name a session holds. Then the transaction changes nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transaction {
     /// Keys, each with the revision at which it was last modified, or `None` if it was absent.
@@ -54,9 +55,9 @@ pub enum WriteOperation {
     /// With [`Condition::IfAbsent`] the index of the entry becomes the fencing token of the key. That
     /// condition also fails while a session holds the lock with this name.
     Set {
-        /// The key.
+        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
-        /// The value.
+        /// At most [`VALUE_BYTES`](super::limits::VALUE_BYTES) bytes.
         value: Blob,
         /// Condition that has to hold.
         condition: Condition,
@@ -67,32 +68,32 @@ pub enum WriteOperation {
     },
     /// Deletes keys. Returns the number of keys that existed.
     Delete {
-        /// The keys.
+        /// At most [`KEYS`](super::limits::KEYS) keys.
         keys: Vec<Blob>,
     },
     /// Adds to a decimal integer, where an absent key counts as 0. Returns the sum.
     Add {
-        /// The key.
+        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
         /// Summand; may be negative.
         delta: i64,
     },
     /// Sets the time to live of a key. Returns 1, or 0 if the key does not exist.
     Expire {
-        /// The key.
+        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
         /// Time to live from now; 0 deletes the key.
         millis: u64,
     },
     /// Removes the deadline of a key. Returns 1, or 0 if there is none.
     Persist {
-        /// The key.
+        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
     },
     /// Deletes those of the keys that have this value, which releases locks. Returns
     /// [`OperationReply::Compared`].
     CompareDelete {
-        /// The keys.
+        /// At most [`KEYS`](super::limits::KEYS) keys.
         keys: Vec<Blob>,
         /// Value that the lock holder wrote.
         value: Blob,
@@ -100,7 +101,7 @@ pub enum WriteOperation {
     /// Changes the deadlines of the keys if all of them have this value, which extends locks. Returns the
     /// number of keys, or 0.
     CompareExpire {
-        /// The keys.
+        /// At most [`KEYS`](super::limits::KEYS) keys.
         keys: Vec<Blob>,
         /// Value that the lock holder wrote.
         value: Blob,
@@ -113,7 +114,7 @@ pub enum WriteOperation {
     ///
     /// The index of the entry becomes the fencing token of each key.
     CreateAll {
-        /// The keys.
+        /// At most [`KEYS`](super::limits::KEYS) keys.
         keys: Vec<Blob>,
         /// Value that identifies the lock holder.
         value: Blob,
@@ -123,7 +124,7 @@ pub enum WriteOperation {
     /// Extends or acquires a lock: [`CompareExpire`](Self::CompareExpire) if the key exists,
     /// [`CreateAll`](Self::CreateAll) if not.
     CompareOrCreate {
-        /// The key.
+        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
         /// Value that identifies the lock holder.
         value: Blob,
@@ -138,7 +139,7 @@ pub enum WriteOperation {
     },
     /// [`Expire`](Self::Expire) under a condition. Returns 0 if that does not hold.
     ExpireIf {
-        /// The key.
+        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
         /// Time to live from now; 0 deletes the key.
         millis: u64,
@@ -147,22 +148,22 @@ pub enum WriteOperation {
     },
     /// Sends a message to the subscribers of all nodes, if the command takes effect. Changes no key.
     Publish(Message),
-    /// Changes a hash, list, set or sorted set.
+    /// Changes a hash, list, set, sorted set or stream.
     Collection {
-        /// The key.
+        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
         /// The command, which also says what it returns.
         command: CollectionCommand,
-        /// Arguments of the command.
+        /// The words that follow the key in the Redis protocol.
         arguments: Vec<Blob>,
     },
     /// Sets a value of any kind, as [`Query::Item`] returns it.
     Restore {
-        /// The key.
+        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
         /// Kind of the value.
         kind: ValueKind,
-        /// The value.
+        /// The value as [`Value::encode`] returns it.
         value: Blob,
         /// Time to live of the new value.
         expiry: Expiry,
@@ -179,9 +180,9 @@ pub enum WriteOperation {
     },
     /// [`ExpireIf`](Self::ExpireIf) for a time of day.
     ExpireAt {
-        /// The key.
+        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
-        /// The time.
+        /// The new deadline.
         time: TimeOfDay,
         /// Condition on the present deadline, if there is one.
         condition: Option<DeadlineCondition>,
@@ -211,9 +212,9 @@ pub enum Notification {
     Conflicted(Vec<Blob>),
     /// A transaction that requires all has committed. It had these keys.
     Committed(Vec<Blob>),
-    /// A list or sorted set may have elements for which clients wait.
+    /// A list, sorted set or stream may have elements for which clients wait.
     ElementsAdded {
-        /// The key.
+        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
     },
 }
@@ -221,7 +222,7 @@ pub enum Notification {
 /// A message to the subscribers of a channel.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Message {
-    /// The channel.
+    /// Name of the channel, limited in length like a key.
     pub channel: Blob,
     /// Any bytes.
     pub payload: Blob,
@@ -280,7 +281,7 @@ pub enum Expiry {
     Keep,
     /// Expires after this time; 0 deletes the key.
     In {
-        /// Milliseconds.
+        /// Counted from the time of the entry.
         millis: u64,
     },
     /// Expires at a time of day.
@@ -316,46 +317,46 @@ pub enum Extension {
 pub enum Query {
     /// Returns the value of a key as [`OperationReply::Value`].
     Get {
-        /// The key.
+        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
     },
     /// Returns the value of each key as [`OperationReply::Values`].
     GetAll {
-        /// The keys.
+        /// At most [`KEYS`](super::limits::KEYS) keys.
         keys: Vec<Blob>,
     },
     /// Counts the keys that exist. A repeated key counts each time.
     Exists {
-        /// The keys.
+        /// At most [`KEYS`](super::limits::KEYS) keys.
         keys: Vec<Blob>,
     },
     /// Returns the remaining time of a key as [`OperationReply::Remaining`].
     Remaining {
-        /// The key.
+        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
     },
     /// Returns the remaining time of a key if it has this value, or else [`Remaining::Absent`].
     RemainingIfEqual {
-        /// The key.
+        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
         /// Value that the lock holder wrote.
         value: Blob,
     },
     /// Returns the indices of the entries that created and modified a key, as [`OperationReply::Revision`].
     Revision {
-        /// The key.
+        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
     },
     /// Returns the fencing token of a key as [`OperationReply::FencingToken`].
     FencingToken {
-        /// The key.
+        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
     },
     /// Returns the size of the keyspace as [`OperationReply::Stats`].
     Stats,
     /// Returns a copy of a key as [`OperationReply::Item`].
     Item {
-        /// The key.
+        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
     },
     /// Lists keys as [`OperationReply::Keys`]. Calls that follow `next` find each key that exists all the
@@ -370,16 +371,16 @@ pub enum Query {
     },
     /// Returns the [name](ValueKind::name) of the kind of a value as [`OperationReply::Value`].
     Kind {
-        /// The key.
+        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
     },
-    /// Reads a hash, list, set or sorted set.
+    /// Reads a hash, list, set, sorted set or stream.
     Collection {
-        /// The key.
+        /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
         /// The command, which also says what it returns.
         command: CollectionCommand,
-        /// Arguments of the command.
+        /// The words that follow the key in the Redis protocol.
         arguments: Vec<Blob>,
     },
 }
@@ -431,7 +432,7 @@ pub enum OperationReply {
 /// A copy of a key for an [`OptimisticTransaction`](super::OptimisticTransaction).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Item {
-    /// The value.
+    /// Shares its memory with the keyspace.
     pub value: Value,
     /// Entry that last changed the value or the deadline.
     pub modified: Index,

@@ -58,7 +58,8 @@ impl<I: StoreView> Executor<'_, I> {
                 before.and_then(|before| {
                     Ok(match (self.set(now, key, value, *condition, *expiry)?, before) {
                         (reply, None) => reply,
-                        // No previous value would mean that the client has the lock.
+                        // The key is absent, but a session holds its name. A client takes the reply "no
+                        // previous value" for success, so it gets a placeholder.
                         (OperationReply::ConditionFailed, Some(None))
                             if *condition == Condition::IfAbsent =>
                         {
@@ -355,7 +356,7 @@ impl<I: StoreView> Executor<'_, I> {
         value: &Blob,
         expiry: Expiry,
     ) -> Result<OperationReply, OperationError> {
-        // A token belongs to the creation of its key.
+        // Only a conditional creation gives a key a fencing token, so the copy has none.
         let kind = if kind == ValueKind::FencedString { ValueKind::String } else { kind };
         let restored = Value::decode(kind, value).ok_or(OperationError::Malformed)?;
         if !restored.is_ordered() {
@@ -371,7 +372,7 @@ impl<I: StoreView> Executor<'_, I> {
 
     fn copy(&mut self, now: EntryMeta, from: &Blob, to: &Blob) -> Result<OperationReply, OperationError> {
         let Some(item) = self.store.get(from) else { return Ok(OperationReply::Integer(0)) };
-        // A token belongs to the creation of its key.
+        // Only a conditional creation gives a key a fencing token, so the copy has none.
         let value = item.value.string().map_or_else(|| item.value.clone(), |bytes| bytes.clone().into());
         self.check_name(to)?;
         let (deadline, before) = (item.deadline, self.store.get(to));

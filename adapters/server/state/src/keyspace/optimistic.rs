@@ -144,7 +144,7 @@ impl OptimisticTransaction {
             OperationReply::Error(OperationError::HeldBySession) => execute(&|_| false),
             reply => reply,
         };
-        // Others change nothing.
+        // A write with an error or an unmet condition changes nothing, so the commit leaves it out.
         if !matches!(reply, OperationReply::Error(_)) && is_condition_met(&write, &reply) {
             for write in self.steps(write, &reply) {
                 let command = Command::Write(write);
@@ -165,8 +165,8 @@ impl OptimisticTransaction {
     /// The operations that repeat a write with this reply.
     fn steps(&mut self, write: WriteOperation, reply: &OperationReply) -> Vec<WriteOperation> {
         let mut steps = split_move(write, reply);
-        // The replies to the commit are limited, though nobody reads them. So a write that removes more gives
-        // way to its result.
+        // The replies to a commit are limited in size, though nobody reads them. A pop whose reply no longer
+        // fits is replaced by a write that has the same effect and returns no elements.
         if let Some(WriteOperation::Collection { key, command, arguments }) = steps.last_mut() {
             let bytes = self.reply_bytes + reply_bytes(reply);
             if bytes <= REPLY_BYTES {

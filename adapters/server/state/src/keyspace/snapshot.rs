@@ -4,7 +4,7 @@
 //! format     u8
 //! keys       count, then each key with its value and metadata, in ascending order
 //! prepared   count, then each prepared transaction in ascending order: its ID, and a count of keys, then
-//! each key with its write intent, in ascending order, and its account
+//!            each key with its write intent, in ascending order, and its account
 //! overdue    optional time up to which keys have expired that were not removed yet
 //! ```
 

@@ -26,12 +26,12 @@ pub(super) struct StoredValue {
     pub(super) account: Account,
 }
 
-/// The end of a key.
+/// The time at which a key expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Deadline {
     /// The key does not exist for any entry at or after this time.
     pub(super) time: Timestamp,
-    /// Nor after this time of day was reported.
+    /// The key also expires once an entry reports this time of day.
     pub(super) unix_millis: Option<u64>,
 }
 
@@ -158,7 +158,8 @@ pub(super) struct Values {
     /// By a hash of the key. Either a single part, or [`PARTS`].
     parts: Arc<[Arc<BTreeMap<Blob, StoredValue>>]>,
     len: u64,
-    /// The time of the last entry, if that has left keys which have expired. They take room, and do not exist.
+    /// The time of the last entry, if more keys had expired than that entry could remove. Those keys still
+    /// take room, but no command sees them.
     pub(super) overdue_at: Option<Timestamp>,
 }
 

@@ -58,7 +58,8 @@ pub(super) enum Content {
 }
 
 impl Value {
-    /// Type of the value.
+    /// The kind, which [`WriteOperation::Restore`](super::WriteOperation::Restore) needs beside the encoded
+    /// value.
     #[must_use]
     pub const fn kind(&self) -> ValueKind {
         match &self.0 {
@@ -91,7 +92,7 @@ impl Value {
         self.head().len() + self.parts().bytes()
     }
 
-    /// Returns true for an empty string.
+    /// Returns true for an empty string, and for a hash, list or set without elements.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0

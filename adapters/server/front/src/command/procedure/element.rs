@@ -51,7 +51,7 @@ pub(crate) fn scan(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
     ]))
 }
 
-/// A command that would wait for an element, where it must not.
+/// `BLPOP` and its relatives inside `MULTI` or a script, where they return at once.
 pub(crate) fn take(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
     let command = match parse_taking(request)? {
         Taking::Move(list_move) => {

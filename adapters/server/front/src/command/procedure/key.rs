@@ -27,7 +27,7 @@ pub(crate) fn rename(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
 
 /// The operation that gives a key the value and the deadline of another one.
 fn copy_of(Item { value, remaining, .. }: Item, from: Blob, to: Blob) -> WriteOperation {
-    // It does not fit into an entry, so both keys have to be in one group.
+    // The value does not fit into a log entry. `Copy` does without it, but needs both keys in one group.
     if value.len() > VALUE_BYTES {
         return WriteOperation::Copy { from, to };
     }

@@ -33,7 +33,7 @@ pub(crate) fn msetnx(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
         return Ok(Value::Integer(0));
     }
     let mut created = Vec::new();
-    // These are absent, but a session may hold one of the names.
+    // The keys are absent, but a session may hold one of the names.
     for (key, value) in items {
         let (condition, expiry) = (Condition::IfAbsent, Expiry::Never);
         let create =

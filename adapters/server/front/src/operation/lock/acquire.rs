@@ -113,8 +113,9 @@ impl Acquire<'_> {
                 let has_timed_out = matches!(events.notified().now_or_never(), Some(WaitEvent::TimedOut));
                 return Ok((reply != Reply::Held || !has_timed_out || !has_time()).then_some(reply));
             }
-            // Another request of the session has more time. If it is an earlier one, it has to ask again:
-            // its client may be gone, and that of this one does not expect the lock.
+            // The time of this request is over, but the session still waits for another request. The client
+            // of that one may be gone, and this client no longer expects the lock. So the attempt is
+            // abandoned, and an earlier request that is still alive asks again.
             if reported_at.is_some_and(|time| timers.now() >= time) {
                 if let LockCommand::AcquireWith { options, .. } = &self.command
                     && let Some(Attempt { id: attempt, .. }) = options.attempt

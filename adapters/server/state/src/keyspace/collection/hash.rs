@@ -1,4 +1,4 @@
-//! Hashes.
+//! Hashes: fields with values, sorted by field.
 
 use super::{
     Records, count, find, format_float, is_ascending, optional_values, parse_float, parse_integer, put, scan,

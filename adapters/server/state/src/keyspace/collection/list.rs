@@ -1,4 +1,4 @@
-//! Lists.
+//! Lists: elements by position, with access to both ends.
 
 use super::{Records, count, is, parse_count, parse_integer, positions, reversed, value, values};
 use crate::keyspace::{Blob, OperationError, OperationReply};
@@ -110,7 +110,6 @@ impl ListCommand {
     }
 }
 
-/// The elements of a list.
 #[derive(Clone, Debug, Default)]
 pub(in crate::keyspace) struct List(Records<1>);
 

@@ -1,4 +1,4 @@
-//! Sets.
+//! Sets: distinct members, sorted by their bytes.
 
 use super::{
     Records, count, find, is_ascending, parse_count, parse_integer, put, scan, take_out, value, values,

@@ -1,4 +1,4 @@
-//! Sorted sets.
+//! Sorted sets: distinct members, ordered by a score.
 
 use super::{
     Record, Records, count, find, format_float, is, is_ascending, parse_count, parse_float, parse_integer,
@@ -41,8 +41,8 @@ pub enum SortedSetCommand {
     Scan,
 }
 
-/// The members of a sorted set, each with its score as a little-endian `f64`. Each copy has one of the two
-/// orders.
+/// The members of a sorted set, each with its score as a little-endian `f64`. The members are stored twice,
+/// once in each order.
 #[derive(Clone, Debug, Default)]
 pub(in crate::keyspace) struct SortedSet {
     by_name: Records<2>,
@@ -70,7 +70,7 @@ impl SortedSet {
             return None;
         }
         let mut records: Vec<_> = by_name.iter().collect();
-        // The sort is stable, and scores are numbers.
+        // The sort is stable, so equal scores stay in the order of their names. No score is NaN.
         records
             .sort_by(|one, other| element(*one).1.partial_cmp(&element(*other).1).unwrap_or(Ordering::Equal));
         let by_score = records.into_iter().collect();

@@ -1,4 +1,4 @@
-//! Streams.
+//! Streams: entries with rising IDs. There are no consumer groups.
 
 mod entries;
 
@@ -42,7 +42,6 @@ pub enum StreamCommand {
 /// ID of an entry: milliseconds and a sequence number.
 type EntryId = (u64, u64);
 
-/// A stream.
 #[derive(Clone, Debug, Default)]
 pub(in crate::keyspace) struct Stream {
     /// The ID of the last entry that was ever added, as a part. Empty if the stream does not exist.
@@ -187,7 +186,7 @@ impl Stream {
 
     /// Returns as many entries as fit into a reply.
     fn read_after(&self, id: &[u8], limit: usize) -> Result<OperationReply, OperationError> {
-        // What comes after the last one does not exist yet.
+        // `$` stands for the last ID, so the reply is empty.
         let after = if *id == *b"$" { self.last().unwrap_or_default() } else { parse_id(id, 0)? };
         let (range, mut bytes) = (self.entries.find_range((Bound::Excluded(after), Bound::Unbounded)), 0);
         let entries = self
