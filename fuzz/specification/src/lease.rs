@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The ID of a session.
-pub type Session = u64;
+pub type SessionNumber = u64;
 /// The number of a lock.
 pub type Lock = usize;
 /// The index of an entry, which is the token of its grants.
@@ -20,7 +20,7 @@ pub type Limit = usize;
 #[serde(rename_all = "PascalCase")]
 pub struct Constants {
     /// All sessions. Only TLA+ needs that limit.
-    pub session: BTreeSet<Session>,
+    pub session: BTreeSet<SessionNumber>,
     /// The clock of a holder loses at most one part in so many.
     pub drift: u64,
 }
@@ -35,23 +35,23 @@ pub enum Step {
     /// It stamps an entry with a cluster time, at a real time.
     Stamp(Index, Micros, Micros),
     /// The table opens a session with the length of its lease, perhaps again.
-    Open(Session, Micros),
+    Open(SessionNumber, Micros),
     /// It renews a lease.
-    Renew(Session),
+    Renew(SessionNumber),
     /// It grants a lock with a token, a limit and a delay.
-    Grant(Session, Lock, Index, Limit, Micros),
+    Grant(SessionNumber, Lock, Index, Limit, Micros),
     /// It releases a grant.
-    Release(Session, Lock, Index),
+    Release(SessionNumber, Lock, Index),
     /// It changes the limit and the delay of a grant.
-    Update(Session, Lock, Index, Limit, Micros),
+    Update(SessionNumber, Lock, Index, Limit, Micros),
     /// It cuts a lease short for its owner.
-    Close(Session),
+    Close(SessionNumber),
     /// It ends a session.
-    End(Session),
+    End(SessionNumber),
     /// A holder relies on a grant from the real time of a call, for a duration on its own clock.
-    Rely(Session, Lock, Index, Micros, Micros),
+    Rely(SessionNumber, Lock, Index, Micros, Micros),
     /// An owner relies on its lease no more.
-    Waive(Session),
+    Waive(SessionNumber),
 }
 
 /// An entry of the log.
@@ -83,7 +83,7 @@ struct SessionLease {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the module explains them")]
 pub struct Grant {
-    pub session: Session,
+    pub session: SessionNumber,
     pub lock: Lock,
     pub token: Index,
     pub limit: Limit,
@@ -97,11 +97,11 @@ pub struct Lease {
     last: Entry,
     anchor: Entry,
     leader: Leader,
-    leases: BTreeMap<Session, SessionLease>,
+    leases: BTreeMap<SessionNumber, SessionLease>,
     /// Each grant drops those that are in force no more.
     held: Vec<Grant>,
-    granted: BTreeSet<(Session, Lock, Index)>,
-    waived: BTreeSet<Session>,
+    granted: BTreeSet<(SessionNumber, Lock, Index)>,
+    waived: BTreeSet<SessionNumber>,
 }
 
 impl Specification for Lease {
@@ -172,7 +172,7 @@ impl Lease {
         Ok(())
     }
 
-    fn extend(&mut self, s: Session, ttl: Micros) {
+    fn extend(&mut self, s: SessionNumber, ttl: Micros) {
         let ends = self.lease(s).ends.max(self.last.time.saturating_add(ttl));
         self.leases.insert(s, SessionLease { is_open: true, ttl, ends, renewed_at: self.last.at });
     }
@@ -196,7 +196,7 @@ impl Lease {
         Ok(())
     }
 
-    fn remove(&mut self, s: Session, l: Lock, k: Index) -> Result<Grant, &'static str> {
+    fn remove(&mut self, s: SessionNumber, l: Lock, k: Index) -> Result<Grant, &'static str> {
         self.has_waived(s)?;
         self.live(s)?;
         let own = self.own(s, l).filter(|own| own.token == k).ok_or("only its token changes a grant")?;
@@ -205,14 +205,14 @@ impl Lease {
         Ok(own)
     }
 
-    fn close(&mut self, s: Session) -> Verdict {
+    fn close(&mut self, s: SessionNumber) -> Verdict {
         self.has_waived(s)?;
         self.leases.insert(s, SessionLease { ends: self.last.time, ..self.live(s)? });
         self.held.iter_mut().filter(|g| g.session == s).for_each(|g| g.delay = 0);
         Ok(())
     }
 
-    fn end(&mut self, s: Session) -> Verdict {
+    fn end(&mut self, s: SessionNumber) -> Verdict {
         let lease = self.lease(s);
         require(lease.is_open, "a session ends once")?;
         require(lease.ends <= self.last.time, "no session expires before its lease is over")?;
@@ -222,7 +222,7 @@ impl Lease {
         Ok(())
     }
 
-    fn rely(&self, s: Session, l: Lock, k: Index, sent: Micros, length: Micros) -> Verdict {
+    fn rely(&self, s: SessionNumber, l: Lock, k: Index, sent: Micros, length: Micros) -> Verdict {
         let SessionLease { ttl, renewed_at, .. } = self.lease(s);
         require(!self.waived.contains(&s), "a holder that has stopped does not go on")?;
         require(self.granted.contains(&(s, l, k)), "a holder relies only on its own grant")?;
@@ -244,26 +244,26 @@ impl Lease {
     }
 
     /// Whether a session has begun and not ended.
-    pub fn is_open(&self, s: Session) -> bool {
+    pub fn is_open(&self, s: SessionNumber) -> bool {
         self.lease(s).is_open
     }
 
     /// The grant of a lock to a session.
-    pub fn own(&self, s: Session, l: Lock) -> Option<Grant> {
+    pub fn own(&self, s: SessionNumber, l: Lock) -> Option<Grant> {
         self.held.iter().find(|g| (g.session, g.lock) == (s, l)).copied()
     }
 
-    fn lease(&self, s: Session) -> SessionLease {
+    fn lease(&self, s: SessionNumber) -> SessionLease {
         self.leases.get(&s).copied().unwrap_or_default()
     }
 
-    fn live(&self, s: Session) -> Result<SessionLease, &'static str> {
+    fn live(&self, s: SessionNumber) -> Result<SessionLease, &'static str> {
         let lease = self.lease(s);
         require(lease.is_open && self.last.time < lease.ends, "a session acts only within its lease")?;
         Ok(lease)
     }
 
-    fn has_waived(&self, s: Session) -> Verdict {
+    fn has_waived(&self, s: SessionNumber) -> Verdict {
         require(self.waived.contains(&s), "a holder stops before it gives up its lock")
     }
 

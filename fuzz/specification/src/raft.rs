@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// A node, from 1 to 63.
-pub type Node = usize;
+pub type NodeNumber = usize;
 /// A term, from 1.
 pub type Term = usize;
 /// A number of entries.
@@ -32,29 +32,29 @@ pub struct Constants {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Step {
     /// A node stores a term and its vote, or 0.
-    Vote(Node, Term, Node),
+    Vote(NodeNumber, Term, NodeNumber),
     /// A node sends its vote, or uses its own.
-    Grant(Node, Term, Node),
+    Grant(NodeNumber, Term, NodeNumber),
     /// A candidate appends its first entry after so many others.
-    Elect(Node, Term, Index, Kind),
+    Elect(NodeNumber, Term, Index, Kind),
     /// A leader appends an entry that changes no voter.
-    Propose(Node, Term),
+    Propose(NodeNumber, Term),
     /// A leader appends new voters.
-    Change(Node, Term, Nodes),
+    Change(NodeNumber, Term, Nodes),
     /// A leader ends a joint configuration.
-    LeaveJoint(Node, Term),
+    LeaveJoint(NodeNumber, Term),
     /// A leader counts a quorum for an entry.
-    Count(Node, Term, Index),
+    Count(NodeNumber, Term, Index),
     /// The entries of a leader after the first index, up to the second, become durable.
-    Store(Node, Term, Index, Index),
+    Store(NodeNumber, Term, Index, Index),
     /// The snapshot of a leader becomes durable.
-    Install(Node, Term, Index),
+    Install(NodeNumber, Term, Index),
     /// A node acknowledges entries.
-    Acknowledge(Node, Term, Index),
+    Acknowledge(NodeNumber, Term, Index),
     /// A node applies entries.
-    Apply(Node, Index),
+    Apply(NodeNumber, Index),
     /// A node replaces entries with its snapshot.
-    Compact(Node, Index),
+    Compact(NodeNumber, Index),
 }
 
 /// The variables of one node.
@@ -62,7 +62,7 @@ pub enum Step {
 #[allow(missing_docs, reason = "the module explains them")]
 pub struct NodeState {
     pub term: Term,
-    pub vote: Node,
+    pub vote: NodeNumber,
     pub log: Log,
     pub snapshot: Index,
     pub accepted: Term,
@@ -73,7 +73,7 @@ pub struct NodeState {
 /// The variables of a term that has a leader.
 #[derive(Clone, Debug, Hash)]
 struct TermState {
-    leader: Node,
+    leader: NodeNumber,
     matched: Vec<Index>,
     commit: Index,
 }
@@ -133,7 +133,7 @@ impl Specification for Raft {
 
 // Elections.
 impl Raft {
-    fn vote(&mut self, n: Node, t: Term, c: Node) -> Verdict {
+    fn vote(&mut self, n: NodeNumber, t: Term, c: NodeNumber) -> Verdict {
         require(t > 0 && (c == 0 || self.all.contains(c)), "a vote names a term and a node")?;
         let node = &mut self.nodes[n];
         require(t >= node.term, "a term never decreases")?;
@@ -142,7 +142,7 @@ impl Raft {
         Ok(())
     }
 
-    fn grant(&mut self, n: Node, t: Term, c: Node) -> Verdict {
+    fn grant(&mut self, n: NodeNumber, t: Term, c: NodeNumber) -> Verdict {
         let (voter, candidate) = (self.nodes[n], self.nodes[c]);
         require((voter.term, voter.vote) == (t, c), "a vote is durable before it is sent")?;
         require(n != c || self.leader(t) != Some(c), "a node wins a term once")?;
@@ -153,7 +153,7 @@ impl Raft {
         Ok(())
     }
 
-    fn elect(&mut self, c: Node, t: Term, k: Index, kind: Kind) -> Verdict {
+    fn elect(&mut self, c: NodeNumber, t: Term, k: Index, kind: Kind) -> Verdict {
         let NodeState { term, log, granted, .. } = self.nodes[c];
         let last = self.logs.last(log);
         require(t > log.term && term == t && last.is_quorum(granted), "a leader has the votes of a quorum")?;
@@ -178,11 +178,11 @@ impl Raft {
 
 // The leader of a term.
 impl Raft {
-    fn leads(&self, n: Node, t: Term) -> Verdict {
+    fn leads(&self, n: NodeNumber, t: Term) -> Verdict {
         require(self.leader(t) == Some(n) && self.nodes[n].term == t, "only a leader appends and counts")
     }
 
-    fn extend(&mut self, n: Node, t: Term, entry: Entry) -> Verdict {
+    fn extend(&mut self, n: NodeNumber, t: Term, entry: Entry) -> Verdict {
         self.leads(n, t)?;
         self.logs.append(self.appended(t), t, entry);
         Ok(())
@@ -199,14 +199,14 @@ impl Raft {
         uncounted.all(|part| self.logs.last(part).kind != Kind::Change || self.is_committed(part))
     }
 
-    fn change(&mut self, n: Node, t: Term, voters: Nodes) -> Verdict {
+    fn change(&mut self, n: NodeNumber, t: Term, voters: Nodes) -> Verdict {
         let entry = self.logs.entry_after(self.appended(t), Kind::Change);
         self.has_own_commit(t)?;
         require(entry.is_joint() || self.are_changes_committed(t), "a change waits for the one before")?;
         self.extend(n, t, Entry { new: voters, ..entry })
     }
 
-    fn leave_joint(&mut self, n: Node, t: Term) -> Verdict {
+    fn leave_joint(&mut self, n: NodeNumber, t: Term) -> Verdict {
         let entry = self.logs.entry_after(self.appended(t), Kind::Change);
         require(entry.is_joint(), "only a joint configuration is left")?;
         self.has_own_commit(t)?;
@@ -218,7 +218,7 @@ impl Raft {
     ///
     /// # Errors
     /// That step is not enabled.
-    pub fn committed_by(&self, n: Node, t: Term, k: Index) -> Result<Log, &'static str> {
+    pub fn committed_by(&self, n: NodeNumber, t: Term, k: Index) -> Result<Log, &'static str> {
         self.leads(n, t)?;
         let (log, matched) = (self.appended(t), &self.terms[&t].matched);
         let counted = self.logs.upto(log, k)?;
@@ -228,7 +228,7 @@ impl Raft {
         self.logs.upto(log, k - Index::from(self.logs.last(counted).kind == Kind::Placeholder))
     }
 
-    fn count(&mut self, n: Node, t: Term, k: Index) -> Verdict {
+    fn count(&mut self, n: NodeNumber, t: Term, k: Index) -> Verdict {
         let committed = self.committed_by(n, t, k)?;
         if !self.is_committed(committed) {
             // An invariant as well.
@@ -242,14 +242,14 @@ impl Raft {
 
 // Any node, and the entries of a leader.
 impl Raft {
-    fn set_matched(&mut self, n: Node, t: Term, k: Index) {
+    fn set_matched(&mut self, n: NodeNumber, t: Term, k: Index) {
         if t >= self.nodes[n].term {
             self.terms.entry(t).and_modify(|term| term.matched[n] = term.matched[n].max(k));
             self.nodes[n].accepted = t;
         }
     }
 
-    fn replace(&mut self, n: Node, t: Term, log: Log) -> Verdict {
+    fn replace(&mut self, n: NodeNumber, t: Term, log: Log) -> Verdict {
         require(t >= self.nodes[n].accepted, "a node does not return to an earlier leader")?;
         self.set_matched(n, t, log.len);
         let node = &mut self.nodes[n];
@@ -260,7 +260,7 @@ impl Raft {
         Ok(())
     }
 
-    fn store(&mut self, n: Node, t: Term, j: Index, k: Index) -> Verdict {
+    fn store(&mut self, n: NodeNumber, t: Term, j: Index, k: Index) -> Verdict {
         let (node, new) = (self.nodes[n], self.logs.upto(self.appended(t), k)?);
         require(j < k && !self.is_prefix(new, node.log), "only a conflict removes entries")?;
         require(
@@ -271,7 +271,7 @@ impl Raft {
         self.replace(n, t, new)
     }
 
-    fn install(&mut self, n: Node, t: Term, k: Index) -> Verdict {
+    fn install(&mut self, n: NodeNumber, t: Term, k: Index) -> Verdict {
         let new = self.logs.upto(self.appended(t), k)?;
         require(self.is_committed(new), "a snapshot contains committed entries only")?;
         require(!self.is_prefix(new, self.nodes[n].log), "a stale snapshot removes no entries")?;
@@ -280,7 +280,7 @@ impl Raft {
         Ok(())
     }
 
-    fn acknowledge(&mut self, n: Node, t: Term, k: Index) -> Verdict {
+    fn acknowledge(&mut self, n: NodeNumber, t: Term, k: Index) -> Verdict {
         let NodeState { term, log, .. } = self.nodes[n];
         require(term == t && self.leader(t).is_some(), "a node answers the leader of its durable term")?;
         require(k <= log.len, "an entry is durable before it is acknowledged")?;
@@ -292,7 +292,7 @@ impl Raft {
         Ok(())
     }
 
-    fn apply(&mut self, n: Node, k: Index) -> Verdict {
+    fn apply(&mut self, n: NodeNumber, k: Index) -> Verdict {
         let NodeState { log, applied, .. } = self.nodes[n];
         require(k <= log.len, "an entry is durable before it is applied")?;
         require(self.is_committed(self.logs.upto(log, k)?), "only committed entries are applied")?;
@@ -300,7 +300,7 @@ impl Raft {
         Ok(())
     }
 
-    fn compact(&mut self, n: Node, k: Index) -> Verdict {
+    fn compact(&mut self, n: NodeNumber, k: Index) -> Verdict {
         let node = &mut self.nodes[n];
         require(node.snapshot < k && k <= node.log.len, "a snapshot advances within the log")?;
         require(k <= node.applied, "only applied entries are compacted")?;
@@ -316,13 +316,13 @@ impl Raft {
     /// # Panics
     /// If there is no such node.
     #[must_use]
-    pub fn node(&self, n: Node) -> NodeState {
+    pub fn node(&self, n: NodeNumber) -> NodeState {
         self.nodes[n]
     }
 
     /// The leader of a term.
     #[must_use]
-    pub fn leader(&self, t: Term) -> Option<Node> {
+    pub fn leader(&self, t: Term) -> Option<NodeNumber> {
         self.terms.get(&t).map(|term| term.leader)
     }
 
@@ -340,7 +340,7 @@ impl Raft {
 
     /// The entries of that leader that a node has stored or acknowledged in its term.
     #[must_use]
-    pub fn matched(&self, t: Term, n: Node) -> Index {
+    pub fn matched(&self, t: Term, n: NodeNumber) -> Index {
         self.terms.get(&t).map_or(0, |term| term.matched[n])
     }
 

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 /// The node of a participant.
-pub type Node = u64;
+pub type NodeNumber = u64;
 /// The number of a yes vote: from 1 for a writer, and 0 for a reader.
 pub type Vote = usize;
 
@@ -14,9 +14,9 @@ pub type Vote = usize;
 #[serde(rename_all = "PascalCase")]
 pub struct Constants {
     /// All participants.
-    pub participant: Vec<Node>,
+    pub participant: Vec<NodeNumber>,
     /// Those that write.
-    pub writer: Vec<Node>,
+    pub writer: Vec<NodeNumber>,
 }
 
 /// An action with its arguments. A decision is true for a commit.
@@ -27,7 +27,7 @@ pub enum Step {
     /// The coordinator asks for votes.
     Begin,
     /// It counts a vote.
-    Count(Node, Vote),
+    Count(NodeNumber, Vote),
     /// It writes the decision to commit.
     Decide,
     /// That record becomes durable.
@@ -37,47 +37,47 @@ pub enum Step {
     /// It aborts.
     Abort,
     /// It sends the decision about a vote.
-    Inform(Node, bool, Vote),
+    Inform(NodeNumber, bool, Vote),
     /// It reports the outcome.
     Report(bool),
     /// It reports a heuristic abort.
-    ReportMixed(Node),
+    ReportMixed(NodeNumber),
     /// The decision leaves its disk.
     Forget,
     /// It crashes.
     Restart,
     /// A participant stores a vote, and whether it is surely the first.
-    Prepare(Node, bool),
+    Prepare(NodeNumber, bool),
     /// It stores a no for a peer.
-    Refuse(Node),
+    Refuse(NodeNumber),
     /// It stores a heuristic decision.
-    Force(Node, bool),
+    Force(NodeNumber, bool),
     /// It stores a commit that it has applied.
-    Retain(Node),
+    Retain(NodeNumber),
     /// The transaction leaves its disk.
-    End(Node),
+    End(NodeNumber),
     /// It sends a yes.
-    VoteYes(Node, Vote),
+    VoteYes(NodeNumber, Vote),
     /// It sends a no.
-    VoteNo(Node),
+    VoteNo(NodeNumber),
     /// It acknowledges a commit, or admits a heuristic abort.
-    Acknowledge(Node, bool),
+    Acknowledge(NodeNumber, bool),
     /// It asks its peers.
-    Query(Node),
+    Query(NodeNumber),
     /// It sends a peer the decision about a vote.
-    Answer(Node, Node, bool, Vote),
+    Answer(NodeNumber, NodeNumber, bool, Vote),
     /// An application votes yes.
-    Agree(Node),
+    Agree(NodeNumber),
     /// It learns of a commit.
-    Commit(Node),
+    Commit(NodeNumber),
     /// It applies the commit.
-    Apply(Node),
+    Apply(NodeNumber),
     /// It learns that it has nothing to commit.
-    Release(Node),
+    Release(NodeNumber),
     /// It crashes.
-    Crash(Node),
+    Crash(NodeNumber),
     /// It serves again, with the locks or without.
-    Recover(Node, bool),
+    Recover(NodeNumber, bool),
 }
 
 /// The values of `phase`.
@@ -121,7 +121,7 @@ pub enum Work {
 #[derive(Clone, Debug, Default, Hash)]
 #[allow(missing_docs, reason = "the module explains them")]
 pub struct Participant {
-    pub node: Node,
+    pub node: NodeNumber,
     pub is_writer: bool,
     pub record: Record,
     pub vote: Vote,
@@ -291,7 +291,7 @@ impl TwoPhase {
     }
 
     /// The state of a participant.
-    pub fn participant(&self, node: Node) -> Option<&Participant> {
+    pub fn participant(&self, node: NodeNumber) -> Option<&Participant> {
         self.participants.iter().find(|p| p.node == node)
     }
 
@@ -333,7 +333,7 @@ impl TwoPhase {
         self.participants.iter().filter(|p| p.is_writer)
     }
 
-    fn change(&mut self, node: Node, change: impl FnOnce(&mut Participant)) {
+    fn change(&mut self, node: NodeNumber, change: impl FnOnce(&mut Participant)) {
         if let Some(p) = self.participants.iter_mut().find(|p| p.node == node) {
             change(p);
         }

@@ -33,7 +33,7 @@ fn elected(kind: Kind) -> Script<Raft> {
         .takes(&[Grant(2, 1, 1), Elect(1, 1, 0, kind), Store(1, 1, 0, 1)])
 }
 
-fn writers(nodes: &[two_phase::Node]) -> Script<TwoPhase> {
+fn writers(nodes: &[two_phase::NodeNumber]) -> Script<TwoPhase> {
     let constants = two_phase::Constants { participant: nodes.to_vec(), writer: nodes.to_vec() };
     Script(TwoPhase::new(&constants)).takes(&[two_phase::Step::Reserve, two_phase::Step::Begin])
 }

@@ -79,7 +79,7 @@ impl Transactional for Values {
 }
 
 /// What the tests need of both machines.
-trait Node: DurableMachine + 'static {
+trait TimedMachine: DurableMachine + 'static {
     fn settings(group: replicated::Settings<Space>) -> Self::Settings;
     fn groups(&self) -> Vec<(Status, Duration)>;
     fn stall(&self) -> Option<Stall>;
@@ -87,7 +87,7 @@ trait Node: DurableMachine + 'static {
     fn is_success(outcome: &Self::Outcome) -> bool;
 }
 
-impl Node for OneGroup {
+impl TimedMachine for OneGroup {
     fn settings(group: replicated::Settings<Space>) -> Self::Settings {
         group
     }
@@ -105,7 +105,7 @@ impl Node for OneGroup {
     }
 }
 
-impl Node for ManyGroups {
+impl TimedMachine for ManyGroups {
     fn settings(group: replicated::Settings<Space>) -> Self::Settings {
         transaction::spread_leaders(GROUPS, &NODES, &group)
     }
@@ -131,7 +131,7 @@ struct Observer {
     leaderless_steps: u64,
 }
 
-impl<M: Node> Workload<M> for Observer {
+impl<M: TimedMachine> Workload<M> for Observer {
     fn settings(&self, node: NodeId, nodes: &[NodeId]) -> M::Settings {
         let raft = Config { append_bytes: 1 << 20, inflight_bytes: 4 << 20, ..Config::new(node, nodes) };
         M::settings(replicated::Settings::with_raft(raft))
@@ -177,11 +177,11 @@ fn narrow_link(round_trip_millis: u64) -> Faults {
 }
 
 /// A cluster whose groups have found their leaders, the preferred ones if they have any.
-fn start<M: Node>(seed: u64, faults: Faults) -> Cluster<M> {
+fn start<M: TimedMachine>(seed: u64, faults: Faults) -> Cluster<M> {
     start_with(seed, faults, &NODES)
 }
 
-fn start_with<M: Node>(seed: u64, faults: Faults, nodes: &[NodeId]) -> Cluster<M> {
+fn start_with<M: TimedMachine>(seed: u64, faults: Faults, nodes: &[NodeId]) -> Cluster<M> {
     let mut cluster = Script::with(seed, nodes.len(), faults, Observer::default());
     cluster.run_until(30 * SECOND, |cluster| has_leaders(cluster, nodes));
     cluster.run_for(15 * SECOND);
@@ -189,19 +189,19 @@ fn start_with<M: Node>(seed: u64, faults: Faults, nodes: &[NodeId]) -> Cluster<M
 }
 
 /// Returns true if each group has its leader among these nodes.
-fn has_leaders<M: Node>(cluster: &Cluster<M>, nodes: &[NodeId]) -> bool {
+fn has_leaders<M: TimedMachine>(cluster: &Cluster<M>, nodes: &[NodeId]) -> bool {
     let groups: Vec<_> = nodes.iter().map(|&node| cluster.machine(node).groups()).collect();
     (0..groups[0].len()).all(|group| groups.iter().any(|node| node[group].0.role == Role::Leader))
 }
 
 /// The leader of the first group, and its followers.
-fn roles<M: Node>(cluster: &Cluster<M>) -> (NodeId, [NodeId; 2]) {
+fn roles<M: TimedMachine>(cluster: &Cluster<M>) -> (NodeId, [NodeId; 2]) {
     let leader = cluster.machine(NODES[0]).groups()[0].0.leader.expect("there is a leader");
     (leader, [0, 1].map(|step| NODES[(leader.get() as usize + step) % NODES.len()]))
 }
 
 /// Writes ten small values a second, to these nodes and all groups in turn. Returns their number.
-fn load<M: Node>(cluster: &mut Cluster<M>, nodes: &[NodeId], seconds: u64) -> u64 {
+fn load<M: TimedMachine>(cluster: &mut Cluster<M>, nodes: &[NodeId], seconds: u64) -> u64 {
     for number in 0..10 * seconds {
         cluster.request(nodes[number as usize % nodes.len()], 0, M::write(number / 3, "small".into()));
         cluster.run_for(SECOND / 10);
@@ -210,21 +210,25 @@ fn load<M: Node>(cluster: &mut Cluster<M>, nodes: &[NodeId], seconds: u64) -> u6
 }
 
 /// Runs `action`, during which each node has to know its leaders at all times.
-fn without_election<M: Node>(cluster: &mut Cluster<M>, case: &str, action: impl FnOnce(&mut Cluster<M>)) {
+fn without_election<M: TimedMachine>(
+    cluster: &mut Cluster<M>,
+    case: &str,
+    action: impl FnOnce(&mut Cluster<M>),
+) {
     let before = cluster.workload().leaderless_steps;
     action(cluster);
     assert_eq!(cluster.workload().leaderless_steps, before, "{case}: a node has started an election");
 }
 
 /// The time from the crash of the first group's leader until all groups have one again.
-fn fail_over<M: Node>(cluster: &mut Cluster<M>) -> Duration {
+fn fail_over<M: TimedMachine>(cluster: &mut Cluster<M>) -> Duration {
     let ((leader, followers), crashed_at) = (roles(cluster), cluster.now());
     cluster.crash(leader);
     cluster.run_until(60 * SECOND, |cluster| has_leaders(cluster, &followers));
     cluster.now().since(crashed_at)
 }
 
-fn assert_leaders_stay<M: Node>() {
+fn assert_leaders_stay<M: TimedMachine>() {
     for (condition, seed) in
         CONDITIONS.into_iter().flat_map(|condition| (0..3).map(move |seed| (condition, seed)))
     {
@@ -246,7 +250,7 @@ fn no_election_starts_without_a_fault() {
     assert_leaders_stay::<ManyGroups>();
 }
 
-fn assert_fail_over_is_quick<M: Node>() {
+fn assert_fail_over_is_quick<M: TimedMachine>() {
     for condition @ (round_trip_millis, sync_millis) in CONDITIONS {
         let measure = |seed| {
             let mut cluster = start::<M>(seed, faults(condition));
@@ -328,12 +332,12 @@ fn timeouts_shrink_after_a_pause_or_a_stall() {
     cluster.release(|_, _, _| true);
     cluster.run_for(5 * SECOND);
     for node in NODES {
-        let timeouts = Node::groups(cluster.machine(node)).into_iter().map(|(_, timeout)| timeout);
+        let timeouts = TimedMachine::groups(cluster.machine(node)).into_iter().map(|(_, timeout)| timeout);
         assert_eq!(timeouts.max(), Some(Duration::from_millis(300)), "{node}");
     }
 }
 
-fn assert_large_values_are_sent_once<M: Node>() {
+fn assert_large_values_are_sent_once<M: TimedMachine>() {
     const VALUE_BYTES: usize = 500_000;
     let mut cluster = start::<M>(0, narrow_link(20));
     let (leader, [follower, _]) = roles(&cluster);
@@ -380,7 +384,8 @@ fn snapshot_crosses_a_slow_link_once() {
         cluster.crash(follower);
         cluster.request(leader, 0, OneGroup::write(0, "first".into()));
         cluster.run_for(5 * SECOND);
-        // The log is compacted after the large value, since no later command is applied: they only open sessions.
+        // The log is compacted after the large value, since no later command is applied: they only open
+        // sessions.
         cluster.request(leader, 0, OneGroup::write(0, "v".repeat(500_000)));
         for client_id in 0..200 {
             cluster.request(leader, 0, replicated::Request::OpenSession { client_id });
@@ -398,7 +403,7 @@ fn snapshot_crosses_a_slow_link_once() {
     }
 }
 
-fn assert_slow_leader_hands_over<M: Node>(slow_down: impl Fn(&mut Cluster<M>, NodeId)) {
+fn assert_slow_leader_hands_over<M: TimedMachine>(slow_down: impl Fn(&mut Cluster<M>, NodeId)) {
     let mut cluster = start::<M>(0, faults((1, 1)));
     let (leader, followers) = roles(&cluster);
     slow_down(&mut cluster, leader);
@@ -438,7 +443,7 @@ fn preferred_leader_returns_when_its_disk_has_recovered() {
 }
 
 fn roles_agree_on(cluster: &Cluster<ManyGroups>, leader: NodeId) -> bool {
-    NODES.iter().all(|&node| Node::groups(cluster.machine(node))[0].0.leader == Some(leader))
+    NODES.iter().all(|&node| TimedMachine::groups(cluster.machine(node))[0].0.leader == Some(leader))
 }
 
 #[test]
@@ -453,15 +458,15 @@ fn nobody_hands_over_if_all_disks_are_slow() {
 }
 
 /// Only urgent messages of this node arrive.
-fn block_entries<M: Node>(cluster: &mut Cluster<M>, node: NodeId) {
+fn block_entries<M: TimedMachine>(cluster: &mut Cluster<M>, node: NodeId) {
     cluster.hold(move |from, _, message| from == node && !M::is_urgent(message));
 }
 
-fn term<M: Node>(cluster: &Cluster<M>, node: NodeId) -> u64 {
+fn term<M: TimedMachine>(cluster: &Cluster<M>, node: NodeId) -> u64 {
     cluster.machine(node).groups()[0].0.term.get()
 }
 
-fn assert_blocked_leader_is_replaced_once<M: Node>() {
+fn assert_blocked_leader_is_replaced_once<M: TimedMachine>() {
     for seed in 0..8 {
         let mut cluster = start::<M>(seed, faults((1, 1)));
         let (leader, followers) = roles(&cluster);
@@ -486,7 +491,7 @@ fn leader_whose_entries_are_lost_is_replaced_once() {
     assert_blocked_leader_is_replaced_once::<ManyGroups>();
 }
 
-fn assert_idle_leader_notices_its_disk<M: Node>() {
+fn assert_idle_leader_notices_its_disk<M: TimedMachine>() {
     let mut cluster = start::<M>(0, faults((1, 1)));
     let (leader, followers @ [unheard, _]) = roles(&cluster);
     cluster.hold_syncs(leader);
@@ -560,7 +565,7 @@ fn only_possible_leader_learns_to_wait_for_a_very_narrow_link() {
     cluster.run_until(120 * SECOND, |cluster| cluster.machine(follower).application().last.len() == 100_000);
 }
 
-fn assert_old_samples_do_not_count<M: Node>(slow_down: impl Fn(&mut Cluster<M>, NodeId, Duration)) {
+fn assert_old_samples_do_not_count<M: TimedMachine>(slow_down: impl Fn(&mut Cluster<M>, NodeId, Duration)) {
     for seed in 0..5 {
         let mut cluster = start::<M>(seed, faults((1, 1)));
         // The delay grows in steps, so that the leaders stay.
@@ -603,7 +608,7 @@ fn far_voter_neither_disturbs_nor_delays_a_fail_over() {
 }
 
 /// A cluster whose second follower has a round trip of 800 ms.
-fn with_far_follower<M: Node>(seed: u64) -> (Cluster<M>, NodeId, [NodeId; 2]) {
+fn with_far_follower<M: TimedMachine>(seed: u64) -> (Cluster<M>, NodeId, [NodeId; 2]) {
     let mut cluster = start::<M>(seed, faults((1, 1)));
     let (leader, followers) = roles(&cluster);
     for millis in [100, 200, 300, 400] {

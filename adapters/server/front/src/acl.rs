@@ -9,8 +9,8 @@ mod access_log;
 mod caller;
 mod client;
 mod command;
+mod login;
 mod password;
-mod session;
 mod session_owner;
 mod tenant;
 mod user;
@@ -18,7 +18,7 @@ mod user;
 pub(crate) use caller::{Caller, Place, parse};
 pub use client::Certificate;
 pub(crate) use client::{Client, ClientList};
-pub(crate) use session::{Permissions, Session};
+pub(crate) use login::{LoginState, Permissions};
 pub(crate) use session_owner::SessionOwner;
 pub(crate) use user::User;
 

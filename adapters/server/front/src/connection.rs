@@ -19,7 +19,7 @@ mod state;
 
 pub(crate) use server::{Server, Servers};
 
-use crate::acl::{Client, Permissions, Session};
+use crate::acl::{Client, LoginState, Permissions};
 use crate::command::{Order, Row};
 use crate::node::Unavailable;
 use crate::node::waits::{Subscription, Topic};
@@ -143,11 +143,11 @@ enum Next {
 impl Connection {
     pub(crate) fn new(servers: Arc<Servers>, client: Client) -> Self {
         let server = servers.of(None);
-        let (node, session) =
-            (&server.node, Session::new(Arc::clone(&server.users), server.clients.add(client)));
+        let (node, login) =
+            (&server.node, LoginState::new(Arc::clone(&server.users), server.clients.add(client)));
         let now = node.timers.now();
         Self {
-            state: ConnectionState::new(session, Arc::clone(&node.channels)),
+            state: ConnectionState::new(login, Arc::clone(&node.channels)),
             changes: node.waits.subscribe(Topic::Connections),
             input: Input::default(),
             output: Output::default(),

@@ -1,6 +1,6 @@
 //! Sequences of entries and sets of nodes, in forms that are cheap to copy and to compare.
 
-use super::{Index, Node, Term};
+use super::{Index, NodeNumber, Term};
 use crate::require;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -89,38 +89,38 @@ impl Logs {
 
 /// A set of nodes. Other numbers than 1 to 63 are never in it.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(from = "Vec<Node>", into = "Vec<Node>")]
+#[serde(from = "Vec<NodeNumber>", into = "Vec<NodeNumber>")]
 pub struct Nodes(u64);
 
 impl Nodes {
     /// Returns true if the node is in the set.
     #[must_use]
-    pub const fn contains(self, node: Node) -> bool {
+    pub const fn contains(self, node: NodeNumber) -> bool {
         node < 64 && self.0 >> node & 1 == 1
     }
 
-    pub(super) const fn with(self, node: Node) -> Self {
+    pub(super) const fn with(self, node: NodeNumber) -> Self {
         if matches!(node, 1..64) { Self(self.0 | 1 << node) } else { self }
     }
 
-    pub(super) fn iter(self) -> impl Iterator<Item = Node> {
-        (1..64 - self.0.leading_zeros() as Node).filter(move |&node| self.contains(node))
+    pub(super) fn iter(self) -> impl Iterator<Item = NodeNumber> {
+        (1..64 - self.0.leading_zeros() as NodeNumber).filter(move |&node| self.contains(node))
     }
 }
 
-impl FromIterator<Node> for Nodes {
-    fn from_iter<I: IntoIterator<Item = Node>>(nodes: I) -> Self {
+impl FromIterator<NodeNumber> for Nodes {
+    fn from_iter<I: IntoIterator<Item = NodeNumber>>(nodes: I) -> Self {
         nodes.into_iter().fold(Self::default(), Self::with)
     }
 }
 
-impl From<Vec<Node>> for Nodes {
-    fn from(nodes: Vec<Node>) -> Self {
+impl From<Vec<NodeNumber>> for Nodes {
+    fn from(nodes: Vec<NodeNumber>) -> Self {
         nodes.into_iter().collect()
     }
 }
 
-impl From<Nodes> for Vec<Node> {
+impl From<Nodes> for Vec<NodeNumber> {
     fn from(nodes: Nodes) -> Self {
         nodes.iter().collect()
     }

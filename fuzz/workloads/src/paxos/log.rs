@@ -153,7 +153,7 @@ struct Proposal {
 
 /// A node, as far as the checker knows it.
 #[derive(Debug, Default)]
-struct Node {
+struct NodeRecords {
     applied: Index,
     written: VecDeque<Position>,
     durable: Position,
@@ -164,7 +164,7 @@ struct Node {
 pub struct Clients {
     interval_micros: u64,
     ids: Vec<NodeId>,
-    nodes: Vec<Node>,
+    nodes: Vec<NodeRecords>,
     leader: Option<NodeId>,
     /// A new leader, until the simulator asks for it.
     critical_node: Option<NodeId>,
@@ -252,7 +252,7 @@ impl<M: ReplicatedLog> Workload<M> for Clients {
 
     fn on_start(&mut self, nodes: &[NodeId]) {
         self.ids = nodes.to_vec();
-        self.nodes.resize_with(nodes.len(), Node::default);
+        self.nodes.resize_with(nodes.len(), NodeRecords::default);
     }
 
     fn on_clients_start(&mut self, context: &mut WorkloadContext<M>) {
@@ -300,7 +300,7 @@ impl<M: ReplicatedLog> Workload<M> for Clients {
     }
 
     fn on_record(&mut self, at: At, record: &M::Record<'_>) -> Check {
-        let Node { written, durable, .. } = &mut self.nodes[node_index(at.node)];
+        let NodeRecords { written, durable, .. } = &mut self.nodes[node_index(at.node)];
         let mut stored = written.back().copied().unwrap_or(*durable);
         M::store(record, &mut stored);
         written.push_back(stored);
@@ -308,7 +308,7 @@ impl<M: ReplicatedLog> Workload<M> for Clients {
     }
 
     fn on_durable(&mut self, at: At, count: usize) -> Check {
-        let Node { written, durable, .. } = &mut self.nodes[node_index(at.node)];
+        let NodeRecords { written, durable, .. } = &mut self.nodes[node_index(at.node)];
         *durable = written.drain(..count).next_back().unwrap_or(*durable);
         Ok(())
     }

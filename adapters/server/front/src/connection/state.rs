@@ -3,7 +3,7 @@
 use super::Server;
 use super::call::{BlockingCall, Call, Hello, route_command, route_query};
 use super::multi::QueuedTransaction;
-use crate::acl::{self, Caller, Client, Permissions, Place, Session, User};
+use crate::acl::{self, Caller, Client, LoginState, Permissions, Place, User};
 use crate::command::saga::SagaRequest;
 use crate::command::{
     ConnectionCommand, NOT_INSIDE_MULTI, Order, ParsedCommand, QueuedReply, ReplyFormat, Row, refusal_error,
@@ -31,7 +31,7 @@ type WatchedKeys = Vec<(Blob, Option<Index>)>;
 /// The state that requests change.
 #[derive(Debug)]
 pub(crate) struct ConnectionState {
-    session: Session,
+    login: LoginState,
     protocol: Protocol,
     database: Database,
     watched: WatchedKeys,
@@ -58,9 +58,9 @@ impl Precondition {
 }
 
 impl ConnectionState {
-    pub(crate) fn new(session: Session, channels: Arc<Channels>) -> Self {
+    pub(crate) fn new(login: LoginState, channels: Arc<Channels>) -> Self {
         Self {
-            session,
+            login,
             protocol: Protocol::Resp2,
             database: Database::default(),
             watched: Vec::new(),
@@ -81,7 +81,7 @@ impl ConnectionState {
     }
 
     pub(crate) fn awaits_users(&self) -> bool {
-        self.session.awaits_users()
+        self.login.awaits_users()
     }
 
     pub(crate) fn is_subscribed(&self) -> bool {
@@ -89,17 +89,17 @@ impl ConnectionState {
     }
 
     pub(crate) fn client(&self) -> &Arc<Client> {
-        self.session.client()
+        self.login.client()
     }
 
     /// The user who is logged in.
     pub(crate) const fn caller(&self) -> Option<&Arc<Caller>> {
-        self.session.caller()
+        self.login.caller()
     }
 
     /// Takes over changes of the user's permissions.
     pub(crate) fn refresh_permissions(&mut self) -> Permissions {
-        let permissions = self.session.refresh();
+        let permissions = self.login.refresh();
         if permissions != Permissions::Reduced {
             return permissions;
         }
@@ -113,7 +113,7 @@ impl ConnectionState {
 
     /// Completes an `AUTH` or `HELLO`.
     pub(crate) fn log_in(&mut self, name: String, user: Arc<User>, hello: Option<Hello>) -> Value {
-        self.session.log_in(name, user);
+        self.login.log_in(name, user);
         // The client starts again after `NOAUTH`.
         self.unmet.clear();
         hello.map_or(Value::OK, |hello| self.hello(hello))
@@ -124,8 +124,8 @@ impl ConnectionState {
         // A client with a certificate may be logged in only once the users are known. If its `SELECT` were
         // refused before that, its next commands would succeed in the wrong database.
         let is_refused_select =
-            || self.session.caller().is_none() && row.is_some_and(|row| row.name == "select");
-        !self.session.is_confirmed() && (!row.is_some_and(|row| row.has(Order::LOCAL)) || is_refused_select())
+            || self.login.caller().is_none() && row.is_some_and(|row| row.name == "select");
+        !self.login.is_confirmed() && (!row.is_some_and(|row| row.has(Order::LOCAL)) || is_refused_select())
     }
 
     /// Handles a request for which this node could not read the users. A transaction begins and ends
@@ -287,10 +287,10 @@ impl ConnectionState {
                 Value::OK
             }
             (ConnectionCommand::Reset, _) => {
-                let mut session = self.session.clone();
-                session.reset();
-                session.client().rename(None);
-                *self = Self::new(session, Arc::clone(&node.channels));
+                let mut login = self.login.clone();
+                login.reset();
+                login.client().rename(None);
+                *self = Self::new(login, Arc::clone(&node.channels));
                 Value::simple("RESET")
             }
             (ConnectionCommand::Quit, _) => return Call::Close(Value::OK),
@@ -322,7 +322,7 @@ impl ConnectionState {
             (ConnectionCommand::Hello { version, name, login: Some(login) }, None) => {
                 return Call::Blocking(BlockingCall::LogIn(login, Some(Hello { version, name })));
             }
-            (ConnectionCommand::Hello { .. }, None) if self.session.caller().is_none() => Value::error(
+            (ConnectionCommand::Hello { .. }, None) if self.login.caller().is_none() => Value::error(
                 "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> \
                  <pass> option can be used to authenticate the client and select the RESP protocol version at the same time",
             ),
@@ -333,9 +333,9 @@ impl ConnectionState {
                 return Call::Blocking(BlockingCall::LogIn(login, None));
             }
             (ConnectionCommand::WhoAmI, None) => {
-                self.session.caller().map_or(Value::Null, |caller| Value::text(&caller.name))
+                self.login.caller().map_or(Value::Null, |caller| Value::text(&caller.name))
             }
-            (ConnectionCommand::ClientId, None) => Value::Integer(self.session.client().id),
+            (ConnectionCommand::ClientId, None) => Value::Integer(self.login.client().id),
             (ConnectionCommand::SetName(name), None) => {
                 self.client().rename(Some(name).filter(|name| !name.is_empty()));
                 Value::OK

@@ -1,4 +1,5 @@
-//! Checks the timing of one Raft group against the health of its nodes: nothing happens too early or too late.
+//! Checks the timing of one Raft group against the health of its nodes: nothing happens too early or too
+//! late.
 
 use crate::checks::timeouts::RunningTime;
 use quorate::raft::{Config, FollowerStatus, Role, Stall, Status};
@@ -59,7 +60,7 @@ struct Wait {
 }
 
 #[derive(Clone, Debug, Default)]
-struct Node {
+struct NodeTiming {
     /// The limits of its election timeout.
     shortest: Duration,
     longest: Duration,
@@ -79,7 +80,7 @@ struct Node {
 /// The timing of one group.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TimingChecker {
-    nodes: Vec<Node>,
+    nodes: Vec<NodeTiming>,
     voters: Vec<NodeId>,
     /// The time since which these are the voters. `None` during a change.
     voters_since: Option<Instant>,
@@ -98,13 +99,13 @@ pub(crate) struct TimingChecker {
 }
 
 impl TimingChecker {
-    /// Starts the checks for nodes with these settings, whose clients pause for up to `pause`. A script or a search
-    /// has no clients, and no checks.
+    /// Starts the checks for nodes with these settings, whose clients pause for up to `pause`. A script or a
+    /// search has no clients, and no checks.
     pub(crate) fn start<S: Space>(&mut self, configs: &[Config<S>], voters: &[NodeId], pause: Duration) {
-        let node = |config: &Config<S>| Node {
+        let node = |config: &Config<S>| NodeTiming {
             shortest: config.election_timeout,
             longest: config.max_election_timeout,
-            ..Node::default()
+            ..NodeTiming::default()
         };
         self.nodes = configs.iter().map(node).collect();
         (self.voters, self.voters_since) = (voters.to_vec(), Some(Instant::default()));
@@ -123,7 +124,8 @@ impl TimingChecker {
     /// The leader of a term has these voters, and no change is pending.
     pub(crate) fn on_voters(&mut self, now: Instant, term: Term, voters: Vec<NodeId>) {
         let is_new_term = std::mem::replace(&mut self.voters_term, term) != term;
-        // A change that was pending until an election may have needed other nodes, even if it is reversed now.
+        // A change that was pending until an election may have needed other nodes, even if it is reversed
+        // now.
         if voters != self.voters || self.voters_since.is_none() && is_new_term {
             self.availability.iter_mut().for_each(|availability| availability.on_new_voters(now));
         }
@@ -167,7 +169,7 @@ impl TimingChecker {
             }
         }
         if let Some(node) = self.nodes.get_mut(node_index(at.node)) {
-            *node = Node { shortest: node.shortest, longest: node.longest, ..Node::default() };
+            *node = NodeTiming { shortest: node.shortest, longest: node.longest, ..NodeTiming::default() };
         }
     }
 
@@ -322,8 +324,9 @@ impl TimingChecker {
             .zip(self.voters_since)
             .is_some_and(|(since, voters)| since.max(voters).after(SETTLED) <= node.wait.began_at);
         // A leader is more patient if it has not committed yet, or has last heard of slow syncs.
-        let has_applied =
-            |node: &Node| node.applied_at[1].after(SETTLED) >= self.nodes[node_index(at.node)].wait.began_at;
+        let has_applied = |node: &NodeTiming| {
+            node.applied_at[1].after(SETTLED) >= self.nodes[node_index(at.node)].wait.began_at
+        };
         let is_fresh = |voter: &NodeId| {
             let node = &self.nodes[node_index(*voter)];
             let since = self.health.healthy_since(*voter);
@@ -356,7 +359,7 @@ impl TimingChecker {
     }
 
     /// Three round trips and two syncs, on a clock that drifts.
-    fn longest_calm_timeout(&self, node: &Node) -> Duration {
+    fn longest_calm_timeout(&self, node: &NodeTiming) -> Duration {
         let micros = (3 * self.health.round_trip.max + 2 * self.health.sync.max) * 101 / 100;
         Duration::from_micros(micros).max(node.shortest)
     }

@@ -1,8 +1,8 @@
 //! The steps of one transaction, with those that cannot be observed.
 //!
-//! Three kinds are hidden: a message between a coordinator and the participant of its node, a decision without a
-//! record, and a number that speaks for many transactions. A hidden step is taken only if the specification allows it,
-//! so it cannot excuse an observed step that no behaviour has.
+//! Three kinds are hidden: a message between a coordinator and the participant of its node, a decision
+//! without a record, and a number that speaks for many transactions. A hidden step is taken only if the
+//! specification allows it, so it cannot excuse an observed step that no behaviour has.
 
 use crate::checks::refusal;
 use crate::two_phase::AccountSteps;
@@ -10,7 +10,7 @@ use quorate::two_phase::{Participants, PrepareId};
 use quorate::{NodeId, TxId};
 use quorate_sim::Check;
 use quorate_specification::Conformance;
-use quorate_specification::two_phase::{Constants, Node, Phase, Record, Step, TwoPhase, Vote};
+use quorate_specification::two_phase::{Constants, NodeNumber, Phase, Record, Step, TwoPhase, Vote};
 use std::collections::BTreeMap;
 
 /// The numbers that speak for many transactions of one coordinator.
@@ -21,11 +21,11 @@ pub(super) struct Marks {
     /// The greatest such number that it has sent.
     pub(super) ended_below: u64,
     /// The greatest number whose end is durable, by participant.
-    pub(super) ended_through: BTreeMap<Node, u64>,
+    pub(super) ended_through: BTreeMap<NodeNumber, u64>,
 }
 
 impl Marks {
-    pub(super) fn has_ended(&self, p: Node, tx: TxId) -> bool {
+    pub(super) fn has_ended(&self, p: NodeNumber, tx: TxId) -> bool {
         self.ended_through.get(&p).is_some_and(|through| tx.number <= *through)
     }
 }
@@ -175,15 +175,15 @@ impl Behaviour {
     }
 
     /// The participant beside the coordinator, if that node takes part.
-    const fn local(&self) -> Node {
+    const fn local(&self) -> NodeNumber {
         self.tx.coordinator.get()
     }
 
-    fn has(&self, p: Node, record: Record) -> bool {
+    fn has(&self, p: NodeNumber, record: Record) -> bool {
         self.state.participant(p).is_some_and(|part| part.record == record)
     }
 
-    fn vote(&self, p: Node) -> Vote {
+    fn vote(&self, p: NodeNumber) -> Vote {
         self.state.participant(p).map_or(0, |part| part.vote)
     }
 

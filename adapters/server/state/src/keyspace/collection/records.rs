@@ -23,11 +23,11 @@ pub(in crate::keyspace) type Record<'r, const PARTS: usize> = [&'r [u8]; PARTS];
 #[derive(Clone, Debug, Default)]
 pub(in crate::keyspace) struct Records<const PARTS: usize>(Option<Tree>);
 
-type Tree = Arc<Node>;
+type Tree = Arc<Subtree>;
 
 #[derive(Debug)]
-struct Node {
-    /// Number of parts.
+struct Subtree {
+    /// Number of parts in all blocks of this subtree.
     parts: usize,
     bytes: usize,
     height: u8,
@@ -98,7 +98,7 @@ impl<const PARTS: usize> Records<PARTS> {
     }
 
     pub(super) fn first(&self) -> Option<Record<'_, PARTS>> {
-        self.0.as_deref().and_then(Node::first)
+        self.0.as_deref().and_then(Subtree::first)
     }
 
     pub(super) fn last(&self) -> Option<Record<'_, PARTS>> {
@@ -181,13 +181,13 @@ impl<'r, const PARTS: usize> FromIterator<Record<'r, PARTS>> for Records<PARTS> 
 pub(in crate::keyspace) struct RecordIter<'r, const PARTS: usize> {
     block: Parts<'r>,
     /// Later nodes, the next one last.
-    next: Vec<&'r Node>,
+    next: Vec<&'r Subtree>,
     left: usize,
 }
 
 impl<'r, const PARTS: usize> RecordIter<'r, PARTS> {
     /// Goes on in a node, after this number of its parts.
-    fn enter(&mut self, mut node: &'r Node, mut after: usize) {
+    fn enter(&mut self, mut node: &'r Subtree, mut after: usize) {
         loop {
             match &node.content {
                 Content::Block(block) => {
@@ -223,7 +223,7 @@ impl<'r, const PARTS: usize> Iterator for RecordIter<'r, PARTS> {
     }
 }
 
-impl Node {
+impl Subtree {
     fn block(bytes: &[u8], parts: usize) -> Tree {
         Arc::new(Self { parts, bytes: bytes.len(), height: 0, content: Content::Block(bytes.into()) })
     }
@@ -264,7 +264,7 @@ fn build<const PARTS: usize>(mut bytes: &[u8]) -> Option<Tree> {
         }
         let (block, rest) = bytes.split_at(bytes.len() - parts.0.len());
         assert!(count > 0, "the bytes are whole records");
-        let block = Node::block(block, count);
+        let block = Subtree::block(block, count);
         tree = Some(tree.map_or_else(|| Arc::clone(&block), |tree| join(&tree, &block)));
         bytes = rest;
     }
@@ -309,7 +309,7 @@ fn join(left: &Tree, right: &Tree) -> Tree {
         (Content::Block(first), Content::Block(second))
             if (left.is_small() || right.is_small()) && left.bytes + right.bytes <= MAX_BLOCK_BYTES =>
         {
-            Node::block(&[&**first, second].concat(), left.parts + right.parts)
+            Subtree::block(&[&**first, second].concat(), left.parts + right.parts)
         }
         (Content::Pair(first, second), _) if left.height > right.height + 1 || right.is_small() => {
             balance(first, &join(second, right))
@@ -317,7 +317,7 @@ fn join(left: &Tree, right: &Tree) -> Tree {
         (_, Content::Pair(first, second)) if right.height > left.height + 1 || left.is_small() => {
             balance(&join(left, first), second)
         }
-        _ => Node::pair(left, right),
+        _ => Subtree::pair(left, right),
     }
 }
 
@@ -326,17 +326,17 @@ fn balance(left: &Tree, right: &Tree) -> Tree {
     match (&left.content, &right.content) {
         (Content::Pair(outer, inner), _) if left.height > right.height + 1 => match &inner.content {
             Content::Pair(first, second) if inner.height > outer.height => {
-                Node::pair(&Node::pair(outer, first), &Node::pair(second, right))
+                Subtree::pair(&Subtree::pair(outer, first), &Subtree::pair(second, right))
             }
-            Content::Pair(..) | Content::Block(_) => Node::pair(outer, &Node::pair(inner, right)),
+            Content::Pair(..) | Content::Block(_) => Subtree::pair(outer, &Subtree::pair(inner, right)),
         },
         (_, Content::Pair(inner, outer)) if right.height > left.height + 1 => match &inner.content {
             Content::Pair(first, second) if inner.height > outer.height => {
-                Node::pair(&Node::pair(left, first), &Node::pair(second, outer))
+                Subtree::pair(&Subtree::pair(left, first), &Subtree::pair(second, outer))
             }
-            Content::Pair(..) | Content::Block(_) => Node::pair(&Node::pair(left, inner), outer),
+            Content::Pair(..) | Content::Block(_) => Subtree::pair(&Subtree::pair(left, inner), outer),
         },
-        _ => Node::pair(left, right),
+        _ => Subtree::pair(left, right),
     }
 }
 
@@ -344,7 +344,7 @@ fn is_same(one: &Tree, other: &Tree) -> bool {
     if Arc::ptr_eq(one, other) {
         return true;
     }
-    let has_same_size = |one: &Node, other: &Node| (one.parts, one.bytes) == (other.parts, other.bytes);
+    let has_same_size = |one: &Subtree, other: &Subtree| (one.parts, one.bytes) == (other.parts, other.bytes);
     if !has_same_size(one, other) {
         return false;
     }
@@ -375,7 +375,7 @@ mod tests {
     }
 
     /// Checks heights and sizes, and returns the height.
-    fn check(tree: &Node) -> u8 {
+    fn check(tree: &Subtree) -> u8 {
         match &tree.content {
             Content::Block(block) => {
                 assert!(!block.is_empty() && block.len() <= MAX_BLOCK_BYTES);

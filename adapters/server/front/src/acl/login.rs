@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 
 /// The login of a connection. It follows changes of the user's permissions.
 #[derive(Clone, Debug)]
-pub(crate) struct Session {
+pub(crate) struct LoginState {
     users: Arc<Users>,
     /// The list at the last look.
     seen: Option<Arc<UserList>>,
@@ -26,11 +26,11 @@ pub(crate) enum Permissions {
     Withdrawn,
 }
 
-impl Session {
+impl LoginState {
     pub(crate) fn new(users: Arc<Users>, client: Arc<Client>) -> Self {
-        let mut session = Self { users, seen: None, client, caller: None, is_provisional: false };
-        session.reset();
-        session
+        let mut login = Self { users, seen: None, client, caller: None, is_provisional: false };
+        login.reset();
+        login
     }
 
     /// Logs the client in as the owner of its certificate, or else as the default user if that has no
@@ -129,13 +129,13 @@ mod tests {
             [("off ~* +@all", Permissions::Withdrawn), ("on nopass ~* +@all", Permissions::Reduced)]
         {
             let users = Arc::new(Users::new(Node::for_tests()));
-            let mut session = Session::new(Arc::clone(&users), Arc::new(Client::new(1, None, None)));
+            let mut login = LoginState::new(Arc::clone(&users), Arc::new(Client::new(1, None, None)));
             let default = users.list().find(DEFAULT_USER).expect("it has no password yet");
-            session.log_in(DEFAULT_USER.to_owned(), default);
+            login.log_in(DEFAULT_USER.to_owned(), default);
             let list = format!("{{\"default\": \"{stored}\"}}");
             publish(&users, list.as_bytes());
-            assert_eq!(session.refresh(), permissions);
-            assert_eq!(session.caller().is_some(), permissions == Permissions::Reduced);
+            assert_eq!(login.refresh(), permissions);
+            assert_eq!(login.caller().is_some(), permissions == Permissions::Reduced);
         }
     }
 
@@ -150,12 +150,12 @@ mod tests {
         ] {
             let users = Arc::new(Users::new(Node::for_tests()));
             publish(&users, br#"{"ann": "on nopass"}"#);
-            let mut session = Session::new(Arc::clone(&users), Arc::new(Client::new(1, None, None)));
+            let mut login = LoginState::new(Arc::clone(&users), Arc::new(Client::new(1, None, None)));
             let ann = users.list().find("ann").expect("she is on");
             publish(&users, later.as_bytes());
-            session.refresh();
-            session.log_in("ann".to_owned(), ann);
-            assert_eq!(session.refresh(), permissions, "{later}");
+            login.refresh();
+            login.log_in("ann".to_owned(), ann);
+            assert_eq!(login.refresh(), permissions, "{later}");
         }
     }
 }
