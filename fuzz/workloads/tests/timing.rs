@@ -1,5 +1,8 @@
 //! Raft with its default settings on long and narrow links and on slow disks, with one group and with many.
 
+#[path = "timing/stalls.rs"]
+mod stalls;
+
 use quorate::codec::{self, BufferFull, ByteCounter, Malformed, Sink};
 use quorate::lock_manager::Mode;
 use quorate::multi_raft::GroupMachine as _;
@@ -228,6 +231,10 @@ fn fail_over<M: TimedMachine>(cluster: &mut Cluster<M>) -> Duration {
     cluster.now().since(crashed_at)
 }
 
+fn term<M: TimedMachine>(cluster: &Cluster<M>, node: NodeId) -> u64 {
+    cluster.machine(node).groups()[0].0.term.get()
+}
+
 fn assert_leaders_stay<M: TimedMachine>() {
     for (condition, seed) in
         CONDITIONS.into_iter().flat_map(|condition| (0..3).map(move |seed| (condition, seed)))
@@ -401,144 +408,6 @@ fn snapshot_crosses_a_slow_link_once() {
         assert!(cluster.now().since(restarted_at) <= 10 * SECOND * transfers as u32, "{condition:?}");
         assert!(sent_bytes < transfers * 600_000, "{condition:?}: {sent_bytes} bytes");
     }
-}
-
-fn assert_slow_leader_hands_over<M: TimedMachine>(slow_down: impl Fn(&mut Cluster<M>, NodeId)) {
-    let mut cluster = start::<M>(0, faults((1, 1)));
-    let (leader, followers) = roles(&cluster);
-    slow_down(&mut cluster, leader);
-    load(&mut cluster, &followers, 4);
-    assert!(has_leaders(&cluster, &followers));
-    // A preferred leader would return after ten seconds.
-    let terms = |cluster: &Cluster<M>| -> Vec<_> {
-        cluster.machine(followers[0]).groups().iter().map(|(status, _)| status.term).collect()
-    };
-    let (terms_before, succeeded_before) = (terms(&cluster), cluster.workload().succeeded);
-    let written = load(&mut cluster, &followers, 25);
-    assert_eq!((terms(&cluster), cluster.workload().succeeded - succeeded_before), (terms_before, written));
-}
-
-#[test]
-fn leader_whose_disk_hangs_hands_over() {
-    assert_slow_leader_hands_over::<OneGroup>(Script::hold_syncs);
-    assert_slow_leader_hands_over::<ManyGroups>(Script::hold_syncs);
-}
-
-#[test]
-fn leader_whose_disk_crawls_hands_over() {
-    assert_slow_leader_hands_over::<OneGroup>(|cluster, node| cluster.slow_down_syncs(node, SECOND / 2));
-    assert_slow_leader_hands_over::<ManyGroups>(|cluster, node| cluster.slow_down_syncs(node, SECOND / 2));
-}
-
-#[test]
-fn preferred_leader_returns_when_its_disk_has_recovered() {
-    let mut cluster = start::<ManyGroups>(0, faults((1, 1)));
-    let (leader, followers) = roles(&cluster);
-    cluster.slow_down_syncs(leader, SECOND / 2);
-    load(&mut cluster, &followers, 4);
-    cluster.run_for(3 * SECOND);
-    assert!(has_leaders(&cluster, &followers));
-    cluster.slow_down_syncs(leader, Duration::ZERO);
-    cluster.run_until(25 * SECOND, |cluster| roles_agree_on(cluster, leader));
-}
-
-fn roles_agree_on(cluster: &Cluster<ManyGroups>, leader: NodeId) -> bool {
-    NODES.iter().all(|&node| TimedMachine::groups(cluster.machine(node))[0].0.leader == Some(leader))
-}
-
-#[test]
-fn nobody_hands_over_if_all_disks_are_slow() {
-    for sync in [3 * SECOND, 12 * SECOND] {
-        let mut cluster = start::<OneGroup>(0, faults((1, 1)));
-        without_election(&mut cluster, "slow disks", |cluster| {
-            NODES.into_iter().for_each(|node| cluster.slow_down_syncs(node, sync));
-            load(cluster, &NODES, 30);
-        });
-    }
-}
-
-/// Only urgent messages of this node arrive.
-fn block_entries<M: TimedMachine>(cluster: &mut Cluster<M>, node: NodeId) {
-    cluster.hold(move |from, _, message| from == node && !M::is_urgent(message));
-}
-
-fn term<M: TimedMachine>(cluster: &Cluster<M>, node: NodeId) -> u64 {
-    cluster.machine(node).groups()[0].0.term.get()
-}
-
-fn assert_blocked_leader_is_replaced_once<M: TimedMachine>() {
-    for seed in 0..8 {
-        let mut cluster = start::<M>(seed, faults((1, 1)));
-        let (leader, followers) = roles(&cluster);
-        let before = term(&cluster, leader);
-        block_entries(&mut cluster, leader);
-        cluster.request(leader, 0, M::write(0, "lost".into()));
-        cluster.run_until(3 * SECOND, |cluster| cluster.machine(leader).stall() == Some(Stall::NoQuorum));
-        cluster.run_until(2 * SECOND, |cluster| has_leaders(cluster, &followers));
-        cluster.run_for(SECOND);
-        // A preferred leader would return after ten seconds.
-        let succeeded = cluster.workload().succeeded;
-        let written = load(&mut cluster, &followers, 15);
-        assert_eq!(cluster.workload().succeeded - succeeded, written, "seed {seed}");
-        assert_eq!(term(&cluster, leader), before + 1, "seed {seed}");
-        assert_eq!(NODES.map(|node| cluster.machine(node).stall()), [None; 3]);
-    }
-}
-
-#[test]
-fn leader_whose_entries_are_lost_is_replaced_once() {
-    assert_blocked_leader_is_replaced_once::<OneGroup>();
-    assert_blocked_leader_is_replaced_once::<ManyGroups>();
-}
-
-fn assert_idle_leader_notices_its_disk<M: TimedMachine>() {
-    let mut cluster = start::<M>(0, faults((1, 1)));
-    let (leader, followers @ [unheard, _]) = roles(&cluster);
-    cluster.hold_syncs(leader);
-    cluster.cut(leader, unheard);
-    cluster.cut(unheard, leader);
-    cluster.run_until(2 * SECOND, |cluster| has_leaders(cluster, &followers));
-}
-
-#[test]
-fn idle_leader_that_misses_a_voter_notices_its_hanging_disk() {
-    assert_idle_leader_notices_its_disk::<OneGroup>();
-    assert_idle_leader_notices_its_disk::<ManyGroups>();
-}
-
-#[test]
-fn idle_leader_stays_if_the_other_disks_are_as_slow() {
-    let mut cluster = start::<OneGroup>(0, faults((1, 1)));
-    let (leader, [follower, crashed]) = roles(&cluster);
-    cluster.crash(crashed);
-    [leader, follower].into_iter().for_each(|node| cluster.slow_down_syncs(node, 2 * SECOND));
-    without_election(&mut cluster, "slow disks", |cluster| cluster.run_for(20 * SECOND));
-}
-
-#[test]
-fn stall_names_the_disk_or_the_missing_leader() {
-    let mut cluster = start::<OneGroup>(0, faults((1, 1)));
-    let (leader, [hung, isolated]) = roles(&cluster);
-    cluster.hold_syncs(hung);
-    load(&mut cluster, &[leader], 3);
-    cluster.isolate(isolated);
-    cluster.run_for(SECOND * 2 / 3);
-    assert_eq!(
-        [hung, isolated].map(|node| cluster.machine(node).stall()),
-        [Stall::Disk, Stall::NoLeader].map(Some)
-    );
-}
-
-#[test]
-fn follower_that_gets_only_heartbeats_reports_a_stall() {
-    let mut cluster = start::<OneGroup>(0, faults((1, 1)));
-    let (leader, [starved, other]) = roles(&cluster);
-    cluster.hold(move |_, to, message| to == starved && !OneGroup::is_urgent(message));
-    load(&mut cluster, &[leader], 3);
-    assert_eq!(
-        [leader, starved, other].map(|node| cluster.machine(node).stall()),
-        [None, Some(Stall::NoEntries), None]
-    );
 }
 
 #[test]
