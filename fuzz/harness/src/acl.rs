@@ -1,7 +1,7 @@
 //! Fuzzes the rules of users: the arguments of `ACL SETUSER`, and the list as it is stored. The rules that
 //! `ACL LIST` shows make the same user again.
 
-use crate::Tape;
+use crate::tape::Tape;
 use quorate::GroupId;
 use quorate_kv::service::{Command, UserRecord};
 use quorate_server_sim::Standalone;

@@ -1,7 +1,7 @@
-//! Fuzzes the reader of backups with invented files, and with damaged ones. It returns an error or loads all groups, and its
-//! memory is bounded.
+//! Fuzzes the reader of backups with invented files, and with damaged ones. It returns an error or loads all
+//! groups, and its memory is bounded.
 
-use crate::Tape;
+use crate::tape::Tape;
 use quorate_driver::backup::{BackupKey, BackupWriter, BlockReader};
 use quorate_server::{BackupReader, check_backup, open_backup};
 use std::io;

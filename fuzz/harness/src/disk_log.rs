@@ -4,7 +4,7 @@
 mod damage;
 mod history;
 
-use crate::Tape;
+use crate::tape::Tape;
 use damage::Damage;
 use history::{History, Record};
 use quorate_disk::memory::{InjectedFault, MemoryDisk};

@@ -5,7 +5,7 @@ mod disk;
 
 pub use disk::{Disk, Job, encoded};
 
-use crate::Tape;
+use crate::tape::Tape;
 use quorate::{
     DurableMachine, GroupId, Input, Instant, NodeId, Output, Pending, RestoreError, SnapshotRequest,
 };

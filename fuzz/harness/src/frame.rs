@@ -1,7 +1,7 @@
 //! Fuzzes running machines with arbitrary frames, and with valid frames that contain arbitrary messages.
 
-use crate::Tape;
 use crate::harness::{Bytes, FuzzMachine, RaftDriver};
+use crate::tape::Tape;
 use quorate::codec::{self, FrameHeader};
 use quorate::space::Heap;
 use quorate::{ClusterId, NodeId, Raft, Replicated, lock_service};

@@ -1,6 +1,6 @@
 //! Generates commands and queries for applications.
 
-use crate::Tape;
+use crate::tape::Tape;
 use quorate::lock_service::{self, LockOptions, Name, NoOptions, SessionId, TermsStorage, Token, Ttl, Wait};
 use quorate::replicated::{self, LogOperation, Request, Sequence, StampedOperation};
 use quorate::{Application, Timestamp};

@@ -1,9 +1,9 @@
 //! The peers and the clients of a machine that is built on Raft.
 
-use crate::Tape;
 use crate::driver::{Driver, Environment, Job, encoded};
 use crate::generate::{self, FuzzApplication};
 use crate::peer;
+use crate::tape::Tape;
 use quorate::codec::{encode, encode_batch};
 use quorate::raft::{self, Config, Role, Status};
 use quorate::replicated::{self, Settings};

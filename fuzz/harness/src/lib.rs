@@ -23,6 +23,8 @@ mod harness;
 pub mod import;
 pub mod lock_manager;
 mod peer;
+#[cfg(test)]
+mod peer_tests;
 pub mod placement;
 #[cfg(feature = "radio")]
 pub mod radio;

@@ -1,6 +1,6 @@
 //! Fuzzes the lock manager with arbitrary calls, and with arbitrary bytes as its encoded state.
 
-use crate::Tape;
+use crate::tape::Tape;
 use quorate::lock_manager::{LockManager, Mode, RequestStatus};
 use quorate::space::{Fixed, Heap};
 use quorate::{NodeId, TxId, TxTimestamp};

@@ -1,13 +1,14 @@
 //! Generates messages of faulty peers. Most of them refer to existing terms and log entries.
 
-use crate::Tape;
 use crate::generate::{self, FuzzApplication};
 use crate::harness::FuzzMachine;
+use crate::tape::Tape;
 use quorate::codec::encode;
 use quorate::raft::Status;
 use quorate::{GroupId, Index, Position, SnapshotId, Term};
 
-/// The tags of Raft's messages, as in `docs/internals/reference/wire-format.md`. Those with entries and chunks are more frequent.
+/// The tags of Raft's messages, as in `docs/internals/reference/wire-format.md`. Those with entries and
+/// chunks are more frequent.
 const TAGS: [u8; 32] =
     [0, 1, 2, 2, 2, 2, 3, 3, 4, 5, 6, 6, 7, 8, 9, 2, 0, 1, 2, 2, 2, 11, 3, 12, 4, 10, 6, 13, 7, 8, 9, 2];
 
@@ -111,60 +112,4 @@ pub fn put_forwarding<A: FuzzApplication>(tape: &mut Tape<'_>, status: &Status, 
         224.. => encode(&(3_u8, tape.number_near(&[1, 2]), index(tape, status)), out),
     };
     done.expect("a vector is never full");
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::frame::{LockNode, PlainRaft};
-    use crate::harness::RaftDriver;
-    use crate::transactions::node::BankNode;
-    use quorate::Rng;
-    use quorate::space::Heap;
-    use std::collections::BTreeSet;
-
-    type GroupsNode = BankNode<Heap<3, 16, CHUNK_BYTES>>;
-
-    /// The decoder says which tags exist, so this fails for a new message until the peers send it.
-    fn assert_each_tag_is_sent<M: FuzzMachine>() {
-        let decodes = |bytes: &Vec<u8>| M::decode_message(bytes).is_ok();
-        let exists = |tag: &u8| (0..64).any(|zeros| decodes(&[vec![*tag], vec![0; zeros]].concat()));
-        let (machine, mut rng) = (RaftDriver::<M>::new().machine, Rng::new(1));
-        let messages = (0..2_000).map(|_| {
-            let (input, mut bytes) = ([(); 64].map(|()| rng.next() as u8), Vec::new());
-            machine.put_peer_message(&mut Tape::new(&input), &mut bytes);
-            bytes
-        });
-        let sent = BTreeSet::from_iter(messages.filter(decodes).map(|bytes| bytes[0]));
-        assert_eq!(sent, (0..=u8::MAX).filter(exists).collect());
-    }
-
-    #[test]
-    fn peers_send_each_kind_of_message() {
-        assert_each_tag_is_sent::<PlainRaft>();
-        assert_each_tag_is_sent::<LockNode>();
-        assert_each_tag_is_sent::<GroupsNode>();
-    }
-
-    fn assert_snapshot_is_installed<M: FuzzMachine>() {
-        let (mut driver, group) = (RaftDriver::<M>::new(), GroupId::default());
-        let (install_snapshot, term_1, next_index) = (10, 24, 3);
-        for chunk in 0..driver.machine.state_of(group).len().div_ceil(CHUNK_BYTES) {
-            let input = [install_snapshot, term_1, 0, term_1, next_index, 0, 8 * chunk as u8];
-            let mut bytes = Vec::new();
-            put_raft(&driver.machine, group, &mut Tape::new(&input), &mut bytes);
-            driver.deliver(2, &bytes);
-            driver.poll();
-            driver.sync();
-        }
-        driver.run_without_faults(3).expect("the snapshot is valid");
-        assert_eq!(driver.machine.status().applied, Index::new(1));
-    }
-
-    #[test]
-    fn chunks_of_a_peer_complete_a_snapshot() {
-        assert_snapshot_is_installed::<PlainRaft>();
-        assert_snapshot_is_installed::<LockNode>();
-        assert_snapshot_is_installed::<GroupsNode>();
-    }
 }

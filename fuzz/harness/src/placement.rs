@@ -1,6 +1,6 @@
 //! Fuzzes hash rings, rendezvous hashing and balancers with changing nodes. Simple models check them.
 
-use crate::Tape;
+use crate::tape::Tape;
 use quorate::placement::{Balancer, Partition, Policy, Refusal, Rendezvous, Ring, hash};
 use quorate::space::{Fixed, Heap};
 use quorate::{Instant, Space};

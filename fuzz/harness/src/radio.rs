@@ -3,7 +3,7 @@
 
 mod node;
 
-use crate::Tape;
+use crate::tape::Tape;
 use quorate::codec::Sink;
 use quorate::{ClusterId, Instant, NodeId};
 use quorate_radio::{Key, Link, LinkConfig, MessageKind, Phy};

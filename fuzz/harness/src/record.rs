@@ -1,11 +1,11 @@
 //! Fuzzes the restore from arbitrary records and snapshots. It returns an error, or a machine that works.
 
-use crate::Tape;
 use crate::driver::{Disk, within_heap_limit};
 use crate::frame::{LockNode, PlainRaft, ServiceNode};
 use crate::generate::FuzzApplication;
 use crate::harness::{FuzzMachine, RaftDriver};
 use crate::records::{self, ConsistentLog};
+use crate::tape::Tape;
 use quorate::space::Heap;
 use quorate::{EntryMeta, Index, RestoreError, Timestamp, lock_service};
 use quorate_kv::keyspace::Keyspace;

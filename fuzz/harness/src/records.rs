@@ -1,8 +1,8 @@
 //! Generates records as a machine could have written them, and damages them.
 
-use crate::Tape;
 use crate::harness::FuzzMachine;
 use crate::peer;
+use crate::tape::Tape;
 use quorate::codec::{VERSION, encode};
 use quorate::raft::{Role, Status};
 use quorate::{Index, NodeId, Position, SnapshotId, Term};

@@ -4,7 +4,7 @@
 mod generator;
 mod replies;
 
-use crate::Tape;
+use crate::tape::Tape;
 use quorate_server_sim::Standalone;
 use replies::ReplyCounter;
 

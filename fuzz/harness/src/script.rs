@@ -2,7 +2,7 @@
 //! end the process, take more memory than its limit explains, run on after its limit, or change what the next
 //! one sees.
 
-use crate::Tape;
+use crate::tape::Tape;
 use quorate_front::{ScriptLimits, Value, Worker, dry_run_script};
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};

@@ -1,7 +1,7 @@
 //! Compares fixed and heap-allocated storage. The same calls return the same bytes.
 
-use crate::Tape;
 use crate::harness::{Bytes, FuzzMachine, RaftDriver};
+use crate::tape::Tape;
 use quorate::space::{Fixed, Heap, List, Window};
 use quorate::{Raft, Replicated, Space, lock_service};
 use std::collections::VecDeque;

@@ -6,10 +6,10 @@ mod bank;
 mod generate;
 pub(crate) mod node;
 
-use crate::Tape;
 use crate::driver::{encoded, within_heap_limit};
 use crate::generate::FuzzApplication;
 use crate::harness::RaftDriver;
+use crate::tape::Tape;
 use bank::Bank;
 use node::BankNode;
 use quorate::space::Heap;

@@ -4,9 +4,9 @@
 mod generate;
 mod harness;
 
-use crate::Tape;
 use crate::driver::{Disk, within_heap_limit};
 use crate::harness::Bytes;
+use crate::tape::Tape;
 use harness::NodeDriver;
 use quorate::GroupId;
 use quorate::codec::VERSION;

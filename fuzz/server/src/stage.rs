@@ -12,7 +12,6 @@ pub(crate) use reply::Reply;
 pub(crate) use scene::Scene;
 
 use crate::node::Server;
-use crate::scenes::SCENES;
 use futures_util::future::LocalBoxFuture;
 use quorate::{Instant, NodeId};
 use quorate_sim::{BrokenInvariant, Check, Health, SimRng, WorkloadContext};
@@ -56,7 +55,7 @@ pub(crate) enum Phase {
     Alone,
 }
 
-/// An entry of [`SCENES`].
+/// A scene that a [`Stage`] can choose.
 pub(crate) struct SceneKind {
     pub(crate) name: &'static str,
     pub(crate) phase: Phase,
@@ -111,7 +110,8 @@ struct Socket {
 /// The scenes of a run.
 pub(crate) struct Stage {
     shared: Rc<RefCell<Shared>>,
-    /// Each with its position in [`SCENES`].
+    kinds: &'static [SceneKind],
+    /// Each with its position in `kinds`.
     running: BTreeMap<u64, (usize, Scene, LocalBoxFuture<'static, Played>)>,
     started: u64,
     /// The phase whose scenes have begun last.
@@ -126,10 +126,10 @@ pub(crate) struct Stage {
 }
 
 impl Stage {
-    pub(crate) fn new(setup: Setup, only: Option<&'static str>) -> Self {
+    pub(crate) fn new(kinds: &'static [SceneKind], setup: Setup, only: Option<&'static str>) -> Self {
         let shared = Rc::new(RefCell::new(Shared { setup, ..Shared::default() }));
         let (running, leaders, commits, completed) = Default::default();
-        Self { shared, running, started: 0, phase: Phase::Any, leaders, commits, only, completed }
+        Self { shared, kinds, running, started: 0, phase: Phase::Any, leaders, commits, only, completed }
     }
 
     /// Returns true if a socket or a timer belongs to a scene.
@@ -263,7 +263,7 @@ impl Stage {
     fn start(&mut self, now: Instant, phases: &[Phase], context: &mut Context) -> Check {
         let fits =
             |kind: &SceneKind| phases.contains(&kind.phase) && self.only.is_none_or(|name| name == kind.name);
-        let kinds = SCENES.iter().enumerate().filter(|(_, kind)| fits(kind));
+        let kinds = self.kinds.iter().enumerate().filter(|(_, kind)| fits(kind));
         let lots: Vec<_> = kinds.flat_map(|(at, kind)| (0..kind.weight).map(move |_| at)).collect();
         if lots.is_empty() {
             return Ok(());
@@ -271,8 +271,8 @@ impl Stage {
         self.started += 1;
         self.shared.borrow_mut().now = now.as_micros() / 1_000;
         let (at, rng) = (context.rng.choose(&lots), SimRng::seeded(context.rng.next_u64() ^ now.as_micros()));
-        let scene = Scene::new(Rc::clone(&self.shared), SCENES[at].name, self.started, rng);
-        self.running.insert(self.started, (at, scene.clone(), (SCENES[at].play)(scene)));
+        let scene = Scene::new(Rc::clone(&self.shared), self.kinds[at].name, self.started, rng);
+        self.running.insert(self.started, (at, scene.clone(), (self.kinds[at].play)(scene)));
         self.poll(now, self.started, context)
     }
 

@@ -155,7 +155,7 @@ impl Clients {
         };
         Self {
             setup,
-            stage: Stage::new(setup, scene),
+            stage: Stage::new(SCENES, setup, scene),
             replicas: Default::default(),
             address_ids: Vec::new(),
             clients: roles.into_iter().enumerate().map(|(number, role)| Client::new(number, role)).collect(),

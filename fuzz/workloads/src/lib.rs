@@ -159,3 +159,11 @@ const NO_WRITES: &[Fault] = &[
     Fault::RecordsLost,
     Fault::ReceiptDelayed,
 ];
+
+impl SimulatedMachine {
+    /// The entry of [`MACHINES`] with this name.
+    #[must_use]
+    pub fn by_name(name: &str) -> Option<&'static Self> {
+        MACHINES.iter().find(|machine| machine.name == name)
+    }
+}

@@ -11,5 +11,4 @@ mod model;
 mod steps;
 mod workload;
 
-pub(crate) use grants::{GrantChecker, Held};
 pub use workload::{Clients, Machine, Path, Table};

@@ -32,8 +32,8 @@ pub struct SimulatedMachine {
     path: Option<&'static str>,
     prepare: fn(Simulation) -> Simulation,
     run: fn(Simulation) -> Outcome,
-    /// Searches the schedules of the machine: [`explore::search`](quorate_sim::explore::search) with its types.
-    /// `None` if its workload is not an [`ExploredWorkload`](quorate_sim::explore::ExploredWorkload).
+    /// Searches the schedules of the machine: [`explore::search`](quorate_sim::explore::search) with its
+    /// types. `None` if its workload is not an [`ExploredWorkload`](quorate_sim::explore::ExploredWorkload).
     pub search: Option<Search>,
 }
 
@@ -70,12 +70,6 @@ impl SimulatedMachine {
 
     pub(crate) const fn known_to_violate(self, invariant: &'static str) -> Self {
         Self { known_violation: Some(invariant), ..self }
-    }
-
-    /// The entry of [`MACHINES`](crate::MACHINES) with this name.
-    #[must_use]
-    pub fn by_name(name: &str) -> Option<&'static Self> {
-        crate::MACHINES.iter().find(|machine| machine.name == name)
     }
 
     /// The same machine, of which these faults are not expected.

@@ -68,7 +68,7 @@ pub use participant::{AbortReason, WriteSet};
 pub use split::{ReplyMerge, Split};
 pub use value::{Value, ValueKind};
 
-use crate::Account;
+use crate::account::Account;
 use alloc::boxed::Box;
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;

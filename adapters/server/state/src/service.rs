@@ -12,7 +12,7 @@ mod shares;
 
 pub use shares::{BilledOptions, SAGA_LIFETIME};
 
-use crate::Account;
+use crate::account::Account;
 use crate::digest::{Digester, INTERVAL, StateDigest, VERSION};
 use crate::keyspace::limits::STATE_BYTES;
 use crate::keyspace::{self, AbortReason, Blob, Keyspace, OperationReply, WriteSet};

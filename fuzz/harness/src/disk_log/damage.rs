@@ -1,6 +1,6 @@
 //! Damages files of a log.
 
-use crate::Tape;
+use crate::tape::Tape;
 use quorate_disk::memory::MemoryDisk;
 
 /// Kinds of damage, which differ in what the log can detect.

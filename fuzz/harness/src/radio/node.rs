@@ -1,9 +1,9 @@
 //! Fuzzes a member with its flash. Its peers exchange claims with it, and send valid and invalid messages.
 
 use super::{CLUSTER, link, next_frame, put_forged};
-use crate::Tape;
 use crate::frame::LockNode;
 use crate::harness::FuzzMachine;
+use crate::tape::Tape;
 use quorate::cluster::{Claim, Lineage};
 use quorate::codec::{self, Sink};
 use quorate::lock_service::LockTable;

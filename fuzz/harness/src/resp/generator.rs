@@ -1,6 +1,6 @@
 //! Generates Redis commands. Most of them are valid, and use a small set of keys, values and names.
 
-use crate::Tape;
+use crate::tape::Tape;
 
 /// Templates: `K` is a key, `V` a value, `N` a number, `S` a lock session, `L` a lock, `D` the digest of a
 /// script, `O` an option. `*` repeats the part before it.

@@ -1,8 +1,8 @@
 //! Generates log entries of transactions. They need not match each other.
 
 use super::bank::{Bank, BankWriteSet, Pay};
-use crate::Tape;
 use crate::generate::FuzzApplication;
+use crate::tape::Tape;
 use quorate::transaction::{Command, Participant, Query};
 use quorate::{GroupId, NodeId, Timestamp, TxId, TxTimestamp};
 

@@ -2,11 +2,11 @@
 
 use super::bank::Bank;
 use super::generate::{balance_change, operation};
-use crate::Tape;
 use crate::driver::encoded;
 use crate::generate::{self, FuzzApplication};
 use crate::harness::{self, FuzzMachine};
 use crate::peer;
+use crate::tape::Tape;
 use quorate::codec::encode;
 use quorate::multi_raft::QuiescentGroup;
 use quorate::raft::Status;

@@ -1,7 +1,7 @@
 //! Generates messages and records of two-phase commit. Most of them refer to existing transactions.
 
 use super::Operations;
-use crate::Tape;
+use crate::tape::Tape;
 use quorate::TxId;
 use quorate::codec::encode;
 use quorate::space::List;

@@ -5,8 +5,8 @@ mod oracle;
 
 use super::Operations;
 use super::generate::{self, KnownTransactions};
-use crate::Tape;
 use crate::driver::{Driver, Environment};
+use crate::tape::Tape;
 use application::ParticipantState;
 use oracle::DurableFact;
 use quorate::two_phase::{ByRole, Config, Message, Node, PrepareId, Vote};

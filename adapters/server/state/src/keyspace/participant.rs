@@ -17,7 +17,7 @@ use super::{
     Blob, CollectionCommand, Command, Condition, IsHeld, Keyspace, ListCommand, Notification, Operation,
     OperationReply, Query, Transaction, WriteOperation, exceeded_limit,
 };
-use crate::Account;
+use crate::account::Account;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use quorate::lock_manager::Mode;

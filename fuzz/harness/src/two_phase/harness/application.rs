@@ -2,7 +2,7 @@
 
 use super::super::Operations;
 use super::{History, ME, NodeDriver};
-use crate::Tape;
+use crate::tape::Tape;
 use quorate::space::List;
 use quorate::two_phase::participant::Request;
 use quorate::two_phase::{ByRole, Node, Transaction, coordinator};

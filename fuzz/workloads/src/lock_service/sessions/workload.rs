@@ -6,7 +6,7 @@ use super::operation::{Operation, Slot, Step, Unavailable, Work, WorkResult};
 use crate::checks::replicated::{
     Base, Checked, Liveness, ReplicatedClients, random_limits, random_settings, repeat_timer, start_timers,
 };
-use crate::lock_service::{GrantChecker, Held};
+use crate::lock_service::grants::{GrantChecker, Held};
 use quorate::lock_service::{self, LockOptions, Name, Notification, Reply, SessionId};
 use quorate::multi_raft::{MultiRaft, Request, Settings, WithGroup};
 use quorate::raft::{Config, Role};
