@@ -50,26 +50,28 @@ local function deep(...) return deep(...) + 1 end
 ";
 const VARIABLES: &str = "a b c";
 /// All functions that a script can reach, and some that it must not.
-const FUNCTIONS: &str = "assert error gcinfo getmetatable ipairs loadstring next pairs pcall rawequal rawget rawset \
-    select setmetatable tonumber tostring type unpack xpcall collectgarbage newproxy string.byte string.char \
-    string.find string.format string.gmatch string.gsub string.len string.lower string.match string.rep \
-    string.reverse string.sub string.upper table.concat table.foreach table.foreachi table.getn table.insert \
-    table.maxn table.remove table.setn table.sort math.floor math.fmod math.ldexp math.max math.min math.random \
-    math.randomseed bit.band bit.bnot bit.lshift bit.tohex cjson.decode cjson.encode cmsgpack.pack cmsgpack.unpack \
-    struct.pack struct.size struct.unpack redis.call redis.pcall redis.sha1hex redis.error_reply endless deep";
-const VALUES: &str = r"nil true 0 1 -1 2 0.5 4000 2^20 2^29 2^31 -2^31 2^53 2^64-2048 1/0 0/0 1e308 {} _G cjson.null
-    KEYS[1] KEYS[2] sparse() nest(20,2) nest(300,1) colliding(8192,16384) colliding(2000,1) many(a,7000) many(b,30)
-    many(c,4000) {many(a,7000)} {err=a} {ok=a} {a,b,c} ('\0'):rep(2^20) ('1'):rep(2^22) ('a'):rep(2^16) ('['):rep(2^10)
-    ('\145'):rep(2^10) ('\221\255\255\255\255'):rep(99) ('('):rep(300) ('%d'):rep(7000) ('%99.99f'):rep(7000) ('x'):rep(2^20)
-    ('{'):rep(300) ('(.*)'):rep(40) ('a?'):rep(100) ('b'):rep(2^16) '' '.' '.-b' '(a*)%1b' '%b()' '%f[%w]' '%1%0' '#' '%q'
-    '%s' 'c0' 'Bc0s' '!8d' '[[1],{}]' '\27Lua'";
+const FUNCTIONS: &str = "assert error gcinfo getmetatable ipairs loadstring next pairs pcall rawequal rawget \
+    rawset select setmetatable tonumber tostring type unpack xpcall collectgarbage newproxy string.byte \
+    string.char string.find string.format string.gmatch string.gsub string.len string.lower string.match \
+    string.rep string.reverse string.sub string.upper table.concat table.foreach table.foreachi table.getn \
+    table.insert table.maxn table.remove table.setn table.sort math.floor math.fmod math.ldexp math.max \
+    math.min math.random math.randomseed bit.band bit.bnot bit.lshift bit.tohex cjson.decode cjson.encode \
+    cmsgpack.pack cmsgpack.unpack struct.pack struct.size struct.unpack redis.call redis.pcall redis.sha1hex \
+    redis.error_reply endless deep";
+const VALUES: &str = r"nil true 0 1 -1 2 0.5 4000 2^20 2^29 2^31 -2^31 2^53 2^64-2048 1/0 0/0 1e308 {} _G
+    cjson.null KEYS[1] KEYS[2] sparse() nest(20,2) nest(300,1) colliding(8192,16384) colliding(2000,1)
+    many(a,7000) many(b,30) many(c,4000) {many(a,7000)} {err=a} {ok=a} {a,b,c} ('\0'):rep(2^20)
+    ('1'):rep(2^22) ('a'):rep(2^16) ('['):rep(2^10) ('\145'):rep(2^10) ('\221\255\255\255\255'):rep(99)
+    ('('):rep(300) ('%d'):rep(7000) ('%99.99f'):rep(7000) ('x'):rep(2^20) ('{'):rep(300) ('(.*)'):rep(40)
+    ('a?'):rep(100) ('b'):rep(2^16) '' '.' '.-b' '(a*)%1b' '%b()' '%f[%w]' '%1%0' '#' '%q' '%s' 'c0' 'Bc0s'
+    '!8d' '[[1],{}]' '\27Lua'";
 const COMMANDS: &str = "GET SET APPEND GETRANGE GETEX MSETNX DELEX RPUSH LPOS SADD SPOP LMOVE HSET HSCAN \
     ZADD ZRANGE EXISTS DEL RENAME DUMP RESTORE XADD XREAD";
 const OPERATORS: &str = ".. + % ^ < <= == or";
 const METAMETHODS: &str = "index newindex call concat add lt eq tostring mode metatable gc";
 /// Uses each library, and a variable that programs may have set.
-const NEXT_SCRIPT: &str = "return table.concat({('a'):rep(2), cjson.encode({math.max(1, 2)}), tostring(global), \
-    redis.call('APPEND', KEYS[1], 'abc')})";
+const NEXT_SCRIPT: &str = "return table.concat({('a'):rep(2), cjson.encode({math.max(1, 2)}), \
+    tostring(global), redis.call('APPEND', KEYS[1], 'abc')})";
 
 /// The first byte selects whether the others are the text of a script, or the decisions for a program.
 pub fn run(bytes: &[u8]) {

@@ -1,7 +1,8 @@
 //! Writes a trace as a TLA+ module, which fails if the two languages disagree.
 //!
-//! Real steps alone would not show a condition that Rust lacks. So each state also gets *forged* steps: others of
-//! the trace, often with one argument from yet another. TLA+ has to enable exactly those that Rust accepts.
+//! Real steps alone would not show a condition that Rust lacks. So each state also gets *forged* steps:
+//! others of the trace, often with one argument from yet another. TLA+ has to enable exactly those that Rust
+//! accepts.
 
 use crate::Specification;
 use crate::trace::{Trace, TraceError, decode};
@@ -53,8 +54,9 @@ impl Replay {
             choose(&steps, 1),
             choose(&verdicts, 1),
         );
-        replay.configuration =
-            "INIT ReplayInit\nNEXT ReplayNext\nINVARIANT Safety\nINVARIANT SameVerdicts\nCONSTANT Without = {}\n".into();
+        replay.configuration = "INIT ReplayInit\nNEXT ReplayNext\nINVARIANT Safety\nINVARIANT SameVerdicts\n\
+            CONSTANT Without = {}\n"
+            .into();
         for (name, value) in trace.constants.as_object().into_iter().flatten() {
             let _ = writeln!(replay.configuration, "CONSTANT {name} = {}", expression(value));
         }

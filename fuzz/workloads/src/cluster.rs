@@ -1,11 +1,11 @@
 //! Simulates the life of a [`Cluster`](quorate::cluster::Cluster), with an operator who is a fault.
 //!
-//! The nodes of the world are *hosts*. Each has an address, a command line and a data directory, and the operator changes
-//! all three. The IDs of the world name hosts; the cluster gives its own IDs to directories.
+//! The nodes of the world are *hosts*. Each has an address, a command line and a data directory, and the
+//! operator changes all three. The IDs of the world name hosts; the cluster gives its own IDs to directories.
 //!
-//! Most runs stay within the limit of the protocol: the voters that have lost data are a minority, and all peers of an
-//! old copy remember a later incarnation. Beyond it, there is still one cluster, which heals or reports a problem. In one
-//! run of ten, the members are fixed.
+//! Most runs stay within the limit of the protocol: the voters that have lost data are a minority, and all
+//! peers of an old copy remember a later incarnation. Beyond it, there is still one cluster, which heals or
+//! reports a problem. In one run of ten, the members are fixed.
 
 mod application;
 mod events;

@@ -159,7 +159,12 @@ impl Clients {
                     Command::Transfer(..) | Command::Share(_) | Command::SetOnline { .. } => {}
                 }
             }
-            let is_presence = |(command, _): &&(Command, bool)| matches!(command, Command::SetOnline { node: of, .. } if of == node);
+            let is_presence = |(command, _): &&(Command, bool)| {
+                matches!(
+                    command,
+                    Command::SetOnline { node: of, .. } if of == node
+                )
+            };
             let last = history.ended.iter().rev().find(is_presence);
             if let Some((Command::SetOnline { is_online, .. }, true)) = last.filter(|_| is_up) {
                 ensure(

@@ -1,5 +1,6 @@
-//! Simulates the [doors](quorate_driver::doors) on whole nodes, with the network of the replicas. The seed chooses
-//! the engine. Clients use it among faults, and then its trials check progress and its rules for lost data.
+//! Simulates the [doors](quorate_driver::doors) on whole nodes, with the network of the replicas. The seed
+//! chooses the engine. Clients use it among faults, and then its trials check progress and its rules for lost
+//! data.
 
 mod counters;
 mod fleet;

@@ -1,4 +1,5 @@
-//! Simulates many groups on one node: clients increment and read counters in bursts, with pauses between them.
+//! Simulates many groups on one node: clients increment and read counters in bursts, with pauses between
+//! them.
 
 pub(crate) mod checker;
 mod counter;

@@ -1,5 +1,5 @@
-//! Simulation of sagas: customers that start and abort them, workers that perform their steps, and services that
-//! recognise repeated and late operations.
+//! Simulation of sagas: customers that start and abort them, workers that perform their steps, and services
+//! that recognise repeated and late operations.
 
 mod attempts;
 mod clients;

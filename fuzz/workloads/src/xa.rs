@@ -1,5 +1,5 @@
-//! Simulates the [`Transactions`] that programs run, each node beside a database that fails, hangs, or does not
-//! know what it has done.
+//! Simulates the [`Transactions`] that programs run, each node beside a database that fails, hangs, or does
+//! not know what it has done.
 //!
 //! The databases are the oracle: they see each call, and each effect. After the faults, a few trials
 //! check what a healthy cluster promises.
@@ -245,7 +245,8 @@ impl Bank {
         format!("{}:{}", address_of(at).ip(), address_of(at).port() + self.host(at).moves)
     }
 
-    /// Returns true if all nodes run, and each has admitted the present process of all others as an active member.
+    /// Returns true if all nodes run, and each has admitted the present process of all others as an active
+    /// member.
     fn is_whole(&self) -> bool {
         let statuses = self.all().map(|at| Some(self.node(at)?.replica().node().status()));
         let Some(statuses) = statuses.collect::<Option<Vec<_>>>() else { return false };

@@ -69,8 +69,8 @@ fn no_schedule_of_a_one_phase_commit_violates_an_invariant() {
     }
 }
 
-/// The first search finds a stale read without the rule `raft.read.own-term`, and the last one finds a lost entry without
-/// `raft.quorum.joint`.
+/// The first search finds a stale read without the rule `raft.read.own-term`, and the last one finds a lost
+/// entry without `raft.quorum.joint`.
 #[test]
 fn no_schedule_of_reads_snapshots_and_members_violates_an_invariant() {
     use RequestKind::{Join, Promote, Read, Snapshot, Write};
@@ -112,7 +112,8 @@ fn assert_violates(replay: impl FnOnce() + UnwindSafe, invariant: &str) {
     assert!(text.starts_with(&format!("violated: {invariant}")), "{text}");
 }
 
-/// A workload whose invariant is wrong: it holds until a node compacts its log. Contains the last applied entry.
+/// A workload whose invariant is wrong: it holds until a node compacts its log. Contains the last applied
+/// entry.
 #[derive(Clone, Hash)]
 struct NobodyCompacts(Position);
 

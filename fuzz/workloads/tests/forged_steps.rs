@@ -48,7 +48,8 @@ fn early_step_of_a_lease_is_refused_there() {
     assert_refuses_early_steps::<Lease>("lock", &[("Open", "Grant"), ("Grant", "Rely"), ("Waive", "Close")]);
 }
 
-/// In the first seed a leader steps down before it shows its commit index. In the second, a checkpoint shows a part.
+/// In the first seed a leader steps down before it shows its commit index. In the second, a checkpoint shows
+/// a part.
 #[test]
 fn count_that_shows_late_or_in_part_is_a_step() {
     let bank = SimulatedMachine::by_name("bank").expect("it exists");

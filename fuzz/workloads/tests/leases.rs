@@ -4,7 +4,8 @@ use quorate_sim::{Faults, MicrosRange, ProcessFault, Simulation};
 use quorate_workloads::SimulatedMachine;
 use std::time::Duration;
 
-/// The invariant that a seed violates, if clocks drift by up to `drift_percent` and the nodes assume `bound_percent`.
+/// The invariant that a seed violates, if clocks drift by up to `drift_percent` and the nodes assume
+/// `bound_percent`.
 fn violated(machine: &str, seed: u64, drift_percent: u32, bound_percent: u8) -> Option<&'static str> {
     let faults = Faults {
         duration: Duration::from_secs(10),

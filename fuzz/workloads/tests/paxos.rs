@@ -47,8 +47,8 @@ impl<M: DurableMachine> Workload<M> for Results<M> {
     }
 }
 
-/// Sends requests to all nodes, and crashes one. Returns the longest time without a result at one of the others.
-/// A message takes a millisecond.
+/// Sends requests to all nodes, and crashes one. Returns the longest time without a result at one of the
+/// others. A message takes a millisecond.
 fn longest_pause<M: DurableMachine + 'static>(
     results: Results<M>,
     victim: impl Fn(&M) -> bool,

@@ -1,4 +1,5 @@
-//! Seeds that notice a rule of `.ci/rules`. Each test has a range, since single seeds drift when the simulator changes.
+//! Seeds that notice a rule of `.ci/rules`. Each test has a range, since single seeds drift when the
+//! simulator changes.
 
 use quorate_sim::Simulation;
 use quorate_workloads::SimulatedMachine;

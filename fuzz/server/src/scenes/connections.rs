@@ -95,9 +95,10 @@ impl State {
 pub(super) async fn state(scene: Scene) -> Played {
     const THEMES: [&str; 3] = [
         "MULTI;MULTI;EXEC;EXEC;DISCARD;WATCH $n;WATCH $n;UNWATCH;INCR $n;INCR $n",
-        "SUBSCRIBE $a;SUBSCRIBE $b;PSUBSCRIBE $*;UNSUBSCRIBE;UNSUBSCRIBE;UNSUBSCRIBE $a;PUNSUBSCRIBE;PUNSUBSCRIBE $*;INCR $n",
-        "RESET;PING;NOTHING;SELECT 0;SELECT 1;HELLO;HELLO 2;HELLO 3;HELLO 3 AUTH $u any;HELLO 2 SETNAME B;AUTH $u any;\
-         ACL WHOAMI;CLIENT SETNAME A;CLIENT GETNAME;HGETALL $h;INCR $n",
+        "SUBSCRIBE $a;SUBSCRIBE $b;PSUBSCRIBE $*;UNSUBSCRIBE;UNSUBSCRIBE;UNSUBSCRIBE \
+         $a;PUNSUBSCRIBE;PUNSUBSCRIBE $*;INCR $n",
+        "RESET;PING;NOTHING;SELECT 0;SELECT 1;HELLO;HELLO 2;HELLO 3;HELLO 3 AUTH $u any;HELLO 2 SETNAME \
+         B;AUTH $u any;ACL WHOAMI;CLIENT SETNAME A;CLIENT GETNAME;HGETALL $h;INCR $n",
     ];
     let client = scene.user("$u", "~$* &$* +@all").await?;
     let (mut state, mut counters) = (State { is_user: true, ..State::default() }, [0; 2]);
@@ -183,12 +184,13 @@ pub(super) async fn full_disks(scene: Scene) -> Played {
     while client.call("SET $k 1", "OK|-OOM").await?.matches("OK") {
         scene.sleep(300).await;
     }
-    let adding = "MSET $a 1 $b 1; APPEND $k 1; INCR $n; LPUSH $l 1; LINSERT $l AFTER 1 2; LSET $l 0 11; HSETNX $h b 1; \
-        HINCRBY $h c 1; SADD $s b; ZINCRBY $z 1 b; XADD $x 1 a 1; RPOPLPUSH $l $m; SAGA.START $g STEP $q P";
+    let adding = "MSET $a 1 $b 1; APPEND $k 1; INCR $n; LPUSH $l 1; LINSERT $l AFTER 1 2; LSET $l 0 11; \
+        HSETNX $h b 1; HINCRBY $h c 1; SADD $s b; ZINCRBY $z 1 b; XADD $x 1 a 1; RPOPLPUSH $l $m; \
+        SAGA.START $g STEP $q P";
     client.call(adding, ["-OOM"; 13].join(";")).await?;
     client.call("MULTI; DEL $k; SET $a 1; EXEC", "OK; QUEUED; QUEUED; -OOM").await?;
-    let others = "GET $k; EXPIRE $k 900; LPOP $l; LREM $l 0 2; HDEL $h a; ZREM $z a; SREM $s a; DELIFEQ $k 1; \
-        EVAL \"return redis.call('del', '$l', '$a')\" 0";
+    let others = "GET $k; EXPIRE $k 900; LPOP $l; LREM $l 0 2; HDEL $h a; ZREM $z a; SREM $s a; \
+        DELIFEQ $k 1; EVAL \"return redis.call('del', '$l', '$a')\" 0";
     client.call(format!("{others}; LOCK.RENEW {session}"), "1;".repeat(9) + "OK").await.map(drop)
 }
 

@@ -7,7 +7,8 @@ use futures_util::future::{try_join, try_join_all};
 const SCRIPTS: [&str; 3] = [
     "return { redis.call('incr', '$a'), redis.call('incr', '$b') }",
     "local n = (redis.call('get', '$b') or 0) + 1 redis.call('mset', '$a', n, '$b', n) return { n, n }",
-    "local n = (redis.call('get', '$a') or 0) + 1 redis.call('set', '$a', n) return { n, redis.call('incr', '$b') }",
+    "local n = (redis.call('get', '$a') or 0) + 1 redis.call('set', '$a', n) \
+     return { n, redis.call('incr', '$b') }",
 ];
 
 /// Conflicts may last for the whole time of a request, and an optimistic transaction may lose them all.

@@ -26,7 +26,8 @@ const SCRIPTS: &[(&str, &str)] = &[
     ("return { string.match('a:b:c', '^(.-):(.*)'), string.gsub('abab', 'a(b?)', '%1%1', 1) }", "[a bbab 1]"),
     ("local t = {} for w in string.gmatch('a-c,z9', '[a-c%d]') do t[#t + 1] = w end return t", "[a c 9]"),
     (
-        "return { string.find('a.b', '.', 1, true), string.find('abab', 'a', -2), string.match('x(a(b))', '%b()') }",
+        "return { string.find('a.b', '.', 1, true), string.find('abab', 'a', -2), \
+         string.match('x(a(b))', '%b()') }",
         "[2 3 (a(b))]",
     ),
     ("local t = { 3, 1, 2 } table.sort(t) return table.concat(t, string.rep('-', 2))", "1--2--3"),
@@ -96,8 +97,9 @@ pub(super) async fn limits(scene: Scene) -> Played {
     }
     let keys = "COMMAND GETKEYS MSET a 1 b 2; COMMAND GETKEYS EVAL s 1 a b; COMMAND GETKEYS BLPOP a b 0";
     client.call(keys, "[a b]; [a]; [a b]").await?;
-    let invalid = "SELECT 16; SELECT -1; HELLO 4; LOCK.OPEN 1 0; LOCK.OPEN 1 86400001; LOCK.ACQUIRE SESSION $l LIMIT 0; \
-        LOCK.ACQUIRE SESSION \0quorate:branch:1; SAGA.START $u TIMEOUT 0 STEP $q P; SAGA.START $u PIVOT STEP $q P; \
-        EVAL return 2 $k; MSET $a 1 $b; SCAN 0 COUNT 0; ACL DELUSER default; XREAD STREAMS $a $b 0";
+    let invalid = "SELECT 16; SELECT -1; HELLO 4; LOCK.OPEN 1 0; LOCK.OPEN 1 86400001; LOCK.ACQUIRE SESSION \
+        $l LIMIT 0; LOCK.ACQUIRE SESSION \0quorate:branch:1; SAGA.START $u TIMEOUT 0 STEP $q P; SAGA.START \
+        $u PIVOT STEP $q P; EVAL return 2 $k; MSET $a 1 $b; SCAN 0 COUNT 0; ACL DELUSER default; \
+        XREAD STREAMS $a $b 0";
     client.call(invalid.replace("SESSION", &session), ["-"; 14].join(";")).await.map(drop)
 }

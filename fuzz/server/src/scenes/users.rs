@@ -179,8 +179,8 @@ pub(super) async fn isolation(scene: Scene) -> Played {
         client.call(format!("LOCK.{}", theft.replace('#', &token.to_string())), "-NOSESSION").await?;
     }
     client.call(format!("LOCK.RENEW {own}; LOCK.ACQUIRE {own} $own 0 SHARED"), "OK; nil").await?;
-    let forbidden = "FLUSHDB; FLUSHALL; ACL LIST; ACL SETUSER $u ~*; ACL DELUSER $v; ACL GETUSER $v; ACL LOG; \
-        CLIENT LIST; QUORATE.BACKUP; QUORATE.REMOVE 9; SUBSCRIBE $c $d; PSUBSCRIBE $c?; PSUBSCRIBE *";
+    let forbidden = "FLUSHDB; FLUSHALL; ACL LIST; ACL SETUSER $u ~*; ACL DELUSER $v; ACL GETUSER $v; ACL \
+        LOG; CLIENT LIST; QUORATE.BACKUP; QUORATE.REMOVE 9; SUBSCRIBE $c $d; PSUBSCRIBE $c?; PSUBSCRIBE *";
     client.call(forbidden, ["-NOPERM"; 13].join(";")).await?;
     // The keys of other databases have reserved names.
     change(&scene, &client, "ACL SETUSER $u ~*a -multi").await?;

@@ -73,8 +73,8 @@ impl<K: Debug + PartialEq> Timeouts<K> {
         })
     }
 
-    /// A machine with this deadline has no more outputs. Unless it waits to be woken, no request is older than
-    /// `limit`.
+    /// A machine with this deadline has no more outputs. Unless it waits to be woken, no request is older
+    /// than `limit`.
     pub(crate) fn after_step(&mut self, at: At, deadline: Option<Instant>, limit: Duration) -> Check {
         let (time, pending) = self.node(at.node);
         let now = time.advance(at);

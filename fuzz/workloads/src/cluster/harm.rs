@@ -1,4 +1,5 @@
-//! Checks that a healthy member keeps its data, its vote and its place, unless the operator has asked otherwise.
+//! Checks that a healthy member keeps its data, its vote and its place, unless the operator has asked
+//! otherwise.
 
 use super::application::Shape;
 use super::host::Host;
@@ -126,7 +127,8 @@ impl<M: Shape> Site<M> {
         }
     }
 
-    /// Returns true if a host has long had a healthy path to the intact node with an ID, directly or over a peer.
+    /// Returns true if a host has long had a healthy path to the intact node with an ID, directly or over a
+    /// peer.
     fn is_reachable(&self, at: At, id: NodeId) -> bool {
         let since =
             Instant::from_micros(at.now.as_micros().saturating_sub(self.handshake_time().as_micros() as u64));

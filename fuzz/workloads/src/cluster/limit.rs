@@ -18,7 +18,8 @@ pub(super) struct Limit {
     pub(super) is_exceeded: bool,
     /// An old copy was put back that some peers cannot notice.
     pub(super) has_unnoticed_copy: bool,
-    /// A copy was put back that has run at the addresses of the originals. These may take themselves for old copies.
+    /// A copy was put back that has run at the addresses of the originals. These may take themselves for old
+    /// copies.
     pub(super) has_ambiguous_copy: bool,
 }
 

@@ -31,11 +31,16 @@ impl<M: Shape> Site<M> {
         let states = machines.iter().map(|(node, machine)| {
             let status = machine.status();
             let rows = status.nodes.iter().filter(|node| node.state != NodeState::Removed);
-            let rows: Vec<_> = rows.map(|node| (node.row.id.get(), &node.row.node.address, node.state)).collect();
+            let rows: Vec<_> =
+                rows.map(|node| (node.row.id.get(), &node.row.node.address, node.state)).collect();
             let replicas = machine.machine().into_iter().flat_map(M::replicas);
             let replicas: Vec<_> = replicas.map(|replica| (replica.status(), replica.members())).collect();
-            let (address, Status { member, admitted, problems, .. }) = (&self.hosts[node_index(*node)].config.node.address, status);
-            format!("\n    host {node} at {address}: {member:?} admits {admitted:?}, {problems:?}, {rows:?}, {replicas:?}")
+            let (address, Status { member, admitted, problems, .. }) =
+                (&self.hosts[node_index(*node)].config.node.address, status);
+            format!(
+                "\n    host {node} at {address}: {member:?} admits {admitted:?}, {problems:?}, \
+                 {rows:?}, {replicas:?}"
+            )
         });
         Some(format!("{missing}, with {:?}{}", self.limit, states.collect::<String>()))
     }
@@ -103,8 +108,8 @@ impl<M: Shape> Site<M> {
         None
     }
 
-    /// Does what only an operator can do: tells an empty host at a new address to join, and removes the members at
-    /// addresses that no host has any more. Also sends a command through each host to each group.
+    /// Does what only an operator can do: tells an empty host at a new address to join, and removes the
+    /// members at addresses that no host has any more. Also sends a command through each host to each group.
     pub(super) fn tidy(&mut self, machines: &[(NodeId, &Cluster<M>)], context: &mut Context<M>) {
         self.attend(context);
         let addresses = self.addresses();
@@ -147,7 +152,8 @@ impl<M: Shape> Site<M> {
             for row in machine.status().nodes.iter().map(|node| &node.row).filter(|row| row.removal.is_none())
             {
                 let has_host = self.hosts.iter().any(|host| host.directory.id() == Some(row.id));
-                // A node that has moved to the address of another one says nothing about the fate of that one.
+                // A node that has moved to the address of another one says nothing about the fate of that
+                // one.
                 let is_healed_here = |host: &Host| {
                     let has_moved_in = host.has_moved && host.directory.id().is_some();
                     host.is_in_use && host.config.node.address == row.node.address && !has_moved_in

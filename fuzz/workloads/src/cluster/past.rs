@@ -231,7 +231,8 @@ impl<M: Shape> Site<M> {
         Some(node)
     }
 
-    /// Switches off the copies before an empty node, whose listed peers are silent, follows one that calls it.
+    /// Switches off the copies before an empty node, whose listed peers are silent, follows one that calls
+    /// it.
     pub(super) fn protect_joiners(&mut self, now: Instant, context: &mut Context<M>) {
         let is_copy = |host: &Host| host.own_config.is_some() && host.directory.cluster() == self.cluster;
         let has_waited = |host: &Host| {
@@ -243,7 +244,8 @@ impl<M: Shape> Site<M> {
         }
     }
 
-    /// Switches off all visitors, empties the copies that are in the place of an original, and forgets the drill.
+    /// Switches off all visitors, empties the copies that are in the place of an original, and forgets the
+    /// drill.
     pub(super) fn dismiss_visitors(&mut self, context: &mut Context<M>) {
         self.drill = Drill::default();
         for (index, host) in self.hosts.iter_mut().enumerate() {

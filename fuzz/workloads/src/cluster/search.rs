@@ -1,15 +1,16 @@
 //! Searches the orders in which listed, empty nodes of a [`Cluster`] meet, crash and lose their disks.
 //!
-//! A greeting replaces the one before and is repeated, so the network needs no state. In each step, a host receives the
-//! latest greeting of another one, stores its new identity, crashes, or loses its disk. A greeting that is never received
-//! is lost. The last greetings of a process that has crashed may arrive at any later time, until the next crash.
+//! A greeting replaces the one before and is repeated, so the network needs no state. In each step, a host
+//! receives the latest greeting of another one, stores its new identity, crashes, or loses its disk. A
+//! greeting that is never received is lost. The last greetings of a process that has crashed may arrive at
+//! any later time, until the next crash.
 //!
-//! **Invariants.** No ID is given to two directories. At most one cluster ever has a majority of its first voters, which
-//! it needs for an entry.
+//! **Invariants.** No ID is given to two directories. At most one cluster ever has a majority of its first
+//! voters, which it needs for an entry.
 //!
-//! **Bounds.** No timer expires, and members exchange nothing with each other, so the search ends where Raft begins.
-//! A [`World`] goes on from there: for each combination of directories, it starts all hosts without further faults, and
-//! checks the invariants of the simulator until all vote in one cluster.
+//! **Bounds.** No timer expires, and members exchange nothing with each other, so the search ends where Raft
+//! begins. A [`World`] goes on from there: for each combination of directories, it starts all hosts without
+//! further faults, and checks the invariants of the simulator until all vote in one cluster.
 
 use crate::cluster::{OneGroup, Site};
 use quorate::cluster::{
@@ -81,8 +82,8 @@ struct Search<'a> {
     resumed: HashSet<u64>,
 }
 
-/// Searches the bootstrap of [`Bounds::nodes`] hosts, with [`Bounds::restarts`] crashes and one lost disk for each
-/// request. It calls `progress` with the depth and the number of states.
+/// Searches the bootstrap of [`Bounds::nodes`] hosts, with [`Bounds::restarts`] crashes and one lost disk for
+/// each request. It calls `progress` with the depth and the number of states.
 ///
 /// # Errors
 /// A request is not [`RequestKind::LoseDisk`], or belongs to a setup.
@@ -229,8 +230,8 @@ impl<'a> Search<'a> {
                 (file, crashes, received)
             }
             Step::Store => (new_file, crashes, Vec::new()),
-            // An empty node has nothing to delete or to move aside. So a crash between the steps that store a new
-            // identity is the same as one before them.
+            // An empty node has nothing to delete or to move aside. So a crash between the steps that store a
+            // new identity is the same as one before them.
             Step::Crash => (file, crashes + 1, Vec::new()),
             Step::LoseDisk => (None, crashes + 1, Vec::new()),
         };

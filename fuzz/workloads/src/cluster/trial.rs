@@ -1,5 +1,5 @@
-//! A last fault for a cluster that has settled. Without other faults, the machine has to react, and not only to
-//! do no harm.
+//! A last fault for a cluster that has settled. Without other faults, the machine has to react, and not only
+//! to do no harm.
 
 use super::application::Shape;
 use super::host::Host;
@@ -32,11 +32,13 @@ pub(super) enum Trial {
     /// The disk of a voter is copied. The copy then starts at another address, while the other host restarts
     /// and hears only the copy for a moment.
     Duplicate(NodeId, NodeId),
-    /// A drill runs at the addresses of the originals. The copy of this voter then returns during a power cut.
+    /// A drill runs at the addresses of the originals. The copy of this voter then returns during a power
+    /// cut.
     Accusation(NodeId),
     /// Links stay cut until the first time, and copies run until the second one.
     Until(Instant, Instant),
-    /// A host computes wrong digests until it has given up this ID. The members without a vote are off meanwhile.
+    /// A host computes wrong digests until it has given up this ID. The members without a vote are off
+    /// meanwhile.
     WrongState(NodeId, NodeId),
     /// Disks are almost full since this time. The nodes have to refuse data, or not.
     FullDisks(Instant, bool),

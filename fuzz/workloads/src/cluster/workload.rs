@@ -81,8 +81,8 @@ impl<M: Shape> Site<M> {
         Self { acts: Vec::new(), is_fixed: false, ..Self::new(0) }
     }
 
-    /// A site with the same cluster and application, and without hosts or an operator. It checks only that its
-    /// cluster serves in the end.
+    /// A site with the same cluster and application, and without hosts or an operator. It checks only that
+    /// its cluster serves in the end.
     pub(super) fn sibling(&self) -> Self {
         let mut site = Self::new(0);
         site.limit.is_exceeded = true;
@@ -540,8 +540,8 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
         Ok(missing)
     }
 
-    /// A node that vanished while it joined keeps its place for 20 seconds, and a suspension lasts for 30. A trial
-    /// follows.
+    /// A node that vanished while it joined keeps its place for 20 seconds, and a suspension lasts for 30. A
+    /// trial follows.
     fn liveness_timeout(&self) -> Duration {
         Duration::from_secs(60)
     }

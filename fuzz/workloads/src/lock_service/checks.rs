@@ -209,7 +209,8 @@ impl Clients {
         };
         let mut line = json!({
             "client": owner.number, "op": op, "key": KEYS[owner.lock], "session": session.get(),
-            "call": pending.first_sent_micros, "return": now, "ok": matches!(reply, Reply::Granted { .. } | Reply::Closed),
+            "call": pending.first_sent_micros, "return": now,
+            "ok": matches!(reply, Reply::Granted { .. } | Reply::Closed),
         });
         if let (Reply::Granted { token }, Some(line)) = (reply, line.as_object_mut()) {
             line.insert("token".into(), token.get().into());

@@ -66,7 +66,12 @@ impl Comparison {
             )?;
 
             let revision = table.observe(name, *seen);
-            let reports = |notification: &Notification| matches!(notification, Notification::Changed { name: of } if of.as_ref().is_none_or(|of| of == name));
+            let reports = |notification: &Notification| {
+                matches!(
+                    notification,
+                    Notification::Changed { name: of } if of.as_ref().is_none_or(|of| of == name)
+                )
+            };
             let is_seen = revision > Some(*seen) && notifications.iter().any(reports);
             ensure(visible(before).eq(visible(&holders)) || is_seen, "an observer sees each change", || {
                 format!("{before:?} at {seen:?}, then {holders:?} at {revision:?}, with {notifications:?}")

@@ -1,5 +1,5 @@
-//! Translates stamps, the replies and notifications of the lock table, and the status of holders into steps of
-//! `Lease.tla`.
+//! Translates stamps, the replies and notifications of the lock table, and the status of holders into steps
+//! of `Lease.tla`.
 
 use super::workload::KEYS;
 use crate::checks::refusal;
@@ -30,7 +30,8 @@ pub(super) struct Steps {
     owners: BTreeMap<SessionId, u64>,
     /// The requests that wait for a lock.
     waits: BTreeMap<(SessionId, Lock), Terms>,
-    /// Steps of holders, each with an entry that comes before it. A node may report an entry before the reference has it.
+    /// Steps of holders, each with an entry that comes before it. A node may report an entry before the
+    /// reference has it.
     deferred: VecDeque<(Index, Step)>,
 }
 
@@ -72,8 +73,8 @@ impl Steps {
         self.take(Step::Stamp(index.get(), time, at))
     }
 
-    /// The table has applied that entry. Its notifications do not tell the tick from the command, so they are taken in
-    /// an order that fits both: locks become free, and then they are granted.
+    /// The table has applied that entry. Its notifications do not tell the tick from the command, so they are
+    /// taken in an order that fits both: locks become free, and then they are granted.
     pub(super) fn on_applied(
         &mut self,
         executed: Option<(&Command, &Reply)>,
@@ -86,7 +87,12 @@ impl Steps {
         }
         let closed = executed.map(|(command, reply)| self.on_command(command, reply)).transpose()?.flatten();
         // A session may get a lock in the entry that closes it.
-        let is_for_closed = |one: &&Notification| matches!(one, Notification::Granted { session, .. } if Some(*session) == closed);
+        let is_for_closed = |one: &&Notification| {
+            matches!(
+                one,
+                Notification::Granted { session, .. } if Some(*session) == closed
+            )
+        };
         notifications.iter().filter(is_for_closed).try_for_each(|one| self.on_notification(one))?;
         closed.into_iter().try_for_each(|session| self.take(Step::Close(session.get())))?;
         notifications

@@ -1,7 +1,7 @@
 //! Simulation of registers: changes and reads on any node, of few registers, so that they conflict.
 //!
-//! Each change appends its number to the history of a register. The register holds the last link of the history
-//! only. The checker finds the others in the messages, and follows them back to the first.
+//! Each change appends its number to the history of a register. The register holds the last link of the
+//! history only. The checker finds the others in the messages, and follows them back to the first.
 
 mod explored;
 

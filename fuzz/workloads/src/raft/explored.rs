@@ -26,8 +26,8 @@ pub(crate) fn explored_config<S: Space>(config: Config<S>, pre_vote: bool) -> Co
 
 /// Returns true if a message can have no effect any more on a node with this status.
 ///
-/// Replies of earlier terms are obsolete, and those of the current one unless the node is a candidate or leader. A
-/// follower never becomes one in the same term.
+/// Replies of earlier terms are obsolete, and those of the current one unless the node is a candidate or
+/// leader. A follower never becomes one in the same term.
 pub(crate) fn is_obsolete<C>(status: &Status, message: &Message<'_, C>) -> bool {
     let &Status { term, role, .. } = status;
     let is_over = message.term() < term || (message.term() == term && role == Role::Follower);

@@ -1,7 +1,9 @@
-//! Simulates a cluster whose members change: nodes join, are promoted and removed, while clients increment a counter.
+//! Simulates a cluster whose members change: nodes join, are promoted and removed, while clients increment a
+//! counter.
 //!
-//! The operator is impatient: it changes several voters at once, amends and reverses changes that are not committed, asks
-//! deposed leaders, and tries to use IDs again. The cluster has more nodes over time than a machine has places for peers.
+//! The operator is impatient: it changes several voters at once, amends and reverses changes that are not
+//! committed, asks deposed leaders, and tries to use IDs again. The cluster has more nodes over time than a
+//! machine has places for peers.
 
 use super::explored::{explored_config, is_obsolete};
 use crate::checks::raft::{Configuration, History, Observation};
@@ -221,7 +223,8 @@ impl ReplicatedClients<Machine> for Operators {
             return Settings { request_timeout: YEAR, ..Settings::with_raft(config) };
         }
         let mut rng = Rng::new(self.base.seed ^ 0x3E3B);
-        // With few entries in flight, a follower learns of a commit before it has the entries that the commit caused.
+        // With few entries in flight, a follower learns of a commit before it has the entries that the commit
+        // caused.
         config.inflight_bytes = [1, 1, 100, config.inflight_bytes][rng.below(4) as usize];
         config.append_bytes = [80, config.append_bytes][rng.below(2) as usize];
         if rng.below(4) == 0 {

@@ -22,7 +22,8 @@ impl Proposals {
             Ok(())
         })?;
         if (first_index.get()..index.get()).any(|index| index.is_multiple_of(self.snapshot_every)) {
-            // All nodes choose the same entries, so a new leader often has the snapshot that the old one was sending.
+            // All nodes choose the same entries, so a new leader often has the snapshot that the old one was
+            // sending.
             let applied = self.applied.applied(at.node).get();
             let (last, bytes) = self.applied.snapshot_at(Index::new(applied - applied % self.snapshot_every));
             context.write_snapshot(at.node, last, bytes);

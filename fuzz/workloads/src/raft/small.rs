@@ -1,5 +1,5 @@
-//! Simulates the configuration of a board: its [parts], calls of more clients than there are sessions, and numbers
-//! so narrow that many runs use them up.
+//! Simulates the configuration of a board: its [parts], calls of more clients than there are sessions, and
+//! numbers so narrow that many runs use them up.
 
 use crate::checks::replicated::{Base, Checked, Liveness, ReplicatedClients, random_elections, start_timers};
 use quorate::raft::{Config, Role};

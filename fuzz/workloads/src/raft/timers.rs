@@ -1,5 +1,5 @@
-//! Checks the timers of Raft: elections start neither early nor late, a leader without a quorum steps down, and
-//! one that makes progress does not.
+//! Checks the timers of Raft: elections start neither early nor late, a leader without a quorum steps down,
+//! and one that makes progress does not.
 
 use super::workload::Machine;
 use crate::checks::timeouts::{RunningTime, check_deadline};
@@ -118,7 +118,8 @@ impl Timers {
 }
 
 impl NodeTimers {
-    /// A leader stays while a quorum replies and stores entries, however slowly. After a stall it lets others lead.
+    /// A leader stays while a quorum replies and stores entries, however slowly. After a stall it lets others
+    /// lead.
     fn check_step_down(&mut self, at: At, machine: &Machine, is_healthy: bool) -> Check {
         let (status, led) = (machine.status(), self.led.take());
         let Some(now) = at.clock else { return Ok(()) };

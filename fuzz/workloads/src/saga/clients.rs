@@ -6,8 +6,8 @@ use quorate::saga::{Answer, Command, Step, Task, Work};
 use quorate_sim::SimRng;
 use std::time::Duration;
 
-/// Time for which a saga stays in the table after its end. Longer than a command can be in flight: otherwise a late
-/// start command repeats the saga.
+/// Time for which a saga stays in the table after its end. Longer than a command can be in flight: otherwise
+/// a late start command repeats the saga.
 const KEEP: Duration = Duration::from_secs(60);
 
 /// A command without a reply.

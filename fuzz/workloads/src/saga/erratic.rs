@@ -1,5 +1,5 @@
-//! A client that follows no protocol: it reuses names, answers twice or with stale tokens, and lets a step fail
-//! again and again. It has its own sagas and queues. The reference checks each reply.
+//! A client that follows no protocol: it reuses names, answers twice or with stale tokens, and lets a step
+//! fail again and again. It has its own sagas and queues. The reference checks each reply.
 
 use super::model::SagaModel;
 use super::workload::{LENGTH, Table};

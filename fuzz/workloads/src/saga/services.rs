@@ -54,8 +54,8 @@ impl Services {
         }
     }
 
-    /// Refuses an action, unless an earlier attempt took effect. If the step cannot be undone, also blocks the
-    /// other attempts, since no compensation will do that.
+    /// Refuses an action, unless an earlier attempt took effect. If the step cannot be undone, also blocks
+    /// the other attempts, since no compensation will do that.
     pub(super) fn refuse(&mut self, step: &StepId, is_pivot: bool) -> bool {
         let refuses = !self.effects.contains(step);
         if refuses && is_pivot {

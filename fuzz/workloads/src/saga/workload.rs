@@ -70,8 +70,8 @@ quorate_sim::paths! {
     }
 }
 
-/// Customers that start and abort sagas, and workers that perform their steps at services. All of them crash, and
-/// workers call services long after their leases have expired.
+/// Customers that start and abort sagas, and workers that perform their steps at services. All of them crash,
+/// and workers call services long after their leases have expired.
 #[derive(Debug)]
 pub struct Clients {
     replicas: Replicas<Table, SagaModel, 16>,
@@ -124,7 +124,8 @@ impl Clients {
         }
     }
 
-    /// Sends a command without a reply again. A claim is given up instead: if it took effect, its lease expires.
+    /// Sends a command without a reply again. A claim is given up instead: if it took effect, its lease
+    /// expires.
     fn repeat(&mut self, client: usize, now: u64, context: &mut WorkloadContext<Machine>) {
         self.clients[client].pending.take_if(|pending| matches!(pending.command, Command::Claim { .. }));
         self.send(client, now, context);

@@ -1,5 +1,5 @@
-//! Model of one member's view: which claims it must take over, and when it may suspect a member, declare it dead, or
-//! forget it.
+//! Model of one member's view: which claims it must take over, and when it may suspect a member, declare it
+//! dead, or forget it.
 
 use crate::checks::timeouts::{RunningTime, check_deadline};
 use quorate::swim::{Event, Incarnation, Message, MessageKind, Probe, Status};

@@ -15,8 +15,8 @@ const MAX_LATENCY: Duration = Duration::from_secs(5);
 
 /// A cluster is fast if a transaction over all groups takes no longer than this.
 const FAST_LATENCY: Duration = Duration::from_millis(30);
-/// Maximum duration of a few conflicting requests in a fast cluster. It is shorter than the timeouts that would end
-/// a deadlock.
+/// Maximum duration of a few conflicting requests in a fast cluster. It is shorter than the timeouts that
+/// would end a deadlock.
 const MAX_CONFLICT_LATENCY: Duration = Duration::from_millis(900);
 
 /// The last operations, in their order.

@@ -40,9 +40,11 @@ const OPERATOR_TIMER: u64 = 1_000;
 const INVALID_TAG: u64 = u64::MAX;
 /// A transaction waits this long for its locks.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A queued request has a second of its group's time to run after it gets its locks, less the drift of clocks.
+/// A queued request has a second of its group's time to run after it gets its locks, less the drift of
+/// clocks.
 const QUEUED_GRANT_TIMEOUT: Duration = Duration::from_millis(990);
-/// A request is queued for 5 s at most, and its node looks at that twice a second. Pauses add to the running time.
+/// A request is queued for 5 s at most, and its node looks at that twice a second. Pauses add to the running
+/// time.
 const LONGEST_WAIT: Duration = Duration::from_secs(6);
 
 quorate_sim::paths! {

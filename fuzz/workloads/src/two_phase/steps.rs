@@ -175,7 +175,12 @@ impl Steps {
 
     /// Whether a node cannot tell that it has never voted in a transaction.
     pub(super) fn may_have_forgotten(&self, node: NodeId, tx: TxId) -> bool {
-        let covers = |fact: &Fact| matches!(fact, Fact::EndedThrough(last) if last.coordinator == tx.coordinator && last.number >= tx.number);
+        let covers = |fact: &Fact| {
+            matches!(
+                fact,
+                Fact::EndedThrough(last) if last.coordinator == tx.coordinator && last.number >= tx.number
+            )
+        };
         self.marks[node_index(tx.coordinator)].has_ended(node.get(), tx)
             || self.unsynced[node_index(node)].iter().flatten().any(covers)
     }

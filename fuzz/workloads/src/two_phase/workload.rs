@@ -172,7 +172,8 @@ impl Transfers {
         nodes.all(|node| self.healthy.contains(&node))
     }
 
-    /// The participants that have no place for another transaction, because all of theirs wait for nodes that stay down.
+    /// The participants that have no place for another transaction, because all of theirs wait for nodes that
+    /// stay down.
     fn blocked_nodes(&self, machines: &[(NodeId, &Machine)]) -> Vec<NodeId> {
         let is_blocked = |(node, machine): &&(NodeId, &Machine)| {
             let waiting = machine.participant().transactions().filter(|tx| !self.has_healthy_nodes(*tx));
@@ -343,7 +344,8 @@ impl Workload<Machine> for Transfers {
                 }
             }
             Message::Prepare { .. } => {
-                // The coordinator looks at the timeout when it repeats messages. Pauses add to the running time.
+                // The coordinator looks at the timeout when it repeats messages. Pauses add to the running
+                // time.
                 let limit = self.vote_timeout + self.resend_interval + Duration::from_millis(400);
                 let waited = self.timeouts.waited(at, &tx).unwrap_or_default();
                 ensure(waited <= limit, "the wait for votes ends in time", || {

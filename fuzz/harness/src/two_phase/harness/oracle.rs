@@ -53,7 +53,12 @@ impl History {
         assert!([2, 3].contains(&to.get()), "messages go to peers");
         match *message {
             Message::Prepare { .. } => {
-                let is_used = |fact: &DurableFact| matches!(fact, DurableFact::NumbersReserved(through) if *through > tx.number);
+                let is_used = |fact: &DurableFact| {
+                    matches!(
+                        fact,
+                        DurableFact::NumbersReserved(through) if *through > tx.number
+                    )
+                };
                 assert!(
                     self.is_confirmed_durable(0, is_used),
                     "{tx} is named before it is durable that it may be"
@@ -161,14 +166,15 @@ impl History {
         promises.last()
     }
 
-    /// Returns true if the node received this decision for the last prepare. The default ID aborts all of them.
+    /// Returns true if the node received this decision for the last prepare. The default ID aborts all of
+    /// them.
     fn is_decided(&self, tx: TxId, commit: bool) -> bool {
         let is_it = |of| self.last_prepare_id(tx) == Some(of) || !commit && of == PrepareId::default();
         self.authoritative_decisions.iter().any(|&(id, so, of)| (id, so) == (tx, commit) && is_it(of))
     }
 
-    /// Returns true if the node received the end of a transaction, with any outcome. A reader then releases its
-    /// locks.
+    /// Returns true if the node received the end of a transaction, with any outcome. A reader then releases
+    /// its locks.
     fn is_ended(&self, tx: TxId) -> bool {
         self.authoritative_decisions.iter().any(|(id, ..)| *id == tx)
     }

@@ -1,12 +1,13 @@
-//! The members of a group, as the entries of its log define them (Raft 6), and the invariants of their changes.
+//! The members of a group, as the entries of its log define them (Raft 6), and the invariants of their
+//! changes.
 
 use super::history::History;
 use quorate::raft::{Content, Member, MemberRole, MembershipChange, Role, Status};
 use quorate::{Index, NodeId, Position};
 use quorate_sim::{At, Check, ensure, node_index};
 
-/// The members after an entry, with one bit for each node. The simulator derives them with rules of its own, and
-/// compares them with what the machines believe.
+/// The members after an entry, with one bit for each node. The simulator derives them with rules of its own,
+/// and compares them with what the machines believe.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Configuration {
     voters: u64,
@@ -135,8 +136,9 @@ impl History {
         self.changes_before(end).next().map(|newest| newest.members).unwrap_or_default()
     }
 
-    /// Returns true if these nodes can elect a leader: a candidate has a quorum of the members in its log, all with logs
-    /// that are not newer. Voters are candidates, and so is each node whose newer log is in the way of a candidate.
+    /// Returns true if these nodes can elect a leader: a candidate has a quorum of the members in its log,
+    /// all with logs that are not newer. Voters are candidates, and so is each node whose newer log is in the
+    /// way of a candidate.
     pub(crate) fn can_elect(&self, up: &[NodeId]) -> bool {
         let mut by_log = up.to_vec();
         by_log.sort_by_key(|node| self.last_log(*node));

@@ -1,7 +1,7 @@
 //! The invariants of Raft, checked on the records and messages of all nodes since the start of the run.
 //!
-//! Each of them has to be [a step of the specification](super::steps). The checks here concern what that leaves out:
-//! the contents of entries, the chunks of snapshots, and restarts.
+//! Each of them has to be [a step of the specification](super::steps). The checks here concern what that
+//! leaves out: the contents of entries, the chunks of snapshots, and restarts.
 //!
 //! An index and a term identify an entry, because only one leader appends entries in a term. It is thus
 //! enough to store the first index and the entries of each term. Log matching then means that every sent or
@@ -90,9 +90,9 @@ impl History {
         self.leader
     }
 
-    /// Returns a node that has passed a critical moment since the last call. It was elected, has committed the
-    /// first entry of its term, has appended a change of the members, is in the middle of sending a snapshot, or
-    /// has received a whole one.
+    /// Returns a node that has passed a critical moment since the last call. It was elected, has committed
+    /// the first entry of its term, has appended a change of the members, is in the middle of sending a
+    /// snapshot, or has received a whole one.
     pub const fn take_critical_node(&mut self) -> Option<NodeId> {
         self.critical_node.take()
     }
@@ -127,7 +127,10 @@ impl History {
 
     /// Returns true if a record removes entries from a node's log.
     pub(crate) fn truncates<C>(&self, node: NodeId, record: &Record<'_, C>) -> bool {
-        matches!(record, Record::Append { after, .. } if *after < self.disks[node_index(node)].written.last().index)
+        matches!(
+            record,
+            Record::Append { after, .. } if *after < self.disks[node_index(node)].written.last().index
+        )
     }
 
     /// Returns true if the entries committed after `known` include one of a term before `term`.

@@ -94,8 +94,8 @@ impl ReplayedLog {
         self.incoming.filter(|(of, end)| of.size_bytes == *end).map(|(of, _)| of.last_included.index)
     }
 
-    /// Returns false if the node cannot have this many bytes of a snapshot. A restarted node may continue an earlier
-    /// transfer than the last one.
+    /// Returns false if the node cannot have this many bytes of a snapshot. A restarted node may continue an
+    /// earlier transfer than the last one.
     pub(super) fn may_have_chunks(&self, snapshot: SnapshotId, bytes: u64) -> bool {
         bytes == 0 || self.received.iter().any(|(of, most)| *of == snapshot && bytes <= *most)
     }

@@ -1,9 +1,9 @@
 //! Translates the records, messages and statuses of nodes into steps of the specification.
 //!
-//! A leader appends and counts in memory, so these steps are taken when they first show. That may be after it has
-//! stored a later term. Therefore a new term, and all records behind it, are *deferred* until the node sends a
-//! message, has no more outputs, or crashes: by then it has written all its entries. Before its term ends, a leader
-//! counts what it may have counted.
+//! A leader appends and counts in memory, so these steps are taken when they first show. That may be after it
+//! has stored a later term. Therefore a new term, and all records behind it, are *deferred* until the node
+//! sends a message, has no more outputs, or crashes: by then it has written all its entries. Before its term
+//! ends, a leader counts what it may have counted.
 
 use super::history::History;
 use crate::checks::refusal;
@@ -136,7 +136,8 @@ impl History {
         self.take(Step::Apply(n, k))
     }
 
-    /// Returns true if an entry is in a durable snapshot from a leader. `Install` follows with the checkpoint.
+    /// Returns true if an entry is in a durable snapshot from a leader. `Install` follows with the
+    /// checkpoint.
     fn is_installing(&self, node: NodeId, index: Index) -> bool {
         self.disks[node_index(node)].durable.has_received(index)
     }

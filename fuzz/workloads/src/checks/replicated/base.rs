@@ -71,7 +71,8 @@ pub(crate) fn repeat_timer<M: DurableMachine>(timer: u64, longest_micros: u64, c
     context.set_timer(pause, timer);
 }
 
-/// What clients add to the base. A method that [`Workload`] has too is called after the base has done its part.
+/// What clients add to the base. A method that [`Workload`] has too is called after the base has done its
+/// part.
 pub(crate) trait ReplicatedClients<M: Grouped> {
     const LIVENESS_TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -25,7 +25,9 @@ const TRANSFER_TIMER: u64 = 1_001;
 
 /// An application whose commands and replies the [`Reference`] can keep and compare.
 pub(crate) trait Comparable:
-    Application<Command: Clone + PartialEq, Reply: PartialEq, Query: Clone, QueryReply: Clone + PartialEq> + Debug
+    Application<Command: Clone + PartialEq, Reply: PartialEq, Query: Clone>
+    + Application<QueryReply: Clone + PartialEq>
+    + Debug
 {
 }
 

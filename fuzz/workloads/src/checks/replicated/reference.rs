@@ -1,8 +1,8 @@
 //! A reference for a replicated application: one copy that applies the committed log, beside a naive model.
 //!
 //! The model checks the application at each entry. The copy never crashes and never loads a snapshot, and its
-//! sessions are a model too. So it checks [`Replicated`]: each outcome, notification and state of each node must
-//! be that of the copy.
+//! sessions are a model too. So it checks [`Replicated`]: each outcome, notification and state of each node
+//! must be that of the copy.
 
 use super::sessions::SessionModel;
 use super::time::{ClusterTime, Stamp};

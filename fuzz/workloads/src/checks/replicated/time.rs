@@ -1,5 +1,6 @@
 //! Checks cluster time: it is never faster than real time, it is as fast as the clock of a leader, and a new
-//! leader keeps the time of its predecessor. `docs/internals/decisions/0001-cluster-time.md` states all three.
+//! leader keeps the time of its predecessor. `docs/internals/decisions/0001-cluster-time.md` states all
+//! three.
 
 use quorate::raft::{Role, Status};
 use quorate::{Index, Instant, Term, Timestamp};
@@ -73,7 +74,8 @@ impl ClusterTime {
         }
     }
 
-    /// A node has no more outputs. `time` is its cluster time, if it has applied an entry of its current term.
+    /// A node has no more outputs. `time` is its cluster time, if it has applied an entry of its current
+    /// term.
     pub(super) fn after_step(&mut self, at: At, status: &Status, time: Option<Timestamp>) {
         let follower = &mut self.followers[node_index(at.node)];
         follower.stepped_at = at.now;

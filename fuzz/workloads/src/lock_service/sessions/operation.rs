@@ -173,7 +173,8 @@ impl LockGroups for NodeGroups {
             let (Some((session, name)), Reply::Queued { .. }) = (command.acquires(), &reply) else {
                 return Ok(reply);
             };
-            // The grant may be the tentative one of another attempt, so the request is repeated to get the token.
+            // The grant may be the tentative one of another attempt, so the request is repeated to get the
+            // token.
             if !self.wait_for_grant(group, session, name).await? {
                 let is_open =
                     self.query(group, Query::Session { session }).await? != QueryReply::Session(None);

@@ -35,7 +35,8 @@ struct Proposal {
     accepted_by: BTreeSet<NodeId>,
 }
 
-/// Requests to all nodes. Node 2 gives up a change when its timers expire. The others repeat it until it is settled.
+/// Requests to all nodes. Node 2 gives up a change when its timers expire. The others repeat it until it is
+/// settled.
 #[derive(Clone, Debug, Default, Hash)]
 pub struct Changes {
     nodes: usize,
