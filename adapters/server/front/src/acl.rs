@@ -234,8 +234,8 @@ impl Users {
         let find = || self.list().find(&name);
         if login.user.is_none() && find().is_some_and(|user| user.is_open) {
             return Err(Value::error(
-                "ERR AUTH <password> called without any password configured for the default user. Are you sure your \
-                 configuration is correct?",
+                "ERR AUTH <password> called without any password configured for the default user. \
+                 Are you sure your configuration is correct?",
             ));
         }
         let (refused_at, mut checked) = (self.node.timers.after(WRONG_PASSWORD_PAUSE), None);

@@ -101,7 +101,8 @@ async fn info(node: &Node, clients: &ClientList) -> Result<Value, Unavailable> {
     let role = if node.can_serve() { "master" } else { "slave" };
     Ok(Value::text(&format!(
         "# Server\r\nredis_version:{REDIS_VERSION}\r\nquorate_version:{version}\r\nredis_mode:standalone\r\n\
-         arch_bits:{bits}\r\nrun_id:{run_id:040x}\r\nuptime_in_seconds:{uptime}\r\nuptime_in_days:{days}\r\n\r\n\
+         arch_bits:{bits}\r\nrun_id:{run_id:040x}\r\nuptime_in_seconds:{uptime}\r\nuptime_in_days:{days}\r\n\
+         \r\n\
          # Clients\r\nconnected_clients:{connected}\r\nblocked_clients:{blocked}\r\n\r\n\
          # Memory\r\nused_memory:{bytes}\r\nused_memory_human:{megabytes:.2}M\r\nmaxmemory:0\r\n\
          maxmemory_policy:noeviction\r\n\r\n\
@@ -212,7 +213,10 @@ fn format_in_doubt(transactions: Vec<(InDoubt, Duration)>) -> Value {
 async fn decide_heuristically(node: &Node, tx: TxId, commit: bool) -> Result<Value, Unavailable> {
     let in_doubt = node.inspect_or_default(in_doubt).await?;
     let decisions = in_doubt.into_iter().map(|(one, _)| one).filter(|one| one.tx == tx).map(async |one| {
-        tracing::info!(%tx, group = %one.group, commit, "an operator forces the outcome of an in-doubt transaction");
+        tracing::info!(
+            %tx, group = %one.group, commit,
+            "an operator forces the outcome of an in-doubt transaction"
+        );
         (one.group, node.decide_heuristically(one.group, tx, commit).await)
     });
     let (mut resolved, mut failed) = (0, Vec::new());

@@ -100,7 +100,8 @@ impl Caller {
         let is_next_block =
             || row.name == "quorate.backup" && self.client.is_backing_up.load(Ordering::Relaxed);
         if row.has(Order::AUDITED) && !is_next_block() {
-            tracing::info!(target: "audit", user = self.name, client = self.client.describe(), "{}", describe(request));
+            let client = self.client.describe();
+            tracing::info!(target: "audit", user = self.name, client, "{}", describe(request));
         }
         let mut checked = Ok(());
         row.keys.visit(request, &mut |at, access| {

@@ -172,9 +172,11 @@ impl User {
 
     fn add_keys(&mut self, access: Access, pattern: &str) -> Result<(), String> {
         if self.allows_all_keys() && (access, pattern) != (Access::FULL, "*") {
-            return Err("Adding a pattern after the * pattern (or the 'allkeys' flag) is not valid and does not have any \
-                        effect. Try 'resetkeys' to start with an empty list of patterns"
-                .to_owned());
+            return Err(
+                "Adding a pattern after the * pattern (or the 'allkeys' flag) is not valid and does not have \
+                 any effect. Try 'resetkeys' to start with an empty list of patterns"
+                    .to_owned(),
+            );
         }
         match self.keys.iter_mut().find(|(_, known)| known == pattern) {
             Some((known, _)) => {

@@ -29,7 +29,10 @@ pub(crate) async fn watch_groups(node: &Node) {
             }
         } else if !is_reported && node.timers.now().since(last_complete) > ELECTION_TIME {
             is_reported = true;
-            tracing::warn!(code = "Q101", groups = ?leaderless, "no leader: a majority of the voters does not answer");
+            tracing::warn!(
+                code = "Q101", groups = ?leaderless,
+                "no leader: a majority of the voters does not answer"
+            );
         }
         node.timers.sleep(FOLLOW_INTERVAL).await;
     }

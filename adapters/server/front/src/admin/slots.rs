@@ -45,7 +45,8 @@ pub(crate) async fn query(node: &Node, query: ClusterQuery) -> Value {
     }
     match query {
         ClusterQuery::Info => Value::text(&format!(
-            "cluster_enabled:1\r\ncluster_state:ok\r\ncluster_slots_assigned:{SLOTS}\r\ncluster_slots_ok:{SLOTS}\r\n\
+            "cluster_enabled:1\r\ncluster_state:ok\r\ncluster_slots_assigned:{SLOTS}\r\n\
+             cluster_slots_ok:{SLOTS}\r\n\
              cluster_known_nodes:{0}\r\ncluster_size:{0}\r\n",
             shards.len()
         )),

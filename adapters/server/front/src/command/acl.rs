@@ -44,7 +44,8 @@ pub(super) fn acl(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
         "genpass" if has_argument => {
             let bits = number.and_then(|bits| u16::try_from(bits).ok());
             let bits = bits.filter(|bits| (1..=MAX_PASSWORD_BITS).contains(bits));
-            let refusal = "ERR ACL GENPASS argument must be the number of bits for the output password, a positive number up to";
+            let refusal = "ERR ACL GENPASS argument must be the number of bits \
+                for the output password, a positive number up to";
             AclCommand::GeneratePassword(
                 bits.ok_or_else(|| Value::error(format!("{refusal} {MAX_PASSWORD_BITS}")))?,
             )

@@ -163,7 +163,8 @@ pub(crate) fn reply_value(reply: &Reply, account: Account) -> Value {
         Reply::Released | Reply::Updated => Value::Integer(1),
         Reply::NotHeld => Value::Integer(0),
         Reply::SessionExpired => Value::error(
-            "NOSESSION session expired or does not exist; its locks are released; open a new one with LOCK.OPEN",
+            "NOSESSION session expired or does not exist; its locks are released; \
+             open a new one with LOCK.OPEN",
         ),
         Reply::Full(limit) => limit_error(*limit, account),
         Reply::Deadlock => cycle_error(Vec::new()),
@@ -173,9 +174,9 @@ pub(crate) fn reply_value(reply: &Reply, account: Account) -> Value {
 /// The error reply to a request with the number of a session or a claim of another cluster.
 pub(crate) fn wrong_cluster() -> Value {
     Value::error(
-        "WRONGCLUSTER this session or token belongs to another cluster, or to the one from which this one was \
-         restored; use a node of that cluster, and check the addresses; if it is gone, close the session and open \
-         a new one",
+        "WRONGCLUSTER this session or token belongs to another cluster, or to the one from which this one \
+         was restored; use a node of that cluster, and check the addresses; \
+         if it is gone, close the session and open a new one",
     )
 }
 
@@ -186,7 +187,8 @@ pub(crate) fn cycle_error(cycle: Vec<(SessionId, Name)>) -> Value {
     let waits = waits.collect::<Vec<_>>().join(", ");
     let colon = if waits.is_empty() { "" } else { ": " };
     Value::error(format!(
-        "DEADLOCK sessions would wait for each other{colon}{waits}; release a lock of this session, then retry"
+        "DEADLOCK sessions would wait for each other{colon}{waits}; \
+         release a lock of this session, then retry"
     ))
 }
 
@@ -281,7 +283,8 @@ fn options(request: &Request<'_>, first: usize) -> Result<LockOptions, Value> {
         } else {
             let unknown = escaped_excerpt(request.part(option));
             return Err(Value::error(format!(
-                "ERR unknown option '{unknown}'; the options are SHARED, LIMIT n, VALUE value, DELAY ms and DETECT"
+                "ERR unknown option '{unknown}'; the options are SHARED, LIMIT n, VALUE value, \
+                 DELAY ms and DETECT"
             )));
         }
     }

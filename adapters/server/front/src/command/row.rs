@@ -98,9 +98,9 @@ macro_rules! categories {
 // The last three have no commands here, but rules for Redis name them.
 categories! {
     READ "read" WRITE "write" STRING "string" KEYSPACE "keyspace" LOCK "lock" SAGA "saga"
-    TRANSACTION "transaction" SCRIPTING "scripting" CONNECTION "connection" ADMIN "admin" DANGEROUS "dangerous"
-    BLOCKING "blocking" HASH "hash" LIST "list" PUBSUB "pubsub" SET "set" SORTEDSET "sortedset" STREAM "stream"
-    BITMAP "bitmap" GEO "geo" HYPERLOGLOG "hyperloglog"
+    TRANSACTION "transaction" SCRIPTING "scripting" CONNECTION "connection" ADMIN "admin"
+    DANGEROUS "dangerous" BLOCKING "blocking" HASH "hash" LIST "list" PUBSUB "pubsub" SET "set"
+    SORTEDSET "sortedset" STREAM "stream" BITMAP "bitmap" GEO "geo" HYPERLOGLOG "hyperloglog"
 }
 
 impl Categories {

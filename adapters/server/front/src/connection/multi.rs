@@ -11,8 +11,8 @@ use quorate_kv::keyspace::{Command, Operation, OperationError, Transaction, Writ
 
 /// The result of such a script depends on all its keys, so the groups cannot execute their parts
 /// independently.
-const SCRIPT_SPANS_GROUPS: &str = "ERR keys of this script are in several groups, which is not supported inside \
-                                   MULTI: run it by itself, or give its keys the same {tag}";
+const SCRIPT_SPANS_GROUPS: &str = "ERR keys of this script are in several groups, which is not supported \
+    inside MULTI: run it by itself, or give its keys the same {tag}";
 
 /// Requests since `MULTI`, limited to the size of one command.
 #[derive(Debug, Default)]

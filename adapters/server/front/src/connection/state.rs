@@ -20,8 +20,8 @@ use std::collections::BTreeSet;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
-const NOT_WHILE_SUBSCRIBED: &str = "ERR Can't execute this command: only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are \
-                                    allowed in this context";
+const NOT_WHILE_SUBSCRIBED: &str = "ERR Can't execute this command: only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / \
+    PING / QUIT / RESET are allowed in this context";
 const MULTI_REFUSED: &str =
     "ERR MULTI was refused, so the commands of its transaction are not executed; end it with DISCARD";
 
@@ -323,8 +323,9 @@ impl ConnectionState {
                 return Call::Blocking(BlockingCall::LogIn(login, Some(Hello { version, name })));
             }
             (ConnectionCommand::Hello { .. }, None) if self.login.caller().is_none() => Value::error(
-                "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> \
-                 <pass> option can be used to authenticate the client and select the RESP protocol version at the same time",
+                "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO \
+                 <proto> AUTH <user> <pass> option can be used to authenticate the client and select the \
+                 RESP protocol version at the same time",
             ),
             (ConnectionCommand::Hello { version, name, login: None }, None) => {
                 self.hello(Hello { version, name })

@@ -6,8 +6,8 @@ use quorate::NodeId;
 use std::fmt;
 
 /// Reply to a write that adds data while the disks are almost full. Redis clients know its first word.
-pub(crate) const DISKS_FULL: &str = "OOM disks are almost full, so writes that add data are refused; nothing was changed; \
-                                     delete keys, or free space on the disks that `quorate status` names";
+pub(crate) const DISKS_FULL: &str = "OOM disks are almost full, so writes that add data are refused; \
+    nothing was changed; delete keys, or free space on the disks that `quorate status` names";
 
 /// A request that got no reply from the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,30 +36,32 @@ impl fmt::Display for Unavailable {
             Self::Outdated(node) => {
                 return write!(
                     f,
-                    "ERR node {} runs an earlier release, or was not reached yet; upgrade it before you use what is new in \
-                     this one; nothing was changed",
+                    "ERR node {} runs an earlier release, or was not reached yet; \
+                     upgrade it before you use what is new in this one; nothing was changed",
                     node.get()
                 );
             }
             Self::Busy => "TRYAGAIN too many commands in flight on this node; nothing was changed, try again",
             Self::Aborted => {
-                "TRYAGAIN transaction timed out while it waited for locked keys or for a group without a quorum; nothing \
-                 was changed, try again"
-            },
+                "TRYAGAIN transaction timed out while it waited for locked keys or \
+                 for a group without a quorum; nothing was changed, try again"
+            }
             Self::TooManyItems => {
                 return write!(
                     f,
-                    "ERR a tenant's command, transaction or script has at most {MAX_ITEMS} keys, arguments and \
-                     members of SPOP; nothing was changed; split it"
+                    "ERR a tenant's command, transaction or script has at most {MAX_ITEMS} keys, arguments \
+                     and members of SPOP; nothing was changed; split it"
                 );
             }
-            Self::Conflict => "TRYAGAIN other clients changed the same keys all the time; nothing was changed, try again",
+            Self::Conflict => {
+                "TRYAGAIN other clients changed the same keys all the time; nothing was changed, try again"
+            }
             Self::Unconfirmed => {
                 "CLUSTERDOWN no quorum confirmed the request in time; a write may still take effect"
             }
             Self::NotMember => {
-                "CLUSTERDOWN this node is not a member of a cluster yet; nothing was changed; `quorate status` says what it \
-                 waits for"
+                "CLUSTERDOWN this node is not a member of a cluster yet; nothing was changed; \
+                 `quorate status` says what it waits for"
             }
             Self::Stopped => {
                 "CLUSTERDOWN this node is stopping; a write may still take effect; use another node"

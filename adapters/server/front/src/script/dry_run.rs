@@ -19,7 +19,8 @@ use std::time::Duration;
 /// use quorate_front::{ScriptLimits, Value, Worker, dry_run_script};
 /// use std::time::Duration;
 ///
-/// let (mut worker, limits) = (Worker::new(Duration::default), ScriptLimits { time: Duration::MAX, steps: 1000 });
+/// let mut worker = Worker::new(Duration::default);
+/// let limits = ScriptLimits { time: Duration::MAX, steps: 1000 };
 /// let mut run = |script: &str| dry_run_script(&mut worker, script.as_bytes(), &["hits"], limits);
 /// assert_eq!(run("return redis.call('INCR', KEYS[1])"), Value::Integer(1));
 /// assert_eq!(run("while true do end"), Value::error("ERR script ran for more than 1000 steps"));

@@ -11,10 +11,12 @@
 -- Many scripts run after each other, and none can change what the next one sees: each has global variables of
 -- its own, with copies of the tables.
 local host = ...
-local error, pcall, xpcall, tonumber, type, select, unpack = error, pcall, xpcall, tonumber, type, select, unpack
+local error, pcall, xpcall = error, pcall, xpcall
+local tonumber, type, select, unpack = tonumber, type, select, unpack
 local getmetatable, pairs, rawget, rawset = getmetatable, pairs, rawget, rawset
 local setfenv, setmetatable = setfenv, setmetatable
-local byte, char, find, format, match, rep = string.byte, string.char, string.find, string.format, string.match, string.rep
+local byte, char, find = string.byte, string.char, string.find
+local format, match, rep = string.format, string.match, string.rep
 local concat, getn, insert, remove, sort = table.concat, table.getn, table.insert, table.remove, table.sort
 local floor, max, min = math.floor, math.max, math.min
 
@@ -52,7 +54,9 @@ function redis.call(...)
 end
 
 function redis.pcall(name, ...)
-    if select("#", ...) > 4096 then return { err = "ERR a command in a script has at most 4096 arguments" } end
+    if select("#", ...) > 4096 then
+        return { err = "ERR a command in a script has at most 4096 arguments" }
+    end
     return request(name, ...)
 end
 
@@ -76,7 +80,9 @@ function cmsgpack.unpack(text) return spread(checked(host.unpack(text))) end
 struct = {}
 function struct.pack(format, ...) return checked(host.pack_struct(format, { ... })) end
 function struct.size(format) return checked(host.size_of_struct(format)) end
-function struct.unpack(format, bytes, from) return spread(checked(host.unpack_struct(format, bytes, from or 1))) end
+function struct.unpack(format, bytes, from)
+    return spread(checked(host.unpack_struct(format, bytes, from or 1)))
+end
 
 -- Operations on 32 bits, as in LuaBitOp.
 bit = {}
@@ -213,7 +219,9 @@ end
 
 function string.find(text, pattern, from, is_plain)
     if is_plain then
-        if #(text .. "") * #(pattern .. "") > 1e10 then error("the search for this text takes too long", 2) end
+        if #(text .. "") * #(pattern .. "") > 1e10 then
+            error("the search for this text takes too long", 2)
+        end
         return find(text, pattern, from, true)
     end
     return search(text, pattern, from or 1)
@@ -335,8 +343,8 @@ function math.random(low, high)
 end
 
 for _, name in ipairs({
-    "collectgarbage", "coroutine", "dofile", "getfenv", "load", "loadfile", "loadstring", "module", "newproxy", "package",
-    "print", "require", "setfenv",
+    "collectgarbage", "coroutine", "dofile", "getfenv", "load", "loadfile", "loadstring", "module",
+    "newproxy", "package", "print", "require", "setfenv",
 }) do
     _G[name] = nil
 end

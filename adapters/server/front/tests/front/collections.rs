@@ -37,16 +37,17 @@ fn collections_work_in_transactions_and_scripts() {
 fn scores_sets_and_maps_have_their_types_in_resp3() {
     let server = Standalone::new(1);
     let mut client = TestClient::connect(&server);
-    client
-        .send_bytes(
-            b"HELLO 3\r\nZADD z 1.5 a\r\nZSCORE z a\r\nZRANGE z 0 -1 WITHSCORES\r\nZPOPMIN z\r\nSADD s a\r\n\
-              SMEMBERS s\r\nHSET h f v\r\nHGETALL h\r\nSMEMBERS s\r\nZADD z 2 b 3 c\r\nBZPOPMIN z 1\r\nMULTI\r\n\
-              BZPOPMIN z 1\r\nSMEMBERS s\r\nEXEC\r\nQUIT\r\n",
-        );
+    client.send_bytes(
+        b"HELLO 3\r\nZADD z 1.5 a\r\nZSCORE z a\r\nZRANGE z 0 -1 WITHSCORES\r\nZPOPMIN z\r\nSADD s a\r\n\
+          SMEMBERS s\r\nHSET h f v\r\nHGETALL h\r\nSMEMBERS s\r\nZADD z 2 b 3 c\r\nBZPOPMIN z 1\r\n\
+          MULTI\r\n\
+          BZPOPMIN z 1\r\nSMEMBERS s\r\nEXEC\r\nQUIT\r\n",
+    );
     let received = String::from_utf8(client.read_to_end()).expect("text");
-    let expected = ":1\r\n,1.5\r\n*1\r\n*2\r\n$1\r\na\r\n,1.5\r\n*2\r\n$1\r\na\r\n,1.5\r\n:1\r\n~1\r\n$1\r\na\r\n\
-                    :1\r\n%1\r\n$1\r\nf\r\n$1\r\nv\r\n~1\r\n$1\r\na\r\n:2\r\n*3\r\n$1\r\nz\r\n$1\r\nb\r\n,2\r\n\
-                    +OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n*3\r\n$1\r\nz\r\n$1\r\nc\r\n,3\r\n~1\r\n$1\r\na\r\n+OK\r\n";
+    let expected = ":1\r\n,1.5\r\n*1\r\n*2\r\n$1\r\na\r\n,1.5\r\n*2\r\n$1\r\na\r\n,1.5\r\n:1\r\n~1\r\n$1\r\n\
+        a\r\n\
+        :1\r\n%1\r\n$1\r\nf\r\n$1\r\nv\r\n~1\r\n$1\r\na\r\n:2\r\n*3\r\n$1\r\nz\r\n$1\r\nb\r\n,2\r\n\
+        +OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n*3\r\n$1\r\nz\r\n$1\r\nc\r\n,3\r\n~1\r\n$1\r\na\r\n+OK\r\n";
     assert!(received.ends_with(expected), "{received}");
 }
 

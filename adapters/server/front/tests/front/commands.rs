@@ -319,17 +319,24 @@ fn status_members_and_info_describe_the_cluster() {
     client.assert_replies(&[("SET k v", "OK"), ("DBSIZE", "1")]);
     server.advance(Duration::from_secs(1));
     let shown = client.request("QUORATE.STATUS");
-    let groups: Vec<_> = server.block_on(server.front().groups()).expect("it runs").into_iter().map(|(group, status)| {
-        let applied = status.applied.get();
-        let group = group.get();
-        format!(
-            "[\"group\" {group} \"role\" \"leader\" \"term\" 1 \"leader\" 1 \"commit\" {applied} \"applied\" {applied}]"
-        )
-    }).collect();
+    let groups: Vec<_> = server
+        .block_on(server.front().groups())
+        .expect("it runs")
+        .into_iter()
+        .map(|(group, status)| {
+            let applied = status.applied.get();
+            let group = group.get();
+            format!(
+                "[\"group\" {group} \"role\" \"leader\" \"term\" 1 \"leader\" 1 \"commit\" {applied} \
+                 \"applied\" {applied}]"
+            )
+        })
+        .collect();
     assert_eq!(groups.len(), 4);
     let status = format!(
-        "[\"id\" 1 \"cluster\" \"0000000000000007\" \"groups\" [{}] \"voters\" [1] \"data-lost\" [] \"state-differs\" [] \"diverged\" [] \
-         \"other-clusters\" [] \"other-histories\" [] \"stalls\" [] \"refuses-data\" 0 \"disk\" nil]",
+        "[\"id\" 1 \"cluster\" \"0000000000000007\" \"groups\" [{}] \"voters\" [1] \"data-lost\" [] \
+         \"state-differs\" [] \"diverged\" [] \"other-clusters\" [] \"other-histories\" [] \"stalls\" [] \
+         \"refuses-data\" 0 \"disk\" nil]",
         groups.join(" ")
     );
     assert_eq!(shown, status);

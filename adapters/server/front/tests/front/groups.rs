@@ -133,22 +133,21 @@ fn script_spanning_groups_is_refused_inside_multi() {
     let keys = name_in_each_group("lock");
     let create = "EVALSHA 96da70f7716f27d278a5218544df37fd8b0a5e4c";
     let aborted = "EXECABORT Transaction discarded because of previous errors.";
-    client
-        .assert_replies(&[
-            ("MULTI", "OK"),
-            (
-                &format!("{create} 2 {} {} mine 100000", keys[0], keys[1]),
-                "ERR keys of this script are in several groups, which is not supported inside MULTI: run it by itself, \
-                 or give its keys the same {tag}",
-            ),
-            ("EXEC", aborted),
-            // Each script has keys of one group, so the transaction may contain both.
-            ("MULTI", "OK"),
-            (&format!("{create} 1 {} mine 100000", keys[0]), "QUEUED"),
-            (&format!("{create} 1 {} mine 100000", keys[1]), "QUEUED"),
-            (&format!("{create} 1 {} other 100000", keys[1]), "QUEUED"),
-            ("EXEC", "[1 1 0]"),
-        ]);
+    client.assert_replies(&[
+        ("MULTI", "OK"),
+        (
+            &format!("{create} 2 {} {} mine 100000", keys[0], keys[1]),
+            "ERR keys of this script are in several groups, which is not supported inside MULTI: \
+             run it by itself, or give its keys the same {tag}",
+        ),
+        ("EXEC", aborted),
+        // Each script has keys of one group, so the transaction may contain both.
+        ("MULTI", "OK"),
+        (&format!("{create} 1 {} mine 100000", keys[0]), "QUEUED"),
+        (&format!("{create} 1 {} mine 100000", keys[1]), "QUEUED"),
+        (&format!("{create} 1 {} other 100000", keys[1]), "QUEUED"),
+        ("EXEC", "[1 1 0]"),
+    ]);
 }
 
 #[test]

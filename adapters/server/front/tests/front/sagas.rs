@@ -25,12 +25,15 @@ fn refused_step_undoes_the_saga() {
     client.assert_replies(&[(start, "OK"), (start, "OK"), ("SAGA.CLAIM hotels w 1000", "nil")]);
     let (saga, operation, token) = claim(&mut client, "SAGA.CLAIM flights w 1000");
     assert_eq!((&*saga, &*operation), ("trip", "action"));
-    client
-        .assert_replies(&[
-            ("SAGA.CLAIM flights w 1000", "nil"),
-            ("SAGA.GET trip", "[\"running\" 1 \"w\" [[\"flights\" \"2\" \"started\" nil nil] [\"hotels\" \"3\" \"waiting\" nil nil]] 0]"),
-            (&format!("SAGA.RENEW trip {token} 5000"), "1"),
-        ]);
+    client.assert_replies(&[
+        ("SAGA.CLAIM flights w 1000", "nil"),
+        (
+            "SAGA.GET trip",
+            "[\"running\" 1 \"w\" [[\"flights\" \"2\" \"started\" nil nil] [\"hotels\" \"3\" \
+             \"waiting\" nil nil]] 0]",
+        ),
+        (&format!("SAGA.RENEW trip {token} 5000"), "1"),
+    ]);
     server.advance(Duration::from_secs(4));
     client.assert_replies(&[(&format!("SAGA.DONE trip {token} 4A"), "1")]);
 

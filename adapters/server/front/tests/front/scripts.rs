@@ -84,11 +84,13 @@ fn commands_in_scripts_see_earlier_ones_and_commit_together() {
             "[nil 0]",
         ),
         (
-            "redis.call('SET', KEYS[1], 1, 'PX', 5000) return {redis.call('PTTL', KEYS[1]), redis.call('TTL', KEYS[2])}",
+            "redis.call('SET', KEYS[1], 1, 'PX', 5000) return {redis.call('PTTL', KEYS[1]), \
+             redis.call('TTL', KEYS[2])}",
             "[5000 -2]",
         ),
         (
-            "redis.call('MSET', KEYS[1], 'x', KEYS[2], 'y') return redis.call('MGET', KEYS[1], 'none', KEYS[2])",
+            "redis.call('MSET', KEYS[1], 'x', KEYS[2], 'y') return redis.call('MGET', KEYS[1], \
+             'none', KEYS[2])",
             "[\"x\" nil \"y\"]",
         ),
         // Keys that are not in KEYS, in other groups.
@@ -148,8 +150,8 @@ fn errors_end_a_script_unless_it_catches_them() {
 #[test]
 fn script_has_no_access_to_the_machine_and_ends_in_time_and_memory() {
     let (_server, mut client) = start();
-    let unavailable = "return {tostring(os), tostring(io), tostring(require), tostring(dofile), tostring(load), \
-                       tostring(debug), tostring(coroutine), tostring(string.dump)}";
+    let unavailable = "return {tostring(os), tostring(io), tostring(require), tostring(dofile), \
+        tostring(load), tostring(debug), tostring(coroutine), tostring(string.dump)}";
     let nil = "[\"nil\" \"nil\" \"nil\" \"nil\" \"nil\" \"nil\" \"nil\" \"nil\"]";
     let too_long = "ERR script ran for more than 1s";
     let scripts = [
@@ -185,7 +187,8 @@ fn script_has_no_access_to_the_machine_and_ends_in_time_and_memory() {
         ("return {unpack({}, -2147483647, -1 / 0)}", "[]"),
         // A table can contain the same large string many times.
         (
-            "local t, s = {}, ('x'):rep(1000000) for i = 1, 20 do t[i] = s end return redis.pcall('DEL', unpack(t))",
+            "local t, s = {}, ('x'):rep(1000000) for i = 1, 20 do t[i] = s end \
+             return redis.pcall('DEL', unpack(t))",
             "ERR a command in a script has at most 2097152 bytes",
         ),
         (
@@ -203,11 +206,13 @@ fn script_has_no_access_to_the_machine_and_ends_in_time_and_memory() {
             "ERR Cannot serialise, excessive depth",
         ),
         (
-            "local t = ('x'):rep(1000) for i = 1, 6 do t = {t, t, t, t, t, t, t, t} end return #cjson.encode(t)",
+            "local t = ('x'):rep(1000) for i = 1, 6 do t = {t, t, t, t, t, t, t, t} end \
+             return #cjson.encode(t)",
             "ERR Cannot serialise more than 1048576 bytes",
         ),
         (
-            "local function loop() while true do end end local function h() xpcall(loop, h) end xpcall(loop, h)",
+            "local function loop() while true do end end local function h() xpcall(loop, h) end \
+             xpcall(loop, h)",
             too_long,
         ),
         ("return ('key=value'):match('^(%w+)=(%w+)$')", "\"key\""),
@@ -216,7 +221,8 @@ fn script_has_no_access_to_the_machine_and_ends_in_time_and_memory() {
             "ERR user_script:1: the search for this text takes too long",
         ),
         (
-            "local t = ('x'):rep(1000) for i = 1, 6 do t = {t, t, t, t, t, t, t, t} end return #cmsgpack.pack(t)",
+            "local t = ('x'):rep(1000) for i = 1, 6 do t = {t, t, t, t, t, t, t, t} end \
+             return #cmsgpack.pack(t)",
             "ERR Cannot pack more than 1048576 bytes",
         ),
         ("return cmsgpack.unpack(('\\192'):rep(2000000))", "ERR Cannot unpack more than 1048576 bytes"),
@@ -315,7 +321,8 @@ fn script_in_a_transaction_takes_effect_with_the_other_commands() {
     let mut other = TestClient::connect(&server);
     let queue = |client: &mut TestClient| {
         client.assert_replies(&[("MULTI", "OK"), ("SET k 3", "QUEUED"), ("APPEND k .5", "QUEUED")]);
-        let script = "redis.call('SET', 'unnamed', ARGV[1]) return {redis.call('GET', KEYS[1]), redis.call('LLEN', 'l')}";
+        let script = "redis.call('SET', 'unnamed', ARGV[1]) return {redis.call('GET', KEYS[1]), \
+            redis.call('LLEN', 'l')}";
         client.send_parts(&["EVAL", script, "1", "k", "x"]);
         assert_eq!(client.next_reply(), "QUEUED");
         client.assert_replies(&[("RPUSH l a", "QUEUED"), ("BLPOP l 0", "QUEUED"), ("BLPOP l 0", "QUEUED")]);
@@ -412,7 +419,8 @@ fn script_changes_no_function_or_variable_of_the_next_one() {
 fn recognized_script_does_what_the_interpreter_does() {
     let scripts = [
         "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) else return 0 end",
-        "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('pexpire', KEYS[1], ARGV[2]) else return 0 end",
+        "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('pexpire', KEYS[1], ARGV[2]) else \
+         return 0 end",
         "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('pexpire', KEYS[1], ARGV[2]) \
          elseif redis.call('set', KEYS[1], ARGV[1], 'px', ARGV[2], 'nx') then return 1 else return 0 end",
         "local token = redis.call('get', KEYS[1]) if not token or token ~= ARGV[1] then return 0 end \

@@ -143,7 +143,8 @@ fn commands_in_scripts_and_transactions_are_checked() {
         ("return redis.call('SET', KEYS[1], '1')", "ann:1", "OK".to_owned()),
         // One operation replaces this script of lock libraries.
         (
-            "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) else return 0 end",
+            "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) else \
+             return 0 end",
             "ann:1",
             no_command("del"),
         ),
@@ -306,15 +307,21 @@ fn hashes_of_passwords_are_shown_to_administrators_only_by_acl() {
         "{user}"
     );
     assert!(admin.request("INFO").contains("db0:keys=0"));
-    admin
-        .assert_replies(&[
-            ("ACL USERS", "[\"ann\" \"default\"]"),
-            ("ACL GETUSER nobody", "nil"),
-            ("ACL DELUSER default", "ERR The 'default' user cannot be removed"),
-            ("ACL SETUSER ann <wrong", "ERR Error in ACL SETUSER modifier '!': The password you are trying to remove from the user does not exist"),
-            ("ACL SETUSER ann +@none", "ERR Error in ACL SETUSER modifier '+@none': Unknown command or category name in ACL"),
-            ("ACL SETUSER ann <secret", "OK"),
-        ]);
+    admin.assert_replies(&[
+        ("ACL USERS", "[\"ann\" \"default\"]"),
+        ("ACL GETUSER nobody", "nil"),
+        ("ACL DELUSER default", "ERR The 'default' user cannot be removed"),
+        (
+            "ACL SETUSER ann <wrong",
+            "ERR Error in ACL SETUSER modifier '!': The password you are trying to remove from the user \
+             does not exist",
+        ),
+        (
+            "ACL SETUSER ann +@none",
+            "ERR Error in ACL SETUSER modifier '+@none': Unknown command or category name in ACL",
+        ),
+        ("ACL SETUSER ann <secret", "OK"),
+    ]);
     assert!(admin.request("ACL LIST").contains("\"user ann on ~ann:* &news -@all +@read -keys\""));
     assert!(admin.request("ACL CAT transaction").contains("\"exec\""));
     let passwords = [admin.request("ACL GENPASS"), admin.request("ACL GENPASS")];

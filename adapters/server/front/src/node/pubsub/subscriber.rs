@@ -232,7 +232,8 @@ fn check_room(
     let others = all.iter().filter(|(name, _)| ***name != *new.bytes);
     if others.clone().map(|(name, _)| name.len()).sum::<usize>() + new.bytes.len() > PATTERNS_BYTES {
         return Err(format!(
-            "ERR the patterns of all clients of this node exceed {PATTERNS_BYTES} bytes: subscribe to channels"
+            "ERR the patterns of all clients of this node exceed {PATTERNS_BYTES} bytes: \
+             subscribe to channels"
         ));
     }
     let Some(quota) = quota else { return Ok(()) };
@@ -245,7 +246,8 @@ fn check_room(
     if own.map(size).sum::<usize>() > share {
         return Err(format!(
             "OOM the patterns of a tenant have at most {share} bytes at a node, where each counts \
-             {MIN_PATTERN_BYTES} at least, and {MAX_PATTERN_BYTES} with a * before its end: subscribe to channels"
+             {MIN_PATTERN_BYTES} at least, and {MAX_PATTERN_BYTES} with a * before its end: \
+             subscribe to channels"
         ));
     }
     Ok(())
