@@ -64,7 +64,8 @@ async fn main() -> Result<(), BoxError> {
     latencies.sort_unstable();
     let at = |part: usize| latencies.get(latencies.len() * part / 1_000).copied().unwrap_or_default();
     println!(
-        "{clients} clients: {:.0}/s, half within {:?}, 99 % within {:?}, 99.9 % within {:?}, {retries} tried again",
+        "{clients} clients: {:.0}/s, half within {:?}, 99 % within {:?}, 99.9 % within {:?}, \
+         {retries} tried again",
         latencies.len() as f64 / seconds as f64,
         at(500),
         at(990),

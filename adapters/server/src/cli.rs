@@ -40,7 +40,8 @@ pub(crate) fn main() -> ExitCode {
         Command::Serve(_) => "info",
         // `dev` shows killed nodes and a lost majority already, so nothing has to warn about them.
         Command::Dev(_) => {
-            "warn,quorate_driver::network=error,quorate_driver::node::reason=off,quorate_front::admin::maintenance=error"
+            "warn,quorate_driver::network=error,quorate_driver::node::reason=off,\
+             quorate_front::admin::maintenance=error"
         }
         _ => "warn",
     };

@@ -1,4 +1,5 @@
-// Client libraries for Go, as Debian packages them. client_libraries.py describes what the programs of this folder do.
+// Client libraries for Go, as Debian packages them.
+// client_libraries.py describes what the programs of this folder do.
 package main
 
 import (
@@ -22,8 +23,10 @@ const (
 )
 
 var (
-	extend  = redis.NewScript(1, "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('PEXPIRE', KEYS[1], ARGV[2]) end return 0")
-	release = redis.NewScript(1, "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0")
+	extend  = redis.NewScript(1, "if redis.call('GET', KEYS[1]) == ARGV[1] "+
+		"then return redis.call('PEXPIRE', KEYS[1], ARGV[2]) end return 0")
+	release = redis.NewScript(1, "if redis.call('GET', KEYS[1]) == ARGV[1] "+
+		"then return redis.call('DEL', KEYS[1]) end return 0")
 	errLost = errors.New("the lock is lost")
 	options = []redis.DialOption{redis.DialConnectTimeout(timeout), redis.DialReadTimeout(timeout)}
 )

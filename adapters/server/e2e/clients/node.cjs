@@ -12,7 +12,8 @@ const servers = addresses.map(address => {
 })
 
 const LEASE = 60_000
-const EXTEND = "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('PEXPIRE', KEYS[1], ARGV[2]) end return 0"
+const EXTEND =
+  "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('PEXPIRE', KEYS[1], ARGV[2]) end return 0"
 const RELEASE = "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0"
 
 async function ioredis (connect) {
@@ -65,7 +66,8 @@ async function nodeRedis (connect) {
 async function redlock () {
   const Redis = require('ioredis')
   const Redlock = require('redlock')
-  const [locks, others] = [{ retryCount: 50 }, { retryCount: 0 }].map(options => new Redlock([new Redis(servers[0])], options))
+  const [locks, others] = [{ retryCount: 50 }, { retryCount: 0 }]
+    .map(options => new Redlock([new Redis(servers[0])], options))
   let lock = await locks.lock(library, LEASE)
   await assert.rejects(others.lock(library, LEASE), { name: 'LockError' })
   await locks.lock(`${library}:short`, 1000)
@@ -117,8 +119,10 @@ const open = {
   'ioredis, cluster': () => ioredis(() => new (require('ioredis').Cluster)(servers)),
   'ioredis, sentinel': () => ioredis(() => new (require('ioredis'))(sentinel)),
   'node-redis': () => nodeRedis(() => redis().createClient({ socket: servers[0] })),
-  'node-redis, cluster': () => nodeRedis(() => redis().createCluster({ rootNodes: servers.map(socket => ({ socket })) })),
-  'node-redis, sentinel': () => nodeRedis(() => redis().createSentinel({ name: 'mymaster', sentinelRootNodes: servers })),
+  'node-redis, cluster': () =>
+    nodeRedis(() => redis().createCluster({ rootNodes: servers.map(socket => ({ socket })) })),
+  'node-redis, sentinel': () =>
+    nodeRedis(() => redis().createSentinel({ name: 'mymaster', sentinelRootNodes: servers })),
   redlock,
   'redis-semaphore': redisSemaphore,
   bullmq

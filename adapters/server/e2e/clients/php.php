@@ -1,6 +1,8 @@
 <?php
-// Client libraries for PHP, as Debian packages them. client_libraries.py describes what the programs of this folder do.
-foreach (['Predis', 'Symfony/Component/Lock', 'Illuminate/Redis', 'Illuminate/Queue', 'Illuminate/Cache'] as $package) {
+// Client libraries for PHP, as Debian packages them.
+// client_libraries.py describes what the programs of this folder do.
+$packages = ['Predis', 'Symfony/Component/Lock', 'Illuminate/Redis', 'Illuminate/Queue', 'Illuminate/Cache'];
+foreach ($packages as $package) {
     require "$package/autoload.php";
 }
 error_reporting(E_ALL & ~E_DEPRECATED);
@@ -23,7 +25,8 @@ function equal($found, $wanted): void
 /** Shared and exclusive locks of Symfony, on a client of phpredis or Predis. */
 function symfony(string $name, callable $connect): array
 {
-    [$locks, $others] = [new LockFactory(new RedisStore($connect())), new LockFactory(new RedisStore($connect()))];
+    $locks = new LockFactory(new RedisStore($connect()));
+    $others = new LockFactory(new RedisStore($connect()));
     $lock = $locks->createLock($name, LEASE_SECONDS);
     equal([$lock->acquire(), $others->createLock($name)->acquire()], [true, false]);
     equal($others->createLock("$name:short", 0.05, false)->acquire(), true);
@@ -56,7 +59,8 @@ function laravel(string $name, array $nodes): array
 $urls = array_map(fn ($node) => "tcp://$node", $nodes);
 [$extend, $release] = match ($library) {
     'symfony-lock, phpredis cluster' => symfony($library, fn () => new RedisCluster(null, $nodes, 5, 5)),
-    'symfony-lock, predis cluster' => symfony($library, fn () => new Predis\Client($urls, ['cluster' => 'redis'])),
+    'symfony-lock, predis cluster' =>
+        symfony($library, fn () => new Predis\Client($urls, ['cluster' => 'redis'])),
     'laravel, cluster' => laravel($library, $urls),
 };
 do {

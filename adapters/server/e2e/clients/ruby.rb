@@ -1,10 +1,12 @@
-# Client libraries for Ruby, as Debian packages them. client_libraries.py describes what the programs of this folder do.
+# Client libraries for Ruby, as Debian packages them.
+# client_libraries.py describes what the programs of this folder do.
 require 'redis'
 require 'sidekiq'
 require 'sidekiq/launcher'
 
 LEASE = 60_000
-EXTEND = "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('PEXPIRE', KEYS[1], ARGV[2]) end return 0"
+EXTEND =
+  "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('PEXPIRE', KEYS[1], ARGV[2]) end return 0"
 RELEASE = "if redis.call('GET', KEYS[1]) == ARGV[1] then return redis.call('DEL', KEYS[1]) end return 0"
 
 $stdout.sync = true

@@ -85,7 +85,8 @@ fn remove_old_authority(dir: &Path) -> Result<(), BoxError> {
     let newest = Certificate::read_all(&authorities)?.swap_remove(0);
     if let Some((name, _)) = issued(dir)?.into_iter().find(|(_, one)| one.issuer != newest.subject) {
         return Err(format!(
-            "the certificate in {} is from the old authority; call `quorate certificates issue`, and copy the new ones first",
+            "the certificate in {} is from the old authority; call `quorate certificates issue`, and copy \
+             the new ones first",
             dir.join(name).display()
         )
         .into());

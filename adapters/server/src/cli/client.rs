@@ -148,8 +148,8 @@ pub(crate) async fn fetch_members(
 pub(crate) fn no_member_answers(contact: &Endpoint, members: &[(u64, Option<String>)]) -> String {
     let addresses: Vec<_> = members.iter().filter_map(|(_, address)| address.as_deref()).collect();
     format!(
-        "{contact} answers, but no node does at its own address ({}); start the nodes with an --advertise that can be \
-         reached from here",
+        "{contact} answers, but no node does at its own address ({}); \
+         start the nodes with an --advertise that can be reached from here",
         addresses.join(", ")
     )
 }

@@ -113,8 +113,8 @@ impl Endpoint {
                 if !self.login.is_empty() && !is_loopback(&self.address) =>
             {
                 Err(format!(
-                    "the password would be sent without encryption; pass --tls DIR, or redis://{} if nobody else can read it \
-                     there",
+                    "the password would be sent without encryption; pass --tls DIR, or redis://{} if nobody \
+                     else can read it there",
                     self.address
                 ))
             }
@@ -200,7 +200,8 @@ fn encode_percent(text: &str) -> String {
 pub(crate) struct Nodes {
     /// Client addresses of the cluster's nodes, or URLs such as rediss://[USER@]HOST:PORT with the password
     /// in QUORATE_PASSWORD. If one does not answer, the next is used.
-    #[arg(long, default_value = DEFAULT_ENDPOINT, value_name = "HOST:PORT,...", value_delimiter = ',', value_parser = NodeParser)]
+    #[arg(long, default_value = DEFAULT_ENDPOINT, value_name = "HOST:PORT,...", value_delimiter = ',')]
+    #[arg(value_parser = NodeParser)]
     connect: Vec<Endpoint>,
     /// Use TLS, and trust the ca.crt in this directory. A certificate there, tls.crt and tls.key, is the
     /// login.
@@ -288,8 +289,8 @@ impl TypedValueParser for UrlParser {
     ) -> Result<Endpoint, clap::Error> {
         url.to_str().and_then(Endpoint::parse).ok_or_else(|| {
             let message = format!(
-                "a URL is not of the form {FORM}; write special characters as %XX, and leave the password out if \
-                 {PASSWORD_VARIABLE} is set\n"
+                "a URL is not of the form {FORM}; write special characters as %XX, and leave the password \
+                 out if {PASSWORD_VARIABLE} is set\n"
             );
             clap::Error::raw(ErrorKind::ValueValidation, message).with_cmd(command)
         })

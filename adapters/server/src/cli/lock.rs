@@ -69,13 +69,15 @@ pub(crate) async fn run(arguments: LockArgs) -> ExitCode {
         Ok(code) => ExitCode::from(code),
         Err(RunError::NotAcquired(reason)) => {
             eprintln!(
-                "quorate: lock '{name}' was not acquired within {wait}: {reason}; try again or use a longer --wait"
+                "quorate: lock '{name}' was not acquired within {wait}: {reason}; \
+                 try again or use a longer --wait"
             );
             ExitCode::from(NOT_ACQUIRED_STATUS)
         }
         Err(RunError::Lost(why)) => {
             eprintln!(
-                "quorate: lock '{name}' was lost: {why}; the command was stopped, and its work may be incomplete"
+                "quorate: lock '{name}' was lost: {why}; the command was stopped, and its work \
+                 may be incomplete"
             );
             ExitCode::from(LOST_STATUS)
         }

@@ -32,7 +32,8 @@ impl Scalability {
         loads.dedup();
         if loads.len() < MIN_LOADS {
             return Err(format!(
-                "{} different loads were measured, and the fit needs {MIN_LOADS}: measure with other numbers of clients",
+                "{} different loads were measured, and the fit needs {MIN_LOADS}: \
+                 measure with other numbers of clients",
                 loads.len()
             ));
         }

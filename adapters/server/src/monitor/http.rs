@@ -69,12 +69,15 @@ pub(crate) async fn serve(monitor: &Arc<Monitor<impl Service>>, listener: TcpLis
                 };
                 let (monitor, large_pages) = (Arc::clone(monitor), Arc::clone(&large_pages));
                 connections.spawn(async move {
-                    let answer = service_fn(async |request| Ok::<_, Infallible>(answer(&monitor, &large_pages, from, &request).await));
+                    let answer = service_fn(async |request| {
+                        Ok::<_, Infallible>(answer(&monitor, &large_pages, from, &request).await)
+                    });
                     let mut connection = http1::Builder::new();
                     connection.timer(TokioTimer::new()).header_read_timeout(REQUEST_TIMEOUT);
                     connection.keep_alive(false).max_buf_size(MAX_REQUEST_BYTES);
+                    let serving = connection.serve_connection(TokioIo::new(socket), answer);
                     // A client that fails or is too slow gets no answer.
-                    let _ = timeout(CONNECTION_TIMEOUT, connection.serve_connection(TokioIo::new(socket), answer)).await;
+                    let _ = timeout(CONNECTION_TIMEOUT, serving).await;
                 });
             }
         }

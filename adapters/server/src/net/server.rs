@@ -140,8 +140,8 @@ impl Server {
                             code = "Q501",
                             refused,
                             connected = clients.len(),
-                            "refused new clients: the connection limit is reached; close idle connections, or raise \
-                             --connections and the limit of open files (`ulimit -n`)"
+                            "refused new clients: the connection limit is reached; close idle connections, \
+                             or raise --connections and the limit of open files (`ulimit -n`)"
                         );
                     }
                     // A client that waits for a TLS handshake could not read the error.

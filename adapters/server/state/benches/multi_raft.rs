@@ -91,7 +91,8 @@ fn measure_idle(cluster: &mut Cluster<Node>, name: &str, duration: Duration) {
     let took = begin.elapsed();
     let per = |count: f64| count / duration.as_secs_f64() / NODES.len() as f64;
     println!(
-        "{:>12.1} wakes, {:.1} messages, {:.0} bytes sent and {:.6} s of a processor each second on each node, {name}",
+        "{:>12.1} wakes, {:.1} messages, {:.0} bytes sent and {:.6} s of a processor each second on \
+         each node, {name}",
         per(wake_count as f64),
         per(cluster.messages as f64),
         per(cluster.bytes as f64),

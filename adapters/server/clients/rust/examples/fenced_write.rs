@@ -7,8 +7,8 @@
 
 use quorate_client::blocking::Client;
 
-/// Compares the token with the highest that the key has seen. `docs/server/guides/fencing.md` has the same for other
-/// stores.
+/// Compares the token with the highest that the key has seen. `docs/server/guides/fencing.md` has the same
+/// for other stores.
 const SET_WITH_TOKEN: &str = include_str!("../../../../../docs/server/guides/fencing/redis.lua");
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {

@@ -67,7 +67,8 @@ impl Request {
         self
     }
 
-    /// Sets the value to the host, the file name of a program, and this process: `web1: backup.sh (pid 4242)`.
+    /// Sets the value to the host, the file name of a program, and this process:
+    /// `web1: backup.sh (pid 4242)`.
     #[must_use]
     pub fn program(self, path: impl AsRef<Path>) -> Self {
         let (system, name) = (rustix::system::uname(), path.as_ref().file_name().unwrap_or_default());

@@ -23,7 +23,8 @@ pub(crate) struct LockArgs {
     ///
     /// They must be independent servers that write each change to disk before they acknowledge it. There is
     /// no queue. All programs that share the lock name the same stores. rediss:// uses TLS, and needs --tls.
-    #[arg(long, value_name = "redis[s]://HOST:PORT,...", value_delimiter = ',', value_parser = UrlParser, conflicts_with = "connect")]
+    #[arg(long, value_name = "redis[s]://HOST:PORT,...", value_delimiter = ',')]
+    #[arg(value_parser = UrlParser, conflicts_with = "connect")]
     pub(crate) on: Vec<Endpoint>,
     /// Share the lock with others that use --shared.
     #[arg(long, conflicts_with_all = ["on", "semaphore"])]

@@ -31,7 +31,8 @@ pub(crate) struct DevArgs {
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
     pub(crate) nodes: u16,
     /// Number of groups that share the keys and locks. Cannot be changed later.
-    #[arg(long, default_value_t = DEFAULT_GROUPS, value_parser = clap::value_parser!(u64).range(1..=quorate_front::GROUPS))]
+    #[arg(long, default_value_t = DEFAULT_GROUPS)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=quorate_front::GROUPS))]
     pub(crate) groups: u64,
     /// Data directory of the cluster.
     #[arg(long, default_value = "quorate-data", value_name = "DIR")]
@@ -59,7 +60,8 @@ pub(crate) struct ServeArgs {
     ///
     /// The node gets an ID, copies the data, and then becomes a voter. If its --peer-address is that of an
     /// earlier node, it replaces that node.
-    #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',', value_parser = host_port, conflicts_with_all = ["cluster", "id"])]
+    #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
+    #[arg(value_parser = host_port, conflicts_with_all = ["cluster", "id"])]
     pub(crate) join: Option<Vec<String>>,
     #[command(flatten)]
     pub(crate) joining: JoinOptions,
@@ -107,7 +109,8 @@ pub(crate) struct ServeArgs {
     ///
     /// A node that lacks more gets another copy. Each group gets an equal share. The log takes up to a
     /// quarter more, plus up to 4 KiB for each sync, and less if the disk is almost full.
-    #[arg(long, default_value_t = quorate_front::LOG_BYTES >> 20, value_parser = clap::value_parser!(u64).range(1..1 << 30), value_name = "MIB")]
+    #[arg(long, default_value_t = quorate_front::LOG_BYTES >> 20)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..1 << 30), value_name = "MIB")]
     pub(crate) log_on_disk: u64,
     /// Number of groups that share the keys and locks. The same on all nodes; cannot be changed later
     /// [default: 1].
@@ -132,14 +135,16 @@ pub(crate) struct InitArgs {
     #[command(flatten)]
     pub(crate) node: NodeArgs,
     /// Number of groups that share the keys and locks. Cannot be changed later.
-    #[arg(long, default_value_t = DEFAULT_GROUPS, value_parser = clap::value_parser!(u64).range(1..=quorate_front::GROUPS))]
+    #[arg(long, default_value_t = DEFAULT_GROUPS)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=quorate_front::GROUPS))]
     pub(crate) groups: u64,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct JoinArgs {
     /// Client addresses of the cluster's nodes. If one does not answer, the next is used.
-    #[arg(id = "join", required = true, value_name = "HOST:PORT,...", value_delimiter = ',', value_parser = host_port)]
+    #[arg(id = "join", required = true, value_name = "HOST:PORT,...", value_delimiter = ',')]
+    #[arg(value_parser = host_port)]
     pub(crate) contacts: Vec<String>,
     #[command(flatten)]
     pub(crate) options: JoinOptions,

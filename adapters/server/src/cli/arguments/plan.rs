@@ -21,10 +21,12 @@ pub(crate) struct PlanArgs {
     #[arg(long, value_parser = positive_duration, allow_hyphen_values = true, value_name = "DURATION")]
     pub(crate) p99: Duration,
     /// Number of nodes that may fail at the same time.
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(0..=MAX_SURVIVED), allow_hyphen_values = true)]
+    #[arg(long, default_value_t = 1)]
+    #[arg(value_parser = clap::value_parser!(u16).range(0..=MAX_SURVIVED), allow_hyphen_values = true)]
     pub(crate) survive: u16,
     /// Mean size of a value.
-    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(0..=512 << 10), value_name = "BYTES")]
+    #[arg(long, default_value_t = 256)]
+    #[arg(value_parser = clap::value_parser!(u32).range(0..=512 << 10), value_name = "BYTES")]
     pub(crate) value_bytes: u32,
     /// Round trip between two nodes. `ping` shows it.
     #[arg(long, default_value = "500us", value_parser = positive_duration, value_name = "DURATION")]

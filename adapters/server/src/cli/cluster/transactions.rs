@@ -127,7 +127,8 @@ async fn decide_heuristically(
         Decision::Abort => "abort",
     };
     eprintln!(
-        "quorate: forcing {transaction} to {outcome}; if its commit group decided otherwise, it takes effect in part"
+        "quorate: forcing {transaction} to {outcome}; if its commit group decided otherwise, it takes \
+         effect in part"
     );
     let reply =
         send_request_within(DECISION_TIMEOUT, connect, &["QUORATE.FORCE", transaction, outcome]).await;

@@ -145,7 +145,8 @@ async fn print_elements(
     if restarts == MAX_RESTARTS {
         let name = key.key.escape_ascii();
         eprintln!(
-            "quorate: '{name}' changed all the time while it was exported, so elements may be missing or repeated"
+            "quorate: '{name}' changed all the time while it was exported, so elements may be \
+             missing or repeated"
         );
     }
     Ok(())
@@ -362,7 +363,10 @@ mod tests {
 
     #[test]
     fn elements_are_added_and_expire() {
-        let line = r#"{"key":"key","value":"\u0002\u0001\u0000\u0000\u0000a","dump":true,"continues":true,"expires_at":"#;
+        let line = concat!(
+            r#"{"key":"key","value":"\u0002\u0001\u0000\u0000\u0000a","#,
+            r#""dump":true,"continues":true,"expires_at":"#
+        );
         let added = texts(&format!("{line}9999999999999}}"));
         assert_eq!(added, [["RPUSH", "key", "a"], ["PEXPIREAT", "key", "9999999999999"]]);
         assert!(parse(r#"{"key":"key","value":"text","continues":true}"#).is_err());

@@ -29,9 +29,9 @@ pub(crate) fn run(arguments: &RecoverArgs) -> Result<(), BoxError> {
     print_assessment(from, &state);
     if !accept_data_loss {
         return Err(format!(
-            "nothing was changed. If a majority of the nodes can still be started with their data, start them instead: \
-             then nothing is lost. Otherwise repeat this command with --accept-data-loss, which starts a new cluster in \
-             {}",
+            "nothing was changed. If a majority of the nodes can still be started with their data, start \
+             them instead: then nothing is lost. Otherwise repeat this command with --accept-data-loss, \
+             which starts a new cluster in {}",
             data.display()
         )
         .into());
@@ -83,7 +83,8 @@ pub(crate) fn begin_cluster(data: &Path, id: NodeId, settings: &NodeSettings) ->
     println!(
         "\nThe new cluster has one node, {id}, with its data in {data}. Start it, then let new nodes join:\n\
          \n  quorate serve --data {data}{own_option}\
-         \n  quorate serve --join {contact} --peer-address HOST:PORT --listen HOST:PORT --data NEW_DIR{join_option}{password}",
+         \n  quorate serve --join {contact} --peer-address HOST:PORT --listen HOST:PORT --data \
+         NEW_DIR{join_option}{password}",
         id = id.get(),
         data = data.display(),
         contact = advertise.as_ref().unwrap_or(listen),

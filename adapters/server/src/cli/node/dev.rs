@@ -98,7 +98,8 @@ impl Settings {
         let (data, count) = (self.data.display(), founders.len());
         if (count, *groups) != (nodes.len(), self.groups) {
             return Err(format!(
-                "{data} belongs to another cluster; start with --nodes {count} --groups {groups}, or choose another --data"
+                "{data} belongs to another cluster; start with --nodes {count} --groups {groups}, or choose \
+                 another --data"
             )
             .into());
         }

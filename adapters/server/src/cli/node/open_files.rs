@@ -25,7 +25,7 @@ fn raise_limit() -> u64 {
     if limit.current != limit.maximum {
         let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
         if let Err(error) = setrlimit(Resource::Nofile, raised) {
-            tracing::warn!(code = "Q501", %error, "cannot raise the soft limit of open files to the hard one");
+            tracing::warn!(code = "Q501", %error, "cannot raise the limit of open files to the hard one");
         }
     }
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
@@ -48,8 +48,8 @@ pub(crate) fn connections(
     if connections < wanted {
         tracing::warn!(
             code = "Q501",
-            "connection limit lowered from {wanted} to {connections}: the limit of open files is {limit}; raise it with \
-             `ulimit -n`"
+            "connection limit lowered from {wanted} to {connections}: the limit of open files is {limit}; \
+             raise it with `ulimit -n`"
         );
     }
     Ok(connections)

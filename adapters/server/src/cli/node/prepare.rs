@@ -54,8 +54,8 @@ pub(crate) async fn look_up(
         join.contacts.iter().find(|contact| is_loopback(peer_address) && !is_loopback(contact))
     {
         return Err(format!(
-            "cannot join: the node at {contact} cannot reach this one at {peer_address}; add --peer-address HOST:PORT with \
-             an address that it can reach"
+            "cannot join: the node at {contact} cannot reach this one at {peer_address}; \
+             add --peer-address HOST:PORT with an address that it can reach"
         )
         .into());
     }
@@ -104,8 +104,11 @@ pub(crate) fn check_unused(data: &Path) -> Result<(), BoxError> {
     };
     let Some(owner) = owner else { return Ok(()) };
     let data = data.display();
-    Err(format!("{data} has the data of node {owner}; start it with `quorate serve --data {data}`, or choose another --data")
-        .into())
+    Err(format!(
+        "{data} has the data of node {owner}; start it with `quorate serve --data {data}`, or choose \
+         another --data"
+    )
+    .into())
 }
 
 /// Refuses a directory in which a node would overwrite a file of another program.

@@ -70,8 +70,8 @@ pub(crate) async fn run(arguments: ServeArgs) -> Result<ExitCode, BoxError> {
             Ok(ExitCode::from(REMOVED_STATUS))
         }
         StopReason::Rejected(Rejection::Alone) => Err(format!(
-            "there is no other node with the data of this one; see what is left with `quorate recover --from {} --data \
-             NEW_DIR`, or restore a backup",
+            "there is no other node with the data of this one; see what is left with `quorate recover --from \
+             {} --data NEW_DIR`, or restore a backup",
             process.arguments.data.display()
         )
         .into()),
@@ -172,8 +172,9 @@ impl Process {
             if cluster.0.len() < 3 && identity.is_none() {
                 tracing::warn!(
                     code = "Q108",
-                    "fewer than three listed nodes do not begin a cluster, since a lost disk would begin a second one; if \
-                     this is a new cluster, stop this node, run `quorate init --data {}`, and let any other node join",
+                    "fewer than three listed nodes do not begin a cluster, since a lost disk would begin a \
+                     second one; if this is a new cluster, stop this node, run `quorate init --data {}`, and \
+                     let any other node join",
                     data.display()
                 );
             }
@@ -193,8 +194,8 @@ impl Process {
             if let Ok(Ok(Ok(found))) = timeout(CHECK_TIMEOUT, look_up(join, settings)).await {
                 if found.cluster != identity.cluster {
                     return Err(format!(
-                        "cannot join cluster {:016x}: {} belongs to node {} of cluster {:016x}; start without --join to keep \
-                         it there, or choose another --data",
+                        "cannot join cluster {:016x}: {} belongs to node {} of cluster {:016x}; \
+                         start without --join to keep it there, or choose another --data",
                         found.cluster.get(),
                         data.display(),
                         identity.id.get(),
@@ -234,7 +235,9 @@ impl Process {
             () = self.stop_requested() => End::Requested,
             reason = replica.ended() => reason.map_or(End::Renewed, End::Stopped),
             () = stays_unanswered(&front), if has_no_contact => End::Isolated,
-            _ = async { tokio::join!(announce, security.watch(&front, password)) } => unreachable!("the files are watched for ever"),
+            _ = async { tokio::join!(announce, security.watch(&front, password)) } => {
+                unreachable!("the files are watched for ever")
+            }
         };
         if matches!(end, End::Requested) {
             replica.resign().await;
@@ -266,8 +269,8 @@ fn check_identity(arguments: &ServeArgs, identity: &Identity) -> Result<(), Stri
     }
     match arguments.groups {
         Some(groups) if groups != stored && arguments.cluster.is_some() => Err(format!(
-            "data directory belongs to a cluster with {stored} group{} but --groups is {groups}; the number cannot change: \
-             start with --groups {stored} or choose another --data",
+            "data directory belongs to a cluster with {stored} group{} but --groups is {groups}; \
+             the number cannot change: start with --groups {stored} or choose another --data",
             if stored == 1 { "" } else { "s" }
         )),
         Some(_) | None => Ok(()),
@@ -304,8 +307,8 @@ async fn bind(address: &str, refusal: Option<&str>) -> Result<std::net::TcpListe
         && addresses.iter().any(|address| !address.ip().is_loopback())
     {
         return Err(format!(
-            "cannot listen on {address}: others can reach this node there, and {refusal}; --insecure gives everyone who can \
-             connect full access"
+            "cannot listen on {address}: others can reach this node there, and {refusal}; \
+             --insecure gives everyone who can connect full access"
         )
         .into());
     }

@@ -69,8 +69,8 @@ impl NodeSettings {
         let required = |given: Option<&String>, stored: String, flags| {
             given.cloned().or(Some(stored)).filter(|value| !value.is_empty()).ok_or_else(|| {
                 format!(
-                    "{} contains no node (is the volume mounted?); its first start needs {flags}, or use `quorate init` or \
-                     `quorate join`",
+                    "{} contains no node (is the volume mounted?); its first start needs {flags}, or use \
+                     `quorate init` or `quorate join`",
                     data.display()
                 )
             })

@@ -107,26 +107,27 @@ impl fmt::Display for OperationError {
             Self::Full => f.write_str("the keyspace is full: delete keys, or let some expire"),
             Self::ShareFull => write!(
                 f,
-                "this user has reached its share of the keyspace: the limit is {} bytes in a group, or less if \
-                 the group is nearly full; delete keys, or let some expire",
+                "this user has reached its share of the keyspace: the limit is {} bytes in a group, or less \
+                 if the group is nearly full; delete keys, or let some expire",
                 share(STATE_BYTES)
             ),
             Self::PreparedShareFull => write!(
                 f,
-                "this user has reached its share of transactions in progress: the limit is {} bytes in a group, \
-                 or less if others have many; write fewer large keys at a time",
+                "this user has reached its share of transactions in progress: the limit is {} bytes in a \
+                 group, or less if others have many; write fewer large keys at a time",
                 share(PREPARED_BYTES)
             ),
             Self::TenantCollectionTooLarge => write!(
                 f,
-                "the limit of this user for a collection is {TENANT_COLLECTION_BYTES} bytes: distribute it over \
-                 several keys"
+                "the limit of this user for a collection is {TENANT_COLLECTION_BYTES} bytes: \
+                 distribute it over several keys"
             ),
             Self::NotAnInteger => f.write_str("value is not an integer or out of range"),
             Self::Overflow => f.write_str("increment or decrement would overflow"),
-            Self::CrossGroup => {
-                f.write_str("its keys are in several groups: give them the same hash tag, or run it outside of a transaction")
-            }
+            Self::CrossGroup => f.write_str(
+                "its keys are in several groups: give them the same hash tag, or run it outside \
+                 of a transaction",
+            ),
             Self::Expiring => f.write_str("a key is expiring: try again"),
             Self::WrongType => f.write_str("Operation against a key holding the wrong kind of value"),
             Self::Syntax => f.write_str("syntax error"),

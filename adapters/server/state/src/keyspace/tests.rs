@@ -308,8 +308,12 @@ quickcheck! {
             keyspace.apply(now, command);
         }
         let is_supported = |step: &Operation| {
-            !matches!(step, Operation::Query(Query::FencingToken { .. } | Query::Revision { .. } | Query::Stats
-                | Query::Item { .. }) | Operation::Write(WriteOperation::Move(_)))
+            !matches!(
+                step,
+                Operation::Query(
+                    Query::FencingToken { .. } | Query::Revision { .. } | Query::Stats | Query::Item { .. }
+                ) | Operation::Write(WriteOperation::Move(_))
+            )
         };
         let mut transaction = OptimisticTransaction::default();
         let mut replies = Vec::new();
@@ -332,7 +336,11 @@ quickcheck! {
                 && super::participant::is_condition_met(write, &reply)
             {
                 // The commit does not return previous values again.
-                replies.push(if let WriteOperation::Set { .. } = write { OperationReply::Done } else { reply });
+                replies.push(if let WriteOperation::Set { .. } = write {
+                    OperationReply::Done
+                } else {
+                    reply
+                });
             }
         }
         let command = Command::Transaction(transaction.into_transaction());
@@ -367,7 +375,9 @@ quickcheck! {
     }
 
     fn arbitrary_bytes_restore_or_are_malformed(bytes: Vec<u8>, items: u8) -> bool {
-        is_malformed_or_restorable([&[1, items], &bytes[..]].concat()) && is_malformed_or_restorable([&[2, items], &bytes[..]].concat()) && is_malformed_or_restorable(bytes)
+        is_malformed_or_restorable([&[1, items], &bytes[..]].concat())
+            && is_malformed_or_restorable([&[2, items], &bytes[..]].concat())
+            && is_malformed_or_restorable(bytes)
     }
 
     /// A snapshot with one changed byte is malformed, or restores a consistent keyspace.

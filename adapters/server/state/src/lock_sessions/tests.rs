@@ -127,7 +127,10 @@ fn session(groups: &Groups) -> SessionId {
 }
 
 fn registers_subsession(step: &Step) -> bool {
-    matches!(step, Step::Command(Command::Acquire { name, .. }) if is_reserved(name) && !name.ends_with(&[0; 8]))
+    matches!(
+        step,
+        Step::Command(Command::Acquire { name, .. }) if is_reserved(name) && !name.ends_with(&[0; 8])
+    )
 }
 
 fn reads_registrations(step: &Step) -> bool {

@@ -133,8 +133,8 @@ fn snapshot_restores_all_parts() {
 #[test]
 fn snapshot_bytes_are_stable() {
     // Each table begins with its version. The keyspace has two counts and no overdue keys. The users have a
-    // revision and no list. The accounts have two counts. The lock table has no deadline, three counts, and no
-    // options. The saga table has one count.
+    // revision and no list. The accounts have two counts. The lock table has no deadline, three counts, and
+    // no options. The saga table has one count.
     let parts: [&[u8]; 6] =
         [&[1, 0, 0, 0], &[0; 4], &[1, 0, 0, 0, 0, 0], &[1, 0], &6_u64.to_le_bytes(), &4_u64.to_le_bytes()];
     assert_eq!(snapshot(&<Service>::default()), parts.concat());

@@ -397,7 +397,8 @@ mod tests {
             for (step, (start, len, added)) in steps.into_iter().enumerate() {
                 let start = start % (model.len() + 1);
                 let end = (start + len % 1000).min(model.len());
-                let added: Vec<_> = (0..u64::from(added) % 700).map(|at| (at * 31 + step as u64).to_le_bytes()).collect();
+                let added: Vec<_> =
+                    (0..u64::from(added) % 700).map(|at| (at * 31 + step as u64).to_le_bytes()).collect();
                 let (copy, before) = (records.clone(), model.clone());
                 records.splice(start..end, added.iter().map(record));
                 let is_same = model[start..end] == added;
@@ -406,7 +407,10 @@ mod tests {
                 assert_eq!(numbers(&copy), before);
                 assert!(records.is_same(&copy) == (is_same || model == before));
                 assert_eq!(records.len(), model.len());
-                assert_eq!(records.get(start).map(|[number, _]| number), model.get(start).map(|number| &number[..]));
+                assert_eq!(
+                    records.get(start).map(|[number, _]| number),
+                    model.get(start).map(|number| &number[..])
+                );
                 records.0.iter().for_each(|tree| _ = check(tree));
                 let encoded = records.blocks().collect::<Vec<_>>().concat();
                 assert!(Numbers::decode(&encoded).is_some_and(|decoded| decoded.is_same(&records)));

@@ -50,9 +50,10 @@ fn single_group_command_is_not_split() {
 fn messages_go_to_the_first_group() {
     let publish =
         WriteOperation::Publish(Message { unix_micros: 0, channel: "a".into(), payload: "".into() });
-    assert!(
-        matches!(Command::Write(publish.clone()).split(group_of), Ok(Split::SingleGroup(group, _)) if group.get() == 0)
-    );
+    assert!(matches!(
+        Command::Write(publish.clone()).split(group_of),
+        Ok(Split::SingleGroup(group, _)) if group.get() == 0
+    ));
     let parts =
         write_sets(transaction(vec![set("a", "1").into(), publish.clone().into()])).expect("it can be split");
     let operations: Vec<_> =
@@ -211,7 +212,8 @@ impl GroupedKeyspaces {
 
 quickcheck! {
     fn split_command_gives_the_same_replies(entries: Vec<(u8, Command, Query)>) -> bool {
-        let (mut whole, mut groups): (Keyspace, _) = (Keyspace::default(), GroupedKeyspaces(Default::default()));
+        let (mut whole, mut groups): (Keyspace, _) =
+            (Keyspace::default(), GroupedKeyspaces(Default::default()));
         let mut micros = 0;
         entries.into_iter().zip(1..).all(|((passed, command, query), index)| {
             micros += u64::from(passed) * 50;
@@ -221,24 +223,35 @@ quickcheck! {
             // A command that cannot be split changes nothing.
             let same = match groups.apply(now, command.clone()) {
                 Ok(reply) => reply == whole.apply(now, &command),
-                Err(refused) => refused == OperationError::CrossGroup
-                    && matches!(
-                        command,
-                        Command::Transaction(_) | Command::Write(
-                            WriteOperation::Move(_) | WriteOperation::Copy { .. }
-                            | WriteOperation::CompareDelete { .. } | WriteOperation::CompareExpire { .. }
+                Err(refused) => {
+                    refused == OperationError::CrossGroup
+                        && matches!(
+                            command,
+                            Command::Transaction(_)
+                                | Command::Write(
+                                    WriteOperation::Move(_)
+                                        | WriteOperation::Copy { .. }
+                                        | WriteOperation::CompareDelete { .. }
+                                        | WriteOperation::CompareExpire { .. }
+                                )
                         )
-                    ),
+                }
             };
             let looked = query == Query::Stats
                 || groups.query(now, query.clone()) == Reply::Operation(whole.query(now.time, &query));
             let keys = ["a", "b", "c", "", "lock"].map(Blob::from).into_iter();
             let ask = keys.flat_map(|key| {
-                [Query::Get { key: key.clone() }, Query::Revision { key: key.clone() }, Query::FencingToken { key: key.clone() }, Query::Remaining { key }]
+                [
+                    Query::Get { key: key.clone() },
+                    Query::Revision { key: key.clone() },
+                    Query::FencingToken { key: key.clone() },
+                    Query::Remaining { key },
+                ]
             });
-            same && looked && ask.into_iter().all(|query| {
-                groups.query(now, query.clone()) == Reply::Operation(whole.query(now.time, &query))
-            })
+            same && looked
+                && ask.into_iter().all(|query| {
+                    groups.query(now, query.clone()) == Reply::Operation(whole.query(now.time, &query))
+                })
         })
     }
 }

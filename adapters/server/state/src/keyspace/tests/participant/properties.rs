@@ -150,7 +150,10 @@ quickcheck! {
         }) && twins.prepared.is_empty()
     }
 
-    fn prepare_and_commit_equals_the_single_group_transaction(commands: Vec<Command>, part: WriteSet) -> bool {
+    fn prepare_and_commit_equals_the_single_group_transaction(
+        commands: Vec<Command>,
+        part: WriteSet
+    ) -> bool {
         let (mut whole, mut halves): (Keyspace, Keyspace) = Default::default();
         for (command, index) in commands.iter().zip(1..) {
             whole.apply(at(index, 0), command);
@@ -164,7 +167,8 @@ quickcheck! {
             }
             Err(_) => Reply::Conflict,
         };
-        same == whole.apply(now, &Command::Transaction(part.transaction)) && snapshot(&whole) == snapshot(&halves)
+        same == whole.apply(now, &Command::Transaction(part.transaction))
+            && snapshot(&whole) == snapshot(&halves)
     }
 
     fn write_set_round_trips_and_fits_its_size_bytes(part: WriteSet) -> bool {
@@ -173,7 +177,11 @@ quickcheck! {
         bytes.len() <= part.size_bytes() && codec::decode_exact(&bytes) == Ok(part)
     }
 
-    fn corrupt_prepared_state_restores_or_is_malformed(happenings: Vec<TestEvent>, place: usize, byte: u8) -> bool {
+    fn corrupt_prepared_state_restores_or_is_malformed(
+        happenings: Vec<TestEvent>,
+        place: usize,
+        byte: u8
+    ) -> bool {
         let mut twins = KeyspaceAndModel::default();
         for (happening, index) in happenings.iter().zip(1..) {
             twins.apply_event(at(index, 0), happening);
