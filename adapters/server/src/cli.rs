@@ -6,6 +6,7 @@ mod client;
 mod cluster;
 mod data;
 mod endpoint;
+mod error;
 mod lock;
 mod node;
 mod plan;
@@ -16,6 +17,7 @@ mod terminal;
 use arguments::{Command, LogFormat, ServeArgs};
 use cluster::{catalog, lock_list, membership, problems, status, transactions};
 use data::{archive, export, recover};
+use error::BoxError;
 use node::{config, dev, prepare, serve};
 use std::error::Error;
 use std::io::{self, ErrorKind, IsTerminal};
@@ -24,9 +26,6 @@ use std::time::Duration;
 use terminal::{LiveText, LogWriter};
 use tokio::runtime::Runtime;
 use tracing_subscriber::EnvFilter;
-
-/// Why a subcommand failed, for its user.
-type BoxError = Box<dyn Error + Send + Sync>;
 
 /// Time for threads that are busy when the command ends.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(1);

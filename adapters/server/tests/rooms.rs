@@ -25,7 +25,7 @@ const LAYERS: &[(&str, &str, &[&str])] = &[
         "src/cli",
         "crate::cli::",
         &[
-            "endpoint scalability terminal",
+            "endpoint error scalability terminal",
             "client security",
             "arguments",
             "certificates cluster lock plan",

@@ -4,9 +4,9 @@
 //! with the files for `--tls`. The first certificate in `ca.crt` is that of the authority that signs. While
 //! an authority is replaced, the old one follows it.
 
-use crate::cli::BoxError;
 use crate::cli::arguments::Output;
 use crate::cli::arguments::certificates::{CertificatesArgs, CertificatesCommand, Directory, name};
+use crate::cli::error::BoxError;
 use quorate_tokio::tls::{
     AUTHORITY_FILE, Authority, CERTIFICATE_FILE, Certificate, RENEWAL_TIME, Role, write_file,
 };

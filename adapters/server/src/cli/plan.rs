@@ -8,9 +8,9 @@ mod show;
 mod sync_time;
 
 use crate::cli::arguments::{Output, PlanArgs};
+use crate::cli::error::BoxError;
 use estimate::{Estimate, Scaling};
 use show::{grouped, time};
-use std::error::Error;
 use std::process::ExitCode;
 
 /// Exit status if the load cannot be served in time.
@@ -22,7 +22,7 @@ up to a second), transactions over several groups (2.3 times a write), and the
 size of the data. Test with your load before you rely on this.";
 
 /// Prints an estimate; as a table, with its formulas.
-pub(crate) fn run(load: &PlanArgs) -> Result<ExitCode, Box<dyn Error + Send + Sync>> {
+pub(crate) fn run(load: &PlanArgs) -> Result<ExitCode, BoxError> {
     let sync_time = match &load.measure {
         Some(directory) => sync_time::measure(directory).map_err(|error| {
             format!(

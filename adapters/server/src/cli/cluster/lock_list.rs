@@ -1,7 +1,7 @@
 //! `quorate locks` and `quorate watch`: who holds locks, and who waits for them.
 
-use crate::cli::BoxError;
 use crate::cli::arguments::{LocksArgs, Output, WatchArgs};
+use crate::cli::error::BoxError;
 use quorate_client::{Client, HeldLock, Participant};
 use serde_json::{Value, json};
 use std::io::{self, Write};

@@ -1,9 +1,9 @@
 //! `quorate members`: lists the members of a cluster and changes them.
 
-use crate::cli::BoxError;
 use crate::cli::arguments::{MembersArgs, MembersCommand, Output, StatusArgs};
 use crate::cli::client::{field, items, send_request, send_request_within, text, transfer_leaderships};
 use crate::cli::endpoint::Endpoint;
+use crate::cli::error::BoxError;
 use quorate::NodeId;
 use quorate_front::NodeMembership;
 use std::time::{Duration, Instant};

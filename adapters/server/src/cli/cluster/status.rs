@@ -1,10 +1,10 @@
 //! `quorate status`: requests the status of each node and prints it.
 
-use crate::cli::BoxError;
 use crate::cli::arguments::{Output, StatusArgs, StatusWatchArgs};
 use crate::cli::client::{fetch_members, field, items, no_member_answers, number, send_request, text};
 use crate::cli::cluster::show::{NodeStatus, status_rows, table_heading};
 use crate::cli::endpoint::Endpoint;
+use crate::cli::error::BoxError;
 use crate::cli::terminal::LiveText;
 use futures_util::future::join_all;
 use quorate::raft;

@@ -1,11 +1,11 @@
 //! `quorate transactions`: lists in-doubt transactions and force-resolves them.
 
-use crate::cli::BoxError;
 use crate::cli::arguments::{Decision, Output, StatusArgs, TransactionsArgs, TransactionsCommand};
 use crate::cli::client::{
     fetch_members, field, items, no_member_answers, number, send_request, send_request_within, text,
 };
 use crate::cli::endpoint::Endpoint;
+use crate::cli::error::BoxError;
 use futures_util::future::join_all;
 use redis_protocol::resp2::types::OwnedFrame;
 use serde::Serialize;

@@ -2,7 +2,6 @@
 
 mod file;
 
-use crate::cli::BoxError;
 use crate::cli::arguments::{BackupArgs, BackupCommand, Output, RestoreArgs};
 use crate::cli::client::{
     Client, NO_ANSWER, field, number, send_request, transfer_leaderships, with_timeout,
@@ -10,6 +9,7 @@ use crate::cli::client::{
 use crate::cli::cluster::membership;
 use crate::cli::data::recover::begin_cluster;
 use crate::cli::endpoint::Endpoint;
+use crate::cli::error::BoxError;
 use crate::cli::node::prepare::check_unused;
 use crate::cli::node::settings::NodeSettings;
 use crate::cli::node::stop;

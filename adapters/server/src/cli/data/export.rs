@@ -1,9 +1,9 @@
 //! `quorate export` and `quorate import`: keys and values as lines of JSON.
 
-use crate::cli::BoxError;
 use crate::cli::arguments::{ExportArgs, ImportArgs};
 use crate::cli::client::{Client, items, number, text};
 use crate::cli::endpoint::Endpoint;
+use crate::cli::error::BoxError;
 use quorate_kv::keyspace::parts;
 use quorate_server::ExportedKey;
 use redis_protocol::resp2::types::{OwnedFrame, Resp2Frame};

@@ -1,8 +1,8 @@
 //! `quorate recover`: starts a new cluster from the data of one that has lost its majority.
 
-use crate::cli::BoxError;
 use crate::cli::arguments::RecoverArgs;
 use crate::cli::endpoint::is_loopback;
+use crate::cli::error::BoxError;
 use crate::cli::node::prepare::check_unused;
 use crate::cli::node::settings::NodeSettings;
 use quorate::{NodeId, Position};

@@ -6,8 +6,8 @@
 //! paused, `quorate lock` does this.
 
 use super::{Signals, descendants};
-use crate::cli::BoxError;
 use crate::cli::arguments::GuardArgs;
+use crate::cli::error::BoxError;
 use quorate_client::clock;
 use rustix::cmsg_space;
 use rustix::io::{FdFlags, fcntl_setfd};

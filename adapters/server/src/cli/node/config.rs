@@ -4,9 +4,9 @@
 //! order in which they count.
 
 use crate::cli::arguments::{Arguments, ConfigArgs, ConfigCommand};
+use crate::cli::error::BoxError;
 use clap::{Command, CommandFactory, FromArgMatches};
 use quorate_server::ConfigFile;
-use std::error::Error;
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -46,7 +46,7 @@ fn define(arguments: &[OsString]) -> Result<Command, String> {
 }
 
 /// Checks a configuration file.
-pub(crate) fn run(ConfigArgs { command }: &ConfigArgs) -> Result<(), Box<dyn Error + Send + Sync>> {
+pub(crate) fn run(ConfigArgs { command }: &ConfigArgs) -> Result<(), BoxError> {
     let ConfigCommand::Check { file } = command;
     read(file)?;
     println!("{} is valid", file.display());

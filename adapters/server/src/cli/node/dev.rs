@@ -5,10 +5,10 @@
 
 mod events;
 
-use crate::cli::BoxError;
 use crate::cli::arguments::DevArgs;
 use crate::cli::cluster::show::{NodeStatus, status_rows, table_heading};
 use crate::cli::cluster::status::Redundancy;
+use crate::cli::error::BoxError;
 use crate::cli::node::open_files;
 use crate::cli::node::prepare::{new_cluster_id, stored_identity};
 use crate::cli::node::stop;

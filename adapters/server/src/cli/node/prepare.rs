@@ -1,10 +1,10 @@
 //! `quorate init` and `quorate join` prepare the data directory of a node. A node that joins looks up its
 //! cluster first.
 
-use crate::cli::BoxError;
 use crate::cli::arguments::{InitArgs, JoinArgs};
 use crate::cli::client::{send_request, text};
 use crate::cli::endpoint::is_loopback;
+use crate::cli::error::BoxError;
 use crate::cli::node::settings::{JoinSettings, NodeSettings, SETTINGS_FILE};
 use quorate::cluster::{Identity, IdentityFile};
 use quorate::{ClusterId, NodeId};

@@ -1,7 +1,7 @@
 //! `quorate serve`: runs one node.
 
-use crate::cli::BoxError;
 use crate::cli::arguments::{DEFAULT_GROUPS, ServeArgs};
+use crate::cli::error::BoxError;
 use crate::cli::node::open_files;
 use crate::cli::node::prepare::{check_no_foreign_file, look_up, stored_identity};
 use crate::cli::node::settings::{JoinSettings, NodeSettings};

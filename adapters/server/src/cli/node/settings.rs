@@ -1,8 +1,8 @@
 //! The options of a node in `node.json`, so that later starts need `--data` only. Its identity and its peers
 //! are up to the cluster.
 
-use crate::cli::BoxError;
 use crate::cli::arguments::{JoinOptions, NodeArgs, ServeArgs};
+use crate::cli::error::BoxError;
 use crate::cli::security::Security;
 use quorate_disk::{create_directory, replace_file};
 use serde::{Deserialize, Serialize};
