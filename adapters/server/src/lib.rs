@@ -17,4 +17,3 @@ pub use monitor::metrics::METRICS;
 pub use monitor::observed_node::{GroupStatus, HeldLock, held_locks};
 pub use net::replica::{Replica, ReplicaConfig};
 pub use net::server::{MAX_CONNECTIONS, Server};
-pub use net::tls::Stream;

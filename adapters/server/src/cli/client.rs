@@ -1,7 +1,6 @@
 //! A client of one node, for the subcommands that send requests.
 
 use crate::cli::endpoint::Endpoint;
-use quorate_server::Stream;
 use quorate_tokio::tls::{explain_tls_error, server_name};
 use redis_protocol::resp2::decode::decode;
 use redis_protocol::resp2::types::OwnedFrame;
@@ -9,7 +8,7 @@ use std::fmt;
 use std::io::{Error, ErrorKind, Result};
 use std::net::SocketAddr;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 /// Time limit for a connection, and for a reply that needs no quorum.
@@ -19,6 +18,11 @@ const MAX_REPLY_BYTES: usize = 2 << 20;
 /// The error for a reply that cannot be decoded, such as the alert of a node that expects TLS.
 const NOT_REDIS: &str = "not a reply of the Redis protocol; if the node uses TLS, pass --tls DIR";
 pub(crate) const NO_ANSWER: &str = "no node answers; start it, or name another one";
+
+/// A socket, with or without TLS.
+trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Sync + Unpin> Stream for S {}
 
 /// A connection to a node.
 pub(crate) struct Client {

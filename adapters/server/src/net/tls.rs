@@ -11,11 +11,6 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
-/// A connection, encrypted or not.
-pub trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
-
-impl<S: AsyncRead + AsyncWrite + Send + Sync + Unpin> Stream for S {}
-
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Handshakes at the same time. Further clients wait. The limit is high, so that a few clients who stall
 /// their handshakes cannot keep out the others.
@@ -25,7 +20,7 @@ static HANDSHAKES: Semaphore = Semaphore::const_new(1024);
 pub(crate) async fn accept_client(
     tls: &Tls,
     socket: TcpStream,
-) -> io::Result<(Box<dyn Stream>, Option<Certificate>)> {
+) -> io::Result<(impl AsyncRead + AsyncWrite + Unpin + use<>, Option<Certificate>)> {
     let handshake = async {
         let _permit = HANDSHAKES.acquire().await.map_err(io::Error::other)?;
         let current = tls.current();
@@ -35,7 +30,7 @@ pub(crate) async fn accept_client(
             Some(Role::User(name)) => Some(Certificate::User(name)),
             Some(Role::Authority) | None => None,
         };
-        Ok((Box::new(stream) as Box<dyn Stream>, certificate))
+        Ok((stream, certificate))
     };
     timeout(HANDSHAKE_TIMEOUT, handshake).await?
 }
