@@ -16,7 +16,7 @@ use quorate::{ClusterId, Instant, Machine, NodeId};
 
 use crate::driver::handle::reply;
 use crate::{
-    Builder, Driven, Event, Handle, Limits, Metrics, Reply, Running, Runtime, Service, Setup, StopReason,
+    Builder, Driven, Event, Handle, Limits, Metrics, Node, Reply, Runtime, Service, Setup, StopReason,
 };
 use error::{RequestError, RequestResult};
 
@@ -104,7 +104,7 @@ impl<M: Driven> Service for Bare<M> {
     }
 }
 
-impl<M: Driven, R: Runtime> Running<Bare<M>, R> {
+impl<M: Driven, R: Runtime> Node<Bare<M>, R> {
     /// Configures a node with a fixed ID. `settings` are those of the machine, whose
     /// [`Membership`](quorate::Membership) decides which peers it takes, and what follows if it loses its data.
     pub fn builder(cluster: ClusterId, id: NodeId, settings: M::Settings) -> Builder<Bare<M>, R> {
@@ -123,7 +123,7 @@ impl<M: Driven, R: Runtime> Running<Bare<M>, R> {
 }
 
 impl<M: Driven, R: Runtime> Builder<Bare<M>, R> {
-    /// Configures a node with all settings of its cluster. [`Running::builder`] and [`Running::managed`] cover
+    /// Configures a node with all settings of its cluster. [`Node::builder`] and [`Node::managed`] cover
     /// the usual ones.
     pub fn new(settings: Settings<M>) -> Self {
         let setup = Setup::new(settings);

@@ -61,13 +61,13 @@ use std::time::Duration;
 use quorate::NodeId;
 
 use crate::replica::{Error, ErrorKind};
-use crate::{Bare, Driven, Handle, RequestError, Running, Runtime, Service, StopReason};
+use crate::{Bare, Driven, Handle, Node, RequestError, Runtime, Service, StopReason};
 
 /// Keeps a node running. `T` is what the clones of a door share besides.
 struct Door<S: Service, R: Runtime, T = ()> {
     node: Arc<Port<S>>,
     shared: T,
-    _running: Running<S, R>,
+    _running: Node<S, R>,
 }
 
 impl<S: Service, R: Runtime, T> Door<S, R, T> {

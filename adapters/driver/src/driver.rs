@@ -108,7 +108,7 @@ pub(crate) enum Input<N: Drivable> {
     Future(BoxFuture<'static, ()>),
 }
 
-/// Moves bytes, time, requests and jobs between a [`Node`](crate::Node) or a client and an [`Io`]. One task or thread polls it, and so
+/// Moves bytes, time, requests and jobs between a [`RawNode`](crate::RawNode) or a client and an [`Io`]. One task or thread polls it, and so
 /// serves all sockets of the node. Dropping it stops the node as a crash would.
 pub struct Driver<N: Drivable, I: Io> {
     // The fields are dropped in this order, so the node is reported as stopped when all its files are closed.

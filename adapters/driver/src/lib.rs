@@ -3,7 +3,7 @@
 //! Most programs use `quorate-tokio` or `quorate-threads`, which add only sockets and a timer to this crate.
 //! `docs/library/reference/drivers-and-storage.md` describes how to add another runtime.
 //!
-//! - A [`Node`] is one value that decides everything: handshakes, batches of writes, the order of applying,
+//! - A [`RawNode`] is one value that decides everything: handshakes, batches of writes, the order of applying,
 //!   snapshots, and its own end. It takes bytes, requests, the time and the results of jobs. It returns
 //!   bytes, [`Action`]s and a deadline. Work that blocks is a [`Job`].
 //! - Its [`Service`] answers the callers: [`Bare`] for any machine, or that of a [`replica`].
@@ -35,7 +35,7 @@ pub mod transactions;
 
 pub use bare::error::{RequestError, RequestResult};
 pub use bare::{Bare, PendingOutcome};
-pub use driver::builder::{Builder, Launch, Running, Runtime};
+pub use driver::builder::{Builder, Launch, Node, Runtime};
 pub use driver::clock::{Clock, random_seed};
 pub use driver::drivable::Drivable;
 pub use driver::handle::Handle;
@@ -56,7 +56,7 @@ pub use node::reason::{StartError, StopReason};
 pub use node::reply::{Caller, Reply};
 pub use node::service::{Conditions, Driven, Event, Order, Service, Work};
 pub use node::setup::Setup;
-pub use node::{Action, Node, View};
+pub use node::{Action, RawNode, View};
 pub use storage::body::{Body, StoredBody};
 pub use storage::{
     Contents, DiskReader, DiskStorage, IDENTITY_FILE, MemoryDisk, SnapshotReader, SnapshotWriter, Storage,

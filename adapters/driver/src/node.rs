@@ -55,7 +55,7 @@ const MAX_APPLIED: usize = 8192;
 /// Pass it all that has happened, and call [`step`](Self::step). Then write its [`unsent`](Self::unsent)
 /// bytes, carry out the actions of [`poll`](Self::poll), and wait for news or its
 /// [`deadline`](Self::deadline). If the node gets a new ID, it replaces its machine and its data by itself.
-pub struct Node<S: Service> {
+pub struct RawNode<S: Service> {
     machine: Cluster<S::Machine>,
     outputs: Outputs<S>,
     settings: cluster::Settings<S::Machine>,
@@ -67,7 +67,7 @@ pub struct Node<S: Service> {
     disk: Option<DiskSpace>,
 }
 
-/// Something to do for a [`Node`].
+/// Something to do for a [`RawNode`].
 #[derive(Debug)]
 #[must_use]
 pub enum Action<J> {
@@ -95,7 +95,7 @@ pub struct View {
     pub disk: Option<DiskSpace>,
 }
 
-impl<S: Service> Node<S> {
+impl<S: Service> RawNode<S> {
     /// Restores a node from the `contents` that its `storage` has [loaded](Storage::load). `seed` must differ
     /// between starts.
     ///
@@ -459,8 +459,8 @@ impl<S: Service> Node<S> {
     }
 }
 
-impl<S: Service> fmt::Debug for Node<S> {
+impl<S: Service> fmt::Debug for RawNode<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Node({}, {:?})", self.name(), self.phase)
+        write!(f, "RawNode({}, {:?})", self.name(), self.phase)
     }
 }

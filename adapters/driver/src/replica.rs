@@ -65,7 +65,7 @@ use std::ops::Deref;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::{Running, Runtime, StopReason};
+use crate::{Node, Runtime, StopReason};
 
 /// One node of a replicated [`State`](quorate::State) or [`StateMachine`], with locks beside it, on the runtime
 /// `R`. It stores its data, finds or joins its cluster, and heals after the loss of its disk.
@@ -74,7 +74,7 @@ use crate::{Running, Runtime, StopReason};
 /// last one is dropped.
 #[must_use = "dropping a replica stops it as in a crash"]
 pub struct Replica<S: StateMachine, R: Runtime> {
-    node: Arc<Running<StateService<S>, R>>,
+    node: Arc<Node<StateService<S>, R>>,
     handle: R::ReplicaHandle<S>,
 }
 

@@ -154,7 +154,7 @@ pub type Quota = doors::Quota<Threads>;
 /// # Ok(())
 /// # }
 /// ```
-pub type Node<M> = quorate_driver::Running<quorate_driver::Bare<M>, Threads>;
+pub type Node<M> = quorate_driver::Node<quorate_driver::Bare<M>, Threads>;
 
 /// The settings of a [`Node`].
 pub type Builder<M> = quorate_driver::Builder<quorate_driver::Bare<M>, Threads>;

@@ -159,7 +159,7 @@ pub type Quota = doors::Quota<Tokio>;
 /// # Ok(())
 /// # }
 /// ```
-pub type Node<M> = quorate_driver::Running<quorate_driver::Bare<M>, Tokio>;
+pub type Node<M> = quorate_driver::Node<quorate_driver::Bare<M>, Tokio>;
 
 /// The settings of a [`Node`].
 pub type Builder<M> = quorate_driver::Builder<quorate_driver::Bare<M>, Tokio>;

@@ -36,7 +36,7 @@ use std::time::Duration;
 const FEW_OUTCOMES: u32 = 24;
 
 type Node = Transactions<Connection, Simulated>;
-type NodeDriver = Driver<quorate_driver::Node<StateService<Coordinator>>, SimulatedIo>;
+type NodeDriver = Driver<quorate_driver::RawNode<StateService<Coordinator>>, SimulatedIo>;
 
 quorate_sim::paths! {
     /// The rare paths that the seeds should reach.

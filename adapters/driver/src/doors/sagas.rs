@@ -245,12 +245,12 @@ impl<R: Runtime> Sagas<R> {
     }
 }
 
-type Node = crate::Handle<StateService<Table>>;
+type NodeHandle = crate::Handle<StateService<Table>>;
 
 #[derive(Clone)]
 struct Worker {
     table: Handle<Table>,
-    node: Node,
+    node: NodeHandle,
     queue: Bytes,
     ttl: Ttl,
 }
@@ -294,7 +294,10 @@ impl Worker {
 }
 
 /// Repeats a request until it succeeds, or the node has stopped.
-async fn retry<T, F: Future<Output = Result<T, Error>>>(node: &Node, request: impl Fn() -> F) -> F::Output {
+async fn retry<T, F: Future<Output = Result<T, Error>>>(
+    node: &NodeHandle,
+    request: impl Fn() -> F,
+) -> F::Output {
     loop {
         match request().await {
             Err(_) if node.stop_reason().is_none() => node.tasks().sleep(RETRY_DELAY).await,

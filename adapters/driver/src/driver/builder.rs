@@ -16,7 +16,7 @@ use super::handle::Shared;
 use super::system::{self, Listen};
 use crate::replica::{self, StateMachine};
 use crate::{
-    Clock, Control, DiskStorage, Drivable, Driver, Handle, Io, Limits, Node, Security, Service, Setup,
+    Clock, Control, DiskStorage, Drivable, Driver, Handle, Io, Limits, RawNode, Security, Service, Setup,
     StartError, StopReason, Storage, StorageError,
 };
 
@@ -158,7 +158,7 @@ impl<S: Service, R: Runtime> Builder<S, R> {
 
     /// Restores the node from a storage, and runs it. Fails if the node cannot listen on its address, or
     /// cannot be restored.
-    pub fn start(self, storage: impl Storage) -> R::Output<Result<Running<S, R>, StartError>> {
+    pub fn start(self, storage: impl Storage) -> R::Output<Result<Node<S, R>, StartError>> {
         R::wait(self.launch(|| Ok(Box::new(storage))))
     }
 
@@ -168,7 +168,7 @@ impl<S: Service, R: Runtime> Builder<S, R> {
         self,
         directory: impl Into<PathBuf>,
         options: quorate_disk::Options,
-    ) -> R::Output<Result<Running<S, R>, StartError>> {
+    ) -> R::Output<Result<Node<S, R>, StartError>> {
         let (directory, members) = (directory.into(), self.setup.settings.members.clone());
         R::wait(self.launch(move || {
             Ok(Box::new(match members {
@@ -181,7 +181,7 @@ impl<S: Service, R: Runtime> Builder<S, R> {
     pub(crate) async fn launch(
         self,
         open: impl FnOnce() -> Result<Box<dyn Storage>, StorageError> + Send + 'static,
-    ) -> Result<Running<S, R>, StartError> {
+    ) -> Result<Node<S, R>, StartError> {
         let (Self { mut setup, service, listen, .. }, clock) = (self, R::clock());
         let restore = move || {
             let (listener, limits) = (listen.map(Listen::open::<R>).transpose()?.flatten(), setup.limits);
@@ -194,22 +194,22 @@ impl<S: Service, R: Runtime> Builder<S, R> {
             }
             let mut storage = open().map_err(StartError::Storage)?;
             let contents = storage.load().map_err(StartError::Storage)?;
-            let node = Box::new(Node::new(setup, service, (storage, contents), R::seed(), clock.now())?);
+            let node = Box::new(RawNode::new(setup, service, (storage, contents), R::seed(), clock.now())?);
             let shared = Shared::new(node.view(), &limits, clock, Arc::clone(node.metrics()), address);
             Ok(Launch { listener, limits, node, shared })
         };
         let restored = R::unblock(|| catch_unwind(AssertUnwindSafe(restore))).await;
         let launch = restored.unwrap_or(Err(StartError::RestorePanicked))?;
-        let running = Running(Handle(Arc::clone(&launch.shared)).into());
+        let running = Node(Handle(Arc::clone(&launch.shared)).into());
         R::spawn(launch).map(|()| running).map_err(StartError::Thread)
     }
 }
 
 /// A node that runs. Dropping it stops the node as a crash would.
 #[must_use = "dropping a node stops it as a crash would"]
-pub struct Running<S: Service, R: Runtime>(R::Handle<S>);
+pub struct Node<S: Service, R: Runtime>(R::Handle<S>);
 
-impl<S: Service, R: Runtime> Running<S, R> {
+impl<S: Service, R: Runtime> Node<S, R> {
     /// The handle of the node, which can be cloned.
     pub const fn handle(&self) -> &R::Handle<S> {
         &self.0
@@ -229,13 +229,13 @@ impl<S: Service, R: Runtime> Running<S, R> {
     }
 }
 
-impl<S: Service, R: Runtime> Drop for Running<S, R> {
+impl<S: Service, R: Runtime> Drop for Node<S, R> {
     fn drop(&mut self) {
         self.0.borrow().control(Control::Kill);
     }
 }
 
-impl<S: Service, R: Runtime> fmt::Debug for Running<S, R> {
+impl<S: Service, R: Runtime> fmt::Debug for Node<S, R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Node({})", self.0.borrow().id())
     }

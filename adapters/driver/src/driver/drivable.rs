@@ -5,11 +5,11 @@ use std::{fmt, io};
 
 use quorate::{Instant, WallTime};
 
-use crate::{Action, ConnectionId, Control, Done, Job, Node, Service, StopReason, Work};
+use crate::{Action, ConnectionId, Control, Done, Job, RawNode, Service, StopReason, Work};
 
-/// A value without I/O that has connections, requests, jobs and a deadline: a [`Node`], which describes each
+/// A value without I/O that has connections, requests, jobs and a deadline: a [`RawNode`], which describes each
 /// method, or a client of a cluster.
-#[allow(missing_docs, reason = "`Node` has them")]
+#[allow(missing_docs, reason = "`RawNode` has them")]
 pub trait Drivable: fmt::Debug + Send + 'static {
     type Request: Send;
     type Control: Send;
@@ -43,7 +43,7 @@ macro_rules! forward {
     )*};
 }
 
-impl<S: Service> Drivable for Node<S> {
+impl<S: Service> Drivable for RawNode<S> {
     type Request = S::Request;
     type Control = Control<S::Machine>;
     type Job = Job<S>;

@@ -15,11 +15,11 @@ use super::Input;
 use super::inbox::Inbox;
 use super::monitor::Monitor;
 use crate::{
-    Caller, Clock, Control, Counters, Drivable, Limits, Metrics, Node, Reply, Service, StopReason, View,
+    Caller, Clock, Control, Counters, Drivable, Limits, Metrics, RawNode, Reply, Service, StopReason, View,
 };
 
 /// A handle to a node. Clones refer to the same node. A handle does not keep its node running.
-pub struct Handle<S: Service>(pub(crate) Arc<Shared<Node<S>>>);
+pub struct Handle<S: Service>(pub(crate) Arc<Shared<RawNode<S>>>);
 
 pub(crate) struct Shared<N: Drivable> {
     pub(crate) inbox: Inbox<Input<N>, N::Request>,

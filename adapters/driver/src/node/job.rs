@@ -19,7 +19,7 @@ use super::store::{LogDone, LogJob};
 pub type Resolver = Arc<dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync>;
 
 /// Work that may block for any time. Run it on a thread, and pass its result to
-/// [`Node::on_done`](crate::Node::on_done).
+/// [`RawNode::on_done`](crate::RawNode::on_done).
 #[must_use = "the node waits for the result"]
 pub struct Job<S: Service>(pub(super) JobKind<S>);
 

@@ -30,7 +30,7 @@ impl<M> Driven for M where
 pub type Event<'e, M> = <Cluster<M> as Machine>::Event<'e>;
 
 /// Turns the requests of callers into those of a machine, and its events into replies. It is part of the
-/// [`Node`](crate::Node), so no method blocks.
+/// [`RawNode`](crate::RawNode), so no method blocks.
 ///
 /// [`Bare`](crate::Bare) serves any machine. A [`Replica`](crate::replica::Replica), some [doors](crate::doors) and
 /// the front of the server have their own.

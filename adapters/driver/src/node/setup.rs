@@ -12,7 +12,7 @@ use super::job::Resolver;
 use super::service::Driven;
 use crate::{Contents, Limits, Metrics, Security};
 
-/// The settings of a [`Node`](crate::Node).
+/// The settings of a [`RawNode`](crate::RawNode).
 pub struct Setup<M: Driven> {
     /// Those of the machine and of its cluster. The identity comes from storage.
     pub settings: cluster::Settings<M>,

@@ -8,7 +8,7 @@
 use quorate::Instant;
 use quorate::cluster::Request;
 
-use super::Node;
+use super::RawNode;
 use super::reason::StopReason;
 use super::service::Service;
 use super::store::Task;
@@ -47,7 +47,7 @@ impl Phase {
     }
 }
 
-impl<S: Service> Node<S> {
+impl<S: Service> RawNode<S> {
     pub(super) fn shut_down(&mut self) {
         if matches!(self.phase, Phase::Running) {
             self.phase = Phase::Draining { until: self.now.after(self.limits.shutdown_timeout) };

@@ -3,7 +3,7 @@
 use super::host::{FrontService, NodeHandle, Program};
 use crate::monitor::round_trips::{self, RoundTrips};
 use quorate::cluster;
-use quorate_driver::{Builder, Running, Setup};
+use quorate_driver::{Builder, Node, Setup};
 use quorate_front::{Config, Front, Host, LOG_BYTES, Release, cluster_settings};
 use quorate_tokio::tls::Tls;
 use quorate_tokio::{DiskStorage, Limits, StartError, StopReason, Tokio};
@@ -58,7 +58,7 @@ impl ReplicaConfig {
 /// crash would.
 #[derive(Debug)]
 pub struct Replica {
-    node: Running<FrontService, Tokio>,
+    node: Node<FrontService, Tokio>,
     config: Config,
     fronts: watch::Sender<Arc<Front>>,
     pub(super) program: Arc<Program>,

@@ -18,7 +18,7 @@ use crate::replica::updates::{Progress, Published, Publisher};
 use crate::replica::{ClientHandle, Handle, StateService, log};
 use crate::sync::lock;
 use crate::{
-    Action, Clock, ConnectionId, Control, Job, Limits, MemoryDisk, Node, Queue, Setup, Storage, Work,
+    Action, Clock, ConnectionId, Control, Job, Limits, MemoryDisk, Queue, RawNode, Setup, Storage, Work,
 };
 
 pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
@@ -37,7 +37,7 @@ pub(super) struct Nodes {
 }
 
 struct Host {
-    node: Node<StateService<List>>,
+    node: RawNode<StateService<List>>,
     /// Its timers do not work.
     handle: Handle<List>,
     /// The job of the application, and the time at which it has begun.
@@ -150,7 +150,7 @@ impl Host {
         let service =
             StateService::new("unused".into(), TIMEOUT, &limits, Box::new(Publisher(Arc::clone(&published))));
         let contents = storage.load().expect("it is empty");
-        let node = Node::new(setup, service, (Box::new(storage), contents), at as u64, Instant::default())
+        let node = RawNode::new(setup, service, (Box::new(storage), contents), at as u64, Instant::default())
             .expect("it is new");
 
         let tasks = Shared::new(node.view(), &limits, Clock::new(Instant::default), Arc::default(), None);

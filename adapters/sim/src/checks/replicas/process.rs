@@ -34,7 +34,7 @@ pub(super) type Node<S> = Replica<Probe<S>, Simulated>;
 
 /// The task of a driver.
 struct Runner<S: Checkable> {
-    driver: Driver<quorate_driver::Node<StateService<Probe<S>>>, SimulatedIo>,
+    driver: Driver<quorate_driver::RawNode<StateService<Probe<S>>>, SimulatedIo>,
     /// The next reading of its clock, if that was made before a pause.
     late_reading: Arc<Mutex<Option<u64>>>,
     /// The earliest time of the next turn, and the one for which the task is woken.
