@@ -18,7 +18,7 @@ enum Smol {}
 impl Runtime for Smol {
     type Output<T: Send + 'static> = Boxed<T>;
     type Handle<S: Service> = Handle<S>;
-    type ReplicaHandle<S: StateMachine> = replica::Handle<S>;
+    type ReplicaHandle<S: StateMachine> = replica::ReplicaHandle<S>;
     type ClientHandle<S: StateMachine> = replica::ClientHandle<S>;
 
     fn clock() -> Clock {

@@ -1,12 +1,12 @@
 //! A replicated state machine, on any runtime.
 //!
 //! ```text
-//!  Handle --commands, reads--> StateService <--> Cluster<Log>      one node
-//!    ^                           |   |
-//!    +--------- replies ---------+   +--jobs--> the StateMachine   on a thread of its own
+//!  ReplicaHandle --commands, reads--> StateService <--> Cluster<CommandLog>   one node
+//!        ^                              |   |
+//!        +----------- replies ----------+   +--jobs--> the StateMachine       on a thread of its own
 //! ```
 //!
-//! The [`Log`] orders commands as bytes, and passes each on exactly once. The application applies them in
+//! The [`CommandLog`] orders commands as bytes, and passes each on exactly once. The application applies them in
 //! jobs, so its work never delays a heartbeat. It falls behind by `backlog_bytes` at most. Beyond that the entries
 //! wait in the log, and then the node needs a snapshot like any other that is behind.
 
@@ -43,14 +43,14 @@ mod tests;
 mod updates;
 mod watch;
 
-pub use builder::Builder;
+pub use builder::ReplicaBuilder;
 pub(crate) use call::encode;
 pub use client::ClientHandle;
 pub use connect::{Client, ClientBuilder};
 pub use error::{Error, ErrorKind};
-pub use handle::Handle;
+pub use handle::ReplicaHandle;
 pub use locks::{LockGuard, Locks};
-pub use log::{Log, MAX_COMMAND_BYTES};
+pub use log::{CommandLog, MAX_COMMAND_BYTES};
 pub use query::Query;
 pub use remote::Remote;
 pub use service::StateService;
@@ -70,7 +70,7 @@ use crate::{Node, Runtime, StopReason};
 /// One node of a replicated [`State`](quorate::State) or [`StateMachine`], with locks beside it, on the runtime
 /// `R`. It stores its data, finds or joins its cluster, and heals after the loss of its disk.
 ///
-/// Its requests are those of a [`Handle`]. Clones refer to the same node, which stops as in a crash when the
+/// Its requests are those of a [`ReplicaHandle`]. Clones refer to the same node, which stops as in a crash when the
 /// last one is dropped.
 #[must_use = "dropping a replica stops it as in a crash"]
 pub struct Replica<S: StateMachine, R: Runtime> {
@@ -80,9 +80,9 @@ pub struct Replica<S: StateMachine, R: Runtime> {
 
 impl<S: StateMachine, R: Runtime> Replica<S, R> {
     /// Configures the node that the others reach at `address`, as `host:port`, with its data in `directory`.
-    /// End with [`start`](Builder::start).
-    pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>) -> Builder<S, R> {
-        Builder::new(address.into(), directory.into(), ())
+    /// End with [`start`](ReplicaBuilder::start).
+    pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>) -> ReplicaBuilder<S, R> {
+        ReplicaBuilder::new(address.into(), directory.into(), ())
     }
 
     /// Releases the locks of dropped guards, refuses further requests, hands the leadership over, answers the

@@ -56,7 +56,7 @@ pub struct Transactions<T, R: Runtime> {
 
 /// The settings of one node of [`Transactions`]: those of a replica, and two more. Its `timeout` also limits each
 /// call to the resource. Two listed nodes suffice to begin a cluster.
-pub type Builder<T, R> = replica::Builder<Coordinator, R, ResourceSettings<T>>;
+pub type Builder<T, R> = replica::ReplicaBuilder<Coordinator, R, ResourceSettings<T>>;
 
 /// The part of a [`Builder`] that a replica lacks.
 #[derive(Debug)]
@@ -247,7 +247,7 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
         self.worker.handle.status()
     }
 
-    /// Checks the [health of the replica](replica::Handle::health), that its resource answers, and that none of its
+    /// Checks the [health of the replica](replica::ReplicaHandle::health), that its resource answers, and that none of its
     /// transactions waits for an operator.
     ///
     /// # Errors
@@ -261,7 +261,7 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
     /// its transactions. Those that it leaves are listed [in doubt](Self::in_doubt).
     ///
     /// # Errors
-    /// As [`replica::Handle::remove`].
+    /// As [`replica::ReplicaHandle::remove`].
     pub fn remove(&self, address: &str) -> R::Output<Result<(), Error>> {
         let (worker, address) = (self.worker(), address.to_owned());
         R::wait(async move { worker.remove(address).await })

@@ -86,8 +86,8 @@ pub use quorate_driver::doors::{self, sagas};
 #[cfg(feature = "redb")]
 pub use quorate_driver::replica::redb;
 pub use quorate_driver::replica::{
-    Builder as ReplicaBuilder, Change, ClientBuilder, Error, ErrorKind, Locks, Member, Query, StateError,
-    StateMachine, StateWriter, Status, Watched,
+    Change, ClientBuilder, Error, ErrorKind, Locks, Member, Query, ReplicaBuilder, StateError, StateMachine,
+    StateWriter, Status, Watched,
 };
 #[cfg(feature = "tls")]
 pub use quorate_driver::tls;

@@ -12,26 +12,26 @@ use quorate_driver::replica::{self, Change, Error, Query, StateMachine, Status, 
 use crate::ClientHandle;
 
 /// The requests to a [`Replica`](crate::Replica). They block, and are otherwise those of a
-/// [`replica::Handle`], which describes them and their errors. Clones refer to the same node, and do not keep it
+/// [`replica::ReplicaHandle`], which describes them and their errors. Clones refer to the same node, and do not keep it
 /// running. It also has all requests of a [client](ClientHandle).
 pub struct ReplicaHandle<S: StateMachine> {
-    handle: replica::Handle<S>,
+    handle: replica::ReplicaHandle<S>,
     client: ClientHandle<S>,
 }
 
 #[allow(clippy::missing_errors_doc, reason = "the handle has them")]
 impl<S: StateMachine> ReplicaHandle<S> {
-    /// Executes a [command](replica::Handle::command) on all nodes, and returns its reply.
+    /// Executes a [command](replica::ReplicaHandle::command) on all nodes, and returns its reply.
     pub fn command(&self, command: S::Command) -> Result<S::Reply, Error> {
         block_on(self.handle.command(command))
     }
 
-    /// Calls a function with the state. This [read](replica::Handle::read) is linearizable.
+    /// Calls a function with the state. This [read](replica::ReplicaHandle::read) is linearizable.
     pub fn read<T: Send + 'static>(&self, read: impl FnOnce(&S) -> T + Send + 'static) -> Result<T, Error> {
         block_on(self.handle.read(read))
     }
 
-    /// As [`read`](Self::read), for a function that [takes microseconds](replica::Handle::read_inline).
+    /// As [`read`](Self::read), for a function that [takes microseconds](replica::ReplicaHandle::read_inline).
     pub fn read_inline<T: Send + 'static>(
         &self,
         read: impl FnOnce(&S) -> T + Send + 'static,
@@ -44,7 +44,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
         block_on(self.handle.query(query))
     }
 
-    /// As [`read`](Self::read), with [the index](replica::Handle::read_with_index) of the state.
+    /// As [`read`](Self::read), with [the index](replica::ReplicaHandle::read_with_index) of the state.
     pub fn read_with_index<T: Send + 'static>(
         &self,
         read: impl FnOnce(&S) -> T + Send + 'static,
@@ -52,7 +52,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
         block_on(self.handle.read_with_index(read))
     }
 
-    /// Calls a function with the state [once this node has an entry](replica::Handle::read_at_least).
+    /// Calls a function with the state [once this node has an entry](replica::ReplicaHandle::read_at_least).
     pub fn read_at_least<T: Send + 'static>(
         &self,
         index: Index,
@@ -61,7 +61,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
         block_on(self.handle.read_at_least(index, read))
     }
 
-    /// Calls a function with the state [as this node has it](replica::Handle::read_stale).
+    /// Calls a function with the state [as this node has it](replica::ReplicaHandle::read_stale).
     pub fn read_stale<T: Send + 'static>(
         &self,
         read: impl FnOnce(&S) -> T + Send + 'static,
@@ -69,7 +69,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
         block_on(self.handle.read_stale(read))
     }
 
-    /// Calls a function with the state [until it returns a value](replica::Handle::wait_for).
+    /// Calls a function with the state [until it returns a value](replica::ReplicaHandle::wait_for).
     pub fn wait_for<T: Send + 'static>(
         &self,
         check: impl FnMut(&S) -> Option<T> + Send + 'static,
@@ -103,12 +103,12 @@ impl<S: StateMachine> ReplicaHandle<S> {
         block_on(self.handle.health())
     }
 
-    /// Puts the version of this release [in force](replica::Handle::finish_upgrade).
+    /// Puts the version of this release [in force](replica::ReplicaHandle::finish_upgrade).
     pub fn finish_upgrade(&self) -> Result<(), Error> {
         block_on(self.handle.finish_upgrade())
     }
 
-    /// [Removes](replica::Handle::remove) the member at an address.
+    /// [Removes](replica::ReplicaHandle::remove) the member at an address.
     pub fn remove(&self, address: &str) -> Result<(), Error> {
         block_on(self.handle.remove(address))
     }
@@ -123,7 +123,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
         block_on(self.handle.set_leadership(address, leadership))
     }
 
-    /// Writes a [backup](replica::Handle::backup) to a file, and returns its size in bytes.
+    /// Writes a [backup](replica::ReplicaHandle::backup) to a file, and returns its size in bytes.
     #[cfg(feature = "backup")]
     pub fn backup(
         &self,
@@ -135,7 +135,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
 
     /// The same requests as futures, so that one thread can have many in flight, and the metrics.
     #[must_use]
-    pub const fn handle(&self) -> &replica::Handle<S> {
+    pub const fn handle(&self) -> &replica::ReplicaHandle<S> {
         &self.handle
     }
 }
@@ -143,12 +143,12 @@ impl<S: StateMachine> ReplicaHandle<S> {
 #[cfg(feature = "redb")]
 #[allow(clippy::missing_errors_doc, reason = "the handle has them")]
 impl<T: crate::redb::RedbState> ReplicaHandle<crate::redb::Redb<T>> {
-    /// Returns a linearizable [view](replica::Handle::view) of the tables.
+    /// Returns a linearizable [view](replica::ReplicaHandle::view) of the tables.
     pub fn view(&self) -> Result<crate::redb::View, Error> {
         block_on(self.handle.view())
     }
 
-    /// Returns a view [once this node has an entry](replica::Handle::view_at_least).
+    /// Returns a view [once this node has an entry](replica::ReplicaHandle::view_at_least).
     pub fn view_at_least(&self, index: Index) -> Result<crate::redb::View, Error> {
         block_on(self.handle.view_at_least(index))
     }
@@ -158,14 +158,14 @@ fn blocking<T>(mut updates: Updates<T>) -> impl Iterator<Item = T> {
     std::iter::from_fn(move || block_on(updates.next()))
 }
 
-impl<S: StateMachine> From<replica::Handle<S>> for ReplicaHandle<S> {
-    fn from(handle: replica::Handle<S>) -> Self {
+impl<S: StateMachine> From<replica::ReplicaHandle<S>> for ReplicaHandle<S> {
+    fn from(handle: replica::ReplicaHandle<S>) -> Self {
         Self { client: (*handle).clone().into(), handle }
     }
 }
 
-impl<S: StateMachine> Borrow<replica::Handle<S>> for ReplicaHandle<S> {
-    fn borrow(&self) -> &replica::Handle<S> {
+impl<S: StateMachine> Borrow<replica::ReplicaHandle<S>> for ReplicaHandle<S> {
+    fn borrow(&self) -> &replica::ReplicaHandle<S> {
         &self.handle
     }
 }

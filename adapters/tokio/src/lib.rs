@@ -88,9 +88,8 @@ pub use quorate_driver::prometheus;
 #[cfg(feature = "redb")]
 pub use quorate_driver::replica::redb;
 pub use quorate_driver::replica::{
-    Builder as ReplicaBuilder, Change, ClientBuilder, ClientHandle, Error, ErrorKind,
-    Handle as ReplicaHandle, LockGuard, Locks, Member, Query, StateError, StateMachine, StateWriter, Status,
-    Updates, Watch, Watched,
+    Change, ClientBuilder, ClientHandle, Error, ErrorKind, LockGuard, Locks, Member, Query, ReplicaBuilder,
+    ReplicaHandle, StateError, StateMachine, StateWriter, Status, Updates, Watch, Watched,
 };
 #[cfg(feature = "tls")]
 pub use quorate_driver::tls;

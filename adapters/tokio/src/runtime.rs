@@ -30,7 +30,7 @@ pub enum Tokio {}
 impl Runtime for Tokio {
     type Output<T: Send + 'static> = BoxFuture<'static, T>;
     type Handle<S: Service> = Handle<S>;
-    type ReplicaHandle<S: StateMachine> = replica::Handle<S>;
+    type ReplicaHandle<S: StateMachine> = replica::ReplicaHandle<S>;
     type ClientHandle<S: StateMachine> = replica::ClientHandle<S>;
 
     fn clock() -> Clock {

@@ -17,7 +17,7 @@ use quorate::{Application, Timestamp, codec, space::Heap};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::refused;
-use crate::replica::{Error, ErrorKind, Handle, Replica, StateService};
+use crate::replica::{Error, ErrorKind, Replica, ReplicaHandle, StateService};
 use crate::{Runtime, StopReason};
 
 pub use quorate::saga::SagaStatus;
@@ -240,7 +240,7 @@ impl<R: Runtime> Sagas<R> {
         })
     }
 
-    fn table(&self) -> Handle<Table> {
+    fn table(&self) -> ReplicaHandle<Table> {
         (**self).borrow().clone()
     }
 }
@@ -249,7 +249,7 @@ type NodeHandle = crate::Handle<StateService<Table>>;
 
 #[derive(Clone)]
 struct Worker {
-    table: Handle<Table>,
+    table: ReplicaHandle<Table>,
     node: NodeHandle,
     queue: Bytes,
     ttl: Ttl,

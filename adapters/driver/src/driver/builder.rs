@@ -27,8 +27,8 @@ pub trait Runtime: Sized + 'static {
     /// The handle that its users get for a node.
     type Handle<S: Service>: From<Handle<S>> + Borrow<Handle<S>> + Send + Sync;
     /// The handle that they get for a replica.
-    type ReplicaHandle<S: StateMachine>: From<replica::Handle<S>>
-        + Borrow<replica::Handle<S>>
+    type ReplicaHandle<S: StateMachine>: From<replica::ReplicaHandle<S>>
+        + Borrow<replica::ReplicaHandle<S>>
         + Clone
         + Send
         + Sync;

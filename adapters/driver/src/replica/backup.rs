@@ -14,10 +14,10 @@ use quorate::{ClusterId, GroupId, Index, Position, SnapshotId};
 use serde::{Deserialize, Serialize};
 
 use super::builder::{check_directory, claim_directory};
-use super::log::{self, Delivery, Detached, Log};
+use super::log::{self, CommandLog, Delivery, Detached};
 use super::state_directory::{OpenState, state_directory};
 use super::submission::RequestKind;
-use super::{Builder, Error, ErrorKind, Handle, StateError, StateMachine};
+use super::{Error, ErrorKind, ReplicaBuilder, ReplicaHandle, StateError, StateMachine};
 use crate::backup::{self, BackupKey, Body, FirstNode, NewBackup, Survivor, Survivors, wall_clock};
 use crate::storage::body;
 use crate::{Runtime, random_seed};
@@ -41,10 +41,10 @@ struct Header {
     last: Position,
 }
 
-impl<S: StateMachine> Handle<S> {
+impl<S: StateMachine> ReplicaHandle<S> {
     /// Writes the state to a file on this machine, with all commands that any node has answered before.
     /// Commands go on meanwhile. The file is compressed, encrypted if there is a key, and replaced only when
-    /// the new one is durable. Returns its size in bytes. [`Builder::restore`] uses it.
+    /// the new one is durable. Returns its size in bytes. [`ReplicaBuilder::restore`] uses it.
     ///
     /// # Errors
     /// No majority has answered in time, the node has stopped, or the file cannot be written.
@@ -77,8 +77,8 @@ impl<S: StateMachine> Handle<S> {
     }
 }
 
-impl<S: StateMachine, R: Runtime, E: Send + 'static> Builder<S, R, E> {
-    /// Begins a new cluster from a [backup](Handle::backup), as [`init`](Self::init) does from nothing. The
+impl<S: StateMachine, R: Runtime, E: Send + 'static> ReplicaBuilder<S, R, E> {
+    /// Begins a new cluster from a [backup](ReplicaHandle::backup), as [`init`](Self::init) does from nothing. The
     /// directory has to be empty. Its indexes, and so its fencing tokens, follow from the clock of this
     /// machine, and are greater than those of all earlier clusters.
     ///
@@ -101,7 +101,7 @@ impl<S: StateMachine, R: Runtime, E: Send + 'static> Builder<S, R, E> {
             };
             let mut head = Vec::new();
             blocks.copy_state(MAX_HEAD_BYTES, &mut head).map_err(explain)?;
-            let log: Log = backup::from_snapshot(&log::settings(ANY_TIMEOUT, false), last, head)?;
+            let log: CommandLog = backup::from_snapshot(&log::settings(ANY_TIMEOUT, false), last, head)?;
             let (old, version) =
                 (log.members().iter().map(|member| member.id), log.application().last.version);
             let identity =
@@ -177,7 +177,7 @@ impl<S: StateMachine, R: Runtime, E: Send + 'static> Builder<S, R, E> {
         Err(Error::setup(format!("no cluster was begun: {error}")))
     }
 
-    fn read_survivors(&self, directories: &[PathBuf]) -> Result<Survivors<Log>, StateError> {
+    fn read_survivors(&self, directories: &[PathBuf]) -> Result<Survivors<CommandLog>, StateError> {
         for directory in directories {
             if !directory.is_dir() {
                 return Err(format!("there is no directory {}: check the path", directory.display()).into());
@@ -187,7 +187,7 @@ impl<S: StateMachine, R: Runtime, E: Send + 'static> Builder<S, R, E> {
         let settings = |identity: &Identity| log::settings(ANY_TIMEOUT, false).for_node(identity);
         let survivors = Survivors::read(
             directories,
-            |log: Log| [(GroupId::default(), log)],
+            |log: CommandLog| [(GroupId::default(), log)],
             |record| Ok(record),
             settings,
         )?;
@@ -199,7 +199,7 @@ impl<S: StateMachine, R: Runtime, E: Send + 'static> Builder<S, R, E> {
     }
 
     fn write_node(&self, identity: Identity, state: &Detached, body: Body<'_>) -> Result<(), StateError> {
-        let mut first = FirstNode::<Log>::create(identity, &self.directory, log::disk_options())?;
+        let mut first = FirstNode::<CommandLog>::create(identity, &self.directory, log::disk_options())?;
         first.write_group(GroupId::default(), state, Some(body), |record| record)?;
         Ok(first.finish().map(drop)?)
     }
@@ -247,17 +247,23 @@ mod tests {
         let [behind, ahead] = [(9, 2, 0), (3, 1, 1)].map(|(id, version, later)| {
             let identity = backup::first_identity([NodeId::new(id - 1)], ClusterId::new(7), "", 1, version);
             let empty = StoredState { records: std::iter::empty(), snapshots: &[] };
-            let log = Log::restore(&settings(&identity), 1, Instant::default(), empty).expect("it is valid");
+            let log =
+                CommandLog::restore(&settings(&identity), 1, Instant::default(), empty).expect("it is valid");
             let (now, directory) = (Duration::from_secs((1 << 31) + later), root.path().join(id.to_string()));
             let state = Detached::new(log, WallClock { now, written_at: now }, drop).expect("a right clock");
-            let mut node = FirstNode::<Log>::create(identity, &directory, log::disk_options()).expect("new");
+            let mut node =
+                FirstNode::<CommandLog>::create(identity, &directory, log::disk_options()).expect("new");
             node.write_group(GroupId::default(), &state, None, |record| record).expect("there is space");
             node.finish().map(|_| directory).expect("there is space")
         });
         for both in [[behind.clone(), ahead.clone()], [ahead.clone(), behind]] {
-            let all =
-                Survivors::read(&both, |log: Log| [(GroupId::default(), log)], |record| Ok(record), settings)
-                    .expect("logs");
+            let all = Survivors::read(
+                &both,
+                |log: CommandLog| [(GroupId::default(), log)],
+                |record| Ok(record),
+                settings,
+            )
+            .expect("logs");
             assert_eq!(all.groups[&GroupId::default()].1.directory, ahead);
             let identity = all.first_identity(|_| ClusterId::new(8), "");
             assert_eq!((identity.id, identity.version), (NodeId::new(10), 2));

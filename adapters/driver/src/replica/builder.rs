@@ -22,7 +22,7 @@ use super::query::{self, Handler, Query};
 use super::service::MAX_WAITERS;
 use super::state_directory::{PREVIOUS_STATE, is_state};
 use super::updates::{Published, Publisher};
-use super::{ClientHandle, Error, Handle, Replica, StateMachine, StateService};
+use super::{ClientHandle, Error, Replica, ReplicaHandle, StateMachine, StateService};
 use crate::driver::system::Listen;
 #[cfg(feature = "tls")]
 use crate::tls::{Purpose, Tls};
@@ -47,7 +47,7 @@ const NAME_FILE: &str = "application";
 /// settings start a node for the first time, after a restart, and after the loss of its disk, and never make
 /// a second cluster.
 #[must_use = "a builder does nothing until it is started"]
-pub struct Builder<S, R, E = ()> {
+pub struct ReplicaBuilder<S, R, E = ()> {
     pub(crate) address: String,
     pub(super) directory: PathBuf,
     pub(super) name: String,
@@ -77,10 +77,11 @@ pub struct Builder<S, R, E = ()> {
     types: PhantomData<fn() -> (S, R)>,
 }
 
-type Prepared<S, R, E> = (crate::Builder<StateService<S>, R>, Arc<Published<S>>, Shared, Builder<S, R, E>);
+type Prepared<S, R, E> =
+    (crate::Builder<StateService<S>, R>, Arc<Published<S>>, Shared, ReplicaBuilder<S, R, E>);
 
-impl<S: StateMachine, R: Runtime> Builder<S, R> {
-    /// Starts the node. It does not wait for the other nodes: [`Handle::ready`] does.
+impl<S: StateMachine, R: Runtime> ReplicaBuilder<S, R> {
+    /// Starts the node. It does not wait for the other nodes: [`ReplicaHandle::ready`] does.
     ///
     /// # Errors
     /// The port or the directory is in use, the directory belongs to another application or a later release,
@@ -90,7 +91,7 @@ impl<S: StateMachine, R: Runtime> Builder<S, R> {
     }
 }
 
-impl<S: StateMachine, R: Runtime, E: Send + 'static> Builder<S, R, E> {
+impl<S: StateMachine, R: Runtime, E: Send + 'static> ReplicaBuilder<S, R, E> {
     pub(crate) fn new(address: String, directory: PathBuf, extension: E) -> Self {
         Self {
             address,
@@ -286,7 +287,7 @@ impl<S: StateMachine, R: Runtime, E: Send + 'static> Builder<S, R, E> {
         let port = Arc::new(NodePort { node: node.handle().borrow().clone(), published, shared });
         let tasks = Arc::clone(&port.node.0);
         let client = ClientHandle::new(Arc::clone(&port) as _, tasks, port.shared.timeout, R::seed());
-        let handle = Handle { port, client };
+        let handle = ReplicaHandle { port, client };
         Ok(Replica { node, handle: handle.into() })
     }
 
@@ -503,8 +504,8 @@ pub(super) fn check_directory(directory: &Path, name: &str) -> Result<bool, Erro
     }
 }
 
-impl<S, R, E> fmt::Debug for Builder<S, R, E> {
+impl<S, R, E> fmt::Debug for ReplicaBuilder<S, R, E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Builder({} at {} in {})", self.name, self.address, self.directory.display())
+        write!(f, "ReplicaBuilder({} at {} in {})", self.name, self.address, self.directory.display())
     }
 }

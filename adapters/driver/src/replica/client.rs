@@ -20,7 +20,7 @@ use crate::sync::Monitor;
 /// The time before a singleton or a watch asks again after a failure.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// The requests of a [`Client`](super::Client). Each [`Handle`](super::Handle) of a replica has them too, and sends them to its
+/// The requests of a [`Client`](super::Client). Each [`ReplicaHandle`](super::ReplicaHandle) of a replica has them too, and sends them to its
 /// own node. They work on any runtime, and their futures may be dropped at any time. Clones share a connection.
 pub struct ClientHandle<S> {
     pub(super) access: Arc<Access>,
@@ -103,7 +103,7 @@ impl<S: StateMachine> ClientHandle<S> {
     /// Runs a query after all commands that any node has answered before. This is linearizable.
     ///
     /// # Errors
-    /// No majority has answered in time, the nodes do not [serve](super::Builder::serve_query) the query, or it has
+    /// No majority has answered in time, the nodes do not [serve](super::ReplicaBuilder::serve_query) the query, or it has
     /// failed. Or it has more than 1 MiB, or its reply more than 8 MiB.
     pub async fn query<Q: Query<S, Reply: DeserializeOwned> + Serialize>(
         &self,

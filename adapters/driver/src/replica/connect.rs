@@ -46,7 +46,7 @@ struct RemotePort(Arc<Shared<Remote>>);
 
 impl<S: StateMachine, R: Runtime> Client<S, R> {
     /// Configures a client of the cluster that has any of these nodes, as `host:port`. They have to
-    /// [serve clients](super::Builder::serve_clients). End with [`connect`](ClientBuilder::connect).
+    /// [serve clients](super::ReplicaBuilder::serve_clients). End with [`connect`](ClientBuilder::connect).
     pub fn of(nodes: impl IntoIterator<Item = impl Into<String>>) -> ClientBuilder<S, R> {
         ClientBuilder {
             nodes: nodes.into_iter().map(Into::into).collect(),
@@ -68,7 +68,7 @@ impl<S: StateMachine, R: Runtime> ClientBuilder<S, R> {
         self
     }
 
-    /// The [name](super::Builder::name) of the application, if the nodes set one.
+    /// The [name](super::ReplicaBuilder::name) of the application, if the nodes set one.
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.name = name.into();
         self

@@ -25,15 +25,15 @@ const UPGRADE_DELAY: Duration = Duration::from_secs(3);
 /// The requests to one node of a replicated state. They work on any node, and on any runtime. Clones refer to
 /// the same node. It also has all requests of a [client](ClientHandle), such as locks and watches.
 ///
-/// A request waits up to the [timeout](super::Builder::timeout) for a leader and for its turn, and surely has
+/// A request waits up to the [timeout](super::ReplicaBuilder::timeout) for a leader and for its turn, and surely has
 /// no effect if it ends then. It has its answer after about twice that time at most, even if the application hangs. Its
 /// future may be dropped at any time, and a command may still take effect then.
-pub struct Handle<S: StateMachine> {
+pub struct ReplicaHandle<S: StateMachine> {
     pub(super) port: Arc<NodePort<S>>,
     pub(super) client: ClientHandle<S>,
 }
 
-impl<S: StateMachine> Handle<S> {
+impl<S: StateMachine> ReplicaHandle<S> {
     /// Executes a command on all nodes, exactly once, and returns its reply. It is durable on a majority by
     /// then.
     ///
@@ -213,7 +213,7 @@ impl<S: StateMachine> Handle<S> {
 
     /// Puts the [version](quorate::State::VERSION) of this release in force, and returns when this node has run
     /// its [migrations](quorate::State::migrate). From then on, no earlier release starts. Repeating it is safe.
-    /// With [`max_version`](super::Builder::max_version), it goes only that far. It first watches the members
+    /// With [`max_version`](super::ReplicaBuilder::max_version), it goes only that far. It first watches the members
     /// for 3 s.
     ///
     /// # Errors
@@ -303,13 +303,13 @@ impl<S: StateMachine> Handle<S> {
     }
 }
 
-impl<S: StateMachine> Clone for Handle<S> {
+impl<S: StateMachine> Clone for ReplicaHandle<S> {
     fn clone(&self) -> Self {
         Self { port: Arc::clone(&self.port), client: self.client.clone() }
     }
 }
 
-impl<S: StateMachine> Deref for Handle<S> {
+impl<S: StateMachine> Deref for ReplicaHandle<S> {
     type Target = ClientHandle<S>;
 
     fn deref(&self) -> &ClientHandle<S> {
@@ -317,8 +317,8 @@ impl<S: StateMachine> Deref for Handle<S> {
     }
 }
 
-impl<S: StateMachine> fmt::Debug for Handle<S> {
+impl<S: StateMachine> fmt::Debug for ReplicaHandle<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Handle").field(&self.status().id).finish()
+        f.debug_tuple("ReplicaHandle").field(&self.status().id).finish()
     }
 }

@@ -44,7 +44,7 @@ type Locks = LockTable<
 pub(super) type Space = Heap<{ 2 * MAX_MEMBERS + 1 }, LOG_ENTRIES, CHUNK_BYTES, { 2 * IN_FLIGHT }>;
 
 /// The machine that a driver runs for a replica.
-pub type Log = Replicated<Feed, Space, SESSIONS, IN_FLIGHT>;
+pub type CommandLog = Replicated<Feed, Space, SESSIONS, IN_FLIGHT>;
 
 #[cfg(feature = "backup")]
 pub(super) type Detached = quorate::replicated::DetachedState<Feed, Space, SESSIONS, IN_FLIGHT>;

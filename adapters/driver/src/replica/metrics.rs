@@ -8,7 +8,7 @@ use prometheus_client::metrics::MetricType::Gauge;
 use quorate::cluster::DiskState;
 use quorate::raft::Role;
 
-use super::{Handle, StateMachine, Status};
+use super::{ReplicaHandle, StateMachine, Status};
 use crate::prometheus::{Metric, NodeFigures, one};
 use crate::sync::lock;
 
@@ -31,7 +31,7 @@ impl AsRef<NodeFigures> for Observation {
     }
 }
 
-impl<S: StateMachine> Handle<S> {
+impl<S: StateMachine> ReplicaHandle<S> {
     /// The metrics of this node, for `Registry::register_collector` of `prometheus-client`. `docs/server/reference/metrics.md`
     /// lists them.
     #[must_use]
@@ -40,7 +40,7 @@ impl<S: StateMachine> Handle<S> {
     }
 }
 
-impl<S: StateMachine> Collector for Handle<S> {
+impl<S: StateMachine> Collector for ReplicaHandle<S> {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let (figures, metrics) = (*lock(&self.port.published.progress), self.port.node.metrics());
         let applied = self.port.published.applied.read(|applied| applied.unwrap_or(figures.delivered).get());

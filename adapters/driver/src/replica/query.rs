@@ -10,7 +10,7 @@ use super::call::encode;
 use super::{Error, ErrorKind, StateError};
 
 /// A read of the state `S` as a value. A client can send it if serde encodes it and its reply, and the nodes
-/// [serve it](super::Builder::serve_query). The query of an [`Application`] is one.
+/// [serve it](super::ReplicaBuilder::serve_query). The query of an [`Application`] is one.
 ///
 /// ```
 /// use quorate::Timestamp;

@@ -60,7 +60,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::query::short_name;
-use super::{Error, Handle, StateError, StateMachine, StateWriter};
+use super::{Error, ReplicaHandle, StateError, StateMachine, StateWriter};
 use tables::{Committed, ROWS, Source};
 
 /// The version of the file and of snapshots.
@@ -343,7 +343,7 @@ impl<T> fmt::Debug for Redb<T> {
     }
 }
 
-impl<T: RedbState> Handle<Redb<T>> {
+impl<T: RedbState> ReplicaHandle<Redb<T>> {
     /// Returns a view with all commands that any node has answered before. This is linearizable. Commands do
     /// not wait for its reader.
     ///

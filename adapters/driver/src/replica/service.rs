@@ -26,7 +26,7 @@ use super::call::Call;
 use super::comparisons::Comparisons;
 use super::history::History;
 use super::lock_waits::LockWaits;
-use super::log::{Delivery, Feed, Local, Log, Operation, Proposal, Verdict};
+use super::log::{CommandLog, Delivery, Feed, Local, Operation, Proposal, Verdict};
 use super::query::Handler;
 use super::state_directory::state_directory;
 use super::submission::{Request, RequestKind, Submission};
@@ -169,7 +169,7 @@ impl<S: StateMachine> StateService<S> {
         }
     }
 
-    fn open_state(&mut self, machine: &Cluster<Log>) {
+    fn open_state(&mut self, machine: &Cluster<CommandLog>) {
         // The status of a machine that has stopped may still name its identity.
         if let Some(member) = machine.machine().and(machine.status().member).filter(|_| self.member.is_none())
         {
@@ -214,7 +214,7 @@ impl<S: StateMachine> StateService<S> {
     }
 
     /// Submits the queued requests in their order, as far as the machine and the application keep up.
-    fn submit(&mut self, queue: usize, machine: &mut Cluster<Log>) {
+    fn submit(&mut self, queue: usize, machine: &mut Cluster<CommandLog>) {
         // A request that waits here for a leader surely has no effect if none comes.
         let is_open = self.is_open();
         let overflowing = machine.machine().filter(|_| self.overflow.is_some());
@@ -292,7 +292,7 @@ impl<S: StateMachine> StateService<S> {
 
     /// Copies the machine and the state for a backup. The machine has to have no outputs: only then does the
     /// backlog have all that the machine has applied or loaded.
-    fn freeze(&mut self, machine: &Cluster<Log>, reply: Reply<Result<Frozen, Error>>) {
+    fn freeze(&mut self, machine: &Cluster<CommandLog>, reply: Reply<Result<Frozen, Error>>) {
         match machine.machine() {
             Some(log) if self.backlog.has_room() => {
                 let (mut head, last) =
@@ -313,7 +313,7 @@ impl<S: StateMachine> StateService<S> {
     }
 
     /// Ends the requests that are late, and leaves the leadership to nodes whose applications keep up.
-    fn watch(&mut self, machine: &mut Cluster<Log>) {
+    fn watch(&mut self, machine: &mut Cluster<CommandLog>) {
         (self.watch_at, self.is_report_due) = (self.now.after(WATCH_INTERVAL), true);
         let is_stalled = self.lag() >= self.timeout;
         match (std::mem::replace(&mut self.is_stalled, is_stalled), is_stalled) {
@@ -349,7 +349,7 @@ impl<S: StateMachine> StateService<S> {
     }
 
     /// Proposes the entries that no caller asks for.
-    fn propose_own(&mut self, machine: &mut Cluster<Log>) {
+    fn propose_own(&mut self, machine: &mut Cluster<CommandLog>) {
         let (is_leader, is_ready) = (self.report.status.is_leader, self.is_open());
         // Rule replica.upgrade.entry: An upgrade takes effect without a command.
         if is_ready && is_leader && self.delivered.version < self.local.version {
@@ -370,7 +370,7 @@ impl<S: StateMachine> StateService<S> {
     }
 
     /// Notes the entries that wait in the log, where they may take gigabytes.
-    fn note_overflow(&mut self, log: &Log) {
+    fn note_overflow(&mut self, log: &CommandLog) {
         let waits = |(index, _): &(Index, Instant)| *index > log.applied() && !self.is_lost;
         // Rule replica.overflow: An entry also waits for the application while the backlog has no room for it.
         let is_full = !self.backlog.has_room();
@@ -416,13 +416,17 @@ impl<S: StateMachine> StateService<S> {
     }
 }
 
-fn propose(machine: &mut Cluster<Log>, now: Instant, operation: Operation) -> Result<Ticket, Option<Error>> {
+fn propose(
+    machine: &mut Cluster<CommandLog>,
+    now: Instant,
+    operation: Operation,
+) -> Result<Ticket, Option<Error>> {
     request(machine, now, replicated::Request::Command(Proposal::new(operation)))
 }
 
 /// The error is `None` if the machine may take the request later.
 fn request(
-    machine: &mut Cluster<Log>,
+    machine: &mut Cluster<CommandLog>,
     now: Instant,
     request: replicated::Request<Feed>,
 ) -> Result<Ticket, Option<Error>> {
@@ -438,18 +442,18 @@ fn request(
 }
 
 impl<S: StateMachine> Service for StateService<S> {
-    type Machine = Log;
+    type Machine = CommandLog;
     type Request = Request<S>;
     type Job = Job<S>;
 
     const HAS_STATE: bool = true;
 
-    fn set_wall_time(&mut self, now: WallTime, machine: &Cluster<Log>) {
+    fn set_wall_time(&mut self, now: WallTime, machine: &Cluster<CommandLog>) {
         self.local.wall_time = now;
         machine.machine().into_iter().for_each(|log| log.application().local.set(self.local));
     }
 
-    fn on_request(&mut self, now: Instant, request: Request<S>, machine: &mut Cluster<Log>) {
+    fn on_request(&mut self, now: Instant, request: Request<S>, machine: &mut Cluster<CommandLog>) {
         self.now = now;
         self.open_state(machine);
         self.take_request(request);
@@ -474,7 +478,7 @@ impl<S: StateMachine> Service for StateService<S> {
         }
     }
 
-    fn before_poll(&mut self, now: Instant, machine: &mut Cluster<Log>) {
+    fn before_poll(&mut self, now: Instant, machine: &mut Cluster<CommandLog>) {
         (self.now, self.is_queue_due) = (now, false);
         self.open_state(machine);
         self.facts.drain(..).for_each(|fact| _ = machine.request(now, cluster::Request::Fact(fact)));
@@ -486,7 +490,7 @@ impl<S: StateMachine> Service for StateService<S> {
         (0..self.queued.len()).for_each(|queue| self.submit(queue, machine));
     }
 
-    fn on_event(&mut self, event: Event<'_, Log>) {
+    fn on_event(&mut self, event: Event<'_, CommandLog>) {
         self.is_report_due |= matches!(event, cluster::Event::Status(_));
         let cluster::Event::Machine(event) = event else { return };
         match event {
@@ -524,10 +528,10 @@ impl<S: StateMachine> Service for StateService<S> {
         }
     }
 
-    fn after_poll(&mut self, machine: &Cluster<Log>, conditions: Conditions<'_>) {
+    fn after_poll(&mut self, machine: &Cluster<CommandLog>, conditions: Conditions<'_>) {
         assert!(self.pending_commands <= self.pending.len(), "only pending commands are counted");
         (self.history.scanned, self.is_stopping) = (0, machine.is_stopping());
-        let raft = machine.machine().map(Log::status);
+        let raft = machine.machine().map(CommandLog::status);
         let leader = raft.and_then(|raft| raft.leader);
         self.observer.on_progress(raft, self.delivered.index);
         if std::mem::take(&mut self.is_report_due) | (std::mem::replace(&mut self.leader, leader) != leader) {
@@ -535,10 +539,10 @@ impl<S: StateMachine> Service for StateService<S> {
         }
         machine.machine().into_iter().for_each(|log| self.note_overflow(log));
         let is_full =
-            conditions.is_writing_snapshot() && machine.machine().is_some_and(Log::is_log_nearly_full);
+            conditions.is_writing_snapshot() && machine.machine().is_some_and(CommandLog::is_log_nearly_full);
         (self.body, self.full_since) = (None, self.full_since.or(Some(self.now)).filter(|_| is_full));
         std::mem::take(&mut self.freezes).into_iter().for_each(|reply| self.freeze(machine, reply));
-        self.start_job(machine.machine().map(Log::time).unwrap_or_default());
+        self.start_job(machine.machine().map(CommandLog::time).unwrap_or_default());
     }
 
     fn poll(&mut self) -> Option<Order<Job<S>>> {
@@ -611,7 +615,7 @@ impl<S: StateMachine> Service for StateService<S> {
     }
 
     /// The snapshots after a copy of a state on disk lack that state. A follower needs the room to restore its copy.
-    fn on_disk_space(&mut self, _: &Cluster<Log>, space: &mut DiskSpace) {
+    fn on_disk_space(&mut self, _: &Cluster<CommandLog>, space: &mut DiskSpace) {
         if S::IS_DURABLE && self.report.status.is_leader {
             space.largest_state_bytes = 0;
         }

@@ -92,7 +92,7 @@ pub trait StateMachine: Sized + Send + 'static {
     /// The result of a command. Replicas compare it, and store it for a client that asks again.
     type Reply: Clone + Serialize + DeserializeOwned + Send + Sync + 'static;
 
-    /// The [name](super::Builder::name) of the application, unless one is set. A wrapper adds what it wraps.
+    /// The [name](super::ReplicaBuilder::name) of the application, unless one is set. A wrapper adds what it wraps.
     fn default_name() -> String {
         super::query::short_name::<Self>().into()
     }

@@ -12,7 +12,7 @@ use quorate::cluster::{Fact, Problem};
 use quorate::groups::Stall;
 use quorate::{EntryMeta, State};
 
-use super::{ErrorKind, Handle};
+use super::{ErrorKind, ReplicaHandle};
 use crate::Control;
 use nodes::{BACKLOG_ENTRIES, Nodes, SNAPSHOT_ENTRIES, TIMEOUT};
 
@@ -34,7 +34,7 @@ impl State for List {
     }
 }
 
-async fn append(node: &Handle<List>, count: u32) {
+async fn append(node: &ReplicaHandle<List>, count: u32) {
     let results = join_all((0..count).map(|number| node.command(number))).await;
     assert_eq!(results.into_iter().find_map(Result::err), None);
 }
@@ -81,7 +81,7 @@ fn application_that_hangs_a_little_later_on_the_followers_causes_no_election() {
 }
 
 /// Returns a follower whose application needs five timeouts for its log, but less than one for its backlog.
-fn slow_follower() -> (Nodes, Handle<List>) {
+fn slow_follower() -> (Nodes, ReplicaHandle<List>) {
     let (mut nodes, [leader, follower, _]) = Nodes::start();
     nodes.job_times[1] = TIMEOUT / 20;
     nodes.complete(append(&leader, 1));

@@ -12,7 +12,7 @@ use tracing::warn;
 
 use super::resource::failure_of;
 use super::{Resource, ResourceError};
-use crate::replica::{Handle, StateService};
+use crate::replica::{ReplicaHandle, StateService};
 use crate::sync::Monitor;
 
 /// The time between two observations without a change, and the pause after a request that has failed.
@@ -24,7 +24,7 @@ type Waiter = Box<dyn FnMut(&Coordinator) -> bool + Send>;
 
 #[derive(Debug)]
 pub(super) struct Worker {
-    pub(super) handle: Handle<Coordinator>,
+    pub(super) handle: ReplicaHandle<Coordinator>,
     pub(super) node: crate::Handle<StateService<Coordinator>>,
     pub(super) timeout: Duration,
     pub(super) participant: Monitor<Participant>,
@@ -42,7 +42,7 @@ pub(super) struct Permits {
 
 impl Worker {
     pub(super) fn new(
-        handle: Handle<Coordinator>,
+        handle: ReplicaHandle<Coordinator>,
         node: crate::Handle<StateService<Coordinator>>,
         participant: Participant,
         limit: u32,

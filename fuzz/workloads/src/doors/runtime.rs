@@ -41,7 +41,7 @@ fn starting() -> Simulated {
 impl Runtime for Simulated {
     type Output<T: Send + 'static> = Call<T>;
     type Handle<S: Service> = Handle<S>;
-    type ReplicaHandle<S: StateMachine> = replica::Handle<S>;
+    type ReplicaHandle<S: StateMachine> = replica::ReplicaHandle<S>;
     type ClientHandle<S: StateMachine> = replica::ClientHandle<S>;
 
     fn clock() -> Clock {

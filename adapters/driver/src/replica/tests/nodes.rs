@@ -15,7 +15,7 @@ use crate::driver::handle::Shared;
 use crate::replica::node_port::{self, NodePort};
 use crate::replica::submission::Request;
 use crate::replica::updates::{Progress, Published, Publisher};
-use crate::replica::{ClientHandle, Handle, StateService, log};
+use crate::replica::{ClientHandle, ReplicaHandle, StateService, log};
 use crate::sync::lock;
 use crate::{
     Action, Clock, ConnectionId, Control, Job, Limits, MemoryDisk, Queue, RawNode, Setup, Storage, Work,
@@ -39,14 +39,14 @@ pub(super) struct Nodes {
 struct Host {
     node: RawNode<StateService<List>>,
     /// Its timers do not work.
-    handle: Handle<List>,
+    handle: ReplicaHandle<List>,
     /// The job of the application, and the time at which it has begun.
     job: Option<(Job<StateService<List>>, Instant)>,
 }
 
 impl Nodes {
     /// Returns once the node 0 leads, and the comparisons after the start are over.
-    pub(super) fn start() -> (Self, [Handle<List>; 3]) {
+    pub(super) fn start() -> (Self, [ReplicaHandle<List>; 3]) {
         let hosts = [0, 1, 2].map(Host::new);
         let handles = hosts.each_ref().map(|host| host.handle.clone());
         let mut nodes =
@@ -58,7 +58,7 @@ impl Nodes {
         (nodes, handles)
     }
 
-    pub(super) fn control(&mut self, at: usize, control: Control<log::Log>) {
+    pub(super) fn control(&mut self, at: usize, control: Control<log::CommandLog>) {
         self.hosts[at].node.control(control);
     }
 
@@ -163,7 +163,7 @@ impl Host {
         };
         let port = Arc::new(NodePort { node: crate::Handle(Arc::clone(&tasks)), published, shared });
         let client = ClientHandle::new(Arc::clone(&port) as _, tasks, TIMEOUT, at as u64);
-        Self { node, handle: Handle { port, client }, job: None }
+        Self { node, handle: ReplicaHandle { port, client }, job: None }
     }
 
     fn set_time(&mut self, now: Instant, job_time: Duration) {

@@ -13,7 +13,7 @@ use crate::{BrokenInvariant, Check, Happening, MicrosRange, NodeView, ensure};
 use quorate::cluster::Rejection;
 use quorate_disk::Options;
 use quorate_disk::memory::InjectedFault;
-use quorate_driver::replica::{Builder, Error, Replica, StateService};
+use quorate_driver::replica::{Error, Replica, ReplicaBuilder, StateService};
 use quorate_driver::{Clock, DiskStorage, Driver, Queue, StopReason, Task};
 use std::any::Any;
 use std::cell::RefCell;
@@ -149,7 +149,7 @@ impl<S: Checkable> Cluster<S> {
                 limits.storage_bytes = settings.storage_bytes;
                 limits.outgoing_bytes = settings.outgoing_bytes;
             });
-        let builder = settings.leases.of(at as u64).into_iter().fold(builder, Builder::lease_reads);
+        let builder = settings.leases.of(at as u64).into_iter().fold(builder, ReplicaBuilder::lease_reads);
         let is_first = settings.is_initialized && at == 0 && self.now() == 0;
         if is_first { builder.init()? } else { builder }.start().await
     }

@@ -46,7 +46,7 @@ fn with_start<T>(call: impl FnOnce(&mut Start) -> T) -> T {
 impl Runtime for Simulated {
     type Output<T: Send + 'static> = Pin<Box<dyn Future<Output = T>>>;
     type Handle<S: Service> = Handle<S>;
-    type ReplicaHandle<S: StateMachine> = replica::Handle<S>;
+    type ReplicaHandle<S: StateMachine> = replica::ReplicaHandle<S>;
     type ClientHandle<S: StateMachine> = replica::ClientHandle<S>;
 
     fn clock() -> Clock {

@@ -12,7 +12,7 @@ use futures_util::future::{Either, select};
 use quorate::cluster::Problem;
 use quorate::groups::Stall;
 use quorate_driver::Queue;
-use quorate_driver::replica::{Error, ErrorKind, Log};
+use quorate_driver::replica::{CommandLog, Error, ErrorKind};
 use std::cell::RefCell;
 use std::pin::pin;
 use std::rc::Rc;
@@ -182,7 +182,7 @@ impl<S: Checkable> Cluster<S> {
             self.tasks.sleep(2 * SECOND).await;
             all_succeed(&answers, 40, "a slow application holds back no other node")?;
         }
-        let delivered = node.node().inspect(Log::applied).await.unwrap_or_default();
+        let delivered = node.node().inspect(CommandLog::applied).await.unwrap_or_default();
         let applied = self.host(at).process.applied.min(delivered);
         let waiting = self.history.borrow().entries.range(applied..delivered).count();
         ensure(
