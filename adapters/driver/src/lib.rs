@@ -47,7 +47,7 @@ pub use monitoring::metrics::{Counter, Counters, Metrics};
 pub use monitoring::prometheus;
 pub use network::ConnectionId;
 pub use network::clients::ClientConnections;
-pub use network::stream::{Security, Session};
+pub use network::stream::{Encryption, Security};
 #[cfg(feature = "tls")]
 pub use network::tls;
 pub use node::control::Control;

@@ -50,7 +50,7 @@ impl Network {
         let id = self.add(Connection { address, stream: Stream::default(), role: Role::Unknown, deadline });
         self.handshakes.add(id, address.ip(), self.now);
         match self.security.as_ref().map(|security| security.accept()).transpose() {
-            Ok(session) => self.connection(id).stream = Stream::new(session),
+            Ok(encryption) => self.connection(id).stream = Stream::new(encryption),
             Err(error) => self.on_error(id, &error.into()),
         }
         id
@@ -62,7 +62,7 @@ impl Network {
         if hello.is_client() {
             return self.admit_client(id, &hello).map(|()| hello.size_bytes());
         }
-        let (reply, caller) = self.local.answer(&hello, self.connections[&id].stream.session());
+        let (reply, caller) = self.local.answer(&hello, self.connections[&id].stream.encryption());
         self.connection(id).stream.buffer().extend(reply);
         let caller = caller?;
         self.make_room_for(&caller);

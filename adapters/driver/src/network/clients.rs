@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::error::ConnectionError;
 use super::handshake::{Hello, REPLY_BYTES, check_client_reply, client_hello};
-use super::stream::{Session, Stream};
+use super::stream::{Encryption, Stream};
 use super::{ConnectionId, Network, Role, frames};
 
 /// The longest frame of a client: a command, and what surrounds it.
@@ -118,8 +118,8 @@ pub(crate) struct NodeConnection {
 
 impl NodeConnection {
     /// The connection with this number, to a node of an application.
-    pub(crate) fn new(number: u64, application: u64, session: Option<Box<dyn Session>>) -> Self {
-        let mut stream = Stream::new(session);
+    pub(crate) fn new(number: u64, application: u64, encryption: Option<Box<dyn Encryption>>) -> Self {
+        let mut stream = Stream::new(encryption);
         stream.buffer().extend(client_hello(ClusterId::new(application)));
         Self { id: ConnectionId(number), stream, is_accepted: false }
     }

@@ -221,8 +221,8 @@ impl Network {
     fn try_next(&mut self, id: NodeId, mut others: Vec<SocketAddr>, error: &ConnectionError) {
         let Some(address) = others.pop() else { return self.end_failed_attempt(id, error) };
         let name = &self.peers[&id].address;
-        let session = || self.security.as_ref().map(|security| security.connect(name)).transpose();
-        match session().and_then(|data| Ok((data, (!self.local.is_open).then(session).transpose()?))) {
+        let encryption = || self.security.as_ref().map(|security| security.connect(name)).transpose();
+        match encryption().and_then(|data| Ok((data, (!self.local.is_open).then(encryption).transpose()?))) {
             Ok((data, urgent)) => {
                 let data = self.open(id, Lane::Data, address, Stream::new(data));
                 let urgent = urgent.map_or(data, |it| self.open(id, Lane::Urgent, address, Stream::new(it)));

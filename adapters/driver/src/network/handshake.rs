@@ -11,7 +11,7 @@ use quorate::{ClusterId, Membership, NodeId};
 
 use super::error::ConnectionError;
 use super::lane::Lane;
-use super::stream::Session;
+use super::stream::Encryption;
 
 const MAGIC: &[u8; 7] = b"quorate";
 
@@ -143,13 +143,13 @@ impl LocalNode {
     /// Checks a hello, and returns the reply. That is sent even after an error, so that the caller can log
     /// the cause.
     ///
-    /// `session` is `None` if the connection is not encrypted.
+    /// `encryption` is `None` if the connection is not encrypted.
     pub(super) fn answer(
         &self,
         hello: &Hello<'_>,
-        session: Option<&dyn Session>,
+        encryption: Option<&dyn Encryption>,
     ) -> (Vec<u8>, Result<Caller, ConnectionError>) {
-        let caller = self.check_hello(hello, session);
+        let caller = self.check_hello(hello, encryption);
         (self.reply(hello, caller.as_ref().map(drop)), caller)
     }
 
@@ -181,7 +181,7 @@ impl LocalNode {
     fn check_hello(
         &self,
         hello: &Hello<'_>,
-        session: Option<&dyn Session>,
+        encryption: Option<&dyn Encryption>,
     ) -> Result<Caller, ConnectionError> {
         let Head { from, to, .. } = self.check_head(hello.head)?;
         let [lane, length, address @ ..] = hello.tail.ok_or(ConnectionError::NotQuorate)?;
@@ -195,7 +195,7 @@ impl LocalNode {
         let claimed = claimed.filter(|address| self.allows_aliases() && self.may_belong(address, from));
         let address = listed.or(claimed).ok_or(ConnectionError::UnknownPeer(from))?.to_owned();
         // Rule handshake.credential: A node speaks only for an address that its credential covers.
-        if session.is_some_and(|session| !session.covers(&address)) {
+        if encryption.is_some_and(|encryption| !encryption.covers(&address)) {
             return Err(ConnectionError::WrongCredential(address));
         }
         Ok(Caller { address_id: from, lane, dialled: to, uses_alias: to != self.address_id, address })
@@ -301,7 +301,7 @@ mod tests {
     #[derive(Debug)]
     struct Certificate(&'static str);
 
-    impl Session for Certificate {
+    impl Encryption for Certificate {
         fn decrypt(&mut self, _: &[u8], _: &mut Vec<u8>) -> std::io::Result<()> {
             Ok(())
         }

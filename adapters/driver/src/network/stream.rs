@@ -8,22 +8,22 @@ const MAX_RETAINED_BYTES: usize = 1 << 20;
 
 /// Encrypts the connections between nodes, and checks who is at the other end. `tls::Tls` does.
 pub trait Security: fmt::Debug + Send + Sync {
-    /// Begins a session with the node at `address`, as `host:port`.
+    /// Begins to encrypt a connection to the node at `address`, as `host:port`.
     ///
     /// # Errors
     /// No node can prove that it has this address.
-    fn connect(&self, address: &str) -> io::Result<Box<dyn Session>>;
+    fn connect(&self, address: &str) -> io::Result<Box<dyn Encryption>>;
 
-    /// Begins a session on an accepted connection.
+    /// Begins to encrypt an accepted connection.
     ///
     /// # Errors
     /// The settings are not usable.
-    fn accept(&self) -> io::Result<Box<dyn Session>>;
+    fn accept(&self) -> io::Result<Box<dyn Encryption>>;
 }
 
 /// The encryption of one connection. It passes no plain byte in either direction before the other end has
 /// proved that it is a node of this cluster, or a client that this node serves.
-pub trait Session: Send {
+pub trait Encryption: Send {
     /// Takes received bytes, and appends their content to `plain`.
     ///
     /// # Errors
@@ -40,7 +40,7 @@ pub trait Session: Send {
 
 #[derive(Default)]
 pub(crate) struct Stream {
-    session: Option<Box<dyn Session>>,
+    encryption: Option<Box<dyn Encryption>>,
     /// The start of a hello, a reply or a frame. Bounded by the size of a frame and one read.
     incomplete: Vec<u8>,
     plain: Unsent,
@@ -54,18 +54,18 @@ struct Unsent {
 }
 
 impl Stream {
-    pub(super) fn new(session: Option<Box<dyn Session>>) -> Self {
-        Self { session, ..Self::default() }
+    pub(super) fn new(encryption: Option<Box<dyn Encryption>>) -> Self {
+        Self { encryption, ..Self::default() }
     }
 
-    pub(super) fn session(&self) -> Option<&dyn Session> {
-        self.session.as_deref()
+    pub(super) fn encryption(&self) -> Option<&dyn Encryption> {
+        self.encryption.as_deref()
     }
 
     /// Returns all plain bytes that are not used yet. In the usual case they are not copied.
     pub(super) fn begin_reading<'b>(&mut self, received: &'b [u8]) -> io::Result<Cow<'b, [u8]>> {
-        match &mut self.session {
-            Some(session) => session.decrypt(received, &mut self.incomplete)?,
+        match &mut self.encryption {
+            Some(encryption) => encryption.decrypt(received, &mut self.incomplete)?,
             None if self.incomplete.is_empty() => return Ok(Cow::Borrowed(received)),
             None => self.incomplete.extend_from_slice(received),
         }
@@ -97,16 +97,16 @@ impl Stream {
 
     /// The next bytes for the socket.
     pub(crate) fn unsent(&mut self) -> &[u8] {
-        let Some(session) = &mut self.session else { return self.plain.get() };
+        let Some(encryption) = &mut self.encryption else { return self.plain.get() };
         if self.encrypted.get().is_empty() {
-            let taken = session.encrypt(self.plain.get(), &mut self.encrypted.bytes);
+            let taken = encryption.encrypt(self.plain.get(), &mut self.encrypted.bytes);
             self.plain.advance(taken);
         }
         self.encrypted.get()
     }
 
     pub(crate) fn on_sent(&mut self, bytes: usize) {
-        if self.session.is_some() { &mut self.encrypted } else { &mut self.plain }.advance(bytes);
+        if self.encryption.is_some() { &mut self.encrypted } else { &mut self.plain }.advance(bytes);
     }
 }
 

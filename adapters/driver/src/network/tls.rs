@@ -30,7 +30,7 @@ use rustls::{
     ServerConfig, ServerConnection,
 };
 
-use crate::{Security, Session};
+use crate::{Encryption, Security};
 
 /// Certificates of the authorities that are trusted. There may be several, so that one can be replaced.
 pub const AUTHORITY_FILE: &str = "ca.crt";
@@ -293,10 +293,10 @@ impl Tls {
 }
 
 impl Security for Tls {
-    fn connect(&self, address: &str) -> io::Result<Box<dyn Session>> {
+    fn connect(&self, address: &str) -> io::Result<Box<dyn Encryption>> {
         let settings = self.current();
         let connection = ClientConnection::new(Arc::clone(&settings.connector), server_name(address)?);
-        Ok(Box::new(TlsSession {
+        Ok(Box::new(TlsEncryption {
             connection: connection.map_err(io::Error::other)?.into(),
             settings,
             admits_users: false,
@@ -304,10 +304,10 @@ impl Security for Tls {
         }))
     }
 
-    fn accept(&self) -> io::Result<Box<dyn Session>> {
+    fn accept(&self) -> io::Result<Box<dyn Encryption>> {
         let settings = self.current();
         let connection = ServerConnection::new(Arc::clone(&settings.for_peers));
-        Ok(Box::new(TlsSession {
+        Ok(Box::new(TlsEncryption {
             connection: connection.map_err(io::Error::other)?.into(),
             settings,
             admits_users: self.purpose == Purpose::NodeWithClients,
@@ -316,7 +316,7 @@ impl Security for Tls {
     }
 }
 
-struct TlsSession {
+struct TlsEncryption {
     connection: Connection,
     settings: Arc<NodeTls>,
     admits_users: bool,
@@ -324,7 +324,7 @@ struct TlsSession {
     peer: Option<(Role, PeerCertificate)>,
 }
 
-impl Session for TlsSession {
+impl Encryption for TlsEncryption {
     fn decrypt(&mut self, mut received: &[u8], plain: &mut Vec<u8>) -> io::Result<()> {
         // Takes nothing after the other end has announced its end.
         while !received.is_empty() && self.connection.read_tls(&mut received)? > 0 {

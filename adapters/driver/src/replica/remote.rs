@@ -107,10 +107,10 @@ impl Remote {
 
     fn connect(&mut self, address: SocketAddr) {
         match self.security.as_ref().map(|security| security.connect(&self.node)).transpose() {
-            Ok(session) => {
+            Ok(encryption) => {
                 self.attempt += 1;
                 let connection =
-                    self.connection.insert(NodeConnection::new(self.attempt, self.application, session));
+                    self.connection.insert(NodeConnection::new(self.attempt, self.application, encryption));
                 self.actions.push_back(Action::Connect(connection.id, address));
             }
             Err(error) => self.on_error(&error.into()),
