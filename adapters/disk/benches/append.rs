@@ -12,7 +12,7 @@ use std::io::{self, Seek, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use quorate_disk::{Error, Identity, Log, Options};
+use quorate_disk::{Error, Identity, Options, RecordLog};
 
 const RECORD_BYTES: usize = 256;
 const ROUNDS: usize = 40;
@@ -64,14 +64,14 @@ impl BenchmarkedLog for PlainFile {
 }
 
 struct QuorateLog {
-    log: Log,
+    log: RecordLog,
     bytes_since_checkpoint: u64,
     checkpoint_bytes: u64,
 }
 
 impl QuorateLog {
     fn open(directory: &Path, checkpoint_bytes: u64) -> Result<Self, Error> {
-        let (log, _) = Log::open(directory, Identity { cluster: 1, node: 1 }, Options::default())?;
+        let (log, _) = RecordLog::open(directory, Identity { cluster: 1, node: 1 }, Options::default())?;
         Ok(Self { log, bytes_since_checkpoint: 0, checkpoint_bytes })
     }
 }

@@ -10,7 +10,7 @@ use crate::format::{HeaderError, MARK_MAGIC, SegmentHeader};
 use crate::names::FileName;
 use crate::options::{Identity, Options};
 use crate::system::open_directory;
-use crate::{DiskSpace, Log, Recovered};
+use crate::{DiskSpace, RecordLog, Recovered};
 
 /// More than the header of a segment takes.
 const HEADER_BYTES: u64 = 512;
@@ -23,8 +23,8 @@ pub trait DataDirectory: Send + 'static {
     fn path(&self) -> &Path;
     /// Takes a [`DirectoryLock`].
     fn lock(&self) -> Result<Box<dyn Send>, Error>;
-    /// Calls [`Log::open`].
-    fn open_log(&self, identity: Identity, options: Options) -> Result<(Log, Recovered), Error>;
+    /// Calls [`RecordLog::open`].
+    fn open_log(&self, identity: Identity, options: Options) -> Result<(RecordLog, Recovered), Error>;
     fn owner(&self) -> Result<Option<Identity>, Error>;
     fn set_aside(&self, name: &str, first: Option<&str>) -> io::Result<Option<PathBuf>>;
     /// Reads what `replace_file` has written.
@@ -43,8 +43,8 @@ impl DataDirectory for PathBuf {
         Ok(Box::new(DirectoryLock::new(self)?))
     }
 
-    fn open_log(&self, identity: Identity, options: Options) -> Result<(Log, Recovered), Error> {
-        Log::open(self, identity, options)
+    fn open_log(&self, identity: Identity, options: Options) -> Result<(RecordLog, Recovered), Error> {
+        RecordLog::open(self, identity, options)
     }
 
     fn owner(&self) -> Result<Option<Identity>, Error> {
@@ -68,7 +68,7 @@ impl DataDirectory for PathBuf {
     }
 }
 
-/// Keeps other processes out of a data directory, as an open [`Log`](crate::Log) does.
+/// Keeps other processes out of a data directory, as an open [`RecordLog`](crate::RecordLog) does.
 pub struct DirectoryLock(#[allow(dead_code, reason = "unlocks when it is dropped")] RealDirectory);
 
 impl DirectoryLock {
@@ -214,7 +214,7 @@ pub(crate) fn in_order(names: Vec<String>) -> Vec<(String, FileName)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Log, LogReader, Options, names};
+    use crate::{LogReader, Options, RecordLog, names};
 
     const NODE: Identity = Identity { cluster: 7, node: 3 };
 
@@ -226,7 +226,7 @@ mod tests {
             reserve_bytes: 0,
             ..Options::default()
         };
-        let (mut log, _) = Log::open(directory, NODE, options).expect("the directory is new");
+        let (mut log, _) = RecordLog::open(directory, NODE, options).expect("the directory is new");
         for _ in 0..30 {
             log.append(0, &[7; 1000]).and_then(|()| log.sync()).expect("there is space");
         }

@@ -7,7 +7,7 @@ use crate::format::VERSION;
 use crate::options::{Identity, SnapshotId};
 use crate::system::OUT_OF_DESCRIPTORS;
 
-/// Error of a [`Log`](crate::Log). The message says what to do next.
+/// Error of a [`RecordLog`](crate::RecordLog). The message says what to do next.
 #[derive(Debug)]
 pub enum Error {
     /// A call to the operating system failed. A failed write or sync poisons the log.
@@ -54,7 +54,7 @@ pub enum Error {
         evidence: &'static str,
     },
     /// The disk is full, or `max_bytes` is reached. Records that were appended before can still be synced,
-    /// and [`Log::checkpoint`](crate::Log::checkpoint) still works.
+    /// and [`RecordLog::checkpoint`](crate::RecordLog::checkpoint) still works.
     DiskFull {
         /// The file or directory that could not grow.
         file: PathBuf,
@@ -87,7 +87,7 @@ impl Error {
     /// Returns `true` if the call failed for lack of file descriptors. It had no effect, the log is not
     /// poisoned, and the same call can be repeated later.
     ///
-    /// [`Log::sync`](crate::Log::sync) and a [`SnapshotWriter`](crate::SnapshotWriter) open no file.
+    /// [`RecordLog::sync`](crate::RecordLog::sync) and a [`SnapshotWriter`](crate::SnapshotWriter) open no file.
     pub fn is_transient(&self) -> bool {
         matches!(self, Self::Io { source, .. } if is_out_of_descriptors(source))
     }

@@ -1,7 +1,7 @@
 //! A crash-safe log and snapshots in files, for drivers with a file system.
 //!
-//! A driver appends the records of its machine to a [`Log`] and syncs them together. After a crash, it
-//! restores the machine from [`Log::records`]. The log also stores snapshots, which are received in chunks or
+//! A driver appends the records of its machine to a [`RecordLog`] and syncs them together. After a crash, it
+//! restores the machine from [`RecordLog::records`]. The log also stores snapshots, which are received in chunks or
 //! written by the node itself.
 //!
 //! Guarantees:
@@ -55,7 +55,7 @@ mod tests;
 pub use directory::{DataDirectory, DirectoryLock, owner, set_aside};
 pub use error::{Error, is_out_of_descriptors};
 pub use files::{create_directory, replace_file, sync_directory};
-pub use log::Log;
+pub use log::RecordLog;
 pub use names::{holds_log, is_log_file};
 pub use options::{Identity, Options, Retained, SnapshotId};
 pub use reader::LogReader;

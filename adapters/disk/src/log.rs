@@ -32,12 +32,12 @@ use crate::snapshot_index::SnapshotIndex;
 /// unknown until the log is opened again. Records that were synced before can still be read.
 ///
 /// ```
-/// use quorate_disk::{Identity, Log, Options};
+/// use quorate_disk::{Identity, RecordLog, Options};
 ///
 /// # let directory = tempfile::tempdir()?;
 /// # let options = Options { segment_bytes: 1 << 16, max_record_bytes: 1 << 10, reserve_bytes: 0, ..Options::default() };
 /// let identity = Identity { cluster: 1, node: 1 };
-/// let (mut log, recovered) = Log::open(directory.path(), identity, options)?;
+/// let (mut log, recovered) = RecordLog::open(directory.path(), identity, options)?;
 /// assert_eq!(recovered.records, 0);
 /// log.append(0, b"record")?;
 /// log.append(7, b"record of group 7")?;
@@ -45,13 +45,13 @@ use crate::snapshot_index::SnapshotIndex;
 /// log.sync()?;
 /// drop(log);
 ///
-/// let (log, recovered) = Log::open(directory.path(), identity, options)?;
+/// let (log, recovered) = RecordLog::open(directory.path(), identity, options)?;
 /// assert_eq!(recovered.records, 2);
 /// let records = log.records().collect::<Result<Vec<_>, _>>()?;
 /// assert_eq!(records, [(7, b"record of group 7".to_vec()), (0, b"checkpoint".to_vec())]);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
-pub struct Log {
+pub struct RecordLog {
     pub(crate) identity: Identity,
     pub(crate) options: Options,
     pub(crate) directory: Arc<dyn Directory>,
@@ -75,7 +75,7 @@ pub struct Log {
     pub(crate) poisoned: bool,
 }
 
-impl Log {
+impl RecordLog {
     /// Opens the log in `directory`. Creates the directory and the log if they do not exist.
     ///
     /// The directory stays locked until the log and its snapshot writers are dropped. Fails with
@@ -385,17 +385,17 @@ impl Log {
     }
 }
 
-impl fmt::Debug for Log {
+impl fmt::Debug for RecordLog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let directory = self.directory.path();
-        f.debug_struct("Log")
+        f.debug_struct("RecordLog")
             .field("directory", &directory)
             .field("poisoned", &self.poisoned)
             .finish_non_exhaustive()
     }
 }
 
-impl Drop for Log {
+impl Drop for RecordLog {
     fn drop(&mut self) {
         self.preallocated.close();
         if !self.poisoned {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use crate::directory::{find_owner, in_order};
 use crate::error::Error;
 use crate::files::{DataFile, Directory};
-use crate::log::Log;
+use crate::log::RecordLog;
 use crate::names::FileName;
 use crate::options::{Identity, Options};
 use crate::recovery::{self, Recovered};
@@ -94,7 +94,7 @@ impl MemoryDisk {
         self: &Arc<Self>,
         identity: Identity,
         options: Options,
-    ) -> Result<(Log, Recovered), Error> {
+    ) -> Result<(RecordLog, Recovered), Error> {
         recovery::open(Arc::clone(self) as _, identity, options)
     }
 
@@ -354,7 +354,7 @@ impl crate::DataDirectory for Arc<MemoryDisk> {
         Ok(Box::new(()))
     }
 
-    fn open_log(&self, identity: Identity, options: Options) -> Result<(Log, Recovered), Error> {
+    fn open_log(&self, identity: Identity, options: Options) -> Result<(RecordLog, Recovered), Error> {
         MemoryDisk::open_log(self, identity, options)
     }
 

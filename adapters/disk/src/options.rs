@@ -93,7 +93,7 @@ pub struct Identity {
     pub node: u64,
 }
 
-/// What a [partial checkpoint](crate::Log::partial_checkpoint) leaves to its group.
+/// What a [partial checkpoint](crate::RecordLog::partial_checkpoint) leaves to its group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Retained {
     /// Indexes of the entries that stay in earlier records. Those of the checkpoint follow them.

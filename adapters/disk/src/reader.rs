@@ -24,7 +24,7 @@ pub struct LogReader {
 }
 
 impl LogReader {
-    /// Opens the log in `directory`. Fails like [`Log::open`](crate::Log::open), but does not create anything, and reads a damaged
+    /// Opens the log in `directory`. Fails like [`RecordLog::open`](crate::RecordLog::open), but does not create anything, and reads a damaged
     /// log as far as it is intact.
     pub fn open(directory: &Path, identity: Identity) -> Result<Self, Error> {
         let directory = RealDirectory::open_read_only(directory)?;
@@ -37,12 +37,12 @@ impl LogReader {
         self.damage.as_ref()
     }
 
-    /// Reads the durable records like [`Log::records`](crate::Log::records).
+    /// Reads the durable records like [`RecordLog::records`](crate::RecordLog::records).
     pub fn records(&self) -> impl Iterator<Item = Result<(u64, Vec<u8>), Error>> {
         self.stored_records().into_iter().flatten()
     }
 
-    /// Reads records like [`Log::read_entries`](crate::Log::read_entries).
+    /// Reads records like [`RecordLog::read_entries`](crate::RecordLog::read_entries).
     pub fn read_entries(&self, group: u64, index: u64) -> Result<Vec<Vec<u8>>, Error> {
         self.stored_records().map_or(Ok(Vec::new()), |records| records.read_entries(group, index))
     }
@@ -90,7 +90,7 @@ impl fmt::Debug for LogReader {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Log, Options};
+    use crate::{Options, RecordLog};
     use std::collections::BTreeMap;
     use std::io::Write;
 
@@ -104,7 +104,7 @@ mod tests {
         };
         let (data, identity) = (tempfile::tempdir().expect("a directory"), Identity { cluster: 1, node: 2 });
         let path = data.path();
-        let (mut log, _) = Log::open(path, identity, options).expect("a new log");
+        let (mut log, _) = RecordLog::open(path, identity, options).expect("a new log");
         let mut writer = log.snapshot_writer(3, 1, 5).expect("there is space");
         writer.write_all(b"state").expect("there is space");
         let snapshot = writer.finish(7).expect("there is space");
@@ -136,7 +136,7 @@ mod tests {
         let mut bytes = std::fs::read(&log).expect("a log of several segments");
         bytes[8_200] ^= 1;
         std::fs::write(&log, bytes).expect("it is there");
-        assert!(matches!(Log::open(path, identity, options), Err(Error::Corrupt { .. })));
+        assert!(matches!(RecordLog::open(path, identity, options), Err(Error::Corrupt { .. })));
         let reader = LogReader::open(path, identity).expect("a part is intact");
         let intact: Vec<_> = reader.records().collect::<Result<_, _>>().expect("valid records");
         assert!(intact.len() > 2 && intact.len() < 90 && records.starts_with(&intact), "{}", intact.len());

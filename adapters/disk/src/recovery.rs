@@ -15,7 +15,7 @@ use crate::files::{DataFile, Directory};
 use crate::format::{SEGMENT_HEADER_BYTES, SegmentHeader, split_base, split_record};
 use crate::high_water_mark::HighWaterMark;
 use crate::incoming::{IncomingSnapshots, PartialSnapshot};
-use crate::log::Log;
+use crate::log::RecordLog;
 use crate::names::{self, FileName};
 use crate::options::{Identity, Options, SnapshotId};
 use crate::preallocation::{Preallocation, Purpose};
@@ -26,7 +26,7 @@ use crate::segment::{BatchRead, Segment, create_segment};
 use crate::snapshot;
 use crate::snapshot_index::SnapshotIndex;
 
-/// Result of opening a log. [`Log::records`] reads the records.
+/// Result of opening a log. [`RecordLog::records`] reads the records.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovered {
     /// Number of records, counted for each group from its last checkpoint.
@@ -75,7 +75,7 @@ pub(crate) fn open(
     directory: Arc<dyn Directory>,
     identity: Identity,
     options: Options,
-) -> Result<(Log, Recovered), Error> {
+) -> Result<(RecordLog, Recovered), Error> {
     let contents = read_contents(&*directory)?;
     let (high_water_mark, marked_batch) = open_high_water_mark(&*directory, identity, &contents)?;
     // Reads everything before it changes anything, so that a damaged directory is left as it is.
@@ -118,7 +118,7 @@ pub(crate) fn open(
     };
     let incoming = IncomingSnapshots::new(Arc::clone(&directory), identity, Arc::clone(&index), partials);
     let LogExtent { base, retention, tail, end: tail_end, next_batch, .. } = extent;
-    let log = Log {
+    let log = RecordLog {
         identity,
         options,
         directory,

@@ -12,7 +12,7 @@ mod snapshots;
 use std::sync::Arc;
 
 use crate::error::Error;
-use crate::log::Log;
+use crate::log::RecordLog;
 use crate::memory::MemoryDisk;
 use crate::options::{Identity, Options};
 use crate::recovery::Recovered;
@@ -36,16 +36,16 @@ const SMALL_OPTIONS: Options = Options {
 const GROWING_OPTIONS: Options =
     Options { segment_bytes: 12 * SECTOR as u64, first_segment_bytes: 2 * SECTOR as u64, ..SMALL_OPTIONS };
 
-fn open(disk: &Arc<MemoryDisk>) -> Result<(Log, Recovered), Error> {
+fn open(disk: &Arc<MemoryDisk>) -> Result<(RecordLog, Recovered), Error> {
     disk.open_log(IDENTITY, SMALL_OPTIONS)
 }
 
-fn records(log: &Log) -> Vec<Vec<u8>> {
+fn records(log: &RecordLog) -> Vec<Vec<u8>> {
     all_records(log).into_iter().map(|(_, record)| record).collect()
 }
 
 /// Returns all records with their groups.
-fn all_records(log: &Log) -> Vec<(u64, Vec<u8>)> {
+fn all_records(log: &RecordLog) -> Vec<(u64, Vec<u8>)> {
     log.records().collect::<Result<_, _>>().expect("a log that opens can be read")
 }
 

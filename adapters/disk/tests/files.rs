@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use quorate_disk::{Error, Identity, Log, Options};
+use quorate_disk::{Error, Identity, Options, RecordLog};
 use tempfile::TempDir;
 
 const IDENTITY: Identity = Identity { cluster: 1, node: 2 };
@@ -17,11 +17,11 @@ const SMALL_OPTIONS: Options = Options {
     max_bytes: u64::MAX,
 };
 
-fn open(directory: &TempDir) -> Log {
-    Log::open(directory.path(), IDENTITY, SMALL_OPTIONS).unwrap().0
+fn open(directory: &TempDir) -> RecordLog {
+    RecordLog::open(directory.path(), IDENTITY, SMALL_OPTIONS).unwrap().0
 }
 
-fn records(log: &Log) -> Vec<Vec<u8>> {
+fn records(log: &RecordLog) -> Vec<Vec<u8>> {
     log.records().map(|found| found.unwrap().1).collect()
 }
 
@@ -70,12 +70,12 @@ fn batch_larger_than_a_segment_is_synced_at_once() {
 fn second_log_in_a_directory_is_rejected() {
     let directory = tempfile::tempdir().unwrap();
     let log = open(&directory);
-    let second = Log::open(directory.path(), IDENTITY, SMALL_OPTIONS);
+    let second = RecordLog::open(directory.path(), IDENTITY, SMALL_OPTIONS);
     assert!(matches!(second, Err(Error::Locked { .. })));
     // A snapshot writer also locks the directory.
     let writer = log.snapshot_writer(0, 1, 1).unwrap();
     drop(log);
-    assert!(matches!(Log::open(directory.path(), IDENTITY, SMALL_OPTIONS), Err(Error::Locked { .. })));
+    assert!(matches!(RecordLog::open(directory.path(), IDENTITY, SMALL_OPTIONS), Err(Error::Locked { .. })));
     drop(writer);
     open(&directory);
 }
@@ -85,7 +85,7 @@ fn second_process_is_rejected() {
     const DIRECTORY: &str = "QUORATE_DISK_TEST_DIRECTORY";
     if let Some(directory) = std::env::var_os(DIRECTORY) {
         // The second process runs this branch.
-        let second = Log::open(Path::new(&directory), IDENTITY, SMALL_OPTIONS);
+        let second = RecordLog::open(Path::new(&directory), IDENTITY, SMALL_OPTIONS);
         assert!(matches!(second, Err(Error::Locked { .. })));
         return;
     }
@@ -111,7 +111,7 @@ fn directory_of_another_node_or_cluster_is_rejected() {
         if !mark {
             std::fs::remove_file(directory.path().join("mark")).unwrap();
         }
-        let Err(error) = Log::open(directory.path(), other, SMALL_OPTIONS) else {
+        let Err(error) = RecordLog::open(directory.path(), other, SMALL_OPTIONS) else {
             panic!("the log opened for {other:?}")
         };
         assert!(
@@ -125,7 +125,7 @@ fn directory_of_another_node_or_cluster_is_rejected() {
 fn byte_limit_makes_the_disk_full() {
     let directory = tempfile::tempdir().unwrap();
     let options = Options { max_bytes: 100 << 10, ..SMALL_OPTIONS };
-    let (mut log, _) = Log::open(directory.path(), IDENTITY, options).unwrap();
+    let (mut log, _) = RecordLog::open(directory.path(), IDENTITY, options).unwrap();
     let mut appended = 0;
     let refused = loop {
         match log.append(0, &[7; 2000]) {
@@ -160,7 +160,7 @@ fn new_log_takes_less_than_64_mb_of_disk() {
     let directory = tempfile::tempdir().unwrap();
     // The first start, and a later one.
     for _ in 0..2 {
-        let (log, _) = Log::open(directory.path(), IDENTITY, Options::default()).unwrap();
+        let (log, _) = RecordLog::open(directory.path(), IDENTITY, Options::default()).unwrap();
         // The last file that is preallocated.
         let is_allocated = (0..3000).any(|_| {
             std::thread::sleep(Duration::from_millis(10));
@@ -180,7 +180,7 @@ fn segment_size_can_change_on_reopening() {
     let mut expected = Vec::new();
     for size in [16, 40, 8, 24] {
         let options = Options { segment_bytes: size << 10, max_record_bytes: 2 << 10, ..SMALL_OPTIONS };
-        let (mut log, _) = Log::open(directory.path(), IDENTITY, options).unwrap();
+        let (mut log, _) = RecordLog::open(directory.path(), IDENTITY, options).unwrap();
         for number in 0..40 {
             let record = vec![number; 1500];
             log.append(0, &record).unwrap();
@@ -199,7 +199,7 @@ fn invalid_options_are_rejected() {
         Options { segment_bytes: 8 << 10, ..SMALL_OPTIONS },
         Options { max_record_bytes: u32::MAX, segment_bytes: u64::MAX, ..SMALL_OPTIONS },
     ] {
-        assert!(matches!(Log::open(directory.path(), IDENTITY, options), Err(Error::Options(_))));
+        assert!(matches!(RecordLog::open(directory.path(), IDENTITY, options), Err(Error::Options(_))));
     }
 }
 
@@ -219,7 +219,7 @@ fn files_of_another_program_are_kept() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join(name);
         std::fs::write(&file, "precious").unwrap();
-        let refusal = Log::open(directory.path(), IDENTITY, SMALL_OPTIONS).err();
+        let refusal = RecordLog::open(directory.path(), IDENTITY, SMALL_OPTIONS).err();
         assert_eq!(std::fs::read(&file).unwrap(), b"precious", "{name}");
         assert_eq!(refusal.is_some(), ["mark", "reserve"].contains(&name), "{name}");
         if let Some(refusal) = refusal {
@@ -240,6 +240,9 @@ fn own_files_without_a_segment_are_not_foreign() {
         drop(open(&directory));
         // The only segment is lost.
         std::fs::remove_file(directory.path().join("0000000000000001.log")).unwrap();
-        assert!(matches!(Log::open(directory.path(), IDENTITY, SMALL_OPTIONS), Err(Error::Corrupt { .. })));
+        assert!(matches!(
+            RecordLog::open(directory.path(), IDENTITY, SMALL_OPTIONS),
+            Err(Error::Corrupt { .. })
+        ));
     }
 }

@@ -7,7 +7,7 @@ mod surroundings;
 
 use quorate::cluster::Identity;
 use quorate::{ClusterId, NodeId};
-use quorate_disk::{Log, LogReader, Options};
+use quorate_disk::{LogReader, Options, RecordLog};
 use quorate_kv::digest::INTERVAL;
 use serde_json::{Value, json};
 use std::hash::{BuildHasher, RandomState};

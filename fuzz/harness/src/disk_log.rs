@@ -8,7 +8,7 @@ use crate::tape::Tape;
 use damage::Damage;
 use history::{History, Record};
 use quorate_disk::memory::{InjectedFault, MemoryDisk};
-use quorate_disk::{Error, Identity, Log, Options, SnapshotId};
+use quorate_disk::{Error, Identity, Options, RecordLog, SnapshotId};
 use std::io::{ErrorKind, Write};
 use std::sync::Arc;
 
@@ -75,14 +75,14 @@ pub fn run(bytes: &[u8]) {
 }
 
 /// The disk after a power failure. The dropped log can no longer change it.
-fn power_off(left: Arc<MemoryDisk>, log: Option<Log>) -> Arc<MemoryDisk> {
+fn power_off(left: Arc<MemoryDisk>, log: Option<RecordLog>) -> Arc<MemoryDisk> {
     drop(log);
     left.set_capacity(None);
     left
 }
 
 /// Opens a log without damage. It contains all synced records.
-fn open(disk: &Arc<MemoryDisk>, history: &mut History) -> Log {
+fn open(disk: &Arc<MemoryDisk>, history: &mut History) -> RecordLog {
     let (log, recovered) = disk.open_log(IDENTITY, OPTIONS).unwrap_or_else(|error| panic!("{error}"));
     let found = records(&log).unwrap_or_else(|error| panic!("{error}"));
     assert_eq!(recovered.records, found.len() as u64);
@@ -91,7 +91,7 @@ fn open(disk: &Arc<MemoryDisk>, history: &mut History) -> Log {
     log
 }
 
-fn records(log: &Log) -> Result<Vec<Record>, Error> {
+fn records(log: &RecordLog) -> Result<Vec<Record>, Error> {
     log.records().collect()
 }
 
@@ -122,7 +122,7 @@ fn check_damaged_copies(
 }
 
 /// Performs an operation on a log. It can fail.
-fn use_log(log: &mut Log, disk: &MemoryDisk, what: u8, tape: &mut Tape<'_>, history: &mut History) {
+fn use_log(log: &mut RecordLog, disk: &MemoryDisk, what: u8, tape: &mut Tape<'_>, history: &mut History) {
     let group = u64::from(what / 32 % 3);
     match what % 32 {
         0..=7 => {

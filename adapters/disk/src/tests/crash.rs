@@ -5,7 +5,7 @@ use std::sync::Arc;
 use quickcheck::quickcheck;
 
 use super::{GROWING_OPTIONS, IDENTITY, LONG, SECTOR, SMALL_OPTIONS, all_records, open, record, records};
-use crate::log::Log;
+use crate::log::RecordLog;
 use crate::memory::{InjectedFault, MemoryDisk, chooser};
 use crate::options::Options;
 
@@ -53,7 +53,7 @@ impl LogOperation {
 }
 
 /// Runs operations until one fails. Returns whether all succeeded.
-fn run(log: &mut Log, steps: &[LogOperation], history: &mut History) -> bool {
+fn run(log: &mut RecordLog, steps: &[LogOperation], history: &mut History) -> bool {
     steps.iter().all(|step| {
         let record = record(history.appended.len());
         let result = match step {
@@ -69,7 +69,12 @@ fn run(log: &mut Log, steps: &[LogOperation], history: &mut History) -> bool {
     })
 }
 
-fn assert_recovers(disk: &Arc<MemoryDisk>, options: Options, history: &mut History, context: &str) -> Log {
+fn assert_recovers(
+    disk: &Arc<MemoryDisk>,
+    options: Options,
+    history: &mut History,
+    context: &str,
+) -> RecordLog {
     let opened = disk.open_log(IDENTITY, options);
     let (log, recovered) = opened.unwrap_or_else(|error| panic!("{context}: {error}"));
     let found = all_records(&log);

@@ -6,7 +6,7 @@ use quickcheck::quickcheck;
 
 use super::{open, record, records};
 use crate::error::Error;
-use crate::log::Log;
+use crate::log::RecordLog;
 use crate::memory::{MemoryDisk, chooser};
 use crate::options::{Options, Retained};
 
@@ -18,7 +18,7 @@ struct Model {
 }
 
 impl Model {
-    fn is_readable(&self, log: &Log, group: u64) -> bool {
+    fn is_readable(&self, log: &RecordLog, group: u64) -> bool {
         let mut needed = (1..).zip(&self.entries).skip(self.retained);
         needed.all(|(index, record)| log.read_entries(group, index).unwrap().contains(record))
     }

@@ -4,7 +4,7 @@ use std::io::{ErrorKind, Write};
 
 use super::{GROWING_OPTIONS, IDENTITY, LONG, SMALL_OPTIONS, open, record, records};
 use crate::error::Error;
-use crate::log::Log;
+use crate::log::RecordLog;
 use crate::memory::{InjectedFault, MemoryDisk};
 use crate::options::{Options, SnapshotId};
 
@@ -192,7 +192,7 @@ fn checkpoint_takes_the_place_of_smaller_preallocated_segments_on_a_full_disk() 
 fn log_that_fills_the_disk_leaves_space_for_the_next_snapshot() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk).unwrap();
-    let write_snapshot = |log: &Log, index| {
+    let write_snapshot = |log: &RecordLog, index| {
         let mut writer = log.snapshot_writer(0, 1, index)?;
         writer.write_all(&[7; 20_000]).expect("the writer reports failures at the end");
         writer.finish(7)

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::{LONG, all_records, open, record};
 use crate::error::Error;
-use crate::log::Log;
+use crate::log::RecordLog;
 use crate::memory::{MemoryDisk, chooser};
 use crate::names::FileName;
 use crate::options::SnapshotId;
@@ -16,7 +16,7 @@ fn segments(disk: &MemoryDisk) -> usize {
 }
 
 /// Fills at least one segment with records of a group, and then writes its checkpoint.
-fn fill_and_checkpoint(log: &mut Log, group: u64) {
+fn fill_and_checkpoint(log: &mut RecordLog, group: u64) {
     for number in 0..3 {
         log.append(group, &record(2 + 5 * number)).unwrap();
         log.sync().unwrap();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::{IDENTITY, open};
 use crate::error::Error;
-use crate::log::Log;
+use crate::log::RecordLog;
 use crate::memory::{MemoryDisk, chooser};
 use crate::names;
 use crate::options::{Options, SnapshotId};
@@ -203,7 +203,7 @@ fn dropped_snapshot_writer_leaves_no_file() {
 fn last_checkpoint_decides_which_snapshots_are_kept() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk).unwrap();
-    let make = |log: &Log, index| {
+    let make = |log: &RecordLog, index| {
         let mut writer = log.snapshot_writer(0, 1, index).unwrap();
         writer.write_all(b"state").unwrap();
         writer.finish(7).unwrap()

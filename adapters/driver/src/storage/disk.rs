@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use quorate::cluster::{DiskSpace, IdentityFile};
 use quorate::{ClusterId, GroupId, Index, NodeId, Position, Retained, SnapshotId, Term};
-use quorate_disk::{DataDirectory, Error, Identity, Log, LogReader, Options, owner};
+use quorate_disk::{DataDirectory, Error, Identity, LogReader, Options, RecordLog, owner};
 use tracing::info;
 
 use super::{Contents, SnapshotReader, SnapshotWriter, Storage, StorageError, body};
@@ -25,7 +25,7 @@ pub struct DiskStorage {
 
 enum State {
     Open {
-        log: Box<Log>,
+        log: Box<RecordLog>,
         owner: Identity,
         snapshots: Vec<(SnapshotId, u64)>,
     },
@@ -103,7 +103,7 @@ impl DiskStorage {
         self.directory.path()
     }
 
-    fn log(&mut self) -> Result<&mut Log, StorageError> {
+    fn log(&mut self) -> Result<&mut RecordLog, StorageError> {
         match &mut self.state {
             State::Open { log, .. } => Ok(log),
             State::Closed { .. } => Err(StorageError::new("the data directory has no log")),
@@ -286,7 +286,12 @@ impl Storage for DiskStorage {
     }
 
     fn checkpoint_candidates(&mut self) -> Vec<GroupId> {
-        self.log().map(Log::checkpoint_candidates).unwrap_or_default().into_iter().map(GroupId::new).collect()
+        self.log()
+            .map(RecordLog::checkpoint_candidates)
+            .unwrap_or_default()
+            .into_iter()
+            .map(GroupId::new)
+            .collect()
     }
 
     fn write_snapshot_chunk(

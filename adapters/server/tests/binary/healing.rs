@@ -107,7 +107,7 @@ fn change_log(directory: &Path, from: &[u8], to: &[u8]) {
         }
     }
     let options = Options { segment_bytes: 128 << 20, max_record_bytes: 96 << 20, ..Options::default() };
-    let (mut log, _) = Log::open(directory, identity, options).expect("a new log");
+    let (mut log, _) = RecordLog::open(directory, identity, options).expect("a new log");
     let mut changed = 0;
     for (group, mut record) in records {
         while let Some(at) = record.windows(from.len()).position(|bytes| bytes == from) {

@@ -1,6 +1,6 @@
 //! Records the operations on a log, and which of them are durable.
 
-use quorate_disk::{Log, SnapshotId};
+use quorate_disk::{RecordLog, SnapshotId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A record, with its group.
@@ -156,7 +156,7 @@ impl History {
     }
 
     /// Checks that durable snapshots exist and have the correct content.
-    pub fn recover_snapshots(&mut self, log: &Log, found: &[(SnapshotId, u64)]) {
+    pub fn recover_snapshots(&mut self, log: &RecordLog, found: &[(SnapshotId, u64)]) {
         for (of, bytes) in found {
             let read = log.read_snapshot(*of, 0, of.size as usize).unwrap_or_else(|error| panic!("{error}"));
             assert_eq!(read.len() as u64, *bytes);
