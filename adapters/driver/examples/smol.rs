@@ -7,7 +7,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
-use quorate_driver::replica::{self, Replica, StateMachine};
+use quorate_driver::replica::{self, Replica, ReplicaRuntime, StateMachine};
 use quorate_driver::system::{self, Workers};
 use quorate_driver::{Clock, Drivable, Handle, Io, Launch, Limits, Runtime, Service, Task};
 use smol::future::{Boxed, poll_fn};
@@ -18,8 +18,6 @@ enum Smol {}
 impl Runtime for Smol {
     type Output<T: Send + 'static> = Boxed<T>;
     type Handle<S: Service> = Handle<S>;
-    type ReplicaHandle<S: StateMachine> = replica::ReplicaHandle<S>;
-    type ClientHandle<S: StateMachine> = replica::ClientHandle<S>;
 
     fn clock() -> Clock {
         let began = Instant::now();
@@ -42,6 +40,11 @@ impl Runtime for Smol {
         smol::spawn(poll_fn(move |context| driver.poll(context))).detach();
         Ok(())
     }
+}
+
+impl ReplicaRuntime for Smol {
+    type ReplicaHandle<S: StateMachine> = replica::ReplicaHandle<S>;
+    type ClientHandle<S: StateMachine> = replica::ClientHandle<S>;
 }
 
 struct SmolIo {

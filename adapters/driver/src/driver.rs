@@ -4,8 +4,6 @@ pub(crate) mod builder;
 pub(crate) mod clock;
 pub(crate) mod drivable;
 pub(crate) mod handle;
-pub(crate) mod inbox;
-pub(crate) mod monitor;
 pub mod system;
 
 use std::collections::BTreeMap;

@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+/// Maximum size of the encoding of a command.
+pub const MAX_COMMAND_BYTES: usize = 1 << 20;
+
 /// Sizes of all queues and buffers of a driver, and its timeouts.
 ///
 /// ```

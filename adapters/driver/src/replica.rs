@@ -43,6 +43,7 @@ mod tests;
 mod updates;
 mod watch;
 
+pub use crate::limits::MAX_COMMAND_BYTES;
 pub use builder::ReplicaBuilder;
 pub(crate) use call::encode;
 pub use client::ClientHandle;
@@ -50,7 +51,7 @@ pub use connect::{Client, ClientBuilder};
 pub use error::{Error, ErrorKind};
 pub use handle::ReplicaHandle;
 pub use locks::{LockGuard, Locks};
-pub use log::{CommandLog, MAX_COMMAND_BYTES};
+pub use log::CommandLog;
 pub use query::Query;
 pub use remote::Remote;
 pub use service::StateService;
@@ -73,12 +74,12 @@ use crate::{Node, Runtime, StopReason};
 /// Its requests are those of a [`ReplicaHandle`]. Clones refer to the same node, which stops as in a crash when the
 /// last one is dropped.
 #[must_use = "dropping a replica stops it as in a crash"]
-pub struct Replica<S: StateMachine, R: Runtime> {
+pub struct Replica<S: StateMachine, R: ReplicaRuntime> {
     node: Arc<Node<StateService<S>, R>>,
     handle: R::ReplicaHandle<S>,
 }
 
-impl<S: StateMachine, R: Runtime> Replica<S, R> {
+impl<S: StateMachine, R: ReplicaRuntime> Replica<S, R> {
     /// Configures the node that the others reach at `address`, as `host:port`, with its data in `directory`.
     /// End with [`start`](ReplicaBuilder::start).
     pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>) -> ReplicaBuilder<S, R> {
@@ -109,11 +110,24 @@ impl<S: StateMachine, R: Runtime> Replica<S, R> {
     }
 }
 
+/// A [`Runtime`] for replicas and their clients. One with futures names the handles of this module. One whose
+/// calls block names wrappers of its own.
+pub trait ReplicaRuntime: Runtime {
+    /// The type to which a [`Replica`] dereferences.
+    type ReplicaHandle<S: StateMachine>: From<ReplicaHandle<S>>
+        + Borrow<ReplicaHandle<S>>
+        + Clone
+        + Send
+        + Sync;
+    /// The type to which a [`Client`] dereferences.
+    type ClientHandle<S: StateMachine>: From<ClientHandle<S>> + Clone + Send + Sync;
+}
+
 pub(crate) fn unless_shut_down(reason: StopReason) -> Result<(), Error> {
     if matches!(reason, StopReason::Shutdown) { Ok(()) } else { Err(reason.into()) }
 }
 
-impl<S: StateMachine, R: Runtime> Deref for Replica<S, R> {
+impl<S: StateMachine, R: ReplicaRuntime> Deref for Replica<S, R> {
     type Target = R::ReplicaHandle<S>;
 
     fn deref(&self) -> &Self::Target {
@@ -121,13 +135,13 @@ impl<S: StateMachine, R: Runtime> Deref for Replica<S, R> {
     }
 }
 
-impl<S: StateMachine, R: Runtime> Clone for Replica<S, R> {
+impl<S: StateMachine, R: ReplicaRuntime> Clone for Replica<S, R> {
     fn clone(&self) -> Self {
         Self { node: Arc::clone(&self.node), handle: self.handle.clone() }
     }
 }
 
-impl<S: StateMachine, R: Runtime> fmt::Debug for Replica<S, R> {
+impl<S: StateMachine, R: ReplicaRuntime> fmt::Debug for Replica<S, R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Replica({})", self.handle.borrow().port.node.id())
     }

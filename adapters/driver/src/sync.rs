@@ -1,17 +1,20 @@
-//! The mutex of the standard library, or that of loom under `cfg(loom)`.
+//! The channels between a driver and other threads. They are public for `loom-tests` and the simulator.
 //!
-//! loom runs a test in every possible interleaving of its threads. The channels between a driver and other
-//! threads use this mutex, so `loom-tests` explores the code that runs in production.
+//! Under `cfg(loom)` they use the mutex of loom, which runs a test in every interleaving of its threads. So
+//! `loom-tests` explores the code that runs in production.
+
+mod inbox;
+mod monitor;
 
 use std::sync::PoisonError;
 
 #[cfg(loom)]
-pub(crate) use loom::sync::Mutex;
+use loom::sync::Mutex;
 #[cfg(not(loom))]
-pub(crate) use std::sync::Mutex;
+use std::sync::Mutex;
 
-pub use crate::driver::inbox::Inbox;
-pub use crate::driver::monitor::Monitor;
+pub use inbox::Inbox;
+pub use monitor::Monitor;
 
 /// Locks a mutex, even if a thread has panicked with it. The data must be valid whenever the lock is free.
 pub fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
@@ -19,6 +22,6 @@ pub fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 }
 
 /// The same for the mutex of a channel.
-pub(crate) fn enter<T>(mutex: &Mutex<T>) -> impl std::ops::DerefMut<Target = T> {
+fn enter<T>(mutex: &Mutex<T>) -> impl std::ops::DerefMut<Target = T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

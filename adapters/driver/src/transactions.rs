@@ -28,13 +28,12 @@ use futures_util::future::BoxFuture;
 use quorate::TxId;
 use quorate::xa::{self, Coordinator, Decision, MAX_BRANCHES, Participant};
 
-use crate::Runtime;
-use crate::replica::{self, Error, Replica, Status};
+use crate::replica::{self, Error, Replica, ReplicaRuntime, Status};
 use requests::Draft;
 use worker::Worker;
 
 /// A runtime that can make the calls to a [`Resource`].
-pub trait Spawn: Runtime {
+pub trait Spawn: ReplicaRuntime {
     /// Runs a future beside the node, or drops it if that is not possible now.
     fn spawn_call(call: BoxFuture<'static, ()>);
 }
@@ -48,7 +47,7 @@ pub trait Spawn: Runtime {
 /// A future may be dropped at any time, and its transaction goes on if it has begun. Clones refer to the same
 /// node, which stops as in a crash when the last one is dropped.
 #[must_use = "dropping the node stops it as in a crash"]
-pub struct Transactions<T, R: Runtime> {
+pub struct Transactions<T, R: ReplicaRuntime> {
     replica: Replica<Coordinator, R>,
     worker: Arc<Worker>,
     resource: PhantomData<fn() -> T>,
@@ -303,13 +302,13 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
     }
 }
 
-impl<T, R: Runtime> Clone for Transactions<T, R> {
+impl<T, R: ReplicaRuntime> Clone for Transactions<T, R> {
     fn clone(&self) -> Self {
         Self { replica: self.replica.clone(), worker: Arc::clone(&self.worker), resource: PhantomData }
     }
 }
 
-impl<T, R: Runtime> fmt::Debug for Transactions<T, R> {
+impl<T, R: ReplicaRuntime> fmt::Debug for Transactions<T, R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Transactions({})", self.worker.node.id())
     }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use mio::net::{TcpListener, TcpStream};
 use mio::{Events, Interest, Token};
-use quorate_driver::replica::StateMachine;
+use quorate_driver::replica::{ReplicaRuntime, StateMachine};
 use quorate_driver::system::{self, Workers};
 use quorate_driver::transactions::Spawn;
 use quorate_driver::{Clock, Drivable, Driver, Io, Launch, Limits, Runtime, Service, Task};
@@ -27,8 +27,6 @@ pub enum Threads {}
 impl Runtime for Threads {
     type Output<T: Send + 'static> = T;
     type Handle<S: Service> = NodeHandle<S>;
-    type ReplicaHandle<S: StateMachine> = ReplicaHandle<S>;
-    type ClientHandle<S: StateMachine> = ClientHandle<S>;
 
     fn clock() -> Clock {
         let began = Instant::now();
@@ -57,6 +55,11 @@ impl Runtime for Threads {
             .spawn(move || run(&mut driver, &waker))
             .map(drop)
     }
+}
+
+impl ReplicaRuntime for Threads {
+    type ReplicaHandle<S: StateMachine> = ReplicaHandle<S>;
+    type ClientHandle<S: StateMachine> = ClientHandle<S>;
 }
 
 impl Spawn for Threads {

@@ -8,7 +8,7 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use quorate_driver::replica::{self, StateMachine};
+use quorate_driver::replica::{self, ReplicaRuntime, StateMachine};
 use quorate_driver::system::{self, Workers};
 use quorate_driver::transactions::Spawn;
 use quorate_driver::{Clock, Drivable, Driver, Handle, Io, Launch, Limits, Runtime, Service, Task};
@@ -30,8 +30,6 @@ pub enum Tokio {}
 impl Runtime for Tokio {
     type Output<T: Send + 'static> = BoxFuture<'static, T>;
     type Handle<S: Service> = Handle<S>;
-    type ReplicaHandle<S: StateMachine> = replica::ReplicaHandle<S>;
-    type ClientHandle<S: StateMachine> = replica::ClientHandle<S>;
 
     fn clock() -> Clock {
         let began = Instant::now();
@@ -59,6 +57,11 @@ impl Runtime for Tokio {
         tokio::spawn(coop::unconstrained(run(Box::new(launch.driver(io)))));
         Ok(())
     }
+}
+
+impl ReplicaRuntime for Tokio {
+    type ReplicaHandle<S: StateMachine> = replica::ReplicaHandle<S>;
+    type ClientHandle<S: StateMachine> = replica::ClientHandle<S>;
 }
 
 impl Spawn for Tokio {

@@ -17,8 +17,8 @@ use quorate::{Application, Timestamp, codec, space::Heap};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::refused;
-use crate::replica::{Error, ErrorKind, Replica, ReplicaHandle, StateService};
-use crate::{Runtime, StopReason};
+use crate::StopReason;
+use crate::replica::{Error, ErrorKind, Replica, ReplicaHandle, ReplicaRuntime, StateService};
 
 pub use quorate::saga::SagaStatus;
 
@@ -146,7 +146,7 @@ impl Progress {
     }
 }
 
-impl<R: Runtime> Sagas<R> {
+impl<R: ReplicaRuntime> Sagas<R> {
     /// Starts a saga. Repeating the call is safe, on any node, for as long as the saga is [kept](Saga::keep).
     ///
     /// Fails if the name has other steps, a limit is exceeded, or no majority has answered in time.

@@ -14,7 +14,6 @@ use quorate::{DurableMachine, Machine, Membership, NodeId};
 use super::clock::random_seed;
 use super::handle::Shared;
 use super::system::{self, Listen};
-use crate::replica::{self, StateMachine};
 use crate::{
     Clock, Control, DiskStorage, Drivable, Driver, Handle, Io, Limits, RawNode, Security, Service, Setup,
     StartError, StopReason, Storage, StorageError,
@@ -26,15 +25,6 @@ pub trait Runtime: Sized + 'static {
     type Output<T: Send + 'static>;
     /// The handle that its users get for a node.
     type Handle<S: Service>: From<Handle<S>> + Borrow<Handle<S>> + Send + Sync;
-    /// The handle that they get for a replica.
-    type ReplicaHandle<S: StateMachine>: From<replica::ReplicaHandle<S>>
-        + Borrow<replica::ReplicaHandle<S>>
-        + Clone
-        + Send
-        + Sync;
-
-    /// The handle that they get for a client.
-    type ClientHandle<S: StateMachine>: From<replica::ClientHandle<S>> + Clone + Send + Sync;
 
     /// A clock that begins at zero.
     fn clock() -> Clock;

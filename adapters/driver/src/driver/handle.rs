@@ -12,8 +12,7 @@ use quorate::cluster::{DiskSpace, Fact, Operation, Reason, Rejection, Status};
 use quorate::{ClusterId, Instant, NodeId, WallTime};
 
 use super::Input;
-use super::inbox::Inbox;
-use super::monitor::Monitor;
+use crate::sync::{Inbox, Monitor};
 use crate::{
     Caller, Clock, Control, Counters, Drivable, Limits, Metrics, RawNode, Reply, Service, StopReason, View,
 };

@@ -10,7 +10,7 @@ use super::stream::{Encryption, Stream};
 use super::{ConnectionId, Network, Role, frames};
 
 /// The longest frame of a client: a command, and what surrounds it.
-pub(crate) const MAX_REQUEST_BYTES: usize = crate::replica::MAX_COMMAND_BYTES + (4 << 10);
+pub(crate) const MAX_REQUEST_BYTES: usize = crate::limits::MAX_COMMAND_BYTES + (4 << 10);
 /// The longest frame of a node.
 pub(crate) const MAX_RESPONSE_BYTES: usize = 8 << 20;
 /// The handshake has named the application, and a client has no address ID.

@@ -169,7 +169,6 @@ mod tests {
     use super::*;
     use crate::network::handshake::LocalNode;
     use crate::node::snapshots::tests::Empty;
-    use crate::replica::CommandLog;
     use crate::{Limits, MemoryDisk};
     use quorate::cluster::{Config, Members, Start};
     use quorate::{GroupId, Instant, Membership, Position};
@@ -178,15 +177,15 @@ mod tests {
     struct Copies(usize);
 
     impl Service for Copies {
-        type Machine = CommandLog;
+        type Machine = quorate::Raft<u32, quorate::space::Heap>;
         type Request = ();
         type Job = std::convert::Infallible;
 
         const HAS_STATE: bool = true;
 
-        fn on_request(&mut self, _: Instant, (): (), _: &mut Cluster<CommandLog>) {}
+        fn on_request(&mut self, _: Instant, (): (), _: &mut Cluster<Self::Machine>) {}
         fn refuse((): (), _: &StopReason) {}
-        fn on_event(&mut self, _: service::Event<'_, CommandLog>) {}
+        fn on_event(&mut self, _: service::Event<'_, Self::Machine>) {}
         fn on_stop(&mut self, _: &StopReason, _: bool) {}
 
         fn copy_body(&mut self, _: bool) {

@@ -17,10 +17,10 @@ use super::builder::{check_directory, claim_directory};
 use super::log::{self, CommandLog, Delivery, Detached};
 use super::state_directory::{OpenState, state_directory};
 use super::submission::RequestKind;
-use super::{Error, ErrorKind, ReplicaBuilder, ReplicaHandle, StateError, StateMachine};
+use super::{Error, ErrorKind, ReplicaBuilder, ReplicaHandle, ReplicaRuntime, StateError, StateMachine};
 use crate::backup::{self, BackupKey, Body, FirstNode, NewBackup, Survivor, Survivors, wall_clock};
+use crate::random_seed;
 use crate::storage::body;
-use crate::{Runtime, random_seed};
 
 /// A recovery may apply gigabytes, which are too many for one transaction.
 const ENTRIES_PER_COMMIT: u64 = 64;
@@ -77,7 +77,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
     }
 }
 
-impl<S: StateMachine, R: Runtime, E: Send + 'static> ReplicaBuilder<S, R, E> {
+impl<S: StateMachine, R: ReplicaRuntime, E: Send + 'static> ReplicaBuilder<S, R, E> {
     /// Begins a new cluster from a [backup](ReplicaHandle::backup), as [`init`](Self::init) does from nothing. The
     /// directory has to be empty. Its indexes, and so its fencing tokens, follow from the clock of this
     /// machine, and are greater than those of all earlier clusters.

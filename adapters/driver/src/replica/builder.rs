@@ -22,13 +22,11 @@ use super::query::{self, Handler, Query};
 use super::service::MAX_WAITERS;
 use super::state_directory::{PREVIOUS_STATE, is_state};
 use super::updates::{Published, Publisher};
-use super::{ClientHandle, Error, Replica, ReplicaHandle, StateMachine, StateService};
+use super::{ClientHandle, Error, Replica, ReplicaHandle, ReplicaRuntime, StateMachine, StateService};
 use crate::driver::system::Listen;
 #[cfg(feature = "tls")]
 use crate::tls::{Purpose, Tls};
-use crate::{
-    DiskStorage, IDENTITY_FILE, Limits, Runtime, Setup, StartError, Storage, StorageError, read_identity,
-};
+use crate::{DiskStorage, IDENTITY_FILE, Limits, Setup, StartError, Storage, StorageError, read_identity};
 
 /// The file in a data directory that names its application.
 const NAME_FILE: &str = "application";
@@ -80,7 +78,7 @@ pub struct ReplicaBuilder<S, R, E = ()> {
 type Prepared<S, R, E> =
     (crate::Builder<StateService<S>, R>, Arc<Published<S>>, Shared, ReplicaBuilder<S, R, E>);
 
-impl<S: StateMachine, R: Runtime> ReplicaBuilder<S, R> {
+impl<S: StateMachine, R: ReplicaRuntime> ReplicaBuilder<S, R> {
     /// Starts the node. It does not wait for the other nodes: [`ReplicaHandle::ready`] does.
     ///
     /// # Errors
@@ -91,7 +89,7 @@ impl<S: StateMachine, R: Runtime> ReplicaBuilder<S, R> {
     }
 }
 
-impl<S: StateMachine, R: Runtime, E: Send + 'static> ReplicaBuilder<S, R, E> {
+impl<S: StateMachine, R: ReplicaRuntime, E: Send + 'static> ReplicaBuilder<S, R, E> {
     pub(crate) fn new(address: String, directory: PathBuf, extension: E) -> Self {
         Self {
             address,
@@ -429,7 +427,7 @@ pub(crate) fn application_id(name: &str) -> u64 {
     SnapshotId::of(Position::ORIGIN, name.as_bytes()).digest
 }
 
-fn first_identity<R: Runtime>(address: &str, version: u8) -> Identity {
+fn first_identity<R: ReplicaRuntime>(address: &str, version: u8) -> Identity {
     let id = NodeId::new(1);
     Identity::first(ClusterId::new(R::seed()), id, &[(id, address.to_owned())].into(), 1, version)
 }

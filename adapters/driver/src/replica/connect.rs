@@ -16,12 +16,12 @@ use super::builder::{application_id, check_address};
 use super::call::{Answer, Call};
 use super::client::Port;
 use super::remote::{Remote, RemoteRequest};
-use super::{ClientHandle, Error, ErrorKind, StateMachine};
+use super::{ClientHandle, Error, ErrorKind, ReplicaRuntime, StateMachine};
 use crate::driver::Input;
 use crate::driver::handle::{Shared, reply};
 #[cfg(feature = "tls")]
 use crate::tls::{Purpose, Tls};
-use crate::{Launch, Limits, Runtime, StartError, View};
+use crate::{Launch, Limits, StartError, View};
 
 /// A client of the cluster that replicates `S`, on the runtime `R`. It is no member and stores nothing. It finds
 /// the members, and moves to another one when its node fails.
@@ -29,7 +29,7 @@ use crate::{Launch, Limits, Runtime, StartError, View};
 /// Its requests are those of a [`ClientHandle`]. Each is repeated on other nodes until the
 /// [timeout](ClientBuilder::timeout), and a command still takes effect only once. Clones share one connection, which
 /// ends with the last clone, guard and watch.
-pub struct Client<S: StateMachine, R: Runtime>(R::ClientHandle<S>);
+pub struct Client<S: StateMachine, R: ReplicaRuntime>(R::ClientHandle<S>);
 
 /// The settings of a client. [`Client::of`] begins them.
 #[must_use = "a builder does nothing until it connects"]
@@ -44,7 +44,7 @@ pub struct ClientBuilder<S, R> {
 
 struct RemotePort(Arc<Shared<Remote>>);
 
-impl<S: StateMachine, R: Runtime> Client<S, R> {
+impl<S: StateMachine, R: ReplicaRuntime> Client<S, R> {
     /// Configures a client of the cluster that has any of these nodes, as `host:port`. They have to
     /// [serve clients](super::ReplicaBuilder::serve_clients). End with [`connect`](ClientBuilder::connect).
     pub fn of(nodes: impl IntoIterator<Item = impl Into<String>>) -> ClientBuilder<S, R> {
@@ -59,7 +59,7 @@ impl<S: StateMachine, R: Runtime> Client<S, R> {
     }
 }
 
-impl<S: StateMachine, R: Runtime> ClientBuilder<S, R> {
+impl<S: StateMachine, R: ReplicaRuntime> ClientBuilder<S, R> {
     /// Encrypts the connection, with the files that [`issue_client`](crate::tls::Authority::issue_client) has made.
     /// New ones are used without a restart.
     #[cfg(feature = "tls")]
@@ -138,7 +138,7 @@ impl Drop for RemotePort {
     }
 }
 
-impl<S: StateMachine, R: Runtime> Deref for Client<S, R> {
+impl<S: StateMachine, R: ReplicaRuntime> Deref for Client<S, R> {
     type Target = R::ClientHandle<S>;
 
     fn deref(&self) -> &Self::Target {
@@ -146,13 +146,13 @@ impl<S: StateMachine, R: Runtime> Deref for Client<S, R> {
     }
 }
 
-impl<S: StateMachine, R: Runtime> Clone for Client<S, R> {
+impl<S: StateMachine, R: ReplicaRuntime> Clone for Client<S, R> {
     fn clone(&self) -> Self {
         Self(self.0.clone())
     }
 }
 
-impl<S: StateMachine, R: Runtime> fmt::Debug for Client<S, R> {
+impl<S: StateMachine, R: ReplicaRuntime> fmt::Debug for Client<S, R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Client({})", S::default_name())
     }

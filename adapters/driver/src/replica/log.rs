@@ -13,10 +13,8 @@ use quorate::{Application, EntryMeta, Index, NodeId, Replicated, Timestamp, Wall
 use serde::{Deserialize, Serialize};
 
 use super::call::{Fence, LockCall, MAX_NAME_BYTES};
-use super::{Error, ErrorKind, StateMachine};
+use super::{Error, ErrorKind, MAX_COMMAND_BYTES, StateMachine};
 
-/// Maximum size of the encoding of a command.
-pub const MAX_COMMAND_BYTES: usize = 1 << 20;
 /// Maximum number of members. Each may have a successor at the same time.
 pub(super) const MAX_MEMBERS: usize = 15;
 /// Limits of the log in memory. A snapshot is due at half of either.

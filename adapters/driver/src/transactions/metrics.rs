@@ -10,8 +10,8 @@ use quorate::xa::{Counters, Participant};
 
 use super::Transactions;
 use super::worker::Worker;
-use crate::Runtime;
 use crate::prometheus::{Metric, one};
+use crate::replica::ReplicaRuntime;
 
 #[rustfmt::skip]
 static METRICS: &[Metric<Counters>] = &[
@@ -25,7 +25,7 @@ static METRICS: &[Metric<Counters>] = &[
 #[derive(Debug)]
 struct Metrics(Arc<Worker>);
 
-impl<T, R: Runtime> Transactions<T, R> {
+impl<T, R: ReplicaRuntime> Transactions<T, R> {
     /// The metrics of the replica and of its resource, for `Registry::register_collector` of `prometheus-client`.
     /// `docs/server/reference/metrics.md` lists them.
     #[must_use]

@@ -2,7 +2,6 @@
 
 use super::Site;
 use futures_util::FutureExt;
-use quorate_driver::replica::{self, StateMachine};
 use quorate_driver::{Clock, Drivable, Handle, Io, Launch, Runtime, Service, Task};
 use quorate_sim::internals::{Listener, SkewedClock, Socket, address_of};
 use std::cell::RefCell;
@@ -41,8 +40,6 @@ fn starting() -> Simulated {
 impl Runtime for Simulated {
     type Output<T: Send + 'static> = Call<T>;
     type Handle<S: Service> = Handle<S>;
-    type ReplicaHandle<S: StateMachine> = replica::ReplicaHandle<S>;
-    type ClientHandle<S: StateMachine> = replica::ClientHandle<S>;
 
     fn clock() -> Clock {
         let site = starting().site;

@@ -14,9 +14,9 @@ use crate::node::reply::map;
 use crate::replica::applier::{Reader, Seen, Value};
 use crate::replica::backlog::{CommandWaiter, Waiter};
 use crate::replica::call::{Answer, Call, LockCall, encode};
-use crate::replica::log::{Encoded, MAX_COMMAND_BYTES, Verdict};
+use crate::replica::log::{Encoded, Verdict};
 use crate::replica::submission::Submission;
-use crate::replica::{Error, ErrorKind, StateMachine};
+use crate::replica::{Error, ErrorKind, MAX_COMMAND_BYTES, StateMachine};
 
 /// The replies to queries and to repeated commands that one job produces. Further ones are refused as overload.
 const MAX_QUERY_BYTES: usize = 32 << 20;

@@ -5,7 +5,7 @@ use super::{Fault, Path, Site};
 use crate::ensure;
 use futures_util::future::BoxFuture;
 use quorate_disk::memory::out_of_descriptors;
-use quorate_driver::replica::{self, StateMachine};
+use quorate_driver::replica::{self, ReplicaRuntime, StateMachine};
 use quorate_driver::transactions::Spawn;
 use quorate_driver::{Clock, Drivable, Handle, Io, Launch, Runtime, Service, Task};
 use std::any::Any;
@@ -46,8 +46,6 @@ fn with_start<T>(call: impl FnOnce(&mut Start) -> T) -> T {
 impl Runtime for Simulated {
     type Output<T: Send + 'static> = Pin<Box<dyn Future<Output = T>>>;
     type Handle<S: Service> = Handle<S>;
-    type ReplicaHandle<S: StateMachine> = replica::ReplicaHandle<S>;
-    type ClientHandle<S: StateMachine> = replica::ClientHandle<S>;
 
     fn clock() -> Clock {
         with_start(|start| start.clock.clone())
@@ -73,6 +71,11 @@ impl Runtime for Simulated {
         with_start(|start| start.launch = Some(Box::new(launch)));
         Ok(())
     }
+}
+
+impl ReplicaRuntime for Simulated {
+    type ReplicaHandle<S: StateMachine> = replica::ReplicaHandle<S>;
+    type ClientHandle<S: StateMachine> = replica::ClientHandle<S>;
 }
 
 thread_local! {

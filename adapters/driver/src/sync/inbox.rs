@@ -5,7 +5,7 @@ use std::fmt;
 use std::task::Waker;
 
 use super::monitor::Monitor;
-use crate::sync::{Mutex, enter};
+use super::{Mutex, enter};
 
 /// Requests `R`, which wait while the node is busy, and other inputs `I`, which never do. Each is either
 /// taken by the driver, or returned to its sender.

@@ -5,7 +5,7 @@ use std::fmt;
 use std::future::poll_fn;
 use std::task::{Poll, Waker};
 
-use crate::sync::{Mutex, enter};
+use super::{Mutex, enter};
 
 /// A value under a mutex, with a condition variable for futures. A future that is dropped leaves nothing in
 /// it.
