@@ -1,6 +1,8 @@
 //! Any machine as it is: its requests go in, and its outcomes come back.
 
-pub(crate) mod error;
+mod error;
+
+pub use error::{RequestError, RequestResult};
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -15,10 +17,10 @@ use quorate::cluster::{self, Cluster, Config, Configure, Reason, Refusal, Reques
 use quorate::{ClusterId, Instant, Machine, NodeId};
 
 use crate::driver::handle::reply;
-use crate::{
-    Builder, Driven, Event, Handle, Limits, Metrics, Node, Reply, Runtime, Service, Setup, StopReason,
-};
-use error::{RequestError, RequestResult};
+use crate::driver::{Builder, Handle, Node, Runtime};
+use crate::limits::Limits;
+use crate::monitoring::Metrics;
+use crate::node::{Driven, Event, Reply, Service, Setup, StopReason};
 
 /// Gets the events of a machine that are neither requests for snapshots nor outcomes.
 type Observer<M> = Box<dyn FnMut(<M as Machine>::Event<'_>) + Send>;

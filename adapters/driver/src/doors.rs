@@ -60,8 +60,10 @@ use std::time::Duration;
 
 use quorate::NodeId;
 
+use crate::bare::{Bare, RequestError};
+use crate::driver::{Handle, Node, Runtime};
+use crate::node::{Driven, Service, StopReason};
 use crate::replica::{Error, ErrorKind};
-use crate::{Bare, Driven, Handle, Node, RequestError, Runtime, Service, StopReason};
 
 /// Keeps a node running. `T` is what the clones of a door share besides.
 struct Door<S: Service, R: Runtime, T = ()> {

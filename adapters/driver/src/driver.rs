@@ -1,10 +1,15 @@
 //! Runs a node with the sockets, the timer and the threads of a runtime. It decides nothing.
 
-pub(crate) mod builder;
-pub(crate) mod clock;
-pub(crate) mod drivable;
+mod builder;
+mod clock;
+mod drivable;
 pub(crate) mod handle;
 pub mod system;
+
+pub use builder::{Builder, Launch, Node, Runtime};
+pub use clock::{Clock, random_seed};
+pub use drivable::Drivable;
+pub use handle::Handle;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -21,7 +26,8 @@ use futures_util::stream::FuturesUnordered;
 use quorate::Instant;
 use tracing::warn;
 
-use crate::{Action, ConnectionId, Drivable, Queue, StopReason, Work};
+use crate::network::ConnectionId;
+use crate::node::{Action, Queue, StopReason, Work};
 use handle::Shared;
 
 /// Bytes that are read at once, and the reads of one connection in one turn.

@@ -33,32 +33,22 @@ mod storage;
 pub mod sync;
 pub mod transactions;
 
-pub use bare::error::{RequestError, RequestResult};
-pub use bare::{Bare, PendingOutcome};
-pub use driver::builder::{Builder, Launch, Node, Runtime};
-pub use driver::clock::{Clock, random_seed};
-pub use driver::drivable::Drivable;
-pub use driver::handle::Handle;
-pub use driver::{Driver, Io, Task, system};
+pub use bare::{Bare, PendingOutcome, RequestError, RequestResult};
+pub use driver::{
+    Builder, Clock, Drivable, Driver, Handle, Io, Launch, Node, Runtime, Task, random_seed, system,
+};
 pub use limits::Limits;
-pub use monitoring::histogram::{BUCKETS, Durations, Histogram, OperationTimer};
-pub use monitoring::metrics::{Counter, Counters, Metrics};
 #[cfg(feature = "prometheus")]
 pub use monitoring::prometheus;
-pub use network::ConnectionId;
-pub use network::clients::ClientConnections;
-pub use network::stream::{Encryption, Security};
+pub use monitoring::{BUCKETS, Counter, Counters, Durations, Histogram, Metrics, OperationTimer};
 #[cfg(feature = "tls")]
 pub use network::tls;
-pub use node::control::Control;
-pub use node::job::{Done, Job, Queue, Resolver};
-pub use node::reason::{StartError, StopReason};
-pub use node::reply::{Caller, Reply};
-pub use node::service::{Conditions, Driven, Event, Order, Service, Work};
-pub use node::setup::Setup;
-pub use node::{Action, RawNode, View};
-pub use storage::body::{Body, StoredBody};
+pub use network::{ClientConnections, ConnectionId, Encryption, Security};
+pub use node::{
+    Action, Caller, Conditions, Control, Done, Driven, Event, Job, Order, Queue, RawNode, Reply, Resolver,
+    Service, Setup, StartError, StopReason, View, Work,
+};
 pub use storage::{
-    Contents, DiskReader, DiskStorage, IDENTITY_FILE, MemoryDisk, SnapshotReader, SnapshotWriter, Storage,
-    StorageError, check_storage, read_identity,
+    Body, Contents, DiskReader, DiskStorage, IDENTITY_FILE, MemoryDisk, SnapshotReader, SnapshotWriter,
+    Storage, StorageError, StoredBody, check_storage, read_identity,
 };

@@ -11,13 +11,16 @@ mod backoff;
 pub(crate) mod clients;
 mod dial;
 pub(crate) mod error;
-pub(crate) mod frames;
+mod frames;
 pub(crate) mod handshake;
 pub(crate) mod lane;
 mod on_demand;
-pub(crate) mod stream;
+mod stream;
 #[cfg(feature = "tls")]
 pub mod tls;
+
+pub use clients::ClientConnections;
+pub use stream::{Encryption, Security};
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -27,7 +30,8 @@ use quorate::codec::{self, BufferFull, Malformed};
 use quorate::{Instant, NodeId, Rng};
 use tracing::{debug, error};
 
-use crate::{Limits, Metrics};
+use crate::limits::Limits;
+use crate::monitoring::Metrics;
 use accept::ReportedErrors;
 use admission::Handshakes;
 use dial::{Peer, Reached};
@@ -35,7 +39,7 @@ use error::ConnectionError;
 use handshake::{Caller, LocalNode};
 use lane::Lane;
 use on_demand::{AddressBook, MAX_SILENCE};
-use stream::{Security, Stream};
+use stream::Stream;
 
 /// Names a connection. A node uses no number twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

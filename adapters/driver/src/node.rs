@@ -8,17 +8,24 @@
 //!  jobs:          application     log, snapshot        look-up
 //! ```
 
-pub(crate) mod control;
-pub(crate) mod job;
+mod control;
+mod job;
 mod outputs;
 pub(crate) mod reason;
 pub(crate) mod reply;
-pub(crate) mod service;
-pub(crate) mod setup;
+mod service;
+mod setup;
 mod snapshots;
 mod stopping;
 mod store;
 mod write_batch;
+
+pub use control::Control;
+pub use job::{Done, Job, Queue, Resolver};
+pub use reason::{StartError, StopReason};
+pub use reply::{Caller, Reply};
+pub use service::{Conditions, Driven, Event, Order, Service, Work};
+pub use setup::Setup;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -29,17 +36,14 @@ use quorate::cluster::{self, Cluster, DiskSpace, Fact, Reason, Refusal, Request,
 use quorate::{DurableMachine, Input, Instant, Machine, NodeId, Rng, SnapshotResult, WallTime};
 use tracing::warn;
 
-use crate::network::clients::ClientConnections;
+use crate::limits::Limits;
+use crate::monitoring::Metrics;
 use crate::network::handshake::LocalNode;
-use crate::network::{ConnectionId, Network, NetworkAction, Sender};
-use crate::{Contents, Limits, Metrics, Storage};
-use control::Control;
-use job::{Done, DoneKind, Job, JobKind, Queue, Resolver};
+use crate::network::{ClientConnections, ConnectionId, Network, NetworkAction, Sender};
+use crate::storage::{Contents, Storage};
+use job::{DoneKind, JobKind};
 use outputs::Outputs;
-use reason::{StartError, StopReason};
-use reply::Reply;
-use service::{Conditions, Order, Service};
-use setup::{Setup, restore};
+use setup::restore;
 use snapshots::{ChunkRead, Progress};
 use stopping::Phase;
 use store::{Store, Stored};

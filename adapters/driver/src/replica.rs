@@ -66,7 +66,8 @@ use std::ops::Deref;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::{Node, Runtime, StopReason};
+use crate::driver::{Node, Runtime};
+use crate::node::StopReason;
 
 /// One node of a replicated [`State`](quorate::State) or [`StateMachine`], with locks beside it, on the runtime
 /// `R`. It stores its data, finds or joins its cluster, and heals after the loss of its disk.

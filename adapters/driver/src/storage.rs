@@ -13,6 +13,7 @@ pub(crate) mod compression;
 mod disk;
 mod memory;
 
+pub use body::{Body, StoredBody};
 pub use check::check_storage;
 pub use disk::{DiskReader, DiskStorage, IDENTITY_FILE, read_identity};
 pub use memory::MemoryDisk;

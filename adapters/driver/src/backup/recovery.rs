@@ -18,7 +18,7 @@ use quorate::{
 };
 
 use crate::storage::body::{self, WriteError};
-use crate::{Contents, DiskReader, DiskStorage, Storage, StorageError};
+use crate::storage::{Contents, DiskReader, DiskStorage, Storage, StorageError};
 
 /// The state of a cluster as far as some of its nodes have it. `G` is the machine of a group.
 #[derive(Debug)]

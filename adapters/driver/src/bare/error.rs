@@ -6,7 +6,7 @@ use std::fmt;
 use quorate::DurableMachine;
 use quorate::cluster::Reason;
 
-use crate::{Driven, StopReason};
+use crate::node::{Driven, StopReason};
 
 /// Result of a request.
 pub type RequestResult<M> = Result<<M as DurableMachine>::Outcome, RequestError<M>>;

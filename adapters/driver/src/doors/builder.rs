@@ -13,10 +13,14 @@ use quorate::cluster::{Settings, address_id};
 use quorate::{ClusterId, DurableMachine, Membership, NodeId};
 
 use super::{Door, Port};
+use crate::driver::Runtime;
 use crate::driver::system::Listen;
+use crate::limits::Limits;
+use crate::monitoring::Metrics;
+use crate::node::{Service, Setup, StartError};
 use crate::replica::Error;
 use crate::replica::builder::{application_id, check_address, check_reachable, claim_directory};
-use crate::{DiskStorage, Limits, Metrics, Runtime, Service, Setup, StartError, Storage};
+use crate::storage::{DiskStorage, Storage};
 
 /// The longest list of nodes.
 pub(super) const MAX_NODES: usize = 16;
@@ -110,7 +114,7 @@ impl<D: 'static> Builder<D> {
         let mut setup = Setup::new(Settings::fixed(cluster, id, nodes.clone(), machine));
         setup.limits = Limits { in_flight_requests: MAX_REQUESTS, ..setup.limits };
         let (timeout, service) = (self.timeout, service(Arc::clone(&setup.metrics)));
-        let mut node = crate::Builder::<S, R>::with_service(setup, service);
+        let mut node = crate::driver::Builder::<S, R>::with_service(setup, service);
         let (node, storage) =
             R::unblock(move || self.open(&mut node, (cluster, id), remedy).map(|it| (node, it))).await?;
         let running = node.launch(|| Ok(storage)).await.map_err(|error| explain(error, remedy))?;
@@ -147,15 +151,15 @@ impl<D: 'static> Builder<D> {
     /// Opens the certificates and the directory.
     fn open<S: Service, R: Runtime>(
         self,
-        node: &mut crate::Builder<S, R>,
+        node: &mut crate::driver::Builder<S, R>,
         (cluster, id): (ClusterId, NodeId),
         remedy: &str,
     ) -> Result<Box<dyn Storage>, Error> {
         node.listen = Some(self.listen);
         #[cfg(feature = "tls")]
         if let Some(directory) = &self.certificates {
-            let tls =
-                crate::tls::Tls::open_for(directory, crate::tls::Purpose::Node).map_err(Error::setup)?;
+            let tls = crate::network::tls::Tls::open_for(directory, crate::network::tls::Purpose::Node)
+                .map_err(Error::setup)?;
             tls.check_address(&self.address).map_err(Error::setup)?;
             node.setup.security = Some(tls);
         }

@@ -9,8 +9,10 @@ use quorate::{ClusterConfig, NodeId};
 
 use super::builder::MAX_REQUESTS;
 use super::{Builder, Door, Port, refused};
+use crate::bare::Bare;
+use crate::driver::Runtime;
+use crate::node::Service;
 use crate::replica::{Error, ErrorKind};
-use crate::{Bare, Runtime, Service};
 
 const EXCHANGE_INTERVAL: Duration = Duration::from_millis(100);
 const REMEDY: &str = "empty its directory and start it again, and it gets the counts of the other nodes";

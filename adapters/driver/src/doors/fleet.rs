@@ -11,10 +11,11 @@ use quorate::{ClusterId, Instant, Machine as _, NodeId};
 
 use super::builder::MAX_NODES;
 use super::{Builder, Door};
+use crate::driver::Runtime;
+use crate::node::{Conditions, Event, Service, StopReason};
 use crate::replica::builder::application_id;
 use crate::replica::{Error, ErrorKind};
 use crate::sync::{Monitor, lock};
-use crate::{Conditions, Event, Runtime, Service, StopReason};
 
 const MAX_MEMBERS: usize = 2048;
 const REMEDY: &str = "a member needs none of them: empty its directory, and start it again";

@@ -11,9 +11,10 @@ use quorate::{ClusterConfig, Instant, Machine as _};
 
 use super::builder::MAX_NODES;
 use super::{Builder, Door, Port, refused, still_locked};
+use crate::driver::Runtime;
 use crate::driver::handle::reply;
+use crate::node::{Event, Reply, Service, StopReason};
 use crate::replica::{Error, ErrorKind};
-use crate::{Event, Reply, Runtime, Service, StopReason};
 
 const MAX_WAITERS: usize = 4096;
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);

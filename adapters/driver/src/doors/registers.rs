@@ -16,9 +16,10 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::builder::{MAX_NODES, MAX_REQUESTS};
 use super::{Builder, Door, Port, refused};
+use crate::bare::Bare;
+use crate::driver::Runtime;
 use crate::replica::Error;
 use crate::sync::Monitor;
-use crate::{Bare, Runtime};
 
 /// All registers have to fit into one checkpoint.
 const REGISTERS: usize = 1024;

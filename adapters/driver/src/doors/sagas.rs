@@ -17,7 +17,7 @@ use quorate::{Application, Timestamp, codec, space::Heap};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::refused;
-use crate::StopReason;
+use crate::node::StopReason;
 use crate::replica::{Error, ErrorKind, Replica, ReplicaHandle, ReplicaRuntime, StateService};
 
 pub use quorate::saga::SagaStatus;
@@ -245,7 +245,7 @@ impl<R: ReplicaRuntime> Sagas<R> {
     }
 }
 
-type NodeHandle = crate::Handle<StateService<Table>>;
+type NodeHandle = crate::driver::Handle<StateService<Table>>;
 
 #[derive(Clone)]
 struct Worker {

@@ -14,10 +14,11 @@ use quorate::{DurableMachine, Machine, Membership, NodeId};
 use super::clock::random_seed;
 use super::handle::Shared;
 use super::system::{self, Listen};
-use crate::{
-    Clock, Control, DiskStorage, Drivable, Driver, Handle, Io, Limits, RawNode, Security, Service, Setup,
-    StartError, StopReason, Storage, StorageError,
-};
+use super::{Clock, Drivable, Driver, Handle, Io};
+use crate::limits::Limits;
+use crate::network::Security;
+use crate::node::{Control, RawNode, Service, Setup, StartError, StopReason};
+use crate::storage::{DiskStorage, Storage, StorageError};
 
 /// A way to run nodes, such as tokio or plain threads. `examples/smol.rs` adds one.
 pub trait Runtime: Sized + 'static {

@@ -44,7 +44,7 @@ impl Clock {
     }
 
     /// Passes the present time to a node, and returns it.
-    pub(super) fn set_time_of(&self, node: &mut impl crate::Drivable) -> Instant {
+    pub(super) fn set_time_of(&self, node: &mut impl crate::driver::Drivable) -> Instant {
         let now = self.now();
         node.set_time(now, (self.wall_time)());
         now

@@ -5,7 +5,8 @@ use std::{fmt, io};
 
 use quorate::{Instant, WallTime};
 
-use crate::{Action, ConnectionId, Control, Done, Job, RawNode, Service, StopReason, Work};
+use crate::network::ConnectionId;
+use crate::node::{Action, Control, Done, Job, RawNode, Service, StopReason, Work};
 
 /// A value without I/O that has connections, requests, jobs and a deadline: a [`RawNode`], which describes each
 /// method, or a client of a cluster.

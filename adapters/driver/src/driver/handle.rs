@@ -11,11 +11,11 @@ use futures_util::future::{BoxFuture, Either, select};
 use quorate::cluster::{DiskSpace, Fact, Operation, Reason, Rejection, Status};
 use quorate::{ClusterId, Instant, NodeId, WallTime};
 
-use super::Input;
+use super::{Clock, Drivable, Input};
+use crate::limits::Limits;
+use crate::monitoring::{Counters, Metrics};
+use crate::node::{Caller, Control, RawNode, Reply, Service, StopReason, View};
 use crate::sync::{Inbox, Monitor};
-use crate::{
-    Caller, Clock, Control, Counters, Drivable, Limits, Metrics, RawNode, Reply, Service, StopReason, View,
-};
 
 /// A handle to a node. Clones refer to the same node. A handle does not keep its node running.
 pub struct Handle<S: Service>(pub(crate) Arc<Shared<RawNode<S>>>);

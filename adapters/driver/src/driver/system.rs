@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 
 use socket2::{Domain, SockRef, Socket, Type};
 
-use super::Task;
+use super::{Runtime, Task};
+use crate::limits::Limits;
 use crate::network::admission::BACKLOG;
-use crate::{Limits, Queue, Runtime, StartError};
+use crate::node::{Queue, StartError};
 
 /// The time for which a port may be in use after its node has stopped. A child process has a copy of each
 /// socket until it has loaded its program.

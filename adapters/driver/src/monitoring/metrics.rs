@@ -3,7 +3,7 @@
 use portable_atomic::{AtomicU64, Ordering};
 use quorate::codec::Malformed;
 
-use crate::monitoring::histogram::OperationTimer;
+use super::OperationTimer;
 
 macro_rules! counters {
     ($($(#[$doc:meta])* $name:ident,)*) => {

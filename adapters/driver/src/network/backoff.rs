@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate::Rng;
 
-use crate::Limits;
+use crate::limits::Limits;
 
 /// A delay that doubles with each attempt, within bounds. Jitter keeps the peers of a restarted node from
 /// dialling it at the same time.

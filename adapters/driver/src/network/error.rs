@@ -6,7 +6,7 @@ use quorate::codec::Malformed;
 use quorate::{ClusterId, NodeId};
 
 use super::handshake::VERSION;
-use crate::monitoring::metrics::Metrics;
+use crate::monitoring::Metrics;
 
 #[derive(Debug)]
 pub(crate) enum ConnectionError {

@@ -30,7 +30,7 @@ use rustls::{
     ServerConfig, ServerConnection,
 };
 
-use crate::{Encryption, Security};
+use super::{Encryption, Security};
 
 /// Certificates of the authorities that are trusted. There may be several, so that one can be replaced.
 pub const AUTHORITY_FILE: &str = "ca.crt";

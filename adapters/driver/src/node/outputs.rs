@@ -11,7 +11,7 @@ use super::reply::Reply;
 use super::service::{self, Service};
 use super::snapshots::ChunkRead;
 use super::store::{Store, Task};
-use crate::Metrics;
+use crate::monitoring::Metrics;
 use crate::monitoring::problems::{log_changes, log_problem};
 use crate::network::Network;
 use crate::network::lane::Lane;
@@ -167,9 +167,10 @@ impl<S: Service> Outputs<S> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::limits::Limits;
     use crate::network::handshake::LocalNode;
     use crate::node::snapshots::tests::Empty;
-    use crate::{Limits, MemoryDisk};
+    use crate::storage::MemoryDisk;
     use quorate::cluster::{Config, Members, Start};
     use quorate::{GroupId, Instant, Membership, Position};
 

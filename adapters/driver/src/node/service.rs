@@ -8,10 +8,9 @@ use quorate::{DurableMachine, Instant, Machine, NodeId, WallTime};
 
 use super::reason::StopReason;
 use super::store::Store;
-use crate::Limits;
-use crate::network::clients::ClientConnections;
-use crate::network::{ConnectionId, Network};
-use crate::storage::body::{Body, StoredBody};
+use crate::limits::Limits;
+use crate::network::{ClientConnections, ConnectionId, Network};
+use crate::storage::{Body, StoredBody};
 
 /// A machine that a node can run: it replies to requests and can move between threads.
 pub trait Driven:

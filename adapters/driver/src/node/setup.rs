@@ -10,7 +10,10 @@ use tracing::warn;
 
 use super::job::Resolver;
 use super::service::Driven;
-use crate::{Contents, Limits, Metrics, Security};
+use crate::limits::Limits;
+use crate::monitoring::Metrics;
+use crate::network::Security;
+use crate::storage::Contents;
 
 /// The settings of a [`RawNode`](crate::RawNode).
 pub struct Setup<M: Driven> {

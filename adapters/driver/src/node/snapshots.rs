@@ -22,9 +22,10 @@ use tracing::{error, warn};
 
 use super::reason::StopReason;
 use super::store::Task;
+use crate::monitoring::Metrics;
 use crate::storage::body::{self, Body, WriteError};
 use crate::storage::compression::compress;
-use crate::{Metrics, SnapshotWriter, StorageError};
+use crate::storage::{SnapshotWriter, StorageError};
 
 /// Reads in progress. Further ones are dropped, because the machine repeats its request.
 const MAX_READS: usize = 64;

@@ -12,7 +12,7 @@ use super::RawNode;
 use super::reason::StopReason;
 use super::service::Service;
 use super::store::Task;
-use crate::StorageError;
+use crate::storage::StorageError;
 
 /// A sync on a busy disk takes seconds, so a node waits this many times as long for it.
 const DISK_TIMEOUTS: u32 = 4;

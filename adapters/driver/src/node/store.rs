@@ -13,8 +13,9 @@ use tracing::{info, warn};
 
 use super::snapshots::{ChunkRead, Content, Snapshots};
 use super::write_batch::WriteBatch;
+use crate::monitoring::Metrics;
 use crate::storage::body::{self, Loaded};
-use crate::{Contents, Metrics, SnapshotWriter, Storage, StorageError};
+use crate::storage::{Contents, SnapshotWriter, Storage, StorageError};
 
 /// Time after which work is repeated that has lacked space or file descriptors.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -336,9 +337,9 @@ impl Task {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::MemoryDisk;
     use crate::node::snapshots::tests::Empty;
     use crate::node::write_batch::tests::add;
+    use crate::storage::MemoryDisk;
     use quorate::durable::Ledger;
 
     const NOW: Instant = Instant::from_micros(0);

@@ -7,7 +7,7 @@ use quorate::codec::BufferFull;
 use quorate::{DurableMachine, GroupId, Index, Pending, Receipt, RecordKind, Retained, SnapshotId, Write};
 use tracing::warn;
 
-use crate::monitoring::metrics::Metrics;
+use crate::monitoring::Metrics;
 use crate::storage::{Storage, StorageError};
 
 /// Duration of a sync that is logged.

@@ -16,7 +16,8 @@ use super::log::{Comparison, Entry};
 use super::state_directory::{OpenState, set_aside_others};
 use super::{Error, ErrorKind, StateError, StateMachine};
 use crate::node::reason::panic_message;
-use crate::{Body, Reply, StorageError, StoredBody, Work};
+use crate::node::{Reply, Work};
+use crate::storage::{Body, StorageError, StoredBody};
 
 /// More entries without a proposal than a log has in a row, and less than the indexes of a restore skip.
 const MAX_SKIPPED: u64 = 1 << 16;

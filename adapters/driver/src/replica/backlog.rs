@@ -13,7 +13,7 @@ use quorate::{Index, Instant, Timestamp};
 use super::applier::{Applied, Applier, Done, Effects, Job, Outcome, Reader, Task, Value};
 use super::log::{Comparison, Entry};
 use super::{Error, StateMachine};
-use crate::Reply;
+use crate::node::Reply;
 
 /// What an entry counts without its command.
 const ENTRY_BYTES: usize = 128;

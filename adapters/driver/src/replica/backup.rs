@@ -19,7 +19,7 @@ use super::state_directory::{OpenState, state_directory};
 use super::submission::RequestKind;
 use super::{Error, ErrorKind, ReplicaBuilder, ReplicaHandle, ReplicaRuntime, StateError, StateMachine};
 use crate::backup::{self, BackupKey, Body, FirstNode, NewBackup, Survivor, Survivors, wall_clock};
-use crate::random_seed;
+use crate::driver::random_seed;
 use crate::storage::body;
 
 /// A recovery may apply gigabytes, which are too many for one transaction.

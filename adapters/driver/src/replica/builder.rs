@@ -24,9 +24,11 @@ use super::state_directory::{PREVIOUS_STATE, is_state};
 use super::updates::{Published, Publisher};
 use super::{ClientHandle, Error, Replica, ReplicaHandle, ReplicaRuntime, StateMachine, StateService};
 use crate::driver::system::Listen;
+use crate::limits::Limits;
 #[cfg(feature = "tls")]
-use crate::tls::{Purpose, Tls};
-use crate::{DiskStorage, IDENTITY_FILE, Limits, Setup, StartError, Storage, StorageError, read_identity};
+use crate::network::tls::{Purpose, Tls};
+use crate::node::{Setup, StartError};
+use crate::storage::{DiskStorage, IDENTITY_FILE, Storage, StorageError, read_identity};
 
 /// The file in a data directory that names its application.
 const NAME_FILE: &str = "application";
@@ -76,7 +78,7 @@ pub struct ReplicaBuilder<S, R, E = ()> {
 }
 
 type Prepared<S, R, E> =
-    (crate::Builder<StateService<S>, R>, Arc<Published<S>>, Shared, ReplicaBuilder<S, R, E>);
+    (crate::driver::Builder<StateService<S>, R>, Arc<Published<S>>, Shared, ReplicaBuilder<S, R, E>);
 
 impl<S: StateMachine, R: ReplicaRuntime> ReplicaBuilder<S, R> {
     /// Starts the node. It does not wait for the other nodes: [`ReplicaHandle::ready`] does.
@@ -322,7 +324,7 @@ impl<S: StateMachine, R: ReplicaRuntime, E: Send + 'static> ReplicaBuilder<S, R,
         let publisher = Box::new(Publisher(Arc::clone(&published)));
         let mut service = StateService::new(self.directory.clone(), self.timeout, &self.limits, publisher);
         (service.serves_clients, service.queries) = (self.serves_clients, std::mem::take(&mut self.queries));
-        let mut node = crate::Builder::with_service(setup, service);
+        let mut node = crate::driver::Builder::with_service(setup, service);
         node.listen = self
             .listener
             .take()

@@ -17,11 +17,12 @@ use super::call::{Answer, Call};
 use super::client::Port;
 use super::remote::{Remote, RemoteRequest};
 use super::{ClientHandle, Error, ErrorKind, ReplicaRuntime, StateMachine};
-use crate::driver::Input;
 use crate::driver::handle::{Shared, reply};
+use crate::driver::{Input, Launch};
+use crate::limits::Limits;
 #[cfg(feature = "tls")]
-use crate::tls::{Purpose, Tls};
-use crate::{Launch, Limits, StartError, View};
+use crate::network::tls::{Purpose, Tls};
+use crate::node::{StartError, View};
 
 /// A client of the cluster that replicates `S`, on the runtime `R`. It is no member and stores nothing. It finds
 /// the members, and moves to another one when its node fails.

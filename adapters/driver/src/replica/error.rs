@@ -8,7 +8,8 @@ use quorate::{TxId, codec};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::{StartError, StopReason, StorageError};
+use crate::node::{StartError, StopReason};
+use crate::storage::StorageError;
 
 const IN_DOUBT: &str = "the request may have taken effect: ";
 

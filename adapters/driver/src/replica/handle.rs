@@ -16,7 +16,7 @@ use super::node_port::NodePort;
 use super::query::{self, Query};
 use super::submission::RequestKind;
 use super::{Change, ClientHandle, Error, ErrorKind, StateMachine, Status, Updates};
-use crate::Reply;
+use crate::node::Reply;
 use crate::sync::lock;
 
 /// Within this time, a node notices that a member has stopped, or has started with another release.

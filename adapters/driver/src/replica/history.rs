@@ -6,7 +6,7 @@ use quorate::{ClusterId, Event, Index, Instant};
 
 use super::call::Answer;
 use super::{Error, ErrorKind};
-use crate::Reply;
+use crate::node::Reply;
 
 /// What an event counts besides its key and its value.
 const EVENT_BYTES: usize = 96;

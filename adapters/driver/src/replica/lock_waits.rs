@@ -7,7 +7,7 @@ use quorate::lock_service::{self, SessionId};
 
 use super::Error;
 use super::call::Answer;
-use crate::Reply;
+use crate::node::Reply;
 
 /// The withheld reply to the request of each session, with the time at which it is due anyway. The lock table
 /// bounds the sessions.

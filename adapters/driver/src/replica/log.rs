@@ -338,7 +338,7 @@ pub(super) fn settings(election_timeout: Duration, is_state_durable: bool) -> Se
 
 /// A checkpoint has the entries that are not applied yet, which may be all those in memory.
 pub(super) fn disk_options() -> quorate_disk::Options {
-    crate::DiskStorage::options_for(LOG_BYTES)
+    crate::storage::DiskStorage::options_for(LOG_BYTES)
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use quorate::cluster::DiskState;
 use quorate::raft::Role;
 
 use super::{ReplicaHandle, StateMachine, Status};
-use crate::prometheus::{Metric, NodeFigures, one};
+use crate::monitoring::prometheus::{Metric, NodeFigures, one};
 use crate::sync::lock;
 
 struct Observation(NodeFigures, Status);

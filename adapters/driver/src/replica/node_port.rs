@@ -14,13 +14,13 @@ use super::submission::{Request, RequestKind};
 use super::updates::Published;
 use super::{Error, ErrorKind, StateMachine, Status};
 use crate::driver::handle::reply;
-use crate::{Reply, StopReason};
+use crate::node::{Reply, StopReason};
 
 /// The longest time before a request is repeated.
 const MAX_PAUSE: Duration = Duration::from_millis(100);
 
 pub(super) struct NodePort<S: StateMachine> {
-    pub(super) node: crate::Handle<StateService<S>>,
+    pub(super) node: crate::driver::Handle<StateService<S>>,
     pub(super) published: Arc<Published<S>>,
     pub(super) shared: Shared,
 }
@@ -34,7 +34,7 @@ pub(super) struct Shared {
     pub(super) version: u8,
     #[cfg(feature = "tls")]
     #[cfg_attr(not(feature = "prometheus"), expect(dead_code, reason = "the metrics show its end"))]
-    pub(super) tls: Option<Arc<crate::tls::Tls>>,
+    pub(super) tls: Option<Arc<crate::network::tls::Tls>>,
 }
 
 impl<S: StateMachine> NodePort<S> {

@@ -12,9 +12,11 @@ use tracing::debug;
 
 use super::call::{Answer, Call, Response};
 use super::{Error, ErrorKind, MAX_COMMAND_BYTES};
+use crate::driver::Drivable;
 use crate::network::clients::NodeConnection;
 use crate::network::error::ConnectionError;
-use crate::{Action, ConnectionId, Drivable, Queue, Reply, Security, StopReason, Work};
+use crate::network::{ConnectionId, Security};
+use crate::node::{Action, Queue, Reply, StopReason, Work};
 
 /// Time between two looks for callers who have left.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(250);

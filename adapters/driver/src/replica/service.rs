@@ -31,9 +31,10 @@ use super::query::Handler;
 use super::state_directory::state_directory;
 use super::submission::{Request, RequestKind, Submission};
 use super::{Error, ErrorKind, StateMachine, Status};
-use crate::{
-    ClientConnections, Conditions, ConnectionId, Event, Limits, Order, Reply, Service, StopReason, StoredBody,
-};
+use crate::limits::Limits;
+use crate::network::{ClientConnections, ConnectionId};
+use crate::node::{Conditions, Event, Order, Reply, Service, StopReason};
+use crate::storage::StoredBody;
 use clients::Clients;
 
 /// The callers who wait, and the size of the commands that the log has not taken. Further ones are refused.

@@ -14,7 +14,7 @@ use super::call::encode;
 use super::journal::{JOURNAL_FILE, Journal, Record};
 use super::log::Entry;
 use super::{StateError, StateMachine};
-use crate::Body;
+use crate::storage::Body;
 
 /// A body begins with the version of its state and its applied index, or is this number if it has no state.
 /// The journal follows, after its length.

@@ -7,7 +7,7 @@ use super::backlog::{CommandWaiter, Waiter};
 use super::call::{Answer, Call, LockCall};
 use super::log::Encoded;
 use super::{Error, StateMachine};
-use crate::Reply;
+use crate::node::Reply;
 
 /// A request to a replica.
 pub struct Request<S: StateMachine>(pub(super) RequestKind<S>);

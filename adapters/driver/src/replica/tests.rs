@@ -13,7 +13,7 @@ use quorate::groups::Stall;
 use quorate::{EntryMeta, State};
 
 use super::{ErrorKind, ReplicaHandle};
-use crate::Control;
+use crate::node::Control;
 use nodes::{BACKLOG_ENTRIES, Nodes, SNAPSHOT_ENTRIES, TIMEOUT};
 
 /// The command that makes a [`List`] panic.

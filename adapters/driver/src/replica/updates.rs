@@ -14,7 +14,7 @@ use quorate::{EntryMeta, Index, raft};
 use super::applier::Applied;
 use super::service::{Observer, Report};
 use super::{StateMachine, Status};
-use crate::Histogram;
+use crate::monitoring::Histogram;
 use crate::sync::{Monitor, lock};
 
 /// The changes that wait for one receiver, and their size. Receivers share their memory.

@@ -8,8 +8,8 @@ use std::io::{self, BufRead, Cursor, ErrorKind, Read, Write};
 use lz4_flex::frame::{FrameDecoder, FrameEncoder};
 use quorate::SnapshotId;
 
+use super::compression::{frame_info, unpack};
 use super::{SnapshotReader, SnapshotWriter, StorageError};
-use crate::storage::compression::{frame_info, unpack};
 
 /// The encoding of a state begins with its version, a smaller number, and an LZ4 frame begins otherwise too.
 const MAGIC: &[u8; 4] = b"qbdy";
@@ -168,7 +168,7 @@ impl Read for Chunks<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{MemoryDisk, Storage};
+    use crate::storage::{MemoryDisk, Storage};
     use quorate::{GroupId, Position};
     use std::sync::Arc;
 

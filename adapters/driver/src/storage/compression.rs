@@ -6,7 +6,7 @@ use lz4_flex::frame::{BlockMode, BlockSize, FrameDecoder, FrameEncoder, FrameInf
 use quorate::codec::{BufferFull, Sink};
 use quorate::{Snapshot, SnapshotId};
 
-use crate::storage::StorageError;
+use super::StorageError;
 
 /// The first bytes of a frame. The encoding of a state begins with its version, a smaller number.
 const MAGIC: [u8; 4] = 0x184D_2204_u32.to_le_bytes();

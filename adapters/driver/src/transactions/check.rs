@@ -6,7 +6,7 @@ use quorate::{NodeId, TxId};
 
 use super::resource::failure_of;
 use super::{Resource, ResourceError};
-use crate::random_seed;
+use crate::driver::random_seed;
 
 /// Checks a [`Resource`] in a test, on a database that nothing else uses. It commits each write twice.
 ///

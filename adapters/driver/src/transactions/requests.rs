@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use tracing::warn;
 
 use super::worker::{Permits, TICK, Worker};
-use crate::StopReason;
+use crate::node::StopReason;
 use crate::replica::{Error, ErrorKind};
 
 /// The time for which a committed transaction waits for its resources, unless the caller asks for more.

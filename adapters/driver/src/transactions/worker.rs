@@ -25,7 +25,7 @@ type Waiter = Box<dyn FnMut(&Coordinator) -> bool + Send>;
 #[derive(Debug)]
 pub(super) struct Worker {
     pub(super) handle: ReplicaHandle<Coordinator>,
-    pub(super) node: crate::Handle<StateService<Coordinator>>,
+    pub(super) node: crate::driver::Handle<StateService<Coordinator>>,
     pub(super) timeout: Duration,
     pub(super) participant: Monitor<Participant>,
     pub(super) permits: Monitor<Permits>,
@@ -43,7 +43,7 @@ pub(super) struct Permits {
 impl Worker {
     pub(super) fn new(
         handle: ReplicaHandle<Coordinator>,
-        node: crate::Handle<StateService<Coordinator>>,
+        node: crate::driver::Handle<StateService<Coordinator>>,
         participant: Participant,
         limit: u32,
         timeout: Duration,

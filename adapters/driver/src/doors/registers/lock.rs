@@ -14,8 +14,8 @@ use quorate::paxos::lock::{Lease, LockChange, Observer};
 use quorate::{Instant, Rng};
 
 use super::{Edit, Port, RegisterValue, Registers, Service};
-use crate::Runtime;
 use crate::doors::{Door, refused, still_locked};
+use crate::driver::Runtime;
 use crate::driver::handle::Tasks;
 use crate::replica::Error;
 use crate::sync::Monitor;

@@ -13,11 +13,12 @@ use quorate::cluster::NodeState;
 use quorate::codec::{self, Malformed};
 
 use super::StateService;
+use crate::network::{ClientConnections, ConnectionId};
+use crate::node::{Caller, StopReason};
 use crate::replica::call::{Answer, Call, Response};
 use crate::replica::submission::{Request, RequestKind};
 use crate::replica::{Error, ErrorKind, StateMachine};
 use crate::sync::lock;
-use crate::{Caller, ClientConnections, ConnectionId, StopReason};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 /// The bytes of the requests of all clients together. Further ones are refused as overload.

@@ -4,8 +4,8 @@ use futures_channel::oneshot::Receiver;
 use quorate::{EntryMeta, Index, Instant, Timestamp};
 
 use super::{List, POISON, TIMEOUT};
-use crate::Work;
 use crate::driver::handle::reply;
+use crate::node::Work;
 use crate::replica::applier::{Done, Reader, Task};
 use crate::replica::backlog::{Backlog, Waiter};
 use crate::replica::log::Entry;

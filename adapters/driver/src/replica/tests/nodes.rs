@@ -11,15 +11,17 @@ use quorate::cluster::{Config, Settings, Start};
 use quorate::{Instant, NodeId, WallTime};
 
 use super::List;
+use crate::driver::Clock;
 use crate::driver::handle::Shared;
+use crate::limits::Limits;
+use crate::network::ConnectionId;
+use crate::node::{Action, Control, Job, Queue, RawNode, Setup, Work};
 use crate::replica::node_port::{self, NodePort};
 use crate::replica::submission::Request;
 use crate::replica::updates::{Progress, Published, Publisher};
 use crate::replica::{ClientHandle, ReplicaHandle, StateService, log};
+use crate::storage::{MemoryDisk, Storage};
 use crate::sync::lock;
-use crate::{
-    Action, Clock, ConnectionId, Control, Job, Limits, MemoryDisk, Queue, RawNode, Setup, Storage, Work,
-};
 
 pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) const SNAPSHOT_ENTRIES: u32 = 256;
@@ -161,7 +163,7 @@ impl Host {
             #[cfg(feature = "tls")]
             tls: None,
         };
-        let port = Arc::new(NodePort { node: crate::Handle(Arc::clone(&tasks)), published, shared });
+        let port = Arc::new(NodePort { node: crate::driver::Handle(Arc::clone(&tasks)), published, shared });
         let client = ClientHandle::new(Arc::clone(&port) as _, tasks, TIMEOUT, at as u64);
         Self { node, handle: ReplicaHandle { port, client }, job: None }
     }
