@@ -17,18 +17,25 @@ const HEADER_BYTES: u64 = 512;
 /// Subdirectories that may hold earlier logs under one name.
 const MAX_SET_ASIDE: usize = 1000;
 
-/// A data directory: a path, or a simulated disk. The functions with these names describe the methods.
-#[allow(missing_docs, clippy::missing_errors_doc, reason = "those functions document them")]
+/// A data directory: a path, or a simulated disk.
 pub trait DataDirectory: Send + 'static {
+    /// The name of the directory in errors.
     fn path(&self) -> &Path;
     /// Takes a [`DirectoryLock`].
     fn lock(&self) -> Result<Box<dyn Send>, Error>;
     /// Calls [`RecordLog::open`].
     fn open_log(&self, identity: Identity, options: Options) -> Result<(RecordLog, Recovered), Error>;
+    /// Calls [`owner`].
     fn owner(&self) -> Result<Option<Identity>, Error>;
+    /// Moves the file `first` of the directory, if that exists, and then its log to the subdirectory `name`.
+    /// Returns the subdirectory, or `None` if there was no log. The log must not be open.
+    ///
+    /// Nothing is overwritten: the name gets a number if an earlier log has it. After a crash in between, the
+    /// rest of the log is complete or counts as damaged, and another call moves it.
     fn set_aside(&self, name: &str, first: Option<&str>) -> io::Result<Option<PathBuf>>;
     /// Reads what `replace_file` has written.
     fn read_file(&self, name: &str) -> io::Result<Vec<u8>>;
+    /// Calls [`replace_file`].
     fn replace_file(&self, name: &str, bytes: &[u8]) -> io::Result<()>;
     /// Calls [`DiskSpace::of`].
     fn space(&self) -> io::Result<DiskSpace>;
@@ -122,15 +129,7 @@ pub(crate) fn find_owner(
     if has_data { Err(Error::Corrupt { file: directory.into(), offset: 0, evidence }) } else { Ok(None) }
 }
 
-/// Moves the file `first` of a directory, if that exists, and then its log to the subdirectory `name`.
-/// Returns the subdirectory, or `None` if there was no log. The log must not be open.
-///
-/// Nothing is overwritten: the name gets a number if an earlier log has it. After a crash in between, the
-/// rest of the log is complete or counts as damaged, and another call moves it.
-///
-/// # Errors
-/// A call to the operating system failed.
-pub fn set_aside(directory: &Path, name: &str, first: Option<&str>) -> io::Result<Option<PathBuf>> {
+fn set_aside(directory: &Path, name: &str, first: Option<&str>) -> io::Result<Option<PathBuf>> {
     let mut moved = Vec::from_iter(first.filter(|first| directory.join(first).exists()).map(str::to_owned));
     let mut has_data = false;
     for (file, kind) in log_files(directory)? {

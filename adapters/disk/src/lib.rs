@@ -52,11 +52,10 @@ mod system;
 #[cfg(test)]
 mod tests;
 
-pub use directory::{DataDirectory, DirectoryLock, owner, set_aside};
+pub use directory::{DataDirectory, DirectoryLock, owner};
 pub use error::{Error, is_out_of_descriptors};
 pub use files::{create_directory, replace_file, sync_directory};
 pub use log::RecordLog;
-pub use names::{holds_log, is_log_file};
 pub use options::{Identity, Options, Retained, SnapshotId};
 pub use reader::LogReader;
 pub use records::Records;

@@ -100,7 +100,7 @@ impl RecordLog {
     /// # Panics
     ///
     /// `encode` truncates the buffer.
-    pub fn append_with(&mut self, group: u64, encode: impl FnOnce(&mut Vec<u8>)) -> Result<(), Error> {
+    pub(crate) fn append_with(&mut self, group: u64, encode: impl FnOnce(&mut Vec<u8>)) -> Result<(), Error> {
         self.check_not_poisoned()?;
         self.append_record(RecordHeader { group, first: 0, retained: None }, Purpose::Append, encode)
     }
@@ -231,7 +231,7 @@ impl RecordLog {
     }
 
     /// Number of durable bytes of a snapshot. Returns 0 if it does not exist.
-    pub fn durable_snapshot_bytes(&self, id: SnapshotId) -> u64 {
+    pub(crate) fn durable_snapshot_bytes(&self, id: SnapshotId) -> u64 {
         self.incoming.durable_bytes(id)
     }
 

@@ -1,9 +1,5 @@
 //! File names in a data directory.
 
-use std::ffi::OsStr;
-use std::io;
-use std::path::Path;
-
 use crate::options::SnapshotId;
 
 pub(crate) const HIGH_WATER_MARK: &str = "mark";
@@ -50,25 +46,6 @@ impl FileName {
         };
         parsed.unwrap_or(Self::Other)
     }
-}
-
-/// Returns `true` if a directory contains files of a log, even if its creation was interrupted. Ignores other
-/// files.
-///
-/// # Errors
-/// The directory cannot be read.
-pub fn holds_log(directory: &Path) -> io::Result<bool> {
-    for entry in std::fs::read_dir(directory)? {
-        if is_log_file(&entry?.file_name()) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
-}
-
-/// Returns `true` if a log has files with this name.
-pub fn is_log_file(name: &OsStr) -> bool {
-    name.to_str().is_some_and(|name| FileName::parse(name) != FileName::Other)
 }
 
 pub(crate) fn segment(number: u64) -> String {

@@ -7,7 +7,8 @@ pub(crate) mod handle;
 pub mod system;
 
 pub use builder::{Builder, Launch, Node, Runtime};
-pub use clock::{Clock, random_seed};
+pub use clock::Clock;
+pub(crate) use clock::random_seed;
 pub use drivable::Drivable;
 pub use handle::Handle;
 

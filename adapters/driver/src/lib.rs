@@ -34,9 +34,7 @@ pub mod sync;
 pub mod transactions;
 
 pub use bare::{Bare, PendingOutcome, RequestError, RequestResult};
-pub use driver::{
-    Builder, Clock, Drivable, Driver, Handle, Io, Launch, Node, Runtime, Task, random_seed, system,
-};
+pub use driver::{Builder, Clock, Drivable, Driver, Handle, Io, Launch, Node, Runtime, Task, system};
 pub use limits::Limits;
 #[cfg(feature = "prometheus")]
 pub use monitoring::prometheus;
@@ -49,6 +47,6 @@ pub use node::{
     Service, Setup, StartError, StopReason, View, Work,
 };
 pub use storage::{
-    Body, Contents, DiskReader, DiskStorage, IDENTITY_FILE, MemoryDisk, SnapshotReader, SnapshotWriter,
-    Storage, StorageError, StoredBody, check_storage, read_identity,
+    Body, Contents, DiskStorage, IDENTITY_FILE, MemoryDisk, SnapshotReader, SnapshotWriter, Storage,
+    StorageError, StoredBody, check_storage, read_identity,
 };

@@ -15,7 +15,9 @@ mod memory;
 
 pub use body::{Body, StoredBody};
 pub use check::check_storage;
-pub use disk::{DiskReader, DiskStorage, IDENTITY_FILE, read_identity};
+#[cfg(feature = "backup")]
+pub(crate) use disk::reader::DiskReader;
+pub use disk::{DiskStorage, IDENTITY_FILE, read_identity};
 pub use memory::MemoryDisk;
 
 /// An append-only log with snapshots, for one node and all its groups.

@@ -83,8 +83,6 @@ pub use cluster::TestCluster;
 #[cfg(feature = "backup")]
 pub use quorate_driver::backup;
 pub use quorate_driver::doors::{self, sagas};
-#[cfg(feature = "prometheus")]
-pub use quorate_driver::prometheus;
 #[cfg(feature = "redb")]
 pub use quorate_driver::replica::redb;
 pub use quorate_driver::replica::{
@@ -95,9 +93,8 @@ pub use quorate_driver::replica::{
 pub use quorate_driver::tls;
 pub use quorate_driver::transactions::{Refusal, Resource, ResourceError, check_resource};
 pub use quorate_driver::{
-    BUCKETS, Contents, Counter, Counters, DiskReader, DiskStorage, Driven, Durations, Histogram,
-    IDENTITY_FILE, Limits, MemoryDisk, Metrics, PendingOutcome, RequestError, Security, SnapshotReader,
-    SnapshotWriter, StartError, StopReason, Storage, StorageError, read_identity,
+    Contents, Counters, DiskStorage, Driven, Limits, MemoryDisk, PendingOutcome, RequestError, Security,
+    SnapshotReader, SnapshotWriter, StartError, StopReason, Storage, StorageError,
 };
 pub use runtime::Tokio;
 

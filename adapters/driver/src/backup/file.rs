@@ -65,7 +65,10 @@ impl<W: Write> BackupWriter<W> {
     ///
     /// # Errors
     /// The file cannot be written, or `write` fails.
-    pub fn write_state(&mut self, write: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {
+    pub(crate) fn write_state(
+        &mut self,
+        write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+    ) -> io::Result<()> {
         let mut blocks = BufWriter::with_capacity(BLOCK_BYTES, Blocks(self));
         write(&mut blocks)?;
         blocks.into_inner().map_err(io::IntoInnerError::into_error)?.0.write_block(&[])

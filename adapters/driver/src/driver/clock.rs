@@ -84,6 +84,6 @@ impl fmt::Debug for Clock {
 ///
 /// The standard library takes the keys of its hashers from the random source of the operating system.
 #[must_use]
-pub fn random_seed() -> u64 {
+pub(crate) fn random_seed() -> u64 {
     RandomState::new().build_hasher().finish()
 }

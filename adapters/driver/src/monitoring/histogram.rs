@@ -90,7 +90,7 @@ pub struct OperationTimer {
 
 impl OperationTimer {
     /// Runs the operation. Returns its result, and how long it took.
-    pub fn time<T>(&self, operation: impl FnOnce() -> T) -> (T, Duration) {
+    pub(crate) fn time<T>(&self, operation: impl FnOnce() -> T) -> (T, Duration) {
         let started_at = Instant::now();
         self.set_started_at(Some(started_at));
         let result = operation();

@@ -93,7 +93,7 @@ counters! {
 
 impl Metrics {
     /// Counts a malformed frame by its kind.
-    pub fn count_malformed(&self, malformed: Malformed) {
+    pub(crate) fn count_malformed(&self, malformed: Malformed) {
         match malformed {
             Malformed::Content | Malformed::Trailing => self.malformed_content.add(1),
             Malformed::Checksum => self.malformed_checksum.add(1),

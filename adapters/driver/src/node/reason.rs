@@ -43,12 +43,12 @@ pub enum StopReason {
 impl StopReason {
     /// Converts the payload of a panic.
     #[must_use]
-    pub fn of_panic(panic: &(dyn Any + Send)) -> Self {
+    pub(crate) fn of_panic(panic: &(dyn Any + Send)) -> Self {
         Self::Panicked(panic_message(panic))
     }
 
     /// Logs that a node has stopped, as an error unless that was requested.
-    pub fn log(&self, node: &str) {
+    pub(crate) fn log(&self, node: &str) {
         if matches!(self, Self::Shutdown | Self::Killed) {
             info!(node, "{self}");
         } else {

@@ -19,7 +19,7 @@ impl Sink for Compressor {
     }
 }
 
-pub fn frame_info() -> FrameInfo {
+pub(crate) fn frame_info() -> FrameInfo {
     FrameInfo::new().block_mode(BlockMode::Independent).block_size(BlockSize::Max256KB)
 }
 
@@ -27,7 +27,7 @@ pub fn frame_info() -> FrameInfo {
 ///
 /// # Errors
 /// The state cannot be encoded.
-pub fn compress(state: &dyn Snapshot) -> Result<Vec<u8>, BufferFull> {
+pub(crate) fn compress(state: &dyn Snapshot) -> Result<Vec<u8>, BufferFull> {
     let mut frame = Compressor(FrameEncoder::with_frame_info(frame_info(), Vec::new()));
     state.write(&mut frame)?;
     frame.0.finish().map_err(|_| BufferFull)
@@ -37,7 +37,7 @@ pub fn compress(state: &dyn Snapshot) -> Result<Vec<u8>, BufferFull> {
 ///
 /// # Errors
 /// The bytes are not those of this snapshot, or the frame is invalid.
-pub fn unpack(of: SnapshotId, stored: Vec<u8>) -> Result<Vec<u8>, StorageError> {
+pub(crate) fn unpack(of: SnapshotId, stored: Vec<u8>) -> Result<Vec<u8>, StorageError> {
     // Rule storage.snapshot.digest: A snapshot is loaded only if its bytes match its ID.
     if !of.matches(&stored) {
         return Err(StorageError::damaged(format!(

@@ -1,14 +1,17 @@
 //! Storage in files, with `quorate-disk`.
 
+#[cfg(feature = "backup")]
+pub(super) mod reader;
+
 use std::io::{ErrorKind, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use quorate::cluster::{DiskSpace, IdentityFile};
 use quorate::{ClusterId, GroupId, Index, NodeId, Position, Retained, SnapshotId, Term};
-use quorate_disk::{DataDirectory, Error, Identity, LogReader, Options, RecordLog, owner};
+use quorate_disk::{DataDirectory, Error, Identity, Options, RecordLog};
 use tracing::info;
 
-use super::{Contents, SnapshotReader, SnapshotWriter, Storage, StorageError, body};
+use super::{Contents, SnapshotReader, SnapshotWriter, Storage, StorageError};
 
 /// Name of the file of identity in a data directory.
 pub const IDENTITY_FILE: &str = "identity.json";
@@ -136,63 +139,6 @@ fn read_identity_in(directory: &dyn DataDirectory) -> Result<Option<IdentityFile
         Ok(bytes) => Ok(serde_json::from_slice(&bytes).ok()),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) => Err(explain(format_args!("cannot read {}", file.display()), &error)),
-    }
-}
-
-/// The stored state of a node that does not run. Its data directory stays as it is.
-#[derive(Debug)]
-pub struct DiskReader {
-    directory: PathBuf,
-    log: LogReader,
-}
-
-impl DiskReader {
-    /// Opens the data directory of a node.
-    ///
-    /// # Errors
-    /// The directory does not exist, is in use, has no log, or one that is damaged from its start.
-    pub fn open(directory: &Path) -> Result<Self, StorageError> {
-        let no_log = || StorageError::new(format!("{} has no data of a node", directory.display()));
-        let log = LogReader::open(directory, owner(directory)?.ok_or_else(no_log)?)?;
-        Ok(Self { directory: directory.into(), log })
-    }
-
-    /// The damage after which no records are read.
-    #[must_use]
-    pub fn damage(&self) -> Option<&Error> {
-        self.log.damage()
-    }
-
-    /// Reads the file of identity, all intact records, and the sizes of the snapshots.
-    ///
-    /// # Errors
-    /// The content is damaged, or the device failed.
-    pub fn load(&self) -> Result<Contents, StorageError> {
-        let records =
-            self.log.records().map(|found| found.map(|(_, record)| record)).collect::<Result<_, _>>()?;
-        let snapshots = self.log.snapshots().iter().map(|&(of, bytes)| (from_disk(of), bytes)).collect();
-        Ok(Contents { identity: read_identity(&self.directory)?, damage: None, records, snapshots })
-    }
-
-    /// Reads a complete snapshot, as the machine encoded it.
-    ///
-    /// # Errors
-    /// It does not exist or is damaged, or the device failed.
-    pub fn read_snapshot(&self, of: SnapshotId) -> Result<Vec<u8>, StorageError> {
-        let loaded = body::load(of, self.open_snapshot(of)?)?;
-        loaded.map(|(head, _)| head).ok_or_else(|| StorageError::damaged("a snapshot is incomplete"))
-    }
-
-    /// Reads records like [`Storage::read_entries`].
-    ///
-    /// # Errors
-    /// The same.
-    pub fn read_entries(&self, group: GroupId, index: Index) -> Result<Vec<Vec<u8>>, StorageError> {
-        Ok(self.log.read_entries(group.get(), index.get())?)
-    }
-
-    pub(crate) fn open_snapshot(&self, of: SnapshotId) -> Result<Box<dyn SnapshotReader>, StorageError> {
-        Ok(Box::new(self.log.snapshot_reader(to_disk(of))?))
     }
 }
 
@@ -473,8 +419,7 @@ mod tests {
         drop(storage);
         let Contents { identity, damage, records, .. } = load(directory.path());
         assert_eq!((identity, damage.is_some(), records.len()), (Some(file), false, 0));
-        let old = DiskReader::open(&directory.path().join("node-3")).and_then(|old| old.load());
-        let Contents { identity, records, .. } = old.expect("the log is whole");
+        let Contents { identity, records, .. } = load(&directory.path().join("node-3"));
         assert_eq!((identity, records.len()), (Some(IdentityFile::Member(member(3))), 1));
     }
 

@@ -3,10 +3,10 @@
 use quorate::raft::{MemberRole, Status};
 use quorate::replicated::Replicated;
 use quorate::{Application, GroupId, NodeId};
+use quorate_driver::{Counters, Durations};
 use quorate_front::Machine;
 use quorate_kv::keyspace::{OperationReply, Query, Stats};
 use quorate_kv::lock_sessions::{client_session, is_reserved};
-use quorate_tokio::{Counters, Durations};
 use serde::{Serialize, Serializer};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,9 +2,8 @@
 
 use quorate::raft::FollowerStatus;
 use quorate::{GroupId, NodeId};
-use quorate_driver::{Handle, Service};
+use quorate_driver::{Handle, Histogram, Service, StopReason};
 use quorate_front::Machine;
-use quorate_tokio::{Histogram, StopReason};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! The rate and the latency of requests in the last minutes, for the status page.
 
 use super::metrics::ClientMetrics;
-use quorate_tokio::Durations;
+use quorate_driver::Durations;
 use serde::Serialize;
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};

@@ -8,7 +8,7 @@ use serde_json::json;
 pub(crate) fn list_metrics(arguments: &MetricsArgs) {
     match arguments.output {
         Some(Output::Json) => {
-            let metric = |metric: &quorate_tokio::prometheus::Metric<_>| {
+            let metric = |metric: &quorate_driver::prometheus::Metric<_>| {
                 let (name, kind) = (metric.name, metric.kind());
                 json!({ "name": name, "type": kind, "label": metric.label, "help": metric.help })
             };

@@ -1,0 +1,66 @@
+//! Reads the directory of a stopped node, to begin a new cluster from it.
+
+use std::path::{Path, PathBuf};
+
+use quorate::{GroupId, Index, SnapshotId};
+use quorate_disk::{Error, LogReader, owner};
+
+use super::{from_disk, read_identity, to_disk};
+use crate::storage::{Contents, SnapshotReader, StorageError, body};
+
+/// The stored state of a node that does not run. Its data directory stays as it is.
+#[derive(Debug)]
+pub(crate) struct DiskReader {
+    directory: PathBuf,
+    log: LogReader,
+}
+
+impl DiskReader {
+    /// Opens the data directory of a node.
+    ///
+    /// # Errors
+    /// The directory does not exist, is in use, has no log, or one that is damaged from its start.
+    pub(crate) fn open(directory: &Path) -> Result<Self, StorageError> {
+        let no_log = || StorageError::new(format!("{} has no data of a node", directory.display()));
+        let log = LogReader::open(directory, owner(directory)?.ok_or_else(no_log)?)?;
+        Ok(Self { directory: directory.into(), log })
+    }
+
+    /// The damage after which no records are read.
+    #[must_use]
+    pub(crate) fn damage(&self) -> Option<&Error> {
+        self.log.damage()
+    }
+
+    /// Reads the file of identity, all intact records, and the sizes of the snapshots.
+    ///
+    /// # Errors
+    /// The content is damaged, or the device failed.
+    pub(crate) fn load(&self) -> Result<Contents, StorageError> {
+        let records =
+            self.log.records().map(|found| found.map(|(_, record)| record)).collect::<Result<_, _>>()?;
+        let snapshots = self.log.snapshots().iter().map(|&(of, bytes)| (from_disk(of), bytes)).collect();
+        Ok(Contents { identity: read_identity(&self.directory)?, damage: None, records, snapshots })
+    }
+
+    /// Reads a complete snapshot, as the machine encoded it.
+    ///
+    /// # Errors
+    /// It does not exist or is damaged, or the device failed.
+    pub(crate) fn read_snapshot(&self, of: SnapshotId) -> Result<Vec<u8>, StorageError> {
+        let loaded = body::load(of, self.open_snapshot(of)?)?;
+        loaded.map(|(head, _)| head).ok_or_else(|| StorageError::damaged("a snapshot is incomplete"))
+    }
+
+    /// Reads records like `Storage::read_entries`.
+    ///
+    /// # Errors
+    /// The same.
+    pub(crate) fn read_entries(&self, group: GroupId, index: Index) -> Result<Vec<Vec<u8>>, StorageError> {
+        Ok(self.log.read_entries(group.get(), index.get())?)
+    }
+
+    pub(crate) fn open_snapshot(&self, of: SnapshotId) -> Result<Box<dyn SnapshotReader>, StorageError> {
+        Ok(Box::new(self.log.snapshot_reader(to_disk(of))?))
+    }
+}
