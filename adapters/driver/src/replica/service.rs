@@ -3,6 +3,8 @@
 
 mod calls;
 mod clients;
+mod health;
+mod queues;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
@@ -10,26 +12,23 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use quorate::cluster::{self, Cluster, DiskSpace, DiskState, Fact, Loss, Problem};
+use quorate::cluster::{self, Cluster, DiskSpace, Fact, Loss};
 use quorate::codec::Malformed;
-use quorate::groups::Stall;
-use quorate::replicated::{self, Failure, Ticket};
+use quorate::replicated::{self, Ticket};
 use quorate::{
-    ClusterId, EntryMeta, GroupId, Index, Instant, Machine, NodeId, Position, Snapshot, Timestamp, WallTime,
-    raft,
+    ClusterId, EntryMeta, Index, Instant, Machine, NodeId, Position, Snapshot, Timestamp, WallTime, raft,
 };
-use tracing::{info, warn};
+use tracing::warn;
 
 use super::applier::{Applied, Done, Frozen, Job, Outcome, Purpose, Task};
-use super::backlog::{Backlog, Waiter};
-use super::call::Call;
+use super::backlog::Backlog;
 use super::comparisons::Comparisons;
 use super::history::History;
 use super::lock_waits::LockWaits;
-use super::log::{CommandLog, Delivery, Feed, Local, Operation, Proposal, Verdict};
+use super::log::{CommandLog, Delivery, Local};
 use super::query::Handler;
 use super::state_directory::state_directory;
-use super::submission::{Request, RequestKind, Submission};
+use super::submission::{Request, Submission};
 use super::{Error, ErrorKind, StateMachine, Status};
 use crate::limits::Limits;
 use crate::network::{ClientConnections, ConnectionId};
@@ -42,9 +41,6 @@ pub(super) const MAX_WAITERS: usize = 1 << 16;
 const MAX_QUEUED_BYTES: usize = 256 << 20;
 /// A time at which all waits have ended.
 const NEVER: Instant = Instant::from_micros(u64::MAX);
-/// Time between two looks at the deadlines of the callers, and at the application. The cluster wakes an idle
-/// node as often.
-const WATCH_INTERVAL: Duration = Duration::from_millis(250);
 /// The log takes as many commands of a node as its application applies in this part of the timeout.
 const PERIODS_PER_TIMEOUT: u32 = 5;
 
@@ -180,113 +176,6 @@ impl<S: StateMachine> StateService<S> {
         }
     }
 
-    fn waiters(&self) -> usize {
-        let queued = self.queued.iter().map(VecDeque::len).sum::<usize>();
-        queued + self.pending.len() + self.backlog.waiters()
-    }
-
-    /// Clients leave some room for the callers in this process.
-    fn has_room_for_clients(&self, is_urgent: bool) -> bool {
-        self.waiters() < MAX_WAITERS - MAX_WAITERS / if is_urgent { 8 } else { 4 }
-    }
-
-    fn take_request(&mut self, request: Request<S>) {
-        let is_for_lock = matches!(request.0, RequestKind::Call(Call::Lock(_), _));
-        if self.waiters() >= MAX_WAITERS || self.queued_bytes >= MAX_QUEUED_BYTES && !is_for_lock {
-            return request.fail(Error::overloaded());
-        }
-        let arrived_at = self.now;
-        match request.0 {
-            RequestKind::Command(command, reply) => {
-                self.queue(Submission::Command(command, Waiter { arrived_at, reply }))
-            }
-            RequestKind::Call(call, reply) => self.on_call(call, Waiter { arrived_at, reply }),
-            RequestKind::Read(read, reply) => {
-                self.queue(Submission::Read(read, Waiter { arrived_at, reply }))
-            }
-            RequestKind::LocalRead(read, reply) => self.backlog.add_read(read, Waiter { arrived_at, reply }),
-            RequestKind::Freeze(reply) => self.freezes.push(reply),
-        }
-    }
-
-    fn queue(&mut self, submission: Submission<S>) {
-        self.queued_bytes += submission.size_bytes();
-        self.queued[usize::from(!matches!(submission, Submission::Lock(..)))].push_back(submission);
-    }
-
-    /// Submits the queued requests in their order, as far as the machine and the application keep up.
-    fn submit(&mut self, queue: usize, machine: &mut Cluster<CommandLog>) {
-        // A request that waits here for a leader surely has no effect if none comes.
-        let is_open = self.is_open();
-        let overflowing = machine.machine().filter(|_| self.overflow.is_some());
-        let in_log =
-            overflowing.map_or(0, |log| log.status().commit.get().saturating_sub(log.applied().get()));
-        // Rule replica.overload.others: The entries of other nodes take the time of the application too.
-        let is_behind =
-            (self.backlog.len() as u64 + in_log) / u64::from(PERIODS_PER_TIMEOUT) >= self.backlog.pace as u64;
-        while let Some(submission) = self.queued[queue].pop_front() {
-            let is_paced =
-                is_behind || self.pending_commands + self.backlog.waiting_commands() >= self.backlog.pace;
-            let submitted = match &submission {
-                _ if !submission.is_wanted() => Err(Some(Error::new(ErrorKind::Refused, "it was dropped"))),
-                _ if submission.arrived_at().after(self.timeout) <= self.now => Err(Some(self.unavailable())),
-                _ if !is_open => Err(None),
-                // Rule replica.overload: The log gets no more commands than the application applies in time.
-                Submission::Command(..) if is_paced => Err(None),
-                Submission::Command(command, _) => {
-                    propose(machine, self.now, Operation::Command(command.clone()))
-                }
-                Submission::Lock(call, _) => propose(machine, self.now, Operation::Lock(call.clone())),
-                // A new cluster runs its migrations in its first entry.
-                Submission::Read(..)
-                    if self.delivered.index == Index::default() && self.local.version > 1 =>
-                {
-                    Err(None)
-                }
-                Submission::Read(..) => request(machine, self.now, replicated::Request::Query(())),
-            };
-            let submitted = match submitted {
-                Ok(ticket) => Ok(ticket),
-                Err(Some(error)) => Err(error),
-                Err(None) => return self.queued[queue].push_front(submission),
-            };
-            self.queued_bytes -= submission.size_bytes();
-            match submitted {
-                Ok(ticket) => {
-                    self.pending_commands += usize::from(matches!(submission, Submission::Command(..)));
-                    self.pending.insert(ticket, submission);
-                }
-                Err(error) => submission.fail(error),
-            }
-        }
-    }
-
-    fn on_outcome(&mut self, ticket: Ticket, outcome: replicated::Outcome<Feed>) {
-        let Some(submission) = self.pending.remove(&ticket) else { return };
-        self.pending_commands -= usize::from(matches!(submission, Submission::Command(..)));
-        self.is_queue_due = true;
-        match (submission, outcome) {
-            (Submission::Command(_, waiter), replicated::Outcome::Applied { entry, reply }) => {
-                self.observer.on_committed(self.now.since(waiter.arrived_at));
-                self.on_verdict(entry.index, &reply, waiter);
-            }
-            (
-                Submission::Lock(call, waiter),
-                replicated::Outcome::Applied { reply: Verdict::Lock(reply), .. },
-            ) => {
-                self.on_lock_reply(&call, reply, waiter);
-            }
-            (Submission::Read(read, waiter), replicated::Outcome::Queried(())) => {
-                self.backlog.add_read(read, waiter)
-            }
-            (submission @ Submission::Read(..), _)
-            | (submission, replicated::Outcome::Failed(Failure::TooLarge)) => {
-                submission.fail(self.unavailable());
-            }
-            (submission, _) => submission.fail(self.unavailable().in_doubt()),
-        }
-    }
-
     fn copy_state(&mut self, needs_state: bool, purpose: Purpose) {
         self.backlog.add_task(self.now, Task::Copy { needs_state, purpose });
     }
@@ -306,139 +195,8 @@ impl<S: StateMachine> StateService<S> {
         }
     }
 
-    /// The time for which the application has kept the node waiting.
-    fn lag(&self) -> Duration {
-        let waits = [self.backlog.due_since(), self.full_since, self.overflow.map(|(_, since)| since)];
-        let since = waits.into_iter().flatten().min();
-        since.map_or(Duration::ZERO, |since| self.now.since(since))
-    }
-
-    /// Ends the requests that are late, and leaves the leadership to nodes whose applications keep up.
-    fn watch(&mut self, machine: &mut Cluster<CommandLog>) {
-        (self.watch_at, self.is_report_due) = (self.now.after(WATCH_INTERVAL), true);
-        let is_stalled = self.lag() >= self.timeout;
-        match (std::mem::replace(&mut self.is_stalled, is_stalled), is_stalled) {
-            (false, true) => warn!(code = "Q101", "{}", Stall::Application),
-            (true, false) => info!("the application keeps up again"),
-            (false, false) | (true, true) => {}
-        }
-        // Rule replica.stall.refuse: A follower refuses to take over sooner than a leader hands over, so an
-        // application that is slow on all nodes causes no election.
-        let refuses = !self.report.status.is_leader && self.lag() >= self.timeout / 2;
-        // Rule replica.stall.leader: A leader whose application hangs hands over.
-        if is_stalled || refuses {
-            // It is refused while an earlier one goes on.
-            let _ = machine.request(self.now, cluster::Request::HandOver);
-        }
-        self.propose_own(machine);
-        // Rule replica.stopping.timeout: Requests time out although the last write of their machine hangs.
-        if self.is_stopping {
-            let late = self.pending.iter().filter(|(_, it)| it.arrived_at().after(self.timeout) <= self.now);
-            for ticket in Vec::from_iter(late.map(|(ticket, _)| *ticket)) {
-                self.on_outcome(ticket, replicated::Outcome::Failed(Failure::TimedOut));
-            }
-        }
-        self.lock_waits.expire(self.now);
-        self.history.expire(self.now);
-        let limit = self.timeout.saturating_mul(2);
-        if let Some(micros) =
-            self.now.as_micros().checked_sub(limit.as_micros().try_into().unwrap_or(u64::MAX))
-        {
-            let report = &self.report;
-            self.backlog.fail_waiters(Instant::from_micros(micros), &|| report.unavailable(limit));
-        }
-    }
-
-    /// Proposes the entries that no caller asks for.
-    fn propose_own(&mut self, machine: &mut Cluster<CommandLog>) {
-        let (is_leader, is_ready) = (self.report.status.is_leader, self.is_open());
-        // Rule replica.upgrade.entry: An upgrade takes effect without a command.
-        if is_ready && is_leader && self.delivered.version < self.local.version {
-            let _ = propose(machine, self.now, Operation::Tick);
-        }
-        // Rule replica.compare: Replicas compare their digests now and then.
-        if is_ready
-            && self.comparisons.is_due(self.now, is_leader)
-            && propose(machine, self.now, Operation::Compare).is_ok()
-        {
-            self.comparisons.on_proposed(self.now);
-        }
-    }
-
-    /// Returns true if the log has a leader, and the application keeps up with it.
-    fn is_open(&self) -> bool {
-        self.leader.is_some() && !self.is_lost && self.lag() < self.timeout && self.backlog.has_room()
-    }
-
-    /// Notes the entries that wait in the log, where they may take gigabytes.
-    fn note_overflow(&mut self, log: &CommandLog) {
-        let waits = |(index, _): &(Index, Instant)| *index > log.applied() && !self.is_lost;
-        // Rule replica.overflow: An entry also waits for the application while the backlog has no room for it.
-        let is_full = !self.backlog.has_room();
-        let latest = is_full.then(|| (log.status().commit, self.now));
-        self.overflow = self.overflow.filter(waits).or(latest.filter(waits));
-    }
-
-    fn update_report(&mut self, cluster: &cluster::Status, conditions: Conditions<'_>) {
-        let stall = Problem::Stalled { group: GroupId::default(), stall: Stall::Application };
-        // The cluster learns only with its next tick that the state is back.
-        let is_current = |problem: &Problem| self.is_lost || *problem != Problem::LostState;
-        let others = cluster.problems.iter().filter(|problem| is_current(problem)).cloned();
-        let problems = Vec::from_iter(self.is_stalled.then_some(stall).into_iter().chain(others));
-        let full = (cluster.disk == DiskState::Full).then_some("the disk of this node is full: make space");
-        let problem = full.or(conditions.snapshot_error()).map(str::to_owned);
-        let problem = problem.or_else(|| problems.first().map(ToString::to_string));
-        let connection_errors = conditions.connection_errors();
-        let shown_errors = if problems.is_empty() { Vec::new() } else { connection_errors.clone() };
-        let status = Status::new(cluster, self.leader, problems, shown_errors);
-        let report = Report { status, problem, connection_errors };
-        if report != self.report {
-            self.observer.on_report(&report);
-            (self.report, self.is_queue_due) = (report, true);
-        }
-    }
-
-    fn unavailable(&self) -> Error {
-        let is_overloaded =
-            self.report.problem.is_none() && self.lag() > self.timeout / (4 * PERIODS_PER_TIMEOUT);
-        if is_overloaded { Error::overloaded() } else { self.report.unavailable(self.timeout) }
-    }
-
-    fn fail_queued(&mut self, error: &Error) {
-        self.queued
-            .iter_mut()
-            .flat_map(|queue| queue.drain(..))
-            .for_each(|submission| submission.fail(error.clone()));
-        self.queued_bytes = 0;
-    }
-
     fn start_job(&mut self, time: Timestamp) {
         self.orders.extend(self.backlog.poll(self.now, time).map(Order::Run));
-    }
-}
-
-fn propose(
-    machine: &mut Cluster<CommandLog>,
-    now: Instant,
-    operation: Operation,
-) -> Result<Ticket, Option<Error>> {
-    request(machine, now, replicated::Request::Command(Proposal::new(operation)))
-}
-
-/// The error is `None` if the machine may take the request later.
-fn request(
-    machine: &mut Cluster<CommandLog>,
-    now: Instant,
-    request: replicated::Request<Feed>,
-) -> Result<Ticket, Option<Error>> {
-    match machine.request(now, cluster::Request::Machine(request)) {
-        Ok(cluster::Ticket::Machine(ticket)) => Ok(ticket),
-        Ok(_) => unreachable!("the request was for the machine"),
-        Err(cluster::Refusal::Machine(refusal)) => Err((refusal.reason != replicated::Reason::Busy)
-            .then(|| Error::new(ErrorKind::Refused, refusal.reason))),
-        Err(cluster::Refusal::Cluster(refusal)) => {
-            Err((refusal.reason != cluster::Reason::NotMember).then(|| refusal.reason.into()))
-        }
     }
 }
 

@@ -1,0 +1,101 @@
+//! Notices an application that is slow or hangs, ends late requests, and reports the problems of the node.
+
+use std::time::Duration;
+
+use quorate::cluster::{self, Cluster, DiskState, Problem};
+use quorate::groups::Stall;
+use quorate::replicated::{self, Failure};
+use quorate::{GroupId, Index, Instant, Machine};
+use tracing::{info, warn};
+
+use super::{PERIODS_PER_TIMEOUT, Report, StateService};
+use crate::node::Conditions;
+use crate::replica::{CommandLog, Error, StateMachine, Status};
+
+/// Time between two looks at the deadlines of the callers, and at the application. The cluster wakes an idle
+/// node as often.
+const WATCH_INTERVAL: Duration = Duration::from_millis(250);
+
+impl<S: StateMachine> StateService<S> {
+    /// The time for which the application has kept the node waiting.
+    fn lag(&self) -> Duration {
+        let waits = [self.backlog.due_since(), self.full_since, self.overflow.map(|(_, since)| since)];
+        let since = waits.into_iter().flatten().min();
+        since.map_or(Duration::ZERO, |since| self.now.since(since))
+    }
+
+    /// Ends the requests that are late, and leaves the leadership to nodes whose applications keep up.
+    pub(super) fn watch(&mut self, machine: &mut Cluster<CommandLog>) {
+        (self.watch_at, self.is_report_due) = (self.now.after(WATCH_INTERVAL), true);
+        let is_stalled = self.lag() >= self.timeout;
+        match (std::mem::replace(&mut self.is_stalled, is_stalled), is_stalled) {
+            (false, true) => warn!(code = "Q101", "{}", Stall::Application),
+            (true, false) => info!("the application keeps up again"),
+            (false, false) | (true, true) => {}
+        }
+        // Rule replica.stall.refuse: A follower refuses to take over sooner than a leader hands over, so an
+        // application that is slow on all nodes causes no election.
+        let refuses = !self.report.status.is_leader && self.lag() >= self.timeout / 2;
+        // Rule replica.stall.leader: A leader whose application hangs hands over.
+        if is_stalled || refuses {
+            // It is refused while an earlier one goes on.
+            let _ = machine.request(self.now, cluster::Request::HandOver);
+        }
+        self.propose_own(machine);
+        // Rule replica.stopping.timeout: Requests time out although the last write of their machine hangs.
+        if self.is_stopping {
+            let late = self.pending.iter().filter(|(_, it)| it.arrived_at().after(self.timeout) <= self.now);
+            for ticket in Vec::from_iter(late.map(|(ticket, _)| *ticket)) {
+                self.on_outcome(ticket, replicated::Outcome::Failed(Failure::TimedOut));
+            }
+        }
+        self.lock_waits.expire(self.now);
+        self.history.expire(self.now);
+        let limit = self.timeout.saturating_mul(2);
+        if let Some(micros) =
+            self.now.as_micros().checked_sub(limit.as_micros().try_into().unwrap_or(u64::MAX))
+        {
+            let report = &self.report;
+            self.backlog.fail_waiters(Instant::from_micros(micros), &|| report.unavailable(limit));
+        }
+    }
+
+    /// Returns true if the log has a leader, and the application keeps up with it.
+    pub(super) fn is_open(&self) -> bool {
+        self.leader.is_some() && !self.is_lost && self.lag() < self.timeout && self.backlog.has_room()
+    }
+
+    /// Notes the entries that wait in the log, where they may take gigabytes.
+    pub(super) fn note_overflow(&mut self, log: &CommandLog) {
+        let waits = |(index, _): &(Index, Instant)| *index > log.applied() && !self.is_lost;
+        // Rule replica.overflow: An entry also waits for the application while the backlog has no room for it.
+        let is_full = !self.backlog.has_room();
+        let latest = is_full.then(|| (log.status().commit, self.now));
+        self.overflow = self.overflow.filter(waits).or(latest.filter(waits));
+    }
+
+    pub(super) fn update_report(&mut self, cluster: &cluster::Status, conditions: Conditions<'_>) {
+        let stall = Problem::Stalled { group: GroupId::default(), stall: Stall::Application };
+        // The cluster learns only with its next tick that the state is back.
+        let is_current = |problem: &Problem| self.is_lost || *problem != Problem::LostState;
+        let others = cluster.problems.iter().filter(|problem| is_current(problem)).cloned();
+        let problems = Vec::from_iter(self.is_stalled.then_some(stall).into_iter().chain(others));
+        let full = (cluster.disk == DiskState::Full).then_some("the disk of this node is full: make space");
+        let problem = full.or(conditions.snapshot_error()).map(str::to_owned);
+        let problem = problem.or_else(|| problems.first().map(ToString::to_string));
+        let connection_errors = conditions.connection_errors();
+        let shown_errors = if problems.is_empty() { Vec::new() } else { connection_errors.clone() };
+        let status = Status::new(cluster, self.leader, problems, shown_errors);
+        let report = Report { status, problem, connection_errors };
+        if report != self.report {
+            self.observer.on_report(&report);
+            (self.report, self.is_queue_due) = (report, true);
+        }
+    }
+
+    pub(super) fn unavailable(&self) -> Error {
+        let is_overloaded =
+            self.report.problem.is_none() && self.lag() > self.timeout / (4 * PERIODS_PER_TIMEOUT);
+        if is_overloaded { Error::overloaded() } else { self.report.unavailable(self.timeout) }
+    }
+}
