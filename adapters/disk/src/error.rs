@@ -87,7 +87,8 @@ impl Error {
     /// Returns `true` if the call failed for lack of file descriptors. It had no effect, the log is not
     /// poisoned, and the same call can be repeated later.
     ///
-    /// [`RecordLog::sync`](crate::RecordLog::sync) and a [`SnapshotWriter`](crate::SnapshotWriter) open no file.
+    /// [`RecordLog::sync`](crate::RecordLog::sync) and a [`SnapshotWriter`](crate::SnapshotWriter) open no
+    /// file.
     pub fn is_transient(&self) -> bool {
         matches!(self, Self::Io { source, .. } if is_out_of_descriptors(source))
     }
@@ -138,8 +139,8 @@ impl fmt::Display for Error {
             ),
             Self::IdentityMismatch { file, found, expected } => write!(
                 f,
-                "cannot open {}: it belongs to node {} of cluster {}, and this is node {} of cluster {}; choose \
-                 the directory of this node",
+                "cannot open {}: it belongs to node {} of cluster {}, and this is node {} of cluster {}; \
+                 choose the directory of this node",
                 file.display(),
                 found.node,
                 found.cluster,
@@ -154,8 +155,9 @@ impl fmt::Display for Error {
             ),
             Self::Corrupt { file, offset, evidence } => write!(
                 f,
-                "{} is damaged at byte {offset}: {evidence}; acknowledged writes may be missing, so this node \
-                 must not vote: keep its directory, and let this machine join the cluster as a new node with another one",
+                "{} is damaged at byte {offset}: {evidence}; acknowledged writes may be missing, so this \
+                 node must not vote: keep its directory, and let this machine join the cluster as a new node \
+                 with another one",
                 file.display()
             ),
             Self::DiskFull { file } => write!(

@@ -1,5 +1,5 @@
-//! Encoding of segments and of file headers. `docs/internals/reference/storage-formats.md` describes the format. All numbers are
-//! little-endian.
+//! Encoding of segments and of file headers. `docs/internals/reference/storage-formats.md` describes the
+//! format. All numbers are little-endian.
 
 use crc32fast::Hasher;
 
@@ -182,8 +182,8 @@ impl RecordHeader {
         self.retained.is_some()
     }
 
-    /// Encodes the header as LEB128 integers. The lowest bit of the first one is set for a checkpoint, and its
-    /// other bits are the group.
+    /// Encodes the header as LEB128 integers. The lowest bit of the first one is set for a checkpoint, and
+    /// its other bits are the group.
     pub(crate) fn encode(self, buffer: &mut Vec<u8>) {
         let kind = u128::from(self.group) << 1 | u128::from(self.is_checkpoint());
         for mut number in [kind, self.first.into()].into_iter().chain(self.retained.map(u128::from)) {

@@ -1,8 +1,8 @@
 //! A crash-safe log and snapshots in files, for drivers with a file system.
 //!
 //! A driver appends the records of its machine to a [`RecordLog`] and syncs them together. After a crash, it
-//! restores the machine from [`RecordLog::records`]. The log also stores snapshots, which are received in chunks or
-//! written by the node itself.
+//! restores the machine from [`RecordLog::records`]. The log also stores snapshots, which are received in
+//! chunks or written by the node itself.
 //!
 //! Guarantees:
 //!
@@ -17,8 +17,8 @@
 //! - Many groups share one log and one sync. The checkpoint of a group does not affect the others.
 //!
 //! Assumptions: a power failure changes only those sectors of 4,096 bytes that are being written, and a sync
-//! returns only after the data is durable. `docs/internals/reference/storage-formats.md` describes the format, and which damage it cannot
-//! detect.
+//! returns only after the data is durable. `docs/internals/reference/storage-formats.md` describes the
+//! format, and which damage it cannot detect.
 #![cfg(any(unix, windows))]
 
 mod batch;

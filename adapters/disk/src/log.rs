@@ -35,7 +35,8 @@ use crate::snapshot_index::SnapshotIndex;
 /// use quorate_disk::{Identity, RecordLog, Options};
 ///
 /// # let directory = tempfile::tempdir()?;
-/// # let options = Options { segment_bytes: 1 << 16, max_record_bytes: 1 << 10, reserve_bytes: 0, ..Options::default() };
+/// # let mut options = Options::default();
+/// # (options.segment_bytes, options.max_record_bytes, options.reserve_bytes) = (1 << 16, 1 << 10, 0);
 /// let identity = Identity { cluster: 1, node: 1 };
 /// let (mut log, recovered) = RecordLog::open(directory.path(), identity, options)?;
 /// assert_eq!(recovered.records, 0);
@@ -137,7 +138,8 @@ impl RecordLog {
 
     /// Like [`checkpoint`](Self::checkpoint), but some entries and snapshots stay. [`records`](Self::records)
     /// begins with the checkpoint, so only [`read_entries`](Self::read_entries) returns those entries. On a
-    /// full disk it fails like [`append`](Self::append), unless it frees a segment or a snapshot of its group.
+    /// full disk it fails like [`append`](Self::append), unless it frees a segment or a snapshot of its
+    /// group.
     pub fn partial_checkpoint(&mut self, group: u64, record: &[u8], retained: Retained) -> Result<(), Error> {
         self.check_not_poisoned()?;
         let header =
@@ -157,9 +159,9 @@ impl RecordLog {
 
     /// Returns groups whose checkpoint would free the oldest segment.
     ///
-    /// Unless these groups have next to no records, it returns none until the log is longer than four segments plus twice the size of all needed records,
-    /// plus the largest snapshot. Returns up to 64 groups at a time, and others only after these have written a checkpoint or the log
-    /// has grown by a segment.
+    /// Unless these groups have next to no records, it returns none until the log is longer than four
+    /// segments plus twice the size of all needed records, plus the largest snapshot. Returns up to 64 groups
+    /// at a time, and others only after these have written a checkpoint or the log has grown by a segment.
     pub fn checkpoint_candidates(&mut self) -> Vec<u64> {
         let segment_capacity = self.options.usual_segment_bytes() - SEGMENT_HEADER_BYTES;
         self.retention.checkpoint_candidates(
@@ -194,7 +196,8 @@ impl RecordLog {
     }
 
     /// Reads the durable record with the entry at `index`, and those of its group with entries around it,
-    /// in order: about 4 MiB, from about 16 MiB of the log at most. Some entries may have been replaced later.
+    /// in order: about 4 MiB, from about 16 MiB of the log at most. Some entries may have been replaced
+    /// later.
     pub fn read_entries(&self, group: u64, index: u64) -> Result<Vec<Vec<u8>>, Error> {
         self.records().read_entries(group, index)
     }

@@ -15,8 +15,8 @@ const MAX_GROWTH: u64 = 8;
 pub struct Options {
     /// Maximum size of a segment file in bytes.
     ///
-    /// Segments are preallocated, and reused when no group needs their records. The log keeps one for the next
-    /// records, room for a checkpoint, and further obsolete ones up to four times this size in all.
+    /// Segments are preallocated, and reused when no group needs their records. The log keeps one for the
+    /// next records, room for a checkpoint, and further obsolete ones up to four times this size in all.
     pub segment_bytes: u64,
     /// Size of the first segment in bytes. Each further one is twice as long, up to eight times this size.
     /// Only a record that needs it gets a longer one.
@@ -57,8 +57,8 @@ impl Options {
         self.first_segment_bytes.max(SEGMENT_HEADER_BYTES + SECTOR_BYTES).min(self.segment_bytes)
     }
 
-    /// Size at which segments stop growing. The zeros of a new one take the disk from the log, and shorter ones
-    /// are reused sooner.
+    /// Size at which segments stop growing. The zeros of a new one take the disk from the log, and shorter
+    /// ones are reused sooner.
     pub(crate) fn usual_segment_bytes(&self) -> u64 {
         self.first_segment_bytes().saturating_mul(MAX_GROWTH).min(self.segment_bytes)
     }

@@ -15,7 +15,8 @@ use crate::names;
 use crate::options::Options;
 use crate::snapshot_index::SnapshotIndex;
 
-/// Obsolete segments are reused, which saves writing zeros. They take as much as this many of the maximum size.
+/// Obsolete segments are reused, which saves writing zeros. They take as much as this many of the maximum
+/// size.
 const MAX_READY_SEGMENTS: u64 = 4;
 /// Delay after a full disk before the next segment is preallocated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -75,8 +76,8 @@ struct AllocationState {
     /// The segments to delete in the background. Recovery deletes those that are left.
     obsolete: Vec<u64>,
     next_number: u64,
-    /// Size of the next segment. It doubles with each one, so the segment that is reserved for a checkpoint is
-    /// longer than the whole log before it, until all have the usual size.
+    /// Size of the next segment. It doubles with each one, so the segment that is reserved for a checkpoint
+    /// is longer than the whole log before it, until all have the usual size.
     next_bytes: u64,
     reserve: Reserve,
     /// `true` while a thread allocates files.
@@ -137,7 +138,8 @@ impl Preallocation {
         }))
     }
 
-    /// Returns a preallocated segment of `min_bytes` or more. Waits for one, or creates one, if none is ready.
+    /// Returns a preallocated segment of `min_bytes` or more. Waits for one, or creates one, if none is
+    /// ready.
     pub(crate) fn allocate(
         self: &Arc<Self>,
         purpose: Purpose,
@@ -275,7 +277,8 @@ impl Preallocation {
         released
     }
 
-    /// Deletes the reserve and all preallocated segments if a checkpoint fits in their place but not in any of them.
+    /// Deletes the reserve and all preallocated segments if a checkpoint fits in their place but not in any
+    /// of them.
     fn release_for_checkpoint(&self, segment_bytes: u64) -> bool {
         let mut state = self.lock();
         let reserve_bytes = if state.reserve == Reserve::Available { self.reserve_bytes } else { 0 };
@@ -293,8 +296,8 @@ impl Preallocation {
         is_enough
     }
 
-    /// Releases the reserve and surplus segments if a snapshot of this size needs their space. Fails if that is
-    /// not enough.
+    /// Releases the reserve and surplus segments if a snapshot of this size needs their space. Fails if that
+    /// is not enough.
     pub(crate) fn make_room(&self, snapshot_bytes: u64) -> Result<(), Error> {
         // A sector of the file holds 504 bytes, and the header takes another one.
         let needed_bytes = snapshot_bytes.div_ceil(504).saturating_add(1).saturating_mul(512);
@@ -331,7 +334,8 @@ impl Preallocation {
     fn delete_obsolete(&self) {
         let obsolete = std::mem::take(&mut self.lock().obsolete);
         for number in obsolete {
-            // One sync that frees all of them would hold up the log. A file that stays is deleted when that is opened.
+            // One sync that frees all of them would hold up the log. A file that stays is deleted when that
+            // is opened.
             let _ = self.directory.remove(&names::segment(number)).and_then(|()| self.directory.sync());
         }
     }
@@ -359,7 +363,8 @@ impl Preallocation {
         };
         let room = self.directory.free_bytes()?.saturating_sub(snapshot_bytes);
         let mut state = self.lock();
-        // On a small disk, a segment takes a quarter of the space, so that preallocation alone never fills it.
+        // On a small disk, a segment takes a quarter of the space, so that preallocation alone never fills
+        // it.
         let bytes = state.next_bytes.min((room / 4).max(self.first_segment_bytes).max(min_bytes));
         if bytes > room {
             state.full_since = Some(self.directory.now());

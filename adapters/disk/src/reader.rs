@@ -24,8 +24,8 @@ pub struct LogReader {
 }
 
 impl LogReader {
-    /// Opens the log in `directory`. Fails like [`RecordLog::open`](crate::RecordLog::open), but does not create anything, and reads a damaged
-    /// log as far as it is intact.
+    /// Opens the log in `directory`. Fails like [`RecordLog::open`](crate::RecordLog::open), but does not
+    /// create anything, and reads a damaged log as far as it is intact.
     pub fn open(directory: &Path, identity: Identity) -> Result<Self, Error> {
         let directory = RealDirectory::open_read_only(directory)?;
         let (log, snapshots, damage) = recovery::read(&directory, identity)?;

@@ -139,8 +139,8 @@ pub(crate) fn open(
     Ok((log, recovered))
 }
 
-/// Reads a log and the sizes of its snapshots. Changes nothing. If the log is damaged, also returns the damage, and the log
-/// ends before it.
+/// Reads a log and the sizes of its snapshots. Changes nothing. If the log is damaged, also returns the
+/// damage, and the log ends before it.
 pub(crate) fn read(
     directory: &dyn Directory,
     identity: Identity,
@@ -212,8 +212,9 @@ fn open_high_water_mark(
     }
 }
 
-/// Reads all needed segments up to the one with the number `last`. Fails if a durable batch is damaged: one after which a newer one
-/// follows, or up to the batch `durable`. If that is `None`, the log may end with a damaged batch.
+/// Reads all needed segments up to the one with the number `last`. Fails if a durable batch is damaged: one
+/// after which a newer one follows, or up to the batch `durable`. If that is `None`, the log may end with a
+/// damaged batch.
 fn read_log(
     directory: &dyn Directory,
     identity: Identity,

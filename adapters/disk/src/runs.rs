@@ -1,7 +1,8 @@
 //! Finds the records with the entries of a Raft log.
 //!
 //! A record replaces the entries from its first one on. So an entry is in the last record that begins with it
-//! or before it. The index is sparse: it has one item for each *run* of batches, and recovery builds it again.
+//! or before it. The index is sparse: it has one item for each *run* of batches, and recovery builds it
+//! again.
 
 use std::collections::VecDeque;
 

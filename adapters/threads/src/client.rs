@@ -8,8 +8,8 @@ use quorate_driver::replica::{self, Error, Query, StateMachine, Watched};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The requests that work alike on a [`Replica`](crate::Replica) and from outside its cluster. They block, and are
-/// otherwise those of a [`replica::ClientHandle`], which describes them and their errors.
+/// The requests that work alike on a [`Replica`](crate::Replica) and from outside its cluster. They block,
+/// and are otherwise those of a [`replica::ClientHandle`], which describes them and their errors.
 pub struct ClientHandle<S>(replica::ClientHandle<S>);
 
 #[allow(clippy::missing_errors_doc, reason = "the handle has them")]

@@ -32,7 +32,8 @@
 //! ```
 //!
 //! [`ReplicaBuilder`] has its settings. A [`StateMachine`] may live on disk, and each replica grants
-//! [locks](ClientHandle::lock). `docs/library/tutorial.md` and `docs/library/guides/replicas.md` in the repository lead through all of it.
+//! [locks](ClientHandle::lock). `docs/library/tutorial.md` and `docs/library/guides/replicas.md` in the
+//! repository lead through all of it.
 //!
 //! [`Registers`], [`Mutex`], [`SharedCounter`], [`Quota`] and [`Fleet`] run the other engines.
 //!
@@ -99,8 +100,8 @@ pub use quorate_driver::{
 pub use replica::ReplicaHandle;
 pub use runtime::Threads;
 
-/// One node of a replicated [`State`](quorate::State) or [`StateMachine`], with locks beside it. Begin with `at`, as
-/// [the front page](crate) does. Its requests are those of a [`ReplicaHandle`].
+/// One node of a replicated [`State`](quorate::State) or [`StateMachine`], with locks beside it. Begin with
+/// `at`, as [the front page](crate) does. Its requests are those of a [`ReplicaHandle`].
 pub type Replica<S> = quorate_driver::replica::Replica<S, Threads>;
 
 /// One of several nodes that change their [`Resource`]s together or not at all. Begin with `at`.
@@ -113,8 +114,8 @@ pub type TransactionsBuilder<T> = quorate_driver::transactions::Builder<T, Threa
 /// One node of a cluster that runs [`sagas`] and their workers. Begin with `at`, as for a [`Replica`].
 pub type Sagas = sagas::Sagas<Threads>;
 
-/// A client outside the cluster of a [`Replica`]. Begin with `of`, and end with [`ClientBuilder::connect`]. Its
-/// requests are those of a [`ClientHandle`].
+/// A client outside the cluster of a [`Replica`]. Begin with `of`, and end with [`ClientBuilder::connect`].
+/// Its requests are those of a [`ClientHandle`].
 pub type Client<S> = quorate_driver::replica::Client<S, Threads>;
 
 /// One node of small linearizable values and their locks, without a leader. See [`doors::Registers`].

@@ -12,8 +12,8 @@ use quorate_driver::replica::{self, Change, Error, Query, StateMachine, Status, 
 use crate::ClientHandle;
 
 /// The requests to a [`Replica`](crate::Replica). They block, and are otherwise those of a
-/// [`replica::ReplicaHandle`], which describes them and their errors. Clones refer to the same node, and do not keep it
-/// running. It also has all requests of a [client](ClientHandle).
+/// [`replica::ReplicaHandle`], which describes them and their errors. Clones refer to the same node, and do
+/// not keep it running. It also has all requests of a [client](ClientHandle).
 pub struct ReplicaHandle<S: StateMachine> {
     handle: replica::ReplicaHandle<S>,
     client: ClientHandle<S>,
@@ -31,7 +31,8 @@ impl<S: StateMachine> ReplicaHandle<S> {
         block_on(self.handle.read(read))
     }
 
-    /// As [`read`](Self::read), for a function that [takes microseconds](replica::ReplicaHandle::read_inline).
+    /// As [`read`](Self::read), for a function that [takes
+    /// microseconds](replica::ReplicaHandle::read_inline).
     pub fn read_inline<T: Send + 'static>(
         &self,
         read: impl FnOnce(&S) -> T + Send + 'static,

@@ -1,7 +1,7 @@
 //! A replicated SQLite database, which may be larger than memory. Each line of the input is one transaction.
 //!
 //! ```sh
-//! cargo run -p quorate-tokio --example sqlite -- data-1 127.0.0.1:7501 127.0.0.1:7501 127.0.0.1:7502 127.0.0.1:7503
+//! cargo run -p quorate-tokio --example sqlite -- data-1 127.0.0.1:7501 127.0.0.1:750{1,2,3}
 //! ```
 //!
 //! The arguments are the directory and the address of this node, and the addresses of the cluster. `.status`
@@ -27,10 +27,11 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 
 /// A line that takes longer on the node that receives it does not get into the log.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// SQLite recurses without a limit through a chain of views or common tables. A stack takes memory only as it is used.
+/// SQLite recurses without a limit through a chain of views or common tables. A stack takes memory only as it
+/// is used.
 const STACK_BYTES: usize = 1 << 30;
-/// The header of the file has two numbers for applications, which no statement can reach. Each gets this many bits of
-/// the applied index.
+/// The header of the file has two numbers for applications, which no statement can reach. Each gets this many
+/// bits of the applied index.
 const HALF: u64 = 1 << 31;
 
 struct Database {
@@ -63,9 +64,9 @@ impl StateMachine for Database {
         self.applied
     }
 
-    /// Each command commits by itself. So a deferred constraint or a rollback concerns no other one, and it does not
-    /// matter where a node ends its batches. The price: a crash before `commit` loses this node's copy of a reply
-    /// that a client may ask for again.
+    /// Each command commits by itself. So a deferred constraint or a rollback concerns no other one, and it
+    /// does not matter where a node ends its batches. The price: a crash before `commit` loses this node's
+    /// copy of a reply that a client may ask for again.
     fn apply(&mut self, entry: EntryMeta, sql: &String) -> Result<Self::Reply, StateError> {
         let (seed, now) = (entry.index.get(), entry.wall_time.as_unix());
         self.transaction(|connection| {
@@ -112,8 +113,8 @@ impl StateMachine for Database {
 }
 
 impl Database {
-    /// Runs statements on this node alone, and undoes them. That answers a query. It also keeps a command out of the
-    /// log if it would take all the time, memory or disk of each node.
+    /// Runs statements on this node alone, and undoes them. That answers a query. It also keeps a command out
+    /// of the log if it would take all the time, memory or disk of each node.
     fn rehearse(&self, sql: &str) -> Result<Result<Effect, String>, StateError> {
         let now = SystemTime::UNIX_EPOCH.elapsed()?;
         self.transaction(|connection| {
@@ -121,8 +122,8 @@ impl Database {
         })
     }
 
-    /// Undoes `work` unless it commits. The inner error is the same on all nodes. The outer one, such as a full or
-    /// damaged disk, concerns this node alone, and must not become a reply.
+    /// Undoes `work` unless it commits. The inner error is the same on all nodes. The outer one, such as a
+    /// full or damaged disk, concerns this node alone, and must not become a reply.
     fn transaction<T: Send>(
         &self,
         work: impl FnOnce(&Connection) -> rusqlite::Result<T> + Send,
@@ -141,9 +142,8 @@ impl Database {
         let result = result?;
         match result.as_ref().err().and_then(rusqlite::Error::sqlite_error_code) {
             None
-            | Some(Unknown | ConstraintViolation | TypeMismatch | TooBig | AuthorizationForStatementDenied) => {
-                Ok(result.map_err(|error| error.to_string()))
-            }
+            | Some(Unknown | ConstraintViolation | TypeMismatch | TooBig)
+            | Some(AuthorizationForStatementDenied) => Ok(result.map_err(|error| error.to_string())),
             Some(_) => Ok(Ok(result?)),
         }
     }

@@ -1,5 +1,5 @@
-//! Transfers between accounts in PostgreSQL and in SQLite, with two-phase commit. Kill any process at any moment,
-//! or delete its directory: the total stays the same.
+//! Transfers between accounts in PostgreSQL and in SQLite, with two-phase commit. Kill any process at any
+//! moment, or delete its directory: the total stays the same.
 //!
 //! ```sh
 //! psql -c 'CREATE TABLE accounts (id int PRIMARY KEY, balance bigint CHECK (balance >= 0))' \

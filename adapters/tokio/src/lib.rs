@@ -98,8 +98,8 @@ pub use quorate_driver::{
 };
 pub use runtime::Tokio;
 
-/// One node of a replicated [`State`](quorate::State) or [`StateMachine`], with locks beside it. Begin with `at`, as
-/// [the front page](crate) does. Its requests are those of a [`ReplicaHandle`].
+/// One node of a replicated [`State`](quorate::State) or [`StateMachine`], with locks beside it. Begin with
+/// `at`, as [the front page](crate) does. Its requests are those of a [`ReplicaHandle`].
 pub type Replica<S> = quorate_driver::replica::Replica<S, Tokio>;
 
 /// One of several nodes that change their [`Resource`]s together or not at all. Begin with `at`.
@@ -112,8 +112,8 @@ pub type TransactionsBuilder<T> = quorate_driver::transactions::Builder<T, Tokio
 /// One node of a cluster that runs [`sagas`] and their workers. Begin with `at`, as for a [`Replica`].
 pub type Sagas = sagas::Sagas<Tokio>;
 
-/// A client outside the cluster of a [`Replica`]. Begin with `of`, and end with [`ClientBuilder::connect`]. Its
-/// requests are those of a [`ClientHandle`].
+/// A client outside the cluster of a [`Replica`]. Begin with `of`, and end with [`ClientBuilder::connect`].
+/// Its requests are those of a [`ClientHandle`].
 pub type Client<S> = quorate_driver::replica::Client<S, Tokio>;
 
 /// One node of small linearizable values and their locks, without a leader. See [`doors::Registers`].

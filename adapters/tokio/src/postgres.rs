@@ -1,7 +1,7 @@
 //! PostgreSQL as a [`Resource`], with `PREPARE TRANSACTION`.
 //!
-//! The server needs `max_prepared_transactions` of at least `max_transactions` for each resource, which is 100 by
-//! default. A standby that may take over has to be synchronous, or it can lose prepared transactions.
+//! The server needs `max_prepared_transactions` of at least `max_transactions` for each resource, which is
+//! 100 by default. A standby that may take over has to be synchronous, or it can lose prepared transactions.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -23,17 +23,20 @@ pub use tokio_postgres::{self, Client, NoTls};
 
 use crate::{Refusal, Resource, ResourceError};
 
-/// The connections for prepares, and those for all other calls. A prepare may wait for the locks that a commit frees.
+/// The connections for prepares, and those for all other calls. A prepare may wait for the locks that a
+/// commit frees.
 const PREPARE_CONNECTIONS: usize = 12;
 const OTHER_CONNECTIONS: usize = 4;
-/// The server would keep the locks of a node that has vanished before its prepare until TCP gives up, for hours.
+/// The server would keep the locks of a node that has vanished before its prepare until TCP gives up, for
+/// hours.
 const SERVER_TIMEOUTS: &str =
     "SET LOCAL idle_in_transaction_session_timeout = '10s'; SET LOCAL statement_timeout = '30s'";
 
 /// The part of a transaction for one PostgreSQL database.
 pub trait Statements: Serialize + DeserializeOwned + Send + Sync + 'static {
-    /// Runs the statements. The client is inside a transaction, which this method must not end. An error is a vote to
-    /// abort. The server ends a statement after 30 s and a pause after 10 s, unless `SET LOCAL` changes that.
+    /// Runs the statements. The client is inside a transaction, which this method must not end. An error is a
+    /// vote to abort. The server ends a statement after 30 s and a pause after 10 s, unless `SET LOCAL`
+    /// changes that.
     fn execute(&self, client: &Client) -> impl Future<Output = Result<(), ResourceError>> + Send;
 }
 
@@ -46,8 +49,8 @@ pub struct SqlError {
     pub message: String,
 }
 
-/// A database whose writes are of the type `W`. It opens up to 16 connections when it needs them, and outlives
-/// restarts of the server.
+/// A database whose writes are of the type `W`. It opens up to 16 connections when it needs them, and
+/// outlives restarts of the server.
 ///
 /// ```
 /// use quorate_tokio::ResourceError;
@@ -83,11 +86,11 @@ struct Connection {
 }
 
 impl<W> Postgres<W> {
-    /// A resource for the database that a [connection string](Config) names. `tls` is [`NoTls`], or a connector such
-    /// as that of `tokio-postgres-rustls`. It does not connect yet.
+    /// A resource for the database that a [connection string](Config) names. `tls` is [`NoTls`], or a
+    /// connector such as that of `tokio-postgres-rustls`. It does not connect yet.
     ///
-    /// Its transactions are named `quorate NAME ID` in `pg_prepared_xacts`. **Give each resource on a server its own
-    /// name, and never change it.**
+    /// Its transactions are named `quorate NAME ID` in `pg_prepared_xacts`. **Give each resource on a server
+    /// its own name, and never change it.**
     ///
     /// # Errors
     /// The name is not 1 to 64 letters, digits, `-` or `_`, or the connection string is not valid.
@@ -122,8 +125,8 @@ impl<W> Postgres<W> {
         })
     }
 
-    /// The time for which a statement waits for a lock. No server sees a deadlock between two databases, so this
-    /// ends it. The default is 1 s.
+    /// The time for which a statement waits for a lock. No server sees a deadlock between two databases, so
+    /// this ends it. The default is 1 s.
     #[must_use]
     pub fn lock_timeout(self, lock_timeout: Duration) -> Self {
         Self { lock_timeout, ..self }
@@ -162,7 +165,8 @@ impl<W: Statements> Resource for Postgres<W> {
                 .batch_execute(&format!("BEGIN; SET LOCAL lock_timeout = {millis}; {SERVER_TIMEOUTS}"))
                 .await?;
             write.execute(client).await?;
-            // After a failed statement or a commit, `PREPARE TRANSACTION` succeeds and prepares nothing. A savepoint fails.
+            // After a failed statement or a commit, `PREPARE TRANSACTION` succeeds and prepares nothing. A
+            // savepoint fails.
             let prepare =
                 format!("SAVEPOINT is_open; RELEASE is_open; PREPARE TRANSACTION '{}{tx}'", self.prefix);
             Ok(client.batch_execute(&prepare).await?)

@@ -87,7 +87,8 @@ async fn run<N: Drivable>(mut driver: Box<Driver<N, TokioIo>>) {
     .await;
 }
 
-/// Keeps the runtime and a node awake. The node cannot do that itself: it is in no queue while a thread wakes it.
+/// Keeps the runtime and a node awake. The node cannot do that itself: it is in no queue while a thread wakes
+/// it.
 async fn hold_clock(node: Waker) {
     let began = std::time::Instant::now();
     while began.elapsed() < MAX_HOLD {

@@ -187,9 +187,11 @@ quickcheck! {
         let mut history = History::default();
         let options = if seed.is_multiple_of(2) { SMALL_OPTIONS } else { GROWING_OPTIONS };
         for steps_of_run in steps.chunks(12) {
-            let mut log = assert_recovers(&disk, options, &mut history, &format!("{steps:?} with seed {seed}"));
+            let case = format!("{steps:?} with seed {seed}");
+            let mut log = assert_recovers(&disk, options, &mut history, &case);
             let after_operation = disk.operations() + choose(24);
-            disk.inject_fault(Some(InjectedFault { after_operation, kind: std::io::ErrorKind::Other, once: false }));
+            let fault = InjectedFault { after_operation, kind: std::io::ErrorKind::Other, once: false };
+            disk.inject_fault(Some(fault));
             run(&mut log, steps_of_run, &mut history);
             drop(log);
             disk = disk.after_power_failure(&mut choose);

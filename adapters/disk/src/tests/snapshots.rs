@@ -229,9 +229,8 @@ fn durable_checkpoint_deletes_all_other_snapshots() {
     let unfinished = SnapshotId { group: 0, term: 9, index: 100, size: 10, digest: 7 };
     log.write_snapshot_chunk(unfinished, 0, b"begun").unwrap();
     let missing = SnapshotId { group: 0, term: 9, index: 101, size: 1, digest: 7 };
-    assert!(
-        matches!(log.checkpoint(0, b"state", Some(missing)), Err(Error::SnapshotNotFound(of)) if of == missing)
-    );
+    let refused = log.checkpoint(0, b"state", Some(missing));
+    assert!(matches!(refused, Err(Error::SnapshotNotFound(of)) if of == missing));
     log.checkpoint(0, b"state", Some(newer)).unwrap();
     assert_eq!(log.durable_snapshot_bytes(SNAPSHOT), SNAPSHOT.size, "the checkpoint is not durable yet");
     log.sync().unwrap();

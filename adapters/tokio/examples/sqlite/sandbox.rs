@@ -1,7 +1,7 @@
 //! Makes SQL do the same on all nodes that have the same release of SQLite, or refuses it on all of them.
 //!
-//! Functions are replaced in the connection, and not sought in the text. So defaults, triggers, views and checks get
-//! the same ones.
+//! Functions are replaced in the connection, and not sought in the text. So defaults, triggers, views and
+//! checks get the same ones.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -127,7 +127,9 @@ impl Sandbox {
         connection.authorizer(None::<fn(AuthContext<'_>) -> Authorization>);
         connection.progress_handler(0, None::<fn() -> bool>);
 
-        let is_interrupted = matches!(&effect, Err(error) if error.sqlite_error_code() == Some(ErrorCode::OperationInterrupted));
+        let is_interrupted = effect
+            .as_ref()
+            .is_err_and(|error| error.sqlite_error_code() == Some(ErrorCode::OperationInterrupted));
         if self.world().has_last_rowid {
             refuse("the greatest rowid is not allowed, because random ones would follow it")
         // A single step, such as `trim` of a long text, can take minutes.
@@ -157,7 +159,8 @@ impl Sandbox {
 }
 
 impl World {
-    /// Calls SQLite's own function, with our time in the place of "now". That word may also come from a table.
+    /// Calls SQLite's own function, with our time in the place of "now". That word may also come from a
+    /// table.
     fn time(&self, function: &str, at: usize, call: &Context<'_>) -> Result<Value> {
         let mut arguments: Vec<_> = (0..call.len()).map(|at| owned(call.get_raw(at))).collect();
         if arguments.len() == at {
@@ -224,7 +227,8 @@ fn authorize(context: AuthContext<'_>) -> Authorization {
         Pragma { pragma_name: "quick_check", .. } => Authorization::Allow,
         // The transaction and the settings are ours.
         Transaction { .. } | Savepoint { .. } | Pragma { .. } => Authorization::Deny,
-        // Other databases, statistics and virtual tables keep state in the connection, which a restart would lose.
+        // Other databases, statistics and virtual tables keep state in the connection, which a restart would
+        // lose.
         Attach { .. } | Analyze { .. } | CreateVtable { .. } => Authorization::Deny,
         Insert { .. } if context.database_name == Some("temp") => Authorization::Deny,
         // The end of an `AUTOINCREMENT` looks like a full disk.

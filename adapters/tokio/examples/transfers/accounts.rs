@@ -28,7 +28,8 @@ impl Sqlite {
             "PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL;
              CREATE TABLE IF NOT EXISTS prepared (tx TEXT PRIMARY KEY, account INT, amount INT);
              CREATE TABLE IF NOT EXISTS accounts AS
-                 WITH ids(id) AS (SELECT 0 UNION SELECT id + 1 FROM ids WHERE id < 9) SELECT id, 100 AS balance FROM ids;",
+                 WITH ids(id) AS (SELECT 0 UNION SELECT id + 1 FROM ids WHERE id < 9)
+                 SELECT id, 100 AS balance FROM ids;",
         )?;
         Ok(Self(Mutex::new(connection)))
     }
@@ -52,7 +53,8 @@ impl Resource for Sqlite {
 
     async fn prepare(&self, tx: TxId, Change(account, amount): &Change) -> Result<(), ResourceError> {
         let reserve = "INSERT INTO prepared SELECT ?1, ?2, ?3 FROM accounts WHERE id = ?2
-                       AND balance + ?3 + (SELECT total(amount) FROM prepared WHERE account = ?2 AND amount < 0) >= 0";
+                       AND balance + ?3
+                           + (SELECT total(amount) FROM prepared WHERE account = ?2 AND amount < 0) >= 0";
         let rows = self.with(|database| database.execute(reserve, (tx.to_string(), account, amount)))?;
         if rows == 0 {
             Err(Refusal::new(&"there is no such account, or its balance is too low").into())

@@ -111,7 +111,8 @@ async fn reads_between_commands_see_a_committed_state() {
             while last().await.expect("it runs") == before {}
             // The reads are jobs after two more steps of the node.
             let release = async { (last().await.and(last().await), release.send(()).expect("it waits")).1 };
-            tokio::join!(biased; node.read_stale(is_committed), node.wait_for(move |state| Some(is_committed(state))), release)
+            let wait = node.wait_for(move |state| Some(is_committed(state)));
+            tokio::join!(biased; node.read_stale(is_committed), wait, release)
         };
         tokio::join!(node.command(1), reads).1
     };

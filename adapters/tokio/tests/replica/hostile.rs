@@ -1,4 +1,5 @@
-//! Clients that do not follow the protocol. They write the bytes that `docs/internals/reference/wire-format.md` describes.
+//! Clients that do not follow the protocol. They write the bytes that
+//! `docs/internals/reference/wire-format.md` describes.
 
 use std::io::ErrorKind;
 

@@ -19,9 +19,8 @@ async fn any_node_takes_commands_and_reads_and_shows_all_changes() {
         expected.push(number);
         assert_eq!(numbers(&nodes[(number as usize + 1) % 3]).await, expected);
         let change = within(changes.next()).await;
-        assert!(
-            matches!(change, Some(Change::Applied { command, reply, .. }) if (command, reply) == (number, index))
-        );
+        assert!(matches!(change, Some(Change::Applied { command, reply, .. })
+                if (command, reply) == (number, index)));
     }
     assert_eq!(nodes[0].status().members.len(), 3);
     assert_eq!(nodes[0].health().await, Ok(()));
