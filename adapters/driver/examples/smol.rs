@@ -1,5 +1,5 @@
-//! Adds smol as a runtime, and runs a replicated counter on it. `smol DIRECTORY OWN_ADDRESS ADDRESS...` adds one,
-//! and goes on serving.
+//! Adds smol as a runtime, and runs a replicated counter on it. `smol DIRECTORY OWN_ADDRESS ADDRESS...` adds
+//! one, and goes on serving.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener, TcpStream};

@@ -108,7 +108,8 @@ impl<M: Driven> Service for Bare<M> {
 
 impl<M: Driven, R: Runtime> Node<Bare<M>, R> {
     /// Configures a node with a fixed ID. `settings` are those of the machine, whose
-    /// [`Membership`](quorate::Membership) decides which peers it takes, and what follows if it loses its data.
+    /// [`Membership`](quorate::Membership) decides which peers it takes, and what follows if it loses its
+    /// data.
     pub fn builder(cluster: ClusterId, id: NodeId, settings: M::Settings) -> Builder<Bare<M>, R> {
         Builder::new(Settings::fixed(cluster, id, [].into(), settings))
     }

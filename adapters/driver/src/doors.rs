@@ -1,7 +1,8 @@
 //! Typed handles for the engines beside [`Replica`](crate::replica::Replica), on any [`Runtime`].
 //!
 //! Each runs one machine of [`quorate`] on a [`Node`](crate::Node), and begins with the same [`Builder`]. The
-//! [`Membership`](quorate::Membership) of the machine decides which peers it takes, and what follows a loss of data.
+//! [`Membership`](quorate::Membership) of the machine decides which peers it takes, and what follows a loss
+//! of data.
 
 /// Adds what all doors have to a type whose field is an `Arc<Door>`. That has the method `$shut_down`.
 macro_rules! door {
@@ -13,8 +14,9 @@ macro_rules! door {
                 Builder::new(stringify!($name), address.into(), directory.into())
             }
 
-            /// Refuses further requests, answers those that the node has taken, and closes the files. Fails if the
-            /// node had stopped before for another reason, if its disk hangs, or if it cannot release a lock in time.
+            /// Refuses further requests, answers those that the node has taken, and closes the files. Fails
+            /// if the node had stopped before for another reason, if its disk hangs, or if it cannot release
+            /// a lock in time.
             pub fn shutdown(&self) -> R::Output<Result<(), Error>> {
                 let door = std::sync::Arc::clone(&self.0);
                 R::wait(async move { door.$shut_down().await })

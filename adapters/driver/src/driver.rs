@@ -113,8 +113,9 @@ pub(crate) enum Input<N: Drivable> {
     Future(BoxFuture<'static, ()>),
 }
 
-/// Moves bytes, time, requests and jobs between a [`RawNode`](crate::RawNode) or a client and an [`Io`]. One task or thread polls it, and so
-/// serves all sockets of the node. Dropping it stops the node as a crash would.
+/// Moves bytes, time, requests and jobs between a [`RawNode`](crate::RawNode) or a client and an [`Io`]. One
+/// task or thread polls it, and so serves all sockets of the node. Dropping it stops the node as a crash
+/// would.
 pub struct Driver<N: Drivable, I: Io> {
     // The fields are dropped in this order, so the node is reported as stopped when all its files are closed.
     node: N,
@@ -225,8 +226,8 @@ impl<N: Drivable, I: Io> Driver<N, I> {
         let limit = self.node.capacity().min(MAX_REQUESTS);
         let is_left =
             self.end.shared.inbox.take(context.waker(), &mut self.inputs, &mut self.requests, limit);
-        // Rule driver.clock.request: A lease is compared with a time after the read was requested. The process may
-        // have been paused since the turn began.
+        // Rule driver.clock.request: A lease is compared with a time after the read was requested. The
+        // process may have been paused since the turn began.
         if !self.requests.is_empty() {
             *now = self.end.shared.clock.set_time_of(&mut self.node);
         }

@@ -3,9 +3,9 @@
 //! Most programs use `quorate-tokio` or `quorate-threads`, which add only sockets and a timer to this crate.
 //! `docs/library/reference/drivers-and-storage.md` describes how to add another runtime.
 //!
-//! - A [`RawNode`] is one value that decides everything: handshakes, batches of writes, the order of applying,
-//!   snapshots, and its own end. It takes bytes, requests, the time and the results of jobs. It returns
-//!   bytes, [`Action`]s and a deadline. Work that blocks is a [`Job`].
+//! - A [`RawNode`] is one value that decides everything: handshakes, batches of writes, the order of
+//!   applying, snapshots, and its own end. It takes bytes, requests, the time and the results of jobs. It
+//!   returns bytes, [`Action`]s and a deadline. Work that blocks is a [`Job`].
 //! - Its [`Service`] answers the callers: [`Bare`] for any machine, or that of a [`replica`].
 //! - A [`Driver`] moves all that between a node and an [`Io`]. [`Handle`]s reach it from other threads.
 //! - A [`Runtime`] makes an `Io` and polls the driver. A [`Builder`] starts a node on one.

@@ -19,8 +19,8 @@ pub struct Limits {
     pub queued_requests: usize,
     /// Requests that the machine is working on. Further requests stay in the inbox.
     pub in_flight_requests: usize,
-    /// Longest frame in bytes, without its length. Longer messages are dropped and logged. A connection that announces a
-    /// longer frame is closed.
+    /// Longest frame in bytes, without its length. Longer messages are dropped and logged. A connection that
+    /// announces a longer frame is closed.
     pub frame_bytes: usize,
     /// Bytes buffered for each peer and lane. Messages are dropped while their buffer holds as many.
     pub outgoing_bytes: usize,
@@ -37,7 +37,8 @@ pub struct Limits {
     pub handshakes: usize,
     /// Connections of clients that a replica takes, if it serves any. Each needs a file descriptor.
     pub clients: usize,
-    /// Timeout of connecting to one IP address. Looking up a name takes as long as the system's resolver allows.
+    /// Timeout of connecting to one IP address. Looking up a name takes as long as the system's resolver
+    /// allows.
     pub connect_timeout: Duration,
     /// Timeout of the handshake, with that of TLS.
     pub handshake_timeout: Duration,

@@ -2,8 +2,8 @@
 //!
 //! Each node dials every peer twice, once for each [`Lane`], and sends its messages over the connections that
 //! it has dialled. The peer sends nothing on them but its part of the handshake. So each direction has its
-//! own connections, and either end may drop its own at any time. `docs/internals/reference/wire-format.md` describes the bytes. A node
-//! with open membership dials [on demand](on_demand) instead.
+//! own connections, and either end may drop its own at any time. `docs/internals/reference/wire-format.md`
+//! describes the bytes. A node with open membership dials [on demand](on_demand) instead.
 
 mod accept;
 pub(crate) mod admission;

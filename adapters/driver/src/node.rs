@@ -411,8 +411,8 @@ impl<S: Service> RawNode<S> {
         self.phase.has_machine() && self.outputs.network.accepts_at().is_none()
     }
 
-    /// Returns false while the bytes of a connection have to wait, because the storage is behind, or other clients
-    /// have their turn.
+    /// Returns false while the bytes of a connection have to wait, because the storage is behind, or other
+    /// clients have their turn.
     #[must_use]
     pub fn can_receive(&self, connection: ConnectionId) -> bool {
         let network = &self.outputs.network;

@@ -6,9 +6,9 @@
 //!        +----------- replies ----------+   +--jobs--> the StateMachine       on a thread of its own
 //! ```
 //!
-//! The [`CommandLog`] orders commands as bytes, and passes each on exactly once. The application applies them in
-//! jobs, so its work never delays a heartbeat. It falls behind by `backlog_bytes` at most. Beyond that the entries
-//! wait in the log, and then the node needs a snapshot like any other that is behind.
+//! The [`CommandLog`] orders commands as bytes, and passes each on exactly once. The application applies them
+//! in jobs, so its work never delays a heartbeat. It falls behind by `backlog_bytes` at most. Beyond that the
+//! entries wait in the log, and then the node needs a snapshot like any other that is behind.
 
 mod applier;
 mod backlog;
@@ -69,11 +69,11 @@ use std::sync::Arc;
 use crate::driver::{Node, Runtime};
 use crate::node::StopReason;
 
-/// One node of a replicated [`State`](quorate::State) or [`StateMachine`], with locks beside it, on the runtime
-/// `R`. It stores its data, finds or joins its cluster, and heals after the loss of its disk.
+/// One node of a replicated [`State`](quorate::State) or [`StateMachine`], with locks beside it, on the
+/// runtime `R`. It stores its data, finds or joins its cluster, and heals after the loss of its disk.
 ///
-/// Its requests are those of a [`ReplicaHandle`]. Clones refer to the same node, which stops as in a crash when the
-/// last one is dropped.
+/// Its requests are those of a [`ReplicaHandle`]. Clones refer to the same node, which stops as in a crash
+/// when the last one is dropped.
 #[must_use = "dropping a replica stops it as in a crash"]
 pub struct Replica<S: StateMachine, R: ReplicaRuntime> {
     node: Arc<Node<StateService<S>, R>>,

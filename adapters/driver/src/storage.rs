@@ -68,8 +68,8 @@ pub trait Storage: Send + 'static {
         keep: Option<SnapshotId>,
     ) -> Result<(), StorageError>;
 
-    /// Appends a checkpoint that leaves some entries and snapshots of its group in the storage. [`load`] begins
-    /// with it, as with any checkpoint.
+    /// Appends a checkpoint that leaves some entries and snapshots of its group in the storage. [`load`]
+    /// begins with it, as with any checkpoint.
     ///
     /// # Errors
     /// The disk is full, or the device failed.

@@ -40,9 +40,9 @@ pub trait Spawn: ReplicaRuntime {
 
 /// One of up to 15 nodes that change their [`Resource`]s together or not at all.
 ///
-/// The nodes are [replicas](Replica) of one coordinator. So with three or more, a transaction is decided whichever
-/// node fails, and a lost disk heals. **With two, a prepared transaction keeps its locks while either node is down.**
-/// [`quorate::xa`] has the guarantees.
+/// The nodes are [replicas](Replica) of one coordinator. So with three or more, a transaction is decided
+/// whichever node fails, and a lost disk heals. **With two, a prepared transaction keeps its locks while
+/// either node is down.** [`quorate::xa`] has the guarantees.
 ///
 /// A future may be dropped at any time, and its transaction goes on if it has begun. Clones refer to the same
 /// node, which stops as in a crash when the last one is dropped.
@@ -53,8 +53,8 @@ pub struct Transactions<T, R: ReplicaRuntime> {
     resource: PhantomData<fn() -> T>,
 }
 
-/// The settings of one node of [`Transactions`]: those of a replica, and two more. Its `timeout` also limits each
-/// call to the resource. Two listed nodes suffice to begin a cluster.
+/// The settings of one node of [`Transactions`]: those of a replica, and two more. Its `timeout` also limits
+/// each call to the resource. Two listed nodes suffice to begin a cluster.
 pub type Builder<T, R> = replica::ReplicaBuilder<Coordinator, R, ResourceSettings<T>>;
 
 /// The part of a [`Builder`] that a replica lacks.
@@ -65,26 +65,27 @@ pub struct ResourceSettings<T> {
 }
 
 impl<T: Resource, R: Spawn> Builder<T, R> {
-    /// The prepared transactions of this resource, and the requests of this node, beyond which others wait. The
-    /// database has to allow as many. The default is 100, and the most is 4,096.
+    /// The prepared transactions of this resource, and the requests of this node, beyond which others wait.
+    /// The database has to allow as many. The default is 100, and the most is 4,096.
     pub fn max_transactions(mut self, count: u32) -> Self {
         self.extension.limits.branches = count.clamp(1, MAX_BRANCHES as u32);
         self
     }
 
-    /// The finished transactions with a key that the cluster remembers, and as many without one. **A key that is
-    /// forgotten can commit again.** The default is 65,536. The largest number of any node counts, and each
-    /// node keeps them in memory.
+    /// The finished transactions with a key that the cluster remembers, and as many without one. **A key that
+    /// is forgotten can commit again.** The default is 65,536. The largest number of any node counts, and
+    /// each node keeps them in memory.
     pub fn keep_outcomes(mut self, count: u32) -> Self {
         self.extension.limits.outcomes = count.max(1);
         self
     }
 
-    /// Starts the node, which then finishes the transactions of its resource. It does not wait for the other nodes:
-    /// [`Transactions::ready`] does.
+    /// Starts the node, which then finishes the transactions of its resource. It does not wait for the other
+    /// nodes: [`Transactions::ready`] does.
     ///
     /// # Errors
-    /// The port or the directory is in use, the directory has other data, or a certificate or a setting is not valid.
+    /// The port or the directory is in use, the directory has other data, or a certificate or a setting is
+    /// not valid.
     pub fn start(self) -> R::Output<Result<Transactions<T, R>, Error>> {
         R::wait(async move {
             let (resource, limits, timeout) =
@@ -113,11 +114,12 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
 
     /// Makes the resource at each address apply its write, or none of them.
     ///
-    /// Returns when all have applied it, or else a second after the decision: a resource that is down applies it
-    /// when it returns. Use [`begin`](Self::begin) and [`applied`](Self::applied) to be sure.
+    /// Returns when all have applied it, or else a second after the decision: a resource that is down applies
+    /// it when it returns. Use [`begin`](Self::begin) and [`applied`](Self::applied) to be sure.
     ///
     /// # Errors
-    /// Those of [`begin`](Self::begin) and [`decided`](Self::decided), and [`Mixed`](replica::ErrorKind::Mixed).
+    /// Those of [`begin`](Self::begin) and [`decided`](Self::decided), and
+    /// [`Mixed`](replica::ErrorKind::Mixed).
     pub fn transact(
         &self,
         writes: impl IntoIterator<Item = (impl AsRef<str>, T::Write)>,
@@ -126,13 +128,13 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
         R::wait(async move { worker.transact(draft?).await })
     }
 
-    /// As [`transact`](Self::transact), with a key of up to 128 bytes under which the writes commit at most once.
-    /// So it is safe to repeat, on any node and after any error: it waits for the earlier transaction with this key,
-    /// and begins another one only if that was aborted.
+    /// As [`transact`](Self::transact), with a key of up to 128 bytes under which the writes commit at most
+    /// once. So it is safe to repeat, on any node and after any error: it waits for the earlier transaction
+    /// with this key, and begins another one only if that was aborted.
     ///
     /// # Errors
-    /// As [`transact`](Self::transact), or the key was used with other addresses or writes. An error without an
-    /// effect says nothing about earlier calls with the key.
+    /// As [`transact`](Self::transact), or the key was used with other addresses or writes. An error without
+    /// an effect says nothing about earlier calls with the key.
     pub fn transact_with_key(
         &self,
         key: impl Into<String>,
@@ -142,12 +144,12 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
         R::wait(async move { worker.transact(draft?).await })
     }
 
-    /// Begins a transaction, with or without a [key](Self::transact_with_key), and returns its ID once it is in the
-    /// log. It ends whether or not anyone waits for it.
+    /// Begins a transaction, with or without a [key](Self::transact_with_key), and returns its ID once it is
+    /// in the log. It ends whether or not anyone waits for it.
     ///
     /// # Errors
-    /// An address is no member or comes twice, or the writes have more than 64 KiB each or 1 MiB together. Or a
-    /// resource is down or busy, or no majority answers, for the time of the timeout. Or this node stops.
+    /// An address is no member or comes twice, or the writes have more than 64 KiB each or 1 MiB together. Or
+    /// a resource is down or busy, or no majority answers, for the time of the timeout. Or this node stops.
     pub fn begin(
         &self,
         key: Option<&str>,
@@ -160,15 +162,15 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
     /// Waits until a transaction of any node has committed, for twice the timeout at most.
     ///
     /// # Errors
-    /// [`Aborted`](replica::ErrorKind::Aborted), with the words of the resource and its [`Error::refusal`]. After
-    /// any other error the transaction [may have taken effect](Error::may_have_taken_effect).
+    /// [`Aborted`](replica::ErrorKind::Aborted), with the words of the resource and its [`Error::refusal`].
+    /// After any other error the transaction [may have taken effect](Error::may_have_taken_effect).
     pub fn decided(&self, tx: TxId) -> R::Output<Result<(), Error>> {
         let worker = self.worker();
         R::wait(async move { worker.decided(tx).await })
     }
 
-    /// As [`decided`](Self::decided), and then waits up to the timeout until all its resources have applied it. Each
-    /// read of a database sees it then.
+    /// As [`decided`](Self::decided), and then waits up to the timeout until all its resources have applied
+    /// it. Each read of a database sees it then.
     ///
     /// # Errors
     /// As [`decided`](Self::decided), or a resource has not applied it in time, or has
@@ -181,8 +183,8 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
         })
     }
 
-    /// The present state of a transaction. This is linearizable. `None` is no abort: the transaction is forgotten,
-    /// or has not begun and still may.
+    /// The present state of a transaction. This is linearizable. `None` is no abort: the transaction is
+    /// forgotten, or has not begun and still may.
     ///
     /// # Errors
     /// No majority has answered in time, or this node has stopped.
@@ -191,8 +193,8 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
         R::wait(async move { worker.outcome(move |_| Some(tx)).await })
     }
 
-    /// As [`outcome`](Self::outcome), for the latest transaction with a key. After an abort, a repetition that
-    /// has ended in doubt may still begin another one.
+    /// As [`outcome`](Self::outcome), for the latest transaction with a key. After an abort, a repetition
+    /// that has ended in doubt may still begin another one.
     ///
     /// # Errors
     /// As [`outcome`](Self::outcome).
@@ -201,37 +203,41 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
         R::wait(async move { worker.outcome(move |coordinator| coordinator.find(&key)).await })
     }
 
-    /// The transactions of all resources that wait for an operator or take longer than the timeout, oldest first.
-    /// Without a majority, these are the ones that this node or its resource knows.
+    /// The transactions of all resources that wait for an operator or take longer than the timeout, oldest
+    /// first. Without a majority, these are the ones that this node or its resource knows.
     pub fn in_doubt(&self) -> R::Output<Vec<xa::Status>> {
         let worker = self.worker();
         R::wait(async move { worker.in_doubt().await })
     }
 
-    /// Decides a transaction that is [in doubt](Self::in_doubt) for all its resources. **Look at the databases
-    /// first:** commit it if any of them has, and abort it otherwise.
+    /// Decides a transaction that is [in doubt](Self::in_doubt) for all its resources. **Look at the
+    /// databases first:** commit it if any of them has, and abort it otherwise.
     ///
-    /// With the decision that a transaction has already, this stops the wait for resources that have lost it or
-    /// have left the cluster.
+    /// With the decision that a transaction has already, this stops the wait for resources that have lost it
+    /// or have left the cluster.
     ///
     /// # Errors
-    /// The transaction is unknown, has the other decision, or lacks a vote for a commit. Or no majority has answered.
+    /// The transaction is unknown, has the other decision, or lacks a vote for a commit. Or no majority has
+    /// answered.
     pub fn resolve(&self, tx: TxId, decision: Decision) -> R::Output<Result<(), Error>> {
         let worker = self.worker();
         R::wait(async move { worker.resolve(tx, decision).await })
     }
 
-    /// Ends a prepared transaction in the resource of this node alone, to free its locks while there is no majority.
-    /// **The cluster may have decided otherwise.** It lists the transaction as mixed if it returns while this node runs.
+    /// Ends a prepared transaction in the resource of this node alone, to free its locks while there is no
+    /// majority. **The cluster may have decided otherwise.** It lists the transaction as mixed if it returns
+    /// while this node runs.
     ///
     /// # Errors
-    /// The resource has not prepared it, this node knows the other decision, or the resource has not applied it in time.
+    /// The resource has not prepared it, this node knows the other decision, or the resource has not applied
+    /// it in time.
     pub fn resolve_here(&self, tx: TxId, decision: Decision) -> R::Output<Result<(), Error>> {
         let worker = self.worker();
         R::wait(async move { worker.resolve_here(tx, decision).await })
     }
 
-    /// Waits without a limit until this node has joined, reaches a majority, and its resource takes transactions.
+    /// Waits without a limit until this node has joined, reaches a majority, and its resource takes
+    /// transactions.
     ///
     /// # Errors
     /// The node has stopped.
@@ -246,8 +252,8 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
         self.worker.handle.status()
     }
 
-    /// Checks the [health of the replica](replica::ReplicaHandle::health), that its resource answers, and that none of its
-    /// transactions waits for an operator.
+    /// Checks the [health of the replica](replica::ReplicaHandle::health), that its resource answers, and
+    /// that none of its transactions waits for an operator.
     ///
     /// # Errors
     /// The first of these checks that fails, with its cause.
@@ -256,8 +262,8 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
         R::wait(async move { worker.health().await })
     }
 
-    /// Removes the member at an address, which needs a majority. Its resource first gets twice the timeout to finish
-    /// its transactions. Those that it leaves are listed [in doubt](Self::in_doubt).
+    /// Removes the member at an address, which needs a majority. Its resource first gets twice the timeout to
+    /// finish its transactions. Those that it leaves are listed [in doubt](Self::in_doubt).
     ///
     /// # Errors
     /// As [`replica::ReplicaHandle::remove`].
@@ -266,8 +272,8 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
         R::wait(async move { worker.remove(address).await })
     }
 
-    /// Refuses further transactions, finishes those of this node and of its resource, and shuts the replica down. It
-    /// leaves to its next start what takes more than twice the timeout, or finds no majority.
+    /// Refuses further transactions, finishes those of this node and of its resource, and shuts the replica
+    /// down. It leaves to its next start what takes more than twice the timeout, or finds no majority.
     ///
     /// # Errors
     /// As [`Replica::shutdown`].

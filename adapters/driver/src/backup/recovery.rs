@@ -79,8 +79,9 @@ impl Survivor {
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     Survivors<Replicated<A, S, SESSIONS, REPLIES>>
 {
-    /// Reads the directories of nodes that ran the machine `M`, which `split` divides into its groups. `unwrap`
-    /// finds the record of a group in one of `M`. Of each group, the log counts that would win an election.
+    /// Reads the directories of nodes that ran the machine `M`, which `split` divides into its groups.
+    /// `unwrap` finds the record of a group in one of `M`. Of each group, the log counts that would win an
+    /// election.
     ///
     /// # Errors
     /// There is no directory, or one is in use or has no intact state, or they belong to different clusters.

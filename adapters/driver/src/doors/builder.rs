@@ -29,8 +29,8 @@ pub(super) const MAX_REQUESTS: usize = 64;
 
 /// The settings of one node of the door `D`. Its `at` begins them, and `start` ends them.
 ///
-/// `start` does not wait for other nodes. It fails if the port or the directory is in use, if the directory belongs
-/// to another engine, name or node, or if a certificate or a setting is not valid.
+/// `start` does not wait for other nodes. It fails if the port or the directory is in use, if the directory
+/// belongs to another engine, name or node, or if a certificate or a setting is not valid.
 #[must_use = "a builder does nothing until it is started"]
 pub struct Builder<D> {
     engine: &'static str,
@@ -63,8 +63,8 @@ impl<D: 'static> Builder<D> {
         }
     }
 
-    /// Lists all nodes with this one, up to 16 in any order. A fleet needs only one running member, and its first
-    /// member needs none.
+    /// Lists all nodes with this one, up to 16 in any order. A fleet needs only one running member, and its
+    /// first member needs none.
     pub fn cluster(self, addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {
         Self { nodes: addresses.into_iter().map(Into::into).collect(), ..self }
     }
@@ -84,8 +84,9 @@ impl<D: 'static> Builder<D> {
         Self { listen: Listen::Socket(listener), ..self }
     }
 
-    /// Encrypts the connections, and accepts only nodes with a certificate for their address. **Without it, anyone
-    /// who can connect can take part.** [`tls`](crate::tls) describes the files in the directory, and makes them.
+    /// Encrypts the connections, and accepts only nodes with a certificate for their address. **Without it,
+    /// anyone who can connect can take part.** [`tls`](crate::tls) describes the files in the directory, and
+    /// makes them.
     #[cfg(feature = "tls")]
     pub fn tls(self, directory: impl Into<PathBuf>) -> Self {
         Self { certificates: Some(directory.into()), ..self }
@@ -142,7 +143,8 @@ impl<D: 'static> Builder<D> {
         let position =
             |address: &String| NodeId::new(all.iter().filter(|other| **other <= address).count() as u64);
         let id_of = |address: &String| if are_voters { position(address) } else { address_id(address) };
-        // Rule doors.list: Voters with different lists have different majorities, and share no message or directory.
+        // Rule doors.list: Voters with different lists have different majorities, and share no message or
+        // directory.
         let list = String::from_iter(all.iter().filter(|_| are_voters).flat_map(|address| [" ", address]));
         let cluster = ClusterId::new(application_id(&format!("{engine} {name}{list}")));
         Ok((cluster, id_of(address), all.iter().map(|&address| (id_of(address), address.clone())).collect()))
@@ -170,7 +172,8 @@ impl<D: 'static> Builder<D> {
         let own = quorate_disk::Identity { cluster: cluster.get(), node: id.get() };
         if matches!(quorate_disk::owner(&self.directory), Ok(Some(owner)) if owner != own) {
             return Err(Error::setup(format!(
-                "{} belongs to a node with another address or `cluster`: start with those, or choose another directory",
+                "{} belongs to a node with another address or `cluster`: start with those, or choose another \
+                 directory",
                 self.directory.display()
             )));
         }

@@ -23,15 +23,17 @@ type Counts = Replica<PnCounter<Space, 256>, Space>;
 type Parts = crdt::Quota<Space, 8192>;
 type Machine = Replica<Parts, Space>;
 
-/// One node of a counter. It counts without the other nodes, and all agree once they have exchanged their changes.
-/// A node that has lost data goes on. `docs/protocols/reference/counters.md` says which changes can be lost then.
+/// One node of a counter. It counts without the other nodes, and all agree once they have exchanged their
+/// changes. A node that has lost data goes on. `docs/protocols/reference/counters.md` says which changes can
+/// be lost then.
 #[must_use = "dropping the node stops it as in a crash"]
 pub struct SharedCounter<R: Runtime>(Arc<Door<Bare<Counts>, R>>);
 
 /// One node of a quota. Each node spends its own part without the others, so together they cannot overspend.
 ///
-/// After each start, changes fail until all nodes have answered once: any of them may know of spending that the
-/// directory lacks. An old copy can spend again only what it had spent without any other node learning of it.
+/// After each start, changes fail until all nodes have answered once: any of them may know of spending that
+/// the directory lacks. An old copy can spend again only what it had spent without any other node learning of
+/// it.
 #[must_use = "dropping the node stops it as in a crash"]
 pub struct Quota<R: Runtime>(Arc<Door<Bare<Machine>, R>>);
 
@@ -97,8 +99,9 @@ impl<R: Runtime> Quota<R> {
         })
     }
 
-    /// Takes over the parts of the lost directories of this node. Returns false if there are none, or if the nodes
-    /// have not all agreed on them yet. **Amounts that no other node knows as spent can then be spent again.**
+    /// Takes over the parts of the lost directories of this node. Returns false if there are none, or if the
+    /// nodes have not all agreed on them yet. **Amounts that no other node knows as spent can then be spent
+    /// again.**
     pub fn reclaim(&self) -> R::Output<Result<bool, Error>> {
         R::wait(self.0.node.clone().change_quota(|_| Some(Command::Inherit), bool::from))
     }
@@ -154,7 +157,7 @@ impl<S: Service, R: Runtime> Door<S, R> {
 }
 
 fn full(_: Full) -> Error {
-    let message = "earlier starts take all 64 places, so changes may be missing: run all nodes of `cluster` to free \
-                   them, or else begin again with another `name`";
+    let message = "earlier starts take all 64 places, so changes may be missing: run all nodes of `cluster` \
+        to free them, or else begin again with another `name`";
     Error::new(ErrorKind::Unavailable, message)
 }

@@ -26,8 +26,8 @@ type Members = BTreeMap<NodeId, FleetMember>;
 /// One member of a fleet. It learns which others are running, from one contact and without a leader.
 ///
 /// Any node with the same [`name`](Builder::name) can join, with or without its earlier data. With
-/// [`shutdown`](Self::shutdown) a member leaves, and the others need not wait for a timeout. **The list is a hint**:
-/// a member that counts as dead may be running.
+/// [`shutdown`](Self::shutdown) a member leaves, and the others need not wait for a timeout. **The list is a
+/// hint**: a member that counts as dead may be running.
 #[must_use = "dropping the node stops it as in a crash"]
 pub struct Fleet<R: Runtime>(Arc<Door<Publisher, R, Arc<Monitor<View>>>>);
 
@@ -62,7 +62,8 @@ impl<R: Runtime> Builder<Fleet<R>> {
 }
 
 impl<R: Runtime> Fleet<R> {
-    /// The members that are alive or suspected, with this one, sorted by address. Empty once this node has stopped.
+    /// The members that are alive or suspected, with this one, sorted by address. Empty once this node has
+    /// stopped.
     #[must_use]
     pub fn members(&self) -> Vec<FleetMember> {
         let mut members = self.0.shared.read(|view| Vec::from_iter(view.members.values().cloned()));

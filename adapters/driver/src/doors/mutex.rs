@@ -18,22 +18,22 @@ use crate::replica::{Error, ErrorKind};
 
 const MAX_WAITERS: usize = 4096;
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-const REMEDY: &str = "its messages could be taken for those of an earlier start: put its latest directory back, or \
-                      stop all nodes and start them with empty directories";
+const REMEDY: &str = "its messages could be taken for those of an earlier start: put its latest directory \
+    back, or stop all nodes and start them with empty directories";
 
 type Machine = RicartAgrawala<Heap<MAX_NODES, 1>>;
 
 /// One of the nodes that share a resource. A node takes it when **all** others have agreed.
 ///
-/// The nodes are fixed. One that does not run stops the others until it is back or [declared gone](Self::declare_gone).
-/// A node that has lost its data stops.
+/// The nodes are fixed. One that does not run stops the others until it is back or [declared
+/// gone](Self::declare_gone). A node that has lost its data stops.
 #[must_use = "dropping the node stops it as in a crash"]
 pub struct Mutex<R: Runtime>(Arc<Door<WaitQueue, R, Arc<()>>>);
 
 door!(Mutex, shut_down_unlocked);
 
-/// The right to use the resource, until this is dropped. It has no lease and no fencing token. Drop it before its
-/// node starts again.
+/// The right to use the resource, until this is dropped. It has no lease and no fencing token. Drop it before
+/// its node starts again.
 #[derive(Debug)]
 #[must_use = "dropping the guard releases the resource"]
 pub struct MutexGuard<R: Runtime> {
@@ -63,8 +63,8 @@ impl<R: Runtime> Builder<Mutex<R>> {
 }
 
 impl<R: Runtime> Mutex<R> {
-    /// Waits without a limit for the resource. The callers of one node get it in their order. A future that is
-    /// dropped holds nothing. Fails if the node stops, or has 4,096 waiters.
+    /// Waits without a limit for the resource. The callers of one node get it in their order. A future that
+    /// is dropped holds nothing. Fails if the node stops, or has 4,096 waiters.
     pub fn lock(&self) -> R::Output<Result<MutexGuard<R>, Error>> {
         R::wait(self.clone().acquire())
     }
@@ -82,8 +82,9 @@ impl<R: Runtime> Mutex<R> {
         R::wait(self.0.node.clone().inspect(|machine| machine.silent_peers().map(named).collect()))
     }
 
-    /// Lets this node go on without another one, until one of the two restarts. **Make certain that it has stopped**,
-    /// after [`silent_nodes`](Self::silent_nodes) has returned it. Otherwise both may hold the resource.
+    /// Lets this node go on without another one, until one of the two restarts. **Make certain that it has
+    /// stopped**, after [`silent_nodes`](Self::silent_nodes) has returned it. Otherwise both may hold the
+    /// resource.
     pub fn declare_gone(&self, silent: &SilentNode) -> R::Output<Result<(), Error>> {
         let (node, call) = (Arc::clone(&self.0.node), Call::Gone(silent.peer));
         R::wait(async move { node.call(call).await })

@@ -24,8 +24,8 @@ use crate::sync::Monitor;
 /// All registers have to fit into one checkpoint.
 const REGISTERS: usize = 1024;
 const MAX_VALUE_BYTES: usize = 4096;
-const REMEDY: &str = "it has forgotten its promises, and must not take part: put its latest directory back, or copy \
-                      the values from the other nodes to new registers with another `name`";
+const REMEDY: &str = "it has forgotten its promises, and must not take part: put its latest directory back, \
+    or copy the values from the other nodes to new registers with another `name`";
 
 type Space = Heap<MAX_NODES, { MAX_NODES * MAX_REQUESTS }, 1, MAX_REQUESTS>;
 type Service<V> = Bare<register::Registers<Edit<V>, Space, REGISTERS>>;
@@ -40,8 +40,8 @@ impl<V: Clone + Default + Debug + Serialize + DeserializeOwned + Send + Sync + '
 
 /// One node of 1,024 linearizable registers, numbered from 0. Each has a value and a [lock](Self::lock).
 ///
-/// The nodes are fixed. All of them have to meet once, and then any majority serves. A node that has lost its data
-/// stops. If a change fails, [`Error::may_have_taken_effect`] tells whether it is safe to repeat.
+/// The nodes are fixed. All of them have to meet once, and then any majority serves. A node that has lost its
+/// data stops. If a change fails, [`Error::may_have_taken_effect`] tells whether it is safe to repeat.
 #[must_use = "dropping the node stops it as in a crash"]
 pub struct Registers<V: RegisterValue, R: Runtime>(Arc<Door<Service<V>, R, Arc<Monitor<lock::Locks>>>>);
 
@@ -66,8 +66,9 @@ impl<V: RegisterValue, R: Runtime> Registers<V, R> {
         R::wait(async move { Ok(node.read(register).await?.0) })
     }
 
-    /// Computes the new value from the present one, atomically, and returns it. If the function returns `None`, the
-    /// value stays. The node may call it several times, so it has to be short and without side effects.
+    /// Computes the new value from the present one, atomically, and returns it. If the function returns
+    /// `None`, the value stays. The node may call it several times, so it has to be short and without side
+    /// effects.
     pub fn update(
         &self,
         register: u16,

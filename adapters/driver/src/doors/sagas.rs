@@ -1,7 +1,7 @@
 //! Sagas with typed steps, and the loop of their workers.
 //!
-//! [`Sagas`] is a [`Replica`] of the [saga table](quorate::saga), which makes all decisions. Its nodes join, leave
-//! and heal as those of any replica. `docs/protocols/reference/sagas.md` begins with a program.
+//! [`Sagas`] is a [`Replica`] of the [saga table](quorate::saga), which makes all decisions. Its nodes join,
+//! leave and heal as those of any replica. `docs/protocols/reference/sagas.md` begins with a program.
 
 use std::borrow::Borrow;
 use std::marker::PhantomData;
@@ -92,7 +92,8 @@ impl Saga {
     }
 }
 
-/// An attempt at a step. Attempts can be repeated or late, so pass `saga` and `step` to the barrier of the service.
+/// An attempt at a step. Attempts can be repeated or late, so pass `saga` and `step` to the barrier of the
+/// service.
 #[derive(Clone, Debug)]
 pub struct Task<P> {
     /// Name of the saga.
@@ -110,8 +111,8 @@ pub struct Task<P> {
 pub enum Failure {
     /// The operation may have taken effect. It is repeated after a pause.
     Retry(String),
-    /// The action had no effect and cannot succeed, so the saga is undone. A compensation, and an action after
-    /// the pivot, is repeated instead.
+    /// The action had no effect and cannot succeed, so the saga is undone. A compensation, and an action
+    /// after the pivot, is repeated instead.
     Final(String),
 }
 
@@ -200,11 +201,12 @@ impl<R: ReplicaRuntime> Sagas<R> {
         })
     }
 
-    /// Performs the steps of a queue, one at a time, until this node is shut down. A compensation gets the result
-    /// of its action, or `None` if that has not answered: it may still have taken effect.
+    /// Performs the steps of a queue, one at a time, until this node is shut down. A compensation gets the
+    /// result of its action, or `None` if that has not answered: it may still have taken effect.
     ///
-    /// The node renews the lease while a handler runs. The handler is dropped when its node learns that the step is
-    /// lost. **On a node that is cut off, it runs on beyond its lease.** On threads, a handler may block.
+    /// The node renews the lease while a handler runs. The handler is dropped when its node learns that the
+    /// step is lost. **On a node that is cut off, it runs on beyond its lease.** On threads, a handler may
+    /// block.
     ///
     /// Fails if the lease is not valid, or the node has stopped for another reason.
     pub fn work<P: Value, T: Value, A, C>(
@@ -256,7 +258,8 @@ struct Worker {
 }
 
 impl Worker {
-    /// Sleeps until the table of this node has a step, so an idle worker sends nothing. Another may be faster.
+    /// Sleeps until the table of this node has a step, so an idle worker sends nothing. Another may be
+    /// faster.
     async fn claim(&self) -> Result<Reply<Bytes>, Error> {
         let (query, ready) = (Query::Ready { queue: self.queue.clone() }, QueryReply::Ready(true));
         self.table
@@ -266,7 +269,8 @@ impl Worker {
         self.table.command(Command::Claim { worker, ttl: self.ttl, work }).await
     }
 
-    /// Renews a lease on the task of the node, until the result is dropped. That is ready once the lease is lost.
+    /// Renews a lease on the task of the node, until the result is dropped. That is ready once the lease is
+    /// lost.
     fn keep_lease(&self, task: &saga::Task<Bytes>) -> oneshot::Receiver<()> {
         let ((mut held, lost), Self { table, node, ttl, .. }) = (oneshot::channel(), self.clone());
         let renew = Command::Renew { saga: task.saga.clone(), token: task.token, ttl };

@@ -36,8 +36,8 @@ pub trait Runtime: Sized + 'static {
         random_seed()
     }
 
-    /// Binds an address, and may block. Returns `None` if the connections of this runtime are not those of the
-    /// system.
+    /// Binds an address, and may block. Returns `None` if the connections of this runtime are not those of
+    /// the system.
     ///
     /// # Errors
     /// Those of the system.
@@ -103,9 +103,9 @@ impl<S: Service, R: Runtime> Builder<S, R> {
         Self { setup, service, listen, runtime: PhantomData }
     }
 
-    /// Adds the addresses of the nodes, as `host:port`. A managed cluster knows the IDs better, and only tries
-    /// the addresses. With [`Membership::Open`] the contacts are enough, and an entry for the node itself is the
-    /// address that the others learn. The default for that is the address of its listener.
+    /// Adds the addresses of the nodes, as `host:port`. A managed cluster knows the IDs better, and only
+    /// tries the addresses. With [`Membership::Open`] the contacts are enough, and an entry for the node
+    /// itself is the address that the others learn. The default for that is the address of its listener.
     pub fn peers(mut self, addresses: impl IntoIterator<Item = (NodeId, String)>) -> Self {
         match &mut self.setup.settings.members {
             Members::Fixed { peers, .. } => peers.extend(addresses),

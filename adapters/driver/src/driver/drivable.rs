@@ -8,8 +8,8 @@ use quorate::{Instant, WallTime};
 use crate::network::ConnectionId;
 use crate::node::{Action, Control, Done, Job, RawNode, Service, StopReason, Work};
 
-/// A value without I/O that has connections, requests, jobs and a deadline: a [`RawNode`], which describes each
-/// method, or a client of a cluster.
+/// A value without I/O that has connections, requests, jobs and a deadline: a [`RawNode`], which describes
+/// each method, or a client of a cluster.
 #[allow(missing_docs, reason = "`RawNode` has them")]
 pub trait Drivable: fmt::Debug + Send + 'static {
     type Request: Send;

@@ -35,7 +35,8 @@ pub(crate) fn log_changes(before: &Status, now: &Status) {
                 warn!(code = "Q102", node = %row.id, "a spare replaces a silent node");
             }
             (true, ..) => {
-                info!(node = %row.id, address = row.node.address, role = ?row.role, ?state, "a member has changed")
+                let address = &row.node.address;
+                info!(node = %row.id, address, role = ?row.role, ?state, "a member has changed")
             }
         }
     }

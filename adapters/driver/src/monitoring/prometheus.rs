@@ -53,21 +53,87 @@ pub struct NodeFigures {
     pub certificate_ends_at: Option<u64>,
 }
 
-#[rustfmt::skip]
 #[allow(missing_docs, reason = "each has its help")]
 impl<T: AsRef<NodeFigures>> Metric<T> {
-    pub const LEADER: Self = Self::new("quorate_group_leader", "group", Gauge, "1 if this node leads the group, 0 if not.", |all| groups(all.as_ref(), |(_, leads, _)| leads.into()));
-    pub const LEADER_CHANGES: Self = Self::new("quorate_leader_changes_total", "", Counter, "Changes of the leaders of all groups, as this node has seen them.", |all| one(all.as_ref().leader_changes));
-    pub const APPLY_LAG: Self = Self::new("quorate_apply_lag_entries", "group", Gauge, "Committed log entries that this node has not applied yet.", |all| groups(all.as_ref(), |(.., lag)| lag));
-    pub const COMMIT: Self = Self::new("quorate_commit_seconds", "", Histogram, "Time from the submission of a command or transaction until it is durable on a majority and applied.", |all| times(all.as_ref().commits));
-    pub const DISK_SYNC: Self = Self::new("quorate_disk_sync_seconds", "", Histogram, "Time of a sync, which also writes the records.", |all| times(all.as_ref().syncs));
-    pub const DISK_WRITTEN: Self = Self::new("quorate_disk_written_bytes_total", "", Counter, "Bytes of durable log records, without snapshots.", |all| one(all.as_ref().counters.record_bytes));
-    pub const DISK_FREE: Self = Self::new("quorate_disk_free_bytes", "", Gauge, "Free space on the disk of the data directory.", |all| optional(all.as_ref().disk.map(|(_, free, _)| free)));
-    pub const DISK_SIZE: Self = Self::new("quorate_disk_size_bytes", "", Gauge, "Size of this disk.", |all| optional(all.as_ref().disk.map(|(size, ..)| size)));
-    pub const DISK_ALMOST_FULL: Self = Self::new("quorate_disk_almost_full", "", Gauge, "1 if the next snapshots may not fit on this disk, 0 if they do.", |all| optional(all.as_ref().disk.map(|(.., is_full)| is_full.into())));
-    pub const SENT: Self = Self::new("quorate_peer_sent_bytes_total", "", Counter, "Bytes sent to other nodes.", |all| one(all.as_ref().counters.bytes_out));
-    pub const RECEIVED: Self = Self::new("quorate_peer_received_bytes_total", "", Counter, "Bytes received from other nodes.", |all| one(all.as_ref().counters.bytes_in));
-    pub const CERTIFICATE_EXPIRY: Self = Self::new("quorate_certificate_expiry_timestamp_seconds", "", Gauge, "Unix time from which the certificate of this node is not valid any more.", |all| optional(all.as_ref().certificate_ends_at));
+    pub const LEADER: Self = Self::new(
+        "quorate_group_leader",
+        "group",
+        Gauge,
+        "1 if this node leads the group, 0 if not.",
+        |all| groups(all.as_ref(), |(_, leads, _)| leads.into()),
+    );
+    pub const LEADER_CHANGES: Self = Self::new(
+        "quorate_leader_changes_total",
+        "",
+        Counter,
+        "Changes of the leaders of all groups, as this node has seen them.",
+        |all| one(all.as_ref().leader_changes),
+    );
+    pub const APPLY_LAG: Self = Self::new(
+        "quorate_apply_lag_entries",
+        "group",
+        Gauge,
+        "Committed log entries that this node has not applied yet.",
+        |all| groups(all.as_ref(), |(.., lag)| lag),
+    );
+    pub const COMMIT: Self = Self::new(
+        "quorate_commit_seconds",
+        "",
+        Histogram,
+        "Time from the submission of a command or transaction until it is durable on a majority and \
+         applied.",
+        |all| times(all.as_ref().commits),
+    );
+    pub const DISK_SYNC: Self = Self::new(
+        "quorate_disk_sync_seconds",
+        "",
+        Histogram,
+        "Time of a sync, which also writes the records.",
+        |all| times(all.as_ref().syncs),
+    );
+    pub const DISK_WRITTEN: Self = Self::new(
+        "quorate_disk_written_bytes_total",
+        "",
+        Counter,
+        "Bytes of durable log records, without snapshots.",
+        |all| one(all.as_ref().counters.record_bytes),
+    );
+    pub const DISK_FREE: Self = Self::new(
+        "quorate_disk_free_bytes",
+        "",
+        Gauge,
+        "Free space on the disk of the data directory.",
+        |all| optional(all.as_ref().disk.map(|(_, free, _)| free)),
+    );
+    pub const DISK_SIZE: Self =
+        Self::new("quorate_disk_size_bytes", "", Gauge, "Size of this disk.", |all| {
+            optional(all.as_ref().disk.map(|(size, ..)| size))
+        });
+    pub const DISK_ALMOST_FULL: Self = Self::new(
+        "quorate_disk_almost_full",
+        "",
+        Gauge,
+        "1 if the next snapshots may not fit on this disk, 0 if they do.",
+        |all| optional(all.as_ref().disk.map(|(.., is_full)| is_full.into())),
+    );
+    pub const SENT: Self =
+        Self::new("quorate_peer_sent_bytes_total", "", Counter, "Bytes sent to other nodes.", |all| {
+            one(all.as_ref().counters.bytes_out)
+        });
+    pub const RECEIVED: Self = Self::new(
+        "quorate_peer_received_bytes_total",
+        "",
+        Counter,
+        "Bytes received from other nodes.",
+        |all| one(all.as_ref().counters.bytes_in),
+    );
+    pub const CERTIFICATE_EXPIRY: Self = Self::new(
+        "quorate_certificate_expiry_timestamp_seconds",
+        "",
+        Gauge,
+        "Unix time from which the certificate of this node is not valid any more.",
+        |all| optional(all.as_ref().certificate_ends_at),
+    );
 }
 
 impl<T> Metric<T> {

@@ -83,8 +83,8 @@ impl Network {
         Ok(hello.size_bytes())
     }
 
-    /// Closes the previous connection of a caller, which has lost it. If there are too many, closes the oldest
-    /// one from a stranger, or else the oldest one to an alias.
+    /// Closes the previous connection of a caller, which has lost it. If there are too many, closes the
+    /// oldest one from a stranger, or else the oldest one to an alias.
     fn make_room_for(&mut self, caller: &Caller) {
         // Nothing else ends the connection of a stranger that stays silent. Without TLS, it may also give the
         // address of a peer, and dial ever new aliases.

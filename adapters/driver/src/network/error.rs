@@ -111,9 +111,9 @@ impl From<Malformed> for ConnectionError {
 impl fmt::Display for ConnectionError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::NotQuorate => {
-                f.write_str("peer does not speak the quorate protocol: check that this is its address for peers")
-            }
+            Self::NotQuorate => f.write_str(
+                "peer does not speak the quorate protocol: check that this is its address for peers",
+            ),
             Self::Version(theirs) => write!(
                 f,
                 "peer speaks handshake version {theirs}, this node speaks {VERSION}: run the same release on \
@@ -121,48 +121,47 @@ impl fmt::Display for ConnectionError {
             ),
             Self::Cluster { theirs, ours } => write!(
                 f,
-                "peer belongs to cluster {:016x}, this node to cluster {:016x}, or it runs another application: \
-                 check the addresses, and start both with the same settings",
+                "peer belongs to cluster {:016x}, this node to cluster {:016x}, or it runs another \
+                 application: check the addresses, and start both with the same settings",
                 theirs.get(),
                 ours.get()
             ),
-            Self::WrongNode { found, expected } => write!(
-                f,
-                "node {found} listens on the address of node {expected}: check the list of peers"
-            ),
+            Self::WrongNode { found, expected } => {
+                write!(f, "node {found} listens on the address of node {expected}: check the list of peers")
+            }
             Self::ReachedOther => f.write_str(
                 "the address leads to another node than the one that it belongs to: correct the name or the \
                  forwarding, unless it is only out of date; this node looks it up again",
             ),
             Self::ReachedItself => f.write_str(
-                "the address leads to this node itself: correct the name or the forwarding, unless it is only out \
-                 of date or meant so; this node looks it up again",
+                "the address leads to this node itself: correct the name or the forwarding, unless it is \
+                 only out of date or meant so; this node looks it up again",
             ),
-            Self::Misaddressed { from, addressee } => write!(
-                f,
-                "node {from} dialled this node as node {addressee}: check its list of peers"
-            ),
+            Self::Misaddressed { from, addressee } => {
+                write!(f, "node {from} dialled this node as node {addressee}: check its list of peers")
+            }
             Self::UnknownPeer(from) => {
                 write!(f, "rejected node {from}: it is not a member of the cluster")
             }
-            Self::Rejected => {
-                f.write_str(
-                    "peer rejected this node: it is not in the list of peers there, or has the certificate of another address",
-                )
-            }
+            Self::Rejected => f.write_str(
+                "peer rejected this node: it is not in the list of peers there, or has the certificate of \
+                 another address",
+            ),
             Self::WrongCredential(address) => write!(
                 f,
-                "the certificate of the peer is not valid for {address}, its own address: give it the certificate of \
-                 that host"
+                "the certificate of the peer is not valid for {address}, its own address: give it the \
+                 certificate of that host"
             ),
-            Self::OtherApplication => {
-                f.write_str("the node runs another application: check the address, or give the client its `name`")
-            }
+            Self::OtherApplication => f.write_str(
+                "the node runs another application: check the address, or give the client its `name`",
+            ),
             Self::NoClients => f.write_str("the node serves no clients: start it with `serve_clients`"),
-            Self::Crowded => f.write_str("the node has too many clients: share one, or raise `Limits::clients`"),
+            Self::Crowded => {
+                f.write_str("the node has too many clients: share one, or raise `Limits::clients`")
+            }
             Self::Displaced => f.write_str(
-                "too many connections do not finish their handshake, and this one had to make room: keep other \
-                 programs from the port for peers",
+                "too many connections do not finish their handshake, and this one had to make room: keep \
+                 other programs from the port for peers",
             ),
             Self::TimedOut => f.write_str("peer did not answer in time"),
             Self::Replaced => f.write_str("a newer connection has taken its place"),

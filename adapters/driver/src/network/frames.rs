@@ -40,8 +40,8 @@ pub(crate) fn append_frame(
             return Ok(LENGTH_BYTES + length);
         }
         (Ok(()), _) => format!(
-            " of {length} bytes, since a frame has at most {limit}: raise `Limits::frame_bytes` on all nodes, \
-             or lower `append_bytes` and `Space::CHUNK`"
+            " of {length} bytes, since a frame has at most {limit}: raise `Limits::frame_bytes` on all \
+             nodes, or lower `append_bytes` and `Space::CHUNK`"
         ),
         (Err(BufferFull), _) => ", since its `Serialize` failed".to_owned(),
     };

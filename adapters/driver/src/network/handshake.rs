@@ -1,7 +1,8 @@
 //! The handshake: the dialling node says who it is and whom it wants, and the other one accepts or refuses.
 //!
 //! It only names the ends of a connection. Whether they belong to one cluster, and whether one has lost data,
-//! is up to the greetings of their [machines](quorate::cluster). `docs/internals/reference/wire-format.md` describes the bytes.
+//! is up to the greetings of their [machines](quorate::cluster). `docs/internals/reference/wire-format.md`
+//! describes the bytes.
 
 use std::collections::BTreeMap;
 

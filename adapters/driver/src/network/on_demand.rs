@@ -1,8 +1,9 @@
 //! The connections of a machine with [open membership](quorate::Membership::Open).
 //!
-//! The node dials a peer when it has a message for it, with one connection for both lanes, and closes that when
-//! it is idle. So its connections depend on its messages, and not on the size of its fleet. It learns addresses
-//! from hellos, and from *introductions*: each message begins with the addresses of the nodes that it names.
+//! The node dials a peer when it has a message for it, with one connection for both lanes, and closes that
+//! when it is idle. So its connections depend on its messages, and not on the size of its fleet. It learns
+//! addresses from hellos, and from *introductions*: each message begins with the addresses of the nodes that
+//! it names.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -80,8 +81,8 @@ impl Network {
             self.remove_peer(oldest);
         }
         if self.peers.len() < MAX_LINKS {
-            // Rule network.open.alias: Only a contact that is not known as a member may be an alias. Otherwise
-            // one member would answer the probes for another.
+            // Rule network.open.alias: Only a contact that is not known as a member may be an alias.
+            // Otherwise one member would answer the probes for another.
             let is_member = self.book.learned.contains_key(&id);
             self.add_peer(id, &address).has_answered = is_member;
             self.begin_due_attempts();

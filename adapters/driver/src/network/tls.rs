@@ -416,7 +416,8 @@ impl NodeTls {
         )))
     }
 
-    /// Returns the certificate of the other end, if it is that of a node of this cluster, or of an admitted user.
+    /// Returns the certificate of the other end, if it is that of a node of this cluster, or of an admitted
+    /// user.
     fn check_peer(
         &self,
         connection: &CommonState,

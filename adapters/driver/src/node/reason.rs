@@ -138,7 +138,8 @@ impl fmt::Display for StartError {
             Self::Listen { address, source } if source.kind() == io::ErrorKind::AddrInUse => {
                 write!(
                     f,
-                    "cannot listen on {address}: {source}; stop the process that has this port, or choose another"
+                    "cannot listen on {address}: {source}; stop the process that has this port, or choose \
+                     another"
                 )
             }
             Self::Listen { address, source } => write!(f, "cannot listen on {address}: {source}"),

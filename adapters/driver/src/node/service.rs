@@ -31,8 +31,8 @@ pub type Event<'e, M> = <Cluster<M> as Machine>::Event<'e>;
 /// Turns the requests of callers into those of a machine, and its events into replies. It is part of the
 /// [`RawNode`](crate::RawNode), so no method blocks.
 ///
-/// [`Bare`](crate::Bare) serves any machine. A [`Replica`](crate::replica::Replica), some [doors](crate::doors) and
-/// the front of the server have their own.
+/// [`Bare`](crate::Bare) serves any machine. A [`Replica`](crate::replica::Replica), some
+/// [doors](crate::doors) and the front of the server have their own.
 #[allow(unused_variables, reason = "the names of the parameters document them")]
 pub trait Service: Sized + Send + 'static {
     /// The machine.

@@ -102,7 +102,8 @@ impl<S: Service> RawNode<S> {
             (true, true, reason) => reason.clone(),
             _ if Some(self.now) < self.phase_deadline() => return None,
             (false, _, StopReason::Shutdown) => StopReason::Storage(StorageError::new(
-                "a write or a snapshot does not end, and keeps the directory in use: check the disk, and the application's writer of snapshots",
+                "a write or a snapshot does not end, and keeps the directory in use: check the disk, and the \
+                 application's writer of snapshots",
             )),
             (true, false, StopReason::Shutdown) => StopReason::Application(
                 "it was shut down; a call of its application does not return, and keeps the state open"

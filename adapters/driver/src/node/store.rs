@@ -50,7 +50,8 @@ pub(super) struct Store {
 /// Where the storage is.
 enum Place {
     Here(Box<dyn Storage>),
-    /// A job has it, with records of this size that did not fit before. The result `is_wanted` unless the machine has ended since.
+    /// A job has it, with records of this size that did not fit before. The result `is_wanted` unless the
+    /// machine has ended since.
     Lent {
         bytes: usize,
         is_wanted: bool,

@@ -282,7 +282,8 @@ impl<S: StateMachine> Applier<S> {
     fn apply(&mut self, entry: &Entry, effects: &mut Effects<S>) -> Result<(), StateError> {
         let Some(open) = &mut self.open else { return Ok(()) };
         let (index, is_new) = (entry.meta.index, entry.meta.index > open.applied);
-        // The log of a cluster that has begun with old data skips the entries that others may have seen since.
+        // The log of a cluster that has begun with old data skips the entries that others may have seen
+        // since.
         if index.get().saturating_sub(open.applied.get()) > MAX_SKIPPED {
             (effects.gap, effects.events) = (Some(Index::new(index.get() - 1)), Vec::new());
         }

@@ -203,8 +203,8 @@ impl<S: StateMachine> Backlog<S> {
         reads
     }
 
-    /// Takes the state back, and answers the callers. `observe` sees the commands before that. Returns what is
-    /// left to do.
+    /// Takes the state back, and answers the callers. `observe` sees the commands before that. Returns what
+    /// is left to do.
     pub(super) fn on_done(
         &mut self,
         now: Instant,

@@ -78,9 +78,9 @@ impl<S: StateMachine> ReplicaHandle<S> {
 }
 
 impl<S: StateMachine, R: ReplicaRuntime, E: Send + 'static> ReplicaBuilder<S, R, E> {
-    /// Begins a new cluster from a [backup](ReplicaHandle::backup), as [`init`](Self::init) does from nothing. The
-    /// directory has to be empty. Its indexes, and so its fencing tokens, follow from the clock of this
-    /// machine, and are greater than those of all earlier clusters.
+    /// Begins a new cluster from a [backup](ReplicaHandle::backup), as [`init`](Self::init) does from
+    /// nothing. The directory has to be empty. Its indexes, and so its fencing tokens, follow from the clock
+    /// of this machine, and are greater than those of all earlier clusters.
     ///
     /// # Errors
     /// As [`init`](Self::init), or the directory is not empty, or the file is damaged, has another key, or

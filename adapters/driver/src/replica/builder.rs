@@ -154,15 +154,16 @@ impl<S: StateMachine, R: ReplicaRuntime, E: Send + 'static> ReplicaBuilder<S, R,
         self
     }
 
-    /// Lets a node that is started after its removal join as a new member, which replaces its old data. Set it
-    /// for pods that are scaled down and up with their volumes. A node that is removed while it runs still stops.
+    /// Lets a node that is started after its removal join as a new member, which replaces its old data. Set
+    /// it for pods that are scaled down and up with their volumes. A node that is removed while it runs still
+    /// stops.
     pub const fn rejoin(mut self) -> Self {
         self.rejoins = true;
         self
     }
 
-    /// Lets clients connect to the port of this node. They can send commands, take locks and watch events, and
-    /// have no rights of a member. With `tls` they need a certificate.
+    /// Lets clients connect to the port of this node. They can send commands, take locks and watch events,
+    /// and have no rights of a member. With `tls` they need a certificate.
     pub const fn serve_clients(mut self) -> Self {
         self.serves_clients = true;
         self
@@ -221,9 +222,9 @@ impl<S: StateMachine, R: ReplicaRuntime, E: Send + 'static> ReplicaBuilder<S, R,
         self
     }
 
-    /// Lets the leader answer reads without a message, for as long as a majority has promised not to elect another
-    /// one. **Reads can be stale unless the clock of this machine runs within `max_drift_percent` of the true
-    /// time**, also while the machine is suspended or migrated. 10 covers the corrections of NTP.
+    /// Lets the leader answer reads without a message, for as long as a majority has promised not to elect
+    /// another one. **Reads can be stale unless the clock of this machine runs within `max_drift_percent` of
+    /// the true time**, also while the machine is suspended or migrated. 10 covers the corrections of NTP.
     ///
     /// The leader and a majority need it. Before a node restarts without it, or with a shorter
     /// [`election_timeout`](Self::election_timeout), it has to be down for the former timeout.
@@ -240,12 +241,13 @@ impl<S: StateMachine, R: ReplicaRuntime, E: Send + 'static> ReplicaBuilder<S, R,
         self
     }
 
-    /// The bytes of the log that a leader keeps on its disk for a node that it fills with a copy of the state.
-    /// If that node lacks more, it gets another copy, and the leader logs an error. The default is 8 GiB.
+    /// The bytes of the log that a leader keeps on its disk for a node that it fills with a copy of the
+    /// state. If that node lacks more, it gets another copy, and the leader logs an error. The default is
+    /// 8 GiB.
     ///
     /// Each node keeps up to an eighth of it for nodes that were away, and up to five quarters in all. These
-    /// are the bytes of the entries: each sync also takes up to 4 KiB of padding, which is most of a log of rare,
-    /// small commands. A node keeps less if its disk is almost full. Memory holds only the last 64 MiB.
+    /// are the bytes of the entries: each sync also takes up to 4 KiB of padding, which is most of a log of
+    /// rare, small commands. A node keeps less if its disk is almost full. Memory holds only the last 64 MiB.
     pub const fn log_on_disk(mut self, bytes: u64) -> Self {
         self.log_bytes = bytes;
         self
@@ -400,7 +402,8 @@ impl<S: StateMachine, R: ReplicaRuntime, E: Send + 'static> ReplicaBuilder<S, R,
             if !self.is_alone {
                 let directory = self.directory.display();
                 return Err(StorageError::new(format!(
-                    "{directory} is empty, and this node knows no other: list them in `cluster`, or call `alone` or `init`"
+                    "{directory} is empty, and this node knows no other: list them in `cluster`, or call \
+                     `alone` or `init`"
                 )));
             }
             storage.init(first_identity::<R>(&self.address, self.version))?;
@@ -489,7 +492,8 @@ pub(super) fn check_directory(directory: &Path, name: &str) -> Result<bool, Erro
                 String::new()
             };
             Err(Error::setup(format!(
-                "{shown} has the data of the application '{found}', and this is '{name}': choose another directory{rename}"
+                "{shown} has the data of the application '{found}', and this is '{name}': choose another \
+                 directory{rename}"
             )))
         }
         Err(error) if error.kind() != ErrorKind::NotFound => {
@@ -497,7 +501,8 @@ pub(super) fn check_directory(directory: &Path, name: &str) -> Result<bool, Erro
         }
         Err(_) if directory.exists() && !matches!(quorate_disk::owner(directory), Ok(None)) => {
             Err(Error::setup(format!(
-                "{shown} has the log of another program, or lacks its file `{NAME_FILE}`: choose another directory"
+                "{shown} has the log of another program, or lacks its file `{NAME_FILE}`: choose another \
+                 directory"
             )))
         }
         Err(_) => Ok(false),

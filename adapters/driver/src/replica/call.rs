@@ -1,4 +1,5 @@
-//! The requests that clients and nodes have in common, as data. `docs/internals/reference/wire-format.md` describes their bytes.
+//! The requests that clients and nodes have in common, as data. `docs/internals/reference/wire-format.md`
+//! describes their bytes.
 
 use std::num::NonZeroU32;
 use std::time::Duration;

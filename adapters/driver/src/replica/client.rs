@@ -20,8 +20,9 @@ use crate::sync::Monitor;
 /// The time before a singleton or a watch asks again after a failure.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// The requests of a [`Client`](super::Client). Each [`ReplicaHandle`](super::ReplicaHandle) of a replica has them too, and sends them to its
-/// own node. They work on any runtime, and their futures may be dropped at any time. Clones share a connection.
+/// The requests of a [`Client`](super::Client). Each [`ReplicaHandle`](super::ReplicaHandle) of a replica has
+/// them too, and sends them to its own node. They work on any runtime, and their futures may be dropped at
+/// any time. Clones share a connection.
 pub struct ClientHandle<S> {
     pub(super) access: Arc<Access>,
     state: PhantomData<fn() -> S>,
@@ -55,12 +56,12 @@ impl<S: StateMachine> ClientHandle<S> {
         Self { access: Arc::new(access), state: PhantomData }
     }
 
-    /// Executes a command on all nodes, exactly once, and returns its reply. A client repeats it on other nodes
-    /// until its timeout.
+    /// Executes a command on all nodes, exactly once, and returns its reply. A client repeats it on other
+    /// nodes until its timeout.
     ///
     /// # Errors
-    /// No majority has answered in time, or the cluster does not use the version of the command. Or the command
-    /// has more than [`MAX_COMMAND_BYTES`](super::MAX_COMMAND_BYTES), or [cannot be decoded
+    /// No majority has answered in time, or the cluster does not use the version of the command. Or the
+    /// command has more than [`MAX_COMMAND_BYTES`](super::MAX_COMMAND_BYTES), or [cannot be decoded
     /// again](codec::round_trip).
     pub async fn command(&self, command: S::Command) -> Result<S::Reply, Error> {
         Ok(self.command_with_index(command).await?.0)
@@ -74,9 +75,9 @@ impl<S: StateMachine> ClientHandle<S> {
         self.execute(Encoded::new::<S>(&command)?).await
     }
 
-    /// As [`command`](Self::command), with an idempotency key of up to 128 bytes. A further command with this key,
-    /// from any client or node, has no effect and returns the first reply. So it is safe to repeat after any
-    /// error or restart. The cluster remembers the last 65,536 keys, and 32 MiB of replies.
+    /// As [`command`](Self::command), with an idempotency key of up to 128 bytes. A further command with this
+    /// key, from any client or node, has no effect and returns the first reply. So it is safe to repeat after
+    /// any error or restart. The cluster remembers the last 65,536 keys, and 32 MiB of replies.
     ///
     /// # Errors
     /// As [`command`](Self::command), or the key was used for a command with another encoding.
@@ -90,8 +91,8 @@ impl<S: StateMachine> ClientHandle<S> {
         Ok(self.execute(Encoded { id: Some(Box::new(id)), ..Encoded::new::<S>(&command)? }).await?.0)
     }
 
-    /// As [`command`](Self::command), but the log refuses it unless the guard still has its lock at that entry.
-    /// So a holder that was paused changes nothing.
+    /// As [`command`](Self::command), but the log refuses it unless the guard still has its lock at that
+    /// entry. So a holder that was paused changes nothing.
     ///
     /// # Errors
     /// As [`command`](Self::command), or [`ErrorKind::LockLost`].
@@ -103,8 +104,8 @@ impl<S: StateMachine> ClientHandle<S> {
     /// Runs a query after all commands that any node has answered before. This is linearizable.
     ///
     /// # Errors
-    /// No majority has answered in time, the nodes do not [serve](super::ReplicaBuilder::serve_query) the query, or it has
-    /// failed. Or it has more than 1 MiB, or its reply more than 8 MiB.
+    /// No majority has answered in time, the nodes do not [serve](super::ReplicaBuilder::serve_query) the
+    /// query, or it has failed. Or it has more than 1 MiB, or its reply more than 8 MiB.
     pub async fn query<Q: Query<S, Reply: DeserializeOwned> + Serialize>(
         &self,
         query: Q,

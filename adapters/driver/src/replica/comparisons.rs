@@ -10,8 +10,8 @@ use super::log::Comparison;
 const PAUSE_FACTOR: u32 = 1000;
 const MAX_INTERVAL: Duration = Duration::from_secs(600);
 
-/// A comparison is due some time after a command, and soon after the start of a node: a replay may differ from
-/// the first run.
+/// A comparison is due some time after a command, and soon after the start of a node: a replay may differ
+/// from the first run.
 pub(super) struct Comparisons {
     /// The timeout of requests.
     timeout: Duration,

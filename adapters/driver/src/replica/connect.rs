@@ -24,12 +24,12 @@ use crate::limits::Limits;
 use crate::network::tls::{Purpose, Tls};
 use crate::node::{StartError, View};
 
-/// A client of the cluster that replicates `S`, on the runtime `R`. It is no member and stores nothing. It finds
-/// the members, and moves to another one when its node fails.
+/// A client of the cluster that replicates `S`, on the runtime `R`. It is no member and stores nothing. It
+/// finds the members, and moves to another one when its node fails.
 ///
 /// Its requests are those of a [`ClientHandle`]. Each is repeated on other nodes until the
-/// [timeout](ClientBuilder::timeout), and a command still takes effect only once. Clones share one connection, which
-/// ends with the last clone, guard and watch.
+/// [timeout](ClientBuilder::timeout), and a command still takes effect only once. Clones share one
+/// connection, which ends with the last clone, guard and watch.
 pub struct Client<S: StateMachine, R: ReplicaRuntime>(R::ClientHandle<S>);
 
 /// The settings of a client. [`Client::of`] begins them.
@@ -61,8 +61,8 @@ impl<S: StateMachine, R: ReplicaRuntime> Client<S, R> {
 }
 
 impl<S: StateMachine, R: ReplicaRuntime> ClientBuilder<S, R> {
-    /// Encrypts the connection, with the files that [`issue_client`](crate::tls::Authority::issue_client) has made.
-    /// New ones are used without a restart.
+    /// Encrypts the connection, with the files that [`issue_client`](crate::tls::Authority::issue_client) has
+    /// made. New ones are used without a restart.
     #[cfg(feature = "tls")]
     pub fn tls(mut self, directory: impl Into<PathBuf>) -> Self {
         self.certificates = Some(directory.into());
@@ -75,8 +75,8 @@ impl<S: StateMachine, R: ReplicaRuntime> ClientBuilder<S, R> {
         self
     }
 
-    /// The time for which a request is repeated. A command is in doubt only if the cluster is out of reach for
-    /// that long. The default is 30 s.
+    /// The time for which a request is repeated. A command is in doubt only if the cluster is out of reach
+    /// for that long. The default is 30 s.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self

@@ -47,7 +47,8 @@ pub enum ErrorKind {
     /// The command took effect, but this node has skipped it by loading a snapshot, or has forgotten its
     /// reply.
     ReplyLost,
-    /// A watch begins at an entry whose events are not known any more. Read the state, and watch from its index.
+    /// A watch begins at an entry whose events are not known any more. Read the state, and watch from its
+    /// index.
     TooOld,
     /// A transaction was aborted.
     Aborted,
@@ -139,8 +140,8 @@ impl Error {
         self.transaction.as_ref().map(|it| it.0)
     }
 
-    /// The address of the resource whose [`Refusal`](crate::transactions::Refusal) has aborted a transaction, and its
-    /// reason. `None` after any other error, or if the reason does not decode as a `T`.
+    /// The address of the resource whose [`Refusal`](crate::transactions::Refusal) has aborted a transaction,
+    /// and its reason. `None` after any other error, or if the reason does not decode as a `T`.
     #[must_use]
     pub fn refusal<T: DeserializeOwned>(&self) -> Option<(&str, T)> {
         let (_, Some(Abort::Refused(at, failure))) = self.transaction.as_deref()? else { return None };

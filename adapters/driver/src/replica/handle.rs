@@ -25,9 +25,9 @@ const UPGRADE_DELAY: Duration = Duration::from_secs(3);
 /// The requests to one node of a replicated state. They work on any node, and on any runtime. Clones refer to
 /// the same node. It also has all requests of a [client](ClientHandle), such as locks and watches.
 ///
-/// A request waits up to the [timeout](super::ReplicaBuilder::timeout) for a leader and for its turn, and surely has
-/// no effect if it ends then. It has its answer after about twice that time at most, even if the application hangs. Its
-/// future may be dropped at any time, and a command may still take effect then.
+/// A request waits up to the [timeout](super::ReplicaBuilder::timeout) for a leader and for its turn, and
+/// surely has no effect if it ends then. It has its answer after about twice that time at most, even if the
+/// application hangs. Its future may be dropped at any time, and a command may still take effect then.
 pub struct ReplicaHandle<S: StateMachine> {
     pub(super) port: Arc<NodePort<S>>,
     pub(super) client: ClientHandle<S>,
@@ -61,9 +61,9 @@ impl<S: StateMachine> ReplicaHandle<S> {
         self.look(RequestKind::Read, |seen| read(seen.state)).await
     }
 
-    /// As [`read`](Self::read), but saves the way to the thread of the application while that has nothing to do.
-    /// The function then runs on the task of the node. **It has to take microseconds**, as the look-up of a key
-    /// does: the node sends no heartbeat meanwhile.
+    /// As [`read`](Self::read), but saves the way to the thread of the application while that has nothing to
+    /// do. The function then runs on the task of the node. **It has to take microseconds**, as the look-up of
+    /// a key does: the node sends no heartbeat meanwhile.
     ///
     /// # Errors
     /// As [`read`](Self::read).
@@ -74,8 +74,8 @@ impl<S: StateMachine> ReplicaHandle<S> {
         self.look(|read, reply| RequestKind::Read(read.inline(), reply), |seen| read(seen.state)).await
     }
 
-    /// Runs a [`Query`] as [`read`](Self::read) does, for example one of the saga table. It need not be served to
-    /// clients.
+    /// Runs a [`Query`] as [`read`](Self::read) does, for example one of the saga table. It need not be
+    /// served to clients.
     ///
     /// # Errors
     /// As [`read`](Self::read), or the query has failed.
@@ -94,8 +94,9 @@ impl<S: StateMachine> ReplicaHandle<S> {
         self.look(RequestKind::Read, |seen| (read(seen.state), seen.index)).await
     }
 
-    /// Calls a function with the state once this node has the entry `index`, without asking any other node. With
-    /// the index of their last command or read, callers see their own writes and never go back, on any node.
+    /// Calls a function with the state once this node has the entry `index`, without asking any other node.
+    /// With the index of their last command or read, callers see their own writes and never go back, on any
+    /// node.
     ///
     /// # Errors
     /// This node has not reached the index in time or has stopped, or the function has panicked.
@@ -144,7 +145,8 @@ impl<S: StateMachine> ReplicaHandle<S> {
                 (self.port.published.applied.read(|applied| *applied), Arc::downgrade(&check));
             match self.read_stale(move |state| check.upgrade().and_then(|check| lock(&check)(state))).await {
                 Ok(Some(value)) => return Ok(value),
-                // Rule replica.wait.missed: A wait looks again if the state has changed since before its look.
+                // Rule replica.wait.missed: A wait looks again if the state has changed since before its
+                // look.
                 Ok(None) => {
                     self.port
                         .published
@@ -211,10 +213,10 @@ impl<S: StateMachine> ReplicaHandle<S> {
         }
     }
 
-    /// Puts the [version](quorate::State::VERSION) of this release in force, and returns when this node has run
-    /// its [migrations](quorate::State::migrate). From then on, no earlier release starts. Repeating it is safe.
-    /// With [`max_version`](super::ReplicaBuilder::max_version), it goes only that far. It first watches the members
-    /// for 3 s.
+    /// Puts the [version](quorate::State::VERSION) of this release in force, and returns when this node has
+    /// run its [migrations](quorate::State::migrate). From then on, no earlier release starts. Repeating it
+    /// is safe. With [`max_version`](super::ReplicaBuilder::max_version), it goes only that far. It first
+    /// watches the members for 3 s.
     ///
     /// # Errors
     /// Some member, maybe this one, is down or runs an earlier release, or no majority has answered in time.

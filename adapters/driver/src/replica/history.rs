@@ -68,7 +68,8 @@ impl History {
         if after < self.floor {
             let (after, floor) = (after.get(), self.floor.get());
             let message = format!(
-                "the events after entry {after} are gone, and this node has those after {floor}: read the state, and watch from its index"
+                "the events after entry {after} are gone, and this node has those after {floor}: read the \
+                 state, and watch from its index"
             );
             reply.answer(Err(Error::new(ErrorKind::TooOld, message)));
             return;

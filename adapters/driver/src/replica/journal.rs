@@ -2,8 +2,9 @@
 //! entries in which versions began.
 //!
 //! A restart computes both again for the entries that a state lacks. For the others, a state on disk needs a
-//! file. It is written before each commit, and synced with the state. So only a power failure can lose a reply
-//! there, and the other nodes still have it. `docs/internals/reference/storage-formats.md` describes the bytes.
+//! file. It is written before each commit, and synced with the state. So only a power failure can lose a
+//! reply there, and the other nodes still have it. `docs/internals/reference/storage-formats.md` describes
+//! the bytes.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

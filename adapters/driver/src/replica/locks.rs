@@ -66,9 +66,9 @@ impl<S: StateMachine> ClientHandle<S> {
     /// Waits for a lock. Requests get it in their order. If this process fails, the next one gets it after 10
     /// s.
     ///
-    /// Dropping the future ends the wait and leaves nothing behind, so any timeout can wrap it. A cluster has up
-    /// to 4,096 guards and waiting requests, and a name has up to 128 bytes. [`quorate::lock_service`] has the
-    /// guarantees.
+    /// Dropping the future ends the wait and leaves nothing behind, so any timeout can wrap it. A cluster has
+    /// up to 4,096 guards and waiting requests, and a name has up to 128 bytes. [`quorate::lock_service`] has
+    /// the guarantees.
     ///
     /// # Errors
     /// This node has been without a majority for too long or has stopped, the name is too long, or there are
@@ -112,12 +112,13 @@ impl<S: StateMachine> ClientHandle<S> {
         self.access.acquire(name, DEFAULT_TTL, NonZeroU32::MIN, false).await
     }
 
-    /// Runs a task in one process at a time, of all that call this with the name. The task is dropped when its
-    /// lock may be lost, and begins anew wherever the lock is granted next: 10 s after a crash. Returns once the
-    /// task has.
+    /// Runs a task in one process at a time, of all that call this with the name. The task is dropped when
+    /// its lock may be lost, and begins anew wherever the lock is granted next: 10 s after a crash. Returns
+    /// once the task has.
     ///
     /// The task is not polled after the end of its lease. A process can still be paused within one poll, so
-    /// change the state with [`command_under`](Self::command_under), and give others the [token](LockGuard::token).
+    /// change the state with [`command_under`](Self::command_under), and give others the
+    /// [token](LockGuard::token).
     ///
     /// # Errors
     /// This node has stopped, or the name is too long.
@@ -307,7 +308,8 @@ impl LockGuard {
     async fn while_held<T>(&self, task: impl Future<Output = T>) -> Option<T> {
         let (mut task, mut lost) = (pin!(task), pin!(self.lost()));
         poll_fn(|context| {
-            // Rule replica.singleton: A process that was paused does not go on before it has looked at its lease.
+            // Rule replica.singleton: A process that was paused does not go on before it has looked at its
+            // lease.
             if self.remaining().is_zero() || lost.as_mut().poll(context).is_ready() {
                 return Poll::Ready(None);
             }

@@ -47,7 +47,8 @@ pub type CommandLog = Replicated<Feed, Space, SESSIONS, IN_FLIGHT>;
 #[cfg(feature = "backup")]
 pub(super) type Detached = quorate::replicated::DetachedState<Feed, Space, SESSIONS, IN_FLIGHT>;
 
-/// Stands in for the application: it decides what the entries mean for it, and passes them on as notifications.
+/// Stands in for the application: it decides what the entries mean for it, and passes them on as
+/// notifications.
 #[derive(Debug, Default)]
 pub struct Feed {
     /// The last entry that was passed on.
@@ -256,8 +257,8 @@ impl Application for Feed {
         Some(Proposal::new(Operation::Tick))
     }
 
-    /// An entry without a proposal, such as the opening of a session, has neither a version nor a time of day. So
-    /// the application does not get it.
+    /// An entry without a proposal, such as the opening of a session, has neither a version nor a time of
+    /// day. So the application does not get it.
     fn tick(&mut self, entry: EntryMeta) {
         Application::tick(&mut self.locks, entry);
     }

@@ -14,15 +14,39 @@ use crate::sync::lock;
 
 struct Observation(NodeFigures, Status);
 
-#[rustfmt::skip]
 static METRICS: &[Metric<Observation>] = &[
-    Metric::new("quorate_has_leader", "", Gauge, "1 if this node knows a leader, 0 if not.", |all| one(all.1.leader.is_some().into())),
-    Metric::new("quorate_members", "", Gauge, "Members of the cluster.", |all| one(all.1.members.len() as u64)),
-    Metric::new("quorate_members_silent", "", Gauge, "Members that this node has not heard for two seconds.", |all| one(all.1.members.iter().filter(|one| !one.is_live).count() as u64)),
-    Metric::new("quorate_problems", "", Gauge, "Problems in the status, which need the attention of a person.", |all| one(all.1.problems.len() as u64)),
-    Metric::LEADER, Metric::LEADER_CHANGES, Metric::APPLY_LAG, Metric::COMMIT,
-    Metric::DISK_SYNC, Metric::DISK_WRITTEN, Metric::DISK_FREE, Metric::DISK_SIZE, Metric::DISK_ALMOST_FULL,
-    Metric::SENT, Metric::RECEIVED, Metric::CERTIFICATE_EXPIRY,
+    Metric::new("quorate_has_leader", "", Gauge, "1 if this node knows a leader, 0 if not.", |all| {
+        one(all.1.leader.is_some().into())
+    }),
+    Metric::new("quorate_members", "", Gauge, "Members of the cluster.", |all| {
+        one(all.1.members.len() as u64)
+    }),
+    Metric::new(
+        "quorate_members_silent",
+        "",
+        Gauge,
+        "Members that this node has not heard for two seconds.",
+        |all| one(all.1.members.iter().filter(|one| !one.is_live).count() as u64),
+    ),
+    Metric::new(
+        "quorate_problems",
+        "",
+        Gauge,
+        "Problems in the status, which need the attention of a person.",
+        |all| one(all.1.problems.len() as u64),
+    ),
+    Metric::LEADER,
+    Metric::LEADER_CHANGES,
+    Metric::APPLY_LAG,
+    Metric::COMMIT,
+    Metric::DISK_SYNC,
+    Metric::DISK_WRITTEN,
+    Metric::DISK_FREE,
+    Metric::DISK_SIZE,
+    Metric::DISK_ALMOST_FULL,
+    Metric::SENT,
+    Metric::RECEIVED,
+    Metric::CERTIFICATE_EXPIRY,
 ];
 
 impl AsRef<NodeFigures> for Observation {
@@ -32,8 +56,8 @@ impl AsRef<NodeFigures> for Observation {
 }
 
 impl<S: StateMachine> ReplicaHandle<S> {
-    /// The metrics of this node, for `Registry::register_collector` of `prometheus-client`. `docs/server/reference/metrics.md`
-    /// lists them.
+    /// The metrics of this node, for `Registry::register_collector` of `prometheus-client`.
+    /// `docs/server/reference/metrics.md` lists them.
     #[must_use]
     pub fn metrics(&self) -> Box<dyn Collector> {
         Box::new(self.clone())

@@ -333,8 +333,9 @@ impl<S: StateMachine> Service for StateService<S> {
             facts.extend(effects.digests.drain(..).map(Fact::Digest));
         });
         if self.comparisons.differences > 1 && !self.has_ended {
-            let cause = "it has differed from a majority again, after a copy of their state: look for a change of the \
-                         application without a new `VERSION`, or for something that is not deterministic";
+            let cause = "it has differed from a majority again, after a copy of their state: look for a \
+                change of the application without a new `VERSION`, or for something that is not \
+                deterministic";
             return Err(StopReason::Application(cause.into()));
         }
         match outcome.map_err(StopReason::Application)? {
@@ -373,7 +374,8 @@ impl<S: StateMachine> Service for StateService<S> {
         self.body = Some(body);
     }
 
-    /// The snapshots after a copy of a state on disk lack that state. A follower needs the room to restore its copy.
+    /// The snapshots after a copy of a state on disk lack that state. A follower needs the room to restore
+    /// its copy.
     fn on_disk_space(&mut self, _: &Cluster<CommandLog>, space: &mut DiskSpace) {
         if S::IS_DURABLE && self.report.status.is_leader {
             space.largest_state_bytes = 0;

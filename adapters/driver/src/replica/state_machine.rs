@@ -17,8 +17,8 @@ pub type StateError = Box<dyn std::error::Error + Send + Sync>;
 pub type StateWriter = Box<dyn FnOnce(&mut dyn Write) -> Result<(), StateError> + Send>;
 
 /// An application that may keep its state on disk, for example in SQLite or redb, and may take its time. Each
-/// [`State`](quorate::State) is one, and so are the lock table and the saga table. All methods run on one thread,
-/// and may block.
+/// [`State`](quorate::State) is one, and so are the lock table and the saga table. All methods run on one
+/// thread, and may block.
 ///
 /// The node applies commands in batches, each followed by [`commit`](Self::commit). A read through the
 /// replica ends the batch, so it sees a committed state. Replies and changes do not wait for the commit.
@@ -49,7 +49,8 @@ pub type StateWriter = Box<dyn FnOnce(&mut dyn Write) -> Result<(), StateError> 
 ///
 ///     fn open(directory: &Path) -> Result<Self, StateError> {
 ///         let file = directory.join("sum");
-///         let (applied, sum) = if file.exists() { serde_json::from_slice(&fs::read(file)?)? } else { (0, 0) };
+///         let (applied, sum) =
+///             if file.exists() { serde_json::from_slice(&fs::read(file)?)? } else { (0, 0) };
 ///         Ok(Self { directory: directory.into(), applied, sum })
 ///     }
 ///     fn applied(&self) -> Index {
@@ -92,7 +93,8 @@ pub trait StateMachine: Sized + Send + 'static {
     /// The result of a command. Replicas compare it, and store it for a client that asks again.
     type Reply: Clone + Serialize + DeserializeOwned + Send + Sync + 'static;
 
-    /// The [name](super::ReplicaBuilder::name) of the application, unless one is set. A wrapper adds what it wraps.
+    /// The [name](super::ReplicaBuilder::name) of the application, unless one is set. A wrapper adds what it
+    /// wraps.
     fn default_name() -> String {
         super::query::short_name::<Self>().into()
     }
@@ -119,8 +121,8 @@ pub trait StateMachine: Sized + Send + 'static {
     fn snapshot(&mut self, version: u8) -> Result<StateWriter, StateError>;
 
     /// Creates a state from what a [`snapshot`](Self::snapshot) has written for `version`. The directory is
-    /// empty. A commit and a sync follow, after which all the data have to be stored. The node begins anew after
-    /// a crash before their end.
+    /// empty. A commit and a sync follow, after which all the data have to be stored. The node begins anew
+    /// after a crash before their end.
     fn restore(directory: &Path, version: u8, from: &mut dyn Read) -> Result<Self, StateError>;
 
     /// The first version that knows a command.

@@ -12,8 +12,9 @@ use super::call::{Answer, Call};
 use super::client::{Access, RETRY_DELAY, undecodable};
 use super::{ClientHandle, Error, ErrorKind};
 
-/// The [events](quorate::Event) under a key, with values of the type `T`, in the order of the log. It misses none
-/// and repeats none, also when its client moves to another node. While it is not polled, it costs its node nothing.
+/// The [events](quorate::Event) under a key, with values of the type `T`, in the order of the log. It misses
+/// none and repeats none, also when its client moves to another node. While it is not polled, it costs its
+/// node nothing.
 pub struct Watch<T> {
     access: Arc<Access>,
     key: String,
@@ -36,8 +37,8 @@ pub struct Watched<T> {
 }
 
 impl<S> ClientHandle<S> {
-    /// Follows the events of all entries after `after`. A `key` that is empty or ends with a slash covers all keys
-    /// that begin with it. Take the index from the read or the command whose state you have, or from
+    /// Follows the events of all entries after `after`. A `key` that is empty or ends with a slash covers all
+    /// keys that begin with it. Take the index from the read or the command whose state you have, or from
     /// [`index`](Self::index). A watch from an index that the node has not reached waits for it.
     pub fn watch<T: DeserializeOwned>(&self, key: impl Into<String>, after: Index) -> Watch<T> {
         Watch {
@@ -52,13 +53,13 @@ impl<S> ClientHandle<S> {
 }
 
 impl<T: DeserializeOwned> Watch<T> {
-    /// Waits for the next event, also through an outage. The future may be dropped at any time, and no event is
-    /// lost then.
+    /// Waits for the next event, also through an outage. The future may be dropped at any time, and no event
+    /// is lost then.
     ///
     /// # Errors
-    /// [`ErrorKind::TooOld`] if the next events are not known any more. A node has the last 16 MiB of those since it
-    /// has opened or restored its state. Or the node has stopped. Or the value is no `T`: the next call goes on
-    /// after that event.
+    /// [`ErrorKind::TooOld`] if the next events are not known any more. A node has the last 16 MiB of those
+    /// since it has opened or restored its state. Or the node has stopped. Or the value is no `T`: the next
+    /// call goes on after that event.
     pub async fn next(&mut self) -> Result<Watched<T>, Error> {
         // Bounded by the life of the node or the client.
         loop {

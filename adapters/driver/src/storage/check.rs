@@ -12,7 +12,8 @@ const ROUNDS: usize = 40;
 
 type Check<S> = fn(&mut Subject<'_, S>) -> Result<(), StorageError>;
 
-/// Checks a storage against requirements 9 to 14, 17 and 18 of `docs/library/reference/drivers-and-storage.md`.
+/// Checks a storage against requirements 9 to 14, 17 and 18 of
+/// `docs/library/reference/drivers-and-storage.md`.
 ///
 /// `open(place)` opens the storage in one of a few numbered places, such as directories, which are empty at
 /// first. The checks drop the storage without a sync and open it again. To test a power failure too, let

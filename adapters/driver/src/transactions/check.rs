@@ -10,9 +10,10 @@ use crate::driver::random_seed;
 
 /// Checks a [`Resource`] in a test, on a database that nothing else uses. It commits each write twice.
 ///
-/// `open` connects to the database, each time after the previous resource was dropped. Let it crash and restart
-/// the database first, if you can. `read` returns the committed data, such as the balances. Each of the `writes`
-/// changes these whenever it commits, and both can be prepared at the same time: otherwise the check waits for a lock.
+/// `open` connects to the database, each time after the previous resource was dropped. Let it crash and
+/// restart the database first, if you can. `read` returns the committed data, such as the balances. Each of
+/// the `writes` changes these whenever it commits, and both can be prepared at the same time: otherwise the
+/// check waits for a lock.
 ///
 /// # Errors
 /// The first requirement that the resource does not meet.

@@ -13,21 +13,50 @@ use super::worker::Worker;
 use crate::monitoring::prometheus::{Metric, one};
 use crate::replica::ReplicaRuntime;
 
-#[rustfmt::skip]
 static METRICS: &[Metric<Counters>] = &[
-    Metric::new("quorate_resource_commits_total", "", Counter, "Transactions that the resource has committed.", |all| one(all.commits)),
-    Metric::new("quorate_resource_aborts_total", "", Counter, "Transactions that the resource has aborted.", |all| one(all.aborts)),
-    Metric::new("quorate_resource_failures_total", "", Counter, "Calls to commit, abort or list that have failed.", |all| one(all.failures)),
-    Metric::new("quorate_resource_unfinished", "", Gauge, "Transactions that the resource has not finished.", |all| one(all.unfinished)),
-    Metric::new("quorate_resource_in_doubt", "", Gauge, "Transactions of the resource that wait for an operator.", |all| one(all.in_doubt)),
+    Metric::new(
+        "quorate_resource_commits_total",
+        "",
+        Counter,
+        "Transactions that the resource has committed.",
+        |all| one(all.commits),
+    ),
+    Metric::new(
+        "quorate_resource_aborts_total",
+        "",
+        Counter,
+        "Transactions that the resource has aborted.",
+        |all| one(all.aborts),
+    ),
+    Metric::new(
+        "quorate_resource_failures_total",
+        "",
+        Counter,
+        "Calls to commit, abort or list that have failed.",
+        |all| one(all.failures),
+    ),
+    Metric::new(
+        "quorate_resource_unfinished",
+        "",
+        Gauge,
+        "Transactions that the resource has not finished.",
+        |all| one(all.unfinished),
+    ),
+    Metric::new(
+        "quorate_resource_in_doubt",
+        "",
+        Gauge,
+        "Transactions of the resource that wait for an operator.",
+        |all| one(all.in_doubt),
+    ),
 ];
 
 #[derive(Debug)]
 struct Metrics(Arc<Worker>);
 
 impl<T, R: ReplicaRuntime> Transactions<T, R> {
-    /// The metrics of the replica and of its resource, for `Registry::register_collector` of `prometheus-client`.
-    /// `docs/server/reference/metrics.md` lists them.
+    /// The metrics of the replica and of its resource, for `Registry::register_collector` of
+    /// `prometheus-client`. `docs/server/reference/metrics.md` lists them.
     #[must_use]
     pub fn metrics(&self) -> Box<dyn Collector> {
         Box::new(Metrics(Arc::clone(&self.worker)))

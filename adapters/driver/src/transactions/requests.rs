@@ -142,7 +142,8 @@ impl Worker {
             Some(mixed) => {
                 let at = mixed.join(" and ");
                 let message = format!(
-                    "transaction {tx} has committed, but was lost at {at}: repair the data there, and `resolve` it"
+                    "transaction {tx} has committed, but was lost at {at}: repair the data there, and \
+                     `resolve` it"
                 );
                 Err(Error::new(ErrorKind::Mixed, message).in_doubt().of_transaction(tx, None))
             }

@@ -14,12 +14,12 @@ pub type ResourceError = Box<dyn Error + Send + Sync>;
 /// A database that can prepare a transaction and commit it later, as in XA or with `PREPARE TRANSACTION` of
 /// PostgreSQL.
 ///
-/// A node makes one call at a time for a transaction, up to 128 in all, and prepares each transaction at most once.
-/// A call that takes too long is dropped, and counts as failed: it may still have its effect later. On
+/// A node makes one call at a time for a transaction, up to 128 in all, and prepares each transaction at most
+/// once. A call that takes too long is dropped, and counts as failed: it may still have its effect later. On
 /// `quorate-threads` each call has a thread and may block, but then needs a timeout of its own.
 ///
-/// A [`TxId`] converts to text of up to 42 bytes, and back. Resources that share a database server add a name of
-/// their own to it. [`check_resource`](super::check_resource) tests an implementation.
+/// A [`TxId`] converts to text of up to 42 bytes, and back. Resources that share a database server add a name
+/// of their own to it. [`check_resource`](super::check_resource) tests an implementation.
 ///
 /// ```
 /// use quorate::TxId;
@@ -81,13 +81,14 @@ pub trait Resource: Send + Sync + 'static {
     fn prepared(&self) -> impl Future<Output = Result<Vec<TxId>, ResourceError>> + Send;
 }
 
-/// The error of a resource that works, and will not accept a write. The caller gets its reason as a value from
-/// [`Error::refusal`](crate::replica::Error::refusal), and so can tell it from a database that is down.
+/// The error of a resource that works, and will not accept a write. The caller gets its reason as a value
+/// from [`Error::refusal`](crate::replica::Error::refusal), and so can tell it from a database that is down.
 #[derive(Clone, Debug)]
 pub struct Refusal(Failure);
 
 impl Refusal {
-    /// A refusal whose reason has up to 512 bytes when it is encoded. Of a larger one, the caller gets only the text.
+    /// A refusal whose reason has up to 512 bytes when it is encoded. Of a larger one, the caller gets only
+    /// the text.
     pub fn new(reason: &(impl Serialize + fmt::Display)) -> Self {
         Self(Failure::new(&reason.to_string(), crate::replica::encode(reason).ok()))
     }

@@ -23,7 +23,8 @@ pub struct RawPeer {
 }
 
 impl RawPeer {
-    /// Starts node one, whose adder waits for `awaited`, and exchanges greetings with it until it admits this peer.
+    /// Starts node one, whose adder waits for `awaited`, and exchanges greetings with it until it admits this
+    /// peer.
     pub fn start(awaited: &[NodeId], limits: Limits) -> (Node<Adder>, Self) {
         let ((listener, address), (own_listener, own_address)) = (bind(), bind());
         let builder = node(ONE, awaited).peers([(TWO, own_address)]).listener(listener).limits(limits);

@@ -49,8 +49,9 @@ impl<V: RegisterValue, R: Runtime> Door<Service<V>, R, Arc<Monitor<Locks>>> {
 }
 
 impl<V: RegisterValue, R: Runtime> Registers<V, R> {
-    /// Waits without a limit for the lock of a register, which does not restrict changes of its value. Waiters are
-    /// served in no order. If the holder fails, a waiter takes over after its node has watched the lock for `ttl`.
+    /// Waits without a limit for the lock of a register, which does not restrict changes of its value.
+    /// Waiters are served in no order. If the holder fails, a waiter takes over after its node has watched
+    /// the lock for `ttl`.
     ///
     /// Fails if no majority answers, or if `ttl` is shorter than a round trip or longer than 49 days.
     pub fn lock(&self, register: u16, ttl: Duration) -> R::Output<Result<RegisterGuard<R>, Error>> {
@@ -184,7 +185,8 @@ impl<V: RegisterValue> Holder<V> {
         Err(Error::lock_lost("its caller has given up"))
     }
 
-    /// Renews the lease whenever a third of its rest has passed, and releases the lock when the guard is dropped.
+    /// Renews the lease whenever a third of its rest has passed, and releases the lock when the guard is
+    /// dropped.
     async fn hold(
         &mut self,
         token: u64,

@@ -18,7 +18,8 @@ use crate::replica::log::{Encoded, Verdict};
 use crate::replica::submission::Submission;
 use crate::replica::{Error, ErrorKind, MAX_COMMAND_BYTES, StateMachine};
 
-/// The replies to queries and to repeated commands that one job produces. Further ones are refused as overload.
+/// The replies to queries and to repeated commands that one job produces. Further ones are refused as
+/// overload.
 const MAX_QUERY_BYTES: usize = 32 << 20;
 /// The longest key of a watch.
 const MAX_WATCHED_BYTES: usize = 1024;
@@ -74,7 +75,8 @@ impl<S: StateMachine> StateService<S> {
                     })?;
                     Ok((codec::decode_exact(&bytes).map_err(|_| Error::reply_lost())?, first))
                 });
-                // Rule replica.repeated.doubt: A command that was executed has had its effect, whatever fails now.
+                // Rule replica.repeated.doubt: A command that was executed has had its effect, whatever fails
+                // now.
                 let reply = map(reply, |result: Result<_, Error>| result.map_err(Error::in_doubt));
                 self.backlog.add_read(read, Waiter { arrived_at, reply });
             }

@@ -68,7 +68,8 @@ impl<S: StateMachine> StateService<S> {
     /// Notes the entries that wait in the log, where they may take gigabytes.
     pub(super) fn note_overflow(&mut self, log: &CommandLog) {
         let waits = |(index, _): &(Index, Instant)| *index > log.applied() && !self.is_lost;
-        // Rule replica.overflow: An entry also waits for the application while the backlog has no room for it.
+        // Rule replica.overflow: An entry also waits for the application while the backlog has no room for
+        // it.
         let is_full = !self.backlog.has_room();
         let latest = is_full.then(|| (log.status().commit, self.now));
         self.overflow = self.overflow.filter(waits).or(latest.filter(waits));
