@@ -161,7 +161,6 @@ impl Batch {
         }
     }
 
-    /// Returns `true` if there are no records.
     pub(crate) fn is_empty(&self) -> bool {
         self.frames.iter().all(|frame| frame.records == 0)
     }

@@ -19,18 +19,18 @@ pub enum Error {
     },
     /// The directory is open in this process or another one.
     Locked {
-        /// The directory.
+        /// The path that was to be opened.
         directory: PathBuf,
     },
     /// The directory has no log, and a file of another program has a name that the log needs. Nothing was
     /// changed.
     ForeignFile {
-        /// The file.
+        /// The file that has to be moved away.
         file: PathBuf,
     },
     /// The file belongs to another cluster or node.
     IdentityMismatch {
-        /// The file.
+        /// The first such file that was read.
         file: PathBuf,
         /// Owner of the file.
         found: Identity,
@@ -39,7 +39,7 @@ pub enum Error {
     },
     /// This release does not support the format of the file.
     Version {
-        /// The file.
+        /// The first such file that was read.
         file: PathBuf,
         /// Format version of the file.
         found: u32,
@@ -61,7 +61,7 @@ pub enum Error {
     },
     /// The record is longer than `max_record_bytes`. It was not appended.
     RecordTooLong {
-        /// Length of the record.
+        /// Length of the record, without its header.
         bytes: usize,
         /// Value of `max_record_bytes`.
         limit: u32,
@@ -72,11 +72,11 @@ pub enum Error {
     SnapshotNotFound(SnapshotId),
     /// The chunk would leave a gap, or exceeds the size of the snapshot. It was not written.
     ChunkOutOfOrder {
-        /// The snapshot.
+        /// The snapshot that is being received.
         id: SnapshotId,
-        /// Offset of the next chunk.
+        /// The offset in bytes at which the snapshot has to continue.
         next: u64,
-        /// Offset of this chunk.
+        /// The offset in bytes of the rejected chunk.
         offset: u64,
     },
     /// An earlier write or sync failed. The content of the disk is unknown until the log is opened again.

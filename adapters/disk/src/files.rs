@@ -13,7 +13,7 @@ use crate::error::{Error, is_out_of_descriptors};
 use crate::names;
 use crate::system::{self, open_directory, private_directory, private_file};
 
-/// Growth of a small file until a full disk matters.
+/// The spare of a small file is this much longer, so that the file can grow on a full disk.
 const SPARE_BYTES: usize = 1 << 10;
 
 /// Bytes of a large file to write between two syncs. The disk writes them before the next record of the log,
@@ -43,7 +43,6 @@ pub(crate) trait Directory: Send + Sync {
     fn sync(&self) -> io::Result<()>;
     /// Bytes that the files can still grow by.
     fn free_bytes(&self) -> io::Result<u64>;
-    /// Returns a random number.
     fn random(&self) -> u64;
     /// Reads a clock that never goes back.
     fn now(&self) -> Duration;
@@ -51,7 +50,7 @@ pub(crate) trait Directory: Send + Sync {
     fn spawn(&self, job: Box<dyn FnOnce() + Send>) -> io::Result<()>;
 }
 
-/// A file.
+/// An open file of a [`Directory`]. All offsets are in bytes from its start.
 pub(crate) trait DataFile: Send + Sync {
     fn len(&self) -> io::Result<u64>;
     /// Reads until the buffer is full or the file ends. Returns the number of bytes.

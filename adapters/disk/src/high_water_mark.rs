@@ -14,7 +14,6 @@ use crate::options::Identity;
 
 const MARK_FIELDS: usize = 1;
 
-/// The open file.
 pub(crate) struct HighWaterMark {
     identity: Identity,
     path: PathBuf,

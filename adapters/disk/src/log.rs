@@ -1,4 +1,4 @@
-//! The log.
+//! Appends records and snapshot chunks, and makes them durable in batches.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -159,9 +159,10 @@ impl RecordLog {
 
     /// Returns groups whose checkpoint would free the oldest segment.
     ///
-    /// Unless these groups have next to no records, it returns none until the log is longer than four
-    /// segments plus twice the size of all needed records, plus the largest snapshot. Returns up to 64 groups
-    /// at a time, and others only after these have written a checkpoint or the log has grown by a segment.
+    /// Groups with very few records are returned early, because their checkpoints are cheap. Others are
+    /// returned once the log is longer than four segments, plus twice the size of all needed records, plus
+    /// the largest snapshot. Returns up to 64 groups at a time, and others only after these have written a
+    /// checkpoint or the log has grown by a segment.
     pub fn checkpoint_candidates(&mut self) -> Vec<u64> {
         let segment_capacity = self.options.usual_segment_bytes() - SEGMENT_HEADER_BYTES;
         self.retention.checkpoint_candidates(
@@ -212,7 +213,8 @@ impl RecordLog {
         self.check_not_poisoned()?;
         if self.incoming.needs_sync(id.group) {
             let synced = self.incoming.sync();
-            // Also if the disk is full: some chunks may be neither durable nor written again.
+            // After a failed sync, earlier chunks may be lost, and the caller does not write them again. So
+            // even a full disk poisons the log here.
             self.poisoned |= synced.is_err();
             synced?;
         }

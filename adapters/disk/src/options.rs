@@ -87,7 +87,7 @@ impl Options {
 /// Owner of a log. Every file contains it, and a log does not open for another owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// Cluster ID.
+    /// Any number that all nodes of the cluster share.
     pub cluster: u64,
     /// Node ID within the cluster.
     pub node: u64,

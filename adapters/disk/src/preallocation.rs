@@ -15,8 +15,8 @@ use crate::names;
 use crate::options::Options;
 use crate::snapshot_index::SnapshotIndex;
 
-/// Obsolete segments are reused, which saves writing zeros. They take as much as this many of the maximum
-/// size.
+/// Obsolete segments are reused, which saves writing zeros. Together they take up to this many times
+/// `segment_bytes`.
 const MAX_READY_SEGMENTS: u64 = 4;
 /// Delay after a full disk before the next segment is preallocated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,7 +47,7 @@ pub(crate) struct Preallocation {
     snapshots: Arc<SnapshotIndex>,
     first_segment_bytes: u64,
     usual_segment_bytes: u64,
-    /// So many of these and the reserve make room for the longest record.
+    /// The number of usual segments that make room for the longest record, together with the reserve.
     checkpoint_segments: usize,
     /// Maximum size of a segment.
     segment_bytes: u64,
@@ -399,7 +399,8 @@ impl Preallocation {
     }
 
     fn write_zeros(&self, name: &str, bytes: u64) -> io::Result<()> {
-        // Otherwise the file would use up the free space for a moment, and others would fail.
+        // A file that does not fit would fill the disk before it is deleted, and other writes would fail
+        // meanwhile.
         if self.directory.free_bytes()? < bytes {
             return Err(io::ErrorKind::StorageFull.into());
         }

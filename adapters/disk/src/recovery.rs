@@ -212,9 +212,9 @@ fn open_high_water_mark(
     }
 }
 
-/// Reads all needed segments up to the one with the number `last`. Fails if a durable batch is damaged: one
-/// after which a newer one follows, or up to the batch `durable`. If that is `None`, the log may end with a
-/// damaged batch.
+/// Reads all needed segments up to the one with the number `last`. Fails if a durable batch is damaged. A
+/// batch was durable if a newer one follows, or if its number is at most `durable`. If `durable` is `None`,
+/// the log may end with a damaged batch.
 fn read_log(
     directory: &dyn Directory,
     identity: Identity,

@@ -88,7 +88,6 @@ impl Sectors {
     }
 }
 
-/// Writes the header.
 pub(crate) fn write_header(file: &dyn DataFile, identity: Identity, id: SnapshotId) -> io::Result<()> {
     let SnapshotId { group, term, index, size, digest } = id;
     file.write_at(&encode_header(SNAPSHOT_MAGIC, identity, [term, index, size, group, digest]), 0)

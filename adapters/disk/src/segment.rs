@@ -19,7 +19,6 @@ pub(crate) struct Segment {
     pub(crate) header: SegmentHeader,
     pub(crate) path: PathBuf,
     pub(crate) file: Arc<dyn DataFile>,
-    /// Length of the file.
     pub(crate) length_bytes: u64,
     pub(crate) seed: u32,
 }

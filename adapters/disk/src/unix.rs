@@ -36,7 +36,7 @@ pub(crate) fn open_directory(path: &Path) -> io::Result<File> {
 
 /// Keeps the bytes of a file while it is open, also if it is [removed](remove_file).
 pub(crate) fn keep_contents(file: &File) {
-    // A file system without locks refuses the exclusive one too.
+    // If the file system has no locks, `shrink` cannot lock the file either, and leaves it whole.
     let _ = file.try_lock_shared();
 }
 

@@ -28,7 +28,7 @@ impl<R: Read> BlockReader<R> {
         Self(blocks)
     }
 
-    /// Reads the next block.
+    /// Reads the next block, of up to [`BLOCK_BYTES`]. An empty one ends a state.
     ///
     /// # Errors
     /// The file is truncated or damaged, or cannot be read.
@@ -45,7 +45,7 @@ impl<R: Read> BlockReader<R> {
         Ok(block)
     }
 
-    /// Passes the next state to `to`. It may have `max_bytes`.
+    /// Passes the next state to `to`. The state may have up to `max_bytes`.
     ///
     /// # Errors
     /// As [`next_block`](Self::next_block), or the state is larger, or `to` fails.

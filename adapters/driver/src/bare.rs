@@ -1,4 +1,4 @@
-//! Any machine as it is: its requests go in, and its outcomes come back.
+//! The service for any machine: it passes requests on unchanged, and returns their outcomes.
 
 mod error;
 

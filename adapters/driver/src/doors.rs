@@ -1,10 +1,11 @@
-//! Typed handles for the engines beside [`Replica`](crate::replica::Replica), on any [`Runtime`].
+//! Typed nodes for the engines beside [`Replica`](crate::replica::Replica), on any [`Runtime`].
 //!
-//! Each runs one machine of [`quorate`] on a [`Node`](crate::Node), and begins with the same [`Builder`]. The
-//! [`Membership`](quorate::Membership) of the machine decides which peers it takes, and what follows a loss
-//! of data.
+//! Each of these *doors* runs one machine of [`quorate`] on a [`Node`](crate::Node), and begins with the same
+//! [`Builder`]. The [`Membership`](quorate::Membership) of the machine decides which peers it takes, and what
+//! follows a loss of data.
 
-/// Adds what all doors have to a type whose field is an `Arc<Door>`. That has the method `$shut_down`.
+/// Adds what all doors have to a type whose field is an `Arc<Door>`. `$shut_down` names the method of that
+/// `Door` which shuts the node down.
 macro_rules! door {
     ($name:ident $(<$value:ident: $bound:path>)?, $shut_down:ident) => {
         impl<$($value: $bound,)? R: Runtime> $name<$($value,)? R> {
@@ -91,7 +92,7 @@ fn still_locked() -> Error {
     Error::new(ErrorKind::Stopped, message)
 }
 
-/// The way to the node of a door. It does not keep the node running.
+/// Sends the requests of a door to its node, and converts the errors. It does not keep the node running.
 struct Port<S: Service> {
     handle: Handle<S>,
     /// The other listed nodes.
@@ -153,7 +154,7 @@ impl<M: Driven> Port<Bare<M>> {
         let result = self.within(self.timeout.saturating_mul(2), self.handle.request(request)).await;
         match result.map_err(Error::in_doubt)? {
             Some(Ok(outcome)) => Ok(outcome),
-            // A node with a fixed ID is no member only while it stops.
+            // A node with a fixed ID reports `NotMember` only while it stops, so wait for the real reason.
             Some(Err(RequestError::NotTaken { reason: StopReason::NotMember, .. })) => {
                 Err(self.stop_error().await)
             }

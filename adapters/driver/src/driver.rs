@@ -86,7 +86,7 @@ pub trait Io {
 
 /// A [`Job`](crate::Job), and the way back to its driver.
 pub struct Task {
-    /// The class of the job.
+    /// Tasks of different queues must not wait for each other.
     pub queue: Queue,
     run: Box<dyn FnOnce() -> Box<dyn FnOnce()> + Send>,
 }
@@ -109,7 +109,7 @@ pub(crate) enum Input<N: Drivable> {
     Control(N::Control),
     Done(<N::Job as Work>::Done),
     Timer(Instant, oneshot::Sender<()>),
-    /// Runs between the steps of the node, as long as that does.
+    /// Runs between the steps of the node, and is dropped when the node stops.
     Future(BoxFuture<'static, ()>),
 }
 
@@ -148,7 +148,7 @@ struct End<N: Drivable> {
 #[derive(Default)]
 struct Timers {
     due: BTreeMap<Instant, Vec<oneshot::Sender<()>>>,
-    /// Additions until those are removed for which nobody waits any more.
+    /// The number of further timers after which the cancelled ones are removed.
     until_sweep: usize,
 }
 
@@ -196,12 +196,12 @@ impl<N: Drivable, I: Io> Driver<N, I> {
         self.running_tasks > 0 || self.has_written
     }
 
-    /// The node.
+    /// The node or the client, for a look at its state between two turns.
     pub const fn node(&self) -> &N {
         &self.node
     }
 
-    /// The sockets, the timer and the threads.
+    /// The `Io` that was passed to [`Launch::driver`], for a runtime that waits on it between two turns.
     pub const fn io_mut(&mut self) -> &mut I {
         &mut self.io
     }
@@ -213,7 +213,7 @@ impl<N: Drivable, I: Io> Driver<N, I> {
         let has_requests = self.take_inputs(context, &mut now);
         let mut has_more = self.accept(context, now) | self.receive(context, &mut now);
         has_more |= self.node.step(|| self.end.shared.clock.now());
-        // Peers have the longest way to go, so they come before jobs.
+        // A peer needs a round trip and a sync to answer, so messages go out before the own jobs begin.
         self.send(context);
         has_more |= self.act(now);
         self.timers.fire(now);
@@ -282,7 +282,9 @@ impl<N: Drivable, I: Io> Driver<N, I> {
                 match read {
                     Poll::Ready(Ok(0)) => node.on_disconnected(id, io::ErrorKind::UnexpectedEof.into()),
                     Poll::Ready(Ok(bytes)) => {
-                        // The same holds for the read of a follower, and for the start of a promise.
+                        // The process may have been paused since the turn began. These bytes may have the
+                        // read of a follower, or a heartbeat that starts a lease, so they need the present
+                        // time.
                         *now = end.shared.clock.set_time_of(node);
                         node.on_received(id, &buffer[..bytes]);
                         return true;
@@ -334,7 +336,7 @@ impl<N: Drivable, I: Io> Driver<N, I> {
                     let shared = Arc::clone(&self.end.shared);
                     let run = Box::new(move || {
                         let done = Input::Done(job.run());
-                        // After the end of the node, the thread closes what the result has.
+                        // If the node has ended, the inbox returns the result. Dropping it closes its files.
                         Box::new(move || drop(shared.inbox.send(done))) as _
                     });
                     self.running_tasks += 1;

@@ -1,4 +1,4 @@
-//! A node of [`quorate`] without I/O, and what runs it on any runtime.
+//! A node of [`quorate`] without I/O, and the driver that runs it on any runtime.
 //!
 //! Most programs use `quorate-tokio` or `quorate-threads`, which add only sockets and a timer to this crate.
 //! `docs/library/reference/drivers-and-storage.md` describes how to add another runtime.
@@ -8,8 +8,8 @@
 //!   returns bytes, [`Action`]s and a deadline. Work that blocks is a [`Job`].
 //! - Its [`Service`] answers the callers: [`Bare`] for any machine, or that of a [`replica`].
 //! - A [`Driver`] moves all that between a node and an [`Io`]. [`Handle`]s reach it from other threads.
-//! - A [`Runtime`] makes an `Io` and polls the driver. A [`Builder`] starts a node on one.
-//! - The [`doors`] are typed handles for the other engines.
+//! - A [`Runtime`] makes an `Io` and polls the driver. A [`Builder`] starts a [`Node`] on one.
+//! - The module [`doors`] has typed nodes for the other engines, such as registers and counters.
 //! - [`Storage`] keeps records and snapshots.
 //!
 //! The features `tls`, `prometheus` and `backup` add the modules with these names, and `redb` adds one to

@@ -286,7 +286,8 @@ impl Network {
                 metrics.bytes_out.add(bytes);
             }
             Err(cause) => {
-                // It fails each time, so the log has the first one, and then ever fewer.
+                // The machine repeats the message, which fails each time. So only the 1st, 2nd, 4th, 8th
+                // failure and so on are logged.
                 metrics.dropped_oversize.add(1);
                 if let Some(count) = Some(metrics.dropped_oversize.read()).filter(|it| it.is_power_of_two()) {
                     error!(code = "Q306", peer = peer.address, count, "dropped a message{cause}");

@@ -53,8 +53,9 @@ const APPLY_TIME: Duration = Duration::from_millis(2);
 /// Entries that a step applies, if its clock stands still.
 const MAX_APPLIED: usize = 8192;
 
-/// A node: its machine, its connections, its storage and the [`Service`] for its callers. It decides all, and
-/// does nothing. A [`Driver`](crate::Driver) runs it on a runtime.
+/// A node without I/O: its machine, its connections, its storage and the [`Service`] for its callers. It
+/// makes all decisions, and returns them as bytes and actions. A [`Driver`](crate::Driver) carries these out
+/// on a runtime, which makes it a [`Node`](crate::Node).
 ///
 /// Pass it all that has happened, and call [`step`](Self::step). Then write its [`unsent`](Self::unsent)
 /// bytes, carry out the actions of [`poll`](Self::poll), and wait for news or its
@@ -75,19 +76,19 @@ pub struct RawNode<S: Service> {
 #[derive(Debug)]
 #[must_use]
 pub enum Action<J> {
-    /// Open a TCP connection.
+    /// Open a TCP connection. Report a failure with [`RawNode::on_disconnected`].
     Connect(ConnectionId, SocketAddr),
-    /// Close a connection.
+    /// Close a connection. Its ID is not used again.
     Close(ConnectionId),
-    /// Run a job.
+    /// Run a job where it may block, and pass its result to [`RawNode::on_done`].
     Run(Queue, J),
-    /// Show this to those who watch the node.
+    /// Publish this view, in the place of the previous one.
     Show(Box<View>),
     /// The last action. The storage is closed, unless the reason says that it hangs.
     Stopped(StopReason),
 }
 
-/// What a node shows of itself.
+/// The state of a node that its handles can read without a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct View {
@@ -302,8 +303,8 @@ impl<S: Service> RawNode<S> {
         self.machine.handle_snapshot_result(self.now, result).map_err(StopReason::Restore)
     }
 
-    /// Draws the consequences of all inputs since the last step, so that these share one sync and one message
-    /// to each peer. Returns true if another step is due, after a look at the inputs.
+    /// Processes all inputs since the last step, so that these share one sync and one message to each peer.
+    /// Returns true if another step is due, after a look at the inputs.
     ///
     /// `read_clock` tells how long the machine has applied entries.
     pub fn step(&mut self, read_clock: impl Fn() -> Instant) -> bool {
@@ -419,7 +420,7 @@ impl<S: Service> RawNode<S> {
         (!self.is_congested() || !network.is_receiving(connection)) && network.admits_bytes(connection)
     }
 
-    /// What the node shows of itself now.
+    /// The present view. [`Action::Show`] reports its changes.
     #[must_use]
     pub fn view(&self) -> View {
         let has_ended = self.machine.machine().is_none() && self.machine.status().member.is_some();
@@ -436,13 +437,13 @@ impl<S: Service> RawNode<S> {
         }
     }
 
-    /// A name for logs and threads: the ID of the node if that is fixed, or else its address.
+    /// A name for logs: the ID of the node if that is fixed, or else its address.
     #[must_use]
     pub fn name(&self) -> String {
         self.outputs.network.local.name()
     }
 
-    /// Its counters.
+    /// The counters of [`Setup::metrics`], which any thread can read.
     #[must_use]
     pub const fn metrics(&self) -> &Arc<Metrics> {
         &self.outputs.metrics

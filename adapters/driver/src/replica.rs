@@ -7,8 +7,8 @@
 //! ```
 //!
 //! The [`CommandLog`] orders commands as bytes, and passes each on exactly once. The application applies them
-//! in jobs, so its work never delays a heartbeat. It falls behind by `backlog_bytes` at most. Beyond that the
-//! entries wait in the log, and then the node needs a snapshot like any other that is behind.
+//! in jobs, so its work never delays a heartbeat. The application falls behind by `backlog_bytes` at most.
+//! Beyond that the entries wait in the log, and then the node needs a snapshot like any other that is behind.
 
 mod applier;
 mod backlog;

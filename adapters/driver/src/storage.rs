@@ -122,7 +122,7 @@ pub trait Storage: Send + 'static {
     /// Opens a snapshot, and [reads](SnapshotReader::read) once.
     ///
     /// # Errors
-    /// As these two.
+    /// The snapshot is damaged, or the device failed.
     fn read_snapshot(
         &mut self,
         of: SnapshotId,
@@ -243,7 +243,7 @@ enum Kind {
 }
 
 impl StorageError {
-    /// Wraps an error of a storage.
+    /// A failure after which the content of the storage is unknown. The node stops.
     pub fn new(error: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         Self { cause: Arc::from(error.into()), kind: Kind::Failed }
     }

@@ -76,7 +76,7 @@ impl<S: Service> NodeHandle<S> {
         self.0.address()
     }
 
-    /// Counters of the node.
+    /// A copy of the counters, which begin at zero with each start.
     #[must_use]
     pub fn counters(&self) -> Counters {
         self.0.counters()

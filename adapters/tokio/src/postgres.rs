@@ -27,8 +27,8 @@ use crate::{Refusal, Resource, ResourceError};
 /// commit frees.
 const PREPARE_CONNECTIONS: usize = 12;
 const OTHER_CONNECTIONS: usize = 4;
-/// The server would keep the locks of a node that has vanished before its prepare until TCP gives up, for
-/// hours.
+/// A node may vanish between `BEGIN` and its prepare. Without these timeouts, the server would keep its locks
+/// for hours, until TCP gives up.
 const SERVER_TIMEOUTS: &str =
     "SET LOCAL idle_in_transaction_session_timeout = '10s'; SET LOCAL statement_timeout = '30s'";
 
@@ -166,7 +166,7 @@ impl<W: Statements> Resource for Postgres<W> {
                 .await?;
             write.execute(client).await?;
             // After a failed statement or a commit, `PREPARE TRANSACTION` succeeds and prepares nothing. A
-            // savepoint fails.
+            // savepoint fails in both cases, so it comes first.
             let prepare =
                 format!("SAVEPOINT is_open; RELEASE is_open; PREPARE TRANSACTION '{}{tx}'", self.prefix);
             Ok(client.batch_execute(&prepare).await?)

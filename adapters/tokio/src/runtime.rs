@@ -19,7 +19,7 @@ use tokio::time::{Instant, Sleep, sleep};
 
 /// Real time for which a paused clock waits for the threads of a node. A sync on a busy disk takes seconds.
 const MAX_HOLD: Duration = Duration::from_secs(5);
-/// A later timer is set again when this one has fired.
+/// The longest sleep. If a deadline is later, the driver wakes early and sets the timer again.
 const MAX_DELAY: Duration = Duration::from_secs(3600);
 
 /// Runs a node on the current runtime, which needs its time and its network enabled. The node follows a clock

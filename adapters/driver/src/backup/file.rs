@@ -99,7 +99,7 @@ impl<W: Write> Write for Blocks<'_, W> {
 
 /// A backup that is being written under a temporary name. If it is dropped, nothing remains.
 pub struct NewBackup {
-    /// Takes the content.
+    /// The writer for the header and the states.
     pub blocks: BackupWriter<BufWriter<NamedTempFile>>,
     path: PathBuf,
 }

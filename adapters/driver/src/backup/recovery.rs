@@ -27,7 +27,7 @@ pub struct Survivors<G> {
     nodes: Vec<Rc<Survivor>>,
     /// The highest ID that any of them has or knows of.
     highest_id: NodeId,
-    /// For each group the log that counts, the node that has it, and the snapshot that it has loaded.
+    /// For each group the most up-to-date log, the node that has it, and the snapshot that it has loaded.
     pub(crate) groups: BTreeMap<GroupId, (G, Rc<Survivor>, Option<SnapshotId>)>,
 }
 
@@ -80,8 +80,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     Survivors<Replicated<A, S, SESSIONS, REPLIES>>
 {
     /// Reads the directories of nodes that ran the machine `M`, which `split` divides into its groups.
-    /// `unwrap` finds the record of a group in one of `M`. Of each group, the log counts that would win an
-    /// election.
+    /// `unwrap` finds the record of a group in one of `M`. For each group, it keeps the most up-to-date log,
+    /// which would win an election.
     ///
     /// # Errors
     /// There is no directory, or one is in use or has no intact state, or they belong to different clusters.
@@ -128,15 +128,15 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.groups.iter().map(|(group, (log, ..))| (*group, log.last_entry()))
     }
 
-    /// The identity of the [`FirstNode`]. Its ID and version follow from all survivors, whichever logs count.
-    /// `successor` derives the ID of the new cluster from that of the old one.
+    /// The identity of the [`FirstNode`]. Its ID and version follow from all survivors, also from those whose
+    /// logs were not chosen. `successor` derives the ID of the new cluster from that of the old one.
     pub fn first_identity(&self, successor: impl FnOnce(ClusterId) -> ClusterId, address: &str) -> Identity {
         let cluster = successor(self.nodes[0].identity.cluster);
         let version = self.nodes.iter().map(|node| node.identity.version).max().unwrap_or_default();
         first_identity([self.highest_id], cluster, address, self.groups.len() as u64, version)
     }
 
-    /// The log that counts for each group, with all its entries applied.
+    /// The most up-to-date log of each group, with all its entries applied.
     pub fn into_logs(
         self,
     ) -> impl Iterator<Item = Result<(GroupId, Replicated<A, S, SESSIONS, REPLIES>), StorageError>> {
@@ -180,7 +180,8 @@ fn load_snapshot<M: DurableMachine>(
     read: impl FnOnce(SnapshotId) -> Result<Vec<u8>, StorageError>,
 ) -> Result<Option<SnapshotId>, StorageError> {
     let mut wanted = None;
-    // Nothing is applied before the snapshot, and without one nothing that is committed is in memory.
+    // These polls apply no entry. A machine with a snapshot asks for that first, and a machine without one
+    // has no committed entry in memory.
     while wanted.is_none()
         && let Some(output) = machine.poll()
     {

@@ -1,4 +1,4 @@
-//! Requests to a node, and their results.
+//! The errors of a request to any machine.
 
 use std::error::Error;
 use std::fmt;
@@ -8,7 +8,7 @@ use quorate::cluster::Reason;
 
 use crate::node::{Driven, StopReason};
 
-/// Result of a request.
+/// The outcome that the machine has reported, or the reason why there is none.
 pub type RequestResult<M> = Result<<M as DurableMachine>::Outcome, RequestError<M>>;
 
 /// A request without an outcome.
@@ -22,17 +22,17 @@ pub enum RequestError<M: Driven> {
     /// The cluster does not use the version of the application that the request needs. The request has no
     /// effect.
     Version {
-        /// The request.
+        /// The unchanged request, which is safe to send again.
         request: M::Request,
-        /// The version. [`Operation::Upgrade`](quorate::cluster::Operation::Upgrade) makes the cluster use
-        /// it.
+        /// The first version that knows the request.
+        /// [`Operation::Upgrade`](quorate::cluster::Operation::Upgrade) makes the cluster use it.
         version: u8,
     },
     /// The node has stopped or has no ID, so the machine did not see the request. The request has no effect.
     NotTaken {
-        /// The request.
+        /// The unchanged request, which is safe to send again.
         request: M::Request,
-        /// Reason why the node stopped.
+        /// [`StopReason::NotMember`] if the node runs, and waits for an ID.
         reason: StopReason,
     },
     /// The node stopped or lost its data while the machine may have been working on the request. The request

@@ -45,14 +45,14 @@ fn config(id: NodeId, nodes: &[NodeId]) -> ClusterConfig<Space> {
 }
 
 impl<R: Runtime> Builder<SharedCounter<R>> {
-    /// Starts the node.
+    /// Starts the node, without waiting for its peers. [`Builder`] lists the errors.
     pub fn start(self) -> R::Output<Result<SharedCounter<R>, Error>> {
         R::wait(async move { self.launch(config, Bare::new, REMEDY, ()).await.map(SharedCounter) })
     }
 }
 
 impl<R: Runtime> Builder<Quota<R>> {
-    /// Starts the node.
+    /// Starts the node, without waiting for its peers. [`Builder`] lists the errors.
     pub fn start(self) -> R::Output<Result<Quota<R>, Error>> {
         R::wait(async move {
             let door = self.launch(config, Bare::new, REMEDY, ()).await?;
@@ -69,7 +69,8 @@ impl<R: Runtime> SharedCounter<R> {
         R::wait(async move { node.request(amount).await?.map_err(full) })
     }
 
-    /// The sum of the changes that this node knows. Fails while it has no room for those of a further start.
+    /// The sum of the changes that this node knows. Fails while earlier starts of the nodes take all 64
+    /// places of the counter, because changes may be missing then.
     pub fn value(&self) -> R::Output<Result<i64, Error>> {
         let value =
             self.0.node.clone().inspect(|machine| machine.document().unless_full().map(PnCounter::value));
@@ -122,7 +123,8 @@ impl<R: Runtime> Quota<R> {
 }
 
 impl Port<Bare<Machine>> {
-    /// Waits until the machine executes commands and there is one, so that a timeout leaves no doubt.
+    /// After a start, the machine holds commands back until all peers have answered. This waits for that
+    /// before it sends the command, so a timeout during the wait has had no effect.
     async fn change_quota<T>(
         self: Arc<Self>,
         command: impl Fn(&Parts) -> Option<Command> + Copy + Send + 'static,
@@ -149,7 +151,8 @@ impl Port<Bare<Machine>> {
 }
 
 impl<S: Service, R: Runtime> Door<S, R> {
-    /// Gives the peers time to fetch the last changes, in case that the directory does not come back.
+    /// The last changes may be only in the directory of this node, which may never start again. So the peers
+    /// get time to fetch them before the shutdown.
     async fn linger(&self) -> Result<(), Error> {
         self.node.handle.tasks().sleep(3 * EXCHANGE_INTERVAL).await;
         self.shut_down().await

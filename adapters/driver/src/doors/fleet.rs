@@ -50,7 +50,7 @@ pub struct FleetChanges<R: Runtime> {
 }
 
 impl<R: Runtime> Builder<Fleet<R>> {
-    /// Starts the member.
+    /// Starts the member. [`Fleet::joined`] waits for the others, and [`Builder`] lists the errors.
     pub fn start(self) -> R::Output<Result<Fleet<R>, Error>> {
         let own = FleetMember { address: self.address.clone(), status: Status::Alive };
         let view = View { members: [(cluster::address_id(&self.address), own)].into(), ..View::default() };

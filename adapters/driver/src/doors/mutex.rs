@@ -53,7 +53,7 @@ pub struct SilentNode {
 }
 
 impl<R: Runtime> Builder<Mutex<R>> {
-    /// Starts the node.
+    /// Starts the node, without waiting for its peers. [`Builder`] lists the errors.
     pub fn start(self) -> R::Output<Result<Mutex<R>, Error>> {
         let config = |id, nodes: &[_]| ClusterConfig::new(id, nodes, RETRY_INTERVAL);
         R::wait(async move {
@@ -91,7 +91,8 @@ impl<R: Runtime> Mutex<R> {
     }
 
     async fn acquire(self) -> Result<MutexGuard<R>, Error> {
-        // The guard exists before the request, so it also ends a wait.
+        // The caller may drop this future while it waits. The guard exists already, so its drop wakes the
+        // node, which then removes the waiter.
         let claim = Arc::new(());
         let call = Call::Lock(Arc::downgrade(&claim));
         let mut guard = MutexGuard { claim: Some(claim), grant: None, mutex: self };

@@ -48,7 +48,7 @@ pub struct Registers<V: RegisterValue, R: Runtime>(Arc<Door<Service<V>, R, Arc<M
 door!(Registers<V: RegisterValue>, shut_down_unlocked);
 
 impl<V: RegisterValue, R: Runtime> Builder<Registers<V, R>> {
-    /// Starts the node.
+    /// Starts the node, without waiting for its peers. [`Builder`] lists the errors.
     pub fn start(self) -> R::Output<Result<Registers<V, R>, Error>> {
         let request_timeout = self.timeout;
         let config = move |id, nodes: &[_]| Config { request_timeout, ..Config::new(id, nodes) };
@@ -112,7 +112,7 @@ impl<V: RegisterValue> Port<Service<V>> {
 
 type Update<V> = Arc<dyn Fn(&V) -> Option<V> + Send + Sync>;
 
-/// A change of one half of a register.
+/// A change of the value of a register, or of its lock.
 enum Edit<V> {
     Value(Update<V>),
     Lock(LockChange),

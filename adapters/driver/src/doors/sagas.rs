@@ -70,7 +70,8 @@ pub struct Saga {
 }
 
 impl Saga {
-    /// Adds a step.
+    /// Adds a step, which runs after the earlier ones. If the payload is too large, the start of the saga
+    /// fails.
     pub fn step<P: Value, T>(mut self, queue: Queue<P, T>, payload: P) -> Self {
         self.steps.push(encode(&payload).map(|payload| Step { queue: queue.name.into(), payload }));
         self
@@ -96,13 +97,13 @@ impl Saga {
 /// service.
 #[derive(Clone, Debug)]
 pub struct Task<P> {
-    /// Name of the saga.
+    /// The name under which the saga was started.
     pub saga: String,
     /// Position of the step, from 0.
     pub step: u32,
     /// Fencing token, which rises with each attempt.
     pub token: u64,
-    /// Input of the step.
+    /// The value that was passed to [`Saga::step`] or [`Saga::pivot`].
     pub payload: P,
 }
 
@@ -258,8 +259,8 @@ struct Worker {
 }
 
 impl Worker {
-    /// Sleeps until the table of this node has a step, so an idle worker sends nothing. Another may be
-    /// faster.
+    /// Sleeps until the table of this node has a step, so an idle worker sends nothing. Another worker may
+    /// claim the step first.
     async fn claim(&self) -> Result<Reply<Bytes>, Error> {
         let (query, ready) = (Query::Ready { queue: self.queue.clone() }, QueryReply::Ready(true));
         self.table
@@ -269,8 +270,8 @@ impl Worker {
         self.table.command(Command::Claim { worker, ttl: self.ttl, work }).await
     }
 
-    /// Renews a lease on the task of the node, until the result is dropped. That is ready once the lease is
-    /// lost.
+    /// Renews a lease on the task of the node, until the returned receiver is dropped. The receiver is ready
+    /// once the lease is lost.
     fn keep_lease(&self, task: &saga::Task<Bytes>) -> oneshot::Receiver<()> {
         let ((mut held, lost), Self { table, node, ttl, .. }) = (oneshot::channel(), self.clone());
         let renew = Command::Renew { saga: task.saga.clone(), token: task.token, ttl };

@@ -24,7 +24,7 @@ use crate::storage::{DiskStorage, Storage, StorageError};
 pub trait Runtime: Sized + 'static {
     /// The result of a call that waits: a future of `T`, or `T` itself if the call blocks.
     type Output<T: Send + 'static>;
-    /// The handle that its users get for a node.
+    /// The type of [`Node::handle`]: a [`Handle`], or a wrapper whose calls block.
     type Handle<S: Service>: From<Handle<S>> + Borrow<Handle<S>> + Send + Sync;
 
     /// A clock that begins at zero.
@@ -45,10 +45,10 @@ pub trait Runtime: Sized + 'static {
         system::bind(address).map(Some)
     }
 
-    /// Returns the output of a future.
+    /// Boxes a future, or blocks on it, as [`Output`](Self::Output) requires.
     fn wait<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> Self::Output<T>;
 
-    /// Calls a function that blocks.
+    /// Calls a function that blocks, on a thread where it delays no other task.
     fn unblock<T: Send + 'static>(
         call: impl FnOnce() -> T + Send + 'static,
     ) -> impl Future<Output = T> + Send;
@@ -62,9 +62,9 @@ pub trait Runtime: Sized + 'static {
 
 /// A node that is restored, or a client, which waits for its driver.
 pub struct Launch<N: Drivable> {
-    /// Does not block. `None` if the node receives no messages.
+    /// The listener for peers, in non-blocking mode. `None` if the node receives no messages.
     pub listener: Option<TcpListener>,
-    /// Has the options of its sockets.
+    /// To be passed to [`system::connect`] and [`system::set_options`].
     pub limits: Limits,
     pub(crate) node: Box<N>,
     pub(crate) shared: Arc<Shared<N>>,
@@ -83,7 +83,7 @@ impl<N: Drivable> fmt::Debug for Launch<N> {
     }
 }
 
-/// The settings of a node.
+/// The settings of a [`Node`]. End with [`start`](Self::start) or [`start_in`](Self::start_in).
 #[must_use = "a builder does nothing until it is started"]
 pub struct Builder<S: Service, R> {
     pub(crate) setup: Setup<S::Machine>,
@@ -93,7 +93,7 @@ pub struct Builder<S: Service, R> {
 }
 
 impl<S: Service, R: Runtime> Builder<S, R> {
-    /// A node with this service.
+    /// Configures a node with a service of your own.
     pub fn with_service(setup: Setup<S::Machine>, service: S) -> Self {
         let Settings { members, .. } = &setup.settings;
         let listen = match members {
@@ -103,9 +103,9 @@ impl<S: Service, R: Runtime> Builder<S, R> {
         Self { setup, service, listen, runtime: PhantomData }
     }
 
-    /// Adds the addresses of the nodes, as `host:port`. A managed cluster knows the IDs better, and only
-    /// tries the addresses. With [`Membership::Open`] the contacts are enough, and an entry for the node
-    /// itself is the address that the others learn. The default for that is the address of its listener.
+    /// Adds the addresses of the nodes, as `host:port`. A managed cluster assigns IDs itself, so it uses only
+    /// the addresses. With [`Membership::Open`] the contacts are enough, and an entry for the node itself is
+    /// the address that the others learn. The default for that is the address of its listener.
     pub fn peers(mut self, addresses: impl IntoIterator<Item = (NodeId, String)>) -> Self {
         match &mut self.setup.settings.members {
             Members::Fixed { peers, .. } => peers.extend(addresses),
@@ -196,7 +196,8 @@ impl<S: Service, R: Runtime> Builder<S, R> {
     }
 }
 
-/// A node that runs. Dropping it stops the node as a crash would.
+/// One running member of a cluster, with its storage and its connections. Dropping it stops the node as a
+/// crash would.
 #[must_use = "dropping a node stops it as a crash would"]
 pub struct Node<S: Service, R: Runtime>(R::Handle<S>);
 

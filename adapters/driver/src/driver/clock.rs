@@ -7,8 +7,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use quorate::{Instant, WallTime};
 
-/// A smaller difference between two clocks of the system comes from reading them one after the other. Leases
-/// allow for it.
+/// Two clocks that are read one after the other always differ a little. A difference below this does not
+/// count as a suspension, and leases allow for that error.
 const SHORTEST_SLEEP: Duration = quorate::raft::MAX_CLOCK_ERROR;
 
 /// The clock of a node. Any thread can read it.
@@ -50,7 +50,7 @@ impl Clock {
         now
     }
 
-    /// The present time.
+    /// The time since the clock began. It cannot be compared with that of another node.
     #[must_use]
     pub fn now(&self) -> Instant {
         (self.now)()

@@ -1,4 +1,4 @@
-//! What a driver runs.
+//! The interface between a driver and the node or the client that it runs.
 
 use std::net::SocketAddr;
 use std::{fmt, io};

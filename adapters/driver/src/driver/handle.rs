@@ -17,7 +17,8 @@ use crate::monitoring::{Counters, Metrics};
 use crate::node::{Caller, Control, RawNode, Reply, Service, StopReason, View};
 use crate::sync::{Inbox, Monitor};
 
-/// A handle to a node. Clones refer to the same node. A handle does not keep its node running.
+/// Sends requests to a running [`Node`](super::Node), from any thread. Clones refer to the same node. A
+/// handle does not keep its node running.
 pub struct Handle<S: Service>(pub(crate) Arc<Shared<RawNode<S>>>);
 
 pub(crate) struct Shared<N: Drivable> {
@@ -165,13 +166,13 @@ impl<S: Service> Handle<S> {
         self.0.address
     }
 
-    /// The latest measurement of the disk.
+    /// The latest measurement of the disk, or `None` before the first one.
     #[must_use]
     pub fn disk(&self) -> Option<DiskSpace> {
         self.0.state.read(|state| state.view.disk)
     }
 
-    /// Counters of the node.
+    /// A copy of the counters, which begin at zero with each start.
     #[must_use]
     pub fn counters(&self) -> Counters {
         self.0.metrics.read()

@@ -17,7 +17,8 @@ use crate::node::{Queue, StartError};
 /// socket until it has loaded its program.
 const BIND_PATIENCE: Duration = Duration::from_millis(500);
 
-/// The threads that run the jobs of one node. Each ends after its last job once this is dropped.
+/// The threads that run the jobs of one node. When this value is dropped, each thread finishes its jobs and
+/// ends.
 ///
 /// The log and the application each keep one thread. Other jobs are rare, and get a new one.
 #[derive(Debug, Default)]

@@ -79,7 +79,7 @@ counters! {
     records,
     /// Bytes of durable records.
     record_bytes,
-    /// Syncs of the log.
+    /// Completed syncs of the log. Many records may share one.
     syncs,
     /// Attempts to write the records of a group that failed because storage was full. Grows as long as the
     /// group waits for space.

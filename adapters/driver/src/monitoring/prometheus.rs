@@ -15,7 +15,7 @@ pub struct Metric<T> {
     pub name: &'static str,
     /// Name of its label, or empty.
     pub label: &'static str,
-    /// Its meaning.
+    /// The text of its `# HELP` line.
     pub help: &'static str,
     kind: MetricType,
     read: fn(&T) -> Samples,
@@ -41,7 +41,7 @@ pub struct NodeFigures {
     pub groups: Vec<(u64, bool, u64)>,
     /// Changes of the leaders of all groups.
     pub leader_changes: u64,
-    /// Those of the driver.
+    /// The result of [`Handle::counters`](crate::Handle::counters).
     pub counters: Counters,
     /// The durations of commands.
     pub commits: Durations,
@@ -137,7 +137,7 @@ impl<T: AsRef<NodeFigures>> Metric<T> {
 }
 
 impl<T> Metric<T> {
-    /// A row of a table.
+    /// Describes a metric. `read` takes its values from an observation, at each scrape.
     pub const fn new(
         name: &'static str,
         label: &'static str,

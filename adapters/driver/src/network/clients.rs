@@ -55,7 +55,7 @@ impl Network {
         self.intake.admits(id) || !self.connections.get(&id).is_some_and(|it| matches!(it.role, Role::Client))
     }
 
-    /// Returns true if a client has had to.
+    /// Returns true if a client has had to wait in this step, so that another step is due.
     pub(crate) fn end_step(&mut self) -> bool {
         self.intake.end_step()
     }

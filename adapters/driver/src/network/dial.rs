@@ -208,7 +208,9 @@ impl Network {
                 // An alias at the first address must not hide the peer at a later one.
                 let turn = peer.aliases.checked_rem(named.len()).unwrap_or_default();
                 named.rotate_left(turn);
-                // Otherwise a node could join under an address that nobody can reach.
+                // A name may be out of date, so the address from which the peer calls is tried too. A new
+                // managed node must first answer at its name, or it could join under one that nobody can
+                // reach.
                 let may_bypass = (is_fixed || peer.has_answered) && !self.local.is_open;
                 named.extend(calling.filter(|calling| may_bypass && !named.contains(calling)));
             }

@@ -16,12 +16,7 @@ pub(crate) enum ConnectionError {
     Version(u8),
     /// The peer belongs to another cluster with fixed members, runs another application, or only one of the
     /// two has fixed members.
-    Cluster {
-        /// Cluster of the peer.
-        theirs: ClusterId,
-        /// Cluster of this node.
-        ours: ClusterId,
-    },
+    Cluster { theirs: ClusterId, ours: ClusterId },
     /// Another node listens on the dialled address.
     WrongNode {
         /// The node that listens there.
@@ -35,7 +30,6 @@ pub(crate) enum ConnectionError {
     ReachedItself,
     /// The peer meant to dial another node.
     Misaddressed {
-        /// The peer.
         from: NodeId,
         /// The node that it meant to dial.
         addressee: NodeId,
@@ -48,9 +42,9 @@ pub(crate) enum ConnectionError {
     WrongCredential(String),
     /// The node that a client has dialled runs another application.
     OtherApplication,
-    /// It serves no clients.
+    /// The dialled node serves no clients.
     NoClients,
-    /// It has as many as it takes.
+    /// The dialled node has `Limits::clients` clients already.
     Crowded,
     /// The handshake had to make room for a newer connection.
     Displaced,
@@ -69,13 +63,12 @@ pub(crate) enum ConnectionError {
 }
 
 impl ConnectionError {
-    /// Returns true if the same ends would meet it again, until a person changes a setting.
+    /// Returns true if each further attempt fails in the same way, until a person changes a setting.
     pub(crate) fn is_lasting(&self) -> bool {
         matches!(self, Self::NotQuorate | Self::Version(_) | Self::OtherApplication | Self::NoClients)
             || matches!(self, Self::Io(error) if error.kind() == io::ErrorKind::InvalidData)
     }
 
-    /// Counts the error by its kind.
     pub(crate) fn count(&self, metrics: &Metrics) {
         match self {
             Self::NotQuorate | Self::Version(_) => metrics.refused_protocol.add(1),

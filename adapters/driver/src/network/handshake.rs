@@ -49,7 +49,7 @@ pub(crate) struct LocalNode {
 /// The first message on a connection.
 pub(super) struct Hello<'b> {
     head: Head,
-    /// That of another version is not read.
+    /// `None` if the hello has another version, whose layout is unknown.
     tail: Option<&'b [u8; TAIL_BYTES]>,
 }
 
@@ -66,9 +66,7 @@ struct Head {
 /// The node that has dialled an accepted connection.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Caller {
-    /// Its address ID.
     pub(super) address_id: NodeId,
-    /// The lane of its messages.
     pub(super) lane: Lane,
     /// The address ID that it has dialled. It may know this node under several names.
     pub(super) dialled: NodeId,
@@ -107,8 +105,7 @@ impl LocalNode {
         Self { address_id, address, cluster, fixed_peers, is_open: membership == Membership::Open }
     }
 
-    /// A name for logs and threads, which lasts as long as the node: its ID if that is fixed, or else its
-    /// address.
+    /// A name for logs, which lasts as long as the node: its ID if that is fixed, or else its address.
     pub(crate) fn name(&self) -> String {
         if self.has_fixed_peers() { self.address_id.to_string() } else { self.address.clone() }
     }

@@ -14,7 +14,6 @@ pub(crate) enum Lane {
 }
 
 impl Lane {
-    /// Both lanes.
     pub(crate) const ALL: [Self; 2] = [Self::Data, Self::Urgent];
 }
 

@@ -6,7 +6,7 @@ use std::{fmt, io};
 /// Capacity that an emptied buffer keeps.
 const MAX_RETAINED_BYTES: usize = 1 << 20;
 
-/// Encrypts the connections between nodes, and checks who is at the other end. `tls::Tls` does.
+/// Encrypts the connections between nodes, and checks who is at the other end. `tls::Tls` implements it.
 pub trait Security: fmt::Debug + Send + Sync {
     /// Begins to encrypt a connection to the node at `address`, as `host:port`.
     ///
@@ -117,7 +117,7 @@ impl Unsent {
 
     fn advance(&mut self, bytes: usize) {
         self.start += bytes;
-        // No byte is moved more often than once on average.
+        // The buffer is compacted only when half of it is sent, so the copying stays linear.
         if self.start >= self.get().len() {
             self.bytes.drain(..std::mem::take(&mut self.start));
         }

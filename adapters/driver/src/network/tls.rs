@@ -326,7 +326,7 @@ struct TlsEncryption {
 
 impl Encryption for TlsEncryption {
     fn decrypt(&mut self, mut received: &[u8], plain: &mut Vec<u8>) -> io::Result<()> {
-        // Takes nothing after the other end has announced its end.
+        // After a `close_notify`, `read_tls` takes no more bytes, which ends the loop.
         while !received.is_empty() && self.connection.read_tls(&mut received)? > 0 {
             let state = self.connection.process_new_packets();
             let state =
@@ -370,7 +370,8 @@ fn watch(tls: &Weak<Tls>) {
                 *tls.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
                 warned_at = None;
             }
-            // The files are replaced one after the other, so the second look counts.
+            // The files are replaced one after the other, so key and certificate may not match for a moment.
+            // An error is logged only if the next look finds it again.
             (Some(Err(error)), Some(before)) if error == before && may_warn => {
                 warned_at = Some(Instant::now());
                 tracing::error!(

@@ -12,9 +12,9 @@ type Inspector<M> = Box<dyn FnOnce(Option<&M>) + Send>;
 
 /// A request to a node, or to the cluster around its machine. A reply is dropped if the node stops before.
 pub enum Control<M> {
-    /// Looks at the machine.
+    /// Calls a short function with the machine, or with `None` while the node has no ID.
     Inspect(Inspector<M>),
-    /// Makes the machine free storage.
+    /// Makes the machine replace its log by snapshots, so that old records can be deleted.
     FreeStorage,
     /// Changes the members or the version of the cluster.
     Operate(Operation, Reply<Result<(), Reason>>),

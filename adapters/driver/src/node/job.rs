@@ -56,7 +56,7 @@ pub enum Queue {
 }
 
 impl<S: Service> Job<S> {
-    /// Its class.
+    /// The queue that [`Action::Run`](super::Action::Run) names for this job.
     #[must_use]
     pub const fn queue(&self) -> Queue {
         match self.0 {

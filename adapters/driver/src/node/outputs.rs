@@ -29,7 +29,7 @@ pub(super) struct Outputs<S: Service> {
     pub(super) has_changed: bool,
     /// The requests to the cluster. The machine bounds the operations, and a hand-over is short.
     pending: Vec<(TicketOf<S>, Completion)>,
-    /// The status whose changes are in the log.
+    /// The last status that was logged. Only differences from it are logged next.
     logged: Status,
 }
 

@@ -36,7 +36,7 @@ pub enum StopReason {
     /// The state machine of a `Replica` has failed or panicked, or cannot decode a command. The log is
     /// intact, and the next start applies it again.
     Application(String),
-    /// The machine, an observer or the storage thread panicked with this message. This is a bug.
+    /// The machine, an observer or a job panicked with this message. This is a bug.
     Panicked(String),
 }
 
@@ -113,7 +113,7 @@ impl Error for StopReason {
 pub enum StartError {
     /// The node cannot listen on its address.
     Listen {
-        /// The address.
+        /// As `host:port`, or "a socket" if the node was given a listener.
         address: String,
         /// Error of the operating system.
         source: io::Error,

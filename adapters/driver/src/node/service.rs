@@ -35,7 +35,7 @@ pub type Event<'e, M> = <Cluster<M> as Machine>::Event<'e>;
 /// [doors](crate::doors) and the front of the server have their own.
 #[allow(unused_variables, reason = "the names of the parameters document them")]
 pub trait Service: Sized + Send + 'static {
-    /// The machine.
+    /// The protocol engine. The node runs it inside a [`Cluster`].
     type Machine: Driven;
     /// A request, with its [`Reply`](crate::Reply).
     type Request: Send;
@@ -54,7 +54,7 @@ pub trait Service: Sized + Send + 'static {
     /// Takes the time of day for the calls that follow.
     fn set_wall_time(&mut self, now: WallTime, machine: &Cluster<Self::Machine>) {}
 
-    /// Takes a request.
+    /// Takes a request. The service answers it now, or keeps its reply until the machine has an outcome.
     fn on_request(&mut self, now: Instant, request: Self::Request, machine: &mut Cluster<Self::Machine>);
 
     /// Returns true if clients may connect to the port for peers.
@@ -70,10 +70,10 @@ pub trait Service: Sized + Send + 'static {
         Err(Malformed::Content)
     }
 
-    /// Called at the end of each step.
+    /// Sends the answers that are ready to clients. Called at the end of each step.
     fn write_to_clients(&mut self, connections: ClientConnections<'_>) {}
 
-    /// Answers a request that has come too late.
+    /// Answers a request that has arrived after the node began to stop. The request has had no effect.
     fn refuse(request: Self::Request, reason: &StopReason);
 
     /// Called in each step, before the machine is polled.
@@ -134,10 +134,10 @@ pub trait Service: Sized + Send + 'static {
 
 /// Work that may block. It owns all that it needs.
 pub trait Work: Send + 'static {
-    /// Its result.
+    /// The result, which also returns what the work has borrowed from its node.
     type Done: Send;
 
-    /// Does the work.
+    /// Called once, where it does not block the node.
     fn run(self) -> Self::Done;
 }
 

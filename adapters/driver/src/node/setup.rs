@@ -25,14 +25,14 @@ pub struct Setup<M: Driven> {
     pub security: Option<Arc<dyn Security>>,
     /// Looks up the names of peers. The default asks the system.
     pub resolver: Resolver,
-    /// The node counts here.
+    /// The counters that the node updates. A service may share them.
     pub metrics: Arc<Metrics>,
     /// Nodes with managed members connect only to those with the same number.
     pub application: u64,
 }
 
 impl<M: Driven> Setup<M> {
-    /// The defaults.
+    /// A setup with the default limits and the resolver of the system, and without encryption.
     #[must_use]
     pub fn new(settings: cluster::Settings<M>) -> Self {
         Self {

@@ -29,12 +29,13 @@ use crate::storage::{SnapshotWriter, StorageError};
 
 /// Reads in progress. Further ones are dropped, because the machine repeats its request.
 const MAX_READS: usize = 64;
-/// Time after which a snapshot is written again that has failed. Encoding one takes time.
+/// Delay before a failed snapshot is written again. It is long, because each attempt encodes the state.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 
 pub(super) struct Snapshots {
     metrics: Arc<Metrics>,
-    /// The reads in progress. A load is that of no bytes, and one of entries has no snapshot.
+    /// The reads in progress. Loads and reads of entries are listed too: see `ChunkRead::load` and
+    /// `ChunkRead::entries`.
     reads: Vec<ChunkRead>,
     writing: Option<Writing>,
     /// Groups that wait to write a snapshot, each once.

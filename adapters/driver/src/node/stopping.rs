@@ -72,7 +72,7 @@ impl<S: Service> RawNode<S> {
             return;
         }
         if !matches!(reason, StopReason::Shutdown) {
-            // The program may exit as soon as a request fails.
+            // The program may exit as soon as a request fails, so the reason is logged before that.
             reason.log(&self.name());
         }
         // Rule node.shutdown: Queued writes become durable before a node shuts down, and after no failure.

@@ -35,14 +35,14 @@ pub(super) struct Store {
     pub(super) snapshots: Snapshots,
     /// One of each kind, and the reads that [`Snapshots`] allows.
     tasks: VecDeque<Task>,
-    /// The tasks at the front that have let the records before them pass.
+    /// A task waits for the records that were saved before it. This many tasks at the front wait no longer.
     ready_tasks: usize,
     was_writing: bool,
-    /// The last job has lacked something, and nothing is tried before this time.
+    /// The last job has lacked space or descriptors, and nothing is tried before this time.
     retry_at: Option<Instant>,
     /// `None` while a measurement is due or running.
     measure_at: Option<Instant>,
-    /// Records wait for space, and some have since the last measurement.
+    /// Whether records wait for space now, and whether any have waited since the last measurement.
     is_full: bool,
     was_full: bool,
 }
@@ -50,8 +50,8 @@ pub(super) struct Store {
 /// Where the storage is.
 enum Place {
     Here(Box<dyn Storage>),
-    /// A job has it, with records of this size that did not fit before. The result `is_wanted` unless the
-    /// machine has ended since.
+    /// A job has the storage. If it retries records that did not fit on the disk, `bytes` is their size. The
+    /// result `is_wanted` unless the machine has ended since.
     Lent {
         bytes: usize,
         is_wanted: bool,

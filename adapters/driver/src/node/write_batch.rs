@@ -196,7 +196,6 @@ impl WriteBatch {
         }
     }
 
-    /// Returns `true` if there is no record.
     pub(crate) fn is_empty(&self) -> bool {
         self.records.is_empty()
     }
@@ -209,7 +208,6 @@ impl WriteBatch {
         self.has_new_records
     }
 
-    /// Size of all records.
     pub(crate) fn size_bytes(&self) -> usize {
         self.bytes.len()
     }

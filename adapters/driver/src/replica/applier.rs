@@ -19,7 +19,8 @@ use crate::node::reason::panic_message;
 use crate::node::{Reply, Work};
 use crate::storage::{Body, StorageError, StoredBody};
 
-/// More entries without a proposal than a log has in a row, and less than the indexes of a restore skip.
+/// The application does not get entries without a proposal, so its indexes have small gaps. A gap beyond this
+/// size means that the cluster was begun anew from old data.
 const MAX_SKIPPED: u64 = 1 << 16;
 
 /// What a read has returned. Its handle knows the type.
@@ -237,7 +238,8 @@ impl<S: StateMachine> Applier<S> {
     fn open(&mut self, directory: Option<PathBuf>) -> Result<Outcome<S>, StateError> {
         self.open.take().as_mut().map(OpenState::commit).transpose()?;
         self.directory = directory;
-        // A state that is only closed skips nothing: the node may end instead of getting a new ID.
+        // Without a directory, the state is only closed. The node may be stopping, so receivers of changes
+        // get no `Skipped` yet.
         let Some(directory) = &self.directory else { return Ok(Outcome::Unchanged) };
         if S::IS_DURABLE {
             set_aside_others(directory)?;
@@ -282,8 +284,8 @@ impl<S: StateMachine> Applier<S> {
     fn apply(&mut self, entry: &Entry, effects: &mut Effects<S>) -> Result<(), StateError> {
         let Some(open) = &mut self.open else { return Ok(()) };
         let (index, is_new) = (entry.meta.index, entry.meta.index > open.applied);
-        // The log of a cluster that has begun with old data skips the entries that others may have seen
-        // since.
+        // A cluster that begins from a backup continues at a much higher index. The events in between are
+        // unknown, so a watch across them has to fail.
         if index.get().saturating_sub(open.applied.get()) > MAX_SKIPPED {
             (effects.gap, effects.events) = (Some(Index::new(index.get() - 1)), Vec::new());
         }
@@ -298,7 +300,8 @@ impl<S: StateMachine> Applier<S> {
         if entry.comparison.is_some() && is_new {
             let state_hash = if entry.comparison == Some(Comparison::All) { open.digest()? } else { None };
             effects.has_hashed_state |= state_hash.is_some();
-            // Releases may encode equal values differently.
+            // Releases may encode equal values differently. So the scheme includes the version, and only
+            // digests of one scheme are compared.
             let schemes = [0, 1].map(|kind| S::VERSION << 1 | kind);
             let hashes = schemes.into_iter().zip([self.replies_hash.replace(0), state_hash]);
             let digest = |(scheme, hash): (_, Option<_>)| {

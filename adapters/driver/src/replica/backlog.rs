@@ -17,7 +17,7 @@ use crate::node::Reply;
 
 /// What an entry counts without its command.
 const ENTRY_BYTES: usize = 128;
-/// Any other step counts as this part of the limit.
+/// A task counts as `max_bytes / MAX_TASKS`, so this many fill the backlog.
 const MAX_TASKS: usize = 4;
 /// Commands that are taken as the pace of an application which has not applied any.
 const FIRST_PACE: usize = 64;
@@ -32,7 +32,8 @@ pub(super) struct Backlog<S: StateMachine> {
     applier: Place<S>,
     /// Each with the time since which it waits.
     steps: VecDeque<(Instant, Step<S>)>,
-    /// Of these and of those in the job. The machine applies no further entry beyond `max_bytes`.
+    /// The size of the waiting steps and of those in the running job. The machine applies no further entry
+    /// beyond `max_bytes`.
     size_bytes: usize,
     max_bytes: usize,
     /// The number of steps that jobs have taken.
@@ -186,7 +187,8 @@ impl<S: StateMachine> Backlog<S> {
             lent.size_bytes += step.size_bytes(self.max_bytes);
             let Step::Entry(mut entry) = step else { unreachable!("only entries were counted") };
             lent.through = entry.meta.index;
-            // A node that replays its log would otherwise hash its state thousands of times.
+            // A node that replays its log may find thousands of comparisons. It hashes its state only for the
+            // last one.
             if entry.meta.index < self.last_comparison {
                 entry.comparison = entry.comparison.and(Some(Comparison::Replies));
             }
@@ -250,7 +252,7 @@ impl<S: StateMachine> Backlog<S> {
                 Ok(outcome)
             }
             Err(failure) => {
-                // They learn the reason when the node stops.
+                // The node stops now. The readers return to the queue, where they get its reason.
                 let unread = || Reader::new(|_| ());
                 self.reads
                     .extend(lent.readers.drain(..).flatten().map(|waiter| (self.taken, unread(), waiter)));

@@ -118,8 +118,8 @@ impl<S: StateMachine, R: ReplicaRuntime, E: Send + 'static> ReplicaBuilder<S, R,
     /// [`init`](Self::init) does from nothing. Stop these nodes first, and never start them or the lost ones
     /// again. The own directory has to be empty.
     ///
-    /// The longest log counts, with all its commands. **Commands that only the lost nodes had are lost**,
-    /// although they were answered.
+    /// The most up-to-date log is used, with all its commands. **Commands that only the lost nodes had are
+    /// lost**, although they were answered.
     ///
     /// # Errors
     /// As [`init`](Self::init), or the own directory is not empty, or one of the others is in use, is

@@ -38,7 +38,7 @@ pub(super) struct Access {
     pub(super) releases: Monitor<usize>,
 }
 
-/// The way to a cluster.
+/// Sends calls to a cluster: to the node in this process, or over the connection of a client.
 pub(super) trait Port: Send + Sync {
     fn call(&self, call: Call) -> BoxFuture<'_, Result<Answer, Error>>;
 
@@ -86,7 +86,8 @@ impl<S: StateMachine> ClientHandle<S> {
         key: impl Into<String>,
         command: S::Command,
     ) -> Result<S::Reply, Error> {
-        // A node sends its command once. A client names an index.
+        // `since` matters only for a command that is sent again. A node sends it once, and the session of a
+        // client replaces this ID.
         let id = CommandId { since: Index::new(u64::MAX), name: CommandName::Key(key.into()) };
         Ok(self.execute(Encoded { id: Some(Box::new(id)), ..Encoded::new::<S>(&command)? }).await?.0)
     }

@@ -55,7 +55,7 @@ impl Comparisons {
     /// A job that has computed digests has taken this long.
     pub(super) fn on_cost(&mut self, now: Instant, took: Duration) {
         self.resting_until = Some(now.after(took.saturating_mul(PAUSE_FACTOR / 10).min(self.interval / 2)));
-        // One job may have been slow for another reason.
+        // One job may have been slow for another reason, so the interval at most doubles.
         let longest = MAX_INTERVAL.min(self.interval.saturating_mul(2));
         self.interval = took.saturating_mul(PAUSE_FACTOR).min(longest).max(self.timeout.saturating_mul(2));
     }

@@ -29,7 +29,7 @@ pub struct Error {
     kind: ErrorKind,
     may_have_taken_effect: bool,
     message: String,
-    /// No client gets such an error.
+    /// Not encoded, because clients cannot begin transactions.
     #[serde(skip)]
     transaction: Option<Box<(TxId, Option<Abort>)>>,
 }
@@ -50,9 +50,9 @@ pub enum ErrorKind {
     /// A watch begins at an entry whose events are not known any more. Read the state, and watch from its
     /// index.
     TooOld,
-    /// A transaction was aborted.
+    /// A transaction was aborted, and no resource applies it. [`Error::refusal`] may have the reason.
     Aborted,
-    /// A lock was lost.
+    /// The guard does not hold its lock any more, and another one may. Stop the work that it protects.
     LockLost,
     /// The node has stopped, or has lost its data.
     Stopped,
@@ -121,7 +121,7 @@ impl Error {
         Self::new(ErrorKind::Setup, message)
     }
 
-    /// The kind of the error.
+    /// The cause, for a program to match on. The message is for people.
     #[must_use]
     pub const fn kind(&self) -> ErrorKind {
         self.kind

@@ -61,9 +61,9 @@ impl<S: StateMachine> ReplicaHandle<S> {
         self.look(RequestKind::Read, |seen| read(seen.state)).await
     }
 
-    /// As [`read`](Self::read), but saves the way to the thread of the application while that has nothing to
-    /// do. The function then runs on the task of the node. **It has to take microseconds**, as the look-up of
-    /// a key does: the node sends no heartbeat meanwhile.
+    /// As [`read`](Self::read), but avoids the switch to the thread of the application while that is idle.
+    /// The function then runs on the task of the node. **It has to take microseconds**, as the look-up of a
+    /// key does: the node sends no heartbeat meanwhile.
     ///
     /// # Errors
     /// As [`read`](Self::read).
@@ -201,7 +201,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
     /// readiness probe.
     ///
     /// # Errors
-    /// What is wrong.
+    /// The node has a problem, such as a full disk, or the read has failed.
     pub async fn health(&self) -> Result<(), Error> {
         let problem = self.port.published.report.until(|(report, _)| report.problem.clone());
         match select(pin!(problem), pin!(self.read(|_| ()))).await {

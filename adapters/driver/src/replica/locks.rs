@@ -1,4 +1,4 @@
-//! Locks beside the state of a replica. A [`LeaseHolder`] decides all about each.
+//! Locks beside the state of a replica. A [`LeaseHolder`] makes the decisions for each guard.
 
 use std::fmt;
 use std::future::{pending, poll_fn};

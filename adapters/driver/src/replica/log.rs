@@ -98,7 +98,7 @@ pub enum Verdict {
     Repeated(Index),
     /// Its key belongs to another command.
     Conflict,
-    /// An earlier execution would be forgotten.
+    /// It is so old that the log cannot tell whether it was executed before, so it is not executed now.
     Unknown,
     /// Its lock is not held.
     LockLost,
@@ -135,9 +135,9 @@ pub struct Entry {
     /// The version that was in force before.
     pub(super) previous_version: u8,
     pub(super) command: Option<Bytes>,
-    /// The command may come again.
+    /// A client may repeat the command, so the journal keeps its reply.
     pub(super) keeps_reply: bool,
-    /// The commands of these entries do not.
+    /// Earlier entries whose replies need not be kept any more.
     pub(super) forgotten: Vec<Index>,
     pub(super) comparison: Option<Comparison>,
 }
@@ -181,7 +181,7 @@ impl Encoded {
 }
 
 impl Feed {
-    /// The lock table.
+    /// The locks of all guards, as of the last applied entry.
     pub const fn locks(&self) -> &Locks {
         &self.locks
     }

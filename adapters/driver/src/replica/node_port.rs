@@ -66,7 +66,7 @@ impl<S: StateMachine> NodePort<S> {
         if command.version <= 1 {
             return self.ask(|reply| request(command, reply)).await;
         }
-        // The future of each command would otherwise have the size of this one.
+        // The future of an upgrade is large and rare. The box keeps that of each other command small.
         Box::pin(self.upgrade_for(command, request)).await
     }
 

@@ -29,7 +29,7 @@ use super::{Error, ErrorKind, StateError};
 /// }
 /// ```
 pub trait Query<S>: Send + 'static {
-    /// Its result.
+    /// The result. For a client, its encoding may have up to 8 MiB.
     type Reply: Send + 'static;
 
     /// Looks at the state, on the thread of the application. `now` is an estimate of the time of the cluster.

@@ -173,7 +173,8 @@ impl<T: RedbState> Redb<T> {
     /// Opens the file without calling the application.
     fn load(directory: &Path) -> Result<Self> {
         let (file, new) = (directory.join(FILE), directory.join("new.redb"));
-        // A crash would leave a file that is no database yet.
+        // A crash during the creation would leave a file that redb cannot open. So the database is created
+        // under another name first.
         if !file.try_exists()? {
             File::create(&new)?;
             let database = Database::create(&new).map_err(failed)?;

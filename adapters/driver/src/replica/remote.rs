@@ -1,4 +1,5 @@
-//! A client outside the cluster, as one value without I/O. Its [`Session`] decides; this has the bytes.
+//! A client outside the cluster, as one value without I/O. Its [`Session`] chooses nodes and repeats
+//! requests. This file adds the connection and the encoding.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -241,7 +242,7 @@ impl Drivable for Remote {
         }
         match found {
             Ok(found) => {
-                // An address that never answers does not always come first.
+                // One address of a name may never answer, so the attempts begin with different ones.
                 self.addresses = found;
                 let turn =
                     (self.now.as_micros() as usize).checked_rem(self.addresses.len()).unwrap_or_default();

@@ -58,7 +58,7 @@ pub struct StateService<S: StateMachine> {
     queued_bytes: usize,
     /// The machine may take them now.
     is_queue_due: bool,
-    /// Those that it has taken, and the number of commands among them. It bounds them.
+    /// The requests that the machine has taken and bounds, and the number of commands among them.
     pending: BTreeMap<Ticket, Submission<S>>,
     pending_commands: usize,
     /// The backups that were asked for since the last step.
@@ -111,7 +111,7 @@ pub(super) trait Observer<S: StateMachine>: Send {
     fn on_progress(&mut self, raft: Option<raft::Status>, delivered: Index);
 }
 
-/// How the node is.
+/// The status and the health of the node, as its handles show them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Report {
     pub(super) status: Status,
@@ -374,8 +374,8 @@ impl<S: StateMachine> Service for StateService<S> {
         self.body = Some(body);
     }
 
-    /// The snapshots after a copy of a state on disk lack that state. A follower needs the room to restore
-    /// its copy.
+    /// A leader may have a large snapshot because it has copied a state on disk for another node. Its next
+    /// snapshots omit that state, so it needs no room for them. A follower does, to restore its copy.
     fn on_disk_space(&mut self, _: &Cluster<CommandLog>, space: &mut DiskSpace) {
         if S::IS_DURABLE && self.report.status.is_leader {
             space.largest_state_bytes = 0;

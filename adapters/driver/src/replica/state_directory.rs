@@ -102,7 +102,7 @@ impl<S: StateMachine> OpenState<S> {
         let mut journal = Journal::read((&mut body).take(journal_bytes), applied)?;
         let state = S::restore(directory, version, &mut body);
         let state = state.map_err(Failure::of("its state cannot be restored from a snapshot"))?;
-        // The digest is checked at the end.
+        // The application may not have read all bytes, and the digest is checked only with the last ones.
         io::copy(&mut body, &mut io::sink())?;
         if S::IS_DURABLE {
             journal.store(&directory.with_file_name(JOURNAL_FILE))?;

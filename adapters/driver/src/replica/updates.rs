@@ -28,9 +28,9 @@ pub enum Change<C, R> {
     Applied {
         /// Its index and its time.
         entry: EntryMeta,
-        /// The command.
+        /// A copy of the command, as this node has decoded it.
         command: C,
-        /// Its reply.
+        /// The reply that `apply` has returned on this node.
         reply: R,
     },
     /// Commands are missing here: the node has loaded a snapshot, or the receiver is 4,096 changes or 16 MiB

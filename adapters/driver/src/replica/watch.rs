@@ -32,7 +32,7 @@ pub struct Watched<T> {
     pub index: Index,
     /// Its whole key.
     pub key: String,
-    /// Its value.
+    /// The value that the application has emitted, decoded as a `T`.
     pub value: T,
 }
 

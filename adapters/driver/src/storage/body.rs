@@ -11,7 +11,7 @@ use quorate::SnapshotId;
 use super::compression::{frame_info, unpack};
 use super::{SnapshotReader, SnapshotWriter, StorageError};
 
-/// The encoding of a state begins with its version, a smaller number, and an LZ4 frame begins otherwise too.
+/// Marks a snapshot with a body. Any other one begins with a small version number, or is an LZ4 frame.
 const MAGIC: &[u8; 4] = b"qbdy";
 const PREFIX_BYTES: usize = MAGIC.len() + 4;
 /// Bytes of a body that are read at once.

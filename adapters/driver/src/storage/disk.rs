@@ -16,7 +16,7 @@ use super::{Contents, SnapshotReader, SnapshotWriter, Storage, StorageError};
 /// Name of the file of identity in a data directory.
 pub const IDENTITY_FILE: &str = "identity.json";
 
-/// Storage in a data directory. `Builder::start_in` of each driver opens it.
+/// Storage in a data directory. [`Builder::start_in`](crate::Builder::start_in) opens one.
 ///
 /// The [`cause`](StorageError::cause) of its errors is a [`quorate_disk::Error`]. When a node gets a new ID,
 /// the data of its previous one move to a subdirectory such as `node-3`. Nothing deletes them.
@@ -67,7 +67,7 @@ impl DiskStorage {
     /// As [`open_managed`](Self::open_managed), also for a simulated directory.
     ///
     /// # Errors
-    /// The same.
+    /// The directory is in use, has another version, or cannot be read.
     pub fn open_managed_in(directory: impl DataDirectory, options: Options) -> Result<Self, StorageError> {
         let lock = directory.lock()?;
         let owner = directory.owner();
@@ -88,7 +88,7 @@ impl DiskStorage {
     }
 
     /// Options for a machine whose largest log has this many bytes in memory. A checkpoint may have all of it
-    /// in one record. A segment may have that size, so a new directory takes 44 MiB.
+    /// in one record. Only such a record gets a segment of that size. A new directory takes 44 MiB.
     #[must_use]
     pub fn options_for(window_bytes: u64) -> Options {
         const FRAMING_BYTES: u64 = 16 << 20;
@@ -100,7 +100,7 @@ impl DiskStorage {
         }
     }
 
-    /// The data directory.
+    /// The path with which the storage was opened.
     #[must_use]
     pub fn directory(&self) -> &Path {
         self.directory.path()
@@ -250,7 +250,8 @@ impl Storage for DiskStorage {
     }
 
     fn sync(&mut self) -> Result<(), StorageError> {
-        // Also if the disk is full: what was written before is unknown now.
+        // After a failed sync, it is unknown which writes are durable. So even a full disk stops the node
+        // here.
         self.log()?.sync().map_err(StorageError::new)?;
         Ok(())
     }

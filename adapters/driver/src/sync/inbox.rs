@@ -39,7 +39,7 @@ impl<I, R> Inbox<I, R> {
         driver.into_iter().for_each(Waker::wake);
     }
 
-    /// Adds an input.
+    /// Adds an input, even if the inbox is full of requests, and wakes the driver.
     ///
     /// # Errors
     /// The inbox is closed.

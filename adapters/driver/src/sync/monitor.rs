@@ -26,7 +26,7 @@ impl<T> Monitor<T> {
         Self(Mutex::new(State { value, waiters: BTreeMap::new(), last_waiter: 0 }))
     }
 
-    /// Looks at the value.
+    /// Calls a function with the value, under the lock. No waiter is woken.
     pub fn read<R>(&self, read: impl FnOnce(&T) -> R) -> R {
         read(&enter(&self.0).value)
     }
@@ -41,8 +41,8 @@ impl<T> Monitor<T> {
         result
     }
 
-    /// Calls a function now and after each update, until it has a result. It may change the value in a way
-    /// for which nobody waits.
+    /// Calls a function now and after each update, until it has a result. The function may change the value,
+    /// but that wakes no other waiter.
     pub async fn until<R>(&self, mut check: impl FnMut(&mut T) -> Option<R>) -> R {
         let mut waiter = Waiter(self, None);
         poll_fn(|context| {

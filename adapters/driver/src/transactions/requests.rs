@@ -72,7 +72,8 @@ impl Worker {
         loop {
             let permit = self.permit(deadline).await?;
             let reply = self.handle.command(Command::Begin(begin.clone())).await;
-            // A key may belong to an earlier transaction.
+            // A key may belong to an earlier transaction with another ID, so only an error without a key
+            // names this one.
             let name =
                 |error: Error| if begin.key.is_none() { error.of_transaction(tx, None) } else { error };
             let rejection = match reply.map_err(name)? {

@@ -185,8 +185,8 @@ impl<V: RegisterValue> Holder<V> {
         Err(Error::lock_lost("its caller has given up"))
     }
 
-    /// Renews the lease whenever a third of its rest has passed, and releases the lock when the guard is
-    /// dropped.
+    /// Renews the lease whenever a third of its remaining time has passed, and releases the lock when the
+    /// guard is dropped.
     async fn hold(
         &mut self,
         token: u64,
@@ -200,7 +200,8 @@ impl<V: RegisterValue> Holder<V> {
             let renewed = tasks.until(end(), self.change(LockChange::Renew { token, lease })).await;
             match renewed.filter(|_| tasks.now() < end()) {
                 Some(Ok(Some(_))) => ends.update(|end| *end = next_end),
-                // The lock is not released under a guard whose lease lasts.
+                // The renewal has failed, but the guard relies on the rest of its lease. So keep the lock,
+                // and try again.
                 Some(Err(_)) => {}
                 Some(Ok(None)) | None => {
                     ends.update(|end| *end = Instant::default());

@@ -46,7 +46,7 @@ pub(super) struct Clients {
 
 #[derive(Default)]
 struct Client {
-    /// Its callers refer to this.
+    /// Each of its calls has a weak reference to this, and so notices when the client has left.
     life: Arc<()>,
     is_welcome: bool,
     requests: usize,
@@ -112,7 +112,7 @@ impl<S: StateMachine> StateService<S> {
         (client.requests, client.request_bytes) =
             (client.requests + 1, client.request_bytes + ticket.size_bytes);
         let is_full = request_bytes.fetch_add(ticket.size_bytes, Ordering::Relaxed) >= MAX_REQUEST_BYTES;
-        // Overload ends no lease.
+        // A lease would end if its renewals were refused, so calls for locks pass during overload.
         let is_exempt = matches!(call, Call::Lock(_)) || ticket.number == WELCOME;
         let caller = RemoteCaller {
             ticket,
@@ -178,7 +178,8 @@ impl<S: StateMachine> StateService<S> {
                 Err(error) => turn_away(id, error, connections),
             };
         }
-        // Each call can be repeated, also one that has had its effect.
+        // A client that does not read gets a short refusal in the place of an answer. It can safely repeat
+        // the call, even if that has had its effect.
         let is_behind = connections.unsent_bytes(id) >= MAX_UNSENT_BYTES;
         let result = result
             .and_then(|answer| if is_behind { Err(Error::overloaded().in_doubt()) } else { Ok(answer) });
