@@ -482,10 +482,8 @@ fn cluster_commands_give_all_slots_to_nodes_with_an_address() {
 
 #[test]
 fn documentation_has_the_table_of_commands() {
-    let (page, table) = (
-        include_str!("../../../../../docs/server/reference/redis-protocol.md"),
-        quorate_front::command_table(),
-    );
+    let (page, table) =
+        (include_str!("../../../../docs/server/reference/redis-protocol.md"), quorate_front::command_table());
     assert!(
         page.contains(&format!("\n\n{table}\n")),
         "put this into docs/server/reference/redis-protocol.md:\n\n{table}"
