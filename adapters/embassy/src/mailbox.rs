@@ -136,8 +136,19 @@ mod tests {
     use super::*;
     use core::pin::pin;
     use embassy_futures::poll_once;
-    // Its clock and its critical section.
-    use quorate_air as _;
+
+    /// embassy-time links only with a driver. No test here waits for a timer.
+    struct StoppedClock;
+
+    impl embassy_time_driver::Driver for StoppedClock {
+        fn now(&self) -> u64 {
+            0
+        }
+
+        fn schedule_wake(&self, _: u64, _: &core::task::Waker) {}
+    }
+
+    embassy_time_driver::time_driver_impl!(static DRIVER: StoppedClock = StoppedClock);
 
     #[test]
     fn call_ends_if_the_board_restarts_before_its_caller_runs() {

@@ -1,6 +1,10 @@
 //! The tasks of `quorate-embassy` on simulated boards.
 
+#[path = "../../../tests/common/mod.rs"]
 mod common;
+mod flash;
+mod register;
+mod updates;
 
 use embassy_futures::block_on;
 use embassy_futures::select::{Either, select};
