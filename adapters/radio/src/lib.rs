@@ -9,7 +9,7 @@
 //! - [`RegisterMember`] keeps one value on Paxos, for chips that cannot afford a log.
 //! - [`Link`] turns messages into frames. It checks and splits them, drops duplicates, and decides when to
 //!   send. [`Phy`] computes their airtime. `docs/internals/reference/wire-format.md` describes the bytes.
-//! - [`Flash`] is a log that survives power cuts, and [`Node`] keeps the records of any machine in it.
+//! - [`Flash`] is a log that survives power cuts, and [`StoredMachine`] keeps the records of any machine in it.
 //! - [`Fence`] checks the tokens of a lock at the resource that it protects.
 //!
 //! # Features
@@ -37,10 +37,10 @@ mod flash;
 mod frame;
 mod link;
 mod member;
-mod node;
 mod phy;
 mod register;
 mod request;
+mod stored_machine;
 
 #[cfg(feature = "auth")]
 pub use auth::Key;
@@ -53,7 +53,7 @@ pub use link::{
     Received, Transmission,
 };
 pub use member::{Machine, Member, Membership, Memory, Receiver};
-pub use node::{Error, Node, NodeOutput};
 pub use phy::Phy;
 pub use register::{RegisterMember, RegisterMemory};
 pub use request::{CommandError, JoinRefusal, Request, Response};
+pub use stored_machine::{Error, MachineOutput, StoredMachine};

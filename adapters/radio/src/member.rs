@@ -15,7 +15,7 @@ use crate::config::{Timing, WINDOW};
 use crate::frame::FrameHeader;
 use crate::link::DropReason;
 use crate::request::Packet;
-use crate::{BoardLink, Error, MessageBuffer, MessageKind, Node, NodeOutput, Request, Response};
+use crate::{BoardLink, Error, MachineOutput, MessageBuffer, MessageKind, Request, Response, StoredMachine};
 use embedded_storage::nor_flash::NorFlash;
 use heapless::Vec;
 use joining::Joining;
@@ -67,7 +67,7 @@ pub struct Member<'m, A: Bounded, F, const NODES: usize, const CHANGES: bool> {
     /// The calls that this leader has appended, and not applied yet.
     served: Vec<Origin, MAX_SERVED>,
     roster: Roster<NODES>,
-    node: Node<'m, Machine<A, NODES, CHANGES>, F>,
+    stored: StoredMachine<'m, Machine<A, NODES, CHANGES>, F>,
 }
 
 impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_, A, F, NODES, CHANGES> {
@@ -93,7 +93,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         let decoded = match kind {
             MessageKind::Peer | MessageKind::Heartbeat | MessageKind::Beacon => {
                 self.sleep.on_message(now, kind == MessageKind::Beacon);
-                self.roster.on_message(now, from, message, self.admission, self.node.machine)
+                self.roster.on_message(now, from, message, self.admission, self.stored.machine)
             }
             MessageKind::Claim => codec::decode_exact(message)
                 .map(|(greeting, version)| self.on_greeting(now, &header, &greeting, version)),
@@ -115,7 +115,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     #[inline(never)]
     pub fn poll(&mut self, now: Instant) -> Result<bool, Error<F::Error>> {
         self.poll_version(now)?;
-        self.admission.save(&mut self.node.stores[0], self.node.buffer)?;
+        self.admission.save(&mut self.stored.stores[0], self.stored.buffer)?;
         if CHANGES && let Joining::Refused(refusal) = self.joining {
             return Err(refusal.error());
         }
@@ -124,9 +124,9 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         if CHANGES {
             self.poll_joining(now);
         }
-        let (last, mut has_notified) = (self.node.machine.last_entry().index, false);
-        let on_output = |output: NodeOutput<'_, Machine<A, NODES, CHANGES>>| match output {
-            NodeOutput::Send { to, message } if self.admission.may_send(to) => {
+        let (last, mut has_notified) = (self.stored.machine.last_entry().index, false);
+        let on_output = |output: MachineOutput<'_, Machine<A, NODES, CHANGES>>| match output {
+            MachineOutput::Send { to, message } if self.admission.may_send(to) => {
                 let put = |buffer: &mut MessageBuffer<'_>| {
                     buffer.put(&[upgrade::prefix::<A>(&message, self.admission.version)])?;
                     Machine::<A, NODES, CHANGES>::encode_message(&message, buffer)
@@ -138,16 +138,18 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
                     put,
                 );
             }
-            NodeOutput::Send { .. } => self.sleep.stay_awake(),
-            NodeOutput::Event(Event::Notification(_) | Event::SnapshotLoaded { .. }) => has_notified = true,
-            NodeOutput::Event(_) => {}
+            MachineOutput::Send { .. } => self.sleep.stay_awake(),
+            MachineOutput::Event(Event::Notification(_) | Event::SnapshotLoaded { .. }) => {
+                has_notified = true
+            }
+            MachineOutput::Event(_) => {}
         };
-        let is_busy = self.node.poll(now, on_output)?;
+        let is_busy = self.stored.poll(now, on_output)?;
         if has_notified {
-            self.notified = self.node.machine.applied();
+            self.notified = self.stored.machine.applied();
         }
         self.poll_served(now);
-        Ok(is_busy || self.node.machine.is_outdated() || self.poll_claims(now))
+        Ok(is_busy || self.stored.machine.is_outdated() || self.poll_claims(now))
     }
 
     /// The response to the last request of this board, once.
@@ -160,11 +162,11 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     pub fn receiver(&self, now: Instant) -> Receiver {
         let is_idle = self.served.is_empty()
             && self.caller.deadline().is_none()
-            && self.node.machine.status().role == Role::Follower;
+            && self.stored.machine.status().role == Role::Follower;
         let Receiver { is_on, until } = self.sleep.receiver(now, self.timing);
         let joining =
             if CHANGES && let Joining::Asking { next_at, .. } = self.joining { Some(next_at) } else { None };
-        let until = earlier(until, self.node.machine.deadline());
+        let until = earlier(until, self.stored.machine.deadline());
         let until = earlier(earlier(until, self.link.deadline()), self.caller.deadline());
         Receiver { is_on: is_on || !is_idle, until: earlier(until, joining) }
     }
@@ -176,12 +178,12 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
 
     /// The machine, with its status and this board's copy of the state.
     pub const fn machine(&self) -> &Machine<A, NODES, CHANGES> {
-        self.node.machine
+        self.stored.machine
     }
 
     /// The number of this boot, from 1.
     pub const fn incarnation(&self) -> u32 {
-        self.node.stores[0].incarnation()
+        self.stored.stores[0].incarnation()
     }
 
     /// The number of messages that were dropped because they do not decode, as those of another firmware.
@@ -218,7 +220,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     fn meet_members(&mut self) {
         let Some(meetings) = self.meetings.checked_sub(1) else { return };
         self.meetings = meetings;
-        for member in self.node.machine.members() {
+        for member in self.stored.machine.members() {
             if member.id != self.id && member.role.is_member() {
                 self.admission.may_send(member.id);
             }
@@ -226,7 +228,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     }
 
     fn poll_leader(&mut self) {
-        let raft::Status { role, leader, .. } = self.node.machine.status();
+        let raft::Status { role, leader, .. } = self.stored.machine.status();
         let former = core::mem::replace(&mut self.leader, leader.filter(|_| role == Role::Follower));
         if let (Some(silent), Role::PreCandidate) = (former, role) {
             // Rule radio.replay.leader: Heartbeats that were jammed and recorded do not revive a silent leader.
@@ -237,7 +239,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     /// Queues the claims that are due. Returns true if the lineage has to be stored first.
     #[inline(never)]
     fn poll_claims(&mut self, now: Instant) -> bool {
-        for outdated in self.node.machine.outdated_followers() {
+        for outdated in self.stored.machine.outdated_followers() {
             self.admission.reject(outdated);
         }
         self.admission.send_claims(now, self.link, self.admission.version)

@@ -9,7 +9,8 @@ use crate::config::{MESSAGE_BYTES, micros, node_ids};
 use crate::frame::FrameHeader;
 use crate::link::DropReason;
 use crate::{
-    BoardLink, Config, Error, Flash, MAX_COMMAND_BYTES, MessageKind, Node, NodeOutput, Phy, Receiver, Sizes,
+    BoardLink, Config, Error, Flash, MAX_COMMAND_BYTES, MachineOutput, MessageKind, Phy, Receiver, Sizes,
+    StoredMachine,
 };
 use core::ops::Range;
 use embedded_storage::nor_flash::NorFlash;
@@ -112,12 +113,12 @@ impl<C: Change<Value: MaxSize>, const NODES: usize> RegisterMemory<C, NODES> {
         let mut rng = config.rng(flash.incarnation());
         self.link.begin(flash.incarnation(), rng.next())?;
         self.admission.restore(&mut flash, &mut self.buffer, rng.next() as u32)?;
-        let node = Node::restore(&mut self.machine, [flash], &mut self.buffer, rng.next())?;
+        let stored = StoredMachine::restore(&mut self.machine, [flash], &mut self.buffer, rng.next())?;
         self.admission.meet_founders(config.id, boards);
         Ok(RegisterMember {
             admission: &mut self.admission,
             link: &mut self.link,
-            restored: promised(node.machine),
+            restored: promised(stored.machine),
             promises: [Ballot::ZERO; NODES],
             claims_at: None,
             claimed: 0,
@@ -125,7 +126,7 @@ impl<C: Change<Value: MaxSize>, const NODES: usize> RegisterMemory<C, NODES> {
             waiting: None,
             response: None,
             malformed: 0,
-            node,
+            stored,
         })
     }
 }
@@ -149,7 +150,7 @@ pub struct RegisterMember<'m, C: Change, F, const NODES: usize> {
     waiting: Option<Request<C>>,
     response: Option<Outcome<C::Value>>,
     malformed: u32,
-    node: Node<'m, Machine<C, NODES>, F>,
+    stored: StoredMachine<'m, Machine<C, NODES>, F>,
 }
 
 impl<C: Change, F: NorFlash, const NODES: usize> RegisterMember<'_, C, F, NODES> {
@@ -177,7 +178,7 @@ impl<C: Change, F: NorFlash, const NODES: usize> RegisterMember<'_, C, F, NODES>
     /// The board has stopped. Drop it.
     #[inline(never)]
     pub fn poll(&mut self, now: Instant) -> Result<(), Error<F::Error>> {
-        self.admission.save(&mut self.node.stores[0], self.node.buffer)?;
+        self.admission.save(&mut self.stored.stores[0], self.stored.buffer)?;
         while self.poll_machine(now)? {}
         if self.claims_at.is_none_or(|at| at <= now) {
             self.repeat_claim(now);
@@ -193,7 +194,7 @@ impl<C: Change, F: NorFlash, const NODES: usize> RegisterMember<'_, C, F, NODES>
 
     /// The time of the next call. The receiver stays on, since any board may ask at any time.
     pub fn receiver(&self) -> Receiver {
-        let deadlines = [self.node.machine.deadline(), self.link.deadline(), self.claims_at];
+        let deadlines = [self.stored.machine.deadline(), self.link.deadline(), self.claims_at];
         Receiver { is_on: true, until: deadlines.iter().flatten().min().copied() }
     }
 
@@ -204,7 +205,7 @@ impl<C: Change, F: NorFlash, const NODES: usize> RegisterMember<'_, C, F, NODES>
 
     /// The number of this boot, from 1.
     pub const fn incarnation(&self) -> u32 {
-        self.node.stores[0].incarnation()
+        self.stored.stores[0].incarnation()
     }
 
     /// The number of messages that were dropped because they do not decode, as those of another firmware.
@@ -213,7 +214,7 @@ impl<C: Change, F: NorFlash, const NODES: usize> RegisterMember<'_, C, F, NODES>
     }
 
     fn on_frame(&mut self, now: Instant, header: &FrameHeader, payload: &[u8]) -> Result<(), Refusal> {
-        let at = self.node.machine.config().nodes.iter().position(|&id| id == header.from);
+        let at = self.stored.machine.config().nodes.iter().position(|&id| id == header.from);
         // Rule radio.register.guest: A request of a client, which needs no admission, is no message of a board.
         let is_for_register = matches!(header.kind, MessageKind::Peer | MessageKind::Claim);
         let heard = at
@@ -233,7 +234,7 @@ impl<C: Change, F: NorFlash, const NODES: usize> RegisterMember<'_, C, F, NODES>
             let promised = codec::decode(&mut message)?;
             let message = Machine::<C, NODES>::decode_message(message)?;
             *heard = Ballot::max(*heard, promised);
-            self.node.machine.handle(now, Input::Message { from: header.from, message });
+            self.stored.machine.handle(now, Input::Message { from: header.from, message });
         }
         Ok(())
     }
@@ -245,7 +246,7 @@ impl<C: Change, F: NorFlash, const NODES: usize> RegisterMember<'_, C, F, NODES>
             self.claimed = if self.claimed + 1 < NODES { self.claimed + 1 } else { 1 };
             // Rule radio.register.claims: A board repeats its claim until each other one has admitted it.
             if self
-                .node
+                .stored
                 .machine
                 .config()
                 .nodes
@@ -261,12 +262,12 @@ impl<C: Change, F: NorFlash, const NODES: usize> RegisterMember<'_, C, F, NODES>
     /// Carries out the next output of the machine. Returns whether there was one.
     fn poll_machine(&mut self, now: Instant) -> Result<bool, Error<F::Error>> {
         if let Some(request) = self.waiting.take() {
-            self.waiting = self.node.machine.request(now, request).err().map(|refusal| refusal.request);
+            self.waiting = self.stored.machine.request(now, request).err().map(|refusal| refusal.request);
         }
         let mut outgoing: Option<(NodeId, _)> = None;
-        let is_busy = self.node.poll(now, |output| match output {
-            NodeOutput::Send { to, message } => outgoing = Some((to, message)),
-            NodeOutput::Event(event) => {
+        let is_busy = self.stored.poll(now, |output| match output {
+            MachineOutput::Send { to, message } => outgoing = Some((to, message)),
+            MachineOutput::Event(event) => {
                 // Rule radio.register.response: The outcome of an earlier request does not answer a later one.
                 if self.waiting.is_none() {
                     self.response = Some(event.outcome);
@@ -277,7 +278,7 @@ impl<C: Change, F: NorFlash, const NODES: usize> RegisterMember<'_, C, F, NODES>
             && self.admission.is_settled(*to)
         {
             self.link.enqueue(now, *to, MessageKind::Peer, |buffer| {
-                codec::encode(&promised(self.node.machine), buffer)?;
+                codec::encode(&promised(self.stored.machine), buffer)?;
                 Machine::<C, NODES>::encode_message(message, buffer)
             });
         }

@@ -16,7 +16,7 @@ use quorate::space::Fixed;
 use quorate::{ClusterConfig, ClusterId, DurableMachine, Input, Instant, Machine, NodeId, Rng, Unrestored};
 use quorate_air::{Antenna, Conditions, Nor, World};
 use quorate_embassy::Radio;
-use quorate_radio::{Flash, FlashOptions, Link, LinkConfig, MessageKind, Node, NodeOutput};
+use quorate_radio::{Flash, FlashOptions, Link, LinkConfig, MachineOutput, MessageKind, StoredMachine};
 use serde::{Deserialize, Serialize};
 use std::cell::Cell;
 use std::rc::Rc;
@@ -121,13 +121,14 @@ async fn run(id: NodeId, mut radio: Antenna, gate: Rc<Gate>) {
     let mut memory =
         Unrestored::<Board>::new(&ClusterConfig::new(id, &ids, Duration::from_millis(100)), now());
     let (mut buffer, mut frame) = ([0; 2_200], [0; 127]);
-    let mut node = Node::restore(&mut memory, [flash], &mut buffer, id.get()).expect("the store is empty");
+    let mut node =
+        StoredMachine::restore(&mut memory, [flash], &mut buffer, id.get()).expect("the store is empty");
     loop {
-        let mut on_output = |output: NodeOutput<'_, Board>| match output {
-            NodeOutput::Send { to, message } => {
+        let mut on_output = |output: MachineOutput<'_, Board>| match output {
+            MachineOutput::Send { to, message } => {
                 link.enqueue(now(), to, MessageKind::Peer, |buffer| Board::encode_message(&message, buffer));
             }
-            NodeOutput::Event(event) => match Board::outcome(event) {
+            MachineOutput::Event(event) => match Board::outcome(event) {
                 Ok((_, Reply::Admitted)) => gate.admitted.set(gate.admitted.get() + 1),
                 Ok((_, Reply::TurnedAway)) => gate.turned_away.set(gate.turned_away.get() + 1),
                 Ok((_, Reply::Done)) | Err(_) => {}

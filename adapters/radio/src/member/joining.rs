@@ -45,14 +45,14 @@ impl JoinRefusal {
 
 impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_, A, F, NODES, CHANGES> {
     pub(super) fn poll_joining(&mut self, now: Instant) {
-        if !self.node.machine.accepts_calls() {
-            self.members_changed = self.node.machine.last_entry().index;
+        if !self.stored.machine.accepts_calls() {
+            self.members_changed = self.stored.machine.last_entry().index;
         }
         let Joining::Asking { replaces, next_at, call } = self.joining else { return };
         if now < next_at {
             return;
         }
-        let members = self.node.machine.applied_members();
+        let members = self.stored.machine.applied_members();
         let role_of = |id| {
             members.iter().find(|member| member.id == id).map_or(MemberRole::Stranger, |member| member.role)
         };
@@ -78,7 +78,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             put_request::<A>(&request, buffer)
         });
         // It may have become the leader before the old voter has left.
-        if self.node.machine.accepts_calls() {
+        if self.stored.machine.accepts_calls() {
             let origin = Origin { call, via: self.id, sender: Sender::Peer, version: 1, refusal: None };
             self.on_join(now, &origin, replaces, A::VERSION);
         }
@@ -107,7 +107,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
 
     /// On a leader, begins to check the ID of a board. The question has no effect, so a stale one may be renewed.
     pub(super) fn on_is_new(&mut self, now: Instant, origin: &Origin) {
-        match self.node.machine.call_status(&origin.call) {
+        match self.stored.machine.call_status(&origin.call) {
             CallStatus::Stale => self.respond(now, origin, None),
             CallStatus::New | CallStatus::Applied(..) => self.submit(now, origin, None),
         }
@@ -115,7 +115,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
 
     /// Checks the ID of a board that is to join.
     pub(super) fn check_id(&self, board: NodeId) -> Result<(), JoinRefusal> {
-        let known = self.node.machine.members().iter().filter(|member| member.role != MemberRole::Stranger);
+        let known = self.stored.machine.members().iter().filter(|member| member.role != MemberRole::Stranger);
         // Rule radio.join.new: A board with blank flash joins only under an ID that no member has had.
         match known.map(|member| member.id).filter(|&id| id >= board).min() {
             Some(id) => Err(if id == board { JoinRefusal::IdUsed } else { JoinRefusal::IdTooSmall }),
@@ -130,12 +130,12 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             self.link.count_drop(DropReason::Replayed);
             return self.respond(now, origin, None);
         }
-        let (board, last) = (NodeId::new(origin.call.client), self.node.machine.last_entry());
-        let members = self.node.machine.members().iter().filter(|member| member.role.is_member());
+        let (board, last) = (NodeId::new(origin.call.client), self.stored.machine.last_entry());
+        let members = self.stored.machine.members().iter().filter(|member| member.role.is_member());
         let is_member = members.clone().any(|member| member.id == board);
         let is_full = members.filter(|member| Some(member.id) != replaces).count() + 1 >= NODES;
         // Rule radio.join.version: A board that would have to stop takes no place.
-        let is_outdated = firmware < self.node.machine.version();
+        let is_outdated = firmware < self.stored.machine.version();
         let refusal = self
             .check_id(board)
             .err()
@@ -144,10 +144,10 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         if let Some(refusal) = refusal.filter(|_| !is_member) {
             return self.respond(now, origin, Some(Response::Joining(Err(refusal))));
         }
-        if A::VERSION > 1 && self.node.machine.is_upgrading() {
+        if A::VERSION > 1 && self.stored.machine.is_upgrading() {
             return;
         }
-        let (wanted, machine) = (|id, role| WantedMember { id, role }, &mut *self.node.machine);
+        let (wanted, machine) = (|id, role| WantedMember { id, role }, &mut *self.stored.machine);
         match replaces {
             Some(old) => machine
                 .change_towards(now, &[wanted(board, WantedRole::Voter), wanted(old, WantedRole::Removed)]),
@@ -161,7 +161,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     /// Makes room for a board that is not known yet, by forgetting those that have left.
     pub(super) fn make_room_for(&mut self, board: NodeId) {
         if self.admission.lineage.remembered(board).is_none() {
-            let members = self.node.machine.applied_members();
+            let members = self.stored.machine.applied_members();
             let is_member = |id| members.iter().any(|member| member.id == id && member.role.is_member());
             self.admission
                 .forget(|id| id != board && !is_member(id) && members.iter().any(|later| later.id > id));

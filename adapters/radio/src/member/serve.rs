@@ -56,7 +56,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     ) -> Result<(), Malformed> {
         if header.kind == MessageKind::Reply {
             self.on_response(now, sender, packet)
-        } else if header.to != Receivers::ALL || self.node.machine.accepts_calls() {
+        } else if header.to != Receivers::ALL || self.stored.machine.accepts_calls() {
             self.on_request(now, header.from, sender, packet)
         } else {
             Ok(())
@@ -75,7 +75,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         let call = take_call(&mut rest)?;
         let version = rest.split_off_first().map_or(1, |version| *version);
         let is_direct = call.client == via.get();
-        let (request, is_early) = (codec::decode_exact(rest), version > self.node.machine.version());
+        let (request, is_early) = (codec::decode_exact(rest), version > self.stored.machine.version());
         let refusal = match request {
             Ok(Request::IsNew) => None,
             // It may have been refused before its version came in force.
@@ -92,7 +92,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             Ok(Request::LastNotification) => {
                 self.respond(now, origin, Some(Response::LastNotification(self.notified)))
             }
-            _ if !self.node.machine.accepts_calls() => {
+            _ if !self.stored.machine.accepts_calls() => {
                 // Rule radio.serve.relay: A member relays a request to its leader, unless another has done so.
                 if let Some(leader) = self.leader.filter(|_| is_direct) {
                     self.send(now, leader, MessageKind::Request, packet);
@@ -122,7 +122,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
 
     fn on_hello(&mut self, now: Instant, origin: &Origin) {
         // The index of a board that is invited too early would grow stale.
-        if self.has_room(origin.sender, INVITED_GUESTS) && !self.node.machine.delays_calls() {
+        if self.has_room(origin.sender, INVITED_GUESTS) && !self.stored.machine.delays_calls() {
             self.respond(now, origin, None);
         }
     }
@@ -153,7 +153,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             return;
         }
         let has_room = self.has_room(origin.sender, MAX_GUESTS);
-        let error = match has_room.then(|| self.node.machine.propose_call(now, &origin.call, command)) {
+        let error = match has_room.then(|| self.stored.machine.propose_call(now, &origin.call, command)) {
             Some(Ok(())) => {
                 let _ = self.served.push(*origin);
                 return;
@@ -172,7 +172,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     #[inline(never)]
     pub(super) fn poll_served(&mut self, now: Instant) {
         while let Some(&origin) = self.served.first()
-            && (self.finish(now, &origin) || !self.node.machine.accepts_calls())
+            && (self.finish(now, &origin) || !self.stored.machine.accepts_calls())
         {
             self.served.remove(0);
         }
@@ -180,7 +180,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
 
     /// Responds to a call that was applied, or drops a stale one. Returns false for a new one.
     fn finish(&mut self, now: Instant, origin: &Origin) -> bool {
-        match self.node.machine.call_status(&origin.call) {
+        match self.stored.machine.call_status(&origin.call) {
             CallStatus::New => return false,
             CallStatus::Applied(index, Some(reply)) => {
                 self.respond(now, origin, Some(Response::Applied(index, reply.clone())))
@@ -207,7 +207,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     #[inline(never)]
     pub(super) fn respond(&mut self, now: Instant, origin: &Origin, response: Option<Response<A::Reply>>) {
         let mut packet = Packet::new();
-        put_call(&Call { since: self.node.machine.applied(), ..origin.call }, &mut packet);
+        put_call(&Call { since: self.stored.machine.applied(), ..origin.call }, &mut packet);
         if response.is_some_and(|response| codec::encode(&response, &mut packet).is_err()) {
             return;
         }

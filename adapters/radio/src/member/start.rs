@@ -7,7 +7,7 @@ use super::{Machine, Member};
 use crate::admission::Admission;
 use crate::caller::Caller;
 use crate::config::{Timing, WINDOW, micros, node_ids};
-use crate::{BoardLink, Config, Error, Flash, Node, Phy, Sizes};
+use crate::{BoardLink, Config, Error, Flash, Phy, Sizes, StoredMachine};
 use core::ops::Range;
 use embedded_storage::nor_flash::NorFlash;
 use heapless::Vec;
@@ -114,7 +114,7 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
         if self.admission.version > A::VERSION {
             return Err(Error::Outdated);
         }
-        let node = Node::restore(&mut self.machine, [flash], &mut self.buffer, rng.next())?;
+        let stored = StoredMachine::restore(&mut self.machine, [flash], &mut self.buffer, rng.next())?;
         if let Membership::Founder(founders) = membership {
             self.admission.meet_founders(config.id, founders);
         }
@@ -138,7 +138,7 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
             members_changed: Index::default(),
             served: Vec::new(),
             roster: Roster::new(&self.timing),
-            node,
+            stored,
         })
     }
 }

@@ -104,12 +104,12 @@ impl<const NODES: usize> Roster<NODES> {
 impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_, A, F, NODES, CHANGES> {
     /// Takes in a request that needs a later version than the one in force: a command, or one to finish the upgrade.
     pub(super) fn on_early_request(&mut self, now: Instant, origin: &Origin, finishes: bool) {
-        if A::VERSION > 1 && self.node.machine.is_upgrading() {
+        if A::VERSION > 1 && self.stored.machine.is_upgrading() {
             // The board repeats its request, and may then find its version in force.
             return;
         }
         if A::VERSION > 1 && finishes && self.may_finish(now, origin) {
-            return self.node.machine.upgrade(now, origin.version);
+            return self.stored.machine.upgrade(now, origin.version);
         }
         // A new leader may not have heard each member yet.
         if A::VERSION > 1
@@ -132,26 +132,26 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         };
         origin.version <= A::VERSION
             // Rule radio.upgrade.all: An upgrade needs the new firmware on all members.
-            && self.node.machine.followers().all(|follower| is_updated(follower.id))
+            && self.stored.machine.followers().all(|follower| is_updated(follower.id))
             // Rule radio.upgrade.once: A request that was refused does not finish the upgrade later.
-            && matches!(self.node.machine.call_status(&origin.call), CallStatus::New)
+            && matches!(self.stored.machine.call_status(&origin.call), CallStatus::New)
             && self.served.iter().all(|served| served.call.client != origin.call.client)
     }
 
     /// Brings the stored version and that of the log to the greater of the two.
     pub(super) fn poll_version(&mut self, now: Instant) -> Result<(), Error<F::Error>> {
         // Rule radio.upgrade.stop: Firmware stops when it learns that a later version is in force.
-        if self.admission.version > A::VERSION || self.node.machine.is_outdated() {
+        if self.admission.version > A::VERSION || self.stored.machine.is_outdated() {
             return Err(Error::Outdated);
         }
         if A::VERSION > 1 {
-            if !self.node.machine.accepts_calls() {
+            if !self.stored.machine.accepts_calls() {
                 self.roster.followed_at = ticks(now.as_micros());
             }
             // Rule radio.upgrade.applied: A member stores the version of an upgrade that it has applied.
-            self.admission.raise_version(self.node.machine.version());
+            self.admission.raise_version(self.stored.machine.version());
             // Rule radio.upgrade.first: A new cluster begins with the version of its founders.
-            self.node.machine.upgrade(now, self.admission.version);
+            self.stored.machine.upgrade(now, self.admission.version);
         }
         Ok(())
     }

@@ -11,7 +11,7 @@ use quorate::{
 };
 use quorate_air::{Nor, NorError};
 use quorate_embassy::BlockOn;
-use quorate_radio::{Error, Flash, FlashError, FlashOptions, Node};
+use quorate_radio::{Error, Flash, FlashError, FlashOptions, StoredMachine};
 
 type Store<'d, F> = Flash<&'d mut F>;
 type Result<T> = std::result::Result<T, FlashError<NorError>>;
@@ -408,7 +408,7 @@ fn boot<const LOGS: usize>(
     let mut memory =
         Unrestored::<two_phase::Node<u32, Fixed<2, 2>>>::new(&two_phase::Config::new(nodes[0], &nodes), now);
     let stores = devices.each_mut().map(|device| Flash::open(device, OPTIONS).expect("it opens"));
-    let mut node = Node::restore(&mut memory, stores, &mut buffer, seed)?;
+    let mut node = StoredMachine::restore(&mut memory, stores, &mut buffer, seed)?;
     let restored = node.machine.participant().in_doubt().count();
 
     let begin = coordinator::Request::Begin(Transaction::of([(nodes[1], 1)]).expect("it is valid"));

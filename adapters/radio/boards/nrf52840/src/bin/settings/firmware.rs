@@ -14,7 +14,9 @@ use quorate::two_phase::coordinator::{self, AbortReason, Outcome};
 use quorate::two_phase::{self, ByRole, Transaction, participant};
 use quorate::{DurableMachine, Input, Instant, Machine, NodeId, TxId, Unrestored};
 use quorate_embassy::{NorFlash, Radio};
-use quorate_radio::{Config, Error, FRAME_BYTES, Flash, FlashOptions, Link, MessageKind, Node, NodeOutput};
+use quorate_radio::{
+    Config, Error, FRAME_BYTES, Flash, FlashOptions, Link, MachineOutput, MessageKind, StoredMachine,
+};
 
 const BOARDS: [NodeId; 3] = [NodeId::new(1), NodeId::new(2), NodeId::new(3)];
 /// A log holds twice this. With room for two transactions, the machine writes a checkpoint after 16 short records.
@@ -74,7 +76,7 @@ pub async fn run<R: Radio, F: NorFlash>(
     let mut link = CommitLink::new(config.link(store.incarnation(), radio.phy()), config.seed)?;
     let mut memory = Unrestored::<Commit>::new(&timing(config.id), now());
     let logs = [open(&config, first)?, open(&config, second)?];
-    let mut node = Node::restore(&mut memory, logs, &mut buffer, config.seed)?;
+    let mut node = StoredMachine::restore(&mut memory, logs, &mut buffer, config.seed)?;
     let mut proposal = None;
 
     loop {
@@ -173,24 +175,24 @@ fn deliver(machine: &mut Commit, link: &mut CommitLink, frame: &mut [u8]) {
 }
 
 /// Queues a message, or copies an event out of the machine.
-fn route(output: NodeOutput<'_, Commit>, link: &mut CommitLink) -> Option<Event> {
+fn route(output: MachineOutput<'_, Commit>, link: &mut CommitLink) -> Option<Event> {
     use participant::Event::{Decision, Prepare};
     match output {
-        NodeOutput::Send { to, message } => {
+        MachineOutput::Send { to, message } => {
             link.enqueue(now(), to, MessageKind::Peer, |buffer| Commit::encode_message(&message, buffer));
             None
         }
-        NodeOutput::Event(ByRole::Participant(Prepare { tx, write_set, .. })) => {
+        MachineOutput::Event(ByRole::Participant(Prepare { tx, write_set, .. })) => {
             Some(Event::Prepare(tx, *write_set))
         }
-        NodeOutput::Event(ByRole::Participant(Decision { tx, commit: true, write_set })) => {
+        MachineOutput::Event(ByRole::Participant(Decision { tx, commit: true, write_set })) => {
             Some(Event::Commit(tx, *write_set))
         }
-        NodeOutput::Event(ByRole::Coordinator(coordinator::Event::Ended { tx, outcome, .. })) => {
+        MachineOutput::Event(ByRole::Coordinator(coordinator::Event::Ended { tx, outcome, .. })) => {
             Some(Event::Ended(tx, outcome))
         }
         // An abort leaves nothing to undo.
-        NodeOutput::Event(_) => None,
+        MachineOutput::Event(_) => None,
     }
 }
 

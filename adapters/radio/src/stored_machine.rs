@@ -72,7 +72,7 @@ impl<E: fmt::Debug> fmt::Display for Error<E> {
 impl<E: fmt::Debug> core::error::Error for Error<E> {}
 
 /// An output of a machine that is not for the flash.
-pub enum NodeOutput<'o, M: DurableMachine + 'o> {
+pub enum MachineOutput<'o, M: DurableMachine + 'o> {
     /// Encode the message into a [`Link`](crate::Link).
     Send {
         /// The receiver.
@@ -93,14 +93,14 @@ pub enum NodeOutput<'o, M: DurableMachine + 'o> {
 ///
 /// Each [log](DurableMachine::record_group) of the machine has a store of its own. Most machines have one log, and
 /// [`two_phase::Node`](quorate::two_phase::Node) has two. Only the first log can have snapshots.
-pub struct Node<'n, M, F, const LOGS: usize = 1> {
+pub struct StoredMachine<'n, M, F, const LOGS: usize = 1> {
     /// The machine.
     pub machine: &'n mut M,
     pub(crate) stores: [Flash<F>; LOGS],
     pub(crate) buffer: &'n mut [u8],
 }
 
-impl<'n, M: DurableMachine, F: NorFlash, const LOGS: usize> Node<'n, M, F, LOGS> {
+impl<'n, M: DurableMachine, F: NorFlash, const LOGS: usize> StoredMachine<'n, M, F, LOGS> {
     /// Restores the machine in place. `seed` must differ between boots and between nodes. Each log is read
     /// into an equal part of the buffer.
     ///
@@ -132,7 +132,7 @@ impl<'n, M: DurableMachine, F: NorFlash, const LOGS: usize> Node<'n, M, F, LOGS>
     pub fn poll(
         &mut self,
         now: Instant,
-        on_output: impl FnOnce(NodeOutput<'_, M>),
+        on_output: impl FnOnce(MachineOutput<'_, M>),
     ) -> Result<bool, Error<F::Error>> {
         for (store, group) in self.stores.iter().zip(0..) {
             if store.needs_checkpoint() {
@@ -150,10 +150,10 @@ impl<'n, M: DurableMachine, F: NorFlash, const LOGS: usize> Node<'n, M, F, LOGS>
                 save::<M, F>(write.record(), &mut self.stores, self.buffer)?;
                 receipt = Some(write.split().1.assert_durable());
             }
-            Some(Output::Send { to, message }) => on_output(NodeOutput::Send { to, message }),
+            Some(Output::Send { to, message }) => on_output(MachineOutput::Send { to, message }),
             Some(Output::Event(event)) => match (M::snapshot_request(&event), self.stores.first_mut()) {
                 (Some(request), Some(flash)) => result = serve(request, flash, self.buffer)?,
-                _ => on_output(NodeOutput::Event(event)),
+                _ => on_output(MachineOutput::Event(event)),
             },
         }
         if let Some(receipt) = receipt {
