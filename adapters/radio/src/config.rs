@@ -1,11 +1,12 @@
 //! The settings of a board, and the sizes and times that follow from its application and its radio.
 
 use crate::link::to_micros;
-use crate::{ConfigError, DutyCycle, FlashOptions, Link, LinkConfig, Machine, Phy};
+use crate::{ConfigError, DutyCycle, FlashOptions, Link, LinkConfig, Phy};
 use core::ops::Range;
 use core::time::Duration;
 use embedded_storage::nor_flash::NorFlash;
-use quorate::{Bounded, ClusterId, NodeId, Rng};
+use quorate::space::{Fixed, parts};
+use quorate::{Bounded, ClusterId, NodeId, Replicated, Rng};
 
 /// Length of the longest command, and of the longest reply.
 pub const MAX_COMMAND_BYTES: usize = 128;
@@ -21,6 +22,13 @@ const ENTRY_BYTES: usize = 40;
 /// The same for a message or a record without its entries.
 const HEADER_BYTES: usize = 64;
 pub(crate) const MESSAGE_BYTES: usize = HEADER_BYTES + Sizes::batch_bytes(MAX_COMMAND_BYTES);
+
+/// Boards whose last reply the cluster keeps.
+const SESSIONS: usize = 12;
+
+/// The machine of a [`Member`](crate::Member). It queues no commands, since boards repeat their [calls](quorate::replicated::Call).
+pub type Machine<A, const NODES: usize, const CHANGES: bool> =
+    Replicated<A, Fixed<NODES, WINDOW, 64, 1, CHANGES, { parts::UPGRADES | parts::PACING }, 32>, SESSIONS, 1>;
 
 /// The link of a [`Member`](crate::Member) or a [`Client`](crate::Client). These detect duplicates themselves.
 pub type BoardLink = Link<0, 512, MESSAGE_BYTES, FRAME_BYTES>;

@@ -8,7 +8,6 @@
 //! are not shortened, so frames of two clusters or nodes cannot be confused. An authenticated frame has a key
 //! hint before the message, and a tag of 16 bytes instead of the checksum. `docs/internals/reference/wire-format.md` has the table.
 
-use crate::MessageKind;
 use crc::{CRC_32_ISO_HDLC, Crc, Table};
 use quorate::codec::{self, BufferFull, Malformed, Sink, VERSION};
 use quorate::{ClusterId, NodeId};
@@ -39,6 +38,23 @@ pub(crate) struct FrameHeader {
     pub counter: u64,
     /// The fragment's position, if the frame does not hold a whole message.
     pub fragment: Option<Fragment>,
+}
+
+/// The purpose of a message, which decides who handles it at the receiving node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MessageKind {
+    /// A message between the machines of two peers.
+    Peer,
+    /// A heartbeat of a leader. It goes before other messages, and without a random wait.
+    Heartbeat,
+    /// A heartbeat after which its leader has nothing to send. The receiver may sleep until the next one.
+    Beacon,
+    /// A [`Claim`](quorate::cluster::Claim), with which two members admit each other.
+    Claim,
+    /// A request from a remote client.
+    Request,
+    /// A reply to a remote client.
+    Reply,
 }
 
 /// The nodes that a frame is for.
@@ -204,6 +220,10 @@ fn take_byte(frame: &mut &[u8]) -> Result<u8, FrameError> {
 }
 
 impl MessageKind {
+    pub(crate) const fn is_of_client(self) -> bool {
+        matches!(self, Self::Request | Self::Reply)
+    }
+
     pub(crate) const fn bits(self) -> u8 {
         match self {
             Self::Peer => 0x00,

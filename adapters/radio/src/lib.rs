@@ -27,11 +27,10 @@
 extern crate std;
 
 mod admission;
-#[cfg(feature = "auth")]
-mod auth;
 mod caller;
 mod client;
 mod config;
+mod error;
 mod fence;
 mod flash;
 mod frame;
@@ -42,18 +41,20 @@ mod register;
 mod request;
 mod stored_machine;
 
-#[cfg(feature = "auth")]
-pub use auth::Key;
 pub use client::Client;
-pub use config::{BoardLink, Config, FRAME_BYTES, MAX_COMMAND_BYTES, MIN_FRAME_BYTES, Sizes};
+pub use config::{BoardLink, Config, FRAME_BYTES, MAX_COMMAND_BYTES, MIN_FRAME_BYTES, Machine, Sizes};
+pub use error::Error;
 pub use fence::{Fence, FenceDecision};
 pub use flash::{Flash, FlashError, FlashOptions};
+pub use frame::MessageKind;
+#[cfg(feature = "auth")]
+pub use link::Key;
 pub use link::{
-    Backoff, ConfigError, Counters, DroppedFrames, DutyCycle, Link, LinkConfig, MessageBuffer, MessageKind,
-    Received, Transmission,
+    Backoff, ConfigError, Counters, DroppedFrames, DutyCycle, Link, LinkConfig, MessageBuffer, Received,
+    Transmission,
 };
-pub use member::{Machine, Member, Membership, Memory, Receiver};
+pub use member::{Member, Membership, Memory, Receiver};
 pub use phy::Phy;
 pub use register::{RegisterMember, RegisterMemory};
 pub use request::{CommandError, JoinRefusal, Request, Response};
-pub use stored_machine::{Error, MachineOutput, StoredMachine};
+pub use stored_machine::{MachineOutput, StoredMachine};

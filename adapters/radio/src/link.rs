@@ -1,10 +1,12 @@
 //! Messages over a radio that loses frames.
 
-use crate::frame::{self, FrameError, FrameHeader, Receivers};
+use crate::frame::{self, FrameError, FrameHeader, MessageKind, Receivers};
 use core::ops::Range;
 use quorate::codec::BufferFull;
 use quorate::{Instant, NodeId, Rng};
 
+#[cfg(feature = "auth")]
+mod auth;
 mod channel_access;
 mod config;
 mod counters;
@@ -13,6 +15,8 @@ mod reassembly;
 mod send_queue;
 mod transmit;
 
+#[cfg(feature = "auth")]
+pub use auth::Key;
 pub use config::{Backoff, ConfigError, DutyCycle, LinkConfig};
 pub use counters::{Counters, DroppedFrames};
 pub use send_queue::MessageBuffer;
@@ -27,29 +31,6 @@ use peers::PeerTable;
 use reassembly::Reassembler;
 use send_queue::{EnqueueError, HEADER_BYTES, QueuedMessage, SendQueue};
 use transmit::FragmentProgress;
-
-/// The purpose of a message, which decides who handles it at the receiving node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MessageKind {
-    /// A message between the machines of two peers.
-    Peer,
-    /// A heartbeat of a leader. It goes before other messages, and without a random wait.
-    Heartbeat,
-    /// A heartbeat after which its leader has nothing to send. The receiver may sleep until the next one.
-    Beacon,
-    /// A [`Claim`](quorate::cluster::Claim), with which two members admit each other.
-    Claim,
-    /// A request from a remote client.
-    Request,
-    /// A reply to a remote client.
-    Reply,
-}
-
-impl MessageKind {
-    pub(crate) const fn is_of_client(self) -> bool {
-        matches!(self, Self::Request | Self::Reply)
-    }
-}
 
 /// The standing of a frame's sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

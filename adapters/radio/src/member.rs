@@ -11,7 +11,7 @@ pub use start::{Membership, Memory};
 
 use crate::admission::{Admission, Greeting};
 use crate::caller::Caller;
-use crate::config::{Timing, WINDOW};
+use crate::config::{Machine, Timing};
 use crate::frame::FrameHeader;
 use crate::link::DropReason;
 use crate::request::Packet;
@@ -22,21 +22,13 @@ use joining::Joining;
 use quorate::codec::{Malformed, Sink};
 use quorate::raft::{self, Role};
 use quorate::replicated::{Event, Message};
-use quorate::space::{Fixed, parts};
-use quorate::{Bounded, DurableMachine, Index, Instant, Machine as _, NodeId, Replicated, codec};
+use quorate::{Bounded, DurableMachine, Index, Instant, Machine as _, NodeId, codec};
 use serve::{MAX_SERVED, Origin};
 use sleep::Sleep;
 use upgrade::Roster;
 
 /// Heartbeats at which a follower repeats its open claims, after it has got a claim or has joined.
 const MEETINGS: u8 = 16;
-/// Boards whose last reply the cluster keeps.
-const SESSIONS: usize = 12;
-
-/// The machine of a [`Member`]. It queues no commands, since boards repeat their [calls](quorate::replicated::Call).
-pub type Machine<A, const NODES: usize, const CHANGES: bool> =
-    Replicated<A, Fixed<NODES, WINDOW, 64, 1, CHANGES, { parts::UPGRADES | parts::PACING }, 32>, SESSIONS, 1>;
-
 /// A voter or a learner: a machine with its flash and its link. [`Memory::start`] returns one.
 ///
 /// The cluster has at most `NODES` members. If `CHANGES` is true, boards can join it, and one place stays

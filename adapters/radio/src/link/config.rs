@@ -99,7 +99,7 @@ impl LinkConfig {
     pub(crate) const fn trailer_bytes(&self) -> usize {
         #[cfg(feature = "auth")]
         if self.key.is_some() {
-            return crate::auth::OVERHEAD_BYTES;
+            return super::auth::OVERHEAD_BYTES;
         }
         crate::frame::CHECKSUM_BYTES
     }

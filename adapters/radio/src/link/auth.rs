@@ -17,8 +17,8 @@
 //! [`Link`](crate::Link) that has just started accepts the first frame of each peer, even a recorded one. Any
 //! holder of the key can send as any node.
 
+use super::DropReason;
 use crate::frame::FrameHeader;
-use crate::link::DropReason;
 use chacha20::{R20, hchacha};
 use chacha20poly1305::aead::{AeadInOut, KeyInit};
 use chacha20poly1305::{ChaCha20Poly1305, Nonce, Tag};
