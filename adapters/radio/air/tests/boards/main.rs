@@ -3,6 +3,8 @@
 #[path = "../../../tests/common/mod.rs"]
 mod common;
 mod flash;
+mod locks;
+mod membership;
 mod register;
 mod updates;
 
@@ -188,217 +190,6 @@ fn timer_ends_on_time_across_a_change_of_leader() {
 }
 
 #[test]
-fn erased_founder_stops_however_often_it_has_booted() {
-    let (mut cluster, _) = started::<Ledger, 3, false>();
-    cluster.erase(2);
-    cluster.world.set_partition(2, 1);
-    for _ in 0..12 {
-        cluster.boot(2);
-        cluster.world.run_for(SECOND / 2);
-    }
-    cluster.world.set_partition(2, 0);
-    cluster.world.run_for(2 * SECOND);
-    assert_eq!(cluster.boards[2].error.get(), Some(Error::DataLost));
-    assert_eq!((count(&mut cluster, 2), count(&mut cluster, 0)), (Err(CommandError::Stopped), Ok(1)));
-}
-
-#[test]
-fn old_copy_of_the_flash_does_not_vote() {
-    let (mut cluster, leader) = started::<Ledger, 3, false>();
-    let follower = (leader + 1) % 3;
-    let copy = cluster.boards[follower].flash.0.borrow().clone();
-    assert_eq!(count(&mut cluster, follower), Ok(1));
-    cluster.world.run_for(SECOND);
-    *cluster.boards[follower].flash.0.borrow_mut() = copy;
-    cluster.boot(follower);
-    cluster.world.run_for(2 * SECOND);
-    assert_eq!(cluster.boards[follower].error.get(), Some(Error::DataLost));
-}
-
-#[test]
-fn old_copy_learns_of_its_rejection_after_it_has_challenged_the_leader() {
-    let (mut cluster, leader) = started::<Ledger, 3, false>();
-    let follower = (leader + 1) % 3;
-    cluster.world.run_for(SECOND);
-    let copy = cluster.boards[follower].flash.0.borrow().clone();
-    assert_eq!(count(&mut cluster, follower), Ok(1));
-    cluster.world.run_for(SECOND);
-    *cluster.boards[follower].flash.0.borrow_mut() = copy;
-    cluster.boot(follower);
-    assert!((0..2_000).any(|_| {
-        cluster.world.run_for(SECOND / 2_000);
-        cluster.status(follower).is_some_and(|status| status.raft.leader.is_some())
-    }));
-    let flash = cluster.boards[leader].flash.clone();
-    let cells = flash.0.borrow().cells.clone();
-    cluster.world.run_until(SECOND, || flash.0.borrow().cells != cells).expect("the rejection is stored");
-    for (is_cut, error) in [(true, None), (false, Some(Error::DataLost))] {
-        cluster.world.set_cut(leader, follower, is_cut);
-        cluster.world.run_for(2 * SECOND);
-        assert_eq!(cluster.boards[follower].error.get(), error);
-    }
-}
-
-#[test]
-fn replacement_votes_and_cannot_return_once_it_is_erased() {
-    let (mut cluster, _) = started::<Ledger, 4, true>();
-    cluster.power_off(2);
-    let new = cluster.add(4, Some(Membership::Replaces(3)));
-    cluster.boot(new);
-    cluster.world.run_for(3 * SECOND);
-    cluster.erase(new);
-    cluster.boot(new);
-    cluster.world.run_for(2 * SECOND);
-    assert_eq!(cluster.boards[new].error.get(), Some(Error::DataLost));
-    let newer = cluster.add(5, Some(Membership::Replaces(4)));
-    cluster.boot(newer);
-    cluster.world.run_for(3 * SECOND);
-    cluster.power_off(0);
-    assert_eq!(count(&mut cluster, newer), Ok(1));
-}
-
-#[test]
-fn erased_replacement_is_refused_by_a_leader_that_has_never_met_it() {
-    let (mut cluster, _) = started::<Ledger, 6, true>();
-    cluster.world.run_for(SECOND);
-    [0, 4].into_iter().for_each(|at| cluster.power_off(at));
-    let new = cluster.add(6, Some(Membership::Replaces(5)));
-    cluster.boot(new);
-    cluster.world.run_for(4 * SECOND);
-    cluster.erase(new);
-    cluster.boot(0);
-    for _ in 0..40 {
-        cluster.world.run_for(SECOND);
-        let (leader @ 1.., _) = cluster.wait_for_leader().expect("a leader") else { break };
-        cluster.boot(leader);
-    }
-    // These remember it.
-    (1..4).for_each(|at| cluster.world.set_cut(at, new, true));
-    cluster.boot(new);
-    cluster.world.run_for(2 * SECOND);
-    assert_eq!(cluster.boards[new].error.get(), Some(Error::DataLost));
-}
-
-#[test]
-fn replacement_votes_soon_among_seven_members_that_compete_for_a_lock() {
-    let start = |cluster: &mut Cluster<Locks, 8, true>, at| {
-        cluster.boot(at);
-        cluster.spawn(at, async |handle| {
-            let lock = Lock::new(handle, "pump", 5 * SECOND);
-            let pump = async {
-                loop {
-                    let _guard = lock.acquire().await;
-                    Timer::after_millis(300).await;
-                }
-            };
-            select(lock.run(), pump).await;
-        });
-    };
-    for seed in 0..6 {
-        let conditions = Conditions { loss: 0.2, ..Conditions::default() };
-        let mut cluster = Cluster::new(conditions, seed, |config| config.key = Some(Key::new([7; 32])));
-        (0..7).for_each(|at| start(&mut cluster, at));
-        cluster.world.run_for(10 * SECOND);
-        cluster.power_off(6);
-        let new = cluster.add(8, Some(Membership::Replaces(7)));
-        start(&mut cluster, new);
-        cluster.world.run_for(10 * SECOND);
-        assert!(cluster.status(new).expect("it runs").is_voter, "seed {seed}");
-    }
-}
-
-#[test]
-fn former_member_that_was_forgotten_ends_its_claims() {
-    let (mut cluster, _) = started::<Ledger, 4, true>();
-    for old in [3, 4] {
-        cluster.world.run_for(SECOND);
-        cluster.power_off(old as usize - 1);
-        let new = cluster.add(old + 1, Some(Membership::Replaces(old)));
-        cluster.boot(new);
-        cluster.world.run_for(3 * SECOND);
-    }
-    cluster.boot(2);
-    let [earlier, later] = [(); 2].map(|()| {
-        cluster.world.run_for(3 * SECOND);
-        cluster.status(0).expect("it runs").link.dropped.not_admitted
-    });
-    assert_eq!(earlier, later);
-}
-
-#[test]
-fn learner_gets_the_state_and_does_not_vote() {
-    let (mut cluster, _) = started::<Ledger, 5, true>();
-    cluster.power_off(2);
-    let learner = cluster.add(9, Some(Membership::Learner));
-    cluster.boot(learner);
-    cluster.world.run_for(3 * SECOND);
-    assert_eq!(count(&mut cluster, learner), Ok(1));
-    cluster.power_off(0);
-    assert_eq!(count(&mut cluster, learner), Err(CommandError::TimedOut));
-}
-
-#[test]
-fn board_that_cannot_join_says_why() {
-    let (mut cluster, _) = started::<Ledger, 4, true>();
-    cluster.power_off(2);
-    let new = cluster.add(8, Some(Membership::Replaces(3)));
-    cluster.boot(new);
-    cluster.world.run_for(3 * SECOND);
-    for (id, membership, reason) in [
-        (9, Membership::Learner, "full"),
-        (10, Membership::Replaces(3), "full"),
-        (7, Membership::Replaces(1), "greater ID"),
-        (1 << 32, Membership::Replaces(1), "32 bits"),
-        (u32::MAX.into(), Membership::Replaces(1), "32 bits"),
-        (13, Membership::Founder(&[1, 13, 1 << 32]), "32 bits"),
-        (11, Membership::Founder(&[1, 2, 3]), "not among"),
-        (12, Membership::Founder(&[1, 2, 3, 12]), "one more"),
-    ] {
-        let at = cluster.add(id, Some(membership));
-        cluster.boot(at);
-        cluster.world.run_for(2 * SECOND);
-        let error = cluster.boards[at].error.get();
-        assert!(
-            matches!(error, Some(Error::InvalidConfig(text)) if text.contains(reason)),
-            "{id}: {error:?}"
-        );
-    }
-}
-
-#[test]
-fn old_copy_is_noticed_after_many_boots_alone() {
-    for seed in 0..20 {
-        let mut cluster = Cluster::<Ledger, 3>::new(Conditions::default(), seed, |_| {});
-        cluster.boot_all();
-        cluster.wait_for_leader().expect("a leader");
-        let copy = cluster.boards[0].flash.0.borrow().clone();
-        cluster.boot(0);
-        cluster.world.run_for(3 * SECOND);
-        (0..3).for_each(|at| cluster.power_off(at));
-        *cluster.boards[0].flash.0.borrow_mut() = copy;
-        for at in [0; 12].into_iter().chain([1]) {
-            cluster.boot(at);
-            cluster.world.run_for(SECOND);
-        }
-        assert_eq!(cluster.boards[0].error.get(), Some(Error::DataLost), "seed {seed}");
-    }
-}
-
-#[test]
-fn founder_may_be_erased_before_the_cluster_begins() {
-    let mut cluster = Cluster::<Ledger, 3>::new(Conditions::default(), 1, |_| {});
-    for at in [0, 1, 1, 1] {
-        cluster.boot(at);
-        cluster.world.run_for(SECOND);
-    }
-    cluster.erase(1);
-    [1, 2].into_iter().for_each(|at| cluster.boot(at));
-    cluster.world.run_for(3 * SECOND);
-    cluster.power_off(2);
-    assert_eq!(count(&mut cluster, 0), Ok(1));
-}
-
-#[test]
 fn erased_client_gets_no_reply_of_its_former_self() {
     let (mut cluster, _) = started::<Ledger, 3, false>();
     let client = cluster.add(31, None);
@@ -407,28 +198,6 @@ fn erased_client_gets_no_reply_of_its_former_self() {
     cluster.erase(client);
     cluster.boot(client);
     assert_ne!(count(&mut cluster, client), Ok(1));
-}
-
-#[test]
-fn erased_board_repeats_no_nonce() {
-    let mut cluster =
-        Cluster::<Ledger, 3>::new(Conditions::default(), 1, |config| config.key = Some(Key::new([7; 32])));
-    let [first, second] = [(); 2].map(|()| {
-        cluster.erase(0);
-        cluster.boot(0);
-        let air = cluster.world.air.clone();
-        air.borrow_mut().last_frame.clear();
-        cluster.world.run_until(SECOND, || !air.borrow().last_frame.is_empty()).expect("a claim");
-        // Kind, cluster, sender, receiver, incarnation and counter.
-        codec::decode::<(u8, [u64; 5])>(&mut air.borrow().last_frame.as_slice()).expect("a header").1
-    });
-    assert!(first[3] == second[3] && first[4].abs_diff(second[4]) > 1 << 32, "{first:?} {second:?}");
-}
-
-#[test]
-fn boards_whose_seed_is_their_id_draw_different_numbers() {
-    let draws = (1..=64).flat_map(|id| (1..=64).map(move |boot| Config::new(7, id, id).rng(boot).next()));
-    assert_eq!(draws.collect::<BTreeSet<_>>().len(), 64 * 64);
 }
 
 #[test]
@@ -446,48 +215,6 @@ fn busy_tasks_take_turns_and_let_the_board_sleep() {
     let (_, took) =
         cluster.call(leader, async |handle| handle.command((1, 0)).await).expect("its turn comes");
     assert!(took < SECOND / 4, "{took:?}");
-}
-
-#[test]
-fn cancelled_acquires_leave_places_for_others() {
-    let (mut cluster, leader) = started::<Locks, 3, false>();
-    let acquire = async |handle: &quorate_embassy::Handle<Locks>| {
-        let lock = Lock::new(handle, "pump", 60 * SECOND);
-        let tries = async {
-            for _ in 0..12 {
-                select(lock.acquire(), Timer::after_millis(2)).await;
-                Timer::after_millis(200).await;
-            }
-            drop(lock.acquire().await);
-        };
-        select(lock.run(), tries).await;
-    };
-    assert!(cluster.call(leader, acquire).is_some_and(|((), took)| took < 4 * SECOND));
-}
-
-#[test]
-fn guard_is_lost_once_the_cluster_has_ended_its_session() {
-    let (mut cluster, leader) = started::<Locks, 3, false>();
-    let hold = async |handle: &quorate_embassy::Handle<Locks>| {
-        let lock = Lock::new(handle, "pump", 60 * SECOND);
-        let holding = async {
-            let guard = lock.acquire().await;
-            let _ = handle.command(Command::Close { session: SessionId::new(guard.token().get() - 1) }).await;
-            guard.lost().await;
-        };
-        select(holding, lock.run()).await;
-    };
-    assert!(cluster.call(leader, hold).is_some_and(|((), took)| took < 25 * SECOND));
-}
-
-#[test]
-fn flash_of_another_board_is_refused() {
-    let (mut cluster, _) = started::<Ledger, 3, false>();
-    let copy = cluster.boards[0].flash.0.borrow().clone();
-    *cluster.boards[1].flash.0.borrow_mut() = copy;
-    cluster.boot(1);
-    cluster.world.run_for(SECOND);
-    assert_eq!(cluster.boards[1].error.get(), Some(Error::Flash(FlashError::WrongNode)));
 }
 
 #[test]
@@ -515,32 +242,6 @@ fn cancelled_command_does_not_answer_the_next() {
             .expect("it ends");
         assert_eq!(count(&mut cluster, at), second.map(|count| count + 1), "after {millis} ms");
     }
-}
-
-#[test]
-fn guard_is_lost_before_another_board_gets_the_lock() {
-    let (mut cluster, _) = started::<Locks, 3, false>();
-    let is_held = Rc::new(Cell::new(false));
-    let (holding, observed) = (is_held.clone(), is_held.clone());
-    cluster.spawn(0, async move |handle| {
-        let lock = Lock::new(handle, "pump", 2 * SECOND);
-        select(lock.run(), async {
-            let guard = lock.acquire().await;
-            holding.set(guard.is_held());
-            guard.lost().await;
-            holding.set(guard.is_held());
-        })
-        .await;
-    });
-    cluster.world.run_for(10 * SECOND);
-    assert!(is_held.get(), "the lease renews itself");
-    cluster.world.set_partition(0, 1);
-    let second = cluster.call(1, async move |handle| {
-        let lock = Lock::new(handle, "pump", 2 * SECOND);
-        let Either::Second(guard) = select(lock.run(), lock.acquire()).await;
-        guard.is_held() && !observed.get()
-    });
-    assert!(second.is_some_and(|(is_alone, _)| is_alone));
 }
 
 #[test]
@@ -657,35 +358,6 @@ fn sleeping_relay_stays_awake_for_the_response() {
     // The first request has to meet a follower that listens.
     assert!((0..20).any(|_| count(&mut cluster, client).is_ok()));
     assert!((0..20).all(|_| count(&mut cluster, client).is_ok()));
-}
-
-#[test]
-#[cfg_attr(quorate_narrow, ignore = "it reaches the bounds with indexes of 64 bits")]
-fn full_lock_table_stays_within_its_bounds() {
-    let (mut table, mut index) = (Locks::default(), u64::MAX / 2);
-    let mut apply = |command: Command<16>| {
-        index += 1;
-        assert!(codec::encoded_bytes(&command) <= Locks::COMMAND_BYTES);
-        let reply =
-            table.apply(EntryMeta::new(Index::new(index), Timestamp::from_micros(u64::MAX / 2)), &command);
-        while table.next_notification().is_some() {}
-        assert!(codec::encoded_bytes(&reply) <= Locks::REPLY_BYTES);
-        SessionId::new(index)
-    };
-    for session in [0, 1, 2, 3, 4, 5, 6, 7]
-        .map(|client| apply(Command::Open { client: u64::MAX - client, ttl: Ttl::MAX }))
-    {
-        for name in 0..4 {
-            apply(Command::Acquire {
-                session,
-                name: Name::new([name; 16]).expect("it fits"),
-                wait: Wait::AtMost(Duration::MAX),
-            });
-        }
-    }
-    let mut bytes = codec::ByteCounter(0);
-    table.write_snapshot(&mut bytes).expect("it is counted");
-    assert!((Locks::STATE_BYTES * 8 / 10..=Locks::STATE_BYTES).contains(&bytes.0), "{}", bytes.0);
 }
 
 #[test]

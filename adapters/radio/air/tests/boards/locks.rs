@@ -1,0 +1,90 @@
+//! The lock of a board, and its table.
+
+use super::*;
+
+#[test]
+fn cancelled_acquires_leave_places_for_others() {
+    let (mut cluster, leader) = started::<Locks, 3, false>();
+    let acquire = async |handle: &quorate_embassy::Handle<Locks>| {
+        let lock = Lock::new(handle, "pump", 60 * SECOND);
+        let tries = async {
+            for _ in 0..12 {
+                select(lock.acquire(), Timer::after_millis(2)).await;
+                Timer::after_millis(200).await;
+            }
+            drop(lock.acquire().await);
+        };
+        select(lock.run(), tries).await;
+    };
+    assert!(cluster.call(leader, acquire).is_some_and(|((), took)| took < 4 * SECOND));
+}
+
+#[test]
+fn guard_is_lost_once_the_cluster_has_ended_its_session() {
+    let (mut cluster, leader) = started::<Locks, 3, false>();
+    let hold = async |handle: &quorate_embassy::Handle<Locks>| {
+        let lock = Lock::new(handle, "pump", 60 * SECOND);
+        let holding = async {
+            let guard = lock.acquire().await;
+            let _ = handle.command(Command::Close { session: SessionId::new(guard.token().get() - 1) }).await;
+            guard.lost().await;
+        };
+        select(holding, lock.run()).await;
+    };
+    assert!(cluster.call(leader, hold).is_some_and(|((), took)| took < 25 * SECOND));
+}
+
+#[test]
+fn guard_is_lost_before_another_board_gets_the_lock() {
+    let (mut cluster, _) = started::<Locks, 3, false>();
+    let is_held = Rc::new(Cell::new(false));
+    let (holding, observed) = (is_held.clone(), is_held.clone());
+    cluster.spawn(0, async move |handle| {
+        let lock = Lock::new(handle, "pump", 2 * SECOND);
+        select(lock.run(), async {
+            let guard = lock.acquire().await;
+            holding.set(guard.is_held());
+            guard.lost().await;
+            holding.set(guard.is_held());
+        })
+        .await;
+    });
+    cluster.world.run_for(10 * SECOND);
+    assert!(is_held.get(), "the lease renews itself");
+    cluster.world.set_partition(0, 1);
+    let second = cluster.call(1, async move |handle| {
+        let lock = Lock::new(handle, "pump", 2 * SECOND);
+        let Either::Second(guard) = select(lock.run(), lock.acquire()).await;
+        guard.is_held() && !observed.get()
+    });
+    assert!(second.is_some_and(|(is_alone, _)| is_alone));
+}
+
+#[test]
+#[cfg_attr(quorate_narrow, ignore = "it reaches the bounds with indexes of 64 bits")]
+fn full_lock_table_stays_within_its_bounds() {
+    let (mut table, mut index) = (Locks::default(), u64::MAX / 2);
+    let mut apply = |command: Command<16>| {
+        index += 1;
+        assert!(codec::encoded_bytes(&command) <= Locks::COMMAND_BYTES);
+        let reply =
+            table.apply(EntryMeta::new(Index::new(index), Timestamp::from_micros(u64::MAX / 2)), &command);
+        while table.next_notification().is_some() {}
+        assert!(codec::encoded_bytes(&reply) <= Locks::REPLY_BYTES);
+        SessionId::new(index)
+    };
+    for session in [0, 1, 2, 3, 4, 5, 6, 7]
+        .map(|client| apply(Command::Open { client: u64::MAX - client, ttl: Ttl::MAX }))
+    {
+        for name in 0..4 {
+            apply(Command::Acquire {
+                session,
+                name: Name::new([name; 16]).expect("it fits"),
+                wait: Wait::AtMost(Duration::MAX),
+            });
+        }
+    }
+    let mut bytes = codec::ByteCounter(0);
+    table.write_snapshot(&mut bytes).expect("it is counted");
+    assert!((Locks::STATE_BYTES * 8 / 10..=Locks::STATE_BYTES).contains(&bytes.0), "{}", bytes.0);
+}
