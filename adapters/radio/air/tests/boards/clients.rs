@@ -1,0 +1,174 @@
+//! The requests of clients, among crowds and forged frames.
+
+use super::*;
+
+fn lone_client() -> quorate_radio::Client<'static, Ledger> {
+    let config = Config::new(common::CLUSTER.get(), 20, 1);
+    quorate_radio::Client::new(&config, 1, Phy::IEEE_802_15_4, &[1]).expect("the settings are valid")
+}
+
+/// The frame of a request from board 31 to a founder.
+fn request_frame(at: usize, packet: &[u8]) -> Vec<u8> {
+    let mut link = common::link(31, 1);
+    common::enqueue_at(&mut link, 0, at as u64 + 1, MessageKind::Request, packet);
+    common::transmit_all(&mut link, 127).0.remove(0)
+}
+
+/// From now on, an attacker sends this frame, with pauses between the copies.
+fn repeat(world: &mut World, frame: Vec<u8>, pause_millis: u64) {
+    let mut antenna = world.antenna(World::INTERFERENCE);
+    world.power_off(World::INTERFERENCE);
+    world.spawn(World::INTERFERENCE, async move {
+        loop {
+            let _ = antenna.send(&frame).await;
+            Timer::after_millis(pause_millis).await;
+        }
+    });
+}
+
+#[test]
+fn invariants_hold_in_a_crowd_under_attack() {
+    for (loss, seed) in [(0.0, 0), (0.0, 1)] {
+        assert_eq!(crowd::run(loss, seed), Ok(()), "seed {seed}");
+    }
+}
+
+#[test]
+fn fifty_busy_clients_do_not_delay_an_election() {
+    let took = crowd::fail_over(50, 0.0, 0).expect("a leader");
+    assert!(took < 2 * SECOND, "{took:?}");
+}
+
+#[test]
+fn client_that_lacks_the_new_key_is_not_told_of_a_busy_leader() {
+    let keys = |config: &mut Config| *config = config.clone().with_keys([2; 32], Some([1; 32]));
+    let mut cluster = Cluster::<Ledger, 3>::new(Conditions::default(), 1, keys);
+    let client = cluster.add(20, None);
+    let config = &mut cluster.boards[client].config;
+    config.key = config.second_key.take();
+    cluster.boot_all();
+    assert_eq!(count(&mut cluster, client), Err(CommandError::TimedOut));
+}
+
+#[test]
+fn forged_headers_do_not_keep_a_client_off_the_channel() {
+    let mut forger = common::link(1, 1);
+    (2..10).for_each(|to| assert!(common::enqueue(&mut forger, to, &[0])));
+    let frame = common::transmit_all(&mut forger, 127).0.remove(0);
+    let mut client = lone_client();
+    client.request(common::instant(0), Request::Command((1, 0)));
+    client.poll(common::instant(0));
+    assert!((0..100).map(|step| common::instant(step * 5_000)).any(|now| {
+        client.receive(now, &mut frame.clone());
+        client.link().transmit(now, 127).is_some()
+    }));
+}
+
+#[test]
+fn client_that_shares_the_log_waits_for_its_next_turn() {
+    for (entries_of_others, may_go_on) in [(0, true), (1, false)] {
+        let (mut client, mut leader, mut now) = (lone_client(), common::link(1, 1), common::instant(0));
+        client.request(now, Request::Command((1, 0)));
+        let index = 6 + entries_of_others;
+        for (since, response) in [(5, None), (index, Some(Response::Applied(Index::new(index), 1_u32)))] {
+            client.poll(now);
+            now = client.link().deadline().expect("a request");
+            let sent = client.link().transmit(now, 127).expect("it is due");
+            let (.., request) = common::receive(&mut leader, sent.frame()).expect("a request");
+            sent.sent(now);
+            // The ID has one byte, and the number of the call five.
+            let mut packet = request[..6].to_vec();
+            common::put_number(&mut packet, since);
+            response.iter().for_each(|response| codec::encode(response, &mut packet).expect("it fits"));
+            common::enqueue_at(&mut leader, 0, 20, MessageKind::Reply, &packet);
+            client.receive(now, &mut common::transmit_all(&mut leader, 127).0[0]);
+        }
+        assert!(client.take_response().is_some());
+        client.request(now, Request::Command((1, 0)));
+        client.poll(now);
+        assert_eq!(client.link().deadline().is_some(), may_go_on);
+    }
+}
+
+#[test]
+fn erased_client_gets_no_reply_of_its_former_self() {
+    let (mut cluster, _) = started::<Ledger, 3, false>();
+    let client = cluster.add(31, None);
+    cluster.boot(client);
+    assert_eq!(count(&mut cluster, client), Ok(1));
+    cluster.erase(client);
+    cluster.boot(client);
+    assert_ne!(count(&mut cluster, client), Ok(1));
+}
+
+#[test]
+fn answers_to_a_recorded_hello_leave_airtime_for_entries() {
+    let limit = DutyCycle { permille: 10, period: 60 * SECOND };
+    let mut cluster = Cluster::<Ledger, 3>::new(Conditions::default(), 1, |config| config.duty_cycle = limit);
+    cluster.boot_all();
+    let (leader, _) = cluster.wait_for_leader().expect("a leader");
+    repeat(&mut cluster.world, request_frame(leader, &[31, 1, 0]), 20);
+    cluster.world.run_for(20 * SECOND);
+    (1..=5).for_each(|number| assert_eq!(count(&mut cluster, leader), Ok(number)));
+    assert_eq!(cluster.status(leader).expect("it runs").raft.term.get(), 1);
+}
+
+#[test]
+fn invalid_command_uses_its_call_up() {
+    let (mut cluster, leader) = started::<Ledger, 3, false>();
+    // The second packet stands for the first, as later firmware decodes it.
+    for packet in [&[31, 1, 0, 1, 0][..], &[31, 1, 0, 1, 0, 1, 0]] {
+        cluster.world.air.borrow_mut().recording = Some(Vec::new());
+        repeat(&mut cluster.world, request_frame(leader, packet), 100);
+        cluster.world.run_for(SECOND);
+        let frames = cluster.world.air.borrow_mut().recording.take().expect("it was set");
+        let (.., response) = frames
+            .iter()
+            .rev()
+            .find_map(|frame| common::receive(&mut common::link(31, 1), frame))
+            .expect("a response");
+        assert_eq!(codec::decode_exact(&response[3..]), Ok(Response::<u32>::Failed(CommandError::Invalid)));
+    }
+    assert_eq!(count(&mut cluster, leader), Ok(1));
+}
+
+#[test]
+fn forged_headers_do_not_mute_a_client() {
+    for pause_millis in [100, 12] {
+        let (mut cluster, _) = started::<Ledger, 3, false>();
+        let client = cluster.add(31, None);
+        cluster.boot(client);
+        // It announces the replies of 64 receivers.
+        let mut header = vec![0x05];
+        [7, 1, u64::MAX, 1, 1].into_iter().for_each(|number| common::put_number(&mut header, number));
+        repeat(&mut cluster.world, header, pause_millis);
+        (1..=10).for_each(|number| assert_eq!(count(&mut cluster, client), Ok(number)));
+    }
+}
+
+#[test]
+fn only_replies_of_its_own_cluster_tell_a_client_that_the_leader_is_busy() {
+    for (id, error) in [(7, CommandError::Busy), (8, CommandError::TimedOut)] {
+        let mut cluster = Cluster::<Ledger, 3>::new(Conditions::default(), 1, |_| {});
+        let client = cluster.add(31, None);
+        cluster.boot(client);
+        repeat(&mut cluster.world, vec![0x21, id, 1, 32, 1, 1], 100);
+        assert_eq!(count(&mut cluster, client), Err(error));
+    }
+}
+
+#[test]
+fn sleeping_relay_stays_awake_for_the_response() {
+    let mut cluster = Cluster::<Ledger, 3>::new(Conditions::default(), 1, |config| {
+        config.sleep_interval = Some(SECOND / 5)
+    });
+    let client = cluster.add(31, None);
+    cluster.boot_all();
+    let (leader, _) = cluster.wait_for_leader().expect("a leader");
+    cluster.world.set_cut(client, leader, true);
+    cluster.world.set_cut(leader, client, true);
+    cluster.world.run_for(5 * SECOND);
+    // The first request has to meet a follower that listens.
+    assert!((0..20).any(|_| count(&mut cluster, client).is_ok()));
+    assert!((0..20).all(|_| count(&mut cluster, client).is_ok()));
+}
