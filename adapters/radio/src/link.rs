@@ -48,8 +48,6 @@ type Encoder<'e> = &'e dyn Fn(&mut MessageBuffer<'_>) -> Result<(), BufferFull>;
 pub struct Received<'a> {
     /// The sender.
     pub from: NodeId,
-    /// True if it was sent with [`Link::broadcast`].
-    pub is_broadcast: bool,
     /// The kind of the message.
     pub kind: MessageKind,
     /// The message itself.
@@ -254,11 +252,11 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
     pub fn receive<'a>(&'a mut self, now: Instant, frame: &'a mut [u8]) -> Option<Received<'a>> {
         const { assert!(PEERS > 0, "a link without peers cannot detect duplicates") };
         let (header, payload) = self.open(frame)?;
-        let FrameHeader { from, incarnation, counter, to, kind, .. } = header;
+        let FrameHeader { from, incarnation, counter, kind, .. } = header;
         let accepted = self.peers.accept(now.as_micros(), from, incarnation, counter);
         accepted.map_err(|why| self.count_drop(why)).ok()?;
         let message = self.deliver(now, &header, payload, Sender::Peer)?;
-        Some(Received { from, is_broadcast: to == Receivers::ALL, kind, message })
+        Some(Received { from, kind, message })
     }
 
     /// Keeps off the channel while others reply to a frame of this cluster, and returns its header. That is

@@ -1,8 +1,9 @@
 //! Radios on a simulated channel. Like that of an nRF52840, each hears a frame only if it listens to all of
 //! it.
 
+use crate::World;
+use crate::medium::{Medium, Station};
 use crate::world::end_of_stall;
-use crate::{Medium, Station, World};
 use embassy_time::Timer;
 use quorate::Instant;
 use quorate_embassy::radio::RadioError;

@@ -3,25 +3,30 @@
 //! [`Firmware`] tries a state of your own, under faults and through an update.
 //!
 //! A [`World`] has a radio channel ([`Medium`]), a chip of flash for each board ([`Nor`]), and embassy's
-//! clock. A [`Cluster`] runs voters and clients in it. [`faults`] checks their invariants, and [`figures`]
-//! measures them. The same seed gives the same run.
+//! clock. A [`Cluster`] runs voters and clients in it. The same seed gives the same run.
 
 mod antenna;
 mod cluster;
-pub mod crowd;
-pub mod faults;
-pub mod figures;
 mod firmware;
 mod flash;
 mod medium;
-pub mod updates;
 mod world;
+
+// The workloads of this repository, for its tests and the program `quorate-air`. Any release may change them.
+#[doc(hidden)]
+pub mod crowd;
+#[doc(hidden)]
+pub mod faults;
+#[doc(hidden)]
+pub mod figures;
+#[doc(hidden)]
+pub mod updates;
 
 pub use antenna::{Air, Antenna};
 pub use cluster::{Cluster, Ledger, OnChange, SimulatedBoard};
 pub use firmware::{Firmware, Violation};
 pub use flash::{Chip, Nor, NorError};
-pub use medium::{Arrival, ChannelBusy, Conditions, Counters, Medium, Station};
+pub use medium::{Conditions, Counters, Medium};
 pub use world::World;
 
 #[cfg(doctest)]

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 /// A station on the channel, numbered from 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Station(pub usize);
+pub(crate) struct Station(pub usize);
 
 /// The properties of the channel.
 #[derive(Clone, Debug, PartialEq)]
@@ -76,12 +76,8 @@ pub struct Counters {
 
 /// The arrival of a frame at a station.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Arrival {
-    /// Time of arrival.
+pub(crate) struct Arrival {
     pub at: Instant,
-    /// The sender.
-    pub from: Station,
-    /// The receiver.
     pub to: Station,
     /// The bytes of the frame, possibly corrupted.
     pub frame: Vec<u8>,
@@ -89,7 +85,7 @@ pub struct Arrival {
 
 /// Another station is sending: retry later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ChannelBusy;
+pub(crate) struct ChannelBusy;
 
 /// A frame on the air.
 #[derive(Debug)]
@@ -144,7 +140,7 @@ pub struct Medium {
 impl Medium {
     /// A channel with this many stations.
     #[must_use]
-    pub fn new(conditions: Conditions, stations: usize, seed: u64) -> Self {
+    pub(crate) fn new(conditions: Conditions, stations: usize, seed: u64) -> Self {
         Self {
             conditions,
             rng: Rng::new(seed ^ 0xA1),
@@ -159,7 +155,7 @@ impl Medium {
     }
 
     /// Adds stations up to this one.
-    pub fn extend_to(&mut self, station: Station) {
+    pub(crate) fn extend_to(&mut self, station: Station) {
         self.partitions.resize(self.partitions.len().max(station.0 + 1), 0);
     }
 
@@ -182,7 +178,7 @@ impl Medium {
 
     /// Starts or stops jamming a station. A jammed station receives nothing, nobody receives it, and it
     /// senses a busy channel.
-    pub fn set_jammed(&mut self, station: Station, jammed: bool) {
+    pub(crate) fn set_jammed(&mut self, station: Station, jammed: bool) {
         if !jammed {
             self.jammed.remove(&station);
             return;
@@ -196,7 +192,7 @@ impl Medium {
     }
 
     /// Cuts or restores the path from one station to another, in that direction only.
-    pub fn set_cut(&mut self, from: Station, to: Station, is_cut: bool) {
+    pub(crate) fn set_cut(&mut self, from: Station, to: Station, is_cut: bool) {
         if is_cut {
             self.cuts.insert((from, to));
         } else {
@@ -206,12 +202,12 @@ impl Medium {
 
     /// Returns true if a station is jammed.
     #[must_use]
-    pub fn is_jammed(&self, station: Station) -> bool {
+    fn is_jammed(&self, station: Station) -> bool {
         self.jammed.contains(&station)
     }
 
     /// Puts a station into a partition; all begin in partition 0. Frames on their way are not affected.
-    pub fn set_partition(&mut self, station: Station, partition: u8) {
+    pub(crate) fn set_partition(&mut self, station: Station, partition: u8) {
         if let Some(of) = self.partitions.get_mut(station.0) {
             *of = partition;
         }
@@ -219,7 +215,7 @@ impl Medium {
 
     /// Returns true if a station senses a free channel.
     #[must_use]
-    pub fn is_free(&self, now: Instant, station: Station) -> bool {
+    fn is_free(&self, now: Instant, station: Station) -> bool {
         let received = |flight: &Transmission| {
             flight.from == station
                 || flight.reaches(station) && flight.start.after(self.conditions.sensing_delay) <= now
@@ -232,7 +228,7 @@ impl Medium {
     ///
     /// # Errors
     /// The channel is busy, or the station is sending or jammed.
-    pub fn send(&mut self, now: Instant, from: Station, frame: &[u8]) -> Result<Instant, ChannelBusy> {
+    pub(crate) fn send(&mut self, now: Instant, from: Station, frame: &[u8]) -> Result<Instant, ChannelBusy> {
         self.now = self.now.max(now);
         if !self.is_free(self.now, from) {
             return Err(ChannelBusy);
@@ -264,14 +260,14 @@ impl Medium {
 
     /// The time of the next arrival.
     #[must_use]
-    pub fn deadline(&self) -> Option<Instant> {
+    pub(crate) fn deadline(&self) -> Option<Instant> {
         let landing = self.transmissions.iter().map(|flight| flight.end).min();
         let arriving = self.arrivals.front().map(|arrival| arrival.at);
         landing.into_iter().chain(arriving).min()
     }
 
     /// The next frame that has arrived at a station by `now`.
-    pub fn next_arrival(&mut self, now: Instant) -> Option<Arrival> {
+    pub(crate) fn next_arrival(&mut self, now: Instant) -> Option<Arrival> {
         self.now = self.now.max(now);
         while let Some(at) = self.next_finished() {
             let flight = self.transmissions.remove(at);
@@ -316,7 +312,7 @@ impl Medium {
         let at = flight.end.after(Duration::from_micros(late));
         self.counters.arrived += 1;
         let later = self.arrivals.iter().rev().take_while(|other| other.at > at).count();
-        self.arrivals.insert(self.arrivals.len() - later, Arrival { at, from: flight.from, to, frame });
+        self.arrivals.insert(self.arrivals.len() - later, Arrival { at, to, frame });
     }
 
     fn reception(&self, from: Station, to: Station) -> Reception {

@@ -1,6 +1,7 @@
 //! Boards with tasks, in virtual time. This is the driver of embassy's clock.
 
-use crate::{Air, Antenna, Conditions, Medium, Station};
+use crate::medium::{Conditions, Medium, Station};
+use crate::{Air, Antenna};
 use quorate::{Instant, Rng};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
