@@ -20,12 +20,12 @@ const RECEIVE_PAUSE: Duration = Duration::from_millis(2);
 #[derive(Clone, Copy, Debug)]
 pub struct Region<const START: u32, const END: u32>;
 
-/// What a [`Voter`](crate::Voter) or a [`Client`](crate::Client) runs on.
+/// The hardware and the settings that `run` of a voter, a client or a register takes.
 #[derive(Debug)]
 pub struct Board<R, F, const START: u32, const END: u32> {
     /// The cluster, the ID and the settings.
     pub config: Config,
-    /// The radio.
+    /// One of the [bindings](crate::radio), or any other [`Radio`].
     pub radio: R,
     /// The flash, whose writes and erases block the executor. Wrap a driver that is only `async` in
     /// [`BlockOn`](crate::BlockOn).
@@ -48,12 +48,13 @@ impl<R: Radio, F: NorFlash, const START: u32, const END: u32> Board<R, F, START,
             sizes.flash_options::<F>(quorate::ClusterId::new(0), quorate::NodeId::new(0), START..END);
         assert!(
             options.pages >= options.min_pages::<F>(),
-            "the region of flash is too small: enlarge it to twice the room for two records and three snapshots (`Sizes`)"
+            "the region of flash is too small: enlarge it to twice the room for two records and \
+             three snapshots (`Sizes`)"
         );
     }
 }
 
-/// What has ended a wait.
+/// The reason why a wait has ended.
 pub(crate) enum Wake<Q> {
     Frame(usize),
     Request(Q),

@@ -4,8 +4,8 @@ use crate::mailbox::Mailbox;
 use quorate::Application;
 use quorate_radio::{CommandError, Request, Response};
 
-/// What a [`Voter`](crate::Voter) and a [`Client`](crate::Client) have in common, for code that works with
-/// either.
+/// Sends requests to a running [`Voter`](crate::Voter) or [`Client`](crate::Client). Tasks share it by
+/// reference.
 pub struct Handle<A: Application> {
     pub(crate) mailbox: Mailbox<Request<A::Command>, Response<A::Reply>>,
 }
@@ -35,14 +35,16 @@ impl<A: Application> Handle<A> {
         }
     }
 
-    /// Puts the [version](quorate::State::VERSION) of this firmware in force, and returns when the leader has run its
-    /// [migrations](quorate::State::migrate). From then on, no voter runs with older firmware. Repeating it is safe.
+    /// Puts the [version](quorate::State::VERSION) of this firmware in force, and returns when the leader has
+    /// run its [migrations](quorate::State::migrate). From then on, no voter runs with older firmware.
+    /// Repeating it is safe.
     ///
-    /// It first waits for half the timeout of a command, so that the leader notices a member that is off. Other
-    /// commands of this board wait meanwhile.
+    /// It first waits for half the timeout of a command, so that the leader notices a member that is off.
+    /// Other commands of this board wait meanwhile.
     ///
     /// # Errors
-    /// [`Outdated`](CommandError::Outdated) if a member is off or runs older firmware, or as [`command`](Self::command).
+    /// [`Outdated`](CommandError::Outdated) if a member is off or runs older firmware, or as
+    /// [`command`](Self::command).
     pub async fn finish_upgrade(&self) -> Result<(), CommandError> {
         match self.call(Request::FinishUpgrade).await {
             Response::Upgraded => Ok(()),

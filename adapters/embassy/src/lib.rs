@@ -1,9 +1,8 @@
 //! Replicated state and locks for microcontrollers with embassy, without an allocator.
 //!
 //! A [`Voter`] holds a copy of a [`State`], and a [`Client`] only sends commands. Each is a `static` whose
-//! `run` takes a
-//! [`Board`]: a [`Radio`], a region of flash and an ID. Any task then sends commands, or takes a [`Lock`].
-//! Chips that cannot afford a log keep a [`Register`] instead, which can have a [`RegisterLock`].
+//! `run` takes a [`Board`]: a [`Radio`], a region of flash and an ID. Any task then sends commands, or takes
+//! a [`Lock`]. Chips that cannot afford a log keep a [`Register`] instead, which can have a [`RegisterLock`].
 //!
 //! ```
 //! use postcard::experimental::max_size::MaxSize;
@@ -25,7 +24,8 @@
 //! static LAMP: Voter<Lamp, 3> = Voter::new();
 //!
 //! async fn vote(id: u64, seed: u64, radio: impl Radio, flash: impl NorFlash, mut switch: impl FnMut(bool)) {
-//!     let board = Board { config: Config::new(7, id, seed), radio, flash, region: Region::<0xC_0000, 0x10_0000> };
+//!     let (config, region) = (Config::new(7, id, seed), Region::<0xC_0000, 0x10_0000>);
+//!     let board = Board { config, radio, flash, region };
 //!     let _error = LAMP.run(board, Membership::Founder(&[1, 2, 3]), |lamp| switch(lamp.0)).await;
 //! }
 //!

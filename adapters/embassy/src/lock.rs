@@ -92,7 +92,7 @@ impl<'h, A: Application<Command = Command<NAME>, Reply = Reply>, const NAME: usi
                     return guard;
                 }
             }
-            // Each attempt at a full table is a write.
+            // The table may be full. Each attempt is a write on all voters, so pause before the next.
             wait_until(now().after(PAUSE.max(self.ttl.duration() / 16))).await;
         }
     }
@@ -119,7 +119,8 @@ impl<'h, A: Application<Command = Command<NAME>, Reply = Reply>, const NAME: usi
             }
             let mut deadline = shared.with(|holder, _| holder.deadline()).flatten();
             if queued_by.is_some() && shared.status() == Status::Pending {
-                // A command is a write, so it is repeated only after something has happened.
+                // Asking for the lock again is a write on all voters. So first ask, without a write, whether
+                // any lock has changed hands since the request was queued.
                 if let Response::LastNotification(index) = self.handle.call(Request::LastNotification).await
                     && queued_by.take_if(|queued_by| index > *queued_by).is_some()
                 {

@@ -62,7 +62,7 @@ impl<Q, R> Mailbox<Q, R> {
         .await
     }
 
-    /// A number that no other call on any board returns, once the board runs.
+    /// 64 random bits that differ between boards and boots. `None` unless the board runs.
     pub(crate) fn unique(&self) -> Option<u64> {
         self.with(|shared| shared.rng.as_mut().map(Rng::next))
     }
@@ -74,7 +74,7 @@ impl<Q, R> Mailbox<Q, R> {
     }
 
     pub(crate) fn on_started(&self, mut rng: Rng) {
-        // The board uses the first numbers itself.
+        // The board draws from an equal generator, so derive another sequence.
         let rng = Rng::new(!rng.next());
         self.with(|shared| shared.rng = Some(rng));
     }

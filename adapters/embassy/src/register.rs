@@ -17,8 +17,8 @@ use quorate::paxos::{Change, Update};
 use quorate_radio::{CommandError, Counters, Error, FRAME_BYTES, RegisterMemory, Sizes};
 use serde::{Serialize, de::DeserializeOwned};
 
-/// The value of a [`Register`]: any type with these traits whose encoding has at most 128 bytes, or 92 beside a
-/// lock. Boards do not check that it [decodes again](quorate::codec::round_trip).
+/// The value of a [`Register`]: any type with these traits whose encoding has at most 128 bytes, or 92 beside
+/// a lock. Boards do not check that it [decodes again](quorate::codec::round_trip).
 pub trait RegisterValue:
     Clone + Debug + Default + PartialEq + MaxSize + Serialize + DeserializeOwned + 'static
 {
@@ -57,8 +57,8 @@ pub struct RegisterStatus {
 
 /// A value that `NODES` fixed boards keep on Paxos, in about half the code of a [`Voter`](crate::Voter).
 ///
-/// It begins as the default of `T`. Reads and changes are linearizable, and need a majority of the boards. The
-/// calls of a board take turns in order, and wait until it runs.
+/// It begins as the default of `T`. Reads and changes are linearizable, and need a majority of the boards.
+/// The calls of a board take turns in order, and wait until it runs.
 ///
 /// ```
 /// use quorate_embassy::{CommandError, Register};
@@ -73,8 +73,8 @@ pub struct RegisterStatus {
 ///
 /// # Errors
 ///
-/// A call fails if no majority has answered in time, or if the board has stopped. A change that has failed or was
-/// dropped may still take effect, once. It cannot do so after a later change of this board has succeeded.
+/// A call fails if no majority has answered in time, or if the board has stopped. A change that has failed or
+/// was dropped may still take effect, once. It cannot do so after a later change of this board has succeeded.
 pub struct Register<T: RegisterValue, const NODES: usize, L: Change = WithoutLock> {
     mailbox: Mailbox<Request<T, L>, Outcome<Contents<T, L>>>,
     status: CriticalSectionMutex<Cell<Option<RegisterStatus>>>,
@@ -169,7 +169,8 @@ impl<T: RegisterValue, const NODES: usize, L: Change<Value: MaxSize>> Register<T
         self.call(Some(Update::Set(value))).await.map(drop)
     }
 
-    /// Replaces the value if it is the expected one. The inner result has the new value, or else the present one.
+    /// Replaces the value if it is the expected one. The inner result has the new value, or else the present
+    /// one.
     ///
     /// # Errors
     /// See [`Register`].
@@ -181,8 +182,8 @@ impl<T: RegisterValue, const NODES: usize, L: Change<Value: MaxSize>> Register<T
         self.call(Some(Update::CompareAndSet { expected, new }))
     }
 
-    /// Computes the new value from the present one, possibly several times. The inner result has the new value,
-    /// or the present one if `update` has returned `None`.
+    /// Computes the new value from the present one, possibly several times. The inner result has the new
+    /// value, or the present one if `update` has returned `None`.
     ///
     /// # Errors
     /// See [`Register`].

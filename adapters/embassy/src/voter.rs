@@ -8,7 +8,7 @@ use embedded_storage::nor_flash::NorFlash;
 use quorate::{Bounded, Index, raft};
 use quorate_radio::{CommandError, Counters, Error, FRAME_BYTES, Member, Membership, Memory, Sizes};
 
-/// What a member knows of its cluster and its radio.
+/// The cluster and the radio, as one member sees them.
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Status {
@@ -62,7 +62,8 @@ impl Published {
 /// more of the `NODES`. `BUFFER` must hold the log or a snapshot. If it does not, the voter does not compile:
 ///
 /// ```compile_fail,E0080
-/// static LOCKS: quorate_embassy::Voter<quorate_embassy::Locks, 3, false, 1024> = quorate_embassy::Voter::new();
+/// # use quorate_embassy::{Locks, Voter};
+/// static LOCKS: Voter<Locks, 3, false, 1024> = Voter::new();
 /// ```
 ///
 /// [`Sizes`] has the exact number:

@@ -1,6 +1,7 @@
 //! A voter in a plain main loop, without embassy, an executor or an allocator.
 //!
-//! [`firmware`] is all that a chip needs. Here three threads stand in for chips, and each presses its button once.
+//! [`firmware`] is all that a chip needs. Here three threads stand in for chips, and each presses its button
+//! once.
 //!
 //! ```text
 //! cargo run -p quorate-radio --example main_loop
@@ -35,7 +36,8 @@ trait Hardware {
     fn now(&self) -> Instant;
     /// Sends a frame. Returns false if the channel is busy.
     fn send(&mut self, frame: &[u8]) -> bool;
-    /// Sleeps until a frame arrives, the button is pressed, or the time has come. Returns the length of the frame.
+    /// Sleeps until a frame arrives, the button is pressed, or the time has come. Returns the length of the
+    /// frame.
     fn wait(&mut self, receiver: Receiver, frame: &mut [u8]) -> Option<usize>;
     /// Returns true once for each press of the button.
     fn take_press(&mut self) -> bool;

@@ -1,11 +1,14 @@
 //! Exchanges the claims of a [`Lineage`], so that a board which has lost its flash does not vote again.
 //!
+//! A *claim* says which boots of itself and of its receiver a board remembers. Two boards admit each other
+//! once their claims agree.
+//!
 //! There is no timer. A message to or from a peer that is not admitted is dropped, and causes a claim
 //! instead. Raft repeats its messages, and so the claims.
 //!
 //! The same exchange keeps recorded frames out. A claim counts only if it echoes a random challenge of its
-//! receiver, so it was sent after every frame that the receiver has accepted in an earlier boot. From that claim
-//! on, the counters of the peer's frames must rise. Clients have no place here.
+//! receiver, so it was sent after every frame that the receiver has accepted in an earlier boot. From that
+//! claim on, the counters of the peer's frames must rise. Clients have no place here.
 
 use crate::frame::FrameHeader;
 use crate::link::{DropReason, Sender};
@@ -20,7 +23,8 @@ use serde::{Deserialize, Serialize};
 /// Incarnations of this board that it can list for a peer that was away.
 const RUNS: usize = 8;
 
-/// A counter that is further ahead belongs to a namesake, such as the peer before it was erased.
+/// Frame counters can begin at a random number. So a greater jump comes from another board with the same ID,
+/// such as the peer before it was erased.
 const MAX_COUNTER_GAP: u64 = u32::MAX as u64;
 
 /// A claim on the air.
@@ -82,13 +86,13 @@ impl<const NODES: usize> Admission<NODES> {
             self.lineage = codec::decode_exact(note).map_err(|_| Error::InvalidRecords)?;
         }
         self.random = random;
-        // Rule radio.lineage.new: An erased board cannot boot so often that its former self counts as long
-        // ago.
+        // Rule radio.lineage.new: The boots of a new board count as one. Otherwise an erased board could boot
+        // until it seems merely to be far ahead of what its peers remember.
         if !self.lineage.is_new() || self.lineage.incarnation() == Default::default() {
             self.next_incarnation = Some(random);
         }
-        // Rule radio.lineage.alone: Neither can an old copy, since its incarnation begins with the first
-        // claim of a peer.
+        // Rule radio.lineage.alone: Any other boot counts only once a peer has sent a claim. So an old copy
+        // cannot get ahead by booting alone.
         if self.lineage.is_new() {
             self.begin();
         }
@@ -122,7 +126,7 @@ impl<const NODES: usize> Admission<NODES> {
         if self.lineage.has_lost_data() { Err(Error::DataLost) } else { Ok(()) }
     }
 
-    /// Takes note that a version is in force.
+    /// Records that `version` is in force. The next `save` stores it.
     pub(crate) const fn raise_version(&mut self, version: u8) {
         if version > self.version {
             (self.version, self.is_unsaved) = (version, true);
@@ -198,11 +202,13 @@ impl<const NODES: usize> Admission<NODES> {
         let continues = earlier.is_some() && is_later && greeting.echo == peer.challenge.wrapping_sub(1);
         // Rule radio.replay.claim: A claim counts only if it echoes the challenge, or follows one that did.
         if !is_echo && !continues {
-            // An echo would stop a board that knows a namesake of this one.
+            // The sender of a disputed claim may remember another board with this ID. An echo would make it
+            // accept our claim, which could stop it.
             if !is_disputed {
                 peer.echo = greeting.challenge;
             }
-            // Rule radio.lineage.disputed: A peer that has rejected this board gets the challenge, to prove that.
+            // Rule radio.lineage.disputed: A peer that has rejected this board gets the challenge, to prove
+            // that.
             if !is_disputed || greeting.asks {
                 peer.due.get_or_insert(false);
             }
@@ -308,7 +314,8 @@ impl<const NODES: usize> Admission<NODES> {
                 due: None,
             };
             if let Err(new) = self.peers.push(new) {
-                // Former members keep no place, neither as founders nor by recorded frames. A new board needs all founders.
+                // The table is full. A peer that has never answered may be a former member, so it gives up
+                // its place. Only a new board keeps its silent founders, since it has to meet them all.
                 let is_new = self.lineage.is_new();
                 let mut place = None::<&mut Peer>;
                 for peer in

@@ -8,9 +8,10 @@
 //!    | <-------------- response, n + 1 --- |
 //! ```
 //!
-//! The number and the index make the command a [`Call`], which takes effect once. An index grows stale while
-//! other boards are served. So a crowd waits before its invitations, where waiting leaves no command in doubt.
-//! A board that has the log to itself takes the index for its next command from the last response.
+//! The number and the index make the command a [`Call`], which takes effect once. The leader drops a call
+//! whose index is too old, and the caller cannot tell that from a lost response. So a busy leader delays its
+//! invitations: a command that was never sent is known to have had no effect. A board that has the log to
+//! itself takes the index for its next command from the last response.
 
 use crate::config::Timing;
 use crate::frame::FrameHeader;
@@ -104,7 +105,8 @@ impl<A: Application> Caller<A> {
         if (self.is_invited || !self.needs_leader()) && put_request::<A>(request, packet).is_err() {
             return self.fail(CommandError::Invalid);
         }
-        // The wait grows slowly, since most attempts fail by chance. Boards that began together do not stay so.
+        // The wait grows slowly, since most attempts fail by chance. Boards that began together do not stay
+        // so.
         let round_trips = 1 + u32::from(self.is_invited) + self.attempts / 4;
         let wait = self.round_trip * u64::from(round_trips << (packet.len() / ROUND_TRIP_BYTES));
         self.retry_at = now + wait + self.rng.below(wait / 4);
@@ -129,7 +131,7 @@ impl<A: Application> Caller<A> {
             // Rule radio.client.hello: A late answer to a hello does not renew the index of a sent command.
             self.call.number += 1;
             (self.is_invited, self.attempts, self.retry_at) = (true, 0, 0);
-            // A late invitation would leave the command in doubt.
+            // The invitation may have come just before the timeout, so the command gets a timeout of its own.
             self.expires_at = now.as_micros() + self.timeout;
         } else if call.since < self.call.since {
             return Ok(false);

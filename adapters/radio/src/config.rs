@@ -17,7 +17,7 @@ pub const MIN_FRAME_BYTES: usize = 80;
 
 /// Entries of the log in memory.
 pub(crate) const WINDOW: usize = 16;
-/// The encoding of an entry without its command, after centuries.
+/// The longest encoding of an entry without its command. Its numbers are varints, which grow over time.
 const ENTRY_BYTES: usize = 40;
 /// The same for a message or a record without its entries.
 const HEADER_BYTES: usize = 64;
@@ -26,11 +26,13 @@ pub(crate) const MESSAGE_BYTES: usize = HEADER_BYTES + Sizes::batch_bytes(MAX_CO
 /// Boards whose last reply the cluster keeps.
 const SESSIONS: usize = 12;
 
-/// The machine of a [`Member`](crate::Member). It queues no commands, since boards repeat their [calls](quorate::replicated::Call).
+/// The machine of a [`Member`](crate::Member). It queues no commands, since boards repeat their
+/// [calls](quorate::replicated::Call).
 pub type Machine<A, const NODES: usize, const CHANGES: bool> =
     Replicated<A, Fixed<NODES, WINDOW, 64, 1, CHANGES, { parts::UPGRADES | parts::PACING }, 32>, SESSIONS, 1>;
 
-/// The link of a [`Member`](crate::Member) or a [`Client`](crate::Client). These detect duplicates themselves.
+/// The link of a [`Member`](crate::Member) or a [`Client`](crate::Client). These detect duplicates
+/// themselves.
 pub type BoardLink = Link<0, 512, MESSAGE_BYTES, FRAME_BYTES>;
 
 /// The identity and the settings of a board. All but `id` and `seed` are the same in a whole cluster.
@@ -39,8 +41,8 @@ pub type BoardLink = Link<0, 512, MESSAGE_BYTES, FRAME_BYTES>;
 pub struct Config {
     /// The cluster. Frames of others are dropped.
     pub cluster: ClusterId,
-    /// The board, below `u32::MAX`. IDs from 1 to 64 share frames, and so save airtime. An erased member needs a
-    /// new one.
+    /// The board, below `u32::MAX`. IDs from 1 to 64 share frames, and so save airtime. An erased member
+    /// needs a new one.
     pub id: NodeId,
     /// Random bits that differ at each boot, from the chip's generator. They tell an erased board from its
     /// former self.
@@ -58,8 +60,8 @@ pub struct Config {
     /// The key of the cluster, if frames are authenticated and encrypted.
     #[cfg(feature = "auth")]
     pub key: Option<crate::Key>,
-    /// A further key whose frames are accepted while `key` is being replaced: first the new one, then the old one.
-    /// The board never sends with it.
+    /// A further key whose frames are accepted while `key` is being replaced: first the new one, then the old
+    /// one. The board never sends with it.
     #[cfg(feature = "auth")]
     pub second_key: Option<crate::Key>,
 }
@@ -111,7 +113,8 @@ impl Config {
         link
     }
 
-    /// Checks the IDs of this board and of `others`. With `--cfg quorate_narrow`, greater ones become `u32::MAX`.
+    /// Checks the IDs of this board and of `others`. With `--cfg quorate_narrow`, greater ones become
+    /// `u32::MAX`.
     pub(crate) fn check_ids(&self, others: &[u64]) -> Result<(), ConfigError> {
         let fits = |id: &u64| *id < u32::MAX.into();
         if fits(&self.id.get()) && others.iter().all(fits) {
@@ -190,7 +193,7 @@ impl Sizes {
         64 + if command_bytes > 48 { command_bytes } else { 48 }
     }
 
-    /// Their encoding. Raft counts at least 4/5 of it.
+    /// The encoded length of that many bytes of entries. Raft counts at least 4/5 of the real length.
     const fn batch_bytes(command_bytes: usize) -> usize {
         Self::append_bytes(command_bytes) * 5 / 4
     }

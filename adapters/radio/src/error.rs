@@ -19,7 +19,8 @@ pub enum Error<E> {
     InvalidRecords,
     /// Another board remembers more of this one than its flash holds. It must not vote under its ID again.
     DataLost,
-    /// The cluster has finished an upgrade to a later version. Firmware of that version continues from this flash.
+    /// The cluster has finished an upgrade to a later version. Firmware of that version continues from this
+    /// flash.
     Outdated,
 }
 
@@ -59,7 +60,8 @@ impl<E: fmt::Debug> fmt::Display for Error<E> {
             Self::InvalidRecords => "the stored state cannot be read: use the firmware that wrote it",
             Self::Outdated => "a later version is in force: install its firmware, and keep the flash",
             Self::DataLost => {
-                "this board has lost data: erase it, and let it replace its old ID under a new one, or set up a new cluster"
+                "this board has lost data: erase it, and let it replace its old ID under a new one, \
+                 or set up a new cluster"
             }
         })
     }

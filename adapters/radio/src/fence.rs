@@ -38,7 +38,7 @@ impl Fence {
         Self { highest }
     }
 
-    /// The highest token seen.
+    /// The token to store across a restart. `None` before the first access.
     #[must_use]
     pub const fn highest(&self) -> Option<Token> {
         self.highest

@@ -3,7 +3,8 @@
 //! The pages of a region form a ring. All data are *entries* of one *segment*: a header, and the pages that
 //! follow it. When the segment is full, and at each boot, the entries that are still needed move to a new
 //! segment behind it. So the pages wear evenly, and an incarnation never writes near data that a power cut
-//! may have torn. `docs/internals/reference/storage-formats.md` has the format, and `docs/internals/decisions/0007-flash-log.md` its reasons.
+//! may have torn. `docs/internals/reference/storage-formats.md` has the format, and
+//! `docs/internals/decisions/0007-flash-log.md` its reasons.
 //!
 //! ```text
 //! | erased or old | header entry entry en|try entry   | header entry entry     | erased or old |
@@ -37,9 +38,9 @@ pub(crate) const MAX_NOTE_BYTES: u32 = 288;
 /// The owner, the region and the limits of a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FlashOptions {
-    /// The cluster.
+    /// With `node`, the owner. A store that was made for another owner refuses to open.
     pub cluster: ClusterId,
-    /// The node.
+    /// The ID of the board.
     pub node: NodeId,
     /// Offset of the region in bytes: the start of a page, which is the unit of erasing.
     pub start_bytes: u32,

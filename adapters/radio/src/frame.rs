@@ -1,36 +1,33 @@
 //! The format of a frame.
 //!
 //! ```text
-//! kind u8 | cluster | from | to | incarnation | counter | [frames since first | index u8] | message or fragment | crc32 u32
+//! kind u8 | cluster | from | to | incarnation | counter | [frames since first | index u8]
+//!         | message or fragment | crc32 u32
 //! ```
 //!
 //! Numbers are varints as in postcard (seven bits a byte, lowest first); the checksum is little-endian. IDs
 //! are not shortened, so frames of two clusters or nodes cannot be confused. An authenticated frame has a key
-//! hint before the message, and a tag of 16 bytes instead of the checksum. `docs/internals/reference/wire-format.md` has the table.
+//! hint before the message, and a tag of 16 bytes instead of the checksum.
+//! `docs/internals/reference/wire-format.md` has the table.
 
 use crc::{CRC_32_ISO_HDLC, Crc, Table};
 use quorate::codec::{self, BufferFull, Malformed, Sink, VERSION};
 use quorate::{ClusterId, NodeId};
 
-/// Length of the checksum.
 pub(crate) const CHECKSUM_BYTES: usize = 4;
 
 // Computed bit by bit, without a table of a kilobyte: on the slowest chip this still takes less time than the
 // frame is on the air.
 pub(crate) static CRC: Crc<u32, Table<0>> = Crc::<u32, Table<0>>::new(&CRC_32_ISO_HDLC);
 
-/// The header of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FrameHeader {
     /// True if the frame is authenticated.
     pub sealed: bool,
-    /// The kind of the message.
     pub kind: MessageKind,
     /// The cluster of sender and receiver.
     pub cluster: ClusterId,
-    /// The sender.
     pub from: NodeId,
-    /// The receivers.
     pub to: Receivers,
     /// The sender's incarnation.
     pub incarnation: u32,
@@ -122,7 +119,6 @@ pub(crate) struct Fragment {
 }
 
 impl Fragment {
-    /// The highest fragment index.
     pub const MAX_INDEX: u8 = 0x7F;
 }
 

@@ -32,7 +32,7 @@ use reassembly::Reassembler;
 use send_queue::{EnqueueError, HEADER_BYTES, QueuedMessage, SendQueue};
 use transmit::FragmentProgress;
 
-/// The standing of a frame's sender.
+/// Whether the receiver keeps enough of a sender to detect a replayed frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Sender {
     /// The sender is known, and the frame is new.
@@ -46,11 +46,11 @@ type Encoder<'e> = &'e dyn Fn(&mut MessageBuffer<'_>) -> Result<(), BufferFull>;
 /// A complete message that was received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Received<'a> {
-    /// The sender.
+    /// The ID in the frame's header. Without a key, anybody in range can forge it.
     pub from: NodeId,
-    /// The kind of the message.
+    /// The kind with which the sender has queued it.
     pub kind: MessageKind,
-    /// The message itself.
+    /// The bytes, decrypted and reassembled.
     pub message: &'a [u8],
 }
 
@@ -61,11 +61,11 @@ pub struct Received<'a> {
 ///
 /// # Guarantees
 ///
-/// A message arrives complete, unchanged, from the sender it names, for this node's incarnation and at most
-/// once; or it does not arrive. Messages can overtake each other. There are two exceptions.
-/// Damage can match the checksum (one damaged frame in 2^32; practically none with a key). A duplicate is
-/// accepted if the link has forgotten its sender, after a restart or after a long silence. A
-/// [`Member`](crate::Member) has no such exception, since it challenges its peers.
+/// A message arrives complete, unchanged, from the sender it names, for this node and at most once; or it
+/// does not arrive. Messages can overtake each other. There are two exceptions. Damage can match the checksum
+/// (one damaged frame in 2^32; practically none with a key). A duplicate is accepted if the link has
+/// forgotten its sender, after a restart or after a long silence. A [`Member`](crate::Member) has no such
+/// exception, since it challenges its peers.
 ///
 /// # Queueing
 ///

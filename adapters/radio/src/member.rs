@@ -208,7 +208,8 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         }
     }
 
-    /// Followers send each other nothing, so their claims would otherwise delay the next election.
+    /// Exchanges claims with the other followers. They send each other nothing until an election, which would
+    /// otherwise have to wait for that exchange.
     fn meet_members(&mut self) {
         let Some(meetings) = self.meetings.checked_sub(1) else { return };
         self.meetings = meetings;
@@ -223,7 +224,8 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         let raft::Status { role, leader, .. } = self.stored.machine.status();
         let former = core::mem::replace(&mut self.leader, leader.filter(|_| role == Role::Follower));
         if let (Some(silent), Role::PreCandidate) = (former, role) {
-            // Rule radio.replay.leader: Heartbeats that were jammed and recorded do not revive a silent leader.
+            // Rule radio.replay.leader: Heartbeats that were jammed and recorded do not revive a silent
+            // leader.
             self.admission.challenge(silent);
         }
     }

@@ -1,8 +1,8 @@
 //! A board that keeps one register on Paxos, without a leader or a log.
 //!
 //! The admission notices flash that was erased, or copied before an earlier boot. A copy from the last boot
-//! shows in the ballot that the board has promised, which never falls. Each message begins with that ballot, and
-//! each claim ends with the one that the board has found in its flash.
+//! shows in the ballot that the board has promised, which never falls. Each message begins with that ballot,
+//! and each claim ends with the one that the board has found in its flash.
 
 use crate::admission::{Admission, Greeting};
 use crate::config::{MESSAGE_BYTES, micros, node_ids};
@@ -55,8 +55,8 @@ impl<C: Change<Value: MaxSize>, const NODES: usize> RegisterMemory<C, NODES> {
         Sizes { record_bytes: RECORD_BYTES, snapshot_bytes: 0, buffer_bytes: BUFFER_BYTES }
     };
 
-    /// The slot for an answer with the value. A link reassembles only two messages at a time, so a slot also has
-    /// room for all fragments, and the waits between them.
+    /// The slot for an answer with the value. A link reassembles only two messages at a time, so a slot also
+    /// has room for all fragments, and the waits between them.
     const ANSWER_BYTES: usize = {
         let bytes = 40 + 4 * NODES + C::Value::POSTCARD_MAX_SIZE;
         if NODES > 3 && bytes > 100 { 2 * bytes } else { bytes }
@@ -72,7 +72,8 @@ impl<C: Change<Value: MaxSize>, const NODES: usize> RegisterMemory<C, NODES> {
         link.reply_bytes = Self::ANSWER_BYTES;
         let timing = config.timing(&mut link, NODES);
         let mut nodes = node_ids::<NODES>(boards);
-        // Rule radio.register.first: A board asks itself first, so its requests carry the promise that it has made.
+        // Rule radio.register.first: A board asks itself first, so its requests carry the promise that it has
+        // made.
         if let Some(own) = nodes.iter().position(|&id| id == config.id) {
             nodes.swap(0, own);
         }
@@ -91,8 +92,8 @@ impl<C: Change<Value: MaxSize>, const NODES: usize> RegisterMemory<C, NODES> {
         }
     }
 
-    /// Opens the store in a `region` of flash, which is a range of offsets in bytes, and restores the register
-    /// from it. `config` and `boards` are those of [`new`](Self::new).
+    /// Opens the store in a `region` of flash, which is a range of offsets in bytes, and restores the
+    /// register from it. `config` and `boards` are those of [`new`](Self::new).
     ///
     /// # Errors
     /// The settings are invalid, or the store cannot be opened or restored.
@@ -133,7 +134,8 @@ impl<C: Change<Value: MaxSize>, const NODES: usize> RegisterMemory<C, NODES> {
 
 /// One of `NODES` boards that keep a register with the changes `C`. [`RegisterMemory::start`] returns one.
 ///
-/// Run it like a [`Member`](crate::Member), except that one call of [`poll`](Self::poll) does all that is due.
+/// Run it like a [`Member`](crate::Member), except that one call of [`poll`](Self::poll) does all that is
+/// due.
 pub struct RegisterMember<'m, C: Change, F, const NODES: usize> {
     admission: &'m mut Admission<NODES>,
     link: &'m mut BoardLink,
@@ -215,7 +217,8 @@ impl<C: Change, F: NorFlash, const NODES: usize> RegisterMember<'_, C, F, NODES>
 
     fn on_frame(&mut self, now: Instant, header: &FrameHeader, payload: &[u8]) -> Result<(), Refusal> {
         let at = self.stored.machine.config().nodes.iter().position(|&id| id == header.from);
-        // Rule radio.register.guest: A request of a client, which needs no admission, is no message of a board.
+        // Rule radio.register.guest: A request of a client, which needs no admission, is no message of a
+        // board.
         let is_for_register = matches!(header.kind, MessageKind::Peer | MessageKind::Claim);
         let heard = at
             .filter(|_| is_for_register)
@@ -268,7 +271,8 @@ impl<C: Change, F: NorFlash, const NODES: usize> RegisterMember<'_, C, F, NODES>
         let is_busy = self.stored.poll(now, |output| match output {
             MachineOutput::Send { to, message } => outgoing = Some((to, message)),
             MachineOutput::Event(event) => {
-                // Rule radio.register.response: The outcome of an earlier request does not answer a later one.
+                // Rule radio.register.response: The outcome of an earlier request does not answer a later
+                // one.
                 if self.waiting.is_none() {
                     self.response = Some(event.outcome);
                 }

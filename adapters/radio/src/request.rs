@@ -13,8 +13,7 @@ use serde::{Deserialize, Serialize};
 pub enum Request<C> {
     /// Applies a command.
     Command(C),
-    /// Asks whether the application has had something to tell, such as a lock that was passed on. Writes
-    /// nothing.
+    /// Asks for the last entry that has caused a notification, such as the grant of a lock. Writes nothing.
     LastNotification,
     /// Asks whether the sender's ID is greater than that of any member so far. Only a
     /// [`Member`](crate::Member) sends it.
@@ -103,8 +102,8 @@ impl core::error::Error for CommandError {}
 
 /// A [`Call`], and then its [`Request`] or [`Response`].
 ///
-/// A call alone is a *hello*, which asks the leader for an index. As a response, it is an *invitation* to send the
-/// request with the index that it names.
+/// A call alone is a *hello*, which asks the leader for an index. As a response, it is an *invitation* to
+/// send the request with the index that it names.
 pub(crate) type Packet = heapless::Vec<u8, { 48 + MAX_COMMAND_BYTES }>;
 
 /// Begins a packet.

@@ -12,26 +12,26 @@ use quorate::{
 pub enum MachineOutput<'o, M: DurableMachine + 'o> {
     /// Encode the message into a [`Link`](crate::Link).
     Send {
-        /// The receiver.
+        /// The peer to pass to [`Link::enqueue`](crate::Link::enqueue).
         to: NodeId,
-        /// The message.
+        /// It borrows from the machine, so encode it before the next call.
         message: M::Message<'o>,
     },
     /// An event for the application.
     Event(M::Event<'o>),
 }
 
-/// A machine with its flash. [`Member`](crate::Member) is one for a replicated application. For another
+/// A machine with its flash. [`Member`](crate::Member) contains one for a replicated application. For another
 /// machine, pass it the messages of a [`Link`](crate::Link), and call [`poll`](Self::poll) after each and at
 /// its deadline.
 ///
 /// The caller keeps the machine, which is too large to be moved, and a buffer for the logs and for a whole
 /// snapshot.
 ///
-/// Each [log](DurableMachine::record_group) of the machine has a store of its own. Most machines have one log, and
-/// [`two_phase::Node`](quorate::two_phase::Node) has two. Only the first log can have snapshots.
+/// Each [log](DurableMachine::record_group) of the machine has a store of its own. Most machines have one
+/// log, and [`two_phase::Node`](quorate::two_phase::Node) has two. Only the first log can have snapshots.
 pub struct StoredMachine<'n, M, F, const LOGS: usize = 1> {
-    /// The machine.
+    /// Pass requests and messages to it, but take its outputs only through [`poll`](Self::poll).
     pub machine: &'n mut M,
     pub(crate) stores: [Flash<F>; LOGS],
     pub(crate) buffer: &'n mut [u8],
@@ -65,7 +65,7 @@ impl<'n, M: DurableMachine, F: NorFlash, const LOGS: usize> StoredMachine<'n, M,
     /// was one.
     ///
     /// # Errors
-    /// A store failed or is missing, or a snapshot is invalid. Drop the node, and open the store again.
+    /// A store failed or is missing, or a snapshot is invalid. Drop this value, and open the store again.
     pub fn poll(
         &mut self,
         now: Instant,

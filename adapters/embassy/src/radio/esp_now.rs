@@ -1,3 +1,5 @@
+//! ESP-NOW, through esp-radio.
+
 use super::{Radio, RadioError, copy_frame};
 use esp_radio::esp_now::{BROADCAST_ADDRESS, ESP_NOW_MAX_DATA_LEN_V1, EspNow};
 use quorate_radio::Phy;

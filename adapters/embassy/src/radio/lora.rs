@@ -1,3 +1,5 @@
+//! LoRa, through lora-phy.
+
 use super::{Radio, RadioError};
 use lora_modulation::BaseBandModulationParams;
 use lora_phy::mod_params::{self, ModulationParams, PacketParams};

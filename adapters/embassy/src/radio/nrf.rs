@@ -1,3 +1,5 @@
+//! IEEE 802.15.4, through embassy-nrf.
+
 use super::{Radio, RadioError, copy_frame};
 use embassy_nrf::pac::{RADIO, radio::vals::State};
 use embassy_nrf::radio::ieee802154::{self, Packet};

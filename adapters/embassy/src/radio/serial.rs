@@ -1,3 +1,5 @@
+//! A serial line, through embedded-io-async.
+
 use super::{Radio, RadioError};
 use embedded_io_async::{Read, Write};
 use quorate_radio::{FRAME_BYTES, Phy};

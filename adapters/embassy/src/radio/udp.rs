@@ -1,3 +1,5 @@
+//! UDP, through embassy-net.
+
 use super::{Radio, RadioError};
 use embassy_net::IpEndpoint;
 use embassy_net::udp::UdpSocket;

@@ -59,8 +59,8 @@ enum State {
 }
 
 impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
-    /// A lock with a lease of `ttl`. If its holder fails, a board takes over once it has watched the lock for that
-    /// long. The boards write to their flash three times in a lease, and a waiter only reads.
+    /// A lock with a lease of `ttl`. If its holder fails, a board takes over once it has watched the lock for
+    /// that long. The boards write to their flash three times in a lease, and a waiter only reads.
     ///
     /// # Panics
     /// `ttl` is not between a millisecond and a day. A `static` does not compile then.
@@ -73,8 +73,8 @@ impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
 
     /// Waits for the lock, however long that takes. Dropping the future gives up.
     ///
-    /// A board looks at the lock about 100 times in a lease. After it has held the lock, it lets the others look
-    /// first, for a 64th of a lease and some round trips.
+    /// A board looks at the lock about 100 times in a lease. After it has held the lock, it lets the others
+    /// look first, for a 64th of a lease and some round trips.
     pub async fn acquire(&self) -> RegisterGuard<'_> {
         let shared = &self.shared;
         let mut guard = RegisterGuard { _turn: self.turns.take().await, token: Token::new(0), shared };

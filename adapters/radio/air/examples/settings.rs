@@ -1,6 +1,7 @@
 //! Three boards change their settings together or not at all, while they lose power and 20 % of their frames.
 //!
-//! The firmware is that of the template for the nRF52840. Here it runs in virtual time, with simulated flash and radio.
+//! The firmware is that of the template for the nRF52840. Here it runs in virtual time, with simulated flash
+//! and radio.
 //!
 //! ```text
 //! cargo run -p quorate-air --example settings

@@ -20,7 +20,7 @@ const RAMP_UP: Duration = Duration::from_micros(170);
 /// The channel, and the receivers on it.
 #[derive(Debug)]
 pub struct Air {
-    /// The channel.
+    /// Has the conditions, which a test may change at any time, and counts the frames.
     pub medium: Medium,
     /// The last frame that was sent, for somebody who replays it.
     pub last_frame: Vec<u8>,

@@ -62,7 +62,7 @@ pub struct SimulatedBoard<A: Bounded, const NODES: usize, const CHANGES: bool> {
     pub config: Config,
     /// Its place in the cluster; `None` for a client.
     pub membership: Option<Membership<'static>>,
-    /// Its flash.
+    /// Its 32 kB of flash, which outlast a boot.
     pub flash: Chip,
     /// Why it has stopped since its last boot.
     pub error: Rc<Cell<Option<Error<NorError>>>>,
@@ -71,9 +71,9 @@ pub struct SimulatedBoard<A: Bounded, const NODES: usize, const CHANGES: bool> {
 
 /// Boards with the state `A`. The founders come first, and have the IDs from 1 on.
 pub struct Cluster<A: Bounded, const NODES: usize, const CHANGES: bool = false> {
-    /// Their world.
+    /// Lets time pass, and jams or partitions boards.
     pub world: World,
-    /// The boards.
+    /// In the order in which they were added. The parameter `at` of a method is an index into this.
     pub boards: Vec<SimulatedBoard<A, NODES, CHANGES>>,
     /// Gets the number and the state of a voter after each change. Set it before the voter boots.
     pub on_change: Rc<OnChange<A>>,

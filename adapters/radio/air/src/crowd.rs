@@ -60,7 +60,8 @@ pub fn run(loss: f64, seed: u64) -> Result<(), String> {
     Ok(())
 }
 
-/// The time until a new leader, after the old one has failed among clients that send commands without a pause.
+/// The time until a new leader, after the old one has failed among clients that send commands without a
+/// pause.
 ///
 /// # Errors
 /// An invariant did not hold.

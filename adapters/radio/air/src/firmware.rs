@@ -20,7 +20,8 @@ const FAULTS: usize = 6;
 
 /// A firmware to try: its voter, its region of flash, its commands and its invariant.
 ///
-/// A run has as many voters as the voter has room for, and three clients. All of them send commands. It fails if
+/// A run has as many voters as the voter has room for, and three clients. All of them send commands. It fails
+/// if
 ///
 /// - the invariant does not hold, or two boards encode different states or replies for the same entry;
 /// - a deadline stays due after its `tick`;
@@ -47,8 +48,8 @@ type Idle = dyn Fn(&Probe, EntryMeta, &[u8]) -> Result<(), String>;
 type Decodes = fn(&[u8]) -> bool;
 
 impl Firmware {
-    /// A firmware with the type of `voter`, which itself is not used. `commands` draws a command, and `invariant`
-    /// gets each state that `on_change` would.
+    /// A firmware with the type of `voter`, which itself is not used. `commands` draws a command, and
+    /// `invariant` gets each state that `on_change` would.
     pub fn new<
         A: Bounded,
         const NODES: usize,
@@ -108,8 +109,8 @@ impl Firmware {
         Self { configure: Box::new(configure), ..self }
     }
 
-    /// Runs a new cluster for each seed. Its boards are switched off, jammed and reset, and lose power while they
-    /// write. At the end, the state goes through its next 100 deadlines without commands.
+    /// Runs a new cluster for each seed. Its boards are switched off, jammed and reset, and lose power while
+    /// they write. At the end, the state goes through its next 100 deadlines without commands.
     ///
     /// # Errors
     /// The first run that fails.
@@ -123,8 +124,9 @@ impl Firmware {
         })
     }
 
-    /// Updates a cluster from the `old` firmware to this one for each seed, under the same faults. Boards go back
-    /// and forth, and then the upgrade is finished. Two clients keep the old firmware. The loss is that of `old`.
+    /// Updates a cluster from the `old` firmware to this one for each seed, under the same faults. Boards go
+    /// back and forth, and then the upgrade is finished. Two clients keep the old firmware. The loss is that
+    /// of `old`.
     ///
     /// # Errors
     /// The first run that fails.

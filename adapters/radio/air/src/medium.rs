@@ -11,7 +11,7 @@ pub(crate) struct Station(pub usize);
 /// The properties of the channel.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Conditions {
-    /// Bit rate.
+    /// With `preamble`, this decides the airtime of a frame.
     pub bits_per_second: u32,
     /// Bytes before each frame.
     pub preamble: u32,

@@ -142,8 +142,8 @@ fn later<const VOTERS: usize, const VERSION: u8>(bytes: Option<u16>) -> Firmware
     })
 }
 
-/// Runs `VOTERS` voters with a share of lost frames. The seed chooses an update from version 1 to 2, from 2 to 3
-/// or from 1 to 3, or a board that catches up. It also decides about sleep and a key.
+/// Runs `VOTERS` voters with a share of lost frames. The seed chooses an update from version 1 to 2, from 2
+/// to 3 or from 1 to 3, or a board that catches up. It also decides about sleep and a key.
 ///
 /// # Errors
 /// A check has failed.
@@ -172,8 +172,9 @@ pub fn run<const VOTERS: usize>(loss: f64, seed: u64) -> Result<(), Violation> {
     new.check_update_from(&old, seed..seed.saturating_add(1))
 }
 
-/// A voter needs a state of 1,500 to 8,000 `bytes` while three clients are busy. It first fails during the transfer,
-/// then hears no more chunks, and then catches up. Returns the time that this takes, and the entries meanwhile.
+/// A voter needs a state of 1,500 to 8,000 `bytes` while three clients are busy. It first fails during the
+/// transfer, then hears no more chunks, and then catches up. Returns the time that this takes, and the
+/// entries meanwhile.
 ///
 /// # Errors
 /// The voter does not catch up, or has slowed the others for too long.

@@ -68,9 +68,9 @@ struct Task {
 /// Any number of boards on one radio channel, numbered from 0. Each has a clock that drifts, and starts again
 /// with its power.
 pub struct World {
-    /// The channel.
+    /// The shared channel, with its conditions, counters and recorded frames.
     pub air: Rc<RefCell<Air>>,
-    /// Chance, from the seed.
+    /// Draw a test's random choices from this, so that its seed repeats them.
     pub rng: Rng,
     /// When the clock of each board has started, and its rate in parts per million.
     clocks: BTreeMap<usize, (Instant, u64)>,
@@ -91,7 +91,7 @@ impl World {
         Self { air: Rc::new(RefCell::new(air)), rng, clocks, stalls: BTreeMap::new(), tasks: Vec::new() }
     }
 
-    /// The time.
+    /// The virtual time since this world was made. The clock of each board differs from it.
     #[must_use]
     pub fn now(&self) -> Instant {
         self.air.borrow().now

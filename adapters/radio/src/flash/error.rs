@@ -12,14 +12,14 @@ pub enum FlashError<E> {
     Device(E),
     /// A page does not hold what was written to it: it is worn out, or its power supply is unstable.
     Worn {
-        /// The page.
+        /// The page that has read back wrongly after a write.
         page: u32,
     },
     /// The log needs a checkpoint, or a snapshot has come in too many chunks. Nothing changed.
     Full,
     /// A record or a snapshot is longer than the options allow. Nothing changed.
     TooLong {
-        /// The limit.
+        /// The limit of [`FlashOptions`](super::FlashOptions) that was exceeded.
         limit_bytes: u32,
     },
     /// The buffer of the caller cannot hold what is read or written.

@@ -85,7 +85,7 @@ impl<F: NorFlash> Ring<F> {
     pub(super) fn new(flash: F, options: FlashOptions) -> Result<Self, F> {
         let bytes = u64::from(options.pages) * u64::from(Self::PAGE);
         let end = u64::from(options.start_bytes) + bytes;
-        // Positions go round twice.
+        // A position can exceed the region by its length again, and has to fit into 32 bits.
         let is_inside = end <= (flash.capacity() as u64).min(u32::MAX.into()) && bytes <= 1 << 30;
         if !options.start_bytes.is_multiple_of(Self::PAGE) || !is_inside {
             return Err(FlashError::InvalidRegion);

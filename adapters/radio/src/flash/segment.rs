@@ -20,7 +20,7 @@ pub(super) enum Body<'b> {
     },
 }
 
-/// A segment. All numbers but the first two are positions.
+/// `start`, `end`, `erased` and `limit` are positions in the ring.
 #[derive(Debug, Default)]
 pub(super) struct Segment {
     pub(super) incarnation: u32,
@@ -70,7 +70,8 @@ impl Segment {
         if (content + total).is_multiple_of(Ring::<F>::PAGE) {
             content += Ring::<F>::WORD;
         }
-        // Rule flash.lookahead: A boot finds no old entry behind the last one, where it looks for a lost mark.
+        // Rule flash.lookahead: A boot finds no old entry behind the last one, where it looks for a lost
+        // mark.
         self.erase_through(ring, content + total + Ring::<F>::LOOKAHEAD)?;
         let (Body::New(bytes) | Body::Stored { name: bytes, .. }) = body;
         let (head, mut sum) = ((u32::from(kind.encode()) << 24 | len).to_le_bytes(), CRC.digest());

@@ -138,7 +138,7 @@ impl ChannelAccess {
     }
 }
 
-/// One saturating addition of long words for the whole link.
+/// Not inlined, because each saturating addition of 64 bits takes many instructions on a small chip.
 #[inline(never)]
 pub(crate) const fn after(time: u64, micros: u32) -> u64 {
     time.saturating_add(micros as u64)

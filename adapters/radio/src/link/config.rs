@@ -11,7 +11,7 @@ use quorate::{ClusterId, NodeId};
 /// The smallest useful payload of a fragment.
 const MIN_PAYLOAD_BYTES: usize = 8;
 
-/// A reply of Raft with its header, after years.
+/// The length of a reply of Raft with its header, once its varints have grown for years.
 const REPLY_BYTES: usize = 22;
 
 /// The configuration of a link.
@@ -175,7 +175,7 @@ pub struct Backoff {
     pub slot_micros: u32,
     /// The initial exponent.
     pub min_exponent: u8,
-    /// The largest exponent.
+    /// The largest exponent, at most 16.
     pub max_exponent: u8,
 }
 

@@ -3,7 +3,6 @@
 use super::counters::DropReason;
 use quorate::NodeId;
 
-/// A sender.
 struct Peer {
     id: NodeId,
     incarnation: u32,

@@ -29,7 +29,6 @@ impl Sink for MessageBuffer<'_> {
     }
 }
 
-/// A queued message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct QueuedMessage {
     /// The offset of its header in the queue.
@@ -59,7 +58,7 @@ impl QueuedMessage {
 pub(crate) enum EnqueueError {
     /// Other messages have to be sent first.
     QueueFull,
-    /// The message is too long.
+    /// The message would not fit even into an empty queue.
     TooLong,
 }
 
@@ -135,8 +134,7 @@ impl<const BYTES: usize> SendQueue<BYTES> {
         self.bytes.get(of.offset + HEADER_BYTES..of.end()).unwrap_or_default()
     }
 
-    /// Leaves the newest message to an earlier one with the same bytes, if that one can reach its receiver as
-    /// well.
+    /// If an earlier message has the same bytes, adds the receiver of `new` to that one, and removes `new`.
     pub fn merge(&mut self, new: &QueuedMessage) {
         let mut carrier = None;
         for earlier in self.iter().take_while(|earlier| earlier.offset < new.offset) {

@@ -14,9 +14,7 @@ use quorate::codec::{BufferFull, Sink};
 pub(super) struct FragmentProgress {
     /// The counter of the frame with the first fragment.
     first_counter: u64,
-    /// Fragments sent.
     fragments_sent: u8,
-    /// Bytes sent.
     bytes_sent: usize,
     /// Small messages sent since the last fragment.
     messages_between: u8,
@@ -24,7 +22,8 @@ pub(super) struct FragmentProgress {
 
 /// Small messages that may be sent between two fragments.
 const MAX_MESSAGES_BETWEEN_FRAGMENTS: u8 = 4;
-/// Replies that may overtake the oldest message. They would wait for the slots behind its frame.
+/// Replies to clients that may overtake the oldest message. Behind a shared frame, they would have to wait
+/// until all its receivers have answered.
 const MAX_OVERTAKING_REPLIES: u8 = 2;
 
 /// A frame that is due. Send it, and say how that went. If it is dropped instead, its message stays queued.
@@ -135,7 +134,8 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
             if self.fragment_progress.messages_between < MAX_MESSAGES_BETWEEN_FRAGMENTS { 6 } else { 0 };
         for waiting in self.queue.iter() {
             let rank = match waiting.kind {
-                // Rule radio.fragment.finish: A message that is partly sent is finished before another large one begins.
+                // Rule radio.fragment.finish: A message that is partly sent is finished before another large
+                // one begins.
                 _ if !self.fits_one_frame(&waiting, mtu) => large_rank + u8::from(!waiting.is_started),
                 MessageKind::Beacon => 2,
                 MessageKind::Heartbeat => 3,

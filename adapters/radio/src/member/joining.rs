@@ -95,7 +95,8 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         }
         match codec::decode_exact::<Response<A::Reply>>(rest) {
             Ok(Response::Joining(Ok(()))) => {
-                // A late answer to that question would be about the member that this board has become.
+                // Once this board has joined, a late copy of `IsNew` is answered with `IdUsed`. Another call
+                // number makes the board ignore that answer.
                 call.number = call.number.wrapping_sub(1);
                 self.admission.confirm();
             }
@@ -105,7 +106,8 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         true
     }
 
-    /// On a leader, begins to check the ID of a board. The question has no effect, so a stale one may be renewed.
+    /// On a leader, begins to check the ID of a board. The question has no effect, so a stale one may be
+    /// renewed.
     pub(super) fn on_is_new(&mut self, now: Instant, origin: &Origin) {
         match self.stored.machine.call_status(&origin.call) {
             CallStatus::Stale => self.respond(now, origin, None),
@@ -125,7 +127,8 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
 
     /// On a leader, takes the next step for a board that joins.
     pub(super) fn on_join(&mut self, now: Instant, origin: &Origin, replaces: Option<NodeId>, firmware: u8) {
-        // Rule radio.join.recent: A request to join counts only if it was made after the last change of members.
+        // Rule radio.join.recent: A request to join counts only if it was made after the last change of
+        // members.
         if origin.call.since < self.members_changed {
             self.link.count_drop(DropReason::Replayed);
             return self.respond(now, origin, None);

@@ -22,13 +22,13 @@ const INVITED_GUESTS: usize = 2;
 /// Bytes of queued responses at which a member ignores clients.
 const MAX_BACKLOG_BYTES: usize = 48;
 
-/// The origin of a request.
+/// The parts of a request that its response needs.
 #[derive(Clone, Copy)]
 pub(super) struct Origin {
     pub(super) call: Call,
     /// The board that gets the response: the caller, or its relay.
     pub(super) via: NodeId,
-    /// The standing of the caller.
+    /// `Guest` for a client, and for any relayed request.
     pub(super) sender: Sender,
     /// The version that the request needs.
     pub(super) version: u8,
@@ -93,7 +93,8 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
                 self.respond(now, origin, Some(Response::LastNotification(self.notified)))
             }
             _ if !self.stored.machine.accepts_calls() => {
-                // Rule radio.serve.relay: A member relays a request to its leader, unless another has done so.
+                // Rule radio.serve.relay: A member relays a request to its leader, unless another has done
+                // so.
                 if let Some(leader) = self.leader.filter(|_| is_direct) {
                     self.send(now, leader, MessageKind::Request, packet);
                     if via != self.id {
@@ -114,7 +115,8 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             }
             Ok(Request::IsNew | Request::Join { .. }) => {}
             Err(_) if rest.is_empty() => self.on_hello(now, origin),
-            // The refusal uses the call up, since other firmware may decode a copy of it.
+            // A later leader with other firmware might decode a copy of this call, and apply it. So the
+            // refusal goes into the log.
             Err(_) => self.submit(now, origin, None),
         }
         Ok(())
@@ -142,8 +144,8 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         Ok(())
     }
 
-    /// Appends a new call to the log. Without a command, the entry refuses the call, or proves that this leader
-    /// is up to date.
+    /// Appends a new call to the log. Without a command, the entry refuses the call, or proves that this
+    /// leader is up to date.
     pub(super) fn submit(&mut self, now: Instant, origin: &Origin, command: Option<A::Command>) {
         let Call { client, number, .. } = origin.call;
         let is_served =
@@ -162,13 +164,15 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
                 return self.submit(now, &Origin { refusal: Some(CommandError::Invalid), ..*origin }, None);
             }
             Some(Err(Reason::Exhausted)) => Some(CommandError::Exhausted),
-            // The call has had no effect so far. An invitation renews its index, so it stays fresh while it waits.
+            // The call has had no effect so far. An invitation renews its index, so it stays fresh while it
+            // waits.
             Some(Err(_)) | None => None,
         };
         self.respond(now, origin, error.map(Response::Failed));
     }
 
-    /// Responds to the calls that were applied, in their order. After a change of leader, boards repeat theirs.
+    /// Responds to the calls that were applied, in their order. After a change of leader, boards repeat
+    /// theirs.
     #[inline(never)]
     pub(super) fn poll_served(&mut self, now: Instant) {
         while let Some(&origin) = self.served.first()

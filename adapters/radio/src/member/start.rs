@@ -64,7 +64,7 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
             (micros(timing.heartbeat), micros(timing.election_timeout));
         let bytes = Sizes::append_bytes(A::COMMAND_BYTES);
         (raft.append_bytes, raft.record_bytes, raft.inflight_bytes) = (bytes, bytes, 2 * bytes as u64);
-        // A follower that misses the last entries before a snapshot would need all of that.
+        // Keep the entries before a snapshot. Otherwise a follower that has missed one needs the whole state.
         raft.trailing_entries = WINDOW as u32;
         // The number of entries is what limits the log.
         raft.window_bytes = (4 * WINDOW * bytes) as u64;

@@ -1,11 +1,11 @@
 //! Members that run different versions of the application, and the end of an upgrade.
 //!
 //! The log decides which version is in force. Firmware that is older cannot even decode what follows, so each
-//! member also keeps that version beside its lineage, and sends it before each message. A member thus learns a
-//! version before it stores anything of it, and older firmware stops before it reads anything of it.
+//! member also keeps that version beside its lineage, and sends it before each message. A member thus learns
+//! a version before it stores anything of it, and older firmware stops before it reads anything of it.
 //!
-//! A reply to a heartbeat has the version of its sender's firmware instead. The leader finishes an upgrade only
-//! if all members have recently named the new one.
+//! A reply to a heartbeat has the version of its sender's firmware instead. The leader finishes an upgrade
+//! only if all members have recently named the new one.
 
 use super::serve::Origin;
 use super::{Machine, Member};
@@ -80,7 +80,8 @@ impl<const NODES: usize> Roster<NODES> {
         let before = if can_go_back { Some(terms(machine)) } else { None };
         let message = Machine::<A, NODES, CHANGES>::decode_message(bytes)?;
         machine.handle(now, Input::Message { from, message });
-        // Only new terms leave obsolete records. Without them, the log fits the buffer of the older firmware.
+        // The older firmware has to read this log after a rollback, perhaps into a smaller buffer. Only a new
+        // term leaves obsolete records in the log, so a checkpoint then keeps it short enough.
         if can_go_back && Some(terms(machine)) != before {
             machine.checkpoint(now);
         }
@@ -102,7 +103,8 @@ impl<const NODES: usize> Roster<NODES> {
 }
 
 impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_, A, F, NODES, CHANGES> {
-    /// Takes in a request that needs a later version than the one in force: a command, or one to finish the upgrade.
+    /// Takes in a request that needs a later version than the one in force: a command, or one to finish the
+    /// upgrade.
     pub(super) fn on_early_request(&mut self, now: Instant, origin: &Origin, finishes: bool) {
         if A::VERSION > 1 && self.stored.machine.is_upgrading() {
             // The board repeats its request, and may then find its version in force.

@@ -45,7 +45,8 @@ enum Command {
         #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
         seeds: u32,
     },
-    /// Measures how soon three voters have a new leader among busy clients, without loss. Exits with 1 above 2 s.
+    /// Measures how soon three voters have a new leader among busy clients, without loss. Exits with 1 above
+    /// 2 s.
     Crowd {
         /// Number of clients.
         #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u8).range(..=250))]

@@ -11,8 +11,8 @@ const RESPONSE: u8 = 4;
 const CLAIM: u8 = 6;
 
 impl Site {
-    /// A client is invited, and then hears nothing. Its frames come back after it has lost its session, and after
-    /// it was erased and has a new one.
+    /// A client is invited, and then hears nothing. Its frames come back after it has lost its session, and
+    /// after it was erased and has a new one.
     pub(super) fn hold_commands(&mut self) -> Checked {
         let (client, others) = (self.clients[0], self.clients[1..].to_vec());
         let mut frames = self.record(|site| {
@@ -41,7 +41,8 @@ impl Site {
         Ok(())
     }
 
-    /// Two commands of a client are jammed. The leader gets the earlier one while the later one is not committed.
+    /// Two commands of a client are jammed. The leader gets the earlier one while the later one is not
+    /// committed.
     pub(super) fn reverse_commands(&mut self) -> Checked {
         let (client, mut frames) = (self.any_client(), Vec::new());
         for _ in 0..2 {

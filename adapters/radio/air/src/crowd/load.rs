@@ -43,7 +43,8 @@ impl Site {
         Ok(took)
     }
 
-    /// A leader loses its term and a command, which nobody repeats. Without a reset, it serves in a later term.
+    /// A leader loses its term and a command, which nobody repeats. Without a reset, it serves in a later
+    /// term.
     pub(super) fn lead_again(&mut self) -> Checked {
         let ([former, ..], client) = (self.roles()?, self.clients[0]);
         [former, client].into_iter().for_each(|at| self.cluster.world.set_partition(at, 1));
@@ -107,7 +108,8 @@ impl Site {
         self.serve(&self.voters.clone())
     }
 
-    /// No client is heard. Some are sending at that moment, so their tasks see the timeout before the next command.
+    /// No client is heard. Some are sending at that moment, so their tasks see the timeout before the next
+    /// command.
     pub(super) fn cancel_at_timeout(&mut self) -> Checked {
         const COMMANDS: usize = 4;
         let first = self.commands.borrow().results.len();
@@ -131,7 +133,7 @@ impl Site {
         Ok(())
     }
 
-    /// The procedure of the guide. One client misses it, and is refused only at its end.
+    /// The three steps of `docs/boards/guides/keys.md`. One client misses them, and is refused afterwards.
     pub(super) fn replace_key(&mut self) -> Checked {
         if self.cluster.boards[0].config.key.is_none() {
             return Ok(());

@@ -13,7 +13,8 @@ use std::time::Duration;
 const TTL_MILLIS: u64 = 12_000;
 const TTL: Duration = Duration::from_millis(TTL_MILLIS);
 
-/// Returns the invariant that did not hold. The seed decides the length of the wait, and the start of the outage.
+/// Returns the invariant that did not hold. The seed decides the length of the wait, and the start of the
+/// outage.
 pub(super) fn run<const NODES: usize>(seed: u64) -> Result<(), &'static str> {
     let mut cluster = Cluster::<Locks, NODES, true>::new(Conditions::default(), seed, |_| {});
     let [first, waiter] = CLIENT_IDS.map(|id| cluster.add(id, None));

@@ -1,8 +1,8 @@
 //! Boards that use a register and its lock while they fail.
 //!
-//! After the faults, each board must be served again. Then the channel becomes perfect, and two boards compete
-//! for the lock. In the end one board loses its flash, in a way that the seed chooses. The seed also decides whether
-//! frames are authenticated, and whether the flash has error correction.
+//! After the faults, each board must be served again. Then the channel becomes perfect, and two boards
+//! compete for the lock. In the end one board loses its flash, in a way that the seed chooses. The seed also
+//! decides whether frames are authenticated, and whether the flash has error correction.
 
 mod duels;
 mod workload;

@@ -136,8 +136,8 @@ impl<'f> Site<'f> {
         self.expect("the commands go on", |seen| seen.applied() >= end)
     }
 
-    /// Each voter takes a copy of the last state with a timer through its deadlines. They may be days away, and the
-    /// heartbeats of one day would take minutes to simulate.
+    /// Each voter takes a copy of the last state with a timer through its deadlines. They may be days away,
+    /// and the heartbeats of one day would take minutes to simulate.
     pub(super) fn idle(&mut self) -> Result<(), Violation> {
         let Some((entry, bytes)) = self.seen.borrow_mut().last_with_timer.take() else { return Ok(()) };
         self.note(&format!("copies of the state after entry {} skip to their deadlines", entry.index.get()));

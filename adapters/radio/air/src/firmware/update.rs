@@ -52,8 +52,8 @@ pub(super) fn run(old: &Firmware, new: &Firmware, seed: u64) -> Result<(), Viola
     site.idle()
 }
 
-/// A client with the `early` firmware has a command refused, and is switched off. Its frames come back after the
-/// upgrade. The invariant of the `new` firmware has to notice that command.
+/// A client with the `early` firmware has a command refused, and is switched off. Its frames come back after
+/// the upgrade. The invariant of the `new` firmware has to notice that command.
 pub(crate) fn replay_early_command([old, new, early]: &[Firmware; 3], seed: u64) -> Result<(), Violation> {
     let mut site = Site::new(old, seed);
     site.settle()?;
@@ -113,7 +113,8 @@ fn replay(site: &mut Site<'_>) -> Result<(), Violation> {
     Ok(())
 }
 
-/// Finishes the upgrade. When only the leader knows that, all go back, or a follower `misses_it` and goes back later.
+/// Finishes the upgrade. When only the leader knows that, all go back, or a follower `misses_it` and goes
+/// back later.
 fn finish<'f>(
     site: &mut Site<'f>,
     old: &'f Firmware,

@@ -1,4 +1,5 @@
-//! The flash store meets requirements 9 to 14 of `docs/library/reference/drivers-and-storage.md`, whenever its power is cut.
+//! The flash store meets requirements 9 to 14 of `docs/library/reference/drivers-and-storage.md`, whenever
+//! its power is cut.
 
 use embassy_futures::yield_now;
 use embedded_storage::nor_flash::{ErrorType, NorFlash, ReadNorFlash};
@@ -399,7 +400,8 @@ fn async_driver_keeps_the_store() {
     (0..5).for_each(|_| assert_eq!(board.boot(&mut device, OPTIONS, 50), Ok(())));
 }
 
-/// Boots a node of two-phase commit, which writes to both of its logs. Returns the number of restored yes votes.
+/// Boots a node of two-phase commit, which writes to both of its logs. Returns the number of restored yes
+/// votes.
 fn boot<const LOGS: usize>(
     devices: &mut [Small; LOGS],
     seed: u64,

@@ -1,3 +1,4 @@
+//! Each board has a valve, of which at most one is open. Its button opens or closes it.
 #![no_std]
 #![no_main]
 

@@ -7,7 +7,8 @@ use postcard::experimental::max_size::MaxSize;
 use quorate::codec::{self, BufferFull, Malformed, Sink};
 use quorate_embassy::{EntryMeta, State, Voter};
 
-/// Board 1 finishes the upgrade when it has run for this long, so update it last. Emulated boards take less than a day.
+/// Board 1 finishes the upgrade when it has run for this long, so update it last. Emulated boards take less
+/// than a day.
 const TRIAL_SECONDS: u64 = boards::number_or(option_env!("TRIAL_SECONDS"), 24 * 3600);
 
 /// The board whose valve is open, and the openings since the upgrade.

@@ -1,7 +1,8 @@
-//! Three boards change their settings together or not at all, by two-phase commit. Any of them can propose a change.
+//! Three boards change their settings together or not at all, by two-phase commit. Any of them can propose a
+//! change.
 //!
-//! This file needs no allocator and names no chip. `cargo run -p quorate-air --example settings` runs it on simulated
-//! boards.
+//! This file needs no allocator and names no chip. `cargo run -p quorate-air --example settings` runs it on
+//! simulated boards.
 
 use core::convert::Infallible;
 use core::future::pending;
@@ -19,7 +20,8 @@ use quorate_radio::{
 };
 
 const BOARDS: [NodeId; 3] = [NodeId::new(1), NodeId::new(2), NodeId::new(3)];
-/// A log holds twice this. With room for two transactions, the machine writes a checkpoint after 16 short records.
+/// A log holds twice this. With room for two transactions, the machine writes a checkpoint after 16 short
+/// records.
 const RECORD_BYTES: u32 = 768;
 const LOG_BYTES: usize = 2 * RECORD_BYTES as usize + 72;
 
@@ -60,7 +62,8 @@ enum Event {
     Ended(TxId, Outcome),
 }
 
-/// Runs a board until its flash fails. The partitions hold the logs of coordinator and participant, and the settings.
+/// Runs a board until its flash fails. The partitions hold the logs of coordinator and participant, and the
+/// settings.
 pub async fn run<R: Radio, F: NorFlash>(
     config: Config,
     mut radio: R,
@@ -87,7 +90,8 @@ pub async fn run<R: Radio, F: NorFlash>(
                     vote(node.machine, tx, new.version == settings.version + 1 && device.supports(new));
                 }
                 Some(Event::Commit(tx, new)) => {
-                    // The decision comes again after a reset, until it is acknowledged. So that is the last step.
+                    // The decision comes again after a reset, until it is acknowledged. So that is the last
+                    // step.
                     let mut bytes = [0; 16];
                     let bytes = postcard::to_slice(&new, &mut bytes).map_err(|_| BufferFull)?;
                     store.checkpoint(bytes, None)?;

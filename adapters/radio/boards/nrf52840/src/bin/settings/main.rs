@@ -1,4 +1,5 @@
-//! The button of any board switches all three between a slow and a fast sample interval. The LED shows the fast one.
+//! The button of any board switches all three between a slow and a fast sample interval. The LED shows the
+//! fast one.
 #![no_std]
 #![no_main]
 
