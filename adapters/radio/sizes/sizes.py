@@ -1,9 +1,10 @@
 #!/usr/bin/env python3
 """Measures the machines on a chip: flash, RAM, and the deepest stack of their calls.
 
-Builds the images of this folder for three chips, runs the world on an emulated Cortex-M3 (`qemu-system-arm`), and prints
-a table, or JSON with `-o json`. Lists every place in the lock service from which a panic can be reached. Fails when a
-budget is exceeded, when the board says anything else than a server does, or when there is a panic that is not ours.
+Builds the images of this folder for three chips, runs three nodes on an emulated Cortex-M3
+(`qemu-system-arm`), and prints a table, or JSON with `-o json`. Lists every place in the lock service from
+which a panic can be reached. Fails if a budget is exceeded, if the output on the chip differs from that on a
+server, or if an unknown panic can be reached.
 """
 
 import argparse
@@ -21,12 +22,13 @@ CHIPS = {
     "thumbv7em-none-eabihf": "Cortex-M4F",
 }
 EMULATED = "thumbv7m-none-eabi"
-# Raft of three nodes with the lock table, 32 entries of up to 64 bytes: the whole image, and machine and stack.
+# Raft of three nodes with the lock table, 32 entries of up to 64 bytes: the whole image, and the
+# machine with its stack.
 FLASH_BUDGET = 63 * 1024
 RAM_BUDGET = 12 * 1024
 # Registers on three nodes, without the start-up code.
 REGISTER_BUDGET = 12 * 1024
-# Places outside this project's own asserts that the compiler cannot prove to be out of reach, and why they are.
+# Panics in libraries that the compiler cannot prove unreachable, each with the reason why it is.
 KNOWN = {
     "/postcard-": "postcard writes a number of at most 64 bits into the ten bytes that the longest takes",
     "library/core/src/time.rs": "serde refuses a span of more seconds than fit before it makes one",
@@ -81,7 +83,11 @@ def sort_panics(panics):
         reason = next((reason for part, reason in KNOWN.items() if part in file), None)
         if reason:
             known.append(reason)
-        elif "/core/src/" in file and source.is_file() and "assert" in source.read_text().splitlines()[line - 1]:
+        elif (
+            "/core/src/" in file
+            and source.is_file()
+            and "assert" in source.read_text().splitlines()[line - 1]
+        ):
             asserts.append(f"{file.split('/core/src/')[-1]}:{line}")
         else:
             others.append(f"{file}:{line}")
@@ -89,14 +95,27 @@ def sort_panics(panics):
 
 
 def emulate(image):
-    command = ["qemu-system-arm", "-machine", "lm3s6965evb", "-nographic", "-monitor", "none", "-serial", "none"]
-    command += ["-semihosting-config", "enable=on,target=native", "-kernel", HERE / "target" / EMULATED / "release" / image]
+    command = [
+        "qemu-system-arm",
+        "-machine",
+        "lm3s6965evb",
+        "-nographic",
+        "-monitor",
+        "none",
+        "-serial",
+        "none",
+    ]
+    command += [
+        "-semihosting-config",
+        "enable=on,target=native",
+        "-kernel",
+        HERE / "target" / EMULATED / "release" / image,
+    ]
     return subprocess.run(command, capture_output=True, text=True, timeout=RUN_SECONDS)
 
 
 def run_world():
-    """Runs the world on the board, and returns what it printed: sizes in bytes, the deepest stack, sizes by capacity,
-    and the digests."""
+    """Runs the image `world`. Returns its sizes and stack in bytes, sizes by capacity, and digests."""
     done = emulate("world")
     numbers = dict(re.findall(r"^(size \w+|stack) (\d+)$", done.stdout, re.MULTILINE))
     digests = re.findall(r"^digest \d+ ([0-9a-f]{16}) (true|false)$", done.stdout, re.MULTILINE)
@@ -105,11 +124,17 @@ def run_world():
     capacities = re.findall(r"^ram (\w+) (\d+) (\d+) (\d+) (\d+)$", done.stdout, re.MULTILINE)
     fields = ("machine", "voters", "entries", "rows", "bytes")
     capacities = [dict(zip(fields, [name, *map(int, rest)])) for name, *rest in capacities]
-    return {name: int(number) for name, number in numbers.items()}, capacities, [digest for digest, _ in digests]
+    return (
+        {name: int(number) for name, number in numbers.items()},
+        capacities,
+        [digest for digest, _ in digests],
+    )
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("-o", "--output", choices=["table", "json"], default="table")
     output = parser.parse_args().output
 
@@ -117,8 +142,12 @@ def main():
     for chip, name in CHIPS.items():
         folder = build(chip)
         flash = {image: Image(folder / image).flash() for image in ("bare", "register", "raft", "locks")}
-        rows.append({"target": chip, "chip": name, **{f"{image}_flash": size for image, size in flash.items()}})
-    asserts, known, others = sort_panics(Image(HERE / "target" / "thumbv7em-none-eabihf" / "release" / "panics").panics())
+        rows.append(
+            {"target": chip, "chip": name, **{f"{image}_flash": size for image, size in flash.items()}}
+        )
+    asserts, known, others = sort_panics(
+        Image(HERE / "target" / "thumbv7em-none-eabihf" / "release" / "panics").panics()
+    )
     numbers, capacities, digests = run_world()
     if (builtins := emulate("builtins")).returncode:
         sys.exit(f"the template copies or divides wrongly:\n{builtins.stdout}")
@@ -151,11 +180,17 @@ def main():
         print("\nRAM of a machine, bytes: voters, entries, and sessions, locks and waiters each")
         for row in capacities:
             print("{machine:8}{voters:>4}{entries:>6}{rows:>6}{bytes:>10}".format(**row))
-        print(f"\nthe board says what a server says: {', '.join(digests)}; allocations: none, no allocator is linked")
+        print(f"\ndigests, as on a server: {', '.join(digests)}; no allocator is linked")
         print(f"panics in reach: {len(asserts)} asserts on bugs of our own: {', '.join(asserts)}")
-        print("".join(f"  {reason}\n" for reason in known) + "".join(f"  NOT KNOWN: {place}\n" for place in others), end="")
-        print(f"budget: flash {flash} of {FLASH_BUDGET}, registers {registers} of {REGISTER_BUDGET}, "
-              f"RAM with stack {ram} of {RAM_BUDGET}")
+        print(
+            "".join(f"  {reason}\n" for reason in known)
+            + "".join(f"  NOT KNOWN: {place}\n" for place in others),
+            end="",
+        )
+        print(
+            f"budget: flash {flash} of {FLASH_BUDGET}, registers {registers} of {REGISTER_BUDGET}, "
+            f"RAM with stack {ram} of {RAM_BUDGET}"
+        )
         print(f"{sum(claims)} passed, {len(claims) - sum(claims)} failed")
     sys.exit(0 if all(claims) else 1)
 

@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
-"""Runs the nRF52840 template on emulated boards in Renode, with a fifth of all frames lost, and checks what they do.
+"""Runs the nRF52840 template on emulated boards in Renode, and checks what they do.
 
-The firmware and the drivers of embassy-nrf are unchanged. The radio, the flash controller and the pins are models of
-ours (Models.cs). Needs `renode-cli` from conda-forge, and `nm` and `size` from binutils.
+A fifth of all frames are lost. The firmware and the drivers of embassy-nrf are unchanged. The radio, the
+flash controller and the pins are models of ours (Models.cs). Needs `renode-cli` from conda-forge, and `nm`
+and `size` from binutils.
 """
 
 import argparse
@@ -22,7 +23,8 @@ LEASE_SECONDS = 5
 TRIAL_SECONDS = 0
 RUNS = ["flash", "valves", "register", "3", "7", "update-3", "update-7"]
 CUSTOMER = 0x10001080
-# Bytes of whole images, and of RAM with the stack. They are promises: make an image smaller, and never raise them.
+# Bytes of whole images, and of RAM with the stack. They are promises: make an image smaller, and never
+# raise them.
 FLASH_LIMITS = {
     ("valves", False): 72_000,
     ("valves", True): 77_000,
@@ -47,10 +49,17 @@ class Script:
             self.on(board, "connector Connect sysbus.radio air", "radio LossPercent 20", "probe Paint")
             self.on(board, f"pins LongestBreakMillis {30 * boards**3}")
             # The pins for reset and NFC in UICR, which embassy-nrf would set.
-            self.on(board, *(f"sysbus WriteDoubleWord {at} 18" for at in (0x10001200, 0x10001204)), "sysbus WriteDoubleWord 0x1000120C 1")
+            self.on(
+                board,
+                *(f"sysbus WriteDoubleWord {at} 18" for at in (0x10001200, 0x10001204)),
+                "sysbus WriteDoubleWord 0x1000120C 1",
+            )
             self.identify(board, board, boards)
             self.install(board, image)
-        self.lines += ["emulation SetGlobalSerialExecution true", "emulation SetGlobalAdvanceImmediately true"]
+        self.lines += [
+            "emulation SetGlobalSerialExecution true",
+            "emulation SetGlobalAdvanceImmediately true",
+        ]
 
     def on(self, board, *commands):
         self.lines += [f'mach set "{board}"', *commands]
@@ -58,11 +67,21 @@ class Script:
     def install(self, board, image):
         """Restarts a board with an image, as its bootloader would. The records stay."""
         self.images[image.name] = symbols(image)
-        self.on(board, f"probe ControlBlock {self.images[image.name]['_SEGGER_RTT']}", f'probe Trace "image {image.name}"')
+        self.on(
+            board,
+            f"probe ControlBlock {self.images[image.name]['_SEGGER_RTT']}",
+            f'probe Trace "image {image.name}"',
+        )
         self.on(board, f'macro reset "sysbus LoadELF @{image}"', "machine Reset")
 
     def identify(self, board, id, founders, replaces=0xFFFFFFFF):
-        self.on(board, *(f"sysbus WriteDoubleWord {CUSTOMER + 4 * at} {word}" for at, word in enumerate((id, founders, replaces))))
+        self.on(
+            board,
+            *(
+                f"sysbus WriteDoubleWord {CUSTOMER + 4 * at} {word}"
+                for at, word in enumerate((id, founders, replaces))
+            ),
+        )
 
     def wait(self, seconds):
         """Returns the span that passes."""
@@ -75,9 +94,24 @@ class Script:
             script, trace = pathlib.Path(folder, "run.resc"), pathlib.Path(folder, "trace")
             script.write_text("\n".join(self.lines) + "\n")
             env = dict(os.environ, TRACE=str(trace), CONDA_PREFIX=renode, XDG_CONFIG_HOME=folder)
-            env.update(DOTNET_ROOT=f"{renode}/lib/dotnet", LD_LIBRARY_PATH=f"{renode}/lib", DOTNET_CLI_TELEMETRY_OPTOUT="1")
-            command = [f"{renode}/bin/renode", "--disable-gui", "--console", "--plain", "-e", f"include @{script}", "-e", "quit"]
-            done = subprocess.run(command, env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=3600)
+            env.update(
+                DOTNET_ROOT=f"{renode}/lib/dotnet",
+                LD_LIBRARY_PATH=f"{renode}/lib",
+                DOTNET_CLI_TELEMETRY_OPTOUT="1",
+            )
+            command = [
+                f"{renode}/bin/renode",
+                "--disable-gui",
+                "--console",
+                "--plain",
+                "-e",
+                f"include @{script}",
+                "-e",
+                "quit",
+            ]
+            done = subprocess.run(
+                command, env=env, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=3600
+            )
             if done.returncode or "error" in done.stdout.lower() or not trace.exists():
                 sys.exit(f"Renode failed:\n{done.stdout[-3000:]}{done.stderr[-1000:]}")
             return list(self.decode(trace.read_text()))
@@ -88,7 +122,9 @@ class Script:
             texts = [what]
             if what.startswith("image "):
                 names = self.images[what[6:]].items()
-                formats[board] = {at: json.loads(name)["data"] for name, at in names if name.startswith('{"package"')}
+                formats[board] = {
+                    at: json.loads(name)["data"] for name, at in names if name.startswith('{"package"')
+                }
                 pending[board] = b""
             elif what.startswith("log "):
                 *frames, pending[board] = (pending[board] + bytes.fromhex(what[4:])).split(b"\0")
@@ -127,7 +163,9 @@ def message(frame, formats):
 
     def value():
         variants = formats.get(take(2), "?").split("|")
-        return re.sub(r"{(=u64|=bool|=\?|)}", argument, variants[take(1) % len(variants) if len(variants) > 1 else 0])
+        return re.sub(
+            r"{(=u64|=bool|=\?|)}", argument, variants[take(1) % len(variants) if len(variants) > 1 else 0]
+        )
 
     return value()
 
@@ -159,22 +197,42 @@ def pump(image, boards, renode, claim):
         count = sum(start < event.seconds <= end for event, _ in grants)
         claim(count > 0, f"{boards} boards: {count} grants after {name}")
     votes = [event.seconds - joining[0] for event in events if event.what == "this board votes"]
-    claim(votes and votes[0] < 2 * boards, f"the replacement votes after {min(votes, default=float('inf')):.1f} s")
+    claim(
+        votes and votes[0] < 2 * boards,
+        f"the replacement votes after {min(votes, default=float('inf')):.1f} s",
+    )
     lit, overlaps = set(), 0
     for event in events:
         overlaps += event.what == "lit" and bool(lit)
-        lit = lit | {event.board} if event.what == "lit" else lit - {event.board} if event.what == "dark" else lit
+        lit = (
+            lit | {event.board}
+            if event.what == "lit"
+            else lit - {event.board}
+            if event.what == "dark"
+            else lit
+        )
     claim(overlaps == 0, "no two pumps run at once")
     claim(all(one[1] < next[1] for one, next in zip(grants, grants[1:])), "tokens rise")
     leaders = {tuple(event.what.split()[1::4]) for event in events if " leads in term " in event.what}
-    claim(len(leaders) == len({term for _, term in leaders}) > 1, f"each of {len(leaders)} terms has one leader")
+    claim(
+        len(leaders) == len({term for _, term in leaders}) > 1, f"each of {len(leaders)} terms has one leader"
+    )
     claim(sum(event.what == "cut" for event in events) == 2, "two writes were torn")
     problems = [event for event in events if event.what.startswith(("stopped", "error"))]
     is_erased = [(event.board, event.what) for event in problems if erased[0] < event.seconds <= erased[1]]
-    claim(len(problems) == 1 and is_erased == [(last, "stopped: DataLost")], "the erased board stops, and no other does")
+    claim(
+        len(problems) == 1 and is_erased == [(last, "stopped: DataLost")],
+        "the erased board stops, and no other does",
+    )
     if boards == 3:
-        differences = [pair for pair in itertools.zip_longest(events, script.run(renode)) if pair[0] != pair[1]]
-        claim(not differences, f"a second run repeats all {len(events)} events" + "".join(f": {pair}" for pair in differences[:1]))
+        differences = [
+            pair for pair in itertools.zip_longest(events, script.run(renode)) if pair[0] != pair[1]
+        ]
+        claim(
+            not differences,
+            f"a second run repeats all {len(events)} events"
+            + "".join(f": {pair}" for pair in differences[:1]),
+        )
     return events
 
 
@@ -210,7 +268,10 @@ def valves(image, renode, claim):
     claim(any(event.what == "lit" for event in events), "a valve opens")
     ram, stack = sizes(image)[1], deepest_stack(events)
     claim(ram + stack <= RAM_LIMIT, f"valves: {ram} bytes of RAM and {stack} of stack, of {RAM_LIMIT}")
-    claim(not any("alloc" in name and name.startswith("__rust") for name in script.symbols), "no allocator is linked")
+    claim(
+        not any("alloc" in name and name.startswith("__rust") for name in script.symbols),
+        "no allocator is linked",
+    )
     return events
 
 
@@ -232,7 +293,10 @@ def register(image, renode, claim):
     earlier = [0]
     for name, (start, end) in spans.items():
         new = [count for event, count in counts if start < event.seconds <= end]
-        claim(new and min(new) > max(earlier) and len(set(new)) == len(new), f"{len(new)} new counts after {name}")
+        claim(
+            new and min(new) > max(earlier) and len(set(new)) == len(new),
+            f"{len(new)} new counts after {name}",
+        )
         earlier += new
     claim(sum(event.what == "cut" for event in events) == 1, "a write was torn")
     problems = [(event.board, event.what) for event in events if event.what.startswith(("stopped", "error"))]
@@ -261,32 +325,66 @@ def update(old, new, boards, renode, claim):
 
     events = script.run(renode)
     for name, (start, end) in spans.items():
-        served = [event.board for event in events if start < event.seconds <= end and event.what.startswith("open: Ok")]
-        claim(set(served) == set(everyone), f"{boards} boards: {len(served)} commands of {len(set(served))} boards after {name}")
+        served = [
+            event.board
+            for event in events
+            if start < event.seconds <= end and event.what.startswith("open: Ok")
+        ]
+        claim(
+            set(served) == set(everyone),
+            f"{boards} boards: {len(served)} commands of {len(set(served))} boards after {name}",
+        )
     answers = [event.what.split()[1] for event in events if event.what.startswith("upgrade")]
     claim(answers == ["Err(Outdated)", "Ok(())"], f"the upgrade is refused, and then finished: {answers}")
     counts = [event for event in events if event.what.endswith(" openings") and event.what != "0 openings"]
     claim(counts and counts[0].seconds > spans["all are updated"][0], "the new field changes only after that")
-    claim({event.board for event in counts if event.seconds > late[1]} == set(everyone), "all boards have it in the end")
-    problems = [(event.board, event.what, event.seconds > late[0]) for event in events if event.what.startswith(("stopped", "error"))]
-    claim(problems == [(boards, "stopped: Outdated", True)], "a board that goes back too late stops, and no other does")
+    claim(
+        {event.board for event in counts if event.seconds > late[1]} == set(everyone),
+        "all boards have it in the end",
+    )
+    problems = [
+        (event.board, event.what, event.seconds > late[0])
+        for event in events
+        if event.what.startswith(("stopped", "error"))
+    ]
+    claim(
+        problems == [(boards, "stopped: Outdated", True)],
+        "a board that goes back too late stops, and no other does",
+    )
     return events
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("renode", help="the conda environment with renode-cli")
-    parser.add_argument("--only", choices=RUNS, help="one run; `flash` needs no Renode, and a number alone is the pump on so many boards")
+    parser.add_argument(
+        "--only",
+        choices=RUNS,
+        help="one run; `flash` needs no Renode, and a number alone is the pump on so many boards",
+    )
     parser.add_argument("-v", "--verbose", action="store_true", help="prints each event")
     options = parser.parse_args()
     target = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", HERE / "target")).resolve()
-    env = dict(os.environ, CARGO_TARGET_DIR=str(target), PUMP_LEASE_SECONDS=str(LEASE_SECONDS), TRIAL_SECONDS=str(TRIAL_SECONDS))
+    env = dict(
+        os.environ,
+        CARGO_TARGET_DIR=str(target),
+        PUMP_LEASE_SECONDS=str(LEASE_SECONDS),
+        TRIAL_SECONDS=str(TRIAL_SECONDS),
+    )
     # Runs repeat only with the same site.
     env["QUORATE_SITE"] = str(HERE / "public.site")
-    images, renode, results = target / "thumbv7em-none-eabihf" / "release", os.path.abspath(options.renode), []
+    images, renode, results = (
+        target / "thumbv7em-none-eabihf" / "release",
+        os.path.abspath(options.renode),
+        [],
+    )
 
     def build(program, voters=3, has_key=False):
-        command = ["cargo", "build", "--release", "--locked", "--quiet", "--bin", program] + ([] if has_key else ["--no-default-features"])
+        command = ["cargo", "build", "--release", "--locked", "--quiet", "--bin", program] + (
+            [] if has_key else ["--no-default-features"]
+        )
         subprocess.run(command, cwd=TEMPLATE, env=dict(env, VOTERS=str(voters)), check=True)
         return images / program
 
@@ -300,14 +398,20 @@ def main():
             events = []
             for (program, has_key), limit in FLASH_LIMITS.items():
                 flash = sizes(build(program, has_key=has_key))[0]
-                claim(flash <= limit, f"{program}{' with auth' * has_key}: {flash} bytes of flash, of {limit}")
+                claim(
+                    flash <= limit, f"{program}{' with auth' * has_key}: {flash} bytes of flash, of {limit}"
+                )
         elif name.startswith("update"):
             boards = int(name[-1])
             events = update(build("valves", boards), build("valves2", boards), boards, renode, claim)
         elif name == "register":
             events = register(build("register"), renode, claim)
         else:
-            events = valves(build("valves"), renode, claim) if name == "valves" else pump(build("pump", has_key=True), int(name), renode, claim)
+            events = (
+                valves(build("valves"), renode, claim)
+                if name == "valves"
+                else pump(build("pump", has_key=True), int(name), renode, claim)
+            )
         for event in events if options.verbose else []:
             print(f"{event.seconds:8.3f} s  board {event.board}: {event.what}")
     print(f"{sum(results)} passed, {len(results) - sum(results)} failed")

@@ -1,5 +1,6 @@
 // Small versions of routines that the compiler calls (Run-time ABI for the Arm Architecture, 5.2 and 5.3.4).
-// Those of Rust are unrolled for speed, and take 4 kB more. For Cortex-M3 and later, which load unaligned words.
+// Those of Rust are unrolled for speed, and take 4 kB more. For Cortex-M3 and later, which load
+// unaligned words.
 
 .macro function names:vararg
 .irp name, \names
