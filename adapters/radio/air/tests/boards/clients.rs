@@ -79,6 +79,7 @@ fn client_that_shares_the_log_waits_for_its_next_turn() {
             // The ID has one byte, and the number of the call five.
             let mut packet = request[..6].to_vec();
             common::put_number(&mut packet, since);
+            let mut packet = heapless::Vec::<u8, 64>::from_slice(&packet).expect("it fits");
             response.iter().for_each(|response| codec::encode(response, &mut packet).expect("it fits"));
             common::enqueue_at(&mut leader, 0, 20, MessageKind::Reply, &packet);
             client.receive(now, &mut common::transmit_all(&mut leader, 127).0[0]);
