@@ -15,70 +15,71 @@
 // `../guide` is a symbolic link to `docs/library`, whose pages `cargo package` copies into the crate.
 //
 // Each page defines its links at its end, as paths to other pages. Markdown uses the first definition of a
-// label, so `guide_links.txt` replaces these paths by items of the API reference.
+// label, so `guide_links.txt` replaces these paths by items of the API reference. Doctests leave it out, so
+// that a failure names the page and its line.
 
 // Its program is the example `tutorial`, which is compiled and run as such.
 #[cfg(not(doctest))]
-#[doc = include_str!("guide_links.txt")]
+#[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
 #[doc = include_str!("../guide/tutorial.md")]
 pub mod tutorial {}
 
-#[doc = include_str!("guide_links.txt")]
+#[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
 #[doc = include_str!("../guide/guides/replicas.md")]
 pub mod replicas {}
 
-#[doc = include_str!("guide_links.txt")]
+#[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
 #[doc = include_str!("../guide/guides/clients.md")]
 pub mod clients {}
 
-#[doc = include_str!("guide_links.txt")]
+#[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
 #[doc = include_str!("../guide/guides/watches.md")]
 pub mod watches {}
 
-#[doc = include_str!("guide_links.txt")]
+#[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
 #[doc = include_str!("../guide/guides/locks.md")]
 pub mod locks {}
 
-#[doc = include_str!("guide_links.txt")]
+#[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
 #[doc = include_str!("../guide/guides/state-on-disk.md")]
 pub mod state_on_disk {}
 
-#[doc = include_str!("guide_links.txt")]
+#[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
 #[doc = include_str!("../guide/guides/tls.md")]
 pub mod tls {}
 
-#[doc = include_str!("guide_links.txt")]
+#[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
 #[doc = include_str!("../guide/guides/monitoring.md")]
 pub mod monitoring {}
 
-#[doc = include_str!("guide_links.txt")]
+#[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
 #[doc = include_str!("../guide/guides/upgrades.md")]
 pub mod upgrades {}
 
-#[doc = include_str!("guide_links.txt")]
+#[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
 #[doc = include_str!("../guide/guides/backups.md")]
 pub mod backups {}
 
-#[doc = include_str!("guide_links.txt")]
+#[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
 #[doc = include_str!("../guide/guides/two-phase-commit.md")]
 pub mod two_phase_commit {}
 
-#[doc = include_str!("guide_links.txt")]
+#[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
 #[doc = include_str!("../guide/guides/other-engines.md")]
 pub mod other_engines {}
 
-#[doc = include_str!("guide_links.txt")]
+#[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
 #[doc = include_str!("../guide/guides/other-runtimes.md")]
 pub mod other_runtimes {}
 
-#[doc = include_str!("guide_links.txt")]
+#[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
 #[doc = include_str!("../guide/reference/limits.md")]
 pub mod limits {}
 
-#[doc = include_str!("guide_links.txt")]
+#[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
 #[doc = include_str!("../guide/reference/serialization.md")]
 pub mod serialization {}
 
-#[doc = include_str!("guide_links.txt")]
+#[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
 #[doc = include_str!("../guide/reference/drivers-and-storage.md")]
 pub mod drivers_and_storage {}
