@@ -4,14 +4,14 @@
 //! the same code as WebAssembly, and draws the events as a [report](quorate_sim::report) does.
 
 mod pictures;
+mod replay;
 mod services;
-mod session;
 mod stories;
 mod story;
 
 pub use pictures::pictures;
+pub use replay::{Played, Replay};
 pub use services::{Jobs, Locks, Record, Scenario, Service, ServiceMachine, Trips};
-pub use session::{Played, Session};
 pub use stories::stories;
 pub use story::Story;
 
@@ -26,7 +26,7 @@ struct Playable {
     name: &'static str,
     /// The source of the type of the machine, and of the function that makes the workload of a seed.
     source: (&'static str, &'static str),
-    play: fn(&Session, u64) -> Played,
+    play: fn(&Replay, u64) -> Played,
 }
 
 macro_rules! playable {
@@ -34,7 +34,7 @@ macro_rules! playable {
         &[$(Playable {
             name: $name,
             source: (stringify!($machine), stringify!($workload)),
-            play: |session, until| session.play_with::<$machine, _>($workload, until),
+            play: |replay, until| replay.play_with::<$machine, _>($workload, until),
         }),*]
     };
 }
@@ -69,13 +69,13 @@ const SEEDED: &[Playable] = playable! {
     "ring": election::Machine<Ring> = election::Observers::new;
 };
 
-/// Answers the page. `address` is a [`Session`] with one more parameter, `step`, up to which it is played.
+/// Answers the page. `address` is a [`Replay`] with one more parameter, `step`, up to which it is played.
 /// The result is JSON: a [`Played`], or an `error`.
 #[must_use]
 pub fn answer(address: &str) -> String {
     let step = address.split('&').find_map(|parameter| parameter.strip_prefix("step=")?.parse().ok());
-    match address.parse::<Session>() {
-        Ok(session) => serde_json::to_string(&session.play(step.unwrap_or(0))).expect("all keys are texts"),
+    match address.parse::<Replay>() {
+        Ok(replay) => serde_json::to_string(&replay.play(step.unwrap_or(0))).expect("all keys are texts"),
         Err(error) => json!({ "error": error }).to_string(),
     }
 }

@@ -81,7 +81,7 @@ class Playground {
   async open(given, step, story) {
     const [machine, nodes, seed] = ['machine', 'nodes', 'seed'].map(name => given.get(name));
     this.session = {machine, nodes, seed, actions: (given.get('actions') ?? '').split(',').filter(Boolean)};
-    Object.assign(this, {story: story?.session == this.address ? story : null, goal: null, node: null});
+    Object.assign(this, {story: story?.replay == this.address ? story : null, goal: null, node: null});
     Object.assign(this.view, {selected: null, first: 0, folds: Boolean(this.story)});
     $('notice').textContent = '';
     const problem = await this.replay(step);
@@ -154,7 +154,7 @@ class Playground {
       if (problem) [await this.open(new URLSearchParams({machine: 'raft', nodes: 3}), 0), $('notice').textContent = `That is not possible: ${problem}.`];
       this.run(Infinity);
     };
-    const tell = number => stories[number] && this.open(new URLSearchParams(stories[number].session), stories[number].captions[0][0], stories[number]);
+    const tell = number => stories[number] && this.open(new URLSearchParams(stories[number].replay), stories[number].captions[0][0], stories[number]);
     $('top').replaceChildren(
       menu('story', [['', 'Choose a story…'], ...stories.map(({title}, number) => [String(number), title])], String(story ? stories.indexOf(story) : ''), tell),
       make('span', {class: 'dim'}, 'or'),

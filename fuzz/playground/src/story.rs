@@ -1,6 +1,6 @@
 //! A run with captions, and how one is told.
 
-use super::Session;
+use super::Replay;
 use quorate_sim::{Happening, TraceEvent};
 use serde::{Serialize, Serializer};
 
@@ -10,14 +10,14 @@ const PATIENCE_STEPS: u64 = 400;
 /// A timer that expires this soon belongs to the exchange before it, as the delay of a commit notice does.
 const SHORT_TIMER_MICROS: u64 = 1_000;
 
-/// A session, and what to say about it.
+/// A replay, and what to say about it.
 #[derive(Debug, Serialize)]
 pub struct Story {
     /// Its name.
     pub title: &'static str,
     /// Its actions.
     #[serde(serialize_with = "as_text")]
-    pub session: Session,
+    pub replay: Replay,
     /// Each caption follows its step.
     pub captions: Vec<(u64, String)>,
     /// The step up to which it is told so far.
@@ -25,20 +25,20 @@ pub struct Story {
     step: u64,
 }
 
-fn as_text<S: Serializer>(session: &Session, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.collect_str(session)
+fn as_text<S: Serializer>(replay: &Replay, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(replay)
 }
 
 impl Story {
     pub(super) fn new(title: &'static str, machine: &str, nodes: usize) -> Self {
-        let session = format!("machine={machine}&nodes={nodes}").parse().expect("the machine is calm");
-        Self { title, session, captions: Vec::new(), step: 0 }
+        let replay = format!("machine={machine}&nodes={nodes}").parse().expect("the machine is calm");
+        Self { title, replay, captions: Vec::new(), step: 0 }
     }
 
     /// The events up to the end of the story.
     #[must_use]
     pub fn events(&self) -> Vec<TraceEvent> {
-        self.session.play(self.step).events
+        self.replay.play(self.step).events
     }
 
     /// The events after the story so far, up to the first of a kind. A long run is slow to record, so a short
@@ -46,7 +46,7 @@ impl Story {
     fn future(&self, is_last: impl Fn(&TraceEvent) -> bool) -> Vec<TraceEvent> {
         let mut events = Vec::new();
         for ahead in [PATIENCE_STEPS / 16, PATIENCE_STEPS] {
-            events = self.session.play(self.step + ahead).events;
+            events = self.replay.play(self.step + ahead).events;
             events.retain(|event| event.step > self.step);
             if let Some(last) = events.iter().position(&is_last) {
                 events.truncate(last + 1);
@@ -62,7 +62,7 @@ impl Story {
 
     pub(super) fn act(&mut self, verb: &str, number: u32) -> &mut Self {
         self.step += 1;
-        self.session.actions.push((self.step, verb.into(), number));
+        self.replay.actions.push((self.step, verb.into(), number));
         self
     }
 
@@ -155,8 +155,7 @@ impl Story {
     }
 
     fn fail(&self, missing: &str) -> ! {
-        let lines: Vec<_> =
-            self.session.play(self.step + 20).events.iter().map(ToString::to_string).collect();
+        let lines: Vec<_> = self.replay.play(self.step + 20).events.iter().map(ToString::to_string).collect();
         panic!("\"{}\" lacks \"{missing}\" after step {}:\n{}", self.title, self.step, lines.join("\n"));
     }
 }

@@ -1,7 +1,7 @@
-//! Sessions, stories and pictures. `e2e/run.py` opens the pages in a browser.
+//! Replays, stories and pictures. `e2e/run.py` opens the pages in a browser.
 
 use quorate::NodeId;
-use quorate_playground::Session;
+use quorate_playground::Replay;
 use quorate_sim::{Happening, Script};
 use std::path::Path;
 
@@ -9,7 +9,7 @@ use std::path::Path;
 fn stories_happen_as_they_are_told_and_survive_their_link() {
     for story in quorate_playground::stories() {
         let (last, _) = story.captions.last().expect("it has captions");
-        let linked: Session = story.session.to_string().parse().expect("its link is valid");
+        let linked: Replay = story.replay.to_string().parse().expect("its link is valid");
         assert_eq!(linked.play(*last).events, story.events(), "{}", story.title);
         assert!(
             (5..=10).contains(&story.captions.len()) && story.captions.is_sorted_by(|a, b| a.0 < b.0),
@@ -21,10 +21,10 @@ fn stories_happen_as_they_are_told_and_survive_their_link() {
 
 /// As the playground has printed it.
 #[test]
-fn copied_script_takes_the_steps_of_its_session() {
+fn copied_script_takes_the_steps_of_its_replay() {
     use quorate_workloads::*;
     let played = "machine=raft&nodes=3&actions=41:write:2,42:lose:15,50:crash:2"
-        .parse::<Session>()
+        .parse::<Replay>()
         .expect("it is valid")
         .play(90);
     let workload = |_| raft::Proposals::scripted();
@@ -48,12 +48,12 @@ quickcheck::quickcheck! {
         let verbs = ["crash", "restart", "pause", "resume", "isolate", "heal", "split", "wake", "hold_syncs", "release_syncs", "lose", "delay", "duplicate"];
         let machine = ["raft", "raft-by-hand", "lock", "saga", "commit", "register", "mutex", "swim", "counters"][usize::from(machine % 9)];
         let address = format!("machine={machine}&nodes=3");
-        let verbs = [&verbs, address.parse::<Session>().expect("it is calm").play(0).requests].concat();
+        let verbs = [&verbs, address.parse::<Replay>().expect("it is calm").play(0).requests].concat();
         let action = |(at, (gap, verb, node)): (usize, &(u8, u8, u8))| {
             format!("{}:{}:{},", 1 + 8 * at + usize::from(gap % 8), verbs[usize::from(*verb) % verbs.len()], 1 + node % 3)
         };
         let address = format!("{address}&actions={}", String::from_iter(actions.iter().take(12).enumerate().map(action)));
-        let events = address.parse::<Session>().expect("it is valid").play(130).events;
+        let events = address.parse::<Replay>().expect("it is valid").play(130).events;
         let violation = events.iter().find(|event| matches!(event.what, Happening::Violation { .. }));
         assert!(violation.is_none(), "{address}: {violation:?}");
         true

@@ -8,7 +8,7 @@ use std::fmt::{self, Write};
 use std::str::FromStr;
 use std::time::Duration;
 
-/// A session ends here.
+/// A replay ends here.
 const MAX_STEPS: u64 = 20_000;
 /// The time by which `delay` holds a message up.
 const DELAY: Duration = Duration::from_millis(50);
@@ -23,14 +23,14 @@ const ON_MESSAGES: [&str; 3] = ["lose", "delay", "duplicate"];
 /// `heal`, `split` with a bit for each node of one side, or a [request of the workload](Workload::requests)
 /// to a node.
 #[derive(Clone)]
-pub struct Session {
+pub struct Replay {
     playable: &'static Playable,
     nodes: usize,
     seed: Option<u64>,
     pub(super) actions: Vec<(u64, String, u32)>,
 }
 
-/// The run of a session up to a step.
+/// The run of a replay up to a step.
 #[derive(Debug, Serialize)]
 pub struct Played {
     /// All that has happened.
@@ -45,7 +45,7 @@ pub struct Played {
     pub test: String,
 }
 
-impl Session {
+impl Replay {
     /// Runs up to this step.
     #[must_use]
     pub fn play(&self, until: u64) -> Played {
@@ -124,7 +124,7 @@ impl Session {
     }
 }
 
-impl FromStr for Session {
+impl FromStr for Replay {
     type Err = String;
 
     fn from_str(address: &str) -> Result<Self, String> {
@@ -138,28 +138,28 @@ impl FromStr for Session {
         let playable = playable.ok_or("it names no machine of this page")?;
         let nodes =
             parameter("nodes").and_then(|nodes| nodes.parse().ok()).filter(|nodes| (2..=9).contains(nodes));
-        let mut session =
+        let mut replay =
             Self { playable, nodes: nodes.ok_or("a cluster has 2 to 9 nodes")?, seed, actions: Vec::new() };
-        let requests = session.play(0).requests;
+        let requests = replay.play(0).requests;
         for text in parameter("actions").into_iter().flat_map(|list| list.split_terminator(',')) {
             let action = || {
                 let [step, verb, number] = Vec::from_iter(text.split(':'))[..] else { return None };
                 let (step, number): (u64, u32) = (step.parse().ok()?, number.parse().ok()?);
                 let is_on_node = (ON_NODES.contains(&verb) || requests.contains(&verb))
-                    && (1..=session.nodes as u32).contains(&number);
-                let is_next = step > session.actions.last().map_or(0, |(last, ..)| *last);
+                    && (1..=replay.nodes as u32).contains(&number);
+                let is_next = step > replay.actions.last().map_or(0, |(last, ..)| *last);
                 (is_next && (is_on_node || ON_MESSAGES.contains(&verb) || ["heal", "split"].contains(&verb)))
                     .then(|| (step, verb.into(), number))
             };
             let action = action()
-                .ok_or_else(|| format!("its action number {} is not possible", session.actions.len() + 1))?;
-            session.actions.push(action);
+                .ok_or_else(|| format!("its action number {} is not possible", replay.actions.len() + 1))?;
+            replay.actions.push(action);
         }
-        Ok(session)
+        Ok(replay)
     }
 }
 
-impl fmt::Display for Session {
+impl fmt::Display for Replay {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let actions: Vec<_> =
             self.actions.iter().map(|(step, verb, number)| format!("{step}:{verb}:{number}")).collect();
@@ -168,7 +168,7 @@ impl fmt::Display for Session {
     }
 }
 
-impl fmt::Debug for Session {
+impl fmt::Debug for Replay {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
     }
