@@ -1,14 +1,17 @@
 //! What the playground runs: a machine, and a list of actions with their steps.
 //!
 //! The page keeps no state but this list, which is in its address. It repeats the list after each action, in
-//! the same code as WebAssembly, and draws the events as a [report](quorate_sim::report) does.
+//! the same code as WebAssembly, and draws the cluster. The trace below the cluster is the viewer of a
+//! [report](quorate_sim::report).
 
+mod cue;
 mod pictures;
 mod replay;
 mod services;
 mod stories;
 mod story;
 
+pub use cue::Cues;
 pub use pictures::pictures;
 pub use replay::{Played, Replay};
 pub use services::{Jobs, Locks, Record, Scenario, Service, ServiceMachine, Trips};
@@ -30,11 +33,15 @@ struct Playable {
 }
 
 macro_rules! playable {
-    ($($name:literal: $machine:ty = $workload:expr;)*) => {
+    (@cues) => { None };
+    (@cues $cues:expr) => { Some($cues) };
+    ($($name:literal: $machine:ty = $workload:expr $(, $cues:expr)?;)*) => {
         &[$(Playable {
             name: $name,
             source: (stringify!($machine), stringify!($workload)),
-            play: |replay, until| replay.play_with::<$machine, _>($workload, until),
+            play: |replay, until| {
+                replay.play_with::<$machine, _>($workload, playable!(@cues $($cues)?), until)
+            },
         }),*]
     };
 }
@@ -43,8 +50,8 @@ macro_rules! playable {
 const CALM: &[Playable] = playable! {
     "raft": raft::Machine = |_| raft::Proposals::scripted();
     "raft-by-hand": raft::Machine = |_| raft::Proposals::explored();
-    "lock": ServiceMachine<Locks> = |_| Service::<Locks>::default();
-    "saga": ServiceMachine<Trips> = |_| Service::<Trips>::default();
+    "lock": ServiceMachine<Locks> = |_| Service::<Locks>::default(), Service::cues;
+    "saga": ServiceMachine<Trips> = |_| Service::<Trips>::default(), Service::cues;
     "commit": two_phase::Machine = |_| two_phase::Transactions::explored();
     "three-phase": three_phase::Machine = |_| three_phase::Transactions::scripted();
     "register": paxos::register::ExploredMachine = |_| paxos::register::Changes::explored();
@@ -58,8 +65,8 @@ const CALM: &[Playable] = playable! {
 /// Workloads with the faults and the clients of a seed. The page has no room for the other [`MACHINES`].
 const SEEDED: &[Playable] = playable! {
     "raft": raft::Machine = raft::Proposals::new;
-    "lock": ServiceMachine<Locks> = |_| Service::<Locks>::default();
-    "saga": ServiceMachine<Trips> = |_| Service::<Trips>::default();
+    "lock": ServiceMachine<Locks> = |_| Service::<Locks>::default(), Service::cues;
+    "saga": ServiceMachine<Trips> = |_| Service::<Trips>::default(), Service::cues;
     "commit": two_phase::Machine = two_phase::Transfers::new;
     "swim": swim::Machine = swim::Observer::new;
     "counters": counters::Machine = counters::Clients::new;
@@ -87,7 +94,10 @@ pub fn page(module: &[u8]) -> String {
     let by_hand = ("raft-by-hand", "Raft, whose timers take an hour unless you let them expire");
     let machines = MACHINES.iter().map(|machine| (machine.name, machine.about)).chain([by_hand]);
     let machines = machines.filter(|(name, _)| has(CALM, *name) || has(SEEDED, *name));
-    let machines = machines.map(|(name, about)| json!({ "name": name, "about": about, "calm": has(CALM, name), "seeded": has(SEEDED, name) }));
+    let machines = machines.map(|(name, about)| {
+        let (calm, seeded) = (has(CALM, name), has(SEEDED, name));
+        json!({ "name": name, "about": about, "calm": calm, "seeded": seeded })
+    });
     let mut version = Trace::default();
     version.mix_bytes(module);
     let index = json!({

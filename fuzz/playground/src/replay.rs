@@ -1,14 +1,15 @@
 //! A list of actions: as the address of the page, as a run, and as the source of a test.
 
 use super::{CALM, Playable, SEEDED};
-use quorate::{DurableMachine, NodeId};
+use crate::cue::Cue;
+use quorate::{DurableMachine, Instant, NodeId};
 use quorate_sim::{Script, TraceEvent, Workload};
 use serde::Serialize;
 use std::fmt::{self, Write};
 use std::str::FromStr;
 use std::time::Duration;
 
-/// A replay ends here.
+/// The page repeats the whole run after each action, so a run has to be short.
 const MAX_STEPS: u64 = 20_000;
 /// The time by which `delay` holds a message up.
 const DELAY: Duration = Duration::from_millis(50);
@@ -43,6 +44,43 @@ pub struct Played {
     pub requests: &'static [&'static str],
     /// A test that takes the same steps.
     pub test: String,
+    /// Each with its step and its time in microseconds.
+    cues: Vec<(u64, u64, Cue)>,
+}
+
+/// Returns all cues of a workload so far.
+type CueSource<W> = fn(&W) -> &[Cue];
+
+/// Takes the steps of a script one by one, and collects the cues of each.
+struct Player<M: DurableMachine, W> {
+    script: Script<M, W>,
+    source: Option<CueSource<W>>,
+    /// The number of the workload's cues that are in `cues`.
+    collected: usize,
+    deadlines: Vec<Option<Instant>>,
+    cues: Vec<(u64, u64, Cue)>,
+}
+
+impl<M: DurableMachine + 'static, W: Workload<M>> Player<M, W> {
+    fn run_to_step(&mut self, step: u64) {
+        while self.collect() < step && self.script.step() {}
+    }
+
+    /// Returns the current step.
+    fn collect(&mut self) -> u64 {
+        let (step, now) = (self.script.report().events, self.script.now().as_micros());
+        for (node, known) in (1..).map(NodeId::new).zip(&mut self.deadlines) {
+            let deadline = self.script.deadline(node);
+            if std::mem::replace(known, deadline) != deadline {
+                let left_micros = deadline.map(|deadline| deadline.as_micros().saturating_sub(now));
+                self.cues.push((step, now, Cue::Timer { owner: node.to_string(), left_micros }));
+            }
+        }
+        let all = self.source.map_or(&[][..], |source| source(self.script.workload()));
+        self.cues.extend(all[self.collected..].iter().map(|cue| (step, now, cue.clone())));
+        self.collected = all.len();
+        step
+    }
 }
 
 impl Replay {
@@ -52,33 +90,49 @@ impl Replay {
         (self.playable.play)(self, until.min(MAX_STEPS))
     }
 
-    pub(super) fn play_with<M, W>(&self, workload: impl Fn(u64) -> W, until: u64) -> Played
+    pub(super) fn play_with<M, W>(
+        &self,
+        workload: fn(u64) -> W,
+        source: Option<CueSource<W>>,
+        until: u64,
+    ) -> Played
     where
         M: DurableMachine + 'static,
         W: Workload<M>,
     {
-        let mut script = Script::tolerant_from_start(self.seed, self.nodes, workload(self.seed.unwrap_or(0)));
+        let script = Script::tolerant_from_start(self.seed, self.nodes, workload(self.seed.unwrap_or(0)));
+        let mut player =
+            Player { script, source, collected: 0, deadlines: vec![None; self.nodes], cues: Vec::new() };
         let (machine, workload) = self.playable.source;
         let (constructor, seed) =
             self.seed.map_or(("new(".into(), 0), |seed| (format!("random({seed}, "), seed));
         let mut test = format!(
             "use quorate::{{NodeId, election::*}};\nuse quorate_sim::{{Script, explore::*}};\n\
              use {{quorate_playground::*, quorate_workloads::*}};\n\
-             let workload = {workload};\nlet mut script = Script::<{machine}, _>::{constructor}{}, workload({seed}));\n",
+             let workload = {workload};\n\
+             let mut script = Script::<{machine}, _>::{constructor}{}, workload({seed}));\n",
             self.nodes
         );
         for (step, verb, number) in self.actions.iter().take_while(|(step, ..)| *step <= until) {
-            if script.report().events < step - 1 {
-                script.run_to_step(step - 1);
+            if player.collect() < step - 1 {
+                player.run_to_step(step - 1);
                 let _ = writeln!(test, "script.run_to_step({});", step - 1);
             }
-            let _ = writeln!(test, "script.{};", self.perform(&mut script, verb, *number));
+            let _ = writeln!(test, "script.{};", self.perform(&mut player.script, verb, *number));
         }
-        script.run_to_step(until);
+        player.run_to_step(until);
+        let Player { script, cues, .. } = player;
         let report = script.report();
         let test = quorate_sim::internals::as_test(&format!("{test}script.run_to_step({});", report.events));
         let (events, requests) = (script.events().to_vec(), script.workload().requests());
-        Played { events, steps: report.events, digest: format!("{:016x}", report.digest), requests, test }
+        Played {
+            events,
+            steps: report.events,
+            digest: format!("{:016x}", report.digest),
+            requests,
+            test,
+            cues,
+        }
     }
 
     /// Returns the source of the call.

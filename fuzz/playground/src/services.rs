@@ -1,5 +1,6 @@
 //! Replicated applications whose clients do only what a person tells them.
 
+use crate::cue::{Cue, Cues};
 use quorate::lock_service::{self, LockTable, Name, SessionId, Token, Ttl, Wait};
 use quorate::replicated::{Event, Outcome, Request, Settings, Ticket};
 use quorate::saga::{self, Answer, Operation, SagaTable, Step, Task, Work};
@@ -24,17 +25,18 @@ pub trait Scenario: Default + 'static {
     const REQUESTS: &'static [&'static str];
 
     /// Returns a client and its command, if the request needs one.
-    fn on_request(&mut self, request: &str) -> Option<(usize, Command<Self>)>;
+    fn on_request(&mut self, request: &str, cues: &mut Cues) -> Option<(usize, Command<Self>)>;
 
     /// Returns the next command of the client.
     fn on_reply(
         &mut self,
         client: usize,
         reply: <Self::Application as Application>::Reply,
+        cues: &mut Cues,
     ) -> Option<Command<Self>>;
 
     /// Each node reports each notification.
-    fn on_notification(&mut self, _: <Self::Application as Application>::Notification) {}
+    fn on_notification(&mut self, _: <Self::Application as Application>::Notification, _: &mut Cues) {}
 
     /// As [`Workload::actors`].
     fn actors(&self) -> Vec<(String, String)>;
@@ -47,11 +49,18 @@ pub trait Scenario: Default + 'static {
 #[derive(Debug, Default)]
 pub struct Service<C> {
     scenario: C,
+    cues: Cues,
     nodes: Vec<NodeId>,
     /// The client of each request that a node has accepted.
     clients: BTreeMap<(NodeId, Ticket), usize>,
     /// The first state that any node had after each entry.
     states: BTreeMap<quorate::Index, NodeView>,
+}
+
+impl<C> Service<C> {
+    pub(crate) fn cues(&self) -> &[Cue] {
+        &self.cues.list
+    }
 }
 
 impl<C: Scenario> Workload<ServiceMachine<C>> for Service<C> {
@@ -72,7 +81,7 @@ impl<C: Scenario> Workload<ServiceMachine<C>> for Service<C> {
         context.set_timer(Duration::from_secs(3), 0);
     }
 
-    /// In the run of a seed, chance asks as a person would.
+    /// The run of a seed has no person, so a random request goes to a random node.
     fn on_timer(&mut self, _: Instant, _: u64, context: &mut WorkloadContext<ServiceMachine<C>>) -> Check {
         let (node, request) = (context.rng.choose(&self.nodes), context.rng.choose(C::REQUESTS));
         self.ask(node, request, context);
@@ -97,11 +106,12 @@ impl<C: Scenario> Workload<ServiceMachine<C>> for Service<C> {
         event: Event<'_, C::Application, Space, 16, 64>,
         context: &mut WorkloadContext<ServiceMachine<C>>,
     ) -> Check {
+        self.cues.node = at.node.to_string();
         if let Event::Notification(notification) = event {
-            self.scenario.on_notification(notification);
+            self.scenario.on_notification(notification, &mut self.cues);
         } else if let Event::RequestCompleted { ticket, outcome: Outcome::Applied { reply, .. } } = event
             && let Some(client) = self.clients.remove(&(at.node, ticket))
-            && let Some(next) = self.scenario.on_reply(client, reply)
+            && let Some(next) = self.scenario.on_reply(client, reply, &mut self.cues)
         {
             context.submit(at.node, client as u64, Request::Command(next));
         }
@@ -129,7 +139,8 @@ impl<C: Scenario> Workload<ServiceMachine<C>> for Service<C> {
     }
 
     fn ask(&mut self, node: NodeId, request: &str, context: &mut WorkloadContext<ServiceMachine<C>>) {
-        if let Some((client, command)) = self.scenario.on_request(request) {
+        self.cues.node = node.to_string();
+        if let Some((client, command)) = self.scenario.on_request(request, &mut self.cues) {
             context.submit(node, client as u64, Request::Command(command));
         }
     }
@@ -142,6 +153,9 @@ fn name(text: &str) -> Name {
 fn ttl(seconds: u64) -> Ttl {
     Ttl::new(Duration::from_secs(seconds)).expect("it is within the limits")
 }
+
+const CLIENTS: [&str; 2] = ["client A", "client B"];
+const LEASE_SECONDS: u64 = 3;
 
 /// Two clients of one lock, whose leases last 3 s, and a store that checks their tokens.
 #[derive(Debug, Default)]
@@ -159,6 +173,13 @@ struct LockClient {
     is_paused: bool,
 }
 
+impl LockClient {
+    fn on_granted(&mut self, actor: &str, token: Token, cues: &mut Cues) {
+        (self.token, self.is_waiting) = (Some(token), false);
+        cues.reply(actor, &format!("token {} ✓", token.get()));
+    }
+}
+
 impl Scenario for Locks {
     type Application = LockTable<Space>;
     const REQUESTS: &'static [&'static str] = &[
@@ -173,7 +194,7 @@ impl Scenario for Locks {
         "B-unlocks",
     ];
 
-    fn on_request(&mut self, request: &str) -> Option<(usize, Command<Self>)> {
+    fn on_request(&mut self, request: &str, cues: &mut Cues) -> Option<(usize, Command<Self>)> {
         let (who, verb) = request.split_once('-')?;
         let number = usize::from(who == "B");
         let client = &mut self.clients[number];
@@ -181,7 +202,7 @@ impl Scenario for Locks {
         let command = match verb {
             "locks" => {
                 (client.token, client.is_waiting) = (None, true);
-                lock_service::Command::Open { client: number as u64 + 1, ttl: ttl(3) }
+                lock_service::Command::Open { client: number as u64 + 1, ttl: ttl(LEASE_SECONDS) }
             }
             "renews" => lock_service::Command::Renew { session: client.session? },
             "unlocks" => lock_service::Command::Close { session: std::mem::take(client).session? },
@@ -190,38 +211,60 @@ impl Scenario for Locks {
                 self.highest = self.highest.max(Some(token));
                 let verdict = if self.highest == Some(token) { "accepts" } else { "refuses" };
                 self.store = format!("{verdict} {}", token.get());
+                cues.call(CLIENTS[number], "store", &format!("write, token {}", token.get()));
+                cues.call(
+                    "store",
+                    CLIENTS[number],
+                    if self.highest == Some(token) { "ok ✓" } else { "refused ✗" },
+                );
                 return None;
             }
             _ => return None,
         };
+        cues.request(CLIENTS[number], verb.trim_end_matches('s'));
         Some((number, command))
     }
 
-    fn on_reply(&mut self, client: usize, reply: lock_service::Reply) -> Option<Command<Self>> {
-        let client = &mut self.clients[client];
+    fn on_reply(
+        &mut self,
+        client: usize,
+        reply: lock_service::Reply,
+        cues: &mut Cues,
+    ) -> Option<Command<Self>> {
+        let (actor, client) = (CLIENTS[client], &mut self.clients[client]);
         match reply {
             lock_service::Reply::Opened { session } => {
                 client.session = Some(session);
+                cues.lease(actor, Some(LEASE_SECONDS));
                 return Some(lock_service::Command::Acquire {
                     session,
                     name: name("report"),
                     wait: Wait::Unlimited,
                 });
             }
-            lock_service::Reply::Granted { token } => {
-                (client.token, client.is_waiting) = (Some(token), false)
+            lock_service::Reply::Granted { token } => client.on_granted(actor, token, cues),
+            lock_service::Reply::Queued { .. } => cues.reply(actor, "wait"),
+            lock_service::Reply::Renewed => {
+                cues.lease(actor, Some(LEASE_SECONDS));
+                cues.reply(actor, "renewed ✓");
             }
-            lock_service::Reply::SessionExpired => *client = LockClient::default(),
+            lock_service::Reply::Closed => cues.lease(actor, None),
+            lock_service::Reply::SessionExpired => {
+                *client = LockClient::default();
+                cues.reply(actor, "expired ✗");
+            }
             _ => {}
         }
         None
     }
 
-    fn on_notification(&mut self, notification: lock_service::Notification) {
+    fn on_notification(&mut self, notification: lock_service::Notification, cues: &mut Cues) {
         if let lock_service::Notification::Granted { session, token, .. } = notification {
-            let waiting =
-                self.clients.iter_mut().filter(|client| client.is_waiting && client.session == Some(session));
-            waiting.for_each(|client| (client.token, client.is_waiting) = (Some(token), false));
+            for (actor, client) in CLIENTS.into_iter().zip(&mut self.clients) {
+                if client.is_waiting && client.session == Some(session) {
+                    client.on_granted(actor, token, cues);
+                }
+            }
         }
     }
 
@@ -232,7 +275,7 @@ impl Scenario for Locks {
             None => if client.is_waiting { "waits" } else { "" }.into(),
         };
         let [a, b] = self.clients.each_ref().map(label);
-        vec![("client A".into(), a), ("client B".into(), b), ("store".into(), self.store.clone())]
+        vec![(CLIENTS[0].into(), a), (CLIENTS[1].into(), b), ("store".into(), self.store.clone())]
     }
 
     fn view(table: &Self::Application, view: NodeView) -> NodeView {
@@ -255,11 +298,15 @@ pub struct Trips {
 
 const SERVICES: [&str; 3] = ["flight", "hotel", "car"];
 
+fn describe(task: &Task) -> String {
+    format!("{} {}", if task.operation == Operation::Action { "book" } else { "undo" }, task.payload)
+}
+
 impl Scenario for Trips {
     type Application = SagaTable<Space>;
     const REQUESTS: &'static [&'static str] = &["book-a-trip", "claim-a-step", "step-succeeds", "step-fails"];
 
-    fn on_request(&mut self, request: &str) -> Option<(usize, Command<Self>)> {
+    fn on_request(&mut self, request: &str, cues: &mut Cues) -> Option<(usize, Command<Self>)> {
         let command = match request {
             "book-a-trip" => {
                 (self.trips, self.services) = (self.trips + 1, [""; 3]);
@@ -275,11 +322,14 @@ impl Scenario for Trips {
                     keep: Duration::from_secs(60),
                 }
             }
-            "claim-a-step" => saga::Command::Claim {
-                worker: name("worker"),
-                ttl: ttl(30),
-                work: Work::Queue(name("trips")),
-            },
+            "claim-a-step" => {
+                cues.request("worker", "claim a step");
+                saga::Command::Claim {
+                    worker: name("worker"),
+                    ttl: ttl(30),
+                    work: Work::Queue(name("trips")),
+                }
+            }
             _ => {
                 let Task { saga, step, operation, token, .. } = self.task.take()?;
                 let (answer, label) = match (request, operation) {
@@ -289,22 +339,26 @@ impl Scenario for Trips {
                     (_, Operation::Compensation) => (Answer::Retry(name("try later")), "busy"),
                 };
                 self.services[step as usize] = label;
+                let (service, is_done) = (SERVICES[step as usize], matches!(answer, Answer::Done(_)));
+                cues.call("worker", service, if operation == Operation::Action { "book" } else { "cancel" });
+                cues.call(service, "worker", if is_done { "ok ✓" } else { "no ✗" });
+                cues.request("worker", if is_done { "done ✓" } else { "failed ✗" });
                 saga::Command::Answer { saga, token, answer }
             }
         };
         Some((0, command))
     }
 
-    fn on_reply(&mut self, _: usize, reply: saga::Reply) -> Option<Command<Self>> {
+    fn on_reply(&mut self, _: usize, reply: saga::Reply, cues: &mut Cues) -> Option<Command<Self>> {
         if let saga::Reply::Claimed(task) = reply {
+            cues.reply("worker", &describe(&task));
             self.task = Some(task);
         }
         None
     }
 
     fn actors(&self) -> Vec<(String, String)> {
-        let verb = |task: &Task| if task.operation == Operation::Action { "book" } else { "undo" };
-        let worker = self.task.as_ref().map(|task| format!("{} {}", verb(task), task.payload));
+        let worker = self.task.as_ref().map(describe);
         let services =
             SERVICES.into_iter().zip(self.services).map(|(name, label)| (name.into(), label.into()));
         [("worker".into(), worker.unwrap_or_default())].into_iter().chain(services).collect()
@@ -339,13 +393,13 @@ impl Scenario for Jobs {
     type Application = Self;
     const REQUESTS: &'static [&'static str] = &["1-starts", "1-ends", "2-starts", "2-ends"];
 
-    fn on_request(&mut self, request: &str) -> Option<(usize, Record)> {
+    fn on_request(&mut self, request: &str, _: &mut Cues) -> Option<(usize, Record)> {
         let (attempt, ends) = (usize::from(request.starts_with('2')), request.ends_with("ends"));
         self.attempts[attempt] = if ends { "waits for its record" } else { "writes its files" }.into();
         ends.then_some((attempt, Record(attempt)))
     }
 
-    fn on_reply(&mut self, attempt: usize, counts: bool) -> Option<Record> {
+    fn on_reply(&mut self, attempt: usize, counts: bool, _: &mut Cues) -> Option<Record> {
         self.attempts[attempt] =
             if counts { "committed: its files count" } else { "aborted: too late" }.into();
         None

@@ -8,14 +8,34 @@ use std::path::Path;
 #[test]
 fn stories_happen_as_they_are_told_and_survive_their_link() {
     for story in quorate_playground::stories() {
-        let (last, _) = story.captions.last().expect("it has captions");
+        let last = story.captions.last().expect("it has captions").0;
         let linked: Replay = story.replay.to_string().parse().expect("its link is valid");
-        assert_eq!(linked.play(*last).events, story.events(), "{}", story.title);
+        assert_eq!(linked.play(last).events, story.events(), "{}", story.title);
         assert!(
             (5..=10).contains(&story.captions.len()) && story.captions.is_sorted_by(|a, b| a.0 < b.0),
             "{}",
             story.title
         );
+    }
+}
+
+#[test]
+fn node_wakes_when_its_drawn_timer_ends() {
+    let played =
+        "machine=raft&nodes=3&actions=9:wake:3,50:crash:2".parse::<Replay>().expect("it is valid").play(90);
+    let json = serde_json::to_value(&played).expect("all keys are texts");
+    let cues = json["cues"].as_array().expect("a list");
+    let wakes = Vec::from_iter(played.events.iter().filter(|event| event.what == Happening::Wake));
+    assert!(wakes.len() > 3);
+    for wake in wakes {
+        let owner = format!("n{}", wake.node);
+        let timer = cues
+            .iter()
+            .rfind(|cue| cue[0].as_u64() < Some(wake.step) && cue[2]["owner"] == owner)
+            .expect("the node has a timer");
+        let [set, left] = [&timer[1], &timer[2]["left_micros"]].map(|time| time.as_u64().expect("a time"));
+        // A timer that is due at once takes a microsecond.
+        assert_eq!(set + left.max(1), wake.micros, "{wake}");
     }
 }
 
@@ -45,14 +65,21 @@ fn copied_script_takes_the_steps_of_its_replay() {
 
 quickcheck::quickcheck! {
     fn any_actions_are_played_without_a_violation(machine: u8, actions: Vec<(u8, u8, u8)>) -> bool {
-        let verbs = ["crash", "restart", "pause", "resume", "isolate", "heal", "split", "wake", "hold_syncs", "release_syncs", "lose", "delay", "duplicate"];
-        let machine = ["raft", "raft-by-hand", "lock", "saga", "commit", "register", "mutex", "swim", "counters"][usize::from(machine % 9)];
+        let verbs = [
+            "crash", "restart", "pause", "resume", "isolate", "heal", "split", "wake", "hold_syncs",
+            "release_syncs", "lose", "delay", "duplicate",
+        ];
+        let machines =
+            ["raft", "raft-by-hand", "lock", "saga", "commit", "register", "mutex", "swim", "counters"];
+        let machine = machines[usize::from(machine) % machines.len()];
         let address = format!("machine={machine}&nodes=3");
         let verbs = [&verbs, address.parse::<Replay>().expect("it is calm").play(0).requests].concat();
         let action = |(at, (gap, verb, node)): (usize, &(u8, u8, u8))| {
-            format!("{}:{}:{},", 1 + 8 * at + usize::from(gap % 8), verbs[usize::from(*verb) % verbs.len()], 1 + node % 3)
+            let verb = verbs[usize::from(*verb) % verbs.len()];
+            format!("{}:{verb}:{},", 1 + 8 * at + usize::from(gap % 8), 1 + node % 3)
         };
-        let address = format!("{address}&actions={}", String::from_iter(actions.iter().take(12).enumerate().map(action)));
+        let actions = String::from_iter(actions.iter().take(12).enumerate().map(action));
+        let address = format!("{address}&actions={actions}");
         let events = address.parse::<Replay>().expect("it is valid").play(130).events;
         let violation = events.iter().find(|event| matches!(event.what, Happening::Violation { .. }));
         assert!(violation.is_none(), "{address}: {violation:?}");

@@ -256,6 +256,12 @@ impl<M: DurableMachine + 'static, S: Workload<M>> Script<M, S> {
         self.world.nodes[node_index(node)].machine.as_ref().expect("the node is up")
     }
 
+    /// The [simulated time](Self::now) at which the next timer of a node expires. A stopped node has none.
+    pub fn deadline(&self, node: NodeId) -> Option<Instant> {
+        let deadline = self.world.nodes[node_index(node)].machine.as_ref()?.deadline()?;
+        Some(Instant::from_micros(self.world.environment.clocks[node_index(node)].world_micros_at(deadline)))
+    }
+
     /// Returns true if a node is running.
     pub fn is_up(&self, node: NodeId) -> bool {
         self.world.nodes[node_index(node)].is_up()
