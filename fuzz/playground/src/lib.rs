@@ -16,7 +16,7 @@ pub use pictures::pictures;
 pub use replay::{Played, Replay};
 pub use services::{Jobs, Locks, Record, Scenario, Service, ServiceMachine, Trips};
 pub use stories::stories;
-pub use story::Story;
+pub use story::{Caption, Story};
 
 use quorate::election::{Bully, Ring};
 use quorate_sim::explore::ExploredWorkload;

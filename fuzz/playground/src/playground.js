@@ -154,7 +154,7 @@ class Playground {
       if (problem) [await this.open(new URLSearchParams({machine: 'raft', nodes: 3}), 0), $('notice').textContent = `That is not possible: ${problem}.`];
       this.run(Infinity);
     };
-    const tell = number => stories[number] && this.open(new URLSearchParams(stories[number].replay), stories[number].captions[0][0], stories[number]);
+    const tell = number => stories[number] && this.open(new URLSearchParams(stories[number].replay), stories[number].captions[0].step, stories[number]);
     $('top').replaceChildren(
       menu('story', [['', 'Choose a story…'], ...stories.map(({title}, number) => [String(number), title])], String(story ? stories.indexOf(story) : ''), tell),
       make('span', {class: 'dim'}, 'or'),
@@ -165,7 +165,7 @@ class Playground {
   }
 
   drawCaption() {
-    const captions = this.story?.captions ?? [];
+    const captions = this.story?.captions.map(({step, text}) => [step, text]) ?? [];
     const at = Math.max(0, captions.findLastIndex(([step]) => step <= this.view.cursor));
     // While the story plays, it shows the caption that it is heading for.
     const shown = captions[at]?.[0] < this.view.cursor && this.goal == captions[at + 1]?.[0] ? at + 1 : at;

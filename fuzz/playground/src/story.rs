@@ -1,11 +1,15 @@
-//! A run with captions, and how one is told.
+//! A run with captions, and the methods that its script is written with.
 
 use super::Replay;
 use quorate_sim::{Happening, TraceEvent};
 use serde::{Serialize, Serializer};
+use std::cell::RefCell;
 
 /// The steps within which an awaited event has to happen.
-const PATIENCE_STEPS: u64 = 400;
+const MAX_WAIT_STEPS: u64 = 400;
+
+/// Steps that a run takes beyond those that are needed now, because the script will ask for them next.
+const LOOKAHEAD_STEPS: u64 = 24;
 
 /// A timer that expires this soon belongs to the exchange before it, as the delay of a commit notice does.
 const SHORT_TIMER_MICROS: u64 = 1_000;
@@ -13,16 +17,33 @@ const SHORT_TIMER_MICROS: u64 = 1_000;
 /// A replay, and what to say about it.
 #[derive(Debug, Serialize)]
 pub struct Story {
-    /// Its name.
+    /// The heading of the page, and the entry in its list of stories.
     pub title: &'static str,
-    /// Its actions.
+    /// The machine, and all actions up to the last caption.
     #[serde(serialize_with = "as_text")]
     pub replay: Replay,
-    /// Each caption follows its step.
-    pub captions: Vec<(u64, String)>,
-    /// The step up to which it is told so far.
+    /// In the order of their steps.
+    pub captions: Vec<Caption>,
+    /// The messages of the next captions.
+    #[serde(skip)]
+    messages: &'static [&'static str],
+    /// The step that the script of the story has reached.
     #[serde(skip)]
     step: u64,
+    /// The last step and the events of the longest run since the last action. A run is slow to record.
+    #[serde(skip)]
+    known: RefCell<Option<(u64, Vec<TraceEvent>)>>,
+}
+
+/// A place at which a story waits for its reader.
+#[derive(Debug, Serialize)]
+pub struct Caption {
+    /// The page shows the cluster after this step.
+    pub step: u64,
+    /// What has happened since the previous caption.
+    pub text: String,
+    /// The names of the only messages that the page draws since the previous caption.
+    pub messages: &'static [&'static str],
 }
 
 fn as_text<S: Serializer>(replay: &Replay, serializer: S) -> Result<S::Ok, S::Error> {
@@ -32,21 +53,28 @@ fn as_text<S: Serializer>(replay: &Replay, serializer: S) -> Result<S::Ok, S::Er
 impl Story {
     pub(super) fn new(title: &'static str, machine: &str, nodes: usize) -> Self {
         let replay = format!("machine={machine}&nodes={nodes}").parse().expect("the machine is calm");
-        Self { title, replay, captions: Vec::new(), step: 0 }
+        Self { title, replay, captions: Vec::new(), messages: &[], step: 0, known: RefCell::default() }
     }
 
     /// The events up to the end of the story.
     #[must_use]
     pub fn events(&self) -> Vec<TraceEvent> {
-        self.replay.play(self.step).events
+        self.events_until(self.step)
     }
 
-    /// The events after the story so far, up to the first of a kind. A long run is slow to record, so a short
-    /// one is tried first.
+    fn events_until(&self, step: u64) -> Vec<TraceEvent> {
+        let mut known = self.known.borrow_mut();
+        known.take_if(|(last, _)| *last < step);
+        let last = step + LOOKAHEAD_STEPS;
+        let (_, events) = known.get_or_insert_with(|| (last, self.replay.play(last).events));
+        events.iter().take_while(|event| event.step <= step).cloned().collect()
+    }
+
+    /// The events after the story so far, up to the first of a kind. Short runs are tried first.
     fn future(&self, is_last: impl Fn(&TraceEvent) -> bool) -> Vec<TraceEvent> {
         let mut events = Vec::new();
-        for ahead in [PATIENCE_STEPS / 16, PATIENCE_STEPS] {
-            events = self.replay.play(self.step + ahead).events;
+        for ahead in [1, 4, 16, 32, 100, MAX_WAIT_STEPS] {
+            events = self.events_until(self.step + ahead);
             events.retain(|event| event.step > self.step);
             if let Some(last) = events.iter().position(&is_last) {
                 events.truncate(last + 1);
@@ -57,11 +85,18 @@ impl Story {
     }
 
     pub(super) fn say(&mut self, caption: impl Into<String>) {
-        self.captions.push((self.step, caption.into()));
+        self.captions.push(Caption { step: self.step, text: caption.into(), messages: self.messages });
+    }
+
+    /// Draws only the messages with these names, from the previous caption on.
+    pub(super) fn show(&mut self, messages: &'static [&'static str]) -> &mut Self {
+        self.messages = messages;
+        self
     }
 
     pub(super) fn act(&mut self, verb: &str, number: u32) -> &mut Self {
         self.step += 1;
+        self.known.take();
         self.replay.actions.push((self.step, verb.into(), number));
         self
     }

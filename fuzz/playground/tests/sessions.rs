@@ -8,11 +8,11 @@ use std::path::Path;
 #[test]
 fn stories_happen_as_they_are_told_and_survive_their_link() {
     for story in quorate_playground::stories() {
-        let last = story.captions.last().expect("it has captions").0;
+        let last = story.captions.last().expect("it has captions").step;
         let linked: Replay = story.replay.to_string().parse().expect("its link is valid");
         assert_eq!(linked.play(last).events, story.events(), "{}", story.title);
         assert!(
-            (5..=10).contains(&story.captions.len()) && story.captions.is_sorted_by(|a, b| a.0 < b.0),
+            (5..=10).contains(&story.captions.len()) && story.captions.is_sorted_by(|a, b| a.step < b.step),
             "{}",
             story.title
         );
