@@ -105,8 +105,22 @@ pub fn page(module: &[u8]) -> String {
         "machines": Vec::from_iter(machines),
         "stories": stories(),
     });
-    quorate_sim::internals::html(
-        &[("index", index.to_string().as_bytes()), ("module", module)],
-        include_str!("playground.js"),
+    // The block keeps these names apart from those of the report's scripts.
+    let script = concat!(
+        "{\n",
+        include_str!("page/core.js"),
+        include_str!("page/protocols.js"),
+        include_str!("page/timeline.js"),
+        include_str!("page/stage.js"),
+        include_str!("page/panels.js"),
+        include_str!("page/playground.js"),
+        "}\n",
+    );
+    let index = index.to_string();
+    let viewer = quorate_sim::internals::html(&[("index", index.as_bytes()), ("module", module)], script);
+    format!(
+        "{viewer}<style>\n{}</style>\n{}",
+        include_str!("page/style.css"),
+        include_str!("page/layout.html")
     )
 }
