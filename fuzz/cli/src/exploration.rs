@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 
 /// Searches all schedules of a small cluster, and prints the shortest one that violates an invariant.
 ///
-/// In each state, each message in flight arrives or is lost, the timers of each node expire, the next write of each node
-/// becomes durable, its next snapshot request completes, and the next client request is submitted to each node. The exit
-/// status is 1 if an invariant is violated, or if a protocol that is known to violate one does not.
+/// From each state, the search tries every possible step: a message arrives or is lost, the timers of a node
+/// expire, a write becomes durable, a snapshot request completes, or a node gets the next client request. The
+/// exit status is 1 if an invariant is violated, or if a protocol that is known to violate one does not.
 #[derive(Debug, Args)]
 pub(crate) struct Exploration {
     /// Protocol to search.
@@ -32,7 +32,8 @@ pub(crate) struct Exploration {
     #[arg(long, value_parser = kind_parser(), value_delimiter = ',', num_args = 0.., default_value = "write")]
     requests: Vec<RequestKind>,
     /// Lets node 1 lead before the search, and submits these requests to it. All messages arrive meanwhile.
-    #[arg(long, value_parser = kind_parser(), value_delimiter = ',', num_args = 0.., value_name = "REQUESTS", hide_possible_values = true)]
+    #[arg(long, value_parser = kind_parser(), value_delimiter = ',', num_args = 0..)]
+    #[arg(value_name = "REQUESTS", hide_possible_values = true)]
     setup: Option<Vec<RequestKind>>,
     /// How often a node crashes and restarts.
     #[arg(long, default_value_t = 0)]
@@ -44,7 +45,8 @@ pub(crate) struct Exploration {
     #[arg(long)]
     pre_vote: bool,
     /// Ends the search after this number of states. A million takes 200 to 400 MB.
-    #[arg(long, default_value_t = 20_000_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000_000))]
+    #[arg(long, default_value_t = 20_000_000)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=1_000_000_000))]
     max_states: u32,
     /// Writes the schedule of a violation as one HTML page.
     #[arg(long, value_name = "FILE")]
