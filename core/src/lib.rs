@@ -173,15 +173,14 @@ pub use bounded::Bounded;
 pub use cluster_config::ClusterConfig;
 pub use command::Command;
 pub use durable::{Pending, Receipt, Write};
-#[cfg(feature = "alloc")]
-pub use durable_machine::FrozenSnapshot;
-pub use durable_machine::{
-    DurableMachine, Membership, RecordKind, Records, RestoreError, Retained, Snapshot, SnapshotId,
-    SnapshotRequest, SnapshotResult, StoredState, Unrestored,
-};
+pub use durable_machine::{DurableMachine, Membership, Unrestored};
 pub use id::{ClusterId, GroupId, Index, NodeId, Position, Term, TxId, TxTimestamp};
 #[cfg(feature = "alloc")]
 pub use machine::event::Event;
+#[cfg(feature = "alloc")]
+pub use machine::snapshot::FrozenSnapshot;
+pub use machine::snapshot::{Snapshot, SnapshotId, SnapshotRequest, SnapshotResult};
+pub use machine::store::{RecordKind, Records, RestoreError, Retained, StoredState};
 pub use machine::{Input, Machine, Output, OutputOf, Refusal, SplitPoll};
 pub use raft::Raft;
 pub use replicated::Replicated;

@@ -8,7 +8,9 @@ pub(crate) mod durable_machine;
 #[cfg(feature = "alloc")]
 pub(crate) mod event;
 pub mod groups;
+pub(crate) mod snapshot;
 pub(crate) mod state;
+pub(crate) mod store;
 
 use crate::{Instant, NodeId, Receipt, Write};
 use core::fmt::Debug;

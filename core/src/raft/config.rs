@@ -1,10 +1,9 @@
 //! The configuration of a Raft node, constant while it runs.
 
 use super::width;
-use crate::durable_machine::RestoreError;
 use crate::quorum::NodeSet;
 use crate::space::List;
-use crate::{NodeId, Space, time};
+use crate::{NodeId, RestoreError, Space, time};
 use core::time::Duration;
 
 /// Proposals leave an eighth of the log free, for the first entries of new leaders.

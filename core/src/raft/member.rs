@@ -1,11 +1,10 @@
 //! Members of a cluster, their roles, and the effect of a change on them. [`membership`](super::membership) has the rules.
 
 use super::Content;
-use crate::NodeId;
-use crate::durable_machine::RestoreError;
 use crate::groups::{Member, MemberRole};
 use crate::quorum::{NodeSet, Quorum};
 use crate::space::{List, retain};
+use crate::{NodeId, RestoreError};
 use serde::{Deserialize, Serialize};
 
 /// One step of a membership change.

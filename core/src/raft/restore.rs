@@ -13,11 +13,10 @@ use super::timing::Timing;
 use super::{Config, Counters, Entry, Member, MemberRole, Raft, UnsavedRecords, width};
 use crate::codec::Malformed;
 use crate::durable::Ledger;
-use crate::durable_machine::RestoreError;
 use crate::quorum::{NodeSet, Quorum};
 use crate::rng::mix;
 use crate::space::List;
-use crate::{Batch, Command, Index, Instant, NodeId, Position, Rng, SnapshotId, Space, Term};
+use crate::{Batch, Command, Index, Instant, NodeId, Position, RestoreError, Rng, SnapshotId, Space, Term};
 
 impl<C: Command, S: Space> Raft<C, S> {
     /// Creates a node without stored state.

@@ -17,9 +17,8 @@ use super::retention::Fill;
 use super::role::RoleState;
 use super::{Member, Raft, Reason};
 use crate::durable::{Epoch, Ledger};
-use crate::durable_machine::RestoreError;
 use crate::space::List;
-use crate::{Command, Index, Instant, NodeId, Position, SnapshotId, Space, Term};
+use crate::{Command, Index, Instant, NodeId, Position, RestoreError, SnapshotId, Space, Term};
 
 /// A follower's disk hangs if a sync takes this long.
 const HANGING_SYNC_MICROS: u32 = 2_000_000;
