@@ -32,6 +32,7 @@
 //! Every majority decision goes through [`Quorum`].
 
 mod commit;
+mod compaction;
 mod config;
 mod divergence;
 mod durable_machine;
@@ -52,6 +53,7 @@ mod read;
 mod record;
 mod refill;
 mod replication;
+mod request;
 mod restore;
 mod retention;
 mod role;
@@ -71,17 +73,16 @@ pub use older::Span;
 pub use output::{Event, ReadTicket};
 pub use progress::FollowerStatus;
 pub use record::Record;
+pub use request::{Reason, Refusal, Request, Ticket};
 pub use retention::AbandonedFill;
 pub use role::{Role, Status};
 
-use crate::codec::EncodingError;
 use crate::durable::{Epoch, Gated, Ledger};
 use crate::quorum::{NodeSet, Quorum};
 use crate::{
     Command, Index, Input, Instant, Machine, NodeId, Output, Position, Rng, SnapshotId, Space, SplitPoll,
-    Term, command,
+    Term,
 };
-use core::fmt;
 use divergence::StoredCommit;
 use election::{ElectionTimer, PendingReply};
 use log::Log;
@@ -220,86 +221,6 @@ pub struct Counters {
     /// Receipts of other machines, and of earlier runs of this one.
     pub foreign_receipts: u64,
 }
-
-/// A request of the application.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Request<C> {
-    /// Replicates a command. Only the leader accepts it. The command is committed when [`Event::Committed`]
-    /// contains an entry with the index and term of the ticket. An entry with this index and another term has
-    /// replaced it.
-    Propose(C),
-    /// Requests a read index, on any node. [`Event::Readable`] returns it.
-    Read,
-    /// Removes the entries that a snapshot covers from the log. The snapshot must be durable.
-    Compact(SnapshotId),
-    /// Changes the members. Only the leader accepts it.
-    ChangeMembership(MembershipChange),
-}
-
-/// Identifies an accepted request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Ticket {
-    /// The position of the proposed command or membership change.
-    Proposed(Position),
-    /// The number of the read.
-    Read(ReadTicket),
-    /// The log is compacted. No event follows.
-    Compacted,
-}
-
-/// A refused request, unchanged, and the reason.
-pub type Refusal<C> = crate::Refusal<Request<C>, Reason>;
-
-/// Why a request was refused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reason {
-    /// This node is not the leader. Retry on the given node, or later if the leader is unknown.
-    NotLeader(Option<NodeId>),
-    /// The log has reached its limit. Retry after entries have been committed and compacted.
-    LogFull,
-    /// Another node is about to lead: retry when [`Event::Status`] names it.
-    LeadershipTransfer,
-    /// The command is larger than [`Config::append_bytes`].
-    TooLarge {
-        /// Maximum size of a command.
-        limit_bytes: usize,
-    },
-    /// The command could not be read back from the log.
-    Encoding(EncodingError),
-    /// The log has no applied entry at the end of this snapshot, or it was already compacted up to there.
-    NotCompactable,
-    /// The members cannot be changed in this way now.
-    Membership(ChangeRefusal),
-    /// The [`Space`] lacks the [part](crate::space::parts) for this request.
-    Unsupported,
-    /// Indexes or terms have [reached the end](Raft::is_exhausted) of their width.
-    Exhausted,
-}
-
-impl fmt::Display for Reason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NotLeader(Some(leader)) => {
-                write!(f, "this node is not the leader: ask node {}", leader.get())
-            }
-            Self::NotLeader(None) => f.write_str("no leader is known: retry later"),
-            Self::LogFull => f.write_str("the log is full: retry after it has been compacted"),
-            Self::LeadershipTransfer => f.write_str("another node is about to lead: retry there"),
-            Self::TooLarge { limit_bytes } => command::explain_too_large(*limit_bytes, f),
-            Self::Encoding(error) => write!(f, "the command cannot be stored, because {error}"),
-            Self::Unsupported => {
-                f.write_str("this node has no code for the request: add its part to the `Space`")
-            }
-            Self::Exhausted => {
-                f.write_str("the log has run out of numbers: raise `NUMBER_BITS` on all nodes")
-            }
-            Self::NotCompactable => f.write_str("the snapshot does not end at an applied entry of the log"),
-            Self::Membership(refusal) => write!(f, "the members cannot be changed in this way: {refusal:?}"),
-        }
-    }
-}
-
-impl core::error::Error for Reason {}
 
 impl<C: Command, S: Space> Raft<C, S> {
     /// The role of this node and the progress of its log.
