@@ -10,7 +10,7 @@
 //!   whichever data each had.
 //! - Cluster time continues with the last entry, so no lease ends early.
 
-use super::output::StateSnapshot;
+use super::snapshot::StateSnapshot;
 use super::{Replicated, StampedOperation};
 use crate::application::{Application, EntryMeta};
 use crate::raft::{Member, MemberRole, Record};

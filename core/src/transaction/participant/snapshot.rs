@@ -11,7 +11,7 @@ use super::{KeyLockManager, Participant, Transactional};
 use crate::FrozenSnapshot;
 use crate::codec::{self, BufferFull, Malformed, Sink, VERSION};
 use crate::lock_manager::{Mode, RequestStatus};
-use crate::replicated::output::PartlyEncoded;
+use crate::replicated::PartlyEncoded;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 
