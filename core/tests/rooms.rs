@@ -66,3 +66,16 @@ fn rooms_import_only_what_is_below_them() {
         }
     }
 }
+
+/// The root exports the items of `machine` under shorter paths, which the test above does not follow.
+#[test]
+fn base_imports_nothing_of_the_contract() {
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    let contract = (code(&source.join("machine.rs")) + &code(&source.join("machine"))).to_lowercase();
+    let words: Vec<_> = contract.split(|c: char| !c.is_alphanumeric() && c != '_').collect();
+    for used in imports(&code(&source.join("base"))).filter(|used| !used.is_empty()) {
+        let declares =
+            |pair: &[&str]| ["mod", "struct", "enum", "trait"].contains(&pair[0]) && pair[1] == used;
+        assert!(!words.windows(2).any(declares), "base imports {used}");
+    }
+}

@@ -1,6 +1,6 @@
 //! Borrowed sequences of items: from a window, a slice, or the bytes of a frame.
 
-use crate::durable::Epoch;
+use crate::id::Epoch;
 use core::fmt;
 
 /// An item of a window, with its epoch and the total size of all items up to its end. The totals give the

@@ -78,6 +78,10 @@ name! {
     TxTimestamp, "a"
 }
 
+/// A position in the sequence of a machine's writes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Epoch(pub(crate) u64);
+
 /// Identifies a transaction. Never reused.
 ///
 /// ```

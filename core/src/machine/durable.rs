@@ -62,9 +62,7 @@
 //! let early = vote.value;
 //! ```
 
-/// A position in the sequence of a machine's writes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Epoch(u64);
+pub use crate::id::Epoch;
 
 /// A record to make durable, and its pending receipt.
 #[derive(Debug)]
