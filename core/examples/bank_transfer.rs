@@ -7,7 +7,7 @@
 //! cargo run -p quorate --all-features --example bank_transfer
 //! ```
 
-use quorate::two_phase::{ByRole, Config, Node, Transaction, coordinator, participant};
+use quorate::two_phase::{ByRole, Config, Transaction, TwoPhase, coordinator, participant};
 use quorate::{
     Command, DurableMachine, Input, Instant, Machine, NodeId, Output, StoredState, TxId, space::Heap,
 };
@@ -19,7 +19,7 @@ use std::collections::{BTreeSet, VecDeque};
 struct BalanceChange(i64);
 impl Command for BalanceChange {}
 
-type BankNode = Node<BalanceChange, Heap<3, 16>>;
+type BankNode = TwoPhase<BalanceChange, Heap<3, 16>>;
 type BankEvent<'a> = <BankNode as Machine>::Event<'a>;
 
 const NODES: [NodeId; 3] = [NodeId::new(1), NodeId::new(2), NodeId::new(3)];

@@ -6,7 +6,7 @@
 //! Database Systems*, 1987, chapter 7 (cooperative termination).
 //!
 //! A [`Coordinator`] drives the transactions that begin at its node. A [`Participant`] votes and applies
-//! decisions. [`Node`] combines the two. The application locks its keys itself, with a
+//! decisions. [`TwoPhase`] combines the two. The application locks its keys itself, with a
 //! [`LockManager`](crate::lock_manager::LockManager) for example. `xa` is for databases that prepare
 //! transactions themselves.
 //!
@@ -61,8 +61,8 @@
 mod config;
 pub mod coordinator;
 mod durable_machine;
+mod machine;
 mod message;
-mod node;
 pub mod participant;
 mod queue;
 mod record;
@@ -71,8 +71,8 @@ mod transaction_table;
 
 pub use config::{Config, Counters};
 pub use coordinator::Coordinator;
+pub use machine::{ByRole, TwoPhase};
 pub use message::{Message, Participants, PrepareId, Vote};
-pub use node::{ByRole, Node};
 pub use participant::Participant;
 pub use record::{CheckpointRecords, Record};
 pub use transaction::{InvalidTransaction, Transaction};

@@ -42,7 +42,7 @@ mod coordinator;
 mod participant;
 mod status;
 
-pub use command::{Begin, Command, Failure, Limits, Rejection, Reply, Report, Session};
+pub use command::{Begin, Command, Failure, Incarnation, Limits, Rejection, Reply, Report};
 pub use coordinator::Coordinator;
 pub use participant::{Call, Counters, Participant};
 pub use status::{Abort, Decision, Outcome, Status};

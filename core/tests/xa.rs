@@ -2,19 +2,19 @@
 #![cfg(feature = "alloc")]
 
 use quorate::xa::{
-    Begin, Call, Command, Coordinator, Decision, Failure, Limits, Outcome, Participant, Rejection, Reply,
-    Report, Session,
+    Begin, Call, Command, Coordinator, Decision, Failure, Incarnation, Limits, Outcome, Participant,
+    Rejection, Reply, Report,
 };
 use quorate::{ClusterId, EntryMeta, Index, Instant, NodeId, State, Timestamp, TxId, WallTime, codec};
 use std::time::Duration;
 
 const LIMITS: Limits = Limits { branches: 2, outcomes: 1 };
 const NOW: Instant = Instant::from_micros(0);
-const A: Session = session(1, 1);
-const B: Session = session(1, 2);
+const A: Incarnation = incarnation(1, 1);
+const B: Incarnation = incarnation(1, 2);
 
-const fn session(cluster: u64, node: u64) -> Session {
-    Session { cluster: ClusterId::new(cluster), node: NodeId::new(node), process: 7 }
+const fn incarnation(cluster: u64, node: u64) -> Incarnation {
+    Incarnation { cluster: ClusterId::new(cluster), node: NodeId::new(node), process: 7 }
 }
 
 const fn tx(number: u64) -> TxId {
@@ -49,13 +49,16 @@ impl World {
         self.coordinator.apply(EntryMeta::new(Index::new(self.index), Timestamp::default()), &command)
     }
 
-    fn register(&mut self, session: Session, address: &str) {
-        assert_eq!(self.apply(Command::Register(session, address.into(), LIMITS)), Ok(None));
+    fn register(&mut self, incarnation: Incarnation, address: &str) {
+        assert_eq!(self.apply(Command::Register(incarnation, address.into(), LIMITS)), Ok(None));
     }
 
-    fn report(&mut self, from: &[Session], number: u64, report: Report) {
-        for session in from {
-            assert_eq!(self.apply(Command::Report(*session, vec![(tx(number), report.clone())])), Ok(None));
+    fn report(&mut self, from: &[Incarnation], number: u64, report: Report) {
+        for incarnation in from {
+            assert_eq!(
+                self.apply(Command::Report(*incarnation, vec![(tx(number), report.clone())])),
+                Ok(None)
+            );
         }
     }
 
@@ -86,8 +89,8 @@ impl World {
 #[test]
 fn new_cluster_doubts_what_the_old_one_had_not_decided() {
     let mut world = World::new();
-    world.register(session(2, 3), "a");
-    world.report(&[session(2, 3)], 1, Report::Overdue);
+    world.register(incarnation(2, 3), "a");
+    world.report(&[incarnation(2, 3)], 1, Report::Overdue);
     assert_eq!(world.coordinator.outcome(tx(1)), Some(&Outcome::InDoubt));
     assert_eq!(world.apply(begin(2, "k", Some(1))), Ok(Some(tx(1))));
     assert_eq!(world.apply(begin(3, "other", None)), Err(Rejection::Unavailable("b".into())));
@@ -108,7 +111,7 @@ fn late_refusal_and_reports_of_a_former_process_change_nothing() {
     let mut world = World::new();
     world.report(&[A, B], 1, Report::Prepared);
     world.report(&[A], 1, Report::Refused(Failure::new("lost", None)));
-    world.register(Session { process: 8, ..B }, "b");
+    world.register(Incarnation { process: 8, ..B }, "b");
     world.report(&[A, B], 1, Report::Ended);
     assert_eq!(world.coordinator.outcome(tx(1)), Some(&Outcome::Committed));
     assert_eq!(world.waits_for(1), ["b", ""]);
@@ -190,7 +193,7 @@ fn branch_of_a_former_member_ends_though_another_has_its_address() {
 #[test]
 fn resources_come_and_go_without_taking_the_branches_of_others() {
     let mut world = World::new();
-    (3..100).for_each(|node| world.register(session(1, node), &node.to_string()));
+    (3..100).for_each(|node| world.register(incarnation(1, node), &node.to_string()));
     assert_eq!(world.waits_for(1), ["ab", ""]);
     assert_eq!(world.coordinator.registration("3"), None);
 }

@@ -29,7 +29,8 @@ pub enum MachineOutput<'o, M: DurableMachine + 'o> {
 /// snapshot.
 ///
 /// Each [log](DurableMachine::record_group) of the machine has a store of its own. Most machines have one
-/// log, and [`two_phase::Node`](quorate::two_phase::Node) has two. Only the first log can have snapshots.
+/// log, and [`two_phase::TwoPhase`](quorate::two_phase::TwoPhase) has two. Only the first log can have
+/// snapshots.
 pub struct StoredMachine<'n, M, F, const LOGS: usize = 1> {
     /// Pass requests and messages to it, but take its outputs only through [`poll`](Self::poll).
     pub machine: &'n mut M,

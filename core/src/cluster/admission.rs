@@ -4,7 +4,7 @@
 //! itself. The node gives up its data only for an ID that a majority has committed.
 
 use super::lineage::{Claim, Finding};
-use super::member::Node;
+use super::member::LocalNode;
 use super::message::MemberGreeting;
 use super::peers::{LIVE_TIME, Peer, address_id};
 use super::status::Loss;
@@ -87,7 +87,7 @@ pub(super) fn place(address: &str) -> u32 {
 
 /// An admitted peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Session {
+pub(super) struct PeerSession {
     pub(super) id: NodeId,
     pub(super) address_id: NodeId,
     /// The numbers in the messages from the peer, and in those to it.
@@ -95,7 +95,7 @@ pub(super) struct Session {
     pub(super) outgoing: u64,
 }
 
-impl Node {
+impl LocalNode {
     /// Derives the relation to each peer from the latest greetings. The accepted peers agree with each other, so
     /// this node is no bridge between two histories. In a conflict, a node with a leader keeps its sessions.
     /// Otherwise it prefers the peer that has run at fewer addresses.
@@ -276,11 +276,11 @@ impl Node {
     }
 
     /// The session with a peer whose incarnation is recorded.
-    fn session_with(&self, peer: &Peer) -> Option<Session> {
+    fn session_with(&self, peer: &Peer) -> Option<PeerSession> {
         let (lineage, id) = (&self.record.lineage, peer.as_member()?.id);
         let theirs = self.claim_of(peer).filter(|claim| lineage.admits(id, claim))?.incarnation().get();
         let own = lineage.incarnation().get();
-        Some(Session {
+        Some(PeerSession {
             id,
             address_id: peer.address_id,
             incoming: mix(theirs) ^ own,
@@ -307,7 +307,7 @@ impl Node {
 
     /// The peers with a session that have recorded this incarnation, too.
     pub(super) fn settled_peers(&self) -> Vec<NodeId> {
-        let is_settled = |session: &&Session| {
+        let is_settled = |session: &&PeerSession| {
             let claim = self.peers.get(session.address_id).and_then(|peer| self.claim_of(peer));
             claim.is_some_and(|claim| self.record.lineage.is_settled(session.id, &claim))
         };

@@ -1,7 +1,7 @@
 //! Keeps the table in line with the greetings.
 
 use super::admission::{Relation, Standing};
-use super::member::Node;
+use super::member::LocalNode;
 use super::message::Answer;
 use super::peers::MAX_PEERS;
 use super::request::{Operation, Reason};
@@ -112,7 +112,7 @@ impl Controller {
         (!is_correction).then(|| reply.unwrap_or(Err(Rejection::Unconfirmed)))
     }
 
-    pub(super) fn tick(&mut self, node: &mut Node, groups: &mut dyn Groups) {
+    pub(super) fn tick(&mut self, node: &mut LocalNode, groups: &mut dyn Groups) {
         let now = node.now;
         node.follow_version(self.table().version);
         let has_leader = self.table.status().leader.is_some();
@@ -148,7 +148,7 @@ impl Controller {
     }
 
     /// All changes that the table needs, the most urgent one first.
-    fn corrections(&self, node: &Node) -> Vec<Command> {
+    fn corrections(&self, node: &LocalNode) -> Vec<Command> {
         let (table, identity) = (self.table(), &node.record.identity);
         if table.rows.is_empty() {
             return Vec::from([Command::Found(identity.founders.clone(), identity.version)]);
@@ -174,7 +174,7 @@ impl Controller {
     }
 
     /// The correction for a node that joins, or whose predecessors have not left yet.
-    fn next_step(&self, node: &Node, row: &Row) -> Option<Command> {
+    fn next_step(&self, node: &LocalNode, row: &Row) -> Option<Command> {
         let mut running = row.replaces.iter().filter_map(|id| Some((*id, node.info_of(*id)?)));
         // The predecessor runs at this address again, for example on a volume that was mounted late.
         let is_back = running.clone().any(|(_, old)| old.address == row.node.address);
@@ -193,7 +193,7 @@ impl Controller {
     }
 
     /// Replaces a voter that has been silent for long by a spare, unless another change is under way.
-    fn replacement(&self, node: &Node) -> Option<Command> {
+    fn replacement(&self, node: &LocalNode) -> Option<Command> {
         let is_overdue = |row: &Row| self.is_silent(row.id, self.config.replace_after);
         let mut members = self.table().members();
         let silent = members.clone().find(|row| row.is_active(Role::Voter) && is_overdue(row))?;
@@ -206,7 +206,7 @@ impl Controller {
     /// Turns the request of an operator into a command, and proposes it.
     pub(super) fn request(
         &mut self,
-        node: &Node,
+        node: &LocalNode,
         operation: Operation,
     ) -> Result<replicated::Ticket, Reason> {
         let command = match operation {
@@ -237,7 +237,7 @@ impl Controller {
     }
 
     /// Chooses the addresses to dial, and stores those that the next start needs.
-    fn update_contacts(&self, node: &mut Node) {
+    fn update_contacts(&self, node: &mut LocalNode) {
         let present = self.table().rows.iter().filter(|row| !self.has_left(node, row.id));
         let mut known: BTreeSet<String> = node.live_members().map(|(peer, _)| peer.address.clone()).collect();
         known.extend(present.filter(|row| row.id != node.id()).map(|row| row.node.address.clone()));

@@ -2,7 +2,7 @@
 
 use super::admission::{Relation, Standing};
 use super::controller::Controller;
-use super::member::Node;
+use super::member::LocalNode;
 use super::message::{Answer, JoinRequest};
 use super::peers::{LIVE_TIME, Peer};
 use super::settings::{Identity, Start};
@@ -13,7 +13,7 @@ use alloc::vec::Vec;
 impl Controller {
     /// The request of this node for a new ID, for a peer whose answer would count. Only the table can tell
     /// whether it needs one.
-    pub(super) fn own_request(&self, node: &Node, peer: &Peer) -> Option<JoinRequest> {
+    pub(super) fn own_request(&self, node: &LocalNode, peer: &Peer) -> Option<JoinRequest> {
         let Identity { cluster, id, groups, .. } = *node.identity();
         let is_removed = self.table().row(id).is_some_and(|row| row.removal.is_some());
         // Rule cluster.answer.serving: A member that has a leader asks no other history about itself.
@@ -32,7 +32,7 @@ impl Controller {
     }
 
     /// The request of a running peer that wants an ID of this cluster, and is no member in good standing.
-    pub(super) fn request_of<'p>(&self, node: &Node, peer: &'p Peer) -> Option<&'p JoinRequest> {
+    pub(super) fn request_of<'p>(&self, node: &LocalNode, peer: &'p Peer) -> Option<&'p JoinRequest> {
         match peer.relation {
             _ if !peer.is_live(node.now) => None,
             Relation::Outsider => peer.as_joiner().filter(|request| {
@@ -60,7 +60,7 @@ impl Controller {
     }
 
     /// The command that gives an ID to a peer without an invitation, or the reason why it gets none.
-    pub(super) fn decide(&self, node: &Node, peer: &Peer) -> Option<Result<Command, Rejection>> {
+    pub(super) fn decide(&self, node: &LocalNode, peer: &Peer) -> Option<Result<Command, Rejection>> {
         let request = self.request_of(node, peer).filter(|_| self.invitation(node, peer).is_none())?;
         let previous = request.previous.map(|(_, id)| id);
         let mut joining = self.table().members().filter(|row| row.joining.is_some());
@@ -91,7 +91,7 @@ impl Controller {
     }
 
     /// The reply to the request of a peer.
-    pub(super) fn answer(&self, node: &Node, peer: &Peer) -> Option<Answer> {
+    pub(super) fn answer(&self, node: &LocalNode, peer: &Peer) -> Option<Answer> {
         if self.request_of(node, peer).is_none() || node.condition.standing == Standing::Suspended {
             return peer.as_joiner().map(|_| Answer::Unlisted);
         }
@@ -110,7 +110,7 @@ impl Controller {
     }
 
     /// The identity that was granted to a joiner: as a first voter, or by the table.
-    fn invitation(&self, node: &Node, peer: &Peer) -> Option<Identity> {
+    fn invitation(&self, node: &LocalNode, peer: &Peer) -> Option<Identity> {
         let (own, process) = (&node.record.identity, peer.process()?);
         let nonce = self.request_of(node, peer)?.nonce;
         let contacts = own.contacts.iter().chain([&self.config.node.address]).cloned().collect();
@@ -128,7 +128,7 @@ impl Controller {
     }
 
     /// Returns true if a joiner or a successor has taken the address of a member.
-    pub(super) fn is_lost(&self, node: &Node, id: NodeId) -> bool {
+    pub(super) fn is_lost(&self, node: &LocalNode, id: NodeId) -> bool {
         let Some(row) = self.table().row(id).filter(|_| node.condition_of(id).is_none()) else {
             return false;
         };

@@ -1,6 +1,6 @@
 //! The machine that a driver runs: a joiner, or a member with the machine of the application.
 
-use super::admission::{Session, Standing};
+use super::admission::{PeerSession, Standing};
 use super::health::{Digest, DiskState};
 use super::joiner::Joiner;
 use super::member::Member;
@@ -90,7 +90,7 @@ enum Plan<T> {
     SaveNode(Write<()>),
     Table(ReplicatedPlan<Table>),
     Greeting(NodeId, Box<Greeting>),
-    Digest(Session, Digest),
+    Digest(PeerSession, Digest),
     Dial(BTreeMap<NodeId, String>),
     Identity,
     Status,
@@ -355,7 +355,7 @@ impl<M: DurableMachine> Cluster<M> {
                 Output::Save(write.map(|()| Record::Node(record)))
             }
             Plan::Greeting(to, greeting) => Output::Send { to, message: Message::Greeting(greeting) },
-            Plan::Digest(Session { address_id, outgoing, .. }, digest) => {
+            Plan::Digest(PeerSession { address_id, outgoing, .. }, digest) => {
                 Output::Send { to: address_id, message: Message::Digest { session: outgoing, digest } }
             }
             Plan::Table(plan) => match member?.controller.as_ref()?.table_group().build_output(plan) {

@@ -1,6 +1,6 @@
 //! A node with an ID: what it stores about itself, what it says to its peers, and what it reports.
 
-use super::admission::{Places, Relation, Session, Standing};
+use super::admission::{PeerSession, Places, Relation, Standing};
 use super::controller::Controller;
 use super::health::{Digest, Digests, DiskState, Freshness};
 use super::joiner::PATIENCE;
@@ -48,7 +48,7 @@ impl NodeRecord {
 
 /// The part of a member that does not depend on a table.
 #[derive(Debug)]
-pub(super) struct Node {
+pub(super) struct LocalNode {
     pub(super) now: Instant,
     /// The time since the previous tick, for which this node has listened to its peers.
     pub(super) elapsed: Duration,
@@ -59,7 +59,7 @@ pub(super) struct Node {
     pub(super) accused_for: Duration,
     pub(super) record: NodeRecord,
     pub(super) peers: Peers,
-    pub(super) sessions: Vec<Session>,
+    pub(super) sessions: Vec<PeerSession>,
     /// The groups of the machine at the last look.
     pub(super) groups: Vec<GroupStatus>,
     pub(super) condition: Condition,
@@ -73,12 +73,12 @@ pub(super) struct Node {
     stop: Option<Gated<Stop>>,
     freshness: Freshness,
     digests: Digests,
-    digests_due: VecDeque<(Session, Digest)>,
+    digests_due: VecDeque<(PeerSession, Digest)>,
 }
 
 #[derive(Debug)]
 pub(super) struct Member {
-    pub(super) node: Node,
+    pub(super) node: LocalNode,
     /// `None` if the members are fixed.
     pub(super) controller: Option<Controller>,
 }
@@ -99,7 +99,7 @@ impl Member {
         }
         ledger.stage();
         let standing = record.accuser.map_or(Standing::Undisputed, |_| Standing::Suspended);
-        let node = Node {
+        let node = LocalNode {
             now,
             elapsed: Duration::ZERO,
             ticked_at: now,
@@ -284,7 +284,7 @@ impl Member {
     }
 }
 
-impl Node {
+impl LocalNode {
     pub(super) const fn id(&self) -> NodeId {
         self.record.identity.id
     }
@@ -375,7 +375,7 @@ impl Node {
         if self.ledger.has_unsaved() { Some(self.ledger.write((), true)) } else { None }
     }
 
-    pub(super) fn plan_digest(&mut self) -> Option<(Session, Digest)> {
+    pub(super) fn plan_digest(&mut self) -> Option<(PeerSession, Digest)> {
         self.digests_due.pop_front()
     }
 

@@ -6,7 +6,7 @@
 
 use super::admission::{Relation, Standing, place};
 use super::controller::Controller;
-use super::member::Node;
+use super::member::LocalNode;
 use super::peers::Peer;
 use crate::NodeId;
 use crate::groups::{Groups, MemberRole};
@@ -14,7 +14,7 @@ use alloc::vec::Vec;
 
 impl Controller {
     /// Tells all groups which voters are lost. A change of the members undoes that, so this follows the steering.
-    pub(super) fn exclude_lost_partners(&mut self, node: &mut Node, groups: &mut dyn Groups) {
+    pub(super) fn exclude_lost_partners(&mut self, node: &mut LocalNode, groups: &mut dyn Groups) {
         if !self.config.allows_pair {
             return;
         }
@@ -41,7 +41,7 @@ impl Controller {
     }
 
     /// Returns true if the process at the address of `id` asks for a new ID, or is its predecessor or successor.
-    fn shows_loss(&self, node: &Node, peer: &Peer, id: NodeId) -> bool {
+    fn shows_loss(&self, node: &LocalNode, peer: &Peer, id: NodeId) -> bool {
         match (peer.relation, peer.as_member()) {
             (Relation::Accepted, Some(other)) => other.id != id && node.agrees_with(peer),
             (_, _) => self.request_of(node, peer).is_some(),

@@ -1,7 +1,7 @@
 //! Steers the groups towards the table, and tells how far they have come.
 
 use super::controller::Controller;
-use super::member::Node;
+use super::member::LocalNode;
 use super::status::{NodeState, NodeStatus};
 use super::table::{Role, Row};
 use crate::groups::{GroupStatus, Groups, MemberRole, WantedMember, WantedRole};
@@ -28,7 +28,7 @@ pub(super) enum Steering {
 
 impl Controller {
     /// Takes the next steps towards the members of the table, in the groups that this node leads.
-    pub(super) fn steer_members(&mut self, node: &Node, groups: &mut dyn Groups) {
+    pub(super) fn steer_members(&mut self, node: &LocalNode, groups: &mut dyn Groups) {
         let (now, table) = (node.now, self.table());
         let members = node.groups.iter().chain(&self.group).flat_map(|group| &group.members);
         let forgotten = members.map(|member| member.id).filter(|id| *id <= table.last_id);
@@ -59,7 +59,7 @@ impl Controller {
     }
 
     /// Spreads the leaders over the voters that are wanted most, and hands over to one that is wanted more.
-    pub(super) fn steer_leaders(&mut self, node: &Node, groups: &mut dyn Groups) {
+    pub(super) fn steer_leaders(&mut self, node: &LocalNode, groups: &mut dyn Groups) {
         let (now, table) = (node.now, self.table());
         let voters = table.members().filter(|row| row.is_active(Role::Voter));
         let best = voters.clone().map(|row| row.leadership).max();
@@ -78,7 +78,7 @@ impl Controller {
         }
     }
 
-    pub(super) fn nodes(&self, node: &Node) -> Vec<NodeStatus> {
+    pub(super) fn nodes(&self, node: &LocalNode) -> Vec<NodeStatus> {
         let identity = &node.record.identity;
         let founders = identity.founders.iter().filter(|_| self.table().rows.is_empty());
         let founders = founders.map(|founder| Row::of_founder(founder, identity.version));
@@ -98,7 +98,7 @@ impl Controller {
         self.table().rows.iter().cloned().chain(founders).map(status).collect()
     }
 
-    pub(super) fn state_of(&self, node: &Node, row: &Row) -> NodeState {
+    pub(super) fn state_of(&self, node: &LocalNode, row: &Row) -> NodeState {
         let is_settled = node.groups.iter().chain(&self.group).all(|group| is_settled(group, row));
         match row.removal {
             Some(_) if self.has_left(node, row.id) => NodeState::Removed,
@@ -110,7 +110,7 @@ impl Controller {
     }
 
     /// Returns true if a node was removed, and no group counts on it any more.
-    pub(super) fn has_left(&self, node: &Node, id: NodeId) -> bool {
+    pub(super) fn has_left(&self, node: &LocalNode, id: NodeId) -> bool {
         let table = self.table();
         let is_removed = table.row(id).map_or(id <= table.last_id, |row| row.removal.is_some());
         // Rule cluster.removed.groups: A removed node takes part until it has left all groups.

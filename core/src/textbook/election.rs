@@ -42,7 +42,7 @@ use serde::{Serialize, de::DeserializeOwned};
 /// ```
 #[derive(Debug)]
 pub struct Election<A, S: Space> {
-    node: Node<S>,
+    node: Context<S>,
     algorithm: A,
 }
 
@@ -52,7 +52,7 @@ pub struct Elect;
 
 /// The state of a node that an algorithm reads and changes.
 #[derive(Debug)]
-pub struct Node<S: Space> {
+pub struct Context<S: Space> {
     config: ClusterConfig<S>,
     now: Instant,
     /// Time of the next [`Algorithm::on_timeout`].
@@ -67,19 +67,19 @@ pub trait Algorithm: Default + Debug + 'static {
     type Message: Copy + Debug + Serialize + DeserializeOwned;
 
     /// Starts an election.
-    fn elect<S: Space>(&mut self, node: &mut Node<S>);
+    fn elect<S: Space>(&mut self, node: &mut Context<S>);
 
     /// Processes a message of a peer.
-    fn on_message<S: Space>(&mut self, node: &mut Node<S>, from: usize, message: Self::Message);
+    fn on_message<S: Space>(&mut self, node: &mut Context<S>, from: usize, message: Self::Message);
 
     /// The time that the algorithm has set is over.
-    fn on_timeout<S: Space>(&mut self, node: &mut Node<S>);
+    fn on_timeout<S: Space>(&mut self, node: &mut Context<S>);
 
     /// Returns the next message, and its receiver.
-    fn next_message<S: Space>(&mut self, node: &Node<S>) -> Option<(usize, Self::Message)>;
+    fn next_message<S: Space>(&mut self, node: &Context<S>) -> Option<(usize, Self::Message)>;
 }
 
-impl<S: Space> Node<S> {
+impl<S: Space> Context<S> {
     /// Sets the deadline to this many timeouts from now.
     fn wait(&mut self, timeouts: u32) {
         self.deadline = Some(self.now.after(self.config.timeout.saturating_mul(timeouts)));
@@ -155,7 +155,8 @@ impl<A: Algorithm, S: Space> DurableMachine for Election<A, S> {
     type Outcome = ();
 
     fn unrestored(settings: &Self::Settings, now: Instant) -> Self {
-        let node = Node { config: settings.clone(), now, deadline: None, leader: None, event_is_due: false };
+        let node =
+            Context { config: settings.clone(), now, deadline: None, leader: None, event_is_due: false };
         Self { node, algorithm: A::default() }
     }
 

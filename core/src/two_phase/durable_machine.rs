@@ -4,7 +4,7 @@
 //! postcard, and tags follow the order of the variants. `docs/internals/reference/wire-format.md` and `docs/internals/reference/storage-formats.md` describe both.
 
 use super::message::{ParticipantSource, Participants, PrepareId};
-use super::{ByRole, CheckpointRecords, Config, Message, Node, Record, Vote, coordinator};
+use super::{ByRole, CheckpointRecords, Config, Message, Record, TwoPhase, Vote, coordinator};
 use crate::codec::{BufferFull, Malformed, Sink, VERSION, decode, decode_batch, encode, encode_batch};
 use crate::{
     Batch, Command, DurableMachine, GroupId, Instant, NodeId, RecordKind, Records, RestoreError, Space,
@@ -13,7 +13,7 @@ use crate::{
 use serde::{Serialize, de::DeserializeOwned};
 
 /// Coordinator and participant have separate logs, so a checkpoint of one keeps the records of the other.
-impl<W: Command, S: Space> DurableMachine for Node<W, S> {
+impl<W: Command, S: Space> DurableMachine for TwoPhase<W, S> {
     type Settings = Config<S>;
     /// Outcome of a transaction; `None` for other requests.
     type Outcome = Option<coordinator::Outcome>;

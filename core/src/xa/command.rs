@@ -14,14 +14,14 @@ const MAX_FAILURE_BYTES: usize = 512;
 /// A command of the [`Coordinator`](super::Coordinator). Each may come late or twice.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Makes a session the participant of the resource at an address, which then takes transactions.
-    Register(Session, String, Limits),
+    /// Makes an incarnation the participant of the resource at an address, which then takes transactions.
+    Register(Incarnation, String, Limits),
     /// Asks the resources to prepare a transaction.
     Begin(Begin),
-    /// Passes on the news of a participant. It has no effect unless the session is registered.
-    Report(Session, Vec<(TxId, Report)>),
-    /// Keeps new transactions from the resource of a session, until that registers again.
-    Close(Session),
+    /// Passes on the news of a participant. It has no effect unless the incarnation is registered.
+    Report(Incarnation, Vec<(TxId, Report)>),
+    /// Keeps new transactions from the resource of an incarnation, until that registers again.
+    Close(Incarnation),
     /// Decides a transaction for an operator, and gives up the branches that cannot follow: the mixed ones, and
     /// those of resources at these addresses, which have left the cluster.
     Resolve(TxId, Decision, Vec<String>),
@@ -29,7 +29,7 @@ pub enum Command {
 
 /// One process, while its node has one ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Session {
+pub struct Incarnation {
     /// The cluster of the node.
     pub cluster: ClusterId,
     /// The node. It keeps its resource when it moves to another address.

@@ -1,7 +1,8 @@
 //! The replicated state: resources, their branches, and the outcomes of transactions.
 
 use super::{
-    Abort, Begin, Command, Decision, Limits, MAX_BRANCHES, Outcome, Rejection, Reply, Report, Session, Status,
+    Abort, Begin, Command, Decision, Incarnation, Limits, MAX_BRANCHES, Outcome, Rejection, Reply, Report,
+    Status,
 };
 use crate::{EntryMeta, Index, Position, SnapshotId, State, TxId, WallTime, codec};
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -16,15 +17,15 @@ const MAX_RESOURCES: usize = 32;
 /// Collects the votes on transactions, and keeps each decision until all its resources have applied it.
 ///
 /// ```
-/// use quorate::xa::{Begin, Command, Coordinator, Limits, Outcome, Report, Session};
+/// use quorate::xa::{Begin, Command, Coordinator, Limits, Outcome, Report, Incarnation};
 /// use quorate::{ClusterId, EntryMeta, NodeId, State, TxId, WallTime};
 ///
-/// let session = Session { cluster: ClusterId::new(1), node: NodeId::new(1), process: 7 };
+/// let incarnation = Incarnation { cluster: ClusterId::new(1), node: NodeId::new(1), process: 7 };
 /// let (mut coordinator, tx) = (Coordinator::default(), TxId { coordinator: NodeId::new(7), number: 1 });
 /// for command in [
-///     Command::Register(session, "bank:1".into(), Limits { branches: 8, outcomes: 8 }),
+///     Command::Register(incarnation, "bank:1".into(), Limits { branches: 8, outcomes: 8 }),
 ///     Command::Begin(Begin { tx, key: None, repeats: None, writes: vec![("bank:1".into(), "+5".into())] }),
-///     Command::Report(session, vec![(tx, Report::Prepared)]),
+///     Command::Report(incarnation, vec![(tx, Report::Prepared)]),
 /// ] {
 ///     assert!(coordinator.apply(EntryMeta::default(), &command).is_ok());
 /// }
@@ -48,7 +49,7 @@ pub(super) struct Resource {
     address: String,
     /// Stands for the resource in the hash of a key, so that a repetition finds it after a move.
     first_address: String,
-    pub(super) session: Session,
+    pub(super) incarnation: Incarnation,
     pub(super) access: Access,
     limits: Limits,
     pub(super) branches: BTreeMap<TxId, BranchState>,
@@ -66,7 +67,7 @@ pub(super) enum Access {
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum BranchState {
-    /// The registered session has to prepare this write, which is from this entry. The transaction is undecided.
+    /// The registered incarnation has to prepare this write, which is from this entry. The transaction is undecided.
     Requested(Index, Bytes),
     /// The resource may have prepared the transaction, and has to apply its decision.
     Pending,
@@ -87,13 +88,16 @@ impl State for Coordinator {
 
     fn apply(&mut self, entry: EntryMeta, command: &Command) -> Reply {
         match command {
-            Command::Register(session, address, limits) => self.register(*session, address, *limits)?,
-            Command::Begin(begin) => return self.begin(entry, begin).map(Some),
-            Command::Report(session, reports) => {
-                reports.iter().for_each(|(tx, report)| self.on_report(entry, *session, *tx, report));
+            Command::Register(incarnation, address, limits) => {
+                self.register(*incarnation, address, *limits)?
             }
-            Command::Close(session) => {
-                let closed = self.resources.iter_mut().filter(|resource| resource.session == *session);
+            Command::Begin(begin) => return self.begin(entry, begin).map(Some),
+            Command::Report(incarnation, reports) => {
+                reports.iter().for_each(|(tx, report)| self.on_report(entry, *incarnation, *tx, report));
+            }
+            Command::Close(incarnation) => {
+                let closed =
+                    self.resources.iter_mut().filter(|resource| resource.incarnation == *incarnation);
                 closed.for_each(|resource| resource.access = Access::Closed);
             }
             Command::Resolve(tx, decision, departed) => self.resolve(*tx, *decision, departed)?,
@@ -103,23 +107,25 @@ impl State for Coordinator {
 }
 
 impl Coordinator {
-    fn register(&mut self, session: Session, address: &str, limits: Limits) -> Result<(), Rejection> {
+    fn register(&mut self, incarnation: Incarnation, address: &str, limits: Limits) -> Result<(), Rejection> {
         // Rule xa.recovered: A cluster from a backup or from survivors may lack the last decisions.
-        if self.resources.last().is_some_and(|latest| latest.session.cluster != session.cluster) {
+        if self.resources.last().is_some_and(|latest| latest.incarnation.cluster != incarnation.cluster) {
             self.unfinished().into_iter().for_each(|tx| self.decide(tx, Outcome::InDoubt));
             self.resources.iter_mut().for_each(|resource| resource.access = Access::Silent);
         }
-        let has_node =
-            |it: &Resource| (it.session.cluster, it.session.node) == (session.cluster, session.node);
+        let has_node = |it: &Resource| {
+            (it.incarnation.cluster, it.incarnation.node) == (incarnation.cluster, incarnation.node)
+        };
         let earlier = self.resources.iter().position(has_node).or_else(|| self.position(address));
         if earlier.is_none() && self.resources.len() >= MAX_RESOURCES {
             let idle = self.resources.iter().position(|it| it.branches.is_empty()).ok_or(Rejection::Full)?;
             self.resources.remove(idle);
         }
-        let replaced = earlier.and_then(|at| self.resources.get(at)).filter(|it| it.session != session);
+        let replaced =
+            earlier.and_then(|at| self.resources.get(at)).filter(|it| it.incarnation != incarnation);
         let requested =
             replaced.into_iter().flat_map(|it| it.branches.keys().filter(|tx| it.owes_vote(**tx)));
-        // Rule xa.session.once: A new session prepares nothing that an earlier one may have prepared.
+        // Rule xa.session.once: A new incarnation prepares nothing that an earlier one may have prepared.
         for tx in Vec::from_iter(requested.copied()) {
             self.decide(tx, Outcome::Aborted(Abort::Restarted(address.into())));
         }
@@ -129,7 +135,7 @@ impl Coordinator {
         self.resources.push(Resource {
             address: address.into(),
             first_address,
-            session,
+            incarnation,
             access: Access::Open,
             limits,
             branches,
@@ -170,10 +176,11 @@ impl Coordinator {
         Ok(tx)
     }
 
-    fn on_report(&mut self, entry: EntryMeta, session: Session, tx: TxId, report: &Report) {
+    fn on_report(&mut self, entry: EntryMeta, incarnation: Incarnation, tx: TxId, report: &Report) {
         let (was_unfinished, is_undecided) =
             (self.is_unfinished(tx), self.outcome(tx) == Some(&Outcome::Undecided));
-        let Some(resource) = self.resources.iter_mut().find(|resource| resource.session == session) else {
+        let Some(resource) = self.resources.iter_mut().find(|resource| resource.incarnation == incarnation)
+        else {
             return;
         };
         let is_pending = !is_undecided && resource.branches.get(&tx) == Some(&BranchState::Pending);
@@ -313,9 +320,9 @@ impl Coordinator {
         self.keys.get(key).map(|(tx, _)| *tx)
     }
 
-    /// The session of the resource at an address, and the number of its branches.
-    pub fn registration(&self, address: &str) -> Option<(Session, usize)> {
-        self.resource_at(address).map(|resource| (resource.session, resource.branches.len()))
+    /// The incarnation of the resource at an address, and the number of its branches.
+    pub fn registration(&self, address: &str) -> Option<(Incarnation, usize)> {
+        self.resource_at(address).map(|resource| (resource.incarnation, resource.branches.len()))
     }
 
     /// The transactions with a branch.

@@ -3,7 +3,7 @@
 use super::branch::{Branch, Demand, Step};
 use super::coordinator::{Access, BranchState, Resource};
 use super::{
-    Command, Coordinator, Decision, Failure, Limits, MAX_BRANCHES, Outcome, Rejection, Report, Session,
+    Command, Coordinator, Decision, Failure, Incarnation, Limits, MAX_BRANCHES, Outcome, Rejection, Report,
     Status,
 };
 use crate::{ClusterId, Index, Instant, NodeId, TxId, WallTime};
@@ -60,11 +60,11 @@ pub struct Participant {
     timeout: Duration,
     last_number: u64,
     /// `None` while the node has no ID.
-    session: Option<Session>,
-    /// The state of the session at the coordinator and its beginning, if it is registered.
+    incarnation: Option<Incarnation>,
+    /// The state of the incarnation at the coordinator and its beginning, if it is registered.
     access: Option<(Access, Instant)>,
     is_closing: bool,
-    /// The last entry whose write this session has taken.
+    /// The last entry whose write this incarnation has taken.
     requested_through: Index,
     /// Bounded by the coordinator, like the next three.
     branches: BTreeMap<TxId, Branch>,
@@ -99,7 +99,7 @@ impl Participant {
             limits,
             timeout,
             last_number: 0,
-            session: None,
+            incarnation: None,
             access: None,
             is_closing: false,
             requested_through: Index::default(),
@@ -160,12 +160,12 @@ impl Participant {
 
     /// Looks at this node's copy of the coordinator, which may be behind. `member` is the identity of the node.
     pub fn observe(&mut self, now: Instant, member: Option<(ClusterId, NodeId)>, coordinator: &Coordinator) {
-        let session = member.map(|(cluster, node)| Session { cluster, node, process: self.process });
-        if session.is_some() && session != self.session {
-            (self.session, self.requested_through) = (session, Index::default());
+        let incarnation = member.map(|(cluster, node)| Incarnation { cluster, node, process: self.process });
+        if incarnation.is_some() && incarnation != self.incarnation {
+            (self.incarnation, self.requested_through) = (incarnation, Index::default());
         }
-        // Rule xa.session.current: A copy without this session is from the past, or is meant for another process.
-        let own = coordinator.resources.iter().find(|resource| Some(resource.session) == session);
+        // Rule xa.session.current: A copy without this incarnation is from the past, or is meant for another process.
+        let own = coordinator.resources.iter().find(|resource| Some(resource.incarnation) == incarnation);
         self.access =
             own.map(|own| self.access.filter(|(was, _)| *was == own.access).unwrap_or((own.access, now)));
         let Some(own) = own else { return };
@@ -299,11 +299,11 @@ impl Participant {
 
     /// The next command for the coordinator. It stays due until an observation shows its effect.
     pub fn command(&mut self, now: Instant) -> Option<Command> {
-        let session = self.session?;
+        let incarnation = self.incarnation?;
         let registers = match self.access {
             None => true,
             Some((Access::Open | Access::Silent, _)) if self.is_closing => {
-                return Some(Command::Close(session));
+                return Some(Command::Close(incarnation));
             }
             Some((Access::Open, _)) => false,
             Some((Access::Silent, _)) => true,
@@ -311,17 +311,17 @@ impl Participant {
             Some((Access::Closed, since)) => !self.is_closing && now.since(since) / 6 >= self.timeout,
         };
         if registers {
-            return Some(Command::Register(session, self.address.clone(), self.limits));
+            return Some(Command::Register(incarnation, self.address.clone(), self.limits));
         }
         let own = self.branches.iter().filter_map(|(tx, branch)| Some((*tx, branch.report()?)));
         let overdue = self.overdue.iter().map(|tx| (*tx, Report::Overdue));
         let found =
             self.found.drain(..).filter(|tx| !self.branches.contains_key(tx)).map(|tx| (tx, Report::Found));
         let reports = Vec::from_iter(own.chain(overdue).chain(found).take(MAX_REPORTS));
-        (!reports.is_empty()).then_some(Command::Report(session, reports))
+        (!reports.is_empty()).then_some(Command::Report(incarnation, reports))
     }
 
-    /// Returns true if the coordinator has this session.
+    /// Returns true if the coordinator has this incarnation.
     pub const fn is_registered(&self) -> bool {
         self.access.is_some()
     }

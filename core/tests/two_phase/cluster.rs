@@ -4,12 +4,12 @@ pub use crate::driver::{Envelope, node};
 
 use crate::driver::{App, Driver};
 use quorate::two_phase::participant::{self, Event, Request};
-use quorate::two_phase::{ByRole, Config, Message, Node, Transaction, coordinator};
+use quorate::two_phase::{ByRole, Config, Message, Transaction, TwoPhase, coordinator};
 use quorate::{Input, Machine, TxId, space::Heap};
 use std::collections::BTreeMap;
 
 pub type Space = Heap<8, 16>;
-pub type TestNode = Node<u32, Space>;
+pub type TestNode = TwoPhase<u32, Space>;
 pub type Cluster = Driver<TestNode, Resource>;
 
 /// Kind of a message.

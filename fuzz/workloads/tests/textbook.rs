@@ -405,7 +405,7 @@ fn measure<M: DurableMachine + 'static>(
     (after.messages - before.0, after.syncs - before.1, micros)
 }
 
-type TwoPhase = two_phase::Node<u32, Space>;
+type TwoPhase = two_phase::TwoPhase<u32, Space>;
 
 /// Votes yes, and applies the decision.
 fn take_part(event: <TwoPhase as Machine>::Event<'_>) -> Option<<TwoPhase as Machine>::Request> {

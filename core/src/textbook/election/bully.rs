@@ -1,7 +1,7 @@
 //! The bully algorithm (H. Garcia-Molina, *Elections in a Distributed Computing System*, IEEE Transactions on
 //! Computers C-31(1), 1982), in the short form of textbooks.
 
-use super::{Algorithm, Node};
+use super::{Algorithm, Context};
 use crate::Space;
 use crate::quorum::NodeSet;
 use serde::{Deserialize, Serialize};
@@ -31,7 +31,7 @@ pub enum BullyMessage {
 impl Algorithm for Bully {
     type Message = BullyMessage;
 
-    fn elect<S: Space>(&mut self, node: &mut Node<S>) {
+    fn elect<S: Space>(&mut self, node: &mut Context<S>) {
         if node.deadline.is_some() {
             return;
         }
@@ -44,7 +44,7 @@ impl Algorithm for Bully {
         }
     }
 
-    fn on_message<S: Space>(&mut self, node: &mut Node<S>, from: usize, message: BullyMessage) {
+    fn on_message<S: Space>(&mut self, node: &mut Context<S>, from: usize, message: BullyMessage) {
         match message {
             BullyMessage::Election => {
                 self.unanswered.insert(from);
@@ -63,7 +63,7 @@ impl Algorithm for Bully {
         }
     }
 
-    fn on_timeout<S: Space>(&mut self, node: &mut Node<S>) {
+    fn on_timeout<S: Space>(&mut self, node: &mut Context<S>) {
         if self.has_answer {
             return self.elect(node);
         }
@@ -72,7 +72,7 @@ impl Algorithm for Bully {
         node.set_leader(own);
     }
 
-    fn next_message<S: Space>(&mut self, _: &Node<S>) -> Option<(usize, BullyMessage)> {
+    fn next_message<S: Space>(&mut self, _: &Context<S>) -> Option<(usize, BullyMessage)> {
         let messages = [
             (&mut self.unanswered, BullyMessage::Answer),
             (&mut self.unasked, BullyMessage::Election),

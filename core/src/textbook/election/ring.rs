@@ -1,7 +1,7 @@
 //! The ring algorithm (E. Chang, R. Roberts, *An Improved Algorithm for Decentralized Extrema-Finding in
 //! Circular Configurations of Processes*, CACM 22(5), 1979).
 
-use super::{Algorithm, Node};
+use super::{Algorithm, Context};
 use crate::quorum::NodeSet;
 use crate::{NodeId, Space};
 use serde::{Deserialize, Serialize};
@@ -34,7 +34,7 @@ pub enum RingMessage {
 
 impl Ring {
     /// Passes a message to the node after `silent`.
-    fn pass<S: Space>(&mut self, node: &mut Node<S>, message: RingMessage, silent: usize) {
+    fn pass<S: Space>(&mut self, node: &mut Context<S>, message: RingMessage, silent: usize) {
         // The smaller of two messages would be swallowed later.
         let message = self.passing.take().map_or(message, |other| other.max(message));
         self.next = (silent + 1) % node.config.nodes.len();
@@ -45,7 +45,7 @@ impl Ring {
         node.wait(1);
     }
 
-    fn receive<S: Space>(&mut self, node: &mut Node<S>, message: RingMessage) {
+    fn receive<S: Space>(&mut self, node: &mut Context<S>, message: RingMessage) {
         let (own, index) = (node.config.id, node.config.own_index());
         match message {
             RingMessage::Election(id) if id == own => {
@@ -66,13 +66,13 @@ impl Ring {
 impl Algorithm for Ring {
     type Message = RingMessage;
 
-    fn elect<S: Space>(&mut self, node: &mut Node<S>) {
+    fn elect<S: Space>(&mut self, node: &mut Context<S>) {
         if self.passing.is_none() {
             self.pass(node, RingMessage::Election(node.config.id), node.config.own_index());
         }
     }
 
-    fn on_message<S: Space>(&mut self, node: &mut Node<S>, from: usize, message: RingMessage) {
+    fn on_message<S: Space>(&mut self, node: &mut Context<S>, from: usize, message: RingMessage) {
         match message {
             RingMessage::Election(id) | RingMessage::Leader(id) => {
                 self.unconfirmed.insert(from);
@@ -88,7 +88,7 @@ impl Algorithm for Ring {
         }
     }
 
-    fn on_timeout<S: Space>(&mut self, node: &mut Node<S>) {
+    fn on_timeout<S: Space>(&mut self, node: &mut Context<S>) {
         let silent = node.config.node(self.next);
         match self.passing {
             // It has gone round without reaching the node that it is about.
@@ -98,7 +98,7 @@ impl Algorithm for Ring {
         }
     }
 
-    fn next_message<S: Space>(&mut self, _: &Node<S>) -> Option<(usize, RingMessage)> {
+    fn next_message<S: Space>(&mut self, _: &Context<S>) -> Option<(usize, RingMessage)> {
         if let Some(peer) = self.unconfirmed.next_wrapping(0) {
             self.unconfirmed.remove(peer);
             return Some((peer, RingMessage::Received));

@@ -9,7 +9,7 @@ use crate::driver::{Driver, Environment};
 use crate::tape::Tape;
 use application::ParticipantState;
 use oracle::DurableFact;
-use quorate::two_phase::{ByRole, Config, Message, Node, PrepareId, Vote};
+use quorate::two_phase::{ByRole, Config, Message, PrepareId, TwoPhase, Vote};
 use quorate::{DurableMachine, GroupId, Instant, Machine, NodeId, RestoreError, Space, TxId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ const MAX_WAKEUPS: usize = 100;
 
 const ME: NodeId = NodeId::new(1);
 
-type TestNode<S> = Node<Operations, S>;
+type TestNode<S> = TwoPhase<Operations, S>;
 pub type NodeDriver<S> = Driver<TestNode<S>, History>;
 
 #[derive(Default)]

@@ -10,7 +10,7 @@ use crate::checks::timeouts::{Timeouts, check_deadline};
 use quorate::space::Heap;
 use quorate::two_phase::coordinator::{self, Outcome};
 use quorate::two_phase::participant::{self, Request};
-use quorate::two_phase::{ByRole, Config, Message, Node, Record, Vote};
+use quorate::two_phase::{ByRole, Config, Message, Record, TwoPhase, Vote};
 use quorate::{DurableMachine, Instant, NodeId, TxId, TxTimestamp};
 use quorate_sim::{
     At, BrokenInvariant, Check, Coverage, NodeView, SimRng, SubmitResult, Workload, WorkloadContext, ensure,
@@ -21,7 +21,7 @@ use std::time::Duration;
 
 type Space = Heap<9, 16, 64, MAX_TRANSACTIONS>;
 /// Two-phase commit with small tables, so that runs reach their limits.
-pub type Machine = Node<AccountSteps, Space>;
+pub type Machine = TwoPhase<AccountSteps, Space>;
 type MachineRequest = <Machine as quorate::Machine>::Request;
 type MachineEvent<'a> = <Machine as quorate::Machine>::Event<'a>;
 

@@ -407,8 +407,10 @@ fn boot<const LOGS: usize>(
     seed: u64,
 ) -> std::result::Result<usize, Error<NorError>> {
     let (now, nodes, mut buffer) = (Instant::default(), [OPTIONS.node, NodeId::new(4)], [0; 2_000]);
-    let mut memory =
-        Unrestored::<two_phase::Node<u32, Fixed<2, 2>>>::new(&two_phase::Config::new(nodes[0], &nodes), now);
+    let mut memory = Unrestored::<two_phase::TwoPhase<u32, Fixed<2, 2>>>::new(
+        &two_phase::Config::new(nodes[0], &nodes),
+        now,
+    );
     let stores = devices.each_mut().map(|device| Flash::open(device, OPTIONS).expect("it opens"));
     let mut node = StoredMachine::restore(&mut memory, stores, &mut buffer, seed)?;
     let restored = node.machine.participant().in_doubt().count();

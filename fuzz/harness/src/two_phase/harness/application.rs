@@ -5,7 +5,7 @@ use super::{History, ME, NodeDriver};
 use crate::tape::Tape;
 use quorate::space::List;
 use quorate::two_phase::participant::Request;
-use quorate::two_phase::{ByRole, Node, Transaction, coordinator};
+use quorate::two_phase::{ByRole, Transaction, TwoPhase, coordinator};
 use quorate::{DurableMachine, Machine, NodeId, Space, TxId};
 
 /// State of a transaction in the application.
@@ -61,7 +61,7 @@ impl<S: Space> NodeDriver<S> {
         let request = ByRole::Coordinator(coordinator::Request::Cancel(tx));
         if let Ok(ticket) = self.machine.request(self.now, request) {
             assert_eq!(
-                Node::<Operations, S>::immediate_outcome(&ticket),
+                TwoPhase::<Operations, S>::immediate_outcome(&ticket),
                 Some(None),
                 "a cancellation is over at once"
             );
@@ -111,7 +111,7 @@ impl<S: Space> NodeDriver<S> {
     fn make_request(&mut self, request: Request) {
         let Ok(ticket) = self.machine.request(self.now, ByRole::Participant(request)) else { return };
         assert_eq!(
-            Node::<Operations, S>::immediate_outcome(&ticket),
+            TwoPhase::<Operations, S>::immediate_outcome(&ticket),
             Some(None),
             "what is said is taken up at once"
         );

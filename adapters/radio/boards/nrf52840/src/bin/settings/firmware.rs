@@ -26,7 +26,7 @@ const RECORD_BYTES: u32 = 768;
 const LOG_BYTES: usize = 2 * RECORD_BYTES as usize + 72;
 
 type Space = Fixed<3, 2>;
-type Commit = two_phase::Node<Settings, Space>;
+type Commit = two_phase::TwoPhase<Settings, Space>;
 type CommitLink = Link<3, 512, 128>;
 
 /// The settings that all boards share.

@@ -5,7 +5,7 @@ use crate::{Command, Input, Instant, Machine, NodeId, Output, OutputOf, RestoreE
 
 /// Coordinator and participant as one machine. Messages between the two stay inside it.
 #[derive(Debug)]
-pub struct Node<W: Command, S: Space> {
+pub struct TwoPhase<W: Command, S: Space> {
     id: NodeId,
     now: Instant,
     coordinator: Coordinator<W, S>,
@@ -21,7 +21,7 @@ pub enum ByRole<C, P> {
     Participant(P),
 }
 
-impl<W: Command, S: Space> Node<W, S> {
+impl<W: Command, S: Space> TwoPhase<W, S> {
     /// Creates a node without records. `seed` must differ between incarnations.
     ///
     /// # Errors
@@ -88,7 +88,7 @@ impl<W: Command, S: Space> Node<W, S> {
     }
 }
 
-impl<W: Command, S: Space> Machine for Node<W, S> {
+impl<W: Command, S: Space> Machine for TwoPhase<W, S> {
     type Request = ByRole<coordinator::Request<W, S>, participant::Request>;
     type Ticket = ByRole<coordinator::Ticket, ()>;
     type Refusal = ByRole<coordinator::Refusal<W, S>, participant::Refusal>;
