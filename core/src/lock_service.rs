@@ -68,7 +68,7 @@ pub use holders::Holder;
 pub use id::{SessionId, Token, Ttl};
 pub use lease_holder::LeaseHolder;
 pub use name::Name;
-pub use options::{LockOptions, NoOptions, TermsStorage, Value};
+pub use options::{LockOptions, NoOptions, OptionsStorage, Value};
 pub use query::{HeldLock, Lease, LockStatus, Owner, PAGE_LEN, Query, QueryReply, Revision, Totals};
 pub use queues::Waiter;
 pub use table::LockTable;

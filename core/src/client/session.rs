@@ -19,7 +19,7 @@ const MAX_OTHERS: usize = 5;
 /// Addresses that a node can add.
 const MAX_NODES: usize = 64;
 /// The time for which a node may be silent or not ready. It doubles up to twice while no node answers.
-const PATIENCE: Duration = Duration::from_secs(2);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause before an attempt. It doubles up to five times while none is answered.
 const MIN_PAUSE_MICROS: u64 = 16_000;
 
@@ -240,7 +240,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
     /// Processes an event.
     pub fn handle(&mut self, now: Instant, input: Input<A, E>) {
         if let Link::Open { until, index: Some(_), .. } = &mut self.link {
-            *until = now.after(PATIENCE);
+            *until = now.after(SILENCE_TIMEOUT);
         }
         match (input, &mut self.link) {
             (_, Link::Paused { .. }) | (Input::Progress, _) => {}
@@ -264,7 +264,8 @@ impl<C: Clone, A, E> Session<C, A, E> {
         }
         match self.link {
             Link::Paused { until } if until <= now => {
-                self.link = Link::Connecting { until: now.after(PATIENCE * (1 << self.silences.min(2))) };
+                self.link =
+                    Link::Connecting { until: now.after(SILENCE_TIMEOUT * (1 << self.silences.min(2))) };
                 self.nodes.get(self.node).cloned().map(Action::Connect)
             }
             Link::Connecting { until } | Link::Open { until, .. } if until <= now => {
@@ -304,7 +305,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
             Link::Paused { .. } | Link::Closing => return,
         };
         (self.link, self.silences) =
-            (Link::Open { until: now.after(PATIENCE), index: Some(index), send_at }, 0);
+            (Link::Open { until: now.after(SILENCE_TIMEOUT), index: Some(index), send_at }, 0);
         // The seeds stay: they may be names that always lead to some member.
         let present = self.nodes.get(self.node).cloned();
         self.nodes.truncate(self.seed_count);
@@ -350,7 +351,8 @@ impl<C: Clone, A, E> Session<C, A, E> {
         self.sent_bytes -= request.size_bytes;
         if remedy == Remedy::AnyOther {
             request.stage = Stage::Held;
-            self.held = (self.held.0 + 1, if self.held.0 == 0 { now.after(PATIENCE) } else { self.held.1 });
+            self.held =
+                (self.held.0 + 1, if self.held.0 == 0 { now.after(SILENCE_TIMEOUT) } else { self.held.1 });
             return;
         }
         request.stage = Stage::Unsent;

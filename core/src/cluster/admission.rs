@@ -17,7 +17,7 @@ use core::time::Duration;
 use serde::{Deserialize, Serialize};
 
 /// The number of its own addresses that a directory lists.
-const MAX_OWN_PLACES: usize = 32;
+const MAX_OWN_ADDRESSES: usize = 32;
 /// A suspended node with a supporter waits this long for a silent accuser, which may have later data.
 const MAX_SUSPENSION: Duration = Duration::from_secs(30);
 
@@ -60,28 +60,28 @@ pub(super) enum Standing {
 
 /// Hashes of the addresses at which directories have run. They tell a copy that ran elsewhere from an old one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Places {
+pub(super) struct AddressHistory {
     /// Of this directory.
     own: Vec<u32>,
     /// Of the recorded incarnation of each peer.
     pub(super) peers: BTreeMap<NodeId, u32>,
 }
 
-impl Places {
+impl AddressHistory {
     pub(super) fn add_own(&mut self, address: &str) {
-        if !self.own.contains(&place(address)) && self.own.len() < MAX_OWN_PLACES {
-            self.own.push(place(address));
+        if !self.own.contains(&address_hash(address)) && self.own.len() < MAX_OWN_ADDRESSES {
+            self.own.push(address_hash(address));
         }
     }
 
     /// Returns true if this directory has met `id` at an address at which the `other` one, of that ID, never ran.
     fn has_met_copy(&self, id: NodeId, other: &Self) -> bool {
-        let is_complete = other.own.len() < MAX_OWN_PLACES;
-        is_complete && self.peers.get(&id).is_some_and(|place| !other.own.contains(place))
+        let is_complete = other.own.len() < MAX_OWN_ADDRESSES;
+        is_complete && self.peers.get(&id).is_some_and(|hash| !other.own.contains(hash))
     }
 }
 
-pub(super) fn place(address: &str) -> u32 {
+pub(super) fn address_hash(address: &str) -> u32 {
     address_id(address).get() as u32
 }
 
@@ -103,7 +103,7 @@ impl LocalNode {
         // Rule cluster.greeting.cluster: The members of other clusters are ignored.
         let members = self.peers.members().filter(|(_, theirs)| theirs.cluster == self.identity().cluster);
         let mut members: Vec<_> = members.collect();
-        members.sort_by_key(|(_, theirs)| theirs.places.own.len());
+        members.sort_by_key(|(_, theirs)| theirs.addresses.own.len());
         let mut accepted: Vec<_> = self.live_members().filter(|_| has_leader).collect();
         let mut relations = BTreeMap::new();
         for (peer, theirs) in members {
@@ -123,18 +123,20 @@ impl LocalNode {
         accepted: &[(&Peer, &MemberGreeting)],
         departed: &[NodeId],
     ) -> Relation {
-        let (own, id) = (&self.record.places, theirs.id);
+        let (own, id) = (&self.record.addresses, theirs.id);
         let is_new = accepted.iter().all(|(other, _)| other.address_id != peer.address_id);
         let others = accepted.iter().filter(|(other, _)| other.address_id != peer.address_id);
         let conflicts = |(_, other): &(_, &MemberGreeting)| {
-            theirs.places.has_met_copy(other.id, &other.places)
-                || is_new && other.places.has_met_copy(id, &theirs.places)
+            theirs.addresses.has_met_copy(other.id, &other.addresses)
+                || is_new && other.addresses.has_met_copy(id, &theirs.addresses)
         };
         // Rule cluster.fork.own: A peer that has met a copy of this node, or is a copy of a peer, has no say.
-        let is_forked = theirs.places.has_met_copy(self.id(), own) || own.has_met_copy(id, &theirs.places);
+        let is_forked =
+            theirs.addresses.has_met_copy(self.id(), own) || own.has_met_copy(id, &theirs.addresses);
         // Rule cluster.fork.peers: Neither has one that conflicts in this way with an accepted peer.
         let is_forked = is_forked || others.clone().any(conflicts);
-        let is_recorded_at = |peer: &Peer| own.peers.get(&id).map(|at| *at == place(&peer.info().address));
+        let is_recorded_at =
+            |peer: &Peer| own.peers.get(&id).map(|at| *at == address_hash(&peer.info().address));
         let has_moved = is_recorded_at(peer) == Some(false);
         // The original may have stopped together with this peer, whose last greeting is then hardly later.
         let is_original = |(other, it): (&Peer, &MemberGreeting)| {
@@ -182,11 +184,11 @@ impl LocalNode {
     /// Records the new incarnations of the accepted peers, and opens or closes their sessions.
     pub(super) fn update_sessions(&mut self) {
         let accepted = self.related(Relation::Accepted).filter_map(|(peer, theirs)| {
-            Some((theirs.id, self.claim_of(peer)?, place(&peer.info().address)))
+            Some((theirs.id, self.claim_of(peer)?, address_hash(&peer.info().address)))
         });
-        for (id, claim, place) in Vec::from_iter(accepted) {
+        for (id, claim, hash) in Vec::from_iter(accepted) {
             if self.record.lineage.on_claim(id, &claim) == Finding::Recorded {
-                self.record.places.peers.insert(id, place);
+                self.record.addresses.peers.insert(id, hash);
                 self.save();
             }
         }

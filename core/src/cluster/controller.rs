@@ -86,7 +86,7 @@ impl Controller {
     }
 
     /// Looks at the table's group.
-    pub(super) fn look(&mut self) -> GroupStatus {
+    pub(super) fn refresh_status(&mut self) -> GroupStatus {
         self.progress = Some(self.table.status());
         self.group.insert(self.table.group_status()).clone()
     }
@@ -259,7 +259,7 @@ impl Controller {
         node.peers.want(node.now, dialled);
         let mut lineage = core::mem::take(&mut node.record.lineage);
         lineage.forget(|id| self.table().row(id).is_none() && self.has_left(node, id));
-        node.record.places.peers.retain(|id, _| lineage.remembered(*id).is_some());
+        node.record.addresses.peers.retain(|id, _| lineage.remembered(*id).is_some());
         node.record.lineage = lineage;
     }
 

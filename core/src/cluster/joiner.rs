@@ -13,7 +13,7 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 /// A wait is reported after this long.
-pub(super) const PATIENCE: Duration = Duration::from_secs(3);
+pub(super) const REPORT_WAIT_AFTER: Duration = Duration::from_secs(3);
 
 /// The content of a data directory that no member can use.
 #[derive(Debug)]
@@ -26,7 +26,7 @@ pub(super) enum Directory {
 
 /// A member with entries that this process has met, and which may have lost them since.
 #[derive(Debug, PartialEq, Eq)]
-enum Met {
+enum KnownData {
     /// It runs at this address, and nothing shows that its cluster is the right one.
     Unlisted(String),
     /// This node would join its cluster.
@@ -39,13 +39,13 @@ pub(super) struct Joiner {
     config: Config,
     directory: Directory,
     started_at: Instant,
-    met: Option<Met>,
+    known_data: Option<KnownData>,
 }
 
 impl Joiner {
     pub(super) fn new(config: Config, directory: Directory, process: u64, now: Instant) -> Self {
         let peers = Peers::new(config.node.clone(), config.list_hash(), process);
-        Self { peers, config, directory, started_at: now, met: None }
+        Self { peers, config, directory, started_at: now, known_data: None }
     }
 
     pub(super) fn greeting(&self) -> JoinRequest {
@@ -60,7 +60,7 @@ impl Joiner {
             // Rule cluster.bootstrap.distinct: Copies of one empty directory do not share an ID.
             nonce: stored.zip(id).map(|(nonce, id)| mix(nonce) ^ id),
             // Rule cluster.bootstrap.met: A process that has met a cluster with entries begins no other one.
-            knows_cluster: self.met.is_some() || self.peers.members().next().is_some(),
+            knows_cluster: self.known_data.is_some() || self.peers.members().next().is_some(),
         }
     }
 
@@ -75,20 +75,24 @@ impl Joiner {
         if self.identity().is_some_and(|own| self.peers.has_failed(own, now, |is_unused| is_unused)) {
             return Some(self.peers.start_over());
         }
-        let advisers = self.advisers(now).into_iter();
-        let gossip = advisers.flat_map(|(peer, it)| it.contacts().map(|(_, at)| at).chain([&*peer.address]));
+        let trusted = self.trusted_members(now).into_iter();
+        let gossip = trusted.flat_map(|(peer, it)| it.contacts().map(|(_, at)| at).chain([&*peer.address]));
         let addresses = self.known_addresses().map(String::as_str).chain(gossip).map(String::from).collect();
         self.peers.want(now, addresses);
         let own = self.greeting();
         if self.peers.last_met_at(&own) == now {
             self.peers.greet(|peer| peer.as_joiner().is_some() && peer.heard_at < now);
         }
-        let advisers = self.advisers(now);
+        let trusted = self.trusted_members(now);
         let has_data = |(_, it): &(_, &MemberGreeting)| it.condition.has_entries && own.may_join(it.cluster);
-        let answer = advisers.iter().filter_map(|(_, member)| member.answer.as_ref()).find_map(Answer::stop);
-        let caller = self.peers.members().find(has_data).map(|(peer, _)| Met::Unlisted(peer.address.clone()));
-        self.met =
-            if advisers.iter().any(has_data) { Some(Met::Cluster) } else { self.met.take().or(caller) };
+        let answer = trusted.iter().filter_map(|(_, member)| member.answer.as_ref()).find_map(Answer::stop);
+        let caller =
+            self.peers.members().find(has_data).map(|(peer, _)| KnownData::Unlisted(peer.address.clone()));
+        self.known_data = if trusted.iter().any(has_data) {
+            Some(KnownData::Cluster)
+        } else {
+            self.known_data.take().or(caller)
+        };
         let is_alone = self.identity().is_some() && self.peers.iter().next().is_none();
         answer
             .or_else(|| {
@@ -99,7 +103,7 @@ impl Joiner {
 
     /// The members whose answers count: those at the known addresses and their peers, or else any that expects
     /// this node.
-    fn advisers(&self, now: Instant) -> Vec<(&Peer, &MemberGreeting)> {
+    fn trusted_members(&self, now: Instant) -> Vec<(&Peer, &MemberGreeting)> {
         let own = self.greeting();
         // The data of one cluster are never given up for an ID of another.
         let members = self.peers.members().filter(|(peer, it)| peer.is_live(now) && own.may_join(it.cluster));
@@ -127,7 +131,8 @@ impl Joiner {
     /// The reasons why this node still waits.
     pub(super) fn problems(&self, now: Instant) -> Vec<Problem> {
         let (own, mut problems) = (self.greeting(), Vec::new());
-        let clusters: BTreeSet<_> = self.advisers(now).iter().map(|(_, member)| member.cluster).collect();
+        let clusters: BTreeSet<_> =
+            self.trusted_members(now).iter().map(|(_, member)| member.cluster).collect();
         for peer in self.peers.iter() {
             let address = peer.address.clone();
             match (peer.as_member(), peer.as_joiner()) {
@@ -145,8 +150,8 @@ impl Joiner {
             }
         }
         let (is_late, has_met_data) =
-            (now >= self.started_at.after(PATIENCE), self.met == Some(Met::Cluster));
-        if is_late && let Some(Met::Unlisted(address)) = &self.met {
+            (now >= self.started_at.after(REPORT_WAIT_AFTER), self.known_data == Some(KnownData::Cluster));
+        if is_late && let Some(KnownData::Unlisted(address)) = &self.known_data {
             problems.push(Problem::Unlisted { address: address.clone() });
         }
         let wait = match (&self.directory, &own.start) {

@@ -1,9 +1,9 @@
 //! A node with an ID: what it stores about itself, what it says to its peers, and what it reports.
 
-use super::admission::{PeerSession, Places, Relation, Standing};
+use super::admission::{AddressHistory, PeerSession, Relation, Standing};
 use super::controller::Controller;
 use super::health::{Digest, Digests, DiskState, Freshness};
-use super::joiner::PATIENCE;
+use super::joiner::REPORT_WAIT_AFTER;
 use super::lineage::Lineage;
 use super::message::{Condition, MemberGreeting};
 use super::peers::{INTERVAL, LIVE_TIME, MAX_PEERS, Peers};
@@ -33,7 +33,7 @@ pub struct NodeRecord {
     pub identity: Identity,
     /// The incarnations of this node and of its peers.
     pub lineage: Lineage<MAX_PEERS, LISTED_INCARNATIONS>,
-    pub(super) places: Places,
+    pub(super) addresses: AddressHistory,
     /// A peer that remembers an incarnation which this directory lacks.
     pub(super) accuser: Option<NodeId>,
     /// Set once the data are known to be unusable.
@@ -42,7 +42,13 @@ pub struct NodeRecord {
 
 impl NodeRecord {
     pub(super) fn new(identity: Identity) -> Self {
-        Self { identity, lineage: Lineage::default(), places: Places::default(), accuser: None, loss: None }
+        Self {
+            identity,
+            lineage: Lineage::default(),
+            addresses: AddressHistory::default(),
+            accuser: None,
+            loss: None,
+        }
     }
 }
 
@@ -92,7 +98,7 @@ impl Member {
     ) -> Self {
         let mut ledger = Ledger::new(mix(peers.process));
         record.lineage.begin((mix(!peers.process) >> 32) as u32);
-        record.places.add_own(&peers.own.address);
+        record.addresses.add_own(&peers.own.address);
         if controller.is_some() {
             // The ID was given to this directory alone, so no peer has to confirm that.
             record.lineage.confirm([]);
@@ -143,7 +149,7 @@ impl Member {
         node.groups = groups.as_ref().map(|groups| groups.statuses()).unwrap_or_default();
         let is_stalled = node.groups.iter().any(|group| group.stall.is_some());
         node.stalled = if is_stalled { node.stalled + node.elapsed } else { Duration::ZERO };
-        let table = controller.as_mut().map(Controller::look);
+        let table = controller.as_mut().map(Controller::refresh_status);
         let all = || node.groups.iter().chain(table.as_ref());
         node.condition = Condition {
             has_entries: all().any(|group| group.has_entries),
@@ -218,7 +224,7 @@ impl Member {
             claim: node.claim_for(peer),
             condition: node.condition,
             contacts: contacts.map(|(peer, theirs)| (theirs.id, peer.info().address.clone())).collect(),
-            places: node.record.places.clone(),
+            addresses: node.record.addresses.clone(),
             request: controller.as_ref().and_then(|controller| controller.own_request(node, peer)),
             answer: controller.as_ref().and_then(|controller| controller.answer(node, peer)),
         })
@@ -260,7 +266,10 @@ impl Member {
         };
         problems.extend(members.into_iter().filter(is_lost).map(Problem::LostData));
         let is_joining = controller.is_some() && !node.condition.is_ready;
-        if is_joining && node.live_members().next().is_none() && node.now >= node.started_at.after(PATIENCE) {
+        if is_joining
+            && node.live_members().next().is_none()
+            && node.now >= node.started_at.after(REPORT_WAIT_AFTER)
+        {
             problems.push(Problem::Unanswered);
         }
         if lineage.is_new() {

@@ -1,6 +1,6 @@
 //! The messages between the nodes of a cluster.
 
-use super::admission::{Places, Standing};
+use super::admission::{AddressHistory, Standing};
 use super::health::Digest;
 use super::lineage::Claim;
 use super::settings::{Identity, IdentityFile, Start};
@@ -108,7 +108,7 @@ pub(super) struct MemberGreeting {
     pub(super) condition: Condition,
     /// The members that the sender admits and hears, with their addresses.
     pub(super) contacts: Vec<(NodeId, String)>,
-    pub(super) places: Places,
+    pub(super) addresses: AddressHistory,
     /// Set while the sender may need a new ID.
     pub(super) request: Option<JoinRequest>,
     pub(super) answer: Option<Answer>,

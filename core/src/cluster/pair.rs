@@ -4,7 +4,7 @@
 //! entries, and neither can lead without the vote of the other. So the survivor may decide alone, as long as its
 //! partner does not do the same. It does so only while it hears another directory at the partner's address.
 
-use super::admission::{Relation, Standing, place};
+use super::admission::{Relation, Standing, address_hash};
 use super::controller::Controller;
 use super::member::LocalNode;
 use super::peers::Peer;
@@ -18,7 +18,7 @@ impl Controller {
         if !self.config.allows_pair {
             return;
         }
-        let latest = node.record.places.peers.keys().next_back().copied();
+        let latest = node.record.addresses.peers.keys().next_back().copied();
         let is_new =
             core::mem::replace(&mut self.latest_peer, latest).is_some_and(|before| Some(before) < latest);
         // Rule cluster.pair.successor: A newcomer meets a new incarnation. So it accuses any earlier copy of this
@@ -28,9 +28,9 @@ impl Controller {
         }
         // A node that is accused of being an old copy does not decide alone.
         let is_intact = node.condition.standing == Standing::Undisputed;
-        let lost = node.record.places.peers.iter().filter(|&(&id, &at)| {
+        let lost = node.record.addresses.peers.iter().filter(|&(&id, &at)| {
             let mut there =
-                node.peers.iter().filter(|peer| peer.is_live(node.now) && place(&peer.address) == at);
+                node.peers.iter().filter(|peer| peer.is_live(node.now) && address_hash(&peer.address) == at);
             is_intact
                 && node.heard_at(id).next().is_none()
                 && there.any(|peer| self.shows_loss(node, peer, id))

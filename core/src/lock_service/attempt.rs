@@ -5,7 +5,7 @@
 //! or release a lock whose token the client has got from it. So each wait and each grant names the one
 //! attempt that may still abandon it, if any.
 
-use super::options::{LockOptions, TermsStorage};
+use super::options::{LockOptions, OptionsStorage};
 use serde::{Deserialize, Serialize};
 
 /// One attempt at a request for a lock. [`Command::Abandon`](super::Command::Abandon) undoes it.
@@ -31,16 +31,16 @@ pub enum Grant {
 }
 
 /// The attempt of a request, a wait or a grant.
-pub(super) fn attempt_of<T: TermsStorage>(options: Option<&T>) -> Option<Attempt> {
+pub(super) fn attempt_of<T: OptionsStorage>(options: Option<&T>) -> Option<Attempt> {
     options.and_then(|options| core::borrow::Borrow::<LockOptions>::borrow(options).attempt)
 }
 
-fn attempt_mut<T: TermsStorage>(options: &mut Option<T>) -> Option<&mut Option<Attempt>> {
+fn attempt_mut<T: OptionsStorage>(options: &mut Option<T>) -> Option<&mut Option<Attempt>> {
     options.as_mut().map(|options| &mut core::borrow::BorrowMut::<LockOptions>::borrow_mut(options).attempt)
 }
 
 /// A waiting session requests the lock again. The wait passes to the new attempt.
-pub(super) fn repeat_wait<T: TermsStorage>(options: &mut Option<T>, new: Option<Attempt>) {
+pub(super) fn repeat_wait<T: OptionsStorage>(options: &mut Option<T>, new: Option<Attempt>) {
     let Some(Some(old)) = attempt_mut(options) else { return };
     // Rule lock.attempt.wait: A wait belongs to its latest attempt.
     old.id = new.map_or(old.id, |new| new.id);
@@ -51,7 +51,7 @@ pub(super) fn repeat_wait<T: TermsStorage>(options: &mut Option<T>, new: Option<
 }
 
 /// A holder gets its token again, for a request with this attempt or without one.
-pub(super) fn repeat_grant<T: TermsStorage>(options: &mut Option<T>, new: Option<Attempt>) {
+pub(super) fn repeat_grant<T: OptionsStorage>(options: &mut Option<T>, new: Option<Attempt>) {
     let Some(old) = attempt_mut(options) else { return };
     let is_tentative = |attempt: Option<Attempt>| attempt.is_some_and(|one| one.grant == Grant::Tentative);
     if is_tentative(*old) {

@@ -1,6 +1,6 @@
 //! Commands, replies and notifications.
 
-use super::options::{LockOptions, TermsStorage};
+use super::options::{LockOptions, OptionsStorage};
 use super::{Name, NoOptions, SessionId, Token, Ttl};
 use core::time::Duration;
 use serde::{Deserialize, Serialize};
@@ -117,7 +117,7 @@ impl<const NAME: usize, T> Command<NAME, T> {
     }
 }
 
-impl<const NAME: usize, T: TermsStorage> crate::Command for Command<NAME, T> {
+impl<const NAME: usize, T: OptionsStorage> crate::Command for Command<NAME, T> {
     fn size_bytes(&self) -> usize {
         /// Upper bound without the name: variant, session (10 bytes), kind of wait (1) and its duration (10 +
         /// 5).

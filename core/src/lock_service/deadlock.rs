@@ -1,6 +1,6 @@
 //! Detection of deadlocks: sessions that wait for each other in a cycle.
 
-use super::options::TermsStorage;
+use super::options::OptionsStorage;
 use super::queues::{LockQueues, Waiter};
 use super::{Name, SessionId};
 use crate::Space;
@@ -18,7 +18,7 @@ struct Visited {
     dependent: Option<usize>,
 }
 
-impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: TermsStorage>
+impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: OptionsStorage>
     LockQueues<S, LOCKS, WAITERS, NAME, T>
 {
     /// Returns the waits that would wait for a new request of a session, in a cycle: the first one blocks the

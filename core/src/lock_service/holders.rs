@@ -1,7 +1,7 @@
 //! Sessions that hold locks.
 
 use super::attempt::repeat_grant;
-use super::options::{LockOptions, TermsStorage, has_options, max_holders};
+use super::options::{LockOptions, OptionsStorage, has_options, max_holders};
 use super::{Attempt, Name, NoOptions, SessionId, Token, Ttl};
 use crate::codec::{BufferFull, Malformed, Sink, decode, decode_numbers, encode, encode_numbers};
 use crate::space::{List, retain};
@@ -27,7 +27,7 @@ pub struct Holder<const NAME: usize = 64, T = NoOptions> {
     pub(super) changed_by: Index,
 }
 
-impl<const NAME: usize, T: TermsStorage> Holder<NAME, T> {
+impl<const NAME: usize, T: OptionsStorage> Holder<NAME, T> {
     pub(super) fn max_holders(&self) -> u32 {
         max_holders(self.options.as_ref())
     }
@@ -49,7 +49,7 @@ impl<const NAME: usize, T: TermsStorage> Holder<NAME, T> {
 
 impl<const NAME: usize, T> super::snapshot::SnapshotRow for Holder<NAME, T>
 where
-    T: TermsStorage,
+    T: OptionsStorage,
 {
     fn encode(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
         encode(&self.name, sink)?;
@@ -66,11 +66,11 @@ where
 
 /// All holders, sorted by the names of their locks. A free lock has none.
 #[derive(Debug)]
-pub(super) struct Holders<S: Space, const N: usize, const NAME: usize, T: TermsStorage> {
+pub(super) struct Holders<S: Space, const N: usize, const NAME: usize, T: OptionsStorage> {
     pub(super) holders: S::Items<Holder<NAME, T>, N>,
 }
 
-impl<S: Space, const N: usize, const NAME: usize, T: TermsStorage> Holders<S, N, NAME, T> {
+impl<S: Space, const N: usize, const NAME: usize, T: OptionsStorage> Holders<S, N, NAME, T> {
     /// Holders of a lock, and the position of the first one.
     pub(super) fn of(&self, name: &Name<NAME>) -> (usize, &[Holder<NAME, T>]) {
         let first = self.holders.partition_point(|holder| holder.name < *name);
@@ -226,7 +226,7 @@ impl<S: Space, const N: usize, const NAME: usize, T: TermsStorage> Holders<S, N,
     }
 }
 
-impl<S: Space, const N: usize, const NAME: usize, T: TermsStorage> Default for Holders<S, N, NAME, T> {
+impl<S: Space, const N: usize, const NAME: usize, T: OptionsStorage> Default for Holders<S, N, NAME, T> {
     fn default() -> Self {
         Self { holders: S::Items::default() }
     }

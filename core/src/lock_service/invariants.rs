@@ -1,11 +1,11 @@
 //! Invariants of locks and wait queues.
 
 use super::SessionId;
-use super::options::{TermsStorage, has_options};
+use super::options::{OptionsStorage, has_options};
 use super::queues::LockQueues;
 use crate::Space;
 
-impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: TermsStorage>
+impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: OptionsStorage>
     LockQueues<S, LOCKS, WAITERS, NAME, T>
 {
     /// Checks the invariants, also for restored snapshots. The error names the broken rule.

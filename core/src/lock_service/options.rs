@@ -48,13 +48,13 @@ impl Default for LockOptions {
 }
 
 /// Storage for [`LockOptions`]: inline, in a box, or [`NoOptions`].
-pub trait TermsStorage:
+pub trait OptionsStorage:
     BorrowMut<LockOptions> + Clone + Debug + PartialEq + Eq + Serialize + DeserializeOwned + 'static
 {
 }
 
 impl<T: BorrowMut<LockOptions> + Clone + Debug + PartialEq + Eq + Serialize + DeserializeOwned + 'static>
-    TermsStorage for T
+    OptionsStorage for T
 {
 }
 
@@ -86,6 +86,6 @@ pub(super) const fn has_options<T>() -> bool {
 }
 
 /// Largest number of holders that a request tolerates.
-pub(super) fn max_holders<T: TermsStorage>(options: Option<&T>) -> u32 {
+pub(super) fn max_holders<T: OptionsStorage>(options: Option<&T>) -> u32 {
     options.map_or(1, |options| Borrow::<LockOptions>::borrow(options).max_holders.get())
 }

@@ -3,7 +3,7 @@
 use super::attempt::{attempt_of, repeat_wait};
 use super::holders::{Holder, Holders};
 use super::notifications::Notifications;
-use super::options::{LockOptions, TermsStorage, has_options, max_holders};
+use super::options::{LockOptions, OptionsStorage, has_options, max_holders};
 use super::query::{HeldLock, LockStatus, Owner, PAGE_LEN};
 use super::snapshot::SnapshotRow;
 use super::{Grant, Limit, Name, NoOptions, Notification, Reply, SessionId, Token, Wait};
@@ -32,7 +32,7 @@ pub struct Waiter<const NAME: usize = 64, T = NoOptions> {
 /// for its release anyway.
 const UPGRADE: Index = Index::new(0);
 
-impl<const NAME: usize, T: TermsStorage> Waiter<NAME, T> {
+impl<const NAME: usize, T: OptionsStorage> Waiter<NAME, T> {
     /// Sort key: by lock, then in the order of the requests.
     pub(super) fn queue_position(&self) -> (&Name<NAME>, Index) {
         (&self.name, self.queued_by)
@@ -52,7 +52,7 @@ impl<const NAME: usize, T: TermsStorage> Waiter<NAME, T> {
     }
 }
 
-impl<const NAME: usize, T: TermsStorage> SnapshotRow for Waiter<NAME, T> {
+impl<const NAME: usize, T: OptionsStorage> SnapshotRow for Waiter<NAME, T> {
     fn encode(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
         encode(&self.name, sink)?;
         encode_numbers(&[self.queued_by.get(), self.session.get()], sink)?;
@@ -77,13 +77,13 @@ pub(super) struct LockQueues<
     const LOCKS: usize,
     const WAITERS: usize,
     const NAME: usize,
-    T: TermsStorage,
+    T: OptionsStorage,
 > {
     pub(super) holders: Holders<S, LOCKS, NAME, T>,
     pub(super) waiters: S::Items<Waiter<NAME, T>, WAITERS>,
 }
 
-impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: TermsStorage>
+impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: OptionsStorage>
     LockQueues<S, LOCKS, WAITERS, NAME, T>
 {
     /// Grants the lock to an open session, or queues the request. A holder that tolerates fewer others than
@@ -396,7 +396,7 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: T
     }
 }
 
-impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: TermsStorage> Default
+impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: OptionsStorage> Default
     for LockQueues<S, LOCKS, WAITERS, NAME, T>
 {
     fn default() -> Self {
@@ -404,7 +404,7 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: T
     }
 }
 
-fn detects_deadlock<T: TermsStorage>(options: &T) -> bool {
+fn detects_deadlock<T: OptionsStorage>(options: &T) -> bool {
     Borrow::<LockOptions>::borrow(options).detect_deadlock
 }
 

@@ -4,7 +4,7 @@ use super::deadlock::MAX_CYCLE;
 use super::holders::Holder;
 use super::lease::Sessions;
 use super::notifications::{Notifications, SessionEnd};
-use super::options::{TermsStorage, max_holders};
+use super::options::{OptionsStorage, max_holders};
 use super::query::{HeldLock, Lease, Query, QueryReply, Revision, Totals};
 use super::queues::{LockQueues, Waiter, saturating_u32};
 use super::snapshot::{decode_rows, encode_rows};
@@ -64,7 +64,7 @@ pub struct LockTable<
     const LOCKS: usize = 16,
     const WAITERS: usize = 16,
     const NAME: usize = 64,
-    T: TermsStorage = NoOptions,
+    T: OptionsStorage = NoOptions,
 > {
     sessions: Sessions<S, SESSIONS>,
     queues: LockQueues<S, LOCKS, WAITERS, NAME, T>,
@@ -80,7 +80,7 @@ impl<
     const LOCKS: usize,
     const WAITERS: usize,
     const NAME: usize,
-    T: TermsStorage,
+    T: OptionsStorage,
 > LockTable<S, SESSIONS, LOCKS, WAITERS, NAME, T>
 {
     /// Holder of a lock, or the first one of a shared lock; `None` if it is free.
@@ -252,7 +252,7 @@ impl<
     const LOCKS: usize,
     const WAITERS: usize,
     const NAME: usize,
-    T: TermsStorage,
+    T: OptionsStorage,
 > Application for LockTable<S, SESSIONS, LOCKS, WAITERS, NAME, T>
 {
     /// Tests cover the encoding, and a chip has no memory for a second table.
@@ -368,7 +368,7 @@ impl<
     const LOCKS: usize,
     const WAITERS: usize,
     const NAME: usize,
-    T: TermsStorage,
+    T: OptionsStorage,
 > Default for LockTable<S, SESSIONS, LOCKS, WAITERS, NAME, T>
 {
     fn default() -> Self {

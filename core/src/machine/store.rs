@@ -84,9 +84,9 @@ pub trait Records {
 impl<'r, I: Iterator<Item = &'r [u8]>> Records for I {
     fn try_for_each_record(
         mut self,
-        show: impl FnMut(&[u8]) -> Result<(), RestoreError>,
+        visit: impl FnMut(&[u8]) -> Result<(), RestoreError>,
     ) -> Result<(), RestoreError> {
-        self.try_for_each(show)
+        self.try_for_each(visit)
     }
 }
 

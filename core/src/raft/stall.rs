@@ -149,7 +149,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         let has_disk =
             !S::ADAPTIVE_TIMING || self.stalls.disk_lag_micros < timeout_micros.saturating_mul(DISK_TIMEOUTS);
         // Rule raft.leader.quorum: A leader cannot go on without a quorum that stores its entries (thesis 6.2).
-        let has_quorum = !self.config.check_quorum || self.has_working_quorum(&|at| self.patience_micros(at));
+        let has_quorum = !self.config.check_quorum || self.has_working_quorum(&|at| self.max_wait_micros(at));
         if has_disk && has_quorum {
             return;
         }
@@ -183,14 +183,14 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
-    /// Returns true if a quorum answers this leader, and has let it wait for less than `patience_micros`.
-    fn has_working_quorum(&self, patience_micros: &dyn Fn(usize) -> u64) -> bool {
+    /// Returns true if a quorum answers this leader, and has let it wait for less than `max_wait_micros`.
+    fn has_working_quorum(&self, max_wait_micros: &dyn Fn(usize) -> u64) -> bool {
         let RoleState::Leader(leader) = &self.state else { return false };
         let mut working = self.quorum.all_voters().difference(leader.silent_voters());
         for (at, progress) in leader.progress.iter().enumerate().filter(|(at, _)| *at != self.me) {
             let heartbeats = u64::from(progress.backlog.heartbeats);
             // Rule raft.stall.acknowledged: A follower that answers heartbeats and stores no entry does not count.
-            if heartbeats.saturating_mul(self.config.heartbeat_interval_micros()) >= patience_micros(at) {
+            if heartbeats.saturating_mul(self.config.heartbeat_interval_micros()) >= max_wait_micros(at) {
                 working.remove(at);
             }
         }
@@ -198,7 +198,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     /// The time for which this leader waits for the next acknowledgement of a follower.
-    fn patience_micros(&self, at: usize) -> u64 {
+    fn max_wait_micros(&self, at: usize) -> u64 {
         let RoleState::Leader(leader) = &self.state else { return 0 };
         // Rule raft.stall.narrow: A leader waits longer for a large message.
         let bytes = leader.progress.get(at).map_or(0, |progress| progress.backlog.largest_bytes);

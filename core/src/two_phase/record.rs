@@ -77,8 +77,8 @@ enum CheckpointSource<'a, W> {
 
 /// Machine that can write a checkpoint.
 pub(super) trait WriteCheckpoint<W> {
-    /// Calls `show` with the records of the current state.
-    fn write_checkpoint(&self, show: &mut dyn FnMut(Record<'_, W>));
+    /// Calls `visit` with the records of the current state.
+    fn write_checkpoint(&self, visit: &mut dyn FnMut(Record<'_, W>));
 }
 
 impl<'a, W> CheckpointRecords<'a, W> {
@@ -90,14 +90,14 @@ impl<'a, W> CheckpointRecords<'a, W> {
         Self(CheckpointSource::Encoded(bytes, next))
     }
 
-    /// Calls `show` for each record.
-    pub fn for_each(&self, show: &mut dyn FnMut(Record<'_, W>)) {
+    /// Calls `visit` for each record.
+    pub fn for_each(&self, visit: &mut dyn FnMut(Record<'_, W>)) {
         match self.0 {
-            CheckpointSource::Machine(machine) => machine.write_checkpoint(show),
+            CheckpointSource::Machine(machine) => machine.write_checkpoint(visit),
             // Terminates: each record takes at least one byte.
             CheckpointSource::Encoded(mut bytes, next) => {
                 while let Some(record) = next(&mut bytes) {
-                    show(record);
+                    visit(record);
                 }
             }
         }

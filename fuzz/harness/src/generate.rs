@@ -1,7 +1,9 @@
 //! Generates commands and queries for applications.
 
 use crate::tape::Tape;
-use quorate::lock_service::{self, LockOptions, Name, NoOptions, SessionId, TermsStorage, Token, Ttl, Wait};
+use quorate::lock_service::{
+    self, LockOptions, Name, NoOptions, OptionsStorage, SessionId, Token, Ttl, Wait,
+};
 use quorate::replicated::{self, LogOperation, Request, Sequence, StampedOperation};
 use quorate::{Application, Timestamp};
 use quorate_kv::keyspace::{
@@ -39,7 +41,7 @@ fn ttl(tape: &mut Tape<'_>) -> Ttl {
 }
 
 /// Options that some of the requests have.
-trait FuzzOptions: TermsStorage {
+trait FuzzOptions: OptionsStorage {
     fn generate(tape: &mut Tape<'_>) -> Option<Self>;
 }
 

@@ -119,10 +119,10 @@ pub struct Record<'a, V, S: Space> {
 }
 
 impl<V, S: Space> Record<'_, V, S> {
-    /// Calls `show` with the number of each register, and what its acceptor has promised and accepted.
-    pub fn for_each(&self, mut show: impl FnMut(u16, &Acceptor<Contents<V, S>>)) {
+    /// Calls `visit` with the number of each register, and what its acceptor has promised and accepted.
+    pub fn for_each(&self, mut visit: impl FnMut(u16, &Acceptor<Contents<V, S>>)) {
         let registers = self.registers.iter().enumerate();
-        registers.for_each(|(at, register)| show((self.first + at) as u16, &register.acceptor));
+        registers.for_each(|(at, register)| visit((self.first + at) as u16, &register.acceptor));
     }
 }
 

@@ -116,11 +116,11 @@ impl<W: Command, S: Space> CoordinatorTransaction<W, S> {
 }
 
 impl<W: Command, S: Space> WriteCheckpoint<W> for Coordinator<W, S> {
-    fn write_checkpoint(&self, show: &mut dyn FnMut(Record<'_, W>)) {
-        show(Record::NumbersReserved { below: self.reserved_below });
+    fn write_checkpoint(&self, visit: &mut dyn FnMut(Record<'_, W>)) {
+        visit(Record::NumbersReserved { below: self.reserved_below });
         for (tx, transaction) in self.transactions.iter() {
             if transaction.is_recorded() {
-                show(transaction.committed_record(tx));
+                visit(transaction.committed_record(tx));
             }
         }
     }

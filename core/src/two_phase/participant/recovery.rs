@@ -119,19 +119,19 @@ impl<W: Command, S: Space> Participant<W, S> {
 }
 
 impl<W: Command, S: Space> WriteCheckpoint<W> for Participant<W, S> {
-    fn write_checkpoint(&self, show: &mut dyn FnMut(Record<'_, W>)) {
+    fn write_checkpoint(&self, visit: &mut dyn FnMut(Record<'_, W>)) {
         for (&coordinator, progress) in self.config.nodes.iter().zip(self.coordinator_progress.iter()) {
             if progress.applied_through > 0 {
-                show(Record::AppliedThrough { coordinator, number: progress.applied_through });
+                visit(Record::AppliedThrough { coordinator, number: progress.applied_through });
             }
         }
         for (tx, transaction) in self.transactions.iter() {
             if let ParticipantState::HeuristicDecision { .. } = transaction.state {
-                show(self.prepared_record(tx, transaction));
+                visit(self.prepared_record(tx, transaction));
             }
             let record = self.record_of(tx, transaction);
             if !matches!(record, Record::End { .. }) {
-                show(record);
+                visit(record);
             }
         }
     }

@@ -3,7 +3,7 @@
 //! The tests of the lock table in `core` use this file too.
 
 use quorate::lock_service::{
-    Command, Limit, LockOptions, Name, Notification, Reply, SessionId, TermsStorage, Token, Wait,
+    Command, Limit, LockOptions, Name, Notification, OptionsStorage, Reply, SessionId, Token, Wait,
 };
 use quorate::{EntryMeta, Timestamp};
 use std::borrow::Borrow;
@@ -55,7 +55,7 @@ impl Model {
     }
 
     /// Applies an entry. Returns the reply, and the notifications in any order.
-    pub(crate) fn step<T: TermsStorage>(
+    pub(crate) fn step<T: OptionsStorage>(
         &mut self,
         now: EntryMeta,
         command: Option<&Command<64, T>>,
@@ -128,7 +128,7 @@ impl Model {
         }
     }
 
-    fn carry_out<T: TermsStorage>(&mut self, now: EntryMeta, command: &Command<64, T>) -> Reply {
+    fn carry_out<T: OptionsStorage>(&mut self, now: EntryMeta, command: &Command<64, T>) -> Reply {
         match command.clone() {
             Command::Open { client, ttl } => self.open(now, client, ttl.duration()),
             Command::Renew { session } => match self.sessions.get_mut(&session) {
