@@ -274,14 +274,16 @@ impl<K: Debug + Ord, S: Space, const KEYS: usize, const TXS: usize> LockManager<
     }
 
     /// The transactions that [`next_granted`](Self::next_granted) will name, sorted by ID.
-    pub fn newly_granted(&self) -> impl Iterator<Item = TxId> {
+    #[cfg(feature = "alloc")]
+    pub(crate) fn newly_granted(&self) -> impl Iterator<Item = TxId> {
         let granted =
             self.transactions.iter().filter(|transaction| transaction.state == RequestState::NewlyGranted);
         granted.map(|transaction| transaction.tx)
     }
 
     /// The transactions that hold or request the key, oldest first.
-    pub fn transactions_of<Q: Ord + ?Sized>(&self, key: &Q) -> impl Iterator<Item = TxId>
+    #[cfg(feature = "alloc")]
+    pub(crate) fn transactions_of<Q: Ord + ?Sized>(&self, key: &Q) -> impl Iterator<Item = TxId>
     where
         K: Borrow<Q>,
     {
@@ -300,7 +302,8 @@ impl<K: Debug + Ord, S: Space, const KEYS: usize, const TXS: usize> LockManager<
     }
 
     /// Returns whether a transaction holds or requests the key in this mode, or in a stricter one.
-    pub fn has_request<Q: Ord + ?Sized>(&self, tx: TxId, key: &Q, mode: Mode) -> bool
+    #[cfg(feature = "alloc")]
+    pub(crate) fn has_request<Q: Ord + ?Sized>(&self, tx: TxId, key: &Q, mode: Mode) -> bool
     where
         K: Borrow<Q>,
     {

@@ -70,7 +70,7 @@ impl NodeSet {
 
     /// The first node at or after `start`, wrapping around at the end. Round-robin order gives each peer its
     /// turn.
-    pub const fn next_wrapping(self, start: usize) -> Option<usize> {
+    pub(crate) const fn next_wrapping(self, start: usize) -> Option<usize> {
         if self.0 == 0 {
             return None;
         }
@@ -140,7 +140,7 @@ impl Quorum {
     }
 
     /// The old and the new voters.
-    pub const fn all_voters(&self) -> NodeSet {
+    pub(crate) const fn all_voters(&self) -> NodeSet {
         self.voters.union(self.old_voters)
     }
 

@@ -190,7 +190,7 @@ impl<const PEERS: usize, const RUNS: usize> Lineage<PEERS, RUNS> {
     }
 
     /// Returns true after [`reject`](Self::reject).
-    pub fn has_rejected(&self, peer: NodeId) -> bool {
+    pub(super) fn has_rejected(&self, peer: NodeId) -> bool {
         self.remembered(peer) == Some(Incarnation::REJECTED)
     }
 
