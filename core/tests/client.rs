@@ -1,5 +1,4 @@
 //! A client's session against the table of executions, over connections that fail at any point.
-#![cfg(feature = "alloc")]
 
 use quorate::client::{
     Action, CommandId, CommandName, Executions, Failure, Input, Kind, MAX_REQUESTS, Precedent, Refusal,

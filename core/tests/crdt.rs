@@ -1,14 +1,11 @@
 //! Counters, quotas and sets: the laws of their merges, and the replica that stores and exchanges them.
-#![cfg(feature = "alloc")]
 
-#[path = "support/driver.rs"]
-mod driver;
 #[allow(dead_code, reason = "the simulator uses the rest")]
 #[path = "../../fuzz/workloads/src/counters/stock.rs"]
 mod stock;
 
-use driver::disk::{Disk, encoded};
-use driver::{Driver, node};
+use crate::driver::disk::{Disk, encoded};
+use crate::driver::{Driver, node};
 use quickcheck::{Arbitrary, Gen, quickcheck};
 use quorate::crdt::{
     Actor, BoundedCounter, Busy, Document, Event, Full, Message, OrSet, PnCounter, Record, Replica,

@@ -1,8 +1,4 @@
 //! Commands that can wait share the sync of the next command, and keep their order.
-#![cfg(feature = "alloc")]
-
-#[path = "support/driver.rs"]
-mod driver;
 
 use quorate::codec::{self, BufferFull, Malformed, Sink};
 use quorate::replicated::{Request, Settings};
@@ -46,7 +42,7 @@ impl Application for History {
     }
 }
 
-type Cluster = driver::Driver<Replicated<History, Heap<3, 32, 64, 64>>>;
+type Cluster = crate::driver::Driver<Replicated<History, Heap<3, 32, 64, 64>>>;
 
 impl Cluster {
     /// Three nodes with open sessions, the leader first.

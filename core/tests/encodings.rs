@@ -1,10 +1,6 @@
 //! Commands and states that are too large, or that cannot be decoded, never enter a log or replace one.
-#![cfg(feature = "alloc")]
 
-#[path = "support/driver.rs"]
-mod driver;
-
-use driver::{App, Driver};
+use crate::driver::{App, Driver};
 use quorate::codec::{self, BufferFull, EncodingError, Malformed, Sink, round_trip};
 use quorate::paxos::{MultiPaxos, multi_paxos};
 use quorate::replicated::{self, Event, Failure, Outcome, RefusedSnapshot, Request, Settings};

@@ -1,13 +1,9 @@
 //! Golden bytes of each message and record, as documented in `docs/internals/reference/wire-format.md` and `docs/internals/reference/storage-formats.md`.
 //!
 //! A failure here means that a format has changed, which requires a new `codec::VERSION`.
-#![cfg(feature = "alloc")]
 
-#[path = "support/driver.rs"]
-mod driver;
-
-use driver::Driver;
-use driver::disk::encoded;
+use crate::driver::Driver;
+use crate::driver::disk::encoded;
 use quorate::codec::{BufferFull, Malformed, Sink, decode_exact, encode};
 use quorate::raft::{Campaign, Content, Entry, Message, Record, Round};
 use quorate::replicated::{self, LogOperation, Sequence, SessionId, Settings, StampedOperation};

@@ -1,5 +1,4 @@
 //! Lock manager: one test for each guarantee, and a comparison with a simple model.
-#![cfg(feature = "alloc")]
 
 #[allow(dead_code, reason = "the simulator uses the rest")]
 #[path = "../../fuzz/workloads/src/two_phase/locks.rs"]

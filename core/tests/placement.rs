@@ -1,5 +1,4 @@
 //! Tests of the ring, bounded loads and partitions.
-#![cfg(feature = "alloc")]
 
 use quickcheck::quickcheck;
 use quorate::placement::{BoundedRing, Move, Partition, PlacementTarget, Refusal, Rendezvous, Ring, hash};

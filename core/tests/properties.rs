@@ -1,5 +1,4 @@
 //! Properties of pure functions and collections, for arbitrary input.
-#![cfg(feature = "alloc")]
 
 use quickcheck::quickcheck;
 use quorate::codec::{self, FrameHeader, Malformed};

@@ -1,8 +1,6 @@
 //! Basic behaviour of a Raft cluster: election, replication, reads, limits and restarts.
-#![cfg(feature = "alloc")]
 
-#[path = "support/driver.rs"]
-mod driver;
+#[allow(clippy::duplicate_mod, reason = "this copy has fixed members")]
 #[path = "support/raft.rs"]
 mod support;
 

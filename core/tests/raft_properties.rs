@@ -1,5 +1,4 @@
 //! Arbitrary messages and records never make a node panic or exceed its limits.
-#![cfg(feature = "alloc")]
 
 use quickcheck::{TestResult, quickcheck};
 use quorate::codec::decode_exact;

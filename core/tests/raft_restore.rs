@@ -1,11 +1,7 @@
 //! Restarts: a node continues from its records, and contradictory records are errors.
-#![cfg(feature = "alloc")]
 
-#[path = "support/driver.rs"]
-mod driver;
-
-use driver::disk::{Disk, encoded};
-use driver::{Driver, node};
+use crate::driver::disk::{Disk, encoded};
+use crate::driver::{Driver, node};
 use quorate::Unrestored;
 use quorate::raft::{Config, Content, Entry, Record};
 use quorate::{

@@ -1,14 +1,9 @@
 //! Replicated applications: exactly-once commands in order, across changes of leader, crashes and snapshots.
-#![cfg(feature = "alloc")]
 
-#[path = "support/driver.rs"]
-mod driver;
-#[path = "support/sum.rs"]
-mod sum;
-
-use driver::assert_outcome;
-use driver::disk::{Checkpoint, Disk, Job, encoded};
-use driver::{App, Driver, Envelope};
+use crate::driver::assert_outcome;
+use crate::driver::disk::{Checkpoint, Disk, Job, encoded};
+use crate::driver::{App, Driver, Envelope};
+use crate::sum::{Sum, SumCommand};
 use quorate::groups::Groups;
 use quorate::multi_raft::GroupMachine;
 use quorate::raft::{self, Role};
@@ -22,7 +17,6 @@ use quorate::{
     SnapshotRequest, SnapshotResult, StoredState, Timestamp,
 };
 use std::time::Duration;
-use sum::{Sum, SumCommand};
 
 type Space = Heap<3, 32, 16>;
 type Node = Replicated<Sum, Space, 2, 8>;

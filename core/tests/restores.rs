@@ -1,11 +1,7 @@
 //! Fencing tokens over sequences of backups, restores and recoveries, under seeds.
-#![cfg(feature = "alloc")]
 
-#[path = "support/driver.rs"]
-mod driver;
-
-use driver::Driver;
-use driver::disk::{Disk, encoded};
+use crate::driver::Driver;
+use crate::driver::disk::{Disk, encoded};
 use quorate::lock_service::{Command, LockTable, Name, Reply, Ttl, Wait};
 use quorate::raft::Record;
 use quorate::replicated::{DetachedState, Outcome, Request, Settings, WallClock, WrongClock};

@@ -1,11 +1,7 @@
 //! Stores of a counter come and go, and their actors retire.
-#![cfg(feature = "alloc")]
 
-#[path = "support/driver.rs"]
-mod driver;
-
-use driver::Driver;
-use driver::disk::Disk;
+use crate::driver::Driver;
+use crate::driver::disk::Disk;
 use quickcheck::quickcheck;
 use quorate::crdt::{Actor, BoundedCounter, Message, PnCounter, QuotaCommand, Replica, Standing};
 use quorate::space::Fixed;

@@ -1,5 +1,4 @@
 //! Saga table, tested through [`quorate::Application`] only.
-#![cfg(feature = "alloc")]
 
 use core::time::Duration;
 use quickcheck::{Arbitrary, Gen, quickcheck};

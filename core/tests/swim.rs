@@ -1,13 +1,10 @@
 //! SWIM: which members notice what, and when.
-#![cfg(feature = "alloc")]
 
-#[path = "support/driver.rs"]
-mod driver;
 #[path = "support/fleet.rs"]
 mod fleet;
 
-use driver::disk::Disk;
-use driver::{Driver, Envelope, node};
+use crate::driver::disk::Disk;
+use crate::driver::{Driver, Envelope, node};
 use fleet::Fleet;
 use quickcheck::quickcheck;
 use quorate::codec::Malformed;

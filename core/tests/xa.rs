@@ -1,5 +1,4 @@
 //! Schedules of `xa` that whole nodes seldom or never reach, and its bytes. `quorate-sim --machine xa` has the rest.
-#![cfg(feature = "alloc")]
 
 use quorate::xa::{
     Begin, Call, Command, Coordinator, Decision, Failure, Incarnation, Limits, Outcome, Participant,

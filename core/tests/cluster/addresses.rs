@@ -1,6 +1,6 @@
 //! Nodes change their addresses, and addresses change their nodes.
 
-use crate::hosts::{Disk, Hosts, NO_LEADER, address, id, joining, listed};
+use super::hosts::{Disk, Hosts, NO_LEADER, address, id, joining, listed};
 use quorate::cluster::{Config, Operation, Problem, Rejection, Role, Start, Stop, address_id};
 
 #[test]

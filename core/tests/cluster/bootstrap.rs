@@ -1,6 +1,6 @@
 //! One cluster, never two.
 
-use crate::hosts::{Disk, Hosts, address, id, joining, listed};
+use super::hosts::{Disk, Hosts, address, id, joining, listed};
 use quorate::ClusterId;
 use quorate::cluster::{Config, Loss, Problem, Role, Start};
 

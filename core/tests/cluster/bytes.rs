@@ -1,7 +1,7 @@
 //! The encoding of messages and records.
 
+use super::hosts::{Hosts, Node, joining};
 use crate::driver::Envelope;
-use crate::hosts::{Hosts, Node, joining};
 use quorate::cluster::{Message, NODE_GROUP, Rejection, Role, Stop, StoredRecord};
 use quorate::codec::Malformed;
 use quorate::{DurableMachine, NodeId};

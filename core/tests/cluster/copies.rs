@@ -1,6 +1,6 @@
 //! Copies of data directories run, and meet their originals.
 
-use crate::hosts::{Disk, Hosts, address, id, joining, listed};
+use super::hosts::{Disk, Hosts, address, id, joining, listed};
 use quorate::cluster::{Loss, Operation, Problem, Role};
 
 const THREE: [u64; 3] = [1, 2, 3];

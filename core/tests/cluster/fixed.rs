@@ -1,6 +1,6 @@
 //! Members that never change.
 
-use crate::hosts::{Disk, Hosts, NO_LEADER, address, id};
+use super::hosts::{Disk, Hosts, NO_LEADER, address, id};
 use quorate::ClusterId;
 use quorate::cluster::{DiskSpace, Fact, Loss, Operation, Problem, Reason, Request, Stop};
 

@@ -1,7 +1,7 @@
 //! Nodes lose their data, and return.
 
+use super::hosts::{Disk, Hosts, NO_LEADER, address, id, joining};
 use crate::driver::Envelope;
-use crate::hosts::{Disk, Hosts, NO_LEADER, address, id, joining};
 use quorate::cluster::{
     Config, Digest, DiskSpace, Fact, Identity, IdentityFile, Loss, Operation, Problem, Rejection, Request,
     Role, Start, Stop,

@@ -1,6 +1,6 @@
 //! The detection of lost data alone, as a board uses it.
 
-use crate::hosts::id;
+use super::hosts::id;
 use quorate::cluster::{Claim, Finding};
 
 type Lineage = quorate::cluster::Lineage<2, 4>;

@@ -1,6 +1,6 @@
 //! An operator changes the members and the version.
 
-use crate::hosts::{Disk, Hosts, address, id, joining, listed};
+use super::hosts::{Disk, Hosts, address, id, joining, listed};
 use crate::sum::SumCommand;
 use quorate::cluster::{Command, Fact, Identity, IdentityFile, Problem, Proposal, Start, Table};
 use quorate::cluster::{Config, Leadership, NodeState, Operation, Reason, Rejection, Request, Role, Stop};

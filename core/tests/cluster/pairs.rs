@@ -1,6 +1,6 @@
 //! Two voters that may replace each other.
 
-use crate::hosts::{Disk, Hosts, listed};
+use super::hosts::{Disk, Hosts, listed};
 use quorate::cluster::Config;
 
 /// These hosts have a sum of 1.

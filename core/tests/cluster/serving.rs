@@ -1,7 +1,7 @@
 //! The nodes to which clients may be sent.
 
+use super::hosts::{Hosts, Node, id, joining};
 use crate::driver::Envelope;
-use crate::hosts::{Hosts, Node, id, joining};
 use quorate::cluster::{Message, Role};
 use quorate::{raft, replicated};
 

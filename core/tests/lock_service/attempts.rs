@@ -1,6 +1,6 @@
 //! Attempts at a request, and what is left when one of them is abandoned.
 
-use crate::script::{Script, name};
+use super::script::{Script, name};
 use core::num::NonZeroU32;
 use quorate::lock_service::Grant::{Confirmed, Final, Tentative};
 use quorate::lock_service::{Attempt, Command, Grant, LockOptions, Notification, Reply, SessionId, Wait};

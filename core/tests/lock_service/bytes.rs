@@ -1,6 +1,6 @@
 //! Encoding of commands, replies and snapshots, and the rejection of all other bytes.
 
-use crate::script::{Script, SmallTable, name};
+use super::script::{Script, SmallTable, name};
 use core::num::NonZeroU32;
 use core::time::Duration;
 use quorate::codec::{self, Malformed};

@@ -1,7 +1,7 @@
 //! Deadlocks in the model: a request is in one if it still waits after all others have released what they
 //! can.
 
-use crate::model::{Model, Request};
+use super::model::{Model, Request};
 use quorate::EntryMeta;
 use quorate::lock_service::{Command, LockOptions, Name, SessionId};
 use std::collections::BTreeSet;

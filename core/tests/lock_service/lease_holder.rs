@@ -1,6 +1,6 @@
 //! The holder of a lease, with a real lock table.
 
-use crate::script::{Script, TTL, name};
+use super::script::{Script, TTL, name};
 use core::time::Duration;
 use quorate::Instant;
 use quorate::lock_service::lease_holder::{Action, Call, Input, LeaseHolder, Reason, Status};

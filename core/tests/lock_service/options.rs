@@ -1,6 +1,6 @@
 //! Shared locks, semaphores, values, delays, observers and deadlocks.
 
-use crate::script::{Script, granted_notification, name};
+use super::script::{Script, granted_notification, name};
 use core::time::Duration;
 use quorate::lock_service::{
     Command, Limit, LockOptions, Name, Notification, Reply, Revision, SessionId, Token, Ttl, Value, Wait,

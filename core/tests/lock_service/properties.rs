@@ -1,7 +1,7 @@
 //! Random commands, compared with the model, with both kinds of storage, and across snapshots.
 
-use crate::model::Model;
-use crate::rare_cases;
+use super::model::Model;
+use super::rare_cases;
 use core::num::NonZeroU32;
 use core::sync::atomic::{AtomicU32, Ordering};
 use core::time::Duration;

@@ -1,6 +1,6 @@
 //! Wait queues.
 
-use crate::script::{Script, granted_notification, name};
+use super::script::{Script, granted_notification, name};
 use core::time::Duration;
 use quorate::lock_service::{
     Command, Limit, LockStatus, Name, Notification, PAGE_LEN, Query, QueryReply, Reply, SessionId, Totals,
@@ -216,7 +216,7 @@ fn locks_are_listed_in_pages() {
     let mut apply = |entry, command: Command| {
         table.apply(EntryMeta::new(Index::new(entry), Timestamp::default()), &command)
     };
-    apply(1, crate::script::open_command(7));
+    apply(1, super::script::open_command(7));
     let session = SessionId::new(1);
     for lock in (0..20).rev() {
         let name = name(&format!("{lock:02}"));

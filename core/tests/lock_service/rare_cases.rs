@@ -1,6 +1,6 @@
 //! Checks that the random commands reach these rare cases.
 
-use crate::model::Model;
+use super::model::Model;
 use core::sync::atomic::{AtomicU32, Ordering};
 use quorate::EntryMeta;
 use quorate::lock_service::{Command, Limit, LockOptions, Notification, Reply, SessionId, Token};

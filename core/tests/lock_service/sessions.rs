@@ -1,6 +1,6 @@
 //! Sessions and leases.
 
-use crate::script::{Script, TTL, open_command};
+use super::script::{Script, TTL, open_command};
 use core::time::Duration;
 use quorate::lock_service::{Command, Limit, Notification, Query, QueryReply, Reply, SessionId, Ttl};
 use quorate::{Application, Timestamp};
@@ -95,7 +95,7 @@ fn closing_a_closed_session_has_no_effect() {
     let before = script.snapshot();
     assert_eq!(script.release(ann, "a", token), (Reply::NotHeld, vec![]));
     assert_eq!(script.close(ann), []);
-    assert_eq!(script.apply(Command::Cancel { session: ann, name: crate::script::name("a") }).1, []);
+    assert_eq!(script.apply(Command::Cancel { session: ann, name: super::script::name("a") }).1, []);
     assert_eq!(script.snapshot(), before);
 }
 

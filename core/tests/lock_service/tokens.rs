@@ -1,6 +1,6 @@
 //! Fencing tokens.
 
-use crate::script::{Script, granted_notification, name};
+use super::script::{Script, granted_notification, name};
 use quorate::lock_service::{Command, Limit, Notification, Reply, Token, Wait};
 
 /// Kleppmann 2016: A holds the lock with token 33 and pauses for longer than its lease. B gets token 34 and

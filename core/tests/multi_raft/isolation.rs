@@ -77,7 +77,7 @@ fn receipt_releases_only_its_own_groups_messages() {
     }
     let envelope: Vec<_> = cluster.in_flight.drain(..).filter(|flying| flying.to == id).collect();
     for flying in &envelope {
-        cluster.receive(flying.from, id, flying.message());
+        cluster.receive(flying.from, id, flying.decoded());
     }
     cluster.sent.clear();
     cluster.poll(id);
@@ -100,7 +100,7 @@ fn receipt_of_an_earlier_incarnation_is_dropped_and_counted() {
     let id = cluster.followers(0)[0];
     let append = cluster.in_flight.iter().find(|flying| flying.to == id && flying.is_of(0)).cloned();
     let append = append.expect("it is sent on");
-    cluster.receive(append.from, id, append.message());
+    cluster.receive(append.from, id, append.decoded());
     cluster.poll(id);
     let receipts = cluster.take_receipts(id);
     assert!(!receipts.is_empty());

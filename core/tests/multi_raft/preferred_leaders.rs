@@ -146,7 +146,7 @@ fn leadership_transfer_is_retried_after_a_pause() {
     // The preferred leader cannot reach its voters.
     let is_dropped = |envelope: &Envelope| {
         matches!(
-            envelope.message(),
+            envelope.decoded(),
             Message::Group {
                 message: replicated::Message::Raft(quorate::raft::Message::RequestVote { .. }),
                 ..

@@ -527,14 +527,14 @@ fn quiesce_messages_are_bounded() {
         }
         if round % 3 == 2 {
             for answer in answers.drain(..) {
-                cluster.receive(answer.from, NODES[0], answer.message());
+                cluster.receive(answer.from, NODES[0], answer.decoded());
             }
             cluster.drain(NODES[0]);
         }
     }
     cluster.advance(5 * SECOND);
     cluster.assert_quiescent();
-    let named = cluster.sent.iter().filter_map(|sent| match sent.message() {
+    let named = cluster.sent.iter().filter_map(|sent| match sent.decoded() {
         Message::Quiesce { groups, .. } => Some((sent.to, groups.len())),
         Message::Group { .. } | Message::Heartbeat { .. } => None,
     });
@@ -666,7 +666,7 @@ fn follower_with_an_unforwarded_command_stays_active() {
     let (leader, number) = led_group(&cluster);
     let follower = cluster.followers(number)[0];
     let is_lost = |envelope: &Envelope| {
-        matches!(envelope.message(), Message::Group { message: replicated::Message::Forward(_), .. })
+        matches!(envelope.decoded(), Message::Group { message: replicated::Message::Forward(_), .. })
     };
     cluster.submit(leader, number, add(1));
     let ticket = cluster.submit(follower, number, add(1));
@@ -707,7 +707,7 @@ fn patient(id: u64) -> Settings<replicated::Settings<Space>> {
 }
 
 fn has_entries(envelope: &Envelope) -> bool {
-    let Message::Group { message: replicated::Message::Raft(message), .. } = envelope.message() else {
+    let Message::Group { message: replicated::Message::Raft(message), .. } = envelope.decoded() else {
         return false;
     };
     matches!(message, quorate::raft::Message::AppendEntries { .. })

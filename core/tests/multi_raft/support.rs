@@ -41,24 +41,24 @@ pub fn add(number: u64) -> replicated::Request<Sum> {
 }
 
 impl Envelope {
-    pub fn message(&self) -> <Node as Machine>::Message<'_> {
+    pub fn decoded(&self) -> <Node as Machine>::Message<'_> {
         self.decode::<Node>()
     }
 
     pub fn is_of(&self, number: u64) -> bool {
-        matches!(self.message(), Message::Group { group: id, .. } if id == group(number))
+        matches!(self.decoded(), Message::Group { group: id, .. } if id == group(number))
     }
 
     pub fn is_heartbeat(&self) -> bool {
-        matches!(self.message(), Message::Heartbeat { .. })
+        matches!(self.decoded(), Message::Heartbeat { .. })
     }
 
     pub fn is_quiesce(&self) -> bool {
-        matches!(self.message(), Message::Quiesce { .. })
+        matches!(self.decoded(), Message::Quiesce { .. })
     }
 
     pub fn is_timeout_now(&self) -> bool {
-        let Message::Group { message: replicated::Message::Raft(message), .. } = self.message() else {
+        let Message::Group { message: replicated::Message::Raft(message), .. } = self.decoded() else {
             return false;
         };
         matches!(message, raft::Message::TimeoutNow { .. })
@@ -137,7 +137,7 @@ impl Cluster {
     /// The incarnation in the last heartbeat or quiesce message of a node.
     pub fn sent_incarnation(&mut self, id: u64) -> Option<u64> {
         self.advance(Duration::from_millis(200));
-        self.sent.iter().rev().filter(|sent| sent.from == id).find_map(|sent| match sent.message() {
+        self.sent.iter().rev().filter(|sent| sent.from == id).find_map(|sent| match sent.decoded() {
             Message::Heartbeat { incarnation, .. } | Message::Quiesce { incarnation, .. } => {
                 Some(incarnation)
             }

@@ -1,8 +1,8 @@
 //! The bytes of messages and records are stable, and malformed ones are rejected.
 
+use super::log::config;
 use crate::driver::disk::encoded;
 use crate::driver::{Driver, Envelope};
-use crate::log::config;
 use quorate::codec::Malformed;
 use quorate::paxos::register::{AcceptorRequest, Answer, Config, Message, Registers, Request};
 use quorate::paxos::{MultiPaxos, Update};

@@ -1,7 +1,7 @@
 //! Voters that become learners.
 
-use crate::membership::{SECOND, add_learner, append, leader, three_nodes, voters};
-use crate::support::{Cluster, node};
+use super::membership::{SECOND, add_learner, append, leader, three_nodes, voters};
+use super::support::{Cluster, node};
 use quorate::raft::MembershipChange::{DemoteVoter, RemoveVoter};
 use quorate::raft::WantedRole::{Learner, Removed, Voter};
 use quorate::raft::{MemberRole, WantedMember, WantedRole};

@@ -1,8 +1,8 @@
 //! Leaders that contradict committed entries, because nodes have lost data.
 
-use crate::membership::SECOND;
-use crate::support::Cluster;
-use crate::{append_entries, deliver_as, entry, position, term};
+use super::membership::SECOND;
+use super::support::Cluster;
+use super::{append_entries, deliver_as, entry, position, term};
 use quorate::raft::{Message, Round};
 use quorate::{Position, SnapshotId};
 

@@ -4,8 +4,8 @@
 //! Left out, because the rules differ on purpose: an empty set of voters decides nothing here, a voter does not become a
 //! learner again, each step is a change of its own, and a joint configuration is entered and left without a request.
 
+use super::membership::{admit, voters};
 use super::*;
-use crate::membership::{admit, voters};
 use quorate::quorum::{NodeSet, Quorum};
 use quorate::raft::{ChangeRefusal, MemberRole, MembershipChange, Reason};
 

@@ -1,6 +1,6 @@
 //! Membership changes (Raft 6): nodes join, are replaced and leave, while others fail.
 
-use crate::support::{Cluster, Envelope, node};
+use super::support::{Cluster, Envelope, node};
 use quorate::raft::{
     ChangeRefusal, Content, MemberRole, MembershipChange, Message, Reason, Role, WantedMember, WantedRole,
 };

@@ -1,7 +1,7 @@
 //! What a node knows of its peers while the members change: from its snapshot, and with few places for them.
 
-use crate::membership::{SECOND, add_learner, append, cut, leader, three_nodes, voters};
-use crate::support::{Cluster, Envelope, Node, node};
+use super::membership::{SECOND, add_learner, append, cut, leader, three_nodes, voters};
+use super::support::{Cluster, Envelope, Node, node};
 use quorate::raft::MembershipChange::{AddLearner, AddVoter, RemoveLearner, RemoveVoter};
 use quorate::raft::{Campaign, ChangeRefusal, MemberRole, Message, Reason, Role};
 use quorate::{DurableMachine, Position, RestoreError, SnapshotId, SnapshotResult, Term};

@@ -1,27 +1,20 @@
 //! The verbs of scripts for Raft alone.
 
-#![allow(dead_code, reason = "each test uses only some items")]
+#![allow(dead_code, unused_imports, reason = "each test uses only some items")]
 
 pub use crate::driver::{Envelope, node};
 
 use crate::driver::{App, Driver};
 use quorate::raft::{
-    CommitPropagation, Config, Content, Event, Member, MembershipChange, Message, Reason, Request, Role,
-    Ticket,
+    CommitPropagation, Config, Content, Event, Member, MembershipChange, Reason, Request, Role, Ticket,
 };
 use quorate::space::Heap;
 use quorate::{DurableMachine, Instant, Position, Raft, Receipt, SnapshotId, SnapshotResult};
 use std::collections::HashMap;
 
-pub type Space = Heap<7, 64, 16, 64, { crate::MEMBERSHIP_CHANGES }>;
+pub type Space = Heap<7, 64, 16, 64, { super::MEMBERSHIP_CHANGES }>;
 pub type Node = Raft<u64, Space>;
 pub type Cluster = Driver<Node, Values>;
-
-impl Envelope {
-    pub fn message(&self) -> Message<'_, u64> {
-        self.decode::<Node>()
-    }
-}
 
 #[derive(Default)]
 pub struct Values {

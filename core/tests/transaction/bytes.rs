@@ -1,7 +1,7 @@
 //! Encoding of log entries, replies and snapshots.
 
-use crate::bank::{Bank, BankWriteSet, Overdrawn, Pay};
-use crate::cluster::{group, pay};
+use super::bank::{Bank, BankWriteSet, Overdrawn, Pay};
+use super::cluster::{group, pay};
 use crate::driver::disk::encoded;
 use quorate::codec::{decode_exact, encode};
 use quorate::transaction::{Command, Participant, Reply};

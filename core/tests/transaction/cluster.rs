@@ -1,6 +1,6 @@
 //! The verbs of scripts for transactions. Each node hosts all groups.
 
-use crate::bank::{Bank, BankWriteSet, Pay};
+use super::bank::{Bank, BankWriteSet, Pay};
 use crate::driver::{App, Driver, node};
 use quorate::raft::Role;
 use quorate::replicated::Settings;

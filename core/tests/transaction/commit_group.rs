@@ -1,7 +1,7 @@
 //! Replies of a commit group, entry by entry.
 
-use crate::bank::{Bank, BankWriteSet, Overdrawn, Pay};
-use crate::cluster::{group, pay};
+use super::bank::{Bank, BankWriteSet, Overdrawn, Pay};
+use super::cluster::{group, pay};
 use crate::driver::disk::encoded;
 use quorate::transaction::{Command, Notification, Participant, Query, QueryReply, Reply, Transactional};
 use quorate::{Application, EntryMeta, Index, NodeId, Timestamp, TxId, TxTimestamp};

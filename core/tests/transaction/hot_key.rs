@@ -1,7 +1,7 @@
 //! Clients that change one account without a pause, while a transaction locks it for a moment.
 
-use crate::bank::{BankWriteSet, Pay};
-use crate::cluster::{Cluster, group, pay};
+use super::bank::{BankWriteSet, Pay};
+use super::cluster::{Cluster, group, pay};
 use crate::driver::assert_outcome;
 use quorate::transaction::{Outcome, Request, Ticket};
 

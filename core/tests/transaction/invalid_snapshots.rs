@@ -1,7 +1,7 @@
 //! Entries and snapshots that no correct node writes have no effect, or are rejected.
 
-use crate::bank::{Bank, BankWriteSet, Pay};
-use crate::cluster::{group, pay};
+use super::bank::{Bank, BankWriteSet, Pay};
+use super::cluster::{group, pay};
 use crate::driver::disk::encoded;
 use quorate::codec::encode;
 use quorate::transaction::{Command, Participant, Reply};

@@ -1,7 +1,7 @@
 //! Regression tests for rare schedules. Most were found by the simulator.
 
-use crate::bank::{BankWriteSet, COUNT, Pay};
-use crate::cluster::{BankNode, Cluster, Space, group, pay};
+use super::bank::{BankWriteSet, COUNT, Pay};
+use super::cluster::{BankNode, Cluster, Space, group, pay};
 use crate::driver::assert_outcome;
 use crate::driver::disk::Disk;
 use quorate::replicated::Settings;

@@ -1,6 +1,6 @@
 //! A coordinator without participants, and votes on transactions that it has forgotten.
 
-use crate::bytes::prepare_id;
+use super::bytes::prepare_id;
 use quorate::space::Fixed;
 use quorate::two_phase::coordinator::{Coordinator, Reason, Request, Ticket};
 use quorate::two_phase::{Config, Message, PrepareId, Transaction, Vote};

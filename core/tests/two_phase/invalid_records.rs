@@ -1,6 +1,6 @@
 //! Records that no node writes are rejected, or restore a machine that works.
 
-use crate::cluster::{Space, TestNode, node};
+use super::cluster::{Space, TestNode, node};
 use quorate::codec::VERSION;
 use quorate::two_phase::participant::{Event, Reason, Request};
 use quorate::two_phase::{ByRole, Config};

@@ -1,11 +1,8 @@
 //! Two-phase commit, tested through `Machine` only.
-#![cfg(feature = "alloc")]
 
 mod bytes;
 mod cluster;
 mod coordinator_only;
-#[path = "../support/driver.rs"]
-mod driver;
 mod invalid_records;
 mod participant_only;
 mod scenarios;

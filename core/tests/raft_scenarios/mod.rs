@@ -1,11 +1,8 @@
 //! Schedules that broke other systems, each as a test. The comments name the issues.
-#![cfg(feature = "alloc")]
 
 mod appends;
 mod demotion;
 mod divergence;
-#[path = "../support/driver.rs"]
-mod driver;
 mod etcd_vectors;
 mod leases;
 mod membership;
@@ -27,6 +24,12 @@ use support::{Cluster, Envelope, node};
 
 /// True if the members of the clusters in `support` can change.
 const MEMBERSHIP_CHANGES: bool = true;
+
+impl Envelope {
+    pub fn message(&self) -> Message<'_, u64> {
+        self.decode::<support::Node>()
+    }
+}
 
 const fn term(number: u64) -> Term {
     Term::new(number)

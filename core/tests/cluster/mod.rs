@@ -1,12 +1,9 @@
 //! The life of a cluster, as scripts. `quorate-sim --machine cluster` draws such schedules at random.
-#![cfg(feature = "alloc")]
 
 mod addresses;
 mod bootstrap;
 mod bytes;
 mod copies;
-#[path = "../support/driver.rs"]
-mod driver;
 mod fixed;
 mod healing;
 mod hosts;
@@ -14,5 +11,3 @@ mod lineage;
 mod members;
 mod pairs;
 mod serving;
-#[path = "../support/sum.rs"]
-mod sum;

@@ -1,5 +1,4 @@
 //! Lock table, tested through [`quorate::Application`] only: its guarantees, and bugs of other lock services.
-#![cfg(feature = "alloc")]
 
 mod attempts;
 mod bytes;

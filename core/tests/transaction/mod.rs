@@ -1,19 +1,16 @@
 //! Transactions across groups, tested through `Machine` only.
-#![cfg(feature = "alloc")]
 
 mod bank;
 mod bytes;
 mod cluster;
 mod commit_group;
-#[path = "../support/driver.rs"]
-mod driver;
 mod hot_key;
 mod invalid_snapshots;
 mod scenarios;
 
+use crate::driver::assert_outcome;
 use bank::{BankWriteSet, Overdrawn, Pay};
 use cluster::{Cluster, group, pay};
-use driver::assert_outcome;
 use quorate::transaction::{Failure, Outcome, Reason, Request};
 
 #[test]

@@ -1,0 +1,36 @@
+//! The tests of all protocols, as one program, so that their driver and their machines are compiled once.
+//!
+//! A new file in this folder needs a line here. The other programs are in `Cargo.toml`.
+#![cfg(feature = "alloc")]
+
+#[path = "support/driver.rs"]
+mod driver;
+#[path = "support/sum.rs"]
+mod sum;
+
+mod balancer;
+mod client;
+mod cluster;
+mod crdt;
+mod deferral;
+mod encodings;
+mod golden;
+mod lock_manager;
+mod lock_service;
+mod multi_raft;
+mod paxos;
+mod placement;
+mod properties;
+mod raft_basics;
+mod raft_properties;
+mod raft_restore;
+mod raft_scenarios;
+mod replicated;
+mod restores;
+mod retirement;
+mod rooms;
+mod saga;
+mod swim;
+mod transaction;
+mod two_phase;
+mod xa;
