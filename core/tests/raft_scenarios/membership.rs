@@ -1,5 +1,7 @@
 //! Membership changes (Raft 6): nodes join, are replaced and leave, while others fail.
 
+mod steering;
+
 use super::support::{Cluster, Envelope, node};
 use quorate::raft::{
     ChangeRefusal, Content, MemberRole, MembershipChange, Message, Reason, Role, WantedMember, WantedRole,
@@ -459,85 +461,6 @@ fn removed_node_that_was_away_disturbs_nobody_and_learns_of_it() {
     cluster.advance(10 * SECOND);
     assert_eq!((leader(&cluster), cluster.node(1).status().term), (1, term));
     assert!(!voters(&cluster, 3).contains(&3));
-}
-
-#[test]
-fn leader_works_towards_the_wanted_members_and_leaves_last() {
-    let mut cluster = three_nodes();
-    cluster.propose(1, 8);
-    cluster.run();
-    let new = [cluster.join(), cluster.join()];
-    let voter = |id| WantedMember { id: node(id), role: WantedRole::Voter };
-    let former = |id| WantedMember { id: node(id), role: WantedRole::Removed };
-    // Node 1 leads and is to leave, node 3 is dead and is to leave.
-    cluster.host(3).is_paused = true;
-    let wanted = [former(1), voter(2), former(3), voter(new[0]), voter(new[1])];
-    for _ in 0..100 {
-        for id in 1..=5 {
-            let now = cluster.now;
-            if cluster.node_mut(id).awaits_snapshot() {
-                cluster.compact(id, 20);
-            }
-            cluster.node_mut(id).change_towards(now, &wanted);
-            cluster.wake(id);
-        }
-        cluster.advance(SECOND / 10);
-        let leading = leader(&cluster);
-        let up = voters(&cluster, leading).iter().filter(|&&id| id != 3).count();
-        assert!(up >= 2, "the cluster never has fewer voters that are up");
-    }
-    let leading = leader(&cluster);
-    assert_eq!(voters(&cluster, leading), [2, 4, 5]);
-    assert!(!cluster.call(leading, |raft, now| raft.change_towards(now, &wanted)), "no steps are left");
-}
-
-/// `quorate-sim --machine groups --seed 502535`: two leaders that had to leave returned the leadership to each other, before either
-/// removed the dead voters that kept the other one from leaving.
-#[test]
-fn leader_that_leaves_transfers_the_leadership_to_a_node_that_stays() {
-    let mut cluster = Cluster::new(5);
-    cluster.elect(3);
-    (4..=5).for_each(|id| cluster.host(id).is_paused = true);
-    cluster.propose(3, 7);
-    cluster.advance(SECOND);
-    let role = |id| if id == 1 { WantedRole::Voter } else { WantedRole::Removed };
-    let wanted: Vec<_> = (1..=5).map(|id| WantedMember { id: node(id), role: role(id) }).collect();
-    for _ in 0..50 {
-        let (leading, now) = (leader(&cluster), cluster.now);
-        cluster.node_mut(leading).change_towards(now, &wanted);
-        cluster.wake(leading);
-        cluster.advance(SECOND / 10);
-    }
-    assert_eq!((leader(&cluster), voters(&cluster, 1)), (1, vec![1]));
-}
-
-#[test]
-fn spare_has_the_log_and_replaces_a_dead_voter_at_once() {
-    let mut cluster = three_nodes();
-    let spare = cluster.join();
-    let wanted = |id, role| WantedMember { id: node(id), role };
-    let work_towards = |cluster: &mut Cluster, roles: &[WantedMember]| {
-        for _ in 0..30 {
-            let leading = leader(cluster);
-            if cluster.node_mut(leading).awaits_snapshot() {
-                cluster.compact(leading, 20);
-            }
-            cluster.call(leading, |raft, now| raft.change_towards(now, roles));
-            cluster.wake(leading);
-            cluster.advance(SECOND / 10);
-        }
-    };
-    let (voter, learner, removed) = (WantedRole::Voter, WantedRole::Learner, WantedRole::Removed);
-    let voters_and = |role| [wanted(1, voter), wanted(2, voter), wanted(3, voter), wanted(spare, role)];
-    work_towards(&mut cluster, &voters_and(learner));
-    cluster.propose(1, 8);
-    cluster.advance(SECOND);
-    assert_eq!(voters(&cluster, 1), [1, 2, 3]);
-    assert_eq!(cluster.node(spare).applied(), cluster.node(1).applied());
-    cluster.host(3).is_paused = true;
-    let replaced = [wanted(1, voter), wanted(2, voter), wanted(3, removed), wanted(spare, voter)];
-    work_towards(&mut cluster, &replaced);
-    assert_eq!(voters(&cluster, 1), [1, 2, spare]);
 }
 
 /// Ongaro 2015: two leaders change the same configuration in different ways.

@@ -1,0 +1,135 @@
+//! Cluster time across changes of leader.
+
+use super::*;
+
+#[test]
+fn cluster_time_advances_on_every_node() {
+    let mut cluster = Cluster::new();
+    cluster.request_outcome(1, Request::Command(SumCommand::Alarm(Duration::from_secs(10))));
+    cluster.advance(Duration::from_secs(8));
+    assert!(cluster.hosts.values().all(|host| host.app.notifications.is_empty()));
+    cluster.advance(Duration::from_secs(3));
+    let notifications: Vec<_> = cluster.hosts.values().map(|host| host.app.notifications.clone()).collect();
+    let first = &notifications[0];
+    assert!(notifications.iter().all(|other| other.len() == 1 && other == first), "{notifications:?}");
+}
+
+#[test]
+fn frequent_leader_changes_do_not_stop_cluster_time() {
+    let mut cluster = Cluster::new();
+    cluster.request_outcome(1, Request::Command(SumCommand::Alarm(Duration::from_secs(10))));
+    for _ in 0..8 {
+        cluster.advance(Duration::from_secs(3));
+        let leader = cluster.leader();
+        cluster.restart(leader);
+    }
+    assert!(cluster.hosts.values().any(|host| !host.app.notifications.is_empty()), "the alarm has fired");
+}
+
+fn with_rare_ticks(id: u64) -> Settings<Space> {
+    Settings { tick_interval: Duration::from_secs(3600), ..settings(id) }
+}
+
+#[test]
+fn deadline_at_the_time_of_its_own_command_gets_a_tick_at_once() {
+    let mut cluster = Cluster::with(with_rare_ticks);
+    let leader = cluster.leader();
+    cluster.request_outcome(leader, Request::Command(SumCommand::Alarm(Duration::ZERO)));
+    cluster.advance(Duration::from_millis(50));
+    assert_eq!(cluster.app(leader).notifications.len(), 1);
+}
+
+#[test]
+fn time_passes_across_leaders_without_an_entry_each_second() {
+    let mut cluster = Cluster::with(with_rare_ticks);
+    cluster.request_outcome(1, Request::Command(SumCommand::Alarm(Duration::from_secs(100))));
+    let has_fired = |cluster: &Cluster| cluster.hosts.values().any(|host| !host.app.notifications.is_empty());
+    for _ in 0..4 {
+        cluster.advance(Duration::from_secs(24));
+        cluster.isolated = vec![cluster.leader()];
+        cluster.advance(Duration::from_secs(1));
+        cluster.isolated.clear();
+    }
+    assert!(!has_fired(&cluster), "time without a leader does not count");
+    cluster.advance(Duration::from_secs(5));
+    assert!(has_fired(&cluster));
+    assert!(cluster.node(1).status().last.get() < 16, "two entries for each leader");
+}
+
+#[test]
+fn new_leader_adds_no_time_to_an_entry_that_it_has_not_applied() {
+    let mut cluster = Cluster::with(with_rare_ticks);
+    let (leader, alarm) = (cluster.leader(), Request::Command(SumCommand::Alarm(Duration::from_secs(100))));
+    cluster.request_outcome(leader, alarm);
+    cluster.advance(Duration::from_secs(60));
+    // The followers store a command, and do not learn that it is committed.
+    cluster.lose(is_acknowledgement);
+    cluster.request(leader, Request::Command(SumCommand::Add(1)));
+    let before = cluster.node(leader).time();
+    cluster.advance(Duration::from_secs(2));
+    cluster.heal();
+    cluster.isolated.push(leader);
+    cluster.advance(Duration::from_secs(1));
+    let after = cluster.node(cluster.leader()).time();
+    assert!(after.since(before) < Duration::from_secs(1), "{before:?}, {after:?}");
+}
+
+/// Starts a transfer of the leadership to the next node, and returns that node.
+fn start_transfer(cluster: &mut Cluster) -> u64 {
+    let (leader, now) = (cluster.leader(), cluster.now);
+    let next = leader % 3 + 1;
+    assert!(cluster.node_mut(leader).transfer_leadership(now, NodeId::new(next)));
+    cluster.drain(leader);
+    next
+}
+
+#[test]
+fn time_passes_while_leaders_change_faster_than_heartbeats() {
+    let mut cluster = Cluster::with(with_rare_ticks);
+    let (began, lease) = (cluster.now, Duration::from_secs(2));
+    cluster.request_outcome(1, Request::Command(SumCommand::Alarm(lease)));
+    while cluster.hosts[&1].app.notifications.is_empty() {
+        assert!(cluster.now.since(began) < lease + lease / 10, "the alarm is late");
+        cluster.advance(Duration::from_millis(40));
+        start_transfer(&mut cluster);
+        cluster.run();
+    }
+    assert!(cluster.now.since(began) >= lease);
+}
+
+#[test]
+fn entry_without_a_timestamp_does_not_discard_time() {
+    let mut cluster = Cluster::with(with_rare_ticks);
+    cluster.request_outcome(1, Request::Command(SumCommand::Alarm(Duration::from_secs(100))));
+    cluster.advance(Duration::from_secs(60));
+    // A transfer that fails ends with an empty entry.
+    let leader = cluster.leader();
+    start_transfer(&mut cluster);
+    cluster.in_flight.clear();
+    cluster.advance(Duration::from_secs(1));
+    cluster.isolated = vec![leader];
+    cluster.advance(Duration::from_secs(41));
+    assert_eq!(cluster.hosts[&cluster.leader()].app.notifications.len(), 1);
+}
+
+#[test]
+fn command_in_the_batch_of_the_last_vote_gets_the_current_time() {
+    let mut cluster = Cluster::with(with_rare_ticks);
+    let sender = (cluster.leader() + 1) % 3 + 1;
+    cluster.request_outcome(sender, Request::Command(SumCommand::Alarm(Duration::from_secs(100))));
+    cluster.advance(Duration::from_secs(30));
+    let ticket = cluster.request(sender, Request::Command(SumCommand::Add(1)));
+    let forward = cluster.in_flight.pop().expect("the command is forwarded");
+    let next = start_transfer(&mut cluster);
+    // The new leader is not polled between the vote and the command.
+    while cluster.node(next).status().role != Role::Leader {
+        (1..=3).for_each(|id| cluster.drain(id));
+        let envelope = cluster.in_flight.remove(0);
+        cluster.receive(envelope.from, envelope.to, envelope.decode::<Node>());
+    }
+    cluster.deliver(&Envelope { to: next, ..forward });
+    cluster.run();
+    let outcome = cluster.outcome(sender, ticket);
+    let Some(Outcome::Applied { entry, .. }) = outcome else { panic!("{outcome:?}") };
+    assert!(entry.time.as_micros() >= 30_000_000, "{entry:?}");
+}
