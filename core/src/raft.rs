@@ -10,8 +10,8 @@
 //!
 //! **Assumes.** Nodes fail by crashing, and restart with their durable records. Messages may be lost,
 //! duplicated, reordered or delayed. Timeouts affect progress, never safety, unless reads use
-//! [leases](Config::lease_drift_percent). A node that lost its disk returns under a new ID. Byzantine faults are
-//! not tolerated.
+//! [leases](Config::lease_drift_percent). A node that lost its disk returns under a new ID. Byzantine faults
+//! are not tolerated.
 //!
 //! ```text
 //!             election            majority of            majority
@@ -28,8 +28,8 @@
 //! a slow driver needs no more memory. Each part has a module: `election` (Raft 5.2, 5.4.1), `replication`
 //! (5.3), `commit` (5.3, 5.4.2), `membership` (6), `snapshot` (7), `read` (8), `lease` (thesis 6.4.1),
 //! `restore` for restarts, `divergence`, `heartbeat`, `timing` for timeouts, `refill` for a lost state,
-//! `retention` for a log on the disk, `stall` for a leader that cannot commit, and `width` for narrow numbers.
-//! Every majority decision goes through [`Quorum`].
+//! `retention` for a log on the disk, `stall` for a leader that cannot commit, and `width` for narrow
+//! numbers. Every majority decision goes through [`Quorum`].
 
 mod commit;
 mod compaction;
@@ -190,7 +190,8 @@ pub struct Raft<C: Command, S: Space> {
     // Large fields.
     /// The nodes that this node knows. Sets of peers contain indexes in this list.
     members: S::PeerList<Member>,
-    /// The members at the start of the log. Empty until the snapshot is loaded, and without [`Space::MEMBERSHIP_CHANGES`].
+    /// The members at the start of the log. Empty until the snapshot is loaded, and without
+    /// [`Space::MEMBERSHIP_CHANGES`].
     base_members: S::PeerList<Member>,
     incoming: Option<IncomingSnapshot<S>>,
     outgoing: Option<OutgoingChunk<S>>,
@@ -215,8 +216,8 @@ pub struct Counters {
     /// Rejections of entries that the same peer had acknowledged as durable. A few may be delayed messages.
     /// Many mean that the peer lost its disk: replace it with a new node.
     pub match_regressions: u64,
-    /// Received snapshots whose bytes did not match their digest. Each was requested again. Many mean that the
-    /// storage of the leader or of this node alters bytes.
+    /// Received snapshots whose bytes did not match their digest. Each was requested again. Many mean that
+    /// the storage of the leader or of this node alters bytes.
     pub damaged_snapshots: u64,
     /// Receipts of other machines, and of earlier runs of this one.
     pub foreign_receipts: u64,
@@ -386,7 +387,8 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     fn on_message(&mut self, from: usize, message: Message<'_, C>) {
-        // Rule raft.diverged.apart: A node that has met another history takes nothing from it, and gives it no vote.
+        // Rule raft.diverged.apart: A node that has met another history takes nothing from it, and gives it
+        // no vote.
         if self.has_diverged {
             return;
         }

@@ -1,15 +1,16 @@
 //! Commitment: an entry is committed once it is durable on a majority (Raft 5.3, 5.4.2).
 //!
 //! Each append and heartbeat carries the commit index. A *commit notice* is an empty append that has no other
-//! purpose. With [`CommitPropagation::OnDemand`], the leader sends one only to a follower that waits for the entry,
-//! or that has had no append for a moment.
+//! purpose. With [`CommitPropagation::OnDemand`], the leader sends one only to a follower that waits for the
+//! entry, or that has had no append for a moment.
 
 use super::role::RoleState;
 use super::{CommitPropagation, Raft};
 use crate::quorum::NodeSet;
 use crate::{Command, Index, Instant, NodeId, Space};
 
-/// The longest time for which a commit index waits for an append. A client nearby sends its next command sooner.
+/// The longest time for which a commit index waits for an append. A client nearby sends its next command
+/// sooner.
 const NOTICE_DELAY_MICROS: u64 = 1_000;
 
 /// The time of a commit notice that is not scheduled.
@@ -22,7 +23,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         if matched <= self.commit_index {
             return;
         }
-        // Rule raft.commit.own-disk: The leader counts its own log only as far as it is durable (thesis 10.2.1).
+        // Rule raft.commit.own-disk: The leader counts its own log only as far as it is durable
+        // (thesis 10.2.1).
         let durable = self.log.durable();
         let matched_index = |peer_index: usize| {
             if peer_index == self.me {
@@ -42,7 +44,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         } else {
             self.quorum.highest_agreed(matched_index)
         };
-        // Rule raft.commit.own-term: Only entries of the current term are committed by counting replicas (Raft 5.4.2).
+        // Rule raft.commit.own-term: Only entries of the current term are committed by counting replicas
+        // (Raft 5.4.2).
         let Some(agreed) = agreed.filter(|&agreed| self.log.term_at(agreed) == Some(self.term)) else {
             return;
         };

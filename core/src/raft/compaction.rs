@@ -97,7 +97,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         let is_member = |at: usize| self.members.get(at).is_some_and(|member| member.role.is_member());
         let is_behind = |at: usize| {
             leader.progress.get(at).is_some_and(|peer| {
-                // Rule raft.fill.copy: A log on the disk keeps the copy that a follower receives, which needs no other.
+                // Rule raft.fill.copy: A log on the disk keeps the copy that a follower receives, which needs
+                // no other.
                 let has_copy = self.is_log_on_disk() && peer.transfer::<S>().is_some();
                 !peer.has_lost_entries
                     && !has_copy
@@ -135,9 +136,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         !self.ledger.is_durable(self.checkpoint_epoch)
     }
 
-    /// Returns true if this node leads, and has yet to send entries up to `index` to a follower that answers and
-    /// can store them. If the log is compacted up to there, that follower has to receive a whole snapshot, maybe
-    /// once more.
+    /// Returns true if this node leads, and has yet to send entries up to `index` to a follower that answers
+    /// and can store them. If the log is compacted up to there, that follower has to receive a whole
+    /// snapshot, maybe once more.
     pub fn is_log_needed(&self, index: Index) -> bool {
         let RoleState::Leader(leader) = &self.state else { return false };
         let mut followers = self.other_peers().iter().filter(|&at| leader.active_peers().contains(at));
@@ -146,9 +147,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         followers.any(|at| leader.progress.get(at).is_some_and(|peer| is_behind(peer) && can_store(peer)))
     }
 
-    /// Returns true if a follower receives the snapshot, and the log with `reserved` more entries is a little longer
-    /// than its progress allows. That allowance grows from 3/16 to 11/16 of the window. The remainder is for the time
-    /// in which the follower installs the snapshot.
+    /// Returns true if a follower receives the snapshot, and the log with `reserved` more entries is a little
+    /// longer than its progress allows. That allowance grows from 3/16 to 11/16 of the window. The remainder
+    /// is for the time in which the follower installs the snapshot.
     pub(crate) fn is_log_just_ahead_of_transfer(&self, reserved: usize) -> bool {
         let RoleState::Leader(leader) = &self.state else { return false };
         leader.progress.iter().enumerate().any(|(at, progress)| {

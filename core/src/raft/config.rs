@@ -14,8 +14,8 @@ pub(super) const RESERVE_DIVISOR: usize = 8;
 pub enum CommitPropagation {
     /// At once, with a message of its own. Followers apply entries as early as possible.
     Immediate,
-    /// At once to a follower that waits for the entry. Other followers get it with the next entries, or after a
-    /// millisecond. Saves two messages per entry in a busy cluster of three.
+    /// At once to a follower that waits for the entry. Other followers get it with the next entries, or after
+    /// a millisecond. Saves two messages per entry in a busy cluster of three.
     OnDemand,
     /// Only with the next entries or heartbeat. Saves those messages in an idle cluster as well.
     Piggybacked,
@@ -70,15 +70,17 @@ pub struct Config<S: Space> {
     pub check_quorum: bool,
     /// A node saves its commit index when the log has become idle, with one more record. It then
     /// [notices another history](crate::Raft::has_diverged) also in its last entries. An idle leader that
-    /// misses a voter also writes a record in each election timeout, to notice a disk that hangs. The default is
-    /// true on the heap, and false on `Fixed`, where it would wear flash.
+    /// misses a voter also writes a record in each election timeout, to notice a disk that hangs. The default
+    /// is true on the heap, and false on `Fixed`, where it would wear flash.
     pub saves_idle_commit: bool,
-    /// Lets a leader confirm reads by a lease, without a message (thesis 6.4.1). The clock of this node must not run
-    /// faster or slower than the true time by more than this percentage, and must not miss an interval by more than
-    /// [`MAX_CLOCK_ERROR`](super::MAX_CLOCK_ERROR) besides. **Otherwise reads can be stale.**
+    /// Lets a leader confirm reads by a lease, without a message (thesis 6.4.1). The clock of this node must
+    /// not run faster or slower than the true time by more than this percentage, and must not miss an
+    /// interval by more than [`MAX_CLOCK_ERROR`](super::MAX_CLOCK_ERROR) besides. **Otherwise reads can be
+    /// stale.**
     ///
-    /// A leader has a lease only if a quorum has this setting. Before a node restarts without it, or with a shorter
-    /// `election_timeout`, it has to be down for the former timeout. The default is `None`. It has no effect on `Fixed`.
+    /// A leader has a lease only if a quorum has this setting. Before a node restarts without it, or with a
+    /// shorter `election_timeout`, it has to be down for the former timeout. The default is `None`. It has no
+    /// effect on `Fixed`.
     pub lease_drift_percent: Option<u8>,
 }
 

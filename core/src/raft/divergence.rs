@@ -3,7 +3,8 @@
 //! Every leader has all entries that were committed before its term (Raft 5.4), unless nodes have lost data.
 //! A node that finds such a contradiction keeps its log and takes no further part, so that an operator can
 //! choose a history. For this it also stores how far its log is committed: in each record with entries, and
-//! once more when the log is idle. `docs/protocols/reference/raft.md` lists what a node can notice, and what it cannot.
+//! once more when the log is idle. `docs/protocols/reference/raft.md` lists what a node can notice, and what
+//! it cannot.
 
 use super::Raft;
 use crate::{Command, Index, Instant, Position, Space};

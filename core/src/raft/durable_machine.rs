@@ -1,8 +1,9 @@
 //! Driver interface of Raft, and the encoding of its messages and records.
 //!
 //! A message is a tag followed by its fields; a record has its format version before them. Numbers are
-//! encoded with postcard, and tags follow the order of the variants. `docs/internals/reference/wire-format.md` and `docs/internals/reference/storage-formats.md`
-//! define the formats.
+//! encoded with postcard, and tags follow the order of the variants.
+//! `docs/internals/reference/wire-format.md` and `docs/internals/reference/storage-formats.md` define the
+//! formats.
 
 use super::membership::MEMBERS_MISSING;
 use super::message::{Campaign, Round};
@@ -53,7 +54,8 @@ impl<C: Command, S: Space> DurableMachine for Raft<C, S> {
     }
 
     fn is_urgent(message: &Message<'_, C>) -> bool {
-        // Rule raft.urgent: Entries, chunks and the empty appends behind them keep their order. Nothing else waits for them.
+        // Rule raft.urgent: Entries, chunks and the empty appends behind them keep their order. Nothing else
+        // waits for them.
         !matches!(message, Message::AppendEntries { .. } | Message::InstallSnapshot { .. })
     }
 

@@ -112,8 +112,8 @@ impl<C: Command, S: Space> Raft<C, S> {
             self.yield_to(from, last_log);
         }
         if S::MEMBERSHIP_CHANGES && !up_to_date && !self.has_live_leader() {
-            // Rule raft.members.blocks: Candidates ask only nodes that vote in their configuration. One with a newer log
-            // may be the only node that can win, even if it does not vote in its own.
+            // Rule raft.members.blocks: Candidates ask only nodes that vote in their configuration. One with
+            // a newer log may be the only node that can win, even if it does not vote in its own.
             self.blocks_candidate = true;
         }
         if S::MEMBERSHIP_CHANGES && matches!(self.state, RoleState::Leader(_)) {
@@ -124,8 +124,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.queue_reply(from, PendingReply::RequestVoteReply { term, granted, pre_vote });
     }
 
-    /// Postpones the election of this node for a pre-candidate. Of two pre-candidates with equal logs, the one with the
-    /// lower ID goes on. Random timeouts alone would often split the vote if they last only a few round trips.
+    /// Postpones the election of this node for a pre-candidate. Of two pre-candidates with equal logs, the
+    /// one with the lower ID goes on. Random timeouts alone would often split the vote if they last only a
+    /// few round trips.
     fn yield_to(&mut self, from: usize, last_log: Position) {
         let yields = match self.role() {
             Role::Follower => true,
@@ -148,7 +149,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
         let RoleState::Candidate(candidate) = &mut self.state else { return };
         let is_pre_vote = candidate.campaign == Campaign::PreVote;
-        // Rule raft.timeout.late-vote: A vote that arrives after the end of its election measures the round trip.
+        // Rule raft.timeout.late-vote: A vote that arrives after the end of its election measures the round
+        // trip.
         if S::ADAPTIVE_TIMING && is_pre_vote && !pre_vote && term == self.term {
             self.timing.on_vote(self.now);
             return self.adapt_election_timer();
@@ -174,7 +176,8 @@ impl<C: Command, S: Space> Raft<C, S> {
             return self.become_candidate(campaign);
         }
         self.stalls.abstentions = self.stalls.abstentions.saturating_sub(1);
-        // Rule raft.vote.silent: A node whose leader is silent votes for others, even if it cannot stand itself.
+        // Rule raft.vote.silent: A node whose leader is silent votes for others, even if it cannot stand
+        // itself.
         if self.leader().is_some() || matches!(self.state, RoleState::Candidate(_)) {
             self.become_follower(self.term, None);
         }
@@ -291,10 +294,11 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.reads.abort_batch();
     }
 
-    /// Returns true if this node leads, or has heard from a leader within the shortest election timeout of any
-    /// node: one without syncs.
+    /// Returns true if this node leads, or has heard from a leader within the shortest election timeout of
+    /// any node: one without syncs.
     fn has_live_leader(&self) -> bool {
-        // Rule raft.lease.vote: A node does not vote during its promise, whatever has happened to its role or term.
+        // Rule raft.lease.vote: A node does not vote during its promise, whatever has happened to its role or
+        // term.
         if self.has_promised() {
             return true;
         }
@@ -374,8 +378,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         if self.leader().is_none() && !self.ledger.is_durable(self.hard_state_epoch) {
             return self.reset_election_timer();
         }
-        // Rule raft.timeout.back-off: An election that fails doubles the timeout. A pre-vote does not, so a node that
-        // was cut off keeps its timeout.
+        // Rule raft.timeout.back-off: An election that fails doubles the timeout. A pre-vote does not, so a
+        // node that was cut off keeps its timeout.
         if self.role() == Role::Candidate {
             self.timing.back_off();
         }

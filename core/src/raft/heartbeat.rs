@@ -1,8 +1,8 @@
 //! Heartbeats: they keep followers from starting elections, confirm reads, and measure the round trip.
 //!
-//! A heartbeat is [urgent](crate::DurableMachine::is_urgent), so it may overtake entries. It therefore names only
-//! an entry that the follower has acknowledged, and says nothing about those in flight. To learn whether they were
-//! lost, the leader sends an empty append behind them, which keeps its place.
+//! A heartbeat is [urgent](crate::DurableMachine::is_urgent), so it may overtake entries. It therefore names
+//! only an entry that the follower has acknowledged, and says nothing about those in flight. To learn whether
+//! they were lost, the leader sends an empty append behind them, which keeps its place.
 
 use super::message::Round;
 use super::output::MessagePlan;
@@ -22,8 +22,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         for (at, progress) in leader.progress.iter_mut().enumerate() {
             progress.heartbeat_due = true;
             let is_caught_up = progress.matched == last && matches!(progress.state, ProgressState::Replicate);
-            // Rule raft.append.lost: An empty append follows the messages that a follower has not acknowledged. The
-            // follower rejects it if they were lost.
+            // Rule raft.append.lost: An empty append follows the messages that a follower has not
+            // acknowledged. The follower rejects it if they were lost.
             progress.append_due |= !is_caught_up && active.contains(at);
             if S::PACING && progress.append_due {
                 progress.assume_loss(self.log.base().index);
@@ -48,12 +48,14 @@ impl<C: Command, S: Space> Raft<C, S> {
         progress.heartbeat_due = false;
         // Rule raft.heartbeat.matched: A heartbeat does not refer to entries that it may overtake.
         let index = progress.matched;
-        // Followers that are behind get equal heartbeats, and so one frame. Their entries bring the commit index.
+        // Followers that are behind get equal heartbeats, and so one frame. Their entries bring the commit
+        // index.
         let index = if S::PACING && index < self.log.last().index { Index::default() } else { index };
         let matched = self.log.term_at(index).map_or(Position::ORIGIN, |term| Position { term, index });
         progress.sent_commit = progress.sent_commit.max(self.commit_index.min(matched.index));
         let (round, own_micros) = (leader.round, progress.round_trip_micros);
-        // Rule raft.timeout.far: A follower that is too far away for the shortest timeout gets its own round trip.
+        // Rule raft.timeout.far: A follower that is too far away for the shortest timeout gets its own round
+        // trip.
         let is_far = self.timeout_micros_for(own_micros, 0) > self.timeout_micros_for(0, 0);
         // The others get equal heartbeats, which a radio sends as one frame.
         let round_trip_micros = self.timing.round_trip_micros.max(if is_far { own_micros } else { 0 });

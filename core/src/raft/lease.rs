@@ -1,12 +1,12 @@
 //! Leases: a leader confirms reads without a message, while no other node can be elected (thesis 6.4.1).
 //!
 //! A follower that answers a heartbeat *promises* not to vote or stand for its shortest election timeout. The
-//! leader counts from the start of that heartbeat round. It has a lease while the promises of a quorum last. Reads
-//! without a lease wait for a round of heartbeats, as usual.
+//! leader counts from the start of that heartbeat round. It has a lease while the promises of a quorum last.
+//! Reads without a lease wait for a round of heartbeats, as usual.
 //!
-//! **Assumes** that the clock of each node keeps its [bound](super::Config::lease_drift_percent), also while the
-//! node is paused or suspended, and that the driver reads the clock after it has taken an input. Otherwise a read
-//! can be stale. The log never depends on a lease.
+//! **Assumes** that the clock of each node keeps its [bound](super::Config::lease_drift_percent), also while
+//! the node is paused or suspended, and that the driver reads the clock after it has taken an input.
+//! Otherwise a read can be stale. The log never depends on a lease.
 //!
 //! ```text
 //!  leader    round starts |------------------ lease ------------------|
@@ -14,7 +14,8 @@
 //!  follower                 reply |------------------ promise ------------------|
 //! ```
 //!
-//! A reply names the length of its promise, so nodes may differ in their settings, and in their current timeouts.
+//! A reply names the length of its promise, so nodes may differ in their settings, and in their current
+//! timeouts.
 
 use super::Raft;
 use super::message::Round;
@@ -24,7 +25,8 @@ use crate::space::HeapOnly;
 use crate::{Command, Index, Instant, Space, time};
 use core::time::Duration;
 
-/// The time by which a clock may miss an interval besides its drift, such as a short suspension of its machine.
+/// The time by which a clock may miss an interval besides its drift, such as a short suspension of its
+/// machine.
 pub const MAX_CLOCK_ERROR: Duration = Duration::from_millis(20);
 
 /// The lease of a leader.
@@ -46,8 +48,8 @@ struct Renewal {
 }
 
 impl Lease {
-    /// The leader sends `TimeoutNow`, whose election ignores all promises. The message may arrive at any time, but
-    /// its candidate cannot win once the entry after `last` is committed.
+    /// The leader sends `TimeoutNow`, whose election ignores all promises. The message may arrive at any
+    /// time, but its candidate cannot win once the entry after `last` is committed.
     pub(super) const fn on_timeout_now(&mut self, last: Index) {
         self.awaited = last.next();
     }
@@ -71,7 +73,8 @@ impl<C: Command, S: Space> Raft<C, S> {
             return;
         };
         if lease.renewal.is_none() {
-            // Rule raft.lease.round: Only a reply to a message that was sent after the start of a renewal counts.
+            // Rule raft.lease.round: Only a reply to a message that was sent after the start of a renewal
+            // counts.
             leader.round = Round(leader.round.0 + 1);
             let mut promised = NodeSet::EMPTY;
             promised.insert(self.me);

@@ -79,8 +79,8 @@ impl<C: Command, S: Space> Log<C, S> {
         self.older.get().map_or(&[], |older| &older.spans)
     }
 
-    /// Adds spans for the entries up to `to`, as far as they fit. Returns the end of the last span, which has to
-    /// become the base.
+    /// Adds spans for the entries up to `to`, as far as they fit. Returns the end of the last span, which has
+    /// to become the base.
     pub(super) fn describe(&mut self, to: Index) -> Position {
         let (base, from, to) = (self.base, self.trailing, self.offset(to.next()));
         let Some(older) = self.older.get_mut() else { return base };
@@ -221,8 +221,8 @@ impl<C: Command, S: Space> Log<C, S> {
         self.durable = self.durable.min(index);
     }
 
-    /// Removes the entries up to `to`, which a snapshot or spans cover. The last ones stay, up to a number and a
-    /// size.
+    /// Removes the entries up to `to`, which a snapshot or spans cover. The last ones stay, up to a number
+    /// and a size.
     pub(super) fn compact(&mut self, to: Position, (kept_entries, kept_bytes): (usize, u64)) {
         assert!(self.contains(to) && to.index >= self.base.index, "only entries in the log are compacted");
         self.base_end_bytes = self.end_bytes(to.index);

@@ -1,4 +1,5 @@
-//! Members of a cluster, their roles, and the effect of a change on them. [`membership`](super::membership) has the rules.
+//! Members of a cluster, their roles, and the effect of a change on them. [`membership`](super::membership)
+//! has the rules.
 
 use super::Content;
 use crate::groups::{Member, MemberRole};
@@ -22,7 +23,8 @@ pub enum MembershipChange {
     DemoteVoter(NodeId),
 }
 
-/// A [`MembershipChange`] in the log. Small, so that it does not enlarge the entries of a machine with small commands.
+/// A [`MembershipChange`] in the log. Small, so that it does not enlarge the entries of a machine with small
+/// commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoggedChange {
     kind: ChangeKind,
@@ -78,10 +80,11 @@ pub enum ChangeRefusal {
         /// The greatest ID of any member so far.
         greatest: NodeId,
     },
-    /// The ID of a member that joins has at most 32 bits, and fits [`NUMBER_BITS`](crate::Space::NUMBER_BITS).
+    /// The ID of a member that joins has at most 32 bits, and fits
+    /// [`NUMBER_BITS`](crate::Space::NUMBER_BITS).
     IdTooLarge,
-    /// The cluster has [`Space::PEERS`](crate::Space::PEERS) - 1 members, or began with more: each node keeps a place for a
-    /// leader that it does not know yet. Restart the nodes with a larger `PEERS`, one by one.
+    /// The cluster has [`Space::PEERS`](crate::Space::PEERS) - 1 members, or began with more: each node keeps
+    /// a place for a leader that it does not know yet. Restart the nodes with a larger `PEERS`, one by one.
     TooManyMembers,
     /// The leader does not remove or demote itself. Transfer the leadership first.
     IsLeader,
@@ -90,7 +93,8 @@ pub enum ChangeRefusal {
         /// The number of entries that it lacks.
         missing_entries: u64,
     },
-    /// The leader is not in contact with a majority of the new voters, so the change could never be completed.
+    /// The leader is not in contact with a majority of the new voters, so the change could never be
+    /// completed.
     QuorumUnreachable,
 }
 

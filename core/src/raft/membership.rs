@@ -1,8 +1,9 @@
 //! Membership changes (Raft 6, thesis 4).
 //!
 //! The configuration says which nodes vote. A change is an entry of the log, and each node uses it as soon as
-//! it appends that entry, committed or not. So the members of a node are always those at the start of its log,
-//! and every change in the log applied to them: [`Raft::members_at`] is the only place where they come from.
+//! it appends that entry, committed or not. So the members of a node are always those at the start of its
+//! log, and every change in the log applied to them: [`Raft::members_at`] is the only place where they come
+//! from.
 //!
 //! ```text
 //!             AddLearner            AddVoter             LeaveJoint
@@ -14,16 +15,18 @@
 //!                               LeaveJoint
 //! ```
 //!
-//! `DemoteVoter` is like `RemoveVoter`, but the node is *demoting* instead of outgoing, and `LeaveJoint` makes it a learner.
+//! `DemoteVoter` is like `RemoveVoter`, but the node is *demoting* instead of outgoing, and `LeaveJoint`
+//! makes it a learner.
 //!
-//! While any node is incoming, outgoing or demoting, the configuration is *joint*: all decisions need a majority of the
-//! old voters and one of the new ones. The leader appends `LeaveJoint` once the change is committed. A joint
-//! configuration can be amended, as its old voters stay the same. So a node is replaced in one step, without a
-//! moment in which fewer nodes may fail. A leader appends no change, not even `LeaveJoint`, before it has
-//! committed an entry of its own term. `docs/protocols/reference/raft.md` shows why these rules are safe.
+//! While any node is incoming, outgoing or demoting, the configuration is *joint*: all decisions need a
+//! majority of the old voters and one of the new ones. The leader appends `LeaveJoint` once the change is
+//! committed. A joint configuration can be amended, as its old voters stay the same. So a node is replaced in
+//! one step, without a moment in which fewer nodes may fail. A leader appends no change, not even
+//! `LeaveJoint`, before it has committed an entry of its own term. `docs/protocols/reference/raft.md` shows
+//! why these rules are safe.
 //!
-//! A new node starts from a snapshot in which it is a member. It never uses a configuration that is older than
-//! its own membership, and no ID is used twice.
+//! A new node starts from a snapshot in which it is a member. It never uses a configuration that is older
+//! than its own membership, and no ID is used twice.
 
 use super::member::{LoggedChange, TooManyMembers, greatest_id, quorum_of, role_in, select};
 use super::progress::{Progress, ProgressState};
@@ -58,8 +61,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         outdated.filter(|(_, progress)| progress.has_lost_entries).map(|(member, _)| member.id)
     }
 
-    /// The members after the entry at `index`, for a snapshot that ends there. Empty while this node does not know them: it
-    /// has not loaded its snapshot, or it joins and has not received one.
+    /// The members after the entry at `index`, for a snapshot that ends there. Empty while this node does not
+    /// know them: it has not loaded its snapshot, or it joins and has not received one.
     pub fn members_at(&self, index: Index) -> S::PeerList<Member> {
         if !S::MEMBERSHIP_CHANGES {
             return S::PeerList::from_items(self.members.iter().copied());
@@ -97,7 +100,8 @@ impl<C: Command, S: Space> Raft<C, S> {
             let error = RestoreError::InvalidSettings("the snapshot has other members than `voters`");
             return if are_first { Ok(()) } else { Err(error) };
         }
-        // Rule raft.members.missing: A snapshot without members is refused, since the first voters may have left.
+        // Rule raft.members.missing: A snapshot without members is refused, since the first voters may have
+        // left.
         if members.is_empty() {
             return Err(MEMBERS_MISSING);
         }
@@ -144,9 +148,10 @@ impl<C: Command, S: Space> Raft<C, S> {
         Ok(at)
     }
 
-    /// Takes the next steps towards the wanted members, if this node is the leader: adds new voters as learners, makes
-    /// them voters once they have the log, and only then removes or demotes others that answer. So a node is replaced without a
-    /// moment in which fewer nodes may fail. Nodes that `wanted` does not list keep their role.
+    /// Takes the next steps towards the wanted members, if this node is the leader: adds new voters as
+    /// learners, makes them voters once they have the log, and only then removes or demotes others that
+    /// answer. So a node is replaced without a moment in which fewer nodes may fail. Nodes that `wanted` does
+    /// not list keep their role.
     ///
     /// Returns whether steps are left. Call this again after a while.
     pub fn change_towards(&mut self, now: Instant, wanted: &[WantedMember]) -> bool {
@@ -213,8 +218,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         steps_left && matches!(self.state, RoleState::Leader(_))
     }
 
-    /// Lets this node decide alone if there are two voters, and the other one is among the `lost`. That holds until
-    /// the next call or the next change of the members.
+    /// Lets this node decide alone if there are two voters, and the other one is among the `lost`. That holds
+    /// until the next call or the next change of the members.
     #[cfg(feature = "alloc")]
     pub(crate) fn set_lost_voters(&mut self, lost: &[NodeId]) {
         let mut others = crate::quorum::NodeSet::EMPTY;
@@ -241,8 +246,8 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     /// Returns true if this node is a leader that may append an entry which changes the members.
     fn may_append_change(&self) -> bool {
-        // Rule raft.members.own-term: A leader changes the members only after it commits an entry of its own term:
-        // two leaders could otherwise change the same configuration in different ways (Ongaro 2015).
+        // Rule raft.members.own-term: A leader changes the members only after it commits an entry of its own
+        // term: two leaders could otherwise change the same configuration in different ways (Ongaro 2015).
         self.leader_first_index().is_some_and(|first| self.commit_index >= first)
     }
 
@@ -257,8 +262,8 @@ impl<C: Command, S: Space> Raft<C, S> {
                 | MembershipChange::RemoveVoter(_)
                 | MembershipChange::DemoteVoter(_)
         );
-        // Rule raft.members.one: A change waits until the previous one is committed, unless the old voters stay
-        // the same (Raft 6).
+        // Rule raft.members.one: A change waits until the previous one is committed, unless the old voters
+        // stay the same (Raft 6).
         let may_follow =
             if self.quorum.is_joint() { changes_voters } else { self.commit_index >= self.last_change };
         if !self.may_append_change() || !may_follow {
@@ -276,8 +281,8 @@ impl<C: Command, S: Space> Raft<C, S> {
                 if id <= greatest {
                     return refuse(ChangeRefusal::IdUsed { greatest });
                 }
-                // Rule raft.members.place: Each node needs a place for a leader that has joined in entries which it lacks.
-                // Its log may still end with the first voters.
+                // Rule raft.members.place: Each node needs a place for a leader that has joined in entries
+                // which it lacks. Its log may still end with the first voters.
                 if select(&self.members, MemberRole::is_member).len() + 1 >= S::PEERS
                     || self.config.voters.len() >= S::PEERS
                 {
@@ -295,12 +300,12 @@ impl<C: Command, S: Space> Raft<C, S> {
                     return refuse(ChangeRefusal::WrongRole(role));
                 };
                 let (matched, last) = (progress.matched, self.log.last().index);
-                // Rule raft.members.caught-up: A learner becomes a voter once its log is almost complete (thesis
-                // 4.2.1).
+                // Rule raft.members.caught-up: A learner becomes a voter once its log is almost complete
+                // (thesis 4.2.1).
                 if !matches!(progress.state, ProgressState::Replicate)
                     || self.log.bytes_between(matched, last) > self.config.inflight_bytes
-                    // Rule raft.members.promoted: A learner becomes a voter only after it has its snapshot. The next
-                    // leader may have none, and could not write one without the vote of this node.
+                    // Rule raft.members.promoted: A learner becomes a voter only after it has its snapshot.
+                    // The next leader may have none, and could not write one without the vote of this node.
                     || self.needs_snapshot(at, progress)
                 {
                     return refuse(ChangeRefusal::LearnerBehind { missing_entries: last.since(matched) });
@@ -313,17 +318,19 @@ impl<C: Command, S: Space> Raft<C, S> {
         let mut active = leader.active_peers();
         active.insert(self.me);
         if cfg!(feature = "alloc") {
-            // The lost one of two voters leaves before its successor votes. With three, no survivor could decide alone.
+            // The lost one of two voters leaves before its successor votes. With three, no survivor could
+            // decide alone.
             let lost = quorum_of(&self.members).all_voters().difference(self.quorum.all_voters());
             let adds = matches!(change, MembershipChange::AddVoter(_));
             active = if adds { active.difference(lost) } else { active.union(lost) };
         }
-        // Rule raft.members.reachable: A leader refuses a change that would leave the cluster without a quorum.
+        // Rule raft.members.reachable: A leader refuses a change that would leave the cluster without a
+        // quorum.
         if quorum_of(&members).is_met(active) { Ok(()) } else { refuse(ChangeRefusal::QuorumUnreachable) }
     }
 
-    /// Derives the peers and the quorum from the members at the end of the log. Called when the log gains or loses a
-    /// change.
+    /// Derives the peers and the quorum from the members at the end of the log. Called when the log gains or
+    /// loses a change.
     #[cold]
     pub(super) fn refresh_members(&mut self) -> Result<(), TooManyMembers> {
         let (base, last) = (self.log.base().index, self.log.last().index);
@@ -357,8 +364,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         Ok(())
     }
 
-    /// Adds a node to the peers, and returns its index. It takes the place of one that is not a member, if there is no
-    /// space left. `None` if all peers are members.
+    /// Adds a node to the peers, and returns its index. It takes the place of one that is not a member, if
+    /// there is no space left. `None` if all peers are members.
     #[cold]
     pub(super) fn add_peer(&mut self, id: NodeId) -> Option<usize> {
         let stranger = Member { id, role: MemberRole::Stranger };
@@ -412,20 +419,22 @@ impl<C: Command, S: Space> Raft<C, S> {
     pub(super) fn may_lead(&self) -> bool {
         // Rule raft.members.loaded: A node that has not loaded its snapshot does not know the voters.
         self.pending_load.is_none_or(|load| S::IS_ON_HEAP && matches!(load, PendingLoad::Requested))
-            // Rule raft.members.learner: A node that does not vote stands for election only if a candidate needs its vote
-            // and lacks its entries. A removed voter may have to commit its own removal (thesis 4.2.2).
+            // Rule raft.members.learner: A node that does not vote stands for election only if a candidate
+            // needs its vote and lacks its entries. A removed voter may have to commit its own removal
+            // (thesis 4.2.2).
             && (!S::MEMBERSHIP_CHANGES || self.quorum.has_voter(self.me) || self.blocks_candidate)
     }
 
-    /// Once the last change is committed, a leader leaves a joint configuration, or steps down if it does not vote.
+    /// Once the last change is committed, a leader leaves a joint configuration, or steps down if it does not
+    /// vote.
     pub(super) fn complete_change(&mut self) {
         if !S::MEMBERSHIP_CHANGES || !self.quorum.is_joint() && self.quorum.has_voter(self.me) {
             return;
         }
         // Rule raft.members.committed: A joint configuration is left only after it is committed (Raft 6).
         let is_committed = self.commit_index >= self.last_change;
-        // Rule raft.members.leave-term: Leaving a joint configuration is a change like any other. An earlier leader may have
-        // amended it.
+        // Rule raft.members.leave-term: Leaving a joint configuration is a change like any other. An earlier
+        // leader may have amended it.
         if !is_committed || !self.may_append_change() {
             return;
         }
@@ -484,8 +493,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         S::MEMBERSHIP_CHANGES && peer.role.is_member() && !role_in(&self.base_members, peer.id).is_member()
     }
 
-    /// Returns true if a peer has to start from a snapshot: its next entry was compacted, or it joined later and
-    /// does not know the first members.
+    /// Returns true if a peer has to start from a snapshot: its next entry was compacted, or it joined later
+    /// and does not know the first members.
     pub(super) fn needs_snapshot(&self, at: usize, peer: &Progress) -> bool {
         let is_initial = || self.peer_id(at).is_some_and(|id| self.config.voters.contains(&id));
         // Rule raft.members.snapshot: A new node starts from a snapshot, which contains the members.

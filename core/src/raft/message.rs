@@ -67,8 +67,8 @@ pub enum Message<'a, C> {
         /// True for the reply to a pre-vote.
         pre_vote: bool,
     },
-    /// Replicates entries. Without entries, it announces a new commit index, or checks that earlier ones have arrived
-    /// (Raft 5.3).
+    /// Replicates entries. Without entries, it announces a new commit index, or checks that earlier ones have
+    /// arrived (Raft 5.3).
     AppendEntries {
         /// The leader's term.
         term: Term,
@@ -181,8 +181,8 @@ pub enum Message<'a, C> {
         sent_at: u32,
         /// The duration of the follower's latest sync, or the age of its pending write if that is more.
         sync_micros: u32,
-        /// The follower neither votes nor stands for at least this long, except in a leadership transfer. 0 without
-        /// [leases](super::Config::lease_drift_percent).
+        /// The follower neither votes nor stands for at least this long, except in a leadership transfer. 0
+        /// without [leases](super::Config::lease_drift_percent).
         promise_micros: u32,
     },
     /// The follower has lost the state of its application, and needs a snapshot that has it. It repeats this
@@ -192,7 +192,8 @@ pub enum Message<'a, C> {
         term: Term,
         /// The last entry that it has applied. The snapshot has to include it.
         applied: Position,
-        /// The round of the latest append that asked it for a reply. Earlier chunks have arrived, or are lost.
+        /// The round of the latest append that asked it for a reply. Earlier chunks have arrived, or are
+        /// lost.
         round: Round,
     },
 }

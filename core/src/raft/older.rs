@@ -70,8 +70,8 @@ struct Page<C: Command, S: Space> {
 pub(super) struct OlderEntries<C: Command, S: Space> {
     /// The size of the entries that a leader keeps for a follower.
     pub(super) limit_bytes: u64,
-    /// The first one only marks the entry before the others. The last one ends at the base of the log. Empty if
-    /// the latest checkpoint has all entries after its snapshot.
+    /// The first one only marks the entry before the others. The last one ends at the base of the log. Empty
+    /// if the latest checkpoint has all entries after its snapshot.
     pub(super) spans: S::Items<Span, MAX_SPANS>,
     /// At most one for each reader.
     pages: S::PeerList<Page<C, S>>,

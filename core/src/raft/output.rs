@@ -41,8 +41,8 @@ pub enum Event<'a, C> {
     /// Read a chunk of a snapshot, and pass it to [`handle_snapshot_chunk`](Raft::handle_snapshot_chunk).
     /// Repeated until it is answered.
     ReadSnapshot {
-        /// The peer that receives the chunk, or this node: after a restart, it checks the part of a snapshot that
-        /// it had received.
+        /// The peer that receives the chunk, or this node: after a restart, it checks the part of a snapshot
+        /// that it had received.
         to: NodeId,
         /// The snapshot to read.
         snapshot: SnapshotId,
@@ -207,11 +207,11 @@ impl<C: Command, S: Space> Raft<C, S> {
         if self.pending_load.is_some() {
             return self.plan_load_snapshot().map(RaftPlan::Event);
         }
-        // Rule raft.apply.durable: An entry is applied only after it is durable on this node, so a crash cannot undo
-        // it.
+        // Rule raft.apply.durable: An entry is applied only after it is durable on this node, so a crash
+        // cannot undo it.
         let (after, to) = (self.last_applied, self.commit_index.min(self.log.durable()));
-        // Rule raft.apply.term: An entry is applied only after the term is durable. Its snapshot would otherwise
-        // survive a crash in a term whose leader did not know that the entry is committed.
+        // Rule raft.apply.term: An entry is applied only after the term is durable. Its snapshot would
+        // otherwise survive a crash in a term whose leader did not know that the entry is committed.
         if after < to && self.ledger.is_durable(self.hard_state_epoch) {
             self.last_applied = to;
             return Some(RaftPlan::Event(EventPlan::Committed { after, to }));

@@ -1,7 +1,7 @@
 //! Elections with a full log.
 //!
-//! Each leader begins with an entry of its own term, and any number of leaders in a row may fail before they commit
-//! it. No reserve is large enough for that. So the last place of the log takes only a
+//! Each leader begins with an entry of its own term, and any number of leaders in a row may fail before they
+//! commit it. No reserve is large enough for that. So the last place of the log takes only a
 //! [placeholder](Content::Placeholder), which the next leader can use again:
 //!
 //! 1. A leader without room for an empty entry appends a placeholder. It replaces one at the end of its log.
@@ -21,8 +21,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.has_room_for_entry(&Entry { term: self.term, content: Content::Noop })
     }
 
-    /// Returns true if this node could append the first entry of a leader. Otherwise its log ends with a committed
-    /// placeholder, and it lacks the entry that committed it. Or it was written with a larger window.
+    /// Returns true if this node could append the first entry of a leader. Otherwise its log ends with a
+    /// committed placeholder, and it lacks the entry that committed it. Or it was written with a larger
+    /// window.
     pub(super) fn has_room_to_lead(&self) -> bool {
         if self.log.ends_with_placeholder() {
             self.known_commit() < self.log.last().index

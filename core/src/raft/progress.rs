@@ -101,7 +101,8 @@ impl Progress {
             sync_micros: 0,
             backlog: Backlog::default(),
             sent_commit: Index::default(),
-            // The first entry of a leader commits those of its predecessors, which have waited for an election.
+            // The first entry of a leader commits those of its predecessors, which have waited for an
+            // election.
             awaited: last.next(),
             heartbeat_due: true,
             append_due: true,
@@ -112,8 +113,8 @@ impl Progress {
         }
     }
 
-    /// Processes an acknowledgement of all entries up to `matched`, which arrives in this round of the leader. Returns
-    /// whether `matched` advanced.
+    /// Processes an acknowledgement of all entries up to `matched`, which arrives in this round of the
+    /// leader. Returns whether `matched` advanced.
     #[cfg_attr(target_pointer_width = "64", inline(always))]
     pub(super) fn on_matched(&mut self, matched: Index, round: Round) -> bool {
         match self.state {
@@ -129,7 +130,8 @@ impl Progress {
         let advanced = matched > self.matched;
         if advanced {
             self.matched_round = round;
-            // Rule raft.stall.progress: A follower that acknowledges entries counts, however far it is behind.
+            // Rule raft.stall.progress: A follower that acknowledges entries counts, however far it is
+            // behind.
             self.backlog.heartbeats = 0;
             if matched.next() >= self.next {
                 self.backlog.largest_bytes = 0;
@@ -142,8 +144,8 @@ impl Progress {
         advanced
     }
 
-    /// Sends all unacknowledged entries again (go-back-N), if the log after `base` has them. To ask first takes two
-    /// more messages, which a lossy channel loses as often.
+    /// Sends all unacknowledged entries again (go-back-N), if the log after `base` has them. To ask first
+    /// takes two more messages, which a lossy channel loses as often.
     pub(super) fn assume_loss(&mut self, base: Index) {
         match &mut self.state {
             // The current chunk is sent again anyway.
@@ -154,7 +156,8 @@ impl Progress {
         }
     }
 
-    /// The follower has not replied for an election timeout. Until it answers a heartbeat, it receives nothing else.
+    /// The follower has not replied for an election timeout. Until it answers a heartbeat, it receives
+    /// nothing else.
     pub(super) fn on_silence(&mut self) {
         self.backlog.heartbeats = 0;
         if matches!(self.state, ProgressState::Replicate) {

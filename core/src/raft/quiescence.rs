@@ -55,12 +55,14 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.election_timer.started_at = self.election_timer.started_at.max(leader_heard_at);
         // Rule quiesce.resume.timeout: A node that wakes up does not count samples that have aged meanwhile.
         self.adapt_election_timer();
-        // Rule raft.timeout.old-round-trip: An old round trip does not delay the election after a silent leader.
+        // Rule raft.timeout.old-round-trip: An old round trip does not delay the election after a silent
+        // leader.
         if is_round_trip_old && leader_heard_at < self.now {
             self.shorten_election_timer();
         }
         let farthest = self.other_voters().iter().map(|at| self.timeout_micros_with(at)).max();
-        // Rule quiesce.resume.far: A leader that wakes up waits for its farthest voter, since nearer ones may be gone.
+        // Rule quiesce.resume.far: A leader that wakes up waits for its farthest voter, since nearer ones may
+        // be gone.
         let timeout_micros = self.timing.timeout_micros.max(farthest.unwrap_or(0));
         // Rule quiesce.resume.reply: A follower that wakes up wakes its leader, whose heartbeats it now
         // needs.
@@ -96,7 +98,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.log.shrink_to_fit();
         self.pending_replies.shrink_to_fit();
         if let RoleState::Leader(leader) = &mut self.state {
-            // Rule quiesce.fill: A quiescent group counts no timeouts, so it gives up the fill of an absent node.
+            // Rule quiesce.fill: A quiescent group counts no timeouts, so it gives up the fill of an absent
+            // node.
             leader.progress.iter_mut().for_each(|progress| progress.fill.give_up());
             leader.progress.shrink_to_fit();
         }

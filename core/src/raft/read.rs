@@ -2,7 +2,8 @@
 //!
 //! The leader records its commit index and starts a round of heartbeats. Once a quorum has answered this
 //! round, the node was still the leader after the read was requested. So its commit index covers all writes
-//! that completed before. A follower requests the read index from its leader. A leader with a lease needs no round.
+//! that completed before. A follower requests the read index from its leader. A leader with a lease needs no
+//! round.
 //!
 //! Reads are numbered and confirmed in order. While one batch is in flight, new reads join the next one, so
 //! any number of reads needs constant memory.
@@ -199,7 +200,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         if !S::READS || !has_follower_reads && self.reads.in_flight.is_none() {
             return;
         }
-        // Rule raft.read.committed: A read index is committed. The log of the next leader may never reach another one.
+        // Rule raft.read.committed: A read index is committed. The log of the next leader may never reach
+        // another one.
         if self.commit_index < leader.first_index {
             return;
         }

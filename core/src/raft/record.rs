@@ -45,8 +45,8 @@ pub enum Record<'a, C> {
         /// The contents of this chunk.
         bytes: &'a [u8],
     },
-    /// The complete persistent state, apart from older entries that stay in earlier records. Only a node whose
-    /// log is on the disk writes it.
+    /// The complete persistent state, apart from older entries that stay in earlier records. Only a node
+    /// whose log is on the disk writes it.
     PartialCheckpoint {
         /// The current term.
         term: Term,

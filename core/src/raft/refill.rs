@@ -1,8 +1,9 @@
 //! Refills: a node that has lost the state of its application, and not its log, gets a copy from its leader.
 //!
 //! The node stays a full member, and applies nothing. It answers each heartbeat with a `RequestSnapshot` too,
-//! so each leader learns of the loss, and forgets it when the requests end. The leader sends the chunks beside
-//! the entries, since a quorum may need this follower. The follower keeps the entries after the snapshot.
+//! so each leader learns of the loss, and forgets it when the requests end. The leader sends the chunks
+//! beside the entries, since a quorum may need this follower. The follower keeps the entries after the
+//! snapshot.
 //!
 //! A leader without the state has no copy to give, so it hands over. All this exists only on the heap.
 
@@ -109,7 +110,8 @@ impl<C: Command, S: Space> Raft<C, S> {
             && !self.contradicts_commit(snapshot.last_included)
     }
 
-    /// The round for the next `RequestSnapshot`. The node does not ask for a chunk again while it writes that.
+    /// The round for the next `RequestSnapshot`. The node does not ask for a chunk again while it writes
+    /// that.
     pub(super) fn snapshot_request_round(&self) -> Round {
         let is_writing = self.incoming.as_ref().is_some_and(|incoming| !incoming.is_durable(&self.ledger));
         match &self.state {
@@ -168,7 +170,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         let last = self.log.last().index;
         let has_all = |at: usize| leader.progress.get(at).is_some_and(|peer| peer.matched == last);
         let is_caught_up = self.successors().iter().any(has_all);
-        // Rule raft.refill.full: Its log never gets the space that a transfer needs, so it steps down instead.
+        // Rule raft.refill.full: Its log never gets the space that a transfer needs, so it steps down
+        // instead.
         if is_caught_up && !self.has_room_for_noop() {
             self.become_follower(self.term, None);
         }

@@ -63,7 +63,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         assert!(fits, "the leader checked that the members fit");
         // Rule raft.lease.members: The promises of a former quorum give no lease.
         self.revoke_lease();
-        // Rule raft.read.members: A read that waits for a former voter is confirmed when the others are a quorum.
+        // Rule raft.read.members: A read that waits for a former voter is confirmed when the others are a
+        // quorum.
         self.confirm_reads();
         // Rule raft.notice.members: All followers learn at once that a membership change is committed.
         self.announce_commit(self.other_peers(), self.log.last().index);
@@ -143,7 +144,8 @@ impl<C: Command, S: Space> Raft<C, S> {
             RoleState::Follower(Follower { leader: Some(leader), .. }) if *leader == from => {}
             RoleState::Follower(Follower { leader: Some(_), .. }) | RoleState::Leader(_) => {
                 self.counters.invalid_messages += 1;
-                // Rule raft.term.one-leader: A term has one leader, so appends from another are ignored (Raft 5.2).
+                // Rule raft.term.one-leader: A term has one leader, so appends from another are ignored
+                // (Raft 5.2).
                 return false;
             }
             RoleState::Follower(_) | RoleState::Candidate(_) => self.become_follower(self.term, Some(from)),
@@ -188,11 +190,13 @@ impl<C: Command, S: Space> Raft<C, S> {
             Err(Stop::Invalid | Stop::LogFull) => return self.counters.invalid_messages += 1,
         };
         let verified = verified.max(base.index);
-        // Rule raft.commit.verified: A follower commits only entries that agree with the leader's log (Raft figure 2).
+        // Rule raft.commit.verified: A follower commits only entries that agree with the leader's log (Raft
+        // figure 2).
         self.commit_index = self.commit_index.max(leader_commit.min(verified));
         let nothing_new = self.log.last() == last_before;
         if let RoleState::Follower(follower) = &mut self.state {
-            // Rule raft.append.verified: A follower acknowledges only entries that agree with the leader's log.
+            // Rule raft.append.verified: A follower acknowledges only entries that agree with the leader's
+            // log.
             follower.matched = follower.matched.max(verified);
             follower.reply_due |= reply_now || (nothing_new && !entries.is_empty());
             if follower.reply_due {
@@ -216,19 +220,21 @@ impl<C: Command, S: Space> Raft<C, S> {
             if position.index <= self.log.last().index
                 // Rule raft.append.snapshot: The last entry of a snapshot is compared as well.
                 && position.index >= self.log.base().index
-                // Rule raft.append.conflict: Only a conflicting entry truncates the log; a late append does not
-                // (Raft 5.3).
+                // Rule raft.append.conflict: Only a conflicting entry truncates the log; a late append does
+                // not (Raft 5.3).
                 && !self.log.contains(position)
             {
                 // Rule raft.commit.kept: A committed entry is never removed.
                 if position.index <= self.known_commit() {
                     return Err(Stop::Diverged);
                 }
-                // Rule raft.append.replaced: Entries are removed only by the record of the entry that replaces them.
+                // Rule raft.append.replaced: Entries are removed only by the record of the entry that
+                // replaces them.
                 if !self.has_room_after(last_matched.index, &entry) {
                     return Err(Stop::LogFull);
                 }
-                // Rule raft.append.truncate: A conflicting entry is removed with all entries after it (Raft 5.3).
+                // Rule raft.append.truncate: A conflicting entry is removed with all entries after it
+                // (Raft 5.3).
                 self.log.truncate(last_matched.index);
                 if S::MEMBERSHIP_CHANGES && self.last_change > last_matched.index {
                     // Rule raft.members.truncated: A membership change that is removed from the log is
@@ -244,7 +250,8 @@ impl<C: Command, S: Space> Raft<C, S> {
                 let epoch = self.ledger.stage();
                 let pushed = self.log.push(entry, epoch);
                 assert!(pushed.is_some(), "the log has space, as checked above");
-                // Rule raft.members.appended: A node uses a membership change as soon as it appends the entry (Raft 6).
+                // Rule raft.members.appended: A node uses a membership change as soon as it appends the entry
+                // (Raft 6).
                 if changes_members && self.refresh_members().is_err() {
                     self.log.truncate(last_matched.index);
                     return Err(Stop::Invalid);
@@ -317,12 +324,14 @@ impl<C: Command, S: Space> Raft<C, S> {
         let RoleState::Leader(leader) = &mut self.state else { return };
         leader.recently_active.insert(from);
         let Some(progress) = leader.progress.get_mut(from) else { return };
-        // Rule raft.append.once: One loss makes the leader send once more, however many appends are rejected for it.
+        // Rule raft.append.once: One loss makes the leader send once more, however many appends are rejected
+        // for it.
         let is_current = round >= progress.probe_round;
         if prev_index <= progress.matched && progress.matched > Index::default() {
             self.counters.match_regressions += 1;
-            // Rule raft.acknowledge.lost: A follower has lost data if it rejects an entry in a round that started after
-            // its acknowledgement. An earlier rejection may have been delayed, even by a restart.
+            // Rule raft.acknowledge.lost: A follower has lost data if it rejects an entry in a round that
+            // started after its acknowledgement. An earlier rejection may have been delayed, even by a
+            // restart.
             progress.has_lost_entries |= round > progress.matched_round;
             leader.round_due |= !progress.has_lost_entries;
         } else if is_current && matches!(progress.state, ProgressState::Snapshot { .. }) {
@@ -357,12 +366,13 @@ impl<C: Command, S: Space> Raft<C, S> {
             return self.plan_heartbeat(to);
         }
         let needs_snapshot = self.needs_snapshot(to, progress);
-        // Rule raft.members.joined: A new node starts from a snapshot in which it is a member. In an earlier configuration
-        // it may have no place for its leader.
+        // Rule raft.members.joined: A new node starts from a snapshot in which it is a member. In an earlier
+        // configuration it may have no place for its leader.
         let can_start = needs_snapshot && !self.has_joined_in_log(self.members.get(to)?);
         // Rule raft.snapshot.withheld: A snapshot without the state is never sent.
         let can_start = can_start && !self.is_snapshot_withheld();
-        // A leader holds its log only for a follower that answers, so no earlier transfer would be sure to end.
+        // A leader holds its log only for a follower that answers, so no earlier transfer would be sure to
+        // end.
         let can_start = can_start && (!self.is_log_on_disk() || leader.active_peers().contains(to));
         let RoleState::Leader(leader) = &mut self.state else { return None };
         let progress = leader.progress.get_mut(to)?;
@@ -416,7 +426,8 @@ impl<C: Command, S: Space> Raft<C, S> {
             && progress.awaits_commit()
             && progress.sent_commit < commit;
         let probe_due = matches!(progress.state, ProgressState::Probe { sent: false });
-        // Rule raft.probe.entries: A probe waits for its entries from the disk. A full log would accept an empty one.
+        // Rule raft.probe.entries: A probe waits for its entries from the disk. A full log would accept an
+        // empty one.
         if S::IS_ON_HEAP && probe_due && may_send_entries && last_sent == after {
             return None;
         }
@@ -456,7 +467,8 @@ impl<C: Command, S: Space> Raft<C, S> {
                 return Some(MessagePlan::RequestSnapshot);
             }
             follower.heartbeat_sent_at = None;
-            // Rule raft.lease.promise: A promise starts with its reply, which may name a later round than the heartbeat.
+            // Rule raft.lease.promise: A promise starts with its reply, which may name a later round than the
+            // heartbeat.
             self.promise();
             let sync_micros = self.sync_micros();
             return Some(MessagePlan::HeartbeatReply { round, sent_at, sync_micros });

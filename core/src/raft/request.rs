@@ -8,9 +8,9 @@ use core::fmt;
 /// A request of the application.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request<C> {
-    /// Replicates a command. Only the leader accepts it. The command is committed when [`Event::Committed`](super::Event::Committed)
-    /// contains an entry with the index and term of the ticket. An entry with this index and another term has
-    /// replaced it.
+    /// Replicates a command. Only the leader accepts it. The command is committed when
+    /// [`Event::Committed`](super::Event::Committed) contains an entry with the index and term of the ticket.
+    /// An entry with this index and another term has replaced it.
     Propose(C),
     /// Requests a read index, on any node. [`Event::Readable`](super::Event::Readable) returns it.
     Read,

@@ -241,7 +241,8 @@ impl<C: Command, S: Space> Raft<C, S> {
             let last_included = snapshot.last_included;
             last_included.term <= self.term && last_included.index > self.commit_index
         });
-        // A complete snapshot comes first, even before a part of a later one: this node may have acknowledged it.
+        // A complete snapshot comes first, even before a part of a later one: this node may have acknowledged
+        // it.
         let rank = |(snapshot, stored): &(SnapshotId, u64)| {
             (*stored == snapshot.size_bytes, snapshot.last_included.index, *stored)
         };

@@ -11,7 +11,8 @@
 //!
 //! A leader *fills* a follower from the first chunk of a snapshot until the follower has caught up, or makes
 //! no progress. Meanwhile it keeps that snapshot and all entries that the follower lacks, up to the limit.
-//! `docs/internals/decisions/0013-log-on-disk.md` has the reasons. Only [`Replicated`](crate::Replicated) on the heap has such a log.
+//! `docs/internals/decisions/0013-log-on-disk.md` has the reasons. Only [`Replicated`](crate::Replicated) on
+//! the heap has such a log.
 
 use super::durable_machine::decode_record;
 use super::older::{MAX_SPANS, OlderEntries};
@@ -69,7 +70,8 @@ impl fmt::Display for AbandonedFill {
         if missing_bytes > limit_bytes {
             write!(
                 f,
-                "and this node keeps {limit_bytes}. Raise the size of the log on disk, or write less for a while"
+                "and this node keeps {limit_bytes}. Raise the size of the log on disk, or write less for a \
+                 while"
             )
         } else {
             f.write_str(
@@ -102,8 +104,8 @@ impl Fill {
         self.0 -= u8::from(self.is_active());
     }
 
-    /// The follower has stored entries. That counts as progress while it `is_far` behind. So a follower that is
-    /// close has the time to restore its state, and its fill ends although entries are always in flight.
+    /// The follower has stored entries. That counts as progress while it `is_far` behind. So a follower that
+    /// is close has the time to restore its state, and its fill ends although entries are always in flight.
     pub(super) const fn on_acknowledged(&mut self, is_far: bool) {
         if !self.is_active() {
             *self = Self::NONE;
@@ -157,8 +159,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         })
     }
 
-    /// The entry up to which a checkpoint evicts. Committed entries that are not `applied` go too if the window
-    /// `is_full`, or if they are many: reading them back costs less than copying them.
+    /// The entry up to which a checkpoint evicts. Committed entries that are not `applied` go too if the
+    /// window `is_full`, or if they are many: reading them back costs less than copying them.
     fn eviction_end(&self, applied: Index, is_full: bool) -> Index {
         let waiting_bytes = self.log.bytes_between(applied.max(self.log.base().index), self.evictable());
         // Rule raft.evict.behind: The checkpoints of a node that catches up do not copy its window.
@@ -208,7 +210,8 @@ impl<C: Command, S: Space> Raft<C, S> {
             self.log.forget_older();
         }
         self.log.compact(to.max(self.log.base()), self.trailing_limits());
-        // A short rest stays in the checkpoint, so that an idle group can free its records without a snapshot.
+        // A short rest stays in the checkpoint, so that an idle group can free its records without a
+        // snapshot.
         let is_long = self.log.size_bytes() > self.config.append_bytes as u64;
         self.evict(if is_long { self.eviction_end(applied, false) } else { to.index });
         // Rule raft.compact.incoming: A follower's own snapshot does not end the transfer of a later one.
@@ -234,7 +237,8 @@ impl<C: Command, S: Space> Raft<C, S> {
             self.stage_checkpoint();
         }
         let mut sent = self.followers().filter_map(|follower| follower.snapshot);
-        // Rule raft.fill.checkpoint: No whole checkpoint replaces entries or a snapshot that a follower needs.
+        // Rule raft.fill.checkpoint: No whole checkpoint replaces entries or a snapshot that a follower
+        // needs.
         let is_unneeded = self.log.spans().len() <= 1 && sent.all(|(sent, _)| Some(sent) == self.snapshot);
         is_unneeded && self.log.size_bytes() <= self.config.record_bytes as u64
     }
@@ -262,7 +266,8 @@ impl<C: Command, S: Space> Raft<C, S> {
             let after = progress.needs_log_after();
             let missing_bytes = self.log.bytes_between(after, last);
             let is_filled = progress.fill.is_active() && after >= self.log.start() && member.role.is_member();
-            // Rule raft.fill.limit: A leader keeps no more than the limit for a follower, and nothing on a full disk.
+            // Rule raft.fill.limit: A leader keeps no more than the limit for a follower, and nothing on a
+            // full disk.
             let is_within_limit = missing_bytes <= limit_bytes && !retention.lacks_space;
             // Rule raft.fill.kept: A leader keeps the snapshot and the entries of a follower that it fills.
             if is_filled && is_within_limit {

@@ -78,7 +78,8 @@ pub(super) struct Follower {
     pub(super) snapshot_request_due: bool,
     /// The round of the latest append that asked for a reply. Unlike a heartbeat, it overtakes no chunk.
     pub(super) append_round: Round,
-    /// A rejected append: the index of the missing entry, the hint for the leader, and the round of the append.
+    /// A rejected append: the index of the missing entry, the hint for the leader, and the round of the
+    /// append.
     pub(super) conflict: Option<(Index, Position, Round)>,
     /// The time in a heartbeat that is not answered yet.
     pub(super) heartbeat_sent_at: Option<u32>,
@@ -161,12 +162,13 @@ impl<S: Space> Leader<S> {
     /// The read index for reads that are requested now. Before the leader has committed an entry of its own
     /// term, it does not know which entries are committed (Raft 8).
     pub(super) fn read_index(&self, commit: Index) -> Index {
-        // Rule raft.read.own-term: A new leader serves reads only after it commits an entry of its own term (Raft 8).
+        // Rule raft.read.own-term: A new leader serves reads only after it commits an entry of its own term
+        // (Raft 8).
         commit.max(self.first_index)
     }
 
-    /// Starts a round without heartbeats. A rejection in an earlier round says nothing about what the leader sends to
-    /// this peer from now on.
+    /// Starts a round without heartbeats. A rejection in an earlier round says nothing about what the leader
+    /// sends to this peer from now on.
     pub(super) fn start_probe_round(&mut self, to: usize) {
         self.round = Round(self.round.0 + 1);
         if let Some(progress) = self.progress.get_mut(to) {

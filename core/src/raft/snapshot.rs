@@ -3,12 +3,13 @@
 //!
 //! The leader requests a chunk from its driver and sends it. When the follower reports that it is durable,
 //! the next one follows. The follower always reports how many bytes it has. So a transfer resumes after lost
-//! messages, a restart or a change of leader. The leader repeats a chunk when the follower rejects an empty append
-//! that was sent after it.
+//! messages, a restart or a change of leader. The leader repeats a chunk when the follower rejects an empty
+//! append that was sent after it.
 //!
-//! Equal states need not have equal bytes, so only a transfer with the same digest resumes. The follower computes
-//! the digest of what it receives, and saves the last chunk only if that matches. So a complete snapshot in a store
-//! is a checked one. After a restart, the follower first reads the stored part back to continue the digest.
+//! Equal states need not have equal bytes, so only a transfer with the same digest resumes. The follower
+//! computes the digest of what it receives, and saves the last chunk only if that matches. So a complete
+//! snapshot in a store is a checked one. After a restart, the follower first reads the stored part back to
+//! continue the digest.
 
 use super::message::{Message, Round};
 use super::output::{EventPlan, MessagePlan};
@@ -59,7 +60,8 @@ impl<S: Space> IncomingSnapshot<S> {
     /// Returns true if the chunks of this snapshot from the leader of `term` fit to the received ones.
     fn is_continued_by(&self, snapshot: SnapshotId, term: Term) -> bool {
         let is_complete = self.received_bytes() == snapshot.size_bytes;
-        // Rule raft.snapshot.sender: Without a digest, only the chunks of one leader are known to fit together.
+        // Rule raft.snapshot.sender: Without a digest, only the chunks of one leader are known to fit
+        // together.
         self.id == snapshot && (snapshot.has_digest() || is_complete || self.sender_term == Some(term))
     }
 
@@ -169,7 +171,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
         let checked = incoming.checked.followed_by(bytes);
         let is_last = checked.size_bytes == snapshot.size_bytes;
-        // Rule raft.snapshot.digest: A snapshot that does not match its digest is never completed, but received again.
+        // Rule raft.snapshot.digest: A snapshot that does not match its digest is never completed, but
+        // received again.
         if is_last && snapshot.has_digest() && checked.digest != snapshot.digest {
             self.counters.damaged_snapshots += 1;
             *incoming = IncomingSnapshot::new(snapshot, 0, &self.ledger);
@@ -226,7 +229,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.last_applied = snapshot.last_included.index;
         self.request_snapshot_load(snapshot);
         self.stage_checkpoint();
-        // Rule raft.members.installed: A candidate that installs a snapshot gives up, since it does not know the voters.
+        // Rule raft.members.installed: A candidate that installs a snapshot gives up, since it does not know
+        // the voters.
         if matches!(self.state, RoleState::Candidate(_)) {
             self.become_follower(self.term, None);
         }
@@ -238,7 +242,8 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     pub(super) fn request_snapshot_load(&mut self, snapshot: SnapshotId) {
         self.pending_load = Some(PendingLoad::Stored { snapshot, is_due: true, lacks_state: false });
-        // Rule raft.members.base: Changes apply only to the members that precede them, which the snapshot contains.
+        // Rule raft.members.base: Changes apply only to the members that precede them, which the snapshot
+        // contains.
         self.base_members.clear();
         self.heartbeat_at = self.now.after_micros(self.config.heartbeat_interval_micros());
     }

@@ -1,16 +1,16 @@
 //! Stalls: why a node cannot commit, and the rule by which a leader then steps down.
 //!
-//! A leader needs its own disk, and a quorum of voters that store its entries. It steps down when it has waited too
-//! long for either. The cause does not matter: a partition, a link that loses large frames and a disk that hangs all
-//! look the same. What it waits for only sets the time limit:
+//! A leader needs its own disk, and a quorum of voters that store its entries. It steps down when it has
+//! waited too long for either. The cause does not matter: a partition, a link that loses large frames and a
+//! disk that hangs all look the same. What it waits for only sets the time limit:
 //!
 //! - any reply of a follower: one election timeout (thesis 6.2);
-//! - the next acknowledgement of a follower that lacks entries: eight, plus the time that slow disks and a narrow
-//!   link may take;
+//! - the next acknowledgement of a follower that lacks entries: eight, plus the time that slow disks and a
+//!   narrow link may take;
 //! - its own disk, if that is much slower than the disks of a quorum: two.
 //!
-//! The waits are counted in heartbeats, so a pause of the node or a quiescent time does not add to them. Safety does
-//! not depend on any of this.
+//! The waits are counted in heartbeats, so a pause of the node or a quiescent time does not add to them.
+//! Safety does not depend on any of this.
 
 use super::role::{Follower, RoleState};
 use super::timing::is_much_slower;
@@ -19,7 +19,8 @@ use crate::groups::Stall;
 use crate::quorum::NodeSet;
 use crate::{Command, Index, Space, time};
 
-/// Shortest election timeouts for which a leader waits for an acknowledgement, besides the follower's own timeout.
+/// Shortest election timeouts for which a leader waits for an acknowledgement, besides the follower's own
+/// timeout.
 const ACKNOWLEDGEMENT_TIMEOUTS: u64 = 7;
 
 /// The time that a byte may take on a narrow link: that of 500 kbit/s.
@@ -122,33 +123,38 @@ impl<C: Command, S: Space> Raft<C, S> {
         if !is_slow {
             self.stalls.on_disk_recovered();
         } else if self.stalls.waits_for_disk {
-            // Rule raft.stall.compare: The followers get an entry to write, since their disks may be as slow by now.
+            // Rule raft.stall.compare: The followers get an entry to write, since their disks may be as slow
+            // by now.
             if self.stalls.disk_lag_micros == 0 && self.log.durable() == last && self.has_room_for_noop() {
                 self.append_entry(Content::Noop);
             }
             self.stalls.disk_lag_micros += self.config.heartbeat_interval_micros();
         }
-        // Rule raft.stall.probe: An idle leader that misses a voter tests its disk, which the next quorum needs.
+        // Rule raft.stall.probe: An idle leader that misses a voter tests its disk, which the next quorum
+        // needs.
         if misses_voter && self.config.saves_idle_commit && self.timing.is_disk_idle(self.now) {
             self.probe_disk();
         }
     }
 
-    /// Writes a small record unless a write is pending, so that a disk which hangs is noticed without new entries.
+    /// Writes a small record unless a write is pending, so that a disk which hangs is noticed without new
+    /// entries.
     pub(crate) fn probe_disk(&mut self) {
         if self.ledger.is_durable(self.ledger.epoch()) {
             self.stage_hard_state();
         }
     }
 
-    /// A leader that cannot commit steps down, so that clients do not wait for it and others can elect a leader.
+    /// A leader that cannot commit steps down, so that clients do not wait for it and others can elect a
+    /// leader.
     pub(super) fn step_down_if_stalled(&mut self) {
         let RoleState::Leader(leader) = &self.state else { return };
         let timeout_micros = self.timeout_micros_for(self.timing.round_trip_micros, 0);
         // Rule raft.disk.leader: A leader cannot go on with a disk that hangs or crawls.
         let has_disk =
             !S::ADAPTIVE_TIMING || self.stalls.disk_lag_micros < timeout_micros.saturating_mul(DISK_TIMEOUTS);
-        // Rule raft.leader.quorum: A leader cannot go on without a quorum that stores its entries (thesis 6.2).
+        // Rule raft.leader.quorum: A leader cannot go on without a quorum that stores its entries
+        // (thesis 6.2).
         let has_quorum = !self.config.check_quorum || self.has_working_quorum(&|at| self.max_wait_micros(at));
         if has_disk && has_quorum {
             return;
@@ -176,8 +182,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         // Rule raft.stall.abstain: A leader that has stalled does not stand in the next elections.
         self.stalls.abstentions = ABSTENTIONS << count;
         (self.stalls.commit, self.stalls.count) = (self.commit_index, MAX_DOUBLINGS.min(count + 1));
-        // Rule raft.stall.refuse: A node whose entries did not get through refuses to take over. Unlike a slow disk,
-        // the next leader cannot see that fault.
+        // Rule raft.stall.refuse: A node whose entries did not get through refuses to take over. Unlike a
+        // slow disk, the next leader cannot see that fault.
         if S::LEADERSHIP_TRANSFER && !had_quorum {
             self.resigned_until = self.now.after_micros(self.shortest_timeouts_micros(REFUSAL_TIMEOUTS));
         }
@@ -189,7 +195,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         let mut working = self.quorum.all_voters().difference(leader.silent_voters());
         for (at, progress) in leader.progress.iter().enumerate().filter(|(at, _)| *at != self.me) {
             let heartbeats = u64::from(progress.backlog.heartbeats);
-            // Rule raft.stall.acknowledged: A follower that answers heartbeats and stores no entry does not count.
+            // Rule raft.stall.acknowledged: A follower that answers heartbeats and stores no entry does not
+            // count.
             if heartbeats.saturating_mul(self.config.heartbeat_interval_micros()) >= max_wait_micros(at) {
                 working.remove(at);
             }
@@ -202,12 +209,14 @@ impl<C: Command, S: Space> Raft<C, S> {
         let RoleState::Leader(leader) = &self.state else { return 0 };
         // Rule raft.stall.narrow: A leader waits longer for a large message.
         let bytes = leader.progress.get(at).map_or(0, |progress| progress.backlog.largest_bytes);
-        // Rule raft.stall.slow: A leader waits for disks that are as slow as its own, however long that takes.
+        // Rule raft.stall.slow: A leader waits for disks that are as slow as its own, however long that
+        // takes.
         let own_micros = self.sync_micros();
         let micros = (self.shortest_timeouts_micros(ACKNOWLEDGEMENT_TIMEOUTS))
             .saturating_add(self.timeout_micros_with(at))
             .saturating_add(u64::from(bytes) * MICROS_PER_BYTE + 2 * u64::from(own_micros));
-        // Rule raft.stall.back-off: A leader waits twice as long if nobody has committed since its last stall.
+        // Rule raft.stall.back-off: A leader waits twice as long if nobody has committed since its last
+        // stall.
         let doublings = self.stalls.count_at(self.commit_index);
         micros.saturating_mul(1 << doublings)
     }

@@ -1,15 +1,16 @@
 //! Timeouts that follow the network and the disk.
 //!
 //! The election timeout of a node is three round trips plus two syncs, within the limits of its
-//! [`Config`](super::Config). Each node times its own syncs. The leader times its heartbeats, and passes on the
-//! round trip in which it reaches a quorum. A follower that is farther away gets its own. Without a leader nobody
-//! measures the network, so an election that fails doubles the timeout.
+//! [`Config`](super::Config). Each node times its own syncs. The leader times its heartbeats, and passes on
+//! the round trip in which it reaches a quorum. A follower that is farther away gets its own. Without a
+//! leader nobody measures the network, so an election that fails doubles the timeout.
 //!
 //! A sample ages after the longest election timeout. An old sync does not count. A round trip ages only in a
 //! quiescent group, where it then does not delay the election after the leader's node has gone silent.
 //!
 //! All of this decides when a node acts, and never what it may do. Safety does not depend on it.
-//! Without [`Space::ADAPTIVE_TIMING`], only its own elections lengthen the timeout of a node, until it follows.
+//! Without [`Space::ADAPTIVE_TIMING`], only its own elections lengthen the timeout of a node, until it
+//! follows.
 
 use super::Raft;
 use super::role::RoleState;
@@ -18,8 +19,8 @@ use crate::{Command, Instant, Space, time};
 use core::cmp::Reverse;
 use core::time::Duration;
 
-/// Round trips and syncs in an election timeout. A candidate waits for one round trip and one sync of a voter,
-/// which may have to finish another sync first.
+/// Round trips and syncs in an election timeout. A candidate waits for one round trip and one sync of a
+/// voter, which may have to finish another sync first.
 const ROUND_TRIPS: u32 = 3;
 const SYNCS: u32 = 2;
 
@@ -122,8 +123,9 @@ pub(super) const fn is_much_slower(sync_micros: u32, other_micros: u32) -> bool 
 impl<C: Command, S: Space> Raft<C, S> {
     /// The current election timeout. A follower waits between one and two of them for its leader.
     ///
-    /// It follows the measured round trips and syncs, from [`election_timeout`](super::Config::election_timeout)
-    /// to [`max_election_timeout`](super::Config::max_election_timeout).
+    /// It follows the measured round trips and syncs, from
+    /// [`election_timeout`](super::Config::election_timeout) to
+    /// [`max_election_timeout`](super::Config::max_election_timeout).
     pub const fn election_timeout(&self) -> Duration {
         time::duration_from_micros(self.timing.timeout_micros)
     }
@@ -166,7 +168,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.now >= sampled_at.after(self.config.max_election_timeout)
     }
 
-    /// Updates the leader's estimate of the round trip, before each heartbeat. It rises at once, and falls slowly.
+    /// Updates the leader's estimate of the round trip, before each heartbeat. It rises at once, and falls
+    /// slowly.
     pub(super) fn estimate_round_trip(&mut self) {
         if !S::ADAPTIVE_TIMING {
             return;

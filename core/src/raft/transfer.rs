@@ -8,9 +8,9 @@
 //! timeout, the leader accepts commands again. It appends an empty entry first: a `TimeoutNow` that is still
 //! on its way names an earlier end of the log, so the follower ignores it.
 //!
-//! A node that [resigns](Raft::resign) refuses to take over: it answers `TimeoutNow` with a refused vote, and the
-//! leader resumes at once. So nodes that stop together do not return their leaderships to each other. Such a
-//! node still stands for election when there is no leader.
+//! A node that [resigns](Raft::resign) refuses to take over: it answers `TimeoutNow` with a refused vote, and
+//! the leader resumes at once. So nodes that stop together do not return their leaderships to each other.
+//! Such a node still stands for election when there is no leader.
 //!
 //! A leader that sends `TimeoutNow` gives up its lease until it has committed that empty entry.
 
@@ -32,9 +32,10 @@ impl<C: Command, S: Space> Raft<C, S> {
     ///
     /// Only a leader starts a transfer, one at a time, and only to another voter that accepts its entries.
     /// Until the transfer ends, [`propose`](Self::propose) refuses commands with
-    /// [`LeadershipTransfer`](super::Reason::LeadershipTransfer). The target has an election timeout to catch up,
-    /// and another one to be elected. A transfer to a node with a much slower disk does not start, or fails at once,
-    /// unless this node [resigns](Self::resign). None starts without [`Space::LEADERSHIP_TRANSFER`].
+    /// [`LeadershipTransfer`](super::Reason::LeadershipTransfer). The target has an election timeout to catch
+    /// up, and another one to be elected. A transfer to a node with a much slower disk does not start, or
+    /// fails at once, unless this node [resigns](Self::resign). None starts without
+    /// [`Space::LEADERSHIP_TRANSFER`].
     pub fn transfer_leadership(&mut self, now: Instant, to: NodeId) -> bool {
         self.advance_clock(now);
         let (Some(to), true) = (self.peer_index(to), self.has_room_for_noop()) else { return false };
@@ -43,7 +44,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         let RoleState::Leader(leader) = &mut self.state else { return false };
         let Some(target) = leader.progress.get(to) else { return false };
         let may_stay = self.now >= self.resigned_until;
-        // Rule raft.disk.target: A leader that may stay does not hand over to a node whose disk hangs or crawls.
+        // Rule raft.disk.target: A leader that may stay does not hand over to a node whose disk hangs or
+        // crawls.
         let is_slow = may_stay && is_much_slower(target.sync_micros, self.timing.sync_micros(self.now));
         let is_ready = matches!(target.state, ProgressState::Replicate)
             && (!is_slow || target.matched == self.log.last().index);
@@ -53,7 +55,8 @@ impl<C: Command, S: Space> Raft<C, S> {
             && is_voter
             && leader.transfer == Transfer::Inactive;
         if can_start && is_slow {
-            // The disk may have recovered since its last write. The empty entry measures it for the next attempt.
+            // The disk may have recovered since its last write. The empty entry measures it for the next
+            // attempt.
             leader.refusals.insert(to);
             self.append_entry(Content::Noop);
         } else if can_start {
@@ -67,11 +70,11 @@ impl<C: Command, S: Space> Raft<C, S> {
         can_start
     }
 
-    /// Transfers the leadership to another voter, if this node is the leader, and refuses to take over from other leaders
-    /// for ten election timeouts.
+    /// Transfers the leadership to another voter, if this node is the leader, and refuses to take over from
+    /// other leaders for ten election timeouts.
     ///
-    /// Call it before the node stops, and repeat it while this node [has a successor](Self::has_successor): a voter may
-    /// refuse as well.
+    /// Call it before the node stops, and repeat it while this node [has a successor](Self::has_successor): a
+    /// voter may refuse as well.
     pub fn resign(&mut self, now: Instant) {
         self.advance_clock(now);
         let micros = self.timing.timeout_micros.saturating_mul(RESIGNATION_TIMEOUTS);
@@ -79,8 +82,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.transfer_to_any(now, self.other_voters());
     }
 
-    /// Returns true if this node is the leader, and another voter has not refused to take over within the last election
-    /// timeout.
+    /// Returns true if this node is the leader, and another voter has not refused to take over within the
+    /// last election timeout.
     pub fn has_successor(&self) -> bool {
         S::LEADERSHIP_TRANSFER && !self.successors().is_empty()
     }
