@@ -1,13 +1,13 @@
 //! The life of a cluster: how it begins, how nodes join and leave it, and how it heals.
 //!
-//! `Cluster` (feature `alloc`) wraps another machine. It decides which nodes that machine hears, and which nodes
-//! are members of its Raft groups. [`Lineage`], the part that detects lost data, also works alone and needs no
-//! allocator. `docs/protocols/reference/cluster.md` has the invariants, and what cannot be known.
+//! `Cluster` (feature `alloc`) wraps another machine. It decides which nodes that machine hears, and which
+//! nodes are members of its Raft groups. [`Lineage`], the part that detects lost data, also works alone and
+//! needs no allocator. `docs/protocols/reference/cluster.md` has the invariants, and what cannot be known.
 //!
-//! **Guarantees.** A healthy majority serves, whatever the other nodes claim. A cluster begins by an explicit act,
-//! or when three or more nodes with the same list all meet empty. An ID is given to one data directory, once. No
-//! node handles the messages of a peer that has lost data which it remembers. A node gives up its data only for a
-//! new ID that a majority has committed.
+//! **Guarantees.** A healthy majority serves, whatever the other nodes claim. A cluster begins by an explicit
+//! act, or when three or more nodes with the same list all meet empty. An ID is given to one data directory,
+//! once. No node handles the messages of a peer that has lost data which it remembers. A node gives up its
+//! data only for a new ID that a majority has committed.
 //!
 //! **Assumes** what [`raft`](crate::raft) assumes, except that a minority of the nodes may lose its data.
 //!
@@ -21,11 +21,12 @@
 //!     rejected
 //! ```
 //!
-//! **How it works.** Nodes send each other *greetings*, which say what a node is and what it wants. From these, a
-//! member derives its relation to each peer. The *table* lists the nodes. It is the state of a Raft group of its
-//! own, beside those of the application. The leader of that group compares the table with the latest greetings,
-//! and proposes one correction at a time. Each node steers the groups that it leads towards the table. So no step
-//! is remembered anywhere but in the table, and any node can go on where another one stopped.
+//! **How it works.** Nodes send each other *greetings*, which say what a node is and what it wants. From
+//! these, a member derives its relation to each peer. The *table* lists the nodes. It is the state of a Raft
+//! group of its own, beside those of the application. The leader of that group compares the table with the
+//! latest greetings, and proposes one correction at a time. Each node steers the groups that it leads towards
+//! the table. So no step is remembered anywhere but in the table, and any node can go on where another one
+//! stopped.
 //!
 //! **Not included:** authentication, which is the transport's task.
 

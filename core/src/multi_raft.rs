@@ -47,16 +47,16 @@
 //! A node that leaves messages unanswered for twice the liveness timeout is *absent*. Groups quiesce without
 //! it, and wake up when they hear from it. Until then it gets heartbeats, which it answers when it returns.
 //!
-//! **Leases** for reads will need one rule here. The heartbeats of nodes do not renew a lease, so a leader that
-//! wakes up must complete a heartbeat round before it serves a read from its lease. A follower keeps its promise
-//! not to vote: when it wakes up, its timer starts no earlier than the last message of its leader.
+//! **Leases** for reads will need one rule here. The heartbeats of nodes do not renew a lease, so a leader
+//! that wakes up must complete a heartbeat round before it serves a read from its lease. A follower keeps its
+//! promise not to vote: when it wakes up, its timer starts no earlier than the last message of its leader.
 //!
 //! # Preferred leaders
 //!
 //! A leader that is not the preferred leader of its group transfers its leadership as soon as that node
 //! accepts its entries ([`Raft::transfer_leadership`](crate::Raft::transfer_leadership)). After a failure it
-//! tries again ten seconds later. A quiescent group wakes up for it. A leader that succeeds the preferred one also
-//! waits ten seconds, because that node may be stopping.
+//! tries again ten seconds later. A quiescent group wakes up for it. A leader that succeeds the preferred one
+//! also waits ten seconds, because that node may be stopping.
 //!
 //! **Not included:** groups cannot be added or removed while the node runs.
 
@@ -209,7 +209,8 @@ impl<M: GroupMachine> Group<M> {
     fn note_leader(&mut self, now: Instant) {
         let Some(leader) = self.machine.leader() else { return };
         let previous = self.last_leader.replace(leader);
-        // Rule groups.transfer.successor: The successor of the preferred leader keeps the leadership for a while.
+        // Rule groups.transfer.successor: The successor of the preferred leader keeps the leadership for a
+        // while.
         if previous.is_some_and(|previous| previous != leader) && previous == self.preferred_leader {
             self.next_transfer_at = now.after_micros(quiescence::TRANSFER_RETRY_MICROS);
         }
@@ -269,8 +270,9 @@ impl<M: GroupMachine> MultiRaft<M> {
         self.counters
     }
 
-    /// Transfers the leadership of all groups that this node leads to `to`, or to any other node. Groups for which `to`
-    /// is not ready keep their leader. Without `to`, this node [resigns](crate::Raft::resign) in all groups.
+    /// Transfers the leadership of all groups that this node leads to `to`, or to any other node. Groups for
+    /// which `to` is not ready keep their leader. Without `to`, this node [resigns](crate::Raft::resign) in
+    /// all groups.
     pub fn transfer_leaderships(&mut self, now: Instant, to: Option<NodeId>) {
         self.advance_clock(now);
         for at in 0..self.groups.len() {
@@ -349,8 +351,8 @@ impl<M: GroupMachine> MultiRaft<M> {
         };
         if let Some(group) = self.groups.get_mut(at) {
             group.awaiting_reply &= !group.voter_bit(from);
-            // Rule groups.quiesce.replies: Replies to the last heartbeats of a group do not wake it. On a long link, some
-            // are always on their way.
+            // Rule groups.quiesce.replies: Replies to the last heartbeats of a group do not wake it. On a
+            // long link, some are always on their way.
             if matches!(group.quiescence, Quiescence::Quiescent { .. }) && !group.machine.wakes(&message) {
                 return;
             }

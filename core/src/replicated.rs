@@ -425,7 +425,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Mach
         self.advance_clock(now);
         match input {
             Input::Message { from, message: Message::Raft(message) } => {
-                // Rule clock.heard: Cluster time counts up to the last message of a leader, which may be a transfer.
+                // Rule clock.heard: Cluster time counts up to the last message of a leader, which may be a
+                // transfer.
                 if is_sign_of_a_leader(&message) {
                     self.clock.on_leader_heard(self.now);
                 }

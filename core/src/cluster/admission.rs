@@ -1,7 +1,7 @@
 //! Decides which members a node talks to, and what follows if one of them says that its data are outdated.
 //!
-//! A peer's claim has two effects at most, and both end by themselves: the node refuses that peer, or it suspends
-//! itself. The node gives up its data only for an ID that a majority has committed.
+//! A peer's claim has two effects at most, and both end by themselves: the node refuses that peer, or it
+//! suspends itself. The node gives up its data only for an ID that a majority has committed.
 
 use super::lineage::{Claim, Finding};
 use super::member::LocalNode;
@@ -58,7 +58,8 @@ pub(super) enum Standing {
     Suspended,
 }
 
-/// Hashes of the addresses at which directories have run. They tell a copy that ran elsewhere from an old one.
+/// Hashes of the addresses at which directories have run. They tell a copy that ran elsewhere from an old
+/// one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct AddressHistory {
     /// Of this directory.
@@ -74,7 +75,8 @@ impl AddressHistory {
         }
     }
 
-    /// Returns true if this directory has met `id` at an address at which the `other` one, of that ID, never ran.
+    /// Returns true if this directory has met `id` at an address at which the `other` one, of that ID, never
+    /// ran.
     fn has_met_copy(&self, id: NodeId, other: &Self) -> bool {
         let is_complete = other.own.len() < MAX_OWN_ADDRESSES;
         is_complete && self.peers.get(&id).is_some_and(|hash| !other.own.contains(hash))
@@ -96,9 +98,9 @@ pub(super) struct PeerSession {
 }
 
 impl LocalNode {
-    /// Derives the relation to each peer from the latest greetings. The accepted peers agree with each other, so
-    /// this node is no bridge between two histories. In a conflict, a node with a leader keeps its sessions.
-    /// Otherwise it prefers the peer that has run at fewer addresses.
+    /// Derives the relation to each peer from the latest greetings. The accepted peers agree with each other,
+    /// so this node is no bridge between two histories. In a conflict, a node with a leader keeps its
+    /// sessions. Otherwise it prefers the peer that has run at fewer addresses.
     pub(super) fn classify(&mut self, departed: &[NodeId], has_leader: bool) {
         // Rule cluster.greeting.cluster: The members of other clusters are ignored.
         let members = self.peers.members().filter(|(_, theirs)| theirs.cluster == self.identity().cluster);
@@ -230,7 +232,8 @@ impl LocalNode {
         // Rule cluster.disputed.majority: A majority that agrees with itself outvotes its accusers.
         let outvotes = has_quorum(self.id(), &|theirs| theirs.condition.standing != Standing::Undisputed);
         let is_dispensable = has_quorum(accuser, &|theirs| theirs.contacts().any(|(id, _)| id == accuser));
-        // Rule cluster.disputed.needed: A node goes on while its majority serves, and there is none without it.
+        // Rule cluster.disputed.needed: A node goes on while its majority serves, and there is none without
+        // it.
         let is_needed = !is_dispensable && has_leader && has_quorum(self.id(), &|_| true);
         // It cannot tell whether its supporters are a majority, because it may not know the latest voters.
         let is_waiting = running.is_empty() && !is_dispensable && self.supporters().next().is_some();
@@ -317,8 +320,8 @@ impl LocalNode {
     }
 }
 
-/// Returns true if the nodes that `counts` selects are a majority of the old voters, and one of the new ones. An old
-/// copy does not know the nodes that have joined since, so such `accusers` count as voters.
+/// Returns true if the nodes that `counts` selects are a majority of the old voters, and one of the new ones.
+/// An old copy does not know the nodes that have joined since, so such `accusers` count as voters.
 fn is_quorum(members: &[Member], accusers: &BTreeSet<NodeId>, counts: impl Fn(NodeId) -> bool) -> bool {
     use MemberRole::{Demoting, Incoming, Outgoing, Voter};
     let known = members.iter().filter(|member| member.role != MemberRole::Stranger);

@@ -21,8 +21,8 @@ impl JoinRequest {
 }
 
 impl Peers {
-    /// The identity with which the listed node with the lowest ID begins the cluster. It then invites the others,
-    /// like any first voter.
+    /// The identity with which the listed node with the lowest ID begins the cluster. It then invites the
+    /// others, like any first voter.
     pub(super) fn bootstrap(&self, own: &JoinRequest) -> Option<Identity> {
         let Start::Listed { id, nodes } = &own.start else { return None };
         if nodes.keys().next() != Some(id) || own.knows_cluster {
@@ -62,9 +62,9 @@ impl Peers {
         self.iter().filter_map(|peer| Some((peer, peer.as_joiner()?, own.listed_id(peer.as_joiner()?)?)))
     }
 
-    /// Returns true if the bootstrap of a first voter can get no majority: another attempt of the same list has
-    /// one, or half of the first voters are out. `is_out` tells that of a joiner by whether it still has the
-    /// directory that was found empty.
+    /// Returns true if the bootstrap of a first voter can get no majority: another attempt of the same list
+    /// has one, or half of the first voters are out. `is_out` tells that of a joiner by whether it still has
+    /// the directory that was found empty.
     pub(super) fn has_failed(&self, own: &Identity, now: Instant, is_out: impl Fn(bool) -> bool) -> bool {
         let is_listed = |peer: &&Peer| peer.is_live(now) && self.list.is_some() && peer.list() == self.list;
         let listed = self.iter().filter(is_listed);

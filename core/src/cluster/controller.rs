@@ -184,7 +184,8 @@ impl Controller {
             return Some(Command::Remove(row.id, Removal::Withdrawn));
         }
         row.joining?;
-        // Rule cluster.join.ready: A node replaces another only after it has said itself that it has the data.
+        // Rule cluster.join.ready: A node replaces another only after it has said itself that it has the
+        // data.
         let is_ready = node.condition_of(row.id).is_some_and(|condition| condition.is_ready);
         // Rule cluster.join.contested: It does not replace a node that runs, even if only a peer hears that.
         let is_contested = row.replaces.iter().any(|old| node.heard_at(*old).next().is_some());

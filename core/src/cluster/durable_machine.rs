@@ -1,7 +1,8 @@
 //! The start of a node from its store, and the encoding of its messages and records.
 //!
-//! A message is a tag, then the session in eight bytes unless it is a greeting, then its content. A record is a tag
-//! and its content. `docs/internals/reference/wire-format.md` and `docs/internals/reference/storage-formats.md` describe the formats.
+//! A message is a tag, then the session in eight bytes unless it is a greeting, then its content. A record is
+//! a tag and its content. `docs/internals/reference/wire-format.md` and
+//! `docs/internals/reference/storage-formats.md` describe the formats.
 
 use super::controller::{Controller, TableGroup};
 use super::joiner::{Directory, Joiner};
@@ -24,13 +25,15 @@ use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::fmt::Display;
 
-/// The group under which a store keeps the records and snapshots of the table. The wrapped machine does not use it.
+/// The group under which a store keeps the records and snapshots of the table. The wrapped machine does not
+/// use it.
 pub const TABLE_GROUP: GroupId = GroupId::new(u32::MAX as u64 - 1);
 /// The group under which a store keeps the [`NodeRecord`]. The wrapped machine does not use it.
 pub const NODE_GROUP: GroupId = GroupId::new(u32::MAX as u64);
 
 const MAX_GREETING_BYTES: usize = 64 << 10;
-/// The first byte of a record. The record of a machine that ran without a cluster begins with its version instead.
+/// The first byte of a record. The record of a machine that ran without a cluster begins with its version
+/// instead.
 const MACHINE_TAG: u8 = 0xC0;
 const TABLE_TAG: u8 = 0xC1;
 const NODE_TAG: u8 = 0xC3;

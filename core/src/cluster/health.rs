@@ -7,7 +7,8 @@ use alloc::vec::Vec;
 use core::time::Duration;
 use serde::{Deserialize, Serialize};
 
-/// The number of digests that are kept of each node in each group. Replicas reach an entry at different times.
+/// The number of digests that are kept of each node in each group. Replicas reach an entry at different
+/// times.
 const KEPT_DIGESTS: usize = 8;
 /// Limits for the share of a disk that is left to the log: a 32nd.
 const MIN_LOG_BYTES: u64 = 16 << 20;
@@ -37,8 +38,8 @@ pub(super) struct Digests {
 }
 
 impl Digests {
-    /// Adds the digest of a member of `group`. Returns whether a majority of the voters agrees on another hash than
-    /// this node, `own`.
+    /// Adds the digest of a member of `group`. Returns whether a majority of the voters agrees on another
+    /// hash than this node, `own`.
     pub(super) fn add(&mut self, group: &GroupStatus, own: NodeId, from: NodeId, digest: Digest) -> bool {
         self.latest.retain(|&(of, node), _| of != group.group || group.role_of(node).is_member());
         let kept = self.latest.entry((group.group, from)).or_default();
@@ -62,8 +63,8 @@ impl Digests {
     }
 }
 
-/// Measures how far the state of this node is behind its groups, in time. A busy node always lacks some entries, so
-/// their number says little.
+/// Measures how far the state of this node is behind its groups, in time. A busy node always lacks some
+/// entries, so their number says little.
 #[derive(Debug, Default)]
 pub(super) struct Freshness {
     /// This node has applied all entries that it knew to be committed at this time.
@@ -86,7 +87,8 @@ impl Freshness {
 
     fn check_target(&mut self, groups: &[GroupStatus]) {
         let Some((at, commits)) = &self.target else { return };
-        // Rule cluster.serve.behind: A node cannot serve before it has applied what its leaders have committed.
+        // Rule cluster.serve.behind: A node cannot serve before it has applied what its leaders have
+        // committed.
         if groups.iter().zip(commits).all(|(group, commit)| group.applied >= *commit) {
             (self.current_at, self.target) = (Some(*at), None);
         }
@@ -127,8 +129,8 @@ pub enum DiskState {
 impl DiskSpace {
     /// The free space below which the disk is almost full.
     pub fn needed_bytes(&self) -> u64 {
-        // The groups share the log, so it becomes shorter only when each has written a snapshot. They do so one after
-        // the other, each before its previous snapshot is deleted.
+        // The groups share the log, so it becomes shorter only when each has written a snapshot. They do so
+        // one after the other, each before its previous snapshot is deleted.
         let log_bytes = (self.total_bytes / 32).clamp(MIN_LOG_BYTES, MAX_LOG_BYTES);
         let growth_bytes = self.state_bytes.saturating_sub(self.snapshot_bytes);
         growth_bytes.saturating_add(self.largest_state_bytes).saturating_add(log_bytes)

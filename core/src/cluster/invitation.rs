@@ -36,15 +36,17 @@ impl Controller {
         match peer.relation {
             _ if !peer.is_live(node.now) => None,
             Relation::Outsider => peer.as_joiner().filter(|request| {
-                // Rule cluster.join.meant: The address of a member may have gone to a node of another cluster. So an
-                // empty node has to dial this cluster, or to list the same nodes as a member once did.
+                // Rule cluster.join.meant: The address of a member may have gone to a node of another
+                // cluster. So an empty node has to dial this cluster, or to list the same nodes as a member
+                // once did.
                 let knows_list = peer.list().is_none_or(|hash| self.table().lists.contains(&hash));
                 let is_meant = knows_list || peer.caller == peer.process();
                 request.cluster().map_or(is_meant, |cluster| cluster == node.identity().cluster)
             }),
             // A node that is accused itself cannot tell whether the accuser is right.
             Relation::Suspended if node.condition.standing != Standing::Undisputed => None,
-            // Rule cluster.join.dispensable: An accused node gives up its data only if no group needs its vote.
+            // Rule cluster.join.dispensable: An accused node gives up its data only if no group needs its
+            // vote.
             Relation::Suspended if !self.is_pair() && !node.hears_quorums_without(peer.as_member()?.id) => {
                 None
             }
@@ -64,7 +66,8 @@ impl Controller {
         let request = self.request_of(node, peer).filter(|_| self.invitation(node, peer).is_none())?;
         let previous = request.previous.map(|(_, id)| id);
         let mut joining = self.table().members().filter(|row| row.joining.is_some());
-        // Rule cluster.join.stale: The last request of a dead process does not displace its successor, which a peer hears.
+        // Rule cluster.join.stale: The last request of a dead process does not displace its successor, which
+        // a peer hears.
         if previous.is_none() && joining.any(|row| node.heard_at(row.id).any(|at| at == peer.address)) {
             return None;
         }
@@ -98,7 +101,8 @@ impl Controller {
         if let Some(identity) = self.invitation(node, peer) {
             return Some(Answer::Invitation(identity));
         }
-        // Only a leader with a table that needs no correction rejects a request. A duplicate may be the leader's.
+        // Only a leader with a table that needs no correction rejects a request. A duplicate may be the
+        // leader's.
         let is_leader = self.table_group().status().role == raft::Role::Leader && self.is_current();
         let previous = self.request_of(node, peer)?.previous;
         // Rule cluster.answer.behind: A leader whose table has not reached the ID of a node was deposed.

@@ -101,8 +101,8 @@ impl Joiner {
             .or(is_alone.then_some(Stop::Rejected(Rejection::Alone)))
     }
 
-    /// The members whose answers count: those at the known addresses and their peers, or else any that expects
-    /// this node.
+    /// The members whose answers count: those at the known addresses and their peers, or else any that
+    /// expects this node.
     fn trusted_members(&self, now: Instant) -> Vec<(&Peer, &MemberGreeting)> {
         let own = self.greeting();
         // The data of one cluster are never given up for an ID of another.
@@ -115,8 +115,8 @@ impl Joiner {
             })
         };
         let has_waited = self.known_addresses().next().is_none() || now >= self.started_at.after(LIVE_TIME);
-        // Rule cluster.join.listed: If a member with entries answers at a known address, no caller counts. That one
-        // may belong to another cluster that had this address, or be a copy.
+        // Rule cluster.join.listed: If a member with entries answers at a known address, no caller counts.
+        // That one may belong to another cluster that had this address, or be a copy.
         let takes_any = has_waited && !listed.clone().any(|(_, member)| member.condition.has_entries);
         let is_expected = |member: &MemberGreeting| !matches!(member.answer, Some(Answer::Unlisted) | None);
         members.filter(|(peer, member)| is_listed(peer) || takes_any && is_expected(member)).collect()

@@ -31,8 +31,8 @@ pub struct Claim {
     is_new: bool,
     /// The incarnation of the receiver that the sender has recorded.
     remembered: Option<Incarnation>,
-    /// The incarnation in the receiver's latest claim, and what that claim remembered of the sender. The sender
-    /// has found the latter among its own.
+    /// The incarnation in the receiver's latest claim, and what that claim remembered of the sender. The
+    /// sender has found the latter among its own.
     checked: Option<(Incarnation, Option<Incarnation>)>,
 }
 
@@ -63,11 +63,12 @@ enum Standing {
     Lost,
 }
 
-/// The last `RUNS` incarnations of a node, and the latest one of up to `PEERS` others. It is stored with the log.
+/// The last `RUNS` incarnations of a node, and the latest one of up to `PEERS` others. It is stored with the
+/// log.
 ///
-/// A node records the incarnation of a peer before it handles a message of it. If the peer later does not list
-/// that incarnation, its storage was erased or is an old copy. A copy that was taken during that very incarnation
-/// is not noticed here, but by a leader: see [`reject`](Self::reject).
+/// A node records the incarnation of a peer before it handles a message of it. If the peer later does not
+/// list that incarnation, its storage was erased or is an old copy. A copy that was taken during that very
+/// incarnation is not noticed here, but by a leader: see [`reject`](Self::reject).
 ///
 /// Two nodes exchange [claims](Self::claim) until both [are settled](Self::is_settled). Claims may be lost,
 /// duplicated or delayed.
@@ -137,7 +138,8 @@ impl<const PEERS: usize, const RUNS: usize> Lineage<PEERS, RUNS> {
 
     /// Processes the claim of a peer. A peer beyond the first `PEERS` is never admitted.
     pub fn on_claim(&mut self, peer: NodeId, theirs: &Claim) -> Finding {
-        // Rule cluster.lineage.lost: A node has lost data if a peer remembers an incarnation that it does not list.
+        // Rule cluster.lineage.lost: A node has lost data if a peer remembers an incarnation that it does not
+        // list.
         if self.is_disputed_by(theirs) {
             self.standing = Standing::Lost;
             return Finding::DataLost;
@@ -149,14 +151,14 @@ impl<const PEERS: usize, const RUNS: usize> Lineage<PEERS, RUNS> {
         if is_later && self.record(peer, theirs.incarnation) { Finding::Recorded } else { Finding::Nothing }
     }
 
-    /// Returns true if the peer remembers an incarnation that this node does not list. Either this node has lost
-    /// data, or the peer has met a copy of it. [`on_claim`](Self::on_claim) assumes the former.
+    /// Returns true if the peer remembers an incarnation that this node does not list. Either this node has
+    /// lost data, or the peer has met a copy of it. [`on_claim`](Self::on_claim) assumes the former.
     pub fn is_disputed_by(&self, theirs: &Claim) -> bool {
         !self.lists(theirs.remembered)
     }
 
-    /// Ends the wait of a node with new storage, once each of its peers has answered. `claims` has the latest claim
-    /// of each. Returns whether the lineage has changed.
+    /// Ends the wait of a node with new storage, once each of its peers has answered. `claims` has the latest
+    /// claim of each. Returns whether the lineage has changed.
     ///
     /// A node whose ID was never used has nothing to wait for, and passes no claims.
     pub fn confirm<'c>(&mut self, claims: impl IntoIterator<Item = Option<&'c Claim>>) -> bool {
@@ -169,10 +171,11 @@ impl<const PEERS: usize, const RUNS: usize> Lineage<PEERS, RUNS> {
         is_confirmed
     }
 
-    /// Returns true if this node may handle the messages of the incarnation that made the claim, once the lineage is
-    /// stored.
+    /// Returns true if this node may handle the messages of the incarnation that made the claim, once the
+    /// lineage is stored.
     pub fn admits(&self, peer: NodeId, theirs: &Claim) -> bool {
-        // Rule cluster.lineage.recorded: A node handles messages only of the incarnation that it has recorded.
+        // Rule cluster.lineage.recorded: A node handles messages only of the incarnation that it has
+        // recorded.
         let is_recorded = self.remembered(peer) == Some(theirs.incarnation);
         is_recorded && self.standing == Standing::Confirmed && self.is_answer(theirs)
     }
@@ -183,8 +186,8 @@ impl<const PEERS: usize, const RUNS: usize> Lineage<PEERS, RUNS> {
     }
 
     /// Shuts out a peer that has lost entries which it had acknowledged: see
-    /// [`Raft::outdated_followers`](crate::Raft::outdated_followers). It learns of that from the next claim. Returns
-    /// whether the lineage has changed.
+    /// [`Raft::outdated_followers`](crate::Raft::outdated_followers). It learns of that from the next claim.
+    /// Returns whether the lineage has changed.
     pub fn reject(&mut self, peer: NodeId) -> bool {
         !self.has_rejected(peer) && self.record(peer, Incarnation::REJECTED)
     }

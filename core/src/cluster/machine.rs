@@ -30,9 +30,9 @@ const HAND_OVER_TIMEOUTS: u32 = 6;
 
 /// One node of a cluster that runs the machine `M`.
 ///
-/// The recipients and senders of its messages are *address IDs*, which [`Event::Dial`] maps to addresses. A driver
-/// drops messages to other address IDs. The address ID of a node is its ID if the members are fixed, and otherwise
-/// [`address_id`](super::address_id) of its address.
+/// The recipients and senders of its messages are *address IDs*, which [`Event::Dial`] maps to addresses. A
+/// driver drops messages to other address IDs. The address ID of a node is its ID if the members are fixed,
+/// and otherwise [`address_id`](super::address_id) of its address.
 ///
 /// ```
 /// use quorate::cluster::{Cluster, Config, Identity, IdentityFile, Settings, Start};

@@ -143,7 +143,8 @@ impl Member {
     /// Looks at the groups and at the latest greetings, and acts on what it sees.
     pub(super) fn tick(&mut self, mut groups: Option<&mut (dyn Groups + '_)>) {
         let Self { node, controller } = self;
-        // Rule cluster.silence.frozen: The time in which this node was frozen does not count against its peers.
+        // Rule cluster.silence.frozen: The time in which this node was frozen does not count against its
+        // peers.
         node.elapsed = node.now.since(node.ticked_at).min(2 * INTERVAL);
         node.ticked_at = node.now;
         node.groups = groups.as_ref().map(|groups| groups.statuses()).unwrap_or_default();

@@ -1,8 +1,9 @@
 //! Heals a cluster of two voters, with [`Config::allows_pair`](super::Config::allows_pair).
 //!
-//! A new ID needs a majority, which two voters lack once one has lost its data. But each of them has all committed
-//! entries, and neither can lead without the vote of the other. So the survivor may decide alone, as long as its
-//! partner does not do the same. It does so only while it hears another directory at the partner's address.
+//! A new ID needs a majority, which two voters lack once one has lost its data. But each of them has all
+//! committed entries, and neither can lead without the vote of the other. So the survivor may decide alone,
+//! as long as its partner does not do the same. It does so only while it hears another directory at the
+//! partner's address.
 
 use super::admission::{Relation, Standing, address_hash};
 use super::controller::Controller;
@@ -13,7 +14,8 @@ use crate::groups::{Groups, MemberRole};
 use alloc::vec::Vec;
 
 impl Controller {
-    /// Tells all groups which voters are lost. A change of the members undoes that, so this follows the steering.
+    /// Tells all groups which voters are lost. A change of the members undoes that, so this follows the
+    /// steering.
     pub(super) fn exclude_lost_partners(&mut self, node: &mut LocalNode, groups: &mut dyn Groups) {
         if !self.config.allows_pair {
             return;
@@ -21,8 +23,8 @@ impl Controller {
         let latest = node.record.addresses.peers.keys().next_back().copied();
         let is_new =
             core::mem::replace(&mut self.latest_peer, latest).is_some_and(|before| Some(before) < latest);
-        // Rule cluster.pair.successor: A newcomer meets a new incarnation. So it accuses any earlier copy of this
-        // node, which would take its partner for lost once more.
+        // Rule cluster.pair.successor: A newcomer meets a new incarnation. So it accuses any earlier copy of
+        // this node, which would take its partner for lost once more.
         if is_new && self.is_pair() {
             node.begin_incarnation();
         }
@@ -40,7 +42,8 @@ impl Controller {
         self.table_mut().set_lost_voters(node.now, &lost);
     }
 
-    /// Returns true if the process at the address of `id` asks for a new ID, or is its predecessor or successor.
+    /// Returns true if the process at the address of `id` asks for a new ID, or is its predecessor or
+    /// successor.
     fn shows_loss(&self, node: &LocalNode, peer: &Peer, id: NodeId) -> bool {
         match (peer.relation, peer.as_member()) {
             (Relation::Accepted, Some(other)) => other.id != id && node.agrees_with(peer),

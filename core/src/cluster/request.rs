@@ -21,8 +21,8 @@ pub enum Request<R> {
     Operation(Operation),
     /// Transfers the leaderships of this node to a voter, as far as that one is ready.
     Transfer(NodeId),
-    /// Transfers them to any other voters, before a stop. The outcome follows when none is left that another node
-    /// would take, or after six election timeouts.
+    /// Transfers them to any other voters, before a stop. The outcome follows when none is left that another
+    /// node would take, or after six election timeouts.
     HandOver,
     /// Never refused.
     Fact(Fact),
@@ -59,10 +59,11 @@ pub enum Fact {
     Damage,
     /// The application has lost the state that it stores itself, and the snapshot of this node lacks it.
     ///
-    /// The node keeps its log and its vote. It applies no entry, confirms no read and writes no snapshot until it
-    /// has asked the driver to load a snapshot from a leader. That one includes all entries that the node has
-    /// applied. Report the loss again after a restart. Only a single [`Replicated`](crate::Replicated) with
-    /// [`is_state_durable`](replicated::Settings::is_state_durable) acts on this fact.
+    /// The node keeps its log and its vote. It applies no entry, confirms no read and writes no snapshot
+    /// until it has asked the driver to load a snapshot from a leader. That one includes all entries that the
+    /// node has applied. Report the loss again after a restart. Only a single
+    /// [`Replicated`](crate::Replicated) with [`is_state_durable`](replicated::Settings::is_state_durable)
+    /// acts on this fact.
     LostState,
 }
 

@@ -29,8 +29,8 @@ pub struct Settings<M: DurableMachine> {
 }
 
 impl<M: DurableMachine> Settings<M> {
-    /// Settings for nodes with fixed IDs. A [voter](crate::Membership) that has lost its data stops, and does not
-    /// start again.
+    /// Settings for nodes with fixed IDs. A [voter](crate::Membership) that has lost its data stops, and does
+    /// not start again.
     pub fn fixed(
         cluster: ClusterId,
         id: NodeId,
@@ -111,12 +111,12 @@ pub struct Config {
     pub max_members: usize,
     /// A spare replaces a voter that has been silent for this long.
     pub replace_after: Duration,
-    /// A node that is started after its removal joins as a new member, in the place of stopping. It gives up its
-    /// old data for that. A node that is removed while it runs stops in either case.
+    /// A node that is started after its removal joins as a new member, in the place of stopping. It gives up
+    /// its old data for that. A node that is removed while it runs stops in either case.
     pub rejoins: bool,
-    /// Two listed nodes begin a cluster too, and one of two voters replaces the other if that returns without its
-    /// data. **Two empty disks then make a second cluster**, so this is only for an application that stays safe
-    /// without its log. It needs a machine with one group.
+    /// Two listed nodes begin a cluster too, and one of two voters replaces the other if that returns without
+    /// its data. **Two empty disks then make a second cluster**, so this is only for an application that
+    /// stays safe without its log. It needs a machine with one group.
     pub allows_pair: bool,
     /// The shortest election timeout of the table's group.
     pub election_timeout: Duration,
@@ -145,7 +145,8 @@ impl Config {
         listed.into_iter().flatten().chain(&self.seeds)
     }
 
-    /// The ID with which this node may become a first voter. It has to run at the address that is listed for it.
+    /// The ID with which this node may become a first voter. It has to run at the address that is listed for
+    /// it.
     pub(super) fn founder_id(&self) -> Option<NodeId> {
         let Start::Listed { id, nodes } = &self.start else { return None };
         // Rule cluster.bootstrap.three: Only three or more nodes begin a cluster by themselves.

@@ -46,8 +46,8 @@ pub struct NodeStatus {
     pub is_in_groups: bool,
     /// It is this node, or has greeted it within the last two seconds.
     pub is_live: bool,
-    /// Clients may be sent to it. It is live, neither joins nor leaves, and reports that it is less than two seconds
-    /// behind the leader of each group.
+    /// Clients may be sent to it. It is live, neither joins nor leaves, and reports that it is less than two
+    /// seconds behind the leader of each group.
     pub can_serve: bool,
 }
 
@@ -101,7 +101,8 @@ impl fmt::Display for Loss {
                 let (group, index) = (group.get(), index.get());
                 write!(
                     f,
-                    "the state of this node differs from that of a majority, in group {group} at entry {index}"
+                    "the state of this node differs from that of a majority, in group {group} at entry \
+                     {index}"
                 )
             }
         }
@@ -182,8 +183,8 @@ impl fmt::Display for Problem {
                 nodes.iter().try_for_each(|node| write!(f, "; waiting for node {}", node.get()))
             }
             Self::NoCluster => f.write_str(
-                "this node is empty and waits for its cluster (is the volume mounted?); a new cluster needs three \
-                 listed nodes, or has to be created explicitly",
+                "this node is empty and waits for its cluster (is the volume mounted?); a new cluster needs \
+                 three listed nodes, or has to be created explicitly",
             ),
             Self::Unanswered => f.write_str(
                 "no member has accepted this node: check that they run the same application, and that they \
@@ -193,43 +194,48 @@ impl fmt::Display for Problem {
             Self::AwaitsId(loss) => write!(f, "{loss}; waiting for a new ID, {MAJORITY}"),
             Self::ListsDiffer { address } => write!(
                 f,
-                "the node at {address} lists other nodes or has another number of groups: start all with the same"
+                "the node at {address} lists other nodes or has another number of groups: start all with the \
+                 same"
             ),
             Self::Unlisted { address } => write!(
                 f,
-                "the node at {address} has called this one, but is not listed: list it to join its cluster, or else remove \
-                 the member at this address from that cluster; then restart this node"
+                "the node at {address} has called this one, but is not listed: list it to join its cluster, \
+                 or else remove the member at this address from that cluster; then restart this node"
             ),
             Self::OtherCluster { address, cluster } => write!(
                 f,
-                "the node at {address} belongs to another cluster ({:016x}): correct the address, or stop the nodes \
-                 of the cluster that should not exist and empty their directories",
+                "the node at {address} belongs to another cluster ({:016x}): correct the address, or stop \
+                 the nodes of the cluster that should not exist and empty their directories",
                 cluster.get()
             ),
             Self::OtherHistory { address } => write!(
                 f,
-                "the node at {address} has another history, because copies of data directories have run: stop the \
-                 nodes whose data should not count, and empty their directories or keep them off this network"
+                "the node at {address} has another history, because copies of data directories have run: \
+                 stop the nodes whose data should not count, and empty their directories or keep them off \
+                 this network"
             ),
             Self::TooOld { address, version } => {
-                write!(f, "the node at {address} uses version {version}, which this node cannot run: upgrade this node")
+                write!(
+                    f,
+                    "the node at {address} uses version {version}, which this node cannot run: upgrade this node"
+                )
             }
             Self::Stalled { group, stall } => write!(f, "writes fail in group {}: {stall}", group.get()),
             Self::LostState => f.write_str(
-                "the state of this node is missing: it waits for a copy from a voter that has the state; if none has \
-                 it, restore a backup",
+                "the state of this node is missing: it waits for a copy from a voter that has the state; if \
+                 none has it, restore a backup",
             ),
             Self::LostData(node) => write!(f, "node {} has lost data and does not vote", node.get()),
             Self::Diverged(node) => write!(
                 f,
-                "node {} has acknowledged data that the others have lost: recover from its directory to keep these, \
-                 or remove it to keep what the others have done since",
+                "node {} has acknowledged data that the others have lost: recover from its directory to keep \
+                 these, or remove it to keep what the others have done since",
                 node.get()
             ),
             Self::Differs { group, node } => write!(
                 f,
-                "this node and node {} have different data in group {}: a node that differs from a majority replaces \
-                 its data by itself; only if this lasts, remove the one that you trust less",
+                "this node and node {} have different data in group {}: a node that differs from a majority \
+                 replaces its data by itself; only if this lasts, remove the one that you trust less",
                 node.get(),
                 group.get()
             ),

@@ -18,8 +18,8 @@ const TRANSFER_PAUSE: Duration = Duration::from_secs(5);
 /// The terms in which this node leads groups whose members differ from the table.
 type Leaderships = Vec<(GroupId, Term)>;
 
-/// An earlier leader of a group may have followed a later table than this node has. So this node steers a group only
-/// after a linearizable read of the table that began in its own term.
+/// An earlier leader of a group may have followed a later table than this node has. So this node steers a
+/// group only after a linearizable read of the table that began in its own term.
 #[derive(Debug)]
 pub(super) enum Steering {
     Reading(replicated::Ticket, Leaderships),
@@ -123,8 +123,8 @@ impl Controller {
         // A node that was still joining has no vote anywhere, and some groups may never have added it.
         let may_vote = self.table().row(id).is_some_and(|row| row.joining.is_none());
         let has_left = |group: &GroupStatus| {
-            // Rule cluster.removed.lag: A replica that has not applied the addition of a node knows nothing of its
-            // removal.
+            // Rule cluster.removed.lag: A replica that has not applied the addition of a node knows nothing
+            // of its removal.
             group.members.iter().any(|member| member.id >= id) && !group.role_of(id).is_member()
         };
         !may_vote || !groups.is_empty() && groups.iter().all(has_left)

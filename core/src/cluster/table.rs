@@ -83,7 +83,8 @@ pub struct Row {
     pub leadership: Leadership,
     /// The process that was invited under this ID, until the node has the data of all groups.
     pub joining: Option<u64>,
-    /// Members whose address or data it has taken. They leave once it has the data, unless they turn out to run.
+    /// Members whose address or data it has taken. They leave once it has the data, unless they turn out to
+    /// run.
     pub replaces: Vec<NodeId>,
     /// A member that an operator has told it to replace. That one leaves in any case.
     pub relieves: Option<NodeId>,
@@ -220,8 +221,8 @@ impl fmt::Display for Rejection {
             ),
             Self::Duplicate(address) => write!(
                 f,
-                "a node with the same ID runs at {address}, so one of the two is a copy: keep the copy off this \
-                 network, or let it join with an empty directory"
+                "a node with the same ID runs at {address}, so one of the two is a copy: keep the copy off \
+                 this network, or let it join with an empty directory"
             ),
             Self::Alone => {
                 f.write_str("no other node has the data: recover what is left, or restore a backup")
@@ -363,7 +364,8 @@ impl Table {
         Ok(())
     }
 
-    /// The row of a joiner with the latest ID. It inherits from the node at its address, or else from that of its data.
+    /// The row of a joiner with the latest ID. It inherits from the node at its address, or else from that of
+    /// its data.
     fn row_for(&self, join: &Join) -> Result<Row, Rejection> {
         let is_here = |row: &&Row| row.node.address == join.node.address;
         let is_own = |row: &&Row| is_here(row) || Some(row.id) == join.previous;
@@ -413,8 +415,8 @@ impl Application for Table {
     type Notification = ();
 
     fn apply(&mut self, entry: EntryMeta, Proposal { command, after }: &Proposal) -> Self::Reply {
-        // Rule cluster.table.assumed: A correction has no effect after another entry than it assumes. Each new
-        // leader appends one, so the observations of a deposed leader change nothing.
+        // Rule cluster.table.assumed: A correction has no effect after another entry than it assumes. Each
+        // new leader appends one, so the observations of a deposed leader change nothing.
         if after.is_none_or(|after| after.next() == entry.index) {
             *self = self.after(command)?;
         }

@@ -1,8 +1,9 @@
 //! Storage, messages and records of a node with many groups.
 //!
 //! A message is a tag and its fields, with the message of the group last. A record is the format version, the
-//! group and the record of the group. Numbers are in postcard format. `docs/internals/reference/wire-format.md` and `docs/internals/reference/storage-formats.md`
-//! describe the formats.
+//! group and the record of the group. Numbers are in postcard format.
+//! `docs/internals/reference/wire-format.md` and `docs/internals/reference/storage-formats.md` describe the
+//! formats.
 
 use super::peer::Peer;
 use super::{Group, GroupMachine, Message, MultiRaft, WithGroup};

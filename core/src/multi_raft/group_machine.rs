@@ -7,7 +7,8 @@ use crate::raft::{Member, QuiescentState, WantedMember};
 use crate::{Application, Command, GroupId, Instant, NodeId, Raft, Replicated, Space, SplitPoll, replicated};
 use alloc::vec::Vec;
 
-/// A group stays awake for this long after it was steered. A leader changes the members only while it hears them.
+/// A group stays awake for this long after it was steered. A leader changes the members only while it hears
+/// them.
 const STEERED_MICROS: u64 = 500_000;
 
 /// A machine that can be one of many groups on a node.

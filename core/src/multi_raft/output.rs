@@ -27,8 +27,8 @@ pub enum Message<'a, V> {
     Heartbeat {
         /// The sender's incarnation.
         incarnation: u64,
-        /// The number of quiescent groups that the sender leads and the receiver follows. At least 1 if the sender waits
-        /// for an answer, and 0 in an answer.
+        /// The number of quiescent groups that the sender leads and the receiver follows. At least 1 if the
+        /// sender waits for an answer, and 0 in an answer.
         quiescent_count: u64,
     },
     /// The sender leads these groups, and is quiescent in them.

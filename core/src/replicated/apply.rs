@@ -152,7 +152,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
                 CommandOutcome::Applied { reply: reply.clone(), index: *index, time: *time }
             }
             Dedup::Failed(failure) => CommandOutcome::Failed(*failure),
-            // The number of the command was skipped. An expired request gets no second outcome, so the leader did that.
+            // The number of the command was skipped. An expired request gets no second outcome, so the leader
+            // did that.
             Dedup::Duplicate(CachedReply { reply: None, .. }) => CommandOutcome::Failed(Failure::TooLarge),
             Dedup::Gap | Dedup::New => CommandOutcome::Failed(Failure::TimedOut),
         };
@@ -228,8 +229,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.applied.index
     }
 
-    /// The commands that this node has in memory and has not applied, the latest first. They may never commit.
-    /// After a restart they follow the snapshot, until a leader is known.
+    /// The commands that this node has in memory and has not applied, the latest first. They may never
+    /// commit. After a restart they follow the snapshot, until a leader is known.
     pub fn unapplied(&self) -> impl Iterator<Item = &A::Command> {
         self.raft.unapplied().filter_map(|entry| {
             if let LogOperation::Apply { command, .. } = &entry.operation { command.as_ref() } else { None }

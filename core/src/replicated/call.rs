@@ -5,12 +5,12 @@ use crate::{Application, EntryMeta, Index, Instant, Space, codec};
 
 /// Identifies a command of a client that has one in flight at a time, and repeats it until it has the reply.
 ///
-/// A call takes effect at most once, and never after a later call of its client. That holds for ever, although
-/// only the last `SESSIONS` clients have a session. The first call of a client opens one.
+/// A call takes effect at most once, and never after a later call of its client. That holds for ever,
+/// although only the last `SESSIONS` clients have a session. The first call of a client opens one.
 ///
-/// The proof is `since`. A call that was applied has used its session after that index. Sessions are removed in
-/// the order of their last use. So the call is new if its client has no session, and none that was used after
-/// `since` has been removed.
+/// The proof is `since`. A call that was applied has used its session after that index. Sessions are removed
+/// in the order of their last use. So the call is new if its client has no session, and none that was used
+/// after `since` has been removed.
 ///
 /// Calls replace [`Request`](super::Request)s for commands in a space without
 /// [`FORWARDING`](crate::space::parts::FORWARDING).
@@ -18,7 +18,8 @@ use crate::{Application, EntryMeta, Index, Instant, Space, codec};
 pub struct Call {
     /// The ID of the client.
     pub client: u64,
-    /// Greater than 0, and than that of the client's earlier calls. A client that has lost count begins at random.
+    /// Greater than 0, and than that of the client's earlier calls. A client that has lost count begins at
+    /// random.
     pub number: u64,
     /// An index up to which the call is known to have had no effect: one that a node had applied before the
     /// client first sent the call, or one at which the call was [new](CallStatus::New).
@@ -62,8 +63,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     ///
     /// # Errors
     /// The command is too large, the indexes are exhausted, or this node is busy: it
-    /// [accepts no calls](Self::accepts_calls), [delays them](Self::delays_calls), or has not applied `since`. The
-    /// number 0 is never accepted.
+    /// [accepts no calls](Self::accepts_calls), [delays them](Self::delays_calls), or has not applied
+    /// `since`. The number 0 is never accepted.
     pub fn propose_call(
         &mut self,
         now: Instant,
@@ -100,7 +101,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if A::IS_STAMPED && call.number == 0 {
             return drop(apply());
         }
-        // Rule call.once: A call is checked again when it is applied, since earlier entries may have made it stale.
+        // Rule call.once: A call is checked again when it is applied, since earlier entries may have made it
+        // stale.
         if matches!(self.sessions.call_status(&call), CallStatus::New) {
             self.sessions.record_call(&call, apply(), entry);
         }

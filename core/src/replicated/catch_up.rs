@@ -1,10 +1,10 @@
 //! Paces commands while a follower receives a snapshot, with [`PACING`](crate::space::parts::PACING).
 //!
-//! The follower then needs all entries after that snapshot. If a short log fills first, the next snapshot restarts
-//! the transfer, maybe for ever. So the leader spreads the free places of its log over the transfer.
+//! The follower then needs all entries after that snapshot. If a short log fills first, the next snapshot
+//! restarts the transfer, maybe for ever. So the leader spreads the free places of its log over the transfer.
 //!
-//! Commands never stop. One passes after each quarter of the request timeout. A transfer that stalls therefore
-//! falls behind the log, and slows nothing until the next snapshot.
+//! Commands never stop. One passes after each quarter of the request timeout. A transfer that stalls
+//! therefore falls behind the log, and slows nothing until the next snapshot.
 
 use super::Replicated;
 use crate::time::duration_to_micros;
@@ -32,7 +32,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if pause >= duration_to_micros(self.limits.request_timeout) / 4 {
             return false;
         }
-        // Rule replicated.pace.transfer: The log grows no faster than a follower receives the snapshot before it.
+        // Rule replicated.pace.transfer: The log grows no faster than a follower receives the snapshot before
+        // it.
         self.raft.is_log_just_ahead_of_transfer(reserved)
     }
 }

@@ -1,7 +1,8 @@
 //! Lets commands that [can wait](Application::can_wait) share the sync and the messages of the next command.
 //!
-//! Only the leader defers commands, so they reach the log in the order of their arrival there. A deferred command is
-//! like one on its way to the leader: it has no effect yet, and its node sends it again to the next leader.
+//! Only the leader defers commands, so they reach the log in the order of their arrival there. A deferred
+//! command is like one on its way to the leader: it has no effect yet, and its node sends it again to the
+//! next leader.
 
 use super::{LogOperation, Replicated};
 use crate::space::{HeapOnly, Window};
@@ -10,7 +11,8 @@ use crate::{Application, Instant, Space};
 /// A leader defers no more commands than these, which are worth a sync of their own.
 const MAX_DEFERRED: usize = 16;
 
-/// The deferred commands, oldest first, and the end of their wait. Without one, they only wait for space in the log.
+/// The deferred commands, oldest first, and the end of their wait. Without one, they only wait for space in
+/// the log.
 pub(super) type Deferred<C, S> = (<S as Space>::Queue<LogOperation<C>, MAX_DEFERRED>, Option<Instant>);
 
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>

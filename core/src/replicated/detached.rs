@@ -1,8 +1,9 @@
 //! The state of a group apart from its cluster, from which a new cluster starts.
 //!
-//! If a majority of the nodes is lost for good, the other nodes never elect a leader again. An operator can then start a
-//! new cluster from the log of one of them, as with `RecoverCluster` of hashicorp/raft: the whole log is applied, and
-//! written as a snapshot that has a new node as its only member. Other new nodes join that one.
+//! If a majority of the nodes is lost for good, the other nodes never elect a leader again. An operator can
+//! then start a new cluster from the log of one of them, as with `RecoverCluster` of hashicorp/raft: the
+//! whole log is applied, and written as a snapshot that has a new node as its only member. Other new nodes
+//! join that one.
 //!
 //! - Every entry of the log takes effect, also if it may not be committed: it may have been acknowledged.
 //! - The new log continues at an index that the [time of day](WallClock) gives, and that rises faster than
@@ -81,13 +82,14 @@ impl fmt::Display for WrongClock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NotSet => f.write_str(
-                "the clock of this machine is not set, and new fencing tokens are derived from it: set the clock",
+                "the clock of this machine is not set, and new fencing tokens are derived from it: set the \
+                 clock",
             ),
             Self::Behind { seconds } => write!(
                 f,
-                "the clock of this machine is {seconds} s behind the data, so fencing tokens could repeat: set the \
-                 clock. If it is right, an earlier one was ahead: wait that long, or set this one ahead for the \
-                 restore"
+                "the clock of this machine is {seconds} s behind the data, so fencing tokens could repeat: \
+                 set the clock. If it is right, an earlier one was ahead: wait that long, or set this one \
+                 ahead for the restore"
             ),
         }
     }

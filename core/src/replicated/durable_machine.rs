@@ -41,14 +41,14 @@ pub struct Settings<S: Space> {
     pub snapshot_entries: usize,
     /// Total size of log entries that triggers a snapshot, with the same exceptions.
     pub snapshot_bytes: u64,
-    /// The size of the entries that a leader keeps on the disk for a follower, from the first chunk of a snapshot
-    /// until that follower has caught up. The entries of any node may take a quarter more, and two windows. What
-    /// the store adds to them, such as padding, does not count.
+    /// The size of the entries that a leader keeps on the disk for a follower, from the first chunk of a
+    /// snapshot until that follower has caught up. The entries of any node may take a quarter more, and two
+    /// windows. What the store adds to them, such as padding, does not count.
     ///
-    /// Memory then holds only the tail of the log: entries leave it at `snapshot_entries` or `snapshot_bytes`,
-    /// and the driver has to [read them](SnapshotRequest::ReadEntries) on request. A snapshot then waits for a
-    /// 32nd of this size, and that of a large state until the log is as large. The default is 0: the whole log is in
-    /// memory. Has an effect only on the heap.
+    /// Memory then holds only the tail of the log: entries leave it at `snapshot_entries` or
+    /// `snapshot_bytes`, and the driver has to [read them](SnapshotRequest::ReadEntries) on request. A
+    /// snapshot then waits for a 32nd of this size, and that of a large state until the log is as large. The
+    /// default is 0: the whole log is in memory. Has an effect only on the heap.
     pub log_bytes: u64,
     /// The application stores its state itself. A snapshot then [needs the
     /// state](crate::Snapshot::needs_state) only if a follower waits for it. The default is false. Has an
@@ -333,7 +333,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
         self.advance_clock(now);
         match result {
             SnapshotResult::Written(snapshot) => {
-                // Entries are worth keeping while they take less than a copy. A durable state may have any size.
+                // Entries are worth keeping while they take less than a copy. A durable state may have any
+                // size.
                 let copy_bytes = if self.is_state_durable() { u64::MAX } else { snapshot.size_bytes };
                 let trailing_bytes = if self.is_snapshot_requested { 0 } else { copy_bytes };
                 (self.is_writing_snapshot, self.is_snapshot_requested) = (false, false);

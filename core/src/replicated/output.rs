@@ -344,7 +344,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if self.raft.leader_first_index().is_none() || !self.raft.is_peer(from) {
             return;
         }
-        // Rule clock.batch: A leader that was elected since the last poll sets its clock before it stamps an entry.
+        // Rule clock.batch: A leader that was elected since the last poll sets its clock before it stamps an
+        // entry.
         self.update_route();
         let _ = operations.try_for_each_owned(|mut operation| {
             if let LogOperation::Apply { command, .. } = &mut operation {

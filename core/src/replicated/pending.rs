@@ -1,8 +1,8 @@
 //! Requests of this node that are not complete.
 //!
-//! The queue of commands preserves their order. A leader appends them to its log, and a follower forwards them to the
-//! leader. After a change of leader or a loss they are sent again; the session table prevents a second
-//! execution.
+//! The queue of commands preserves their order. A leader appends them to its log, and a follower forwards
+//! them to the leader. After a change of leader or a loss they are sent again; the session table prevents a
+//! second execution.
 
 use super::{Failure, LogOperation, Outcome, Sequence, SessionId, Ticket};
 use crate::application::{Application, EntryMeta};
@@ -194,7 +194,8 @@ impl<A: Application, S: Space> PendingCommands<A, S> {
             let Some(command) = self.commands.get_mut(at).filter(|command| command.is_in_flight()) else {
                 continue;
             };
-            // An own command names the default session until its session is open. A client may name that one too.
+            // An own command names the default session until its session is open. A client may name that one
+            // too.
             let awaits_session = |operation: &LogOperation<A::Command>| {
                 command.is_own_session
                     && operation.command_id().is_some_and(|(session, _)| session == SessionId::default())

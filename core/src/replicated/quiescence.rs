@@ -42,7 +42,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             && self.deferred(0).is_none()
             && !self.is_snapshot_loaded
             && !self.is_writing_snapshot
-            // Rule quiesce.timers: A state machine with a deadline does not quiesce, since its time comes from the log.
+            // Rule quiesce.timers: A state machine with a deadline does not quiesce, since its time comes
+            // from the log.
             && self.application.deadline().is_none();
         // Rule quiesce.snapshot: A node quiesces only after the snapshot that is due.
         let is_idle =

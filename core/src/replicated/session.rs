@@ -164,7 +164,8 @@ where
         assert!(fits, "a command beyond the cache of its session is not executed");
     }
 
-    /// Compares a call with the last one of its client. The sessions of calls are in the order of their last use.
+    /// Compares a call with the last one of its client. The sessions of calls are in the order of their last
+    /// use.
     pub(super) fn call_status(&self, call: &Call) -> CallStatus<'_, R> {
         let is_new = if let Some(session) = self.list.iter().find(|session| session.client_id == call.client)
         {
@@ -174,7 +175,8 @@ where
             }
             // Rule call.gap: Only numbers that are close show the order of two calls.
             let follows = call.number > last && call.number - last <= MAX_CALL_GAP;
-            // Rule call.later: A call follows one that its client had given up only if it is later in both ways.
+            // Rule call.later: A call follows one that its client had given up only if it is later in both
+            // ways.
             let is_later = follows && call.since.get() >= session.id.0;
             is_later || call.since >= session.last_used
         } else {
@@ -239,7 +241,8 @@ where
                 let (reply, [index, time]) = (decode(input)?, decode_numbers(input)?);
                 let cached =
                     CachedReply { reply, index: Index::new(index), time: Timestamp::from_micros(time) };
-                // Rule session.snapshot: A snapshot holds the cached replies, so a later retry is not executed.
+                // Rule session.snapshot: A snapshot holds the cached replies, so a later retry is not
+                // executed.
                 session.replies.push_back(cached).map_err(|_| Malformed::Content)?;
             }
         }

@@ -104,7 +104,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if self.is_writing_snapshot || !self.is_snapshot_due() {
             return None;
         }
-        // A partial checkpoint deletes no later snapshot, and may wait for the space that a requested one frees.
+        // A partial checkpoint deletes no later snapshot, and may wait for the space that a requested one
+        // frees.
         if self.raft.is_checkpointing() && !(self.raft.has_spans() && self.is_snapshot_requested) {
             return None;
         }

@@ -1,7 +1,7 @@
 //! The check that a state can be read back, before a snapshot of it replaces the log.
 //!
-//! A node that fails the check keeps its log, so a corrected application still finds every command. The node runs on
-//! until the log is full, and repeats the check as the state changes.
+//! A node that fails the check keeps its log, so a corrected application still finds every command. The node
+//! runs on until the log is full, and repeats the check as the state changes.
 
 use super::Replicated;
 use super::upgrade::write_application;

@@ -1,7 +1,7 @@
 //! The version of the application in the log, with [`UPGRADES`](crate::space::parts::UPGRADES).
 //!
-//! Version 1 is in force at first. An [`Upgrade`](LogOperation::Upgrade) entry puts a later one in force, and all
-//! nodes migrate in that entry. The driver decides when: only it knows the releases that the members run.
+//! Version 1 is in force at first. An [`Upgrade`](LogOperation::Upgrade) entry puts a later one in force, and
+//! all nodes migrate in that entry. The driver decides when: only it knows the releases that the members run.
 
 use super::{LogOperation, Replicated, StampedOperation};
 use crate::codec::{BufferFull, Sink};
@@ -18,8 +18,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if !S::UPGRADES || A::VERSION == 1 { 1 } else { self.version }
     }
 
-    /// Returns true if the next committed entry puts a version in force that this release does not know. The node
-    /// applies nothing more, and a later release continues from its store.
+    /// Returns true if the next committed entry puts a version in force that this release does not know. The
+    /// node applies nothing more, and a later release continues from its store.
     pub const fn is_outdated(&self) -> bool {
         self.is_outdated
     }
@@ -34,8 +34,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         })
     }
 
-    /// On a leader, appends the entry that puts `version` in force, unless an upgrade is under way or the log is
-    /// full. Repeat the call until [`version`](Self::version) has risen.
+    /// On a leader, appends the entry that puts `version` in force, unless an upgrade is under way or the log
+    /// is full. Repeat the call until [`version`](Self::version) has risen.
     pub fn upgrade(&mut self, now: Instant, version: u8) {
         let is_due = S::UPGRADES && self.version() < version && version <= A::VERSION;
         if is_due && self.raft.leader_first_index().is_some() && !self.is_upgrading() {
