@@ -11,13 +11,13 @@
 //!     +-----Response-------+
 //! ```
 //!
-//! **How it works.** [`Session`] numbers its commands, and acknowledges those that have ended, as in RIFL (Lee et
-//! al., SOSP 2015, section 4). [`Executions`] is part of the replicated state, and remembers the entry of each
-//! command that may come again.
+//! **How it works.** [`Session`] numbers its commands, and acknowledges those that have ended, as in RIFL
+//! (Lee et al., SOSP 2015, section 4). [`Executions`] is part of the replicated state, and remembers the
+//! entry of each command that may come again.
 //!
 //! A session is never opened or closed. Instead, a command names an index that was committed before its first
-//! attempt. When the table has to forget a session, it remembers the last entry that used it. A command with a
-//! later index cannot have been executed before, so an idle client loses nothing with its session.
+//! attempt. When the table has to forget a session, it remembers the last entry that used it. A command with
+//! a later index cannot have been executed before, so an idle client loses nothing with its session.
 //!
 //! **Leaves out** the order of commands that are in flight together, and the replies: the node that runs the
 //! application stores them by the index of their entries.

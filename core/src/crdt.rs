@@ -15,8 +15,8 @@
 //! # Guarantees
 //!
 //! Nodes that have received the same changes have the same state, in whatever order and however often they
-//! received them. After its start, a node never waits for another one. So it does not know what others do at the
-//! same time: take unique numbers, locks and money from a [log](crate::raft).
+//! received them. After its start, a node never waits for another one. So it does not know what others do at
+//! the same time: take unique numbers, locks and money from a [log](crate::raft).
 //!
 //! # Actors
 //!

@@ -115,8 +115,8 @@ enum ProbeStage {
     Indirect { asked: u8, silent: u8 },
 }
 
-/// The request to leave the fleet. The member reports its own death to three others, and is silent until its next
-/// start. If these messages are lost, it is noticed like a member that fails.
+/// The request to leave the fleet. The member reports its own death to three others, and is silent until its
+/// next start. If these messages are lost, it is noticed like a member that fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leave;
 
@@ -361,7 +361,8 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
         if update.status != Status::Alive {
             return;
         }
-        // Rule swim.forget.gossip: Gossip may be older than a forgotten death, so the member has to speak itself.
+        // Rule swim.forget.gossip: Gossip may be older than a forgotten death, so the member has to speak
+        // itself.
         if self.has_forgotten && from != update.member {
             return;
         }
@@ -382,7 +383,8 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
         }
         let Incarnation { starts, refutations } = update.incarnation;
         let incarnation = if starts > own.0.starts {
-            // Rule swim.start.forgotten: A member that has lost its record counts on from the starts that others remember.
+            // Rule swim.start.forgotten: A member that has lost its record counts on from the starts that
+            // others remember.
             self.ledger.stage();
             Incarnation { starts: starts.saturating_add(1), refutations: 0 }
         } else {
@@ -511,7 +513,8 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
             });
             let Some(member) = next else { return };
             let mut update = member.update();
-            // Rule swim.dispute: An old death is passed on as a suspicion, since the recipient may know better.
+            // Rule swim.dispute: An old death is passed on as a suspicion, since the recipient may know
+            // better.
             if member.is_long_dead() && member.id != to {
                 update.status = Status::Suspect;
             }

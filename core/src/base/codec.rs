@@ -151,8 +151,8 @@ fn crc32(bytes: &[u8]) -> u32 {
     CRC.checksum(bytes)
 }
 
-/// The digest of earlier bytes, continued with `bytes`. That of no bytes is 0. CRC-64/ECMA-182 neither reflects
-/// nor inverts its state, so a digest is all that is needed to continue.
+/// The digest of earlier bytes, continued with `bytes`. That of no bytes is 0. CRC-64/ECMA-182 neither
+/// reflects nor inverts its state, so a digest is all that is needed to continue.
 pub(crate) fn continue_digest(earlier: u64, bytes: &[u8]) -> u64 {
     let mut digest = DIGEST.digest_with_initial(earlier);
     digest.update(bytes);

@@ -7,8 +7,8 @@ use serde::{Serialize, de::DeserializeOwned};
 /// Bytes by which an encoding may exceed [`Command::size_bytes`]: enough for a length and a tag.
 const SIZE_TOLERANCE_BYTES: usize = 8;
 
-/// A command of [`Raft`](crate::Raft) or Multi-Paxos, or a write set of [`two_phase`](crate::two_phase). It is
-/// cloned often, so it should be cheap to clone.
+/// A command of [`Raft`](crate::Raft) or Multi-Paxos, or a write set of [`two_phase`](crate::two_phase). It
+/// is cloned often, so it should be cheap to clone.
 ///
 /// Unsigned numbers, strings and byte strings are commands as they are. The commands of an
 /// [`Application`](crate::Application) need not implement this trait: they are always measured and checked.
@@ -25,12 +25,12 @@ const SIZE_TOLERANCE_BYTES: usize = 8;
 /// assert_eq!(Rename(7, "seven".try_into().unwrap()).size_bytes(), 7);
 /// ```
 pub trait Command: Clone + Debug + Serialize + DeserializeOwned + 'static {
-    /// True if every value decodes to itself, and [`size_bytes`](Self::size_bytes) is right. Machines then save
-    /// the time to check both. If it is wrong, a node may store a log that it cannot read.
+    /// True if every value decodes to itself, and [`size_bytes`](Self::size_bytes) is right. Machines then
+    /// save the time to check both. If it is wrong, a node may store a log that it cannot read.
     const IS_VERIFIED: bool = false;
 
-    /// Size of the encoding, which the limits of logs and messages count. It is measured, unless the type has a
-    /// quicker way. That may return more; a command for which it returns too little is refused.
+    /// Size of the encoding, which the limits of logs and messages count. It is measured, unless the type has
+    /// a quicker way. That may return more; a command for which it returns too little is refused.
     fn size_bytes(&self) -> usize {
         codec::encoded_bytes(self)
     }
@@ -47,7 +47,8 @@ pub(crate) fn checked_copy<C: Command>(command: &C) -> Result<Option<C>, Encodin
     if C::IS_VERIFIED {
         return Ok(None);
     }
-    // Rule command.size: No command enters a log with less than its size, or batches would outgrow their frames.
+    // Rule command.size: No command enters a log with less than its size, or batches would outgrow their
+    // frames.
     if codec::encoded_bytes(command) > command.size_bytes().saturating_add(SIZE_TOLERANCE_BYTES) {
         return Err(EncodingError::SizeUnderstated);
     }

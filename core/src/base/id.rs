@@ -92,7 +92,8 @@ pub struct Epoch(pub(crate) u64);
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TxId {
-    /// The coordinator of the transaction. If that is replicated, a random number of the process that has begun it.
+    /// The coordinator of the transaction. If that is replicated, a random number of the process that has
+    /// begun it.
     pub coordinator: NodeId,
     /// The coordinator's own sequence number.
     pub number: u64,

@@ -117,8 +117,8 @@ impl Quorum {
         Self { voters, majority, old_voters, old_majority }
     }
 
-    /// The same system, in which `survivor` decides alone wherever its only fellow voter is `lost`. Each majority
-    /// of two voters has both, so the new quorums intersect the old ones.
+    /// The same system, in which `survivor` decides alone wherever its only fellow voter is `lost`. Each
+    /// majority of two voters has both, so the new quorums intersect the old ones.
     #[cfg(feature = "alloc")]
     pub(crate) fn without_partner(self, survivor: usize, lost: NodeSet) -> Self {
         let reduce = |voters: NodeSet| {
@@ -146,8 +146,8 @@ impl Quorum {
 
     /// Returns true if these nodes form a quorum.
     pub const fn is_met(&self, by: NodeSet) -> bool {
-        // Rule raft.quorum.joint: During a membership change, a decision needs a majority of the old and of the new
-        // voters (Raft 6).
+        // Rule raft.quorum.joint: During a membership change, a decision needs a majority of the old and of
+        // the new voters (Raft 6).
         self.voters.intersection(by).len() >= self.majority
             && (!self.is_joint() || self.old_voters.intersection(by).len() >= self.old_majority)
     }

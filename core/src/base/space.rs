@@ -11,8 +11,8 @@ use core::ops::{Deref, DerefMut};
 ///
 /// Machines take a `Space` as a type parameter, so their limits are known at compile time.
 pub trait Space: Copy + Debug + 'static {
-    /// Maximum number of nodes in a cluster, this one included. At most 64, or 32 on a 32-bit chip. A cluster that adds
-    /// members needs one more.
+    /// Maximum number of nodes in a cluster, this one included. At most 64, or 32 on a 32-bit chip. A cluster
+    /// that adds members needs one more.
     const PEERS: usize;
     /// Maximum number of log entries in memory.
     const WINDOW: usize;
@@ -39,13 +39,13 @@ pub trait Space: Copy + Debug + 'static {
     const UPGRADES: bool = false;
     /// See [`parts::PACING`].
     const PACING: bool = false;
-    /// The width of the IDs of nodes, of terms and of indexes, from 8 to 64. Raft refuses settings, records and
-    /// messages with greater numbers, and [stops](crate::Raft::is_exhausted) before its own overflow.
+    /// The width of the IDs of nodes, of terms and of indexes, from 8 to 64. Raft refuses settings, records
+    /// and messages with greater numbers, and [stops](crate::Raft::is_exhausted) before its own overflow.
     ///
     /// A firmware whose spaces have at most 32 bits can be built with `--cfg quorate_narrow`. [`NodeId`],
-    /// [`Term`](crate::Term) and [`Index`](crate::Index) then take half the memory and less code. Behaviour and
-    /// formats stay the same, and a wider space does not compile. The IDs of all other machines then have to be
-    /// below 2³² − 1 as well.
+    /// [`Term`](crate::Term) and [`Index`](crate::Index) then take half the memory and less code. Behaviour
+    /// and formats stay the same, and a wider space does not compile. The IDs of all other machines then have
+    /// to be below 2³² − 1 as well.
     const NUMBER_BITS: u32 = 64;
     /// True if the collections are on the heap. It affects default settings, and a few settings have no
     /// effect without it.
@@ -71,11 +71,11 @@ pub trait Space: Copy + Debug + 'static {
     type HeapOnly<T: Debug + Default>: HeapOnly<T>;
 }
 
-/// The optional parts of [`Raft`](crate::Raft) and [`Replicated`](crate::Replicated), for the parameter `PARTS` of
-/// [`Fixed`]. Combine them with `|`. A chip has no code for the others.
+/// The optional parts of [`Raft`](crate::Raft) and [`Replicated`](crate::Replicated), for the parameter
+/// `PARTS` of [`Fixed`]. Combine them with `|`. A chip has no code for the others.
 ///
-/// All nodes of a cluster need the same parts: a node drops the messages of one that it lacks. `FORWARDING` and
-/// `UPGRADES` also decide what the store means, so they stay the same for the life of the cluster.
+/// All nodes of a cluster need the same parts: a node drops the messages of one that it lacks. `FORWARDING`
+/// and `UPGRADES` also decide what the store means, so they stay the same for the life of the cluster.
 ///
 /// ```
 /// use quorate::space::{Fixed, Space, parts};
@@ -88,28 +88,29 @@ pub mod parts {
     pub const NONE: u8 = 0;
     /// Reads and queries (thesis 6.4). Without this part they are refused, and a client reads with a command.
     pub const READS: u8 = 1;
-    /// Any node accepts commands, and has a session of its own. Without this part, a node queues none, and the leader
-    /// takes [calls](crate::replicated::Call).
+    /// Any node accepts commands, and has a session of its own. Without this part, a node queues none, and
+    /// the leader takes [calls](crate::replicated::Call).
     pub const FORWARDING: u8 = 1 << 1;
     /// Leadership transfer (thesis 3.10). Membership changes include it, to remove a leader.
     pub const LEADERSHIP_TRANSFER: u8 = 1 << 2;
-    /// Timeouts follow the network and the disk, and a leader steps down if its disk hangs. Without this part,
-    /// [`election_timeout`](crate::raft::Config::election_timeout) grows only on a node whose election is slow
-    /// or fails, and has to cover the longest gap between two heartbeats.
+    /// Timeouts follow the network and the disk, and a leader steps down if its disk hangs. Without this
+    /// part, [`election_timeout`](crate::raft::Config::election_timeout) grows only on a node whose election
+    /// is slow or fails, and has to cover the longest gap between two heartbeats.
     pub const ADAPTIVE_TIMING: u8 = 1 << 3;
     /// Messages and records that carry only a commit index. Without this part, the index is
     /// [piggybacked](crate::raft::CommitPropagation::Piggybacked), and
     /// [not saved](crate::raft::Config::saves_idle_commit) while the log is idle.
     pub const COMMIT_NOTICES: u8 = 1 << 4;
-    /// A node decodes each command and each snapshot before it stores them. Without this part, a type that does
-    /// not [decode again](crate::codec::round_trip) makes the store unreadable: test the application on a host.
+    /// A node decodes each command and each snapshot before it stores them. Without this part, a type that
+    /// does not [decode again](crate::codec::round_trip) makes the store unreadable: test the application on
+    /// a host.
     pub const ENCODING_CHECKS: u8 = 1 << 5;
-    /// The log and the snapshots hold the version of the application, which [`upgrade`](crate::Replicated::upgrade)
-    /// raises. On the heap, a `Replica` does that.
+    /// The log and the snapshots hold the version of the application, which
+    /// [`upgrade`](crate::Replicated::upgrade) raises. On the heap, a `Replica` does that.
     pub const UPGRADES: u8 = 1 << 6;
-    /// For a short log on a slow, lossy channel. With each heartbeat, a leader repeats what is not acknowledged. It
-    /// slows commands while a follower receives a snapshot, so that the log lasts until the transfer ends. The heap
-    /// has [a log on the disk](crate::replicated::Settings::log_bytes) for that.
+    /// For a short log on a slow, lossy channel. With each heartbeat, a leader repeats what is not
+    /// acknowledged. It slows commands while a follower receives a snapshot, so that the log lasts until the
+    /// transfer ends. The heap has [a log on the disk](crate::replicated::Settings::log_bytes) for that.
     pub const PACING: u8 = 1 << 7;
     /// The parts of the heap, and the default.
     pub const STANDARD: u8 = !(UPGRADES | PACING);
@@ -417,8 +418,8 @@ mod heap {
     use alloc::collections::VecDeque;
     use alloc::vec::Vec;
 
-    /// Collections that allocate as they fill, with the same parameters and limits as [`Fixed`](super::Fixed). The members
-    /// of a cluster can change by default.
+    /// Collections that allocate as they fill, with the same parameters and limits as
+    /// [`Fixed`](super::Fixed). The members of a cluster can change by default.
     ///
     /// Unused places cost nothing, so the defaults leave room: a plain `Heap` allows 15 members.
     #[derive(Clone, Copy, Debug)]

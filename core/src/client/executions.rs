@@ -87,8 +87,8 @@ impl<const ROWS: usize, const KEYS: usize> Executions<ROWS, KEYS> {
         if id.since < floor { Precedent::Unknown } else { Precedent::None }
     }
 
-    /// Notes the execution of a command without a precedent. Returns the entries whose replies no client can ask
-    /// for any more.
+    /// Notes the execution of a command without a precedent. Returns the entries whose replies no client can
+    /// ask for any more.
     pub fn record(&mut self, id: &CommandId, command: &[u8], index: Index) -> Vec<Index> {
         let mut forgotten = Vec::new();
         match id.name {

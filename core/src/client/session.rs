@@ -273,7 +273,8 @@ impl<C: Clone, A, E> Session<C, A, E> {
                 Some(self.become_paused(now))
             }
             Link::Closing => Some(self.become_paused(now)),
-            // Rule client.held: A request that only this node refuses does not take the connection from the others.
+            // Rule client.held: A request that only this node refuses does not take the connection from the
+            // others.
             Link::Open { .. }
                 if self.held.0 > 0 && (self.held.0 == self.requests.len() || self.held.1 <= now) =>
             {

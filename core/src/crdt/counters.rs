@@ -178,8 +178,8 @@ impl<S: Space, const TOTALS: usize> BoundedCounter<S, TOTALS> {
         self.spend(from, Permissions::GivenTo(to), amount.into())
     }
 
-    /// Gives an actor the permissions that the [retired](Self::retire) actors of its node have left, and returns
-    /// their number. Permissions that they have spent without telling anyone can then be spent again.
+    /// Gives an actor the permissions that the [retired](Self::retire) actors of its node have left, and
+    /// returns their number. Permissions that they have spent without telling anyone can then be spent again.
     ///
     /// # Errors
     /// There is no room for another transfer.

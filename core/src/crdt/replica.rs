@@ -90,11 +90,13 @@ pub trait Document: Default + Debug + 'static {
     /// Some changes did not fit.
     fn merge(&mut self, delta: &Self) -> Result<(), Full>;
 
-    /// Visits the counters and quotas in which a [`Replica`] retires the actors of lost stores, in the same order
-    /// on all nodes. List all or none. By default there are none, and each store keeps its place for ever.
+    /// Visits the counters and quotas in which a [`Replica`] retires the actors of lost stores, in the same
+    /// order on all nodes. List all or none. By default there are none, and each store keeps its place for
+    /// ever.
     ///
-    /// With a counter in the list, the replica also stores the changes that it receives, and its actor changes
-    /// with its [`Standing`]. With a quota, a new or distrusted store [waits](Replica::is_waiting) for all peers.
+    /// With a counter in the list, the replica also stores the changes that it receives, and its actor
+    /// changes with its [`Standing`]. With a quota, a new or distrusted store [waits](Replica::is_waiting)
+    /// for all peers.
     fn for_each_counter(&mut self, visit: impl FnMut(&mut dyn Counter)) {
         let _ = visit;
     }
@@ -187,8 +189,8 @@ struct Peer<V> {
 
 /// A document that is stored on this node, and replicated on others.
 ///
-/// After each [timeout](ClusterConfig::timeout), a node exchanges changes with its next peer. `S::PEERS` limits the nodes and
-/// actors, and `S::REQUESTS` the commands that wait for the disk.
+/// After each [timeout](ClusterConfig::timeout), a node exchanges changes with its next peer. `S::PEERS`
+/// limits the nodes and actors, and `S::REQUESTS` the commands that wait for the disk.
 #[derive(Debug)]
 pub struct Replica<D: Document, S: Space> {
     config: ClusterConfig<S>,
@@ -281,7 +283,8 @@ impl<D: Document, S: Space> Replica<D, S> {
 
     fn merge(&mut self, delta: &D) {
         self.counters.full += u64::from(self.document.merge(delta).is_err());
-        // Rule crdt.retire.durable: A node stores the changes that it receives, since surveys rely on its reports.
+        // Rule crdt.retire.durable: A node stores the changes that it receives, since surveys rely on its
+        // reports.
         if self.retires_actors() && self.document.versions() != self.saved {
             self.ledger.stage();
         }

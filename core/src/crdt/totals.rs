@@ -1,8 +1,8 @@
 //! Totals that only grow, of which both counters are made.
 //!
-//! The last retired actor of a node stands for itself and all earlier ones: its totals are the sums of theirs.
-//! Sums are formed within one state or delta, which contains no change twice. So each total is at most the true
-//! sum, and the greater of two is still the better one.
+//! The last retired actor of a node stands for itself and all earlier ones: its totals are the sums of
+//! theirs. Sums are formed within one state or delta, which contains no change twice. So each total is at
+//! most the true sum, and the greater of two is still the better one.
 
 use super::{Actor, Full, Versions};
 use crate::rng::mix;
@@ -103,7 +103,8 @@ impl<K: Key, S: Space, const TOTALS: usize> Totals<K, S, TOTALS> {
         let changed = ours.iter().filter(|&(actor, version)| version > versions.get(actor));
         let changed = S::PeerList::from_items(changed.map(|(actor, _)| actor));
         let is_needed = |total: &&Total<K>| {
-            // Rule crdt.retire.delta: The totals of a node travel together, since the recipient may add them up.
+            // Rule crdt.retire.delta: The totals of a node travel together, since the recipient may add them
+            // up.
             let has_changed = changed.iter().any(|actor| actor.node == total.actor.node);
             has_changed || ours.retired != versions.retired && self.is_retired(total.actor)
         };
@@ -125,12 +126,12 @@ impl<K: Key, S: Space, const TOTALS: usize> Totals<K, S, TOTALS> {
         if left_out == 0 { Ok(()) } else { Err(Full) }
     }
 
-    /// Retires an actor, and all actors of its node with lower incarnations. They share one set of totals from
-    /// now on, and can spend nothing. The value stays the same. Merges pass the retirement on.
+    /// Retires an actor, and all actors of its node with lower incarnations. They share one set of totals
+    /// from now on, and can spend nothing. The value stays the same. Merges pass the retirement on.
     ///
-    /// No change ever counts twice. None is lost if some state had all changes of these actors when it retired
-    /// them. So retire an actor after an exchange with all nodes, and give the next actors of its node higher
-    /// incarnations. A [`Replica`](super::Replica) does both by itself.
+    /// No change ever counts twice. None is lost if some state had all changes of these actors when it
+    /// retired them. So retire an actor after an exchange with all nodes, and give the next actors of its
+    /// node higher incarnations. A [`Replica`](super::Replica) does both by itself.
     ///
     /// ```
     /// use quorate::crdt::{Actor, PnCounter};

@@ -180,8 +180,9 @@ impl LeaseHolder {
         }
     }
 
-    /// For a log in flash: renews after a third of the lease and not after a quarter, and after three quarters while
-    /// it waits. A shorter outage may then cost the place in the queue, and a grant may come with only a quarter left.
+    /// For a log in flash: renews after a third of the lease and not after a quarter, and after three
+    /// quarters while it waits. A shorter outage may then cost the place in the queue, and a grant may come
+    /// with only a quarter left.
     #[must_use]
     pub const fn renewing_rarely(self) -> Self {
         Self { renews_rarely: true, ..self }

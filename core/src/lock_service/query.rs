@@ -74,8 +74,8 @@ impl Revision {
         Self(changed_by.get().saturating_mul(2))
     }
 
-    /// The revision of a lock that is free, for an observer that has seen this one. It is odd, so the table does
-    /// not have to remember free locks.
+    /// The revision of a lock that is free, for an observer that has seen this one. It is odd, so the table
+    /// does not have to remember free locks.
     pub(super) const fn free_after(self) -> Self {
         Self(self.0 | 1)
     }

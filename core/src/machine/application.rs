@@ -77,8 +77,8 @@ pub struct EntryMeta {
     pub index: Index,
     /// Cluster time at which the entry is applied. Use it for leases and timeouts.
     pub time: Timestamp,
-    /// The leader's time of day when it appended the entry. Use it for dates, and for what is due at a certain
-    /// hour. Only a `Replica` logs it: elsewhere it is zero.
+    /// The leader's time of day when it appended the entry. Use it for dates, and for what is due at a
+    /// certain hour. Only a `Replica` logs it: elsewhere it is zero.
     pub wall_time: WallTime,
     /// The version of the application that is in force. It rises when an upgrade is finished. A `Replica` and
     /// a board log it: elsewhere it is 1.
@@ -99,8 +99,8 @@ impl Default for EntryMeta {
 }
 
 /// A deterministic state machine. The same commands at the same times must give the same state, replies and
-/// notifications on every node, platform and build. So they depend on no clock, no randomness and no iteration
-/// order of a hash map. The bytes of a snapshot may: equal states need not have equal encodings.
+/// notifications on every node, platform and build. So they depend on no clock, no randomness and no
+/// iteration order of a hash map. The bytes of a snapshot may: equal states need not have equal encodings.
 ///
 /// Limits of the state, such as the number of keys, must be identical on all nodes too. Define them in the
 /// type or in the code, not in the configuration of a node.
@@ -109,20 +109,20 @@ impl Default for EntryMeta {
 /// notifications, and leaves the encoding to the application. [`Replicated`](crate::Replicated) has an
 /// example.
 pub trait Application: Debug + Default + 'static {
-    /// Whether a node decodes its state before a snapshot of it replaces the log. The node keeps its log if that
-    /// fails, and reports [`SnapshotRefused`](crate::replicated::Event::SnapshotRefused).
+    /// Whether a node decodes its state before a snapshot of it replaces the log. The node keeps its log if
+    /// that fails, and reports [`SnapshotRefused`](crate::replicated::Event::SnapshotRefused).
     ///
-    /// The check blocks the node while it encodes and decodes the state, and needs memory for the bytes and for a
-    /// second state. Without the feature `alloc`, both are on the stack. A large application turns it off, and
-    /// tests its encoding itself.
+    /// The check blocks the node while it encodes and decodes the state, and needs memory for the bytes and
+    /// for a second state. Without the feature `alloc`, both are on the stack. A large application turns it
+    /// off, and tests its encoding itself.
     const CHECKS_SNAPSHOTS: bool = true;
 
-    /// Whether a node [decodes](crate::codec::round_trip) each command before the log gets it. Turn it off only if
-    /// every value decodes to itself: otherwise a node may store a log that it cannot read.
+    /// Whether a node [decodes](crate::codec::round_trip) each command before the log gets it. Turn it off
+    /// only if every value decodes to itself: otherwise a node may store a log that it cannot read.
     const CHECKS_COMMANDS: bool = true;
 
-    /// Whether clients on any node wait for notifications. Followers then learn at once that an entry with one
-    /// is committed, and otherwise within a millisecond.
+    /// Whether clients on any node wait for notifications. Followers then learn at once that an entry with
+    /// one is committed, and otherwise within a millisecond.
     const NOTIFIES_CLIENTS: bool = true;
 
     /// Whether the leader calls [`stamp`](Self::stamp) and [`tick_command`](Self::tick_command).
@@ -134,8 +134,8 @@ pub trait Application: Debug + Default + 'static {
     /// The version of this release, as [`State::VERSION`](crate::State::VERSION).
     const VERSION: u8 = 1;
 
-    /// A command that changes the state. It is replicated through the log, so it is refused if it is too large,
-    /// or does not [decode again](crate::codec::round_trip).
+    /// A command that changes the state. It is replicated through the log, so it is refused if it is too
+    /// large, or does not [decode again](crate::codec::round_trip).
     type Command: Clone + Debug + Serialize + DeserializeOwned + 'static;
     /// The reply to a command. It is cached for retries, so it should be small or cheap to clone.
     type Reply: Clone + Debug + Serialize + DeserializeOwned + 'static;
@@ -169,13 +169,13 @@ pub trait Application: Debug + Default + 'static {
         alloc::vec::Vec::new()
     }
 
-    /// Lets the leader add what only it knows to a command that it appends, such as its time of day. Called only
-    /// if [`IS_STAMPED`](Self::IS_STAMPED).
+    /// Lets the leader add what only it knows to a command that it appends, such as its time of day. Called
+    /// only if [`IS_STAMPED`](Self::IS_STAMPED).
     fn stamp(&self, _command: &mut Self::Command) {}
 
-    /// Returns true if no client gains from an early commit of this command, as when it only joins a long queue.
-    /// The leader then appends it just before the next command that cannot wait, so both share a sync. Called only
-    /// on the heap, and if [`MAX_DEFERRAL`](Self::MAX_DEFERRAL) is set.
+    /// Returns true if no client gains from an early commit of this command, as when it only joins a long
+    /// queue. The leader then appends it just before the next command that cannot wait, so both share a sync.
+    /// Called only on the heap, and if [`MAX_DEFERRAL`](Self::MAX_DEFERRAL) is set.
     fn can_wait(&self, _command: &Self::Command) -> bool {
         false
     }
@@ -219,8 +219,8 @@ pub trait Application: Debug + Default + 'static {
         self.write_snapshot(sink)
     }
 
-    /// A copy of the state that another thread encodes as [`write_snapshot`](Self::write_snapshot) does. Implement it
-    /// if the state is large and can be copied in constant time, because its parts are shared.
+    /// A copy of the state that another thread encodes as [`write_snapshot`](Self::write_snapshot) does.
+    /// Implement it if the state is large and can be copied in constant time, because its parts are shared.
     #[cfg(feature = "alloc")]
     fn freeze(&self) -> Option<crate::FrozenSnapshot> {
         None

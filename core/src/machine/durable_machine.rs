@@ -23,8 +23,8 @@ use core::fmt;
 /// The rules of a machine for new peers, and for peers that have lost their data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Membership {
-    /// The peers rely on what a node has stored, such as its votes. A new store takes part after its cluster has
-    /// accepted it, and a node that has lost data does not take part under its ID.
+    /// The peers rely on what a node has stored, such as its votes. A new store takes part after its cluster
+    /// has accepted it, and a node that has lost data does not take part under its ID.
     Voters,
     /// The listed nodes take part at once, with whatever data they have. The machine copes with their loss.
     Listed,
@@ -34,8 +34,8 @@ pub enum Membership {
 
 /// A machine that a driver can run without knowing its protocol.
 ///
-/// The functions with a default are for machines that write checkpoints or snapshots, or that host many groups.
-/// A protocol without them implements none of them.
+/// The functions with a default are for machines that write checkpoints or snapshots, or that host many
+/// groups. A protocol without them implements none of them.
 pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash> + fmt::Debug + Sized {
     /// The configuration of a node, constant while it runs: its ID, its peers, limits and timeouts.
     type Settings: Clone;
@@ -73,16 +73,17 @@ pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash> + fmt::D
     /// The bytes do not encode a message.
     fn decode_message(bytes: &[u8]) -> Result<Self::Message<'_>, Malformed>;
 
-    /// Returns true if this message should not wait behind others, as a heartbeat behind large entries. It is small.
+    /// Returns true if this message should not wait behind others, as a heartbeat behind large entries. It is
+    /// small.
     ///
-    /// A driver may let urgent messages overtake the others, for example on a connection of their own. It should keep
-    /// the order within each of the two classes.
+    /// A driver may let urgent messages overtake the others, for example on a connection of their own. It
+    /// should keep the order within each of the two classes.
     fn is_urgent(_message: &Self::Message<'_>) -> bool {
         false
     }
 
-    /// Visits the nodes to which the recipient of a message may want to send. With [`Membership::Open`], a driver
-    /// passes their addresses along.
+    /// Visits the nodes to which the recipient of a message may want to send. With [`Membership::Open`], a
+    /// driver passes their addresses along.
     fn for_each_named_node(_message: &Self::Message<'_>, _visit: impl FnMut(NodeId)) {}
 
     /// Encodes a record for the log. Snapshot chunks are stored as they are, so they have no encoding here.
@@ -129,8 +130,8 @@ pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash> + fmt::D
         Ok(machine)
     }
 
-    /// Reports that the store may be an old copy. A node calls this after the restore of a machine that has no
-    /// [voters](Membership::Voters), since it does not detect such copies for that.
+    /// Reports that the store may be an old copy. A node calls this after the restore of a machine that has
+    /// no [voters](Membership::Voters), since it does not detect such copies for that.
     fn distrust_store(&mut self) {}
 
     /// Returns the place where a record is stored.
@@ -149,8 +150,8 @@ pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash> + fmt::D
     /// A checkpoint deletes other snapshots, so this call has no effect while one is being written. The
     /// machine writes a checkpoint itself when that snapshot is complete. If the driver abandons the
     /// snapshot, it has to call this method again. A `Replicated` on the heap also ignores the call while it
-    /// receives a snapshot that has advanced since the last one. If its log is on the disk, it writes a snapshot
-    /// instead of copying a long log, unless it fills a follower.
+    /// receives a snapshot that has advanced since the last one. If its log is on the disk, it writes a
+    /// snapshot instead of copying a long log, unless it fills a follower.
     fn checkpoint(&mut self, _now: Instant) {}
 
     /// [`checkpoint`](Self::checkpoint) for one group of a machine with many. Unknown groups are ignored.
@@ -158,9 +159,9 @@ pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash> + fmt::D
         self.checkpoint(now);
     }
 
-    /// Frees storage that is almost full: replaces the log by a snapshot, or by a checkpoint if nothing was applied
-    /// since the last snapshot. Entries for a follower that is being filled stay, unless `Groups::set_lacks_space`
-    /// was called.
+    /// Frees storage that is almost full: replaces the log by a snapshot, or by a checkpoint if nothing was
+    /// applied since the last snapshot. Entries for a follower that is being filled stay, unless
+    /// `Groups::set_lacks_space` was called.
     fn free_storage(&mut self, now: Instant) {
         self.checkpoint(now);
     }

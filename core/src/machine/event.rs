@@ -19,8 +19,8 @@ pub struct Event {
 }
 
 impl Event {
-    /// An event with the encoding of a value. Slashes divide a key into levels, and a watch may cover all keys
-    /// below a level. A value that cannot be [encoded](codec::round_trip) fails in its watchers.
+    /// An event with the encoding of a value. Slashes divide a key into levels, and a watch may cover all
+    /// keys below a level. A value that cannot be [encoded](codec::round_trip) fails in its watchers.
     pub fn new(key: impl Into<String>, value: &impl Serialize) -> Self {
         let mut bytes = Vec::new();
         let encoded = codec::encode(value, &mut bytes);

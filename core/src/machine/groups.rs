@@ -29,12 +29,12 @@ pub trait Groups {
     /// [`Fact::LostState`](crate::cluster::Fact::LostState). The default ignores that.
     fn lose_state(&mut self) {}
 
-    /// Reports whether the disk is almost full. Meanwhile a log on it keeps no entries for followers, and no more
-    /// unapplied ones than fit into memory. The default ignores that.
+    /// Reports whether the disk is almost full. Meanwhile a log on it keeps no entries for followers, and no
+    /// more unapplied ones than fit into memory. The default ignores that.
     fn set_lacks_space(&mut self, _lacks_space: bool) {}
 
-    /// Names the voters that have lost their data. In a group of two voters, the other one then decides alone. Repeat
-    /// the call a few times a second. The default ignores it.
+    /// Names the voters that have lost their data. In a group of two voters, the other one then decides
+    /// alone. Repeat the call a few times a second. The default ignores it.
     fn set_lost_voters(&mut self, _now: Instant, _lost: &[NodeId]) {}
 
     /// Transfers all leaderships to a node. Without one, this node hands over to any other, and refuses to
@@ -154,7 +154,8 @@ pub enum Stall {
     NoQuorum,
     /// This node knows no leader. That is also the case during each election.
     NoLeader,
-    /// This node follows a leader, and gets none of the entries that it lacks. A long snapshot has that effect too.
+    /// This node follows a leader, and gets none of the entries that it lacks. A long snapshot has that
+    /// effect too.
     NoEntries,
     /// The application of this node does not keep up with the log. Only its host can know and report that.
     Application,
@@ -169,10 +170,12 @@ impl fmt::Display for Stall {
             }
             Self::NoLeader => "no leader is known: check that a majority of the voters runs and is connected",
             Self::NoEntries => {
-                "this node gets heartbeats but no entries: unless it copies a snapshot, check its link to the leader"
+                "this node gets heartbeats but no entries: unless it copies a snapshot, check its link to \
+                 the leader"
             }
             Self::Application => {
-                "the application of this node hangs or is far behind: check what it waits for, or restart the node"
+                "the application of this node hangs or is far behind: check what it waits for, or restart \
+                 the node"
             }
         })
     }

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 /// Identifies a snapshot: the state of a group after the entry at `last_included`, in one encoding.
 ///
-/// Two nodes may encode the same state to different bytes, as they do with a hash map. The digest keeps a follower
-/// from joining parts of both. A store keeps the whole ID with a snapshot.
+/// Two nodes may encode the same state to different bytes, as they do with a hash map. The digest keeps a
+/// follower from joining parts of both. A store keeps the whole ID with a snapshot.
 ///
 /// ```
 /// use quorate::{Position, SnapshotId};
@@ -36,14 +36,14 @@ impl SnapshotId {
         Self::new(last_included, 0).followed_by(bytes)
     }
 
-    /// A snapshot without a digest. Prefer [`of`](Self::of): a follower cannot check this one, and receives it
-    /// from its first byte again after a restart or a change of leader.
+    /// A snapshot without a digest. Prefer [`of`](Self::of): a follower cannot check this one, and receives
+    /// it from its first byte again after a restart or a change of leader.
     pub const fn new(last_included: Position, size_bytes: u64) -> Self {
         Self { group: GroupId::new(0), last_included, size_bytes, digest: 0 }
     }
 
-    /// The snapshot that has `bytes` after those of this one. A store that writes in parts starts with an empty
-    /// snapshot, and calls this for each part.
+    /// The snapshot that has `bytes` after those of this one. A store that writes in parts starts with an
+    /// empty snapshot, and calls this for each part.
     #[must_use]
     pub fn followed_by(self, bytes: &[u8]) -> Self {
         let (size_bytes, digest) =
@@ -51,8 +51,8 @@ impl SnapshotId {
         Self { size_bytes, digest, ..self }
     }
 
-    /// Returns true if these are the stored bytes of this snapshot, as far as its ID can tell. A driver checks
-    /// this before it returns [`SnapshotResult::Loaded`].
+    /// Returns true if these are the stored bytes of this snapshot, as far as its ID can tell. A driver
+    /// checks this before it returns [`SnapshotResult::Loaded`].
     pub fn matches(&self, bytes: &[u8]) -> bool {
         bytes.len() as u64 == self.size_bytes
             && (!self.has_digest() || codec::continue_digest(0, bytes) == self.digest)
@@ -94,8 +94,8 @@ pub trait Snapshot {
         true
     }
 
-    /// A copy that another thread can encode while the machine goes on. `None` if a copy would take as long as
-    /// encoding the state.
+    /// A copy that another thread can encode while the machine goes on. `None` if a copy would take as long
+    /// as encoding the state.
     #[cfg(feature = "alloc")]
     fn freeze(&self) -> Option<FrozenSnapshot> {
         None
@@ -122,8 +122,8 @@ pub enum SnapshotRequest<'e> {
     },
     /// Read `len` bytes of a snapshot, and return [`SnapshotResult::Read`].
     Read {
-        /// The peer that receives the bytes, or this node: after a restart, it checks the part of a snapshot that
-        /// it had received.
+        /// The peer that receives the bytes, or this node: after a restart, it checks the part of a snapshot
+        /// that it had received.
         to: NodeId,
         /// The snapshot to read.
         snapshot: SnapshotId,
@@ -138,8 +138,8 @@ pub enum SnapshotRequest<'e> {
         /// The snapshot to read.
         snapshot: SnapshotId,
     },
-    /// Read the record with an [entry](crate::RecordKind::Entries), and return [`SnapshotResult::Entries`]. The
-    /// driver should return the following records of the group as well, up to about 4 MiB.
+    /// Read the record with an [entry](crate::RecordKind::Entries), and return [`SnapshotResult::Entries`].
+    /// The driver should return the following records of the group as well, up to about 4 MiB.
     ReadEntries {
         /// The group whose log has the entry.
         group: GroupId,

@@ -85,12 +85,12 @@ pub trait State: Debug + Default + Serialize + DeserializeOwned + 'static {
     fn tick(&mut self, _entry: EntryMeta) {}
 
     /// Brings the state from the previous version to `entry.version`. All nodes call it once for each version
-    /// from 2 on, in the entry that finishes the upgrade, and before anything else of that entry. A new cluster
-    /// goes through all versions in its first entry.
+    /// from 2 on, in the entry that finishes the upgrade, and before anything else of that entry. A new
+    /// cluster goes through all versions in its first entry.
     fn migrate(&mut self, _entry: EntryMeta) {}
 
-    /// Returns the events that the last entry has caused, in a command, a timer or a migration. Collect them in a
-    /// field that serde skips.
+    /// Returns the events that the last entry has caused, in a command, a timer or a migration. Collect them
+    /// in a field that serde skips.
     #[cfg(feature = "alloc")]
     fn take_events(&mut self) -> alloc::vec::Vec<crate::Event> {
         alloc::vec::Vec::new()
@@ -102,8 +102,8 @@ pub trait State: Debug + Default + Serialize + DeserializeOwned + 'static {
         Some(codec::digest(self))
     }
 
-    /// Encodes the state so that the release of `version` can read it. That is the version in force, so no later
-    /// migration has run. Only a release that changes the fields needs this function and the next one.
+    /// Encodes the state so that the release of `version` can read it. That is the version in force, so no
+    /// later migration has run. Only a release that changes the fields needs this function and the next one.
     ///
     /// # Errors
     /// The sink is full.

@@ -31,8 +31,8 @@ pub enum RecordKind<'a> {
     SnapshotChunk {
         /// The snapshot that is being received.
         snapshot: SnapshotId,
-        /// Position of the first byte. At most the number of bytes that were written before. A chunk at 0 starts
-        /// an incomplete snapshot again: the store drops the bytes that it has of it.
+        /// Position of the first byte. At most the number of bytes that were written before. A chunk at 0
+        /// starts an incomplete snapshot again: the store drops the bytes that it has of it.
         offset: u64,
         /// The contents of this chunk.
         bytes: &'a [u8],
@@ -133,7 +133,8 @@ pub enum RestoreError {
 }
 
 impl RestoreError {
-    /// Returns true if records or snapshots are damaged or missing, so that the node needs the data of its peers.
+    /// Returns true if records or snapshots are damaged or missing, so that the node needs the data of its
+    /// peers.
     pub const fn is_damaged(&self) -> bool {
         match self {
             Self::Malformed(Malformed::Version(_)) | Self::LogTooLong { .. } | Self::InvalidSettings(_) => {

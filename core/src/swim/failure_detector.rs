@@ -51,8 +51,8 @@ impl fmt::Display for Phi {
 /// Settings of a detector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// Longest regular interval between heartbeats of the peer. The detector assumes it until it has samples. A peer that
-    /// always takes longer, and longer than the pause, is suspected before each heartbeat.
+    /// Longest regular interval between heartbeats of the peer. The detector assumes it until it has samples.
+    /// A peer that always takes longer, and longer than the pause, is suspected before each heartbeat.
     pub heartbeat_interval: Duration,
     /// Least standard deviation. It keeps regular heartbeats from making the detector nervous.
     pub min_deviation: Duration,

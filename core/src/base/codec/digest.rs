@@ -5,8 +5,8 @@ use core::fmt::{self, Display, Write};
 use serde::Serialize;
 use serde::ser::{self, Serializer};
 
-/// A hash of all that serde encodes, for comparing replicas. It is the same on all platforms, and does not resist
-/// an attacker.
+/// A hash of all that serde encodes, for comparing replicas. It is the same on all platforms, and does not
+/// resist an attacker.
 ///
 /// The order of the items in a map or a sequence does not count, because serde cannot tell a hash set from a
 /// vector. All NaNs are equal. The hash covers what precedes an error of `Serialize`.

@@ -1,7 +1,8 @@
 //! A serializer that writes nothing, and finds a field that `#[serde(skip_serializing_if)]` leaves out.
 //!
-//! Decoding does not always reveal such a field: the bytes of the later fields may take its place. Serde reports a
-//! skipped field that has a name. One without a name shows as a tuple with fewer fields than its decoded copy has.
+//! Decoding does not always reveal such a field: the bytes of the later fields may take its place. Serde
+//! reports a skipped field that has a name. One without a name shows as a tuple with fewer fields than its
+//! decoded copy has.
 
 use super::EncodingError;
 use core::fmt::Display;
@@ -9,8 +10,8 @@ use serde::ser::{self, Serialize};
 
 type Probed = Result<usize, EncodingError>;
 
-/// Counts the fields of all tuple structs and tuple variants in `item`, or fails with the first named field that it
-/// leaves out.
+/// Counts the fields of all tuple structs and tuple variants in `item`, or fails with the first named field
+/// that it leaves out.
 pub(super) fn count_unnamed_fields<T: Serialize + ?Sized>(item: &T) -> Probed {
     item.serialize(Probe(0))
 }

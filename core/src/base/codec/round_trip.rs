@@ -31,7 +31,10 @@ impl fmt::Display for EncodingError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::SkippedField(name) => {
-                return write!(f, "its encoding lacks the field `{name}`: remove `#[serde(skip_serializing_if)]`");
+                return write!(
+                    f,
+                    "its encoding lacks the field `{name}`: remove `#[serde(skip_serializing_if)]`"
+                );
             }
             Self::Unencodable => {
                 "it cannot be encoded: look for `#[serde(flatten)]`, a sequence of unknown length, a skipped \
@@ -42,12 +45,13 @@ impl fmt::Display for EncodingError {
                  `#[serde(tag)]`, `#[serde(flatten)]`, or a type like `serde_json::Value`"
             }
             Self::Undecodable => {
-                "its encoding cannot be decoded: look for `#[serde(skip_serializing_if)]`, `#[serde(untagged)]`, \
-                 `#[serde(tag)]`, or a field that is only written or only read"
+                "its encoding cannot be decoded: look for `#[serde(skip_serializing_if)]`, \
+                 `#[serde(untagged)]`, `#[serde(tag)]`, or a field that is only written or only read"
             }
             Self::Altered => {
-                "it decodes to another value: look for `#[serde(skip_serializing_if)]`, `#[serde(serialize_with)]`, \
-                 `#[serde(from)]`, or a `Deserialize` that does not mirror its `Serialize`"
+                "it decodes to another value: look for `#[serde(skip_serializing_if)]`, \
+                 `#[serde(serialize_with)]`, `#[serde(from)]`, or a `Deserialize` that does not mirror its \
+                 `Serialize`"
             }
             Self::SizeUnderstated => {
                 "its encoding is longer than `Command::size_bytes` returns: correct that method or remove it"

@@ -14,10 +14,12 @@
 //! An actor is retired after a survey in which all peers know it. Each later ordered store has merged the
 //! document of an ordered one, or those of all. So it knows the actor too, and takes a higher incarnation.
 //!
-//! A store that [may be an old copy](crate::DurableMachine::distrust_store) *resumes* its actor after a survey,
-//! which returns all changes that the peers know. If commands wait for too long, it goes on as a new actor.
+//! A store that [may be an old copy](crate::DurableMachine::distrust_store) *resumes* its actor after a
+//! survey, which returns all changes that the peers know. If commands wait for too long, it goes on as a new
+//! actor.
 //!
-//! A document with a quota takes no shortcut: it joins and resumes only after a survey, and commands wait for that.
+//! A document with a quota takes no shortcut: it joins and resumes only after a survey, and commands wait for
+//! that.
 
 use super::{Actor, Document, Message, Replica};
 use crate::rng::mix;
@@ -149,10 +151,11 @@ impl<D: Document, S: Space> Replica<D, S> {
         }
     }
 
-    /// Returns true while commands wait for the reports of all peers. Unless the document lists a quota, they wait
-    /// only until ten timeouts after the start, and then get a new actor.
+    /// Returns true while commands wait for the reports of all peers. Unless the document lists a quota, they
+    /// wait only until ten timeouts after the start, and then get a new actor.
     pub fn is_waiting(&self) -> bool {
-        // Rule crdt.quota.private: A private actor changes no quota, since a copy of its store would do so again.
+        // Rule crdt.quota.private: A private actor changes no quota, since a copy of its store would do so
+        // again.
         if self.has_quota && Standing::of(self.actor) == Standing::Private {
             return true;
         }
@@ -215,7 +218,8 @@ impl<D: Document, S: Space> Replica<D, S> {
         let last = Lineage::of(self.actor.node, &mut theirs).last;
         match survey.goal {
             Goal::Join => {
-                // Rule crdt.quota.join: Any peer may be the only one to know what an earlier store has inherited.
+                // Rule crdt.quota.join: Any peer may be the only one to know what an earlier store has
+                // inherited.
                 if self.has_quota {
                     return self.count_report(from);
                 }
@@ -226,7 +230,8 @@ impl<D: Document, S: Space> Replica<D, S> {
             }
             Goal::Resume => {}
             Goal::Retire(actor) => {
-                // Rule crdt.retire.agreed: An actor is retired when all nodes know it, and have the same totals for it.
+                // Rule crdt.retire.agreed: An actor is retired when all nodes know it, and have the same
+                // totals for it.
                 if last < Some(actor)
                     || hash_through(actor, &mut theirs) != hash_through(actor, &mut self.document)
                 {
@@ -283,7 +288,8 @@ impl<D: Document, S: Space> Replica<D, S> {
         assert!(Standing::of(private) == Standing::Private, "no peer knows the actor that is renamed");
         self.document.for_each_counter(|counter| counter.rename(private, actor));
         (self.actor, self.survey) = (actor, None);
-        // Rule crdt.join.checkpoint: A checkpoint replaces the records with the old name, which would count again.
+        // Rule crdt.join.checkpoint: A checkpoint replaces the records with the old name, which would count
+        // again.
         self.is_checkpoint_due = true;
         self.ledger.stage();
     }
