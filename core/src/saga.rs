@@ -1,26 +1,28 @@
 //! Sagas: work in several steps at independent services, which is completed or undone as a whole.
 //!
-//! [`SagaTable`] is the replicated state, an [`Application`](crate::Application). It contains no code. Workers
-//! claim the steps, perform them at their services, and answer. A work queue is a table of sagas with one step.
+//! [`SagaTable`] is the replicated state, an [`Application`](crate::Application). It contains no code.
+//! Workers claim the steps, perform them at their services, and answer. A work queue is a table of sagas with
+//! one step.
 //!
-//! **A step can run more than once, and can still run after its lease.** Its service must recognise a repeated
-//! or late operation by the saga, the step and the [`Operation`]. `docs/protocols/reference/sagas.md` has a table for that.
+//! **A step can run more than once, and can still run after its lease.** Its service must recognise a
+//! repeated or late operation by the saga, the step and the [`Operation`].
+//! `docs/protocols/reference/sagas.md` has a table for that.
 //!
 //! # Guarantees
 //!
 //! - Each saga ends: all its actions took effect, or each action that may have taken effect was compensated.
 //! - Actions run in order, and compensations in reverse. A saga has at most one valid token at a time.
 //! - The token of an attempt is the index of its log entry. The tokens of a saga strictly increase.
-//! - Only a final failure, an abort or its deadline makes a saga compensate. A compensation is repeated until it is
-//!   done.
-//! - A saga that has neither ended nor started its pivot at its deadline is undone. Its compensation waits at most
-//!   for the lease that a worker has then.
+//! - Only a final failure, an abort or its deadline makes a saga compensate. A compensation is repeated until
+//!   it is done.
+//! - A saga that has neither ended nor started its pivot at its deadline is undone. Its compensation waits at
+//!   most for the lease that a worker has then.
 //! - A repeated command has no further effect, except [`Command::Claim`].
 //!
 //! # Assumptions
 //!
-//! Time advances only with log entries, as for [`lock_service`](crate::lock_service). A saga ends if some worker
-//! can complete each of its operations.
+//! Time advances only with log entries, as for [`lock_service`](crate::lock_service). A saga ends if some
+//! worker can complete each of its operations.
 //!
 //! # States
 //!

@@ -3,8 +3,8 @@
 //! Each group is a [`Replicated`] [`Participant`]: the application, with a lock manager and transaction
 //! records beside it. Each node hosts all groups ([`MultiRaft`]) and coordinates the transactions of its
 //! clients. The protocol is two-phase commit. The participants are groups, and the decision is an entry in
-//! the log of a group, so no single node that fails can block a transaction. `docs/protocols/reference/two-phase-commit.md`
-//! compares this module with [`two_phase`](crate::two_phase).
+//! the log of a group, so no single node that fails can block a transaction.
+//! `docs/protocols/reference/two-phase-commit.md` compares this module with [`two_phase`](crate::two_phase).
 //!
 //! # Guarantees
 //!
@@ -16,8 +16,8 @@
 //! # How a transaction runs
 //!
 //! The node that accepts the request is the *coordinator*. One of the groups is the *commit group*: its log
-//! entry [`Command::PrepareAndDecide`] is the commit. `docs/protocols/reference/transactions.md` explains each step, and
-//! what happens after failures.
+//! entry [`Command::PrepareAndDecide`] is the commit. `docs/protocols/reference/transactions.md` explains
+//! each step, and what happens after failures.
 //!
 //! ```text
 //! coordinator
@@ -320,8 +320,8 @@ pub enum Failure {
     TimedOut,
     /// Other transactions held the locks for too long. The request has no effect.
     LockTimeout,
-    /// A group has too many locks or pending operations, or its leader has a lower limit for the size of a request.
-    /// The request has no effect.
+    /// A group has too many locks or pending operations, or its leader has a lower limit for the size of a
+    /// request. The request has no effect.
     CapacityExceeded,
 }
 

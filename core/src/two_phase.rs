@@ -44,8 +44,8 @@
 //! ```
 //!
 //! A transaction with one participant commits in one phase: the participant goes from `Preparing` to
-//! `Committing`, and its acknowledgement takes the coordinator from `Preparing` to `Completing`. If it has only
-//! read, it goes to `ReadOnly` instead, and is forgotten when its vote is sent.
+//! `Committing`, and its acknowledgement takes the coordinator from `Preparing` to `Completing`. If it has
+//! only read, it goes to `ReadOnly` instead, and is forgotten when its vote is sent.
 //!
 //! # Blocking
 //!

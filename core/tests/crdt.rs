@@ -302,7 +302,8 @@ fn message_of_a_stranger_is_dropped_and_counted() {
     assert_eq!(machine.counters().unknown_nodes, 1);
 }
 
-/// Golden bytes, as in `docs/internals/reference/wire-format.md` and `docs/internals/reference/storage-formats.md`. A change needs a new `codec::VERSION`.
+/// Golden bytes, as in `docs/internals/reference/wire-format.md` and
+/// `docs/internals/reference/storage-formats.md`. A change needs a new `codec::VERSION`.
 #[test]
 fn encoding_is_stable() {
     let mut state = Stock::<Inline>::default();

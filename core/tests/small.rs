@@ -1,4 +1,5 @@
-//! A `Space` without optional parts and with narrow numbers. `.ci/run` also runs this with `--cfg quorate_narrow`.
+//! A `Space` without optional parts and with narrow numbers. `.ci/run` also runs this with
+//! `--cfg quorate_narrow`.
 
 #[path = "support/driver.rs"]
 mod driver;

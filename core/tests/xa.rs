@@ -1,4 +1,5 @@
-//! Schedules of `xa` that whole nodes seldom or never reach, and its bytes. `quorate-sim --machine xa` has the rest.
+//! Schedules of `xa` that whole nodes seldom or never reach, and its bytes. `quorate-sim --machine xa` has
+//! the rest.
 
 use quorate::xa::{
     Begin, Call, Command, Coordinator, Decision, Failure, Incarnation, Limits, Outcome, Participant,

@@ -217,7 +217,8 @@ impl fmt::Display for Problem {
             Self::TooOld { address, version } => {
                 write!(
                     f,
-                    "the node at {address} uses version {version}, which this node cannot run: upgrade this node"
+                    "the node at {address} uses version {version}, which this node cannot run: upgrade this \
+                     node"
                 )
             }
             Self::Stalled { group, stall } => write!(f, "writes fail in group {}: {stall}", group.get()),

@@ -14,20 +14,20 @@
 //!                    '------------------- No -----------------> aborted
 //! ```
 //!
-//! A register belongs to a coordinator, which numbers its transactions from 1. It sends their operations to the
-//! participants. Each of them:
+//! A register belongs to a coordinator, which numbers its transactions from 1. It sends their operations to
+//! the participants. Each of them:
 //!
 //! 1. makes its part durable, and keeps its locks, so that it can commit whatever happens;
 //! 2. votes. The coordinator may also collect the votes, and write them at once;
-//! 3. reads the register until it has a [decision](Transactions::decision). After a timeout it votes no instead:
-//!    that ends the transaction, unless it is decided, and returns the decision in both cases.
+//! 3. reads the register until it has a [decision](Transactions::decision). After a timeout it votes no
+//!    instead: that ends the transaction, unless it is decided, and returns the decision in both cases.
 //!
-//! The coordinator never uses a number for other operations, also after a restart: either it stores the number before it sends
-//! them, or it first votes no in the undecided transaction.
+//! The coordinator never uses a number for other operations, also after a restart: either it stores the
+//! number before it sends them, or it first votes no in the undecided transaction.
 //!
 //! A participant votes in the transactions of a register in turn: in each at most once, and not before it
-//! knows the decision on the last. All transactions of a register have the same participants: a node that has nothing to do
-//! in one votes yes, or the coordinator uses another register for each set of participants.
+//! knows the decision on the last. All transactions of a register have the same participants: a node that has
+//! nothing to do in one votes yes, or the coordinator uses another register for each set of participants.
 //!
 //! ```
 //! use quorate::paxos::{Change, commit::{Transactions, Vote}};
@@ -55,12 +55,14 @@ pub struct Transactions {
 }
 
 impl Transactions {
-    /// The decision on a transaction, true for commit. `None` if it is undecided, or if a later one has committed.
+    /// The decision on a transaction, true for commit. `None` if it is undecided, or if a later one has
+    /// committed.
     ///
-    /// The latter does not happen to a participant that waits for the decision, because no later one commits without its
-    /// vote.
+    /// The latter does not happen to a participant that waits for the decision, because no later one commits
+    /// without its vote.
     pub const fn decision(&self, transaction: u64) -> Option<bool> {
-        // Rule paxos.commit.known: The decisions before the last commit are forgotten, and not taken for aborts.
+        // Rule paxos.commit.known: The decisions before the last commit are forgotten, and not taken for
+        // aborts.
         if self.committed <= transaction && transaction <= self.decided {
             Some(transaction == self.committed)
         } else {

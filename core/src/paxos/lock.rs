@@ -1,9 +1,9 @@
 //! A lock as a plain value: who holds it, for how long, and its fencing token.
 //!
-//! Any register with [changes](Change) that a majority chooses can keep it, so the lock needs no server of its
-//! own. There is no common clock. A waiting client takes the lock over after it has seen the same [`Lease`] for
-//! the whole duration by its own clock ([`Observer`]). There is no wait queue either: clients ask again after
-//! random delays.
+//! Any register with [changes](Change) that a majority chooses can keep it, so the lock needs no server of
+//! its own. There is no common clock. A waiting client takes the lock over after it has seen the same
+//! [`Lease`] for the whole duration by its own clock ([`Observer`]). There is no wait queue either: clients
+//! ask again after random delays.
 //!
 //! ```text
 //!           Acquire: token + 1              Renew: new nonce
@@ -97,8 +97,8 @@ pub enum LockChange {
         /// The token of the holder.
         token: u64,
     },
-    /// Frees the lock if this client holds it. It never fails, so it also overrules an `Acquire` whose outcome is
-    /// unknown, and for which the client has no token.
+    /// Frees the lock if this client holds it. It never fails, so it also overrules an `Acquire` whose
+    /// outcome is unknown, and for which the client has no token.
     Withdraw {
         /// The number of the client.
         holder: u64,
@@ -113,15 +113,16 @@ impl Change for LockChange {
             // The first attempt has taken effect, although its answer was lost.
             Self::Acquire { lease, .. } if lock.lease == Some(lease) => Some(*lock),
             Self::Acquire { lease, expired } => {
-                // Rule paxos.lock.held: A held lock is taken over only from a lease that has expired, and was not renewed
-                // since.
+                // Rule paxos.lock.held: A held lock is taken over only from a lease that has expired, and was
+                // not renewed since.
                 let is_free = lock.lease.is_none() || lock.lease == expired;
                 // Rule paxos.lock.token: Each grant has a higher token than all before it.
                 let token = lock.token + 1;
                 is_free.then_some(Lock { token, lease: Some(lease) })
             }
             Self::Renew { token, lease } => {
-                // Rule paxos.lock.renew: Only the latest holder renews the lock, and not after it has released it.
+                // Rule paxos.lock.renew: Only the latest holder renews the lock, and not after it has
+                // released it.
                 let is_holder = lock.token == token && lock.lease.is_some();
                 is_holder.then_some(Lock { token, lease: Some(lease) })
             }

@@ -3,8 +3,9 @@
 //!
 //! The form is that of H. Howard and R. Mortier, *Paxos vs Raft: Have we reached consensus on distributed
 //! consensus?*, PaPoC 2020: entries are accepted in order, so the log has no holes. It differs from
-//! [`Raft`](crate::Raft) in one point. Any node may lead, whatever its log. It first takes over the entries that a
-//! majority has accepted, and proposes them again at its own ballot. So a leader may commit all entries by counting.
+//! [`Raft`](crate::Raft) in one point. Any node may lead, whatever its log. It first takes over the entries
+//! that a majority has accepted, and proposes them again at its own ballot. So a leader may commit all
+//! entries by counting.
 //!
 //! # Guarantees
 //!
@@ -25,8 +26,9 @@
 //!
 //! # Limits
 //!
-//! The log is never compacted: it ends after `S::WINDOW` entries. There are no reads, and no changes of members. This
-//! machine is a second opinion for the tests of Raft, and shows how the two differ. Use Raft for a real log.
+//! The log is never compacted: it ends after `S::WINDOW` entries. There are no reads, and no changes of
+//! members. This machine is a second opinion for the tests of Raft, and shows how the two differ. Use Raft
+//! for a real log.
 
 mod durable_machine;
 mod message;
@@ -214,15 +216,15 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
     }
 
     fn answer(&mut self, to: usize, answer: Answer) {
-        // A node answers when all that it has promised and accepted is durable. If there is no room for the answer, the
-        // other node repeats its request.
+        // A node answers when all that it has promised and accepted is durable. If there is no room for the
+        // answer, the other node repeats its request.
         let _ = self.answers.push_back((to, self.ledger.gate(answer)));
     }
 
     /// Promises a ballot. Ends the role that this node had at a lower one.
     fn promise(&mut self, ballot: Ballot) -> Result<(), Conflict> {
-        // Rule multi-paxos.promise: A node keeps its promise for all entries. It repeats it for the same candidate, which
-        // uses a ballot only once.
+        // Rule multi-paxos.promise: A node keeps its promise for all entries. It repeats it for the same
+        // candidate, which uses a ballot only once.
         if ballot < self.promised {
             return Err(Conflict { promised: self.promised });
         }
@@ -334,7 +336,8 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
         let merged = entries.try_for_each(|entry| {
             index = index.next();
             let own = self.log.get((index.get() as usize).wrapping_sub(1));
-            // Rule multi-paxos.value: A candidate takes over the entry with the highest ballot, because it may be chosen.
+            // Rule multi-paxos.value: A candidate takes over the entry with the highest ballot, because it
+            // may be chosen.
             let is_higher = own.is_none_or(|own| entry.ballot > own.item.ballot);
             if !is_higher || self.put(index, entry.clone()) { Ok(()) } else { Err(()) }
         });
@@ -392,7 +395,8 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
             peer.next = peer.next.max(peer.accepted);
             peer.is_due |= peer.next < last;
         }
-        // Rule multi-paxos.chosen: An entry is chosen when a majority has accepted it at the ballot of the leader.
+        // Rule multi-paxos.chosen: An entry is chosen when a majority has accepted it at the ballot of the
+        // leader.
         let chosen = self.quorum.highest_agreed(|peer| Some(self.peers.get(peer)?.accepted));
         if chosen > Some(self.chosen) {
             self.chosen = chosen.unwrap_or_default();
@@ -480,8 +484,8 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
 
 impl<C: Command, S: Space> Machine for MultiPaxos<C, S> {
     type Request = C;
-    /// The index of the command, if it is chosen. Another command there means that this one was not, but it may be
-    /// chosen later.
+    /// The index of the command, if it is chosen. Another command there means that this one was not, but it
+    /// may be chosen later.
     type Ticket = Index;
     type Refusal = Refusal<C>;
     type Message<'a> = Message<'a, C>;

@@ -29,7 +29,8 @@
 //! # Limits
 //!
 //! Values are sent whole. Many writers of one register delay each other: use [`Raft`](crate::Raft) for them.
-//! Registers are numbered, and cannot be deleted, since an old value could come back: write a default instead.
+//! Registers are numbered, and cannot be deleted, since an old value could come back: write a default
+//! instead.
 
 mod durable_machine;
 mod message;
@@ -101,7 +102,8 @@ type PendingAnswer<V, S> = (NodeId, Gated<Message<V, S>>);
 pub(super) struct Register<V, S: Space> {
     acceptor: Acceptor<Contents<V, S>>,
     is_unsaved: bool,
-    /// True if a majority has accepted this state at a ballot of this node. The next ballot is reserved for it.
+    /// True if a majority has accepted this state at a ballot of this node. The next ballot is reserved for
+    /// it.
     is_reserved: bool,
 }
 
@@ -218,7 +220,8 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
         Counters { foreign_receipts: self.ledger.foreign(), ..self.counters }
     }
 
-    /// The state of this node as an acceptor of a register, which may be newer or older than the chosen value.
+    /// The state of this node as an acceptor of a register, which may be newer or older than the chosen
+    /// value.
     pub fn acceptor(&self, register: u16) -> Option<&Acceptor<Contents<C::Value, S>>> {
         self.registers.get(usize::from(register)).map(|register| &register.acceptor)
     }
@@ -229,8 +232,8 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
     }
 
     fn operation_awaiting(&self, id: u64) -> Option<usize> {
-        // Rule register.answer: Only answers to the latest request of an operation count. An earlier one may have had the
-        // same ballot, before a crash.
+        // Rule register.answer: Only answers to the latest request of an operation count. An earlier one may
+        // have had the same ballot, before a crash.
         self.operations.iter().position(|operation| operation.request_id == Some(id))
     }
 

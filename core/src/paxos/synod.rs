@@ -110,8 +110,8 @@ pub struct Conflict {
     pub promised: Ballot,
 }
 
-/// The promise of one acceptor, and its accepted value. The state must survive a crash, and an answer must not be
-/// sent before the change is durable.
+/// The promise of one acceptor, and its accepted value. The state must survive a crash, and an answer must
+/// not be sent before the change is durable.
 ///
 /// The default is the state of an acceptor that was never asked. Each change raises `promised`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -142,14 +142,14 @@ impl<V> Acceptor<V> {
         &self.value
     }
 
-    /// Phase 1: promises to accept nothing below `ballot`. The proposer needs [`accepted`](Self::accepted) and
-    /// [`value`](Self::value) with the promise.
+    /// Phase 1: promises to accept nothing below `ballot`. The proposer needs [`accepted`](Self::accepted)
+    /// and [`value`](Self::value) with the promise.
     ///
     /// # Errors
     /// An equal or higher ballot is promised.
     pub fn prepare(&mut self, ballot: Ballot) -> Result<(), Conflict> {
-        // Rule synod.promise: An acceptor promises only a ballot above all earlier ones. So no ballot is promised
-        // twice, even if a proposer forgets which ones it has used.
+        // Rule synod.promise: An acceptor promises only a ballot above all earlier ones. So no ballot is
+        // promised twice, even if a proposer forgets which ones it has used.
         if ballot <= self.promised {
             return Err(Conflict { promised: self.promised });
         }
@@ -196,8 +196,8 @@ impl Tally {
 /// One ballot of a proposer. Start with [`new`](Self::new). When a majority has promised, call
 /// [`propose`](Self::propose); when a majority has accepted, the value is chosen.
 ///
-/// Acceptors are numbered from 0. Only answers to the requests of this proposer and phase count. A late answer to an
-/// earlier attempt may have the same ballot, if a crash made the node forget that attempt.
+/// Acceptors are numbered from 0. Only answers to the requests of this proposer and phase count. A late
+/// answer to an earlier attempt may have the same ballot, if a crash made the node forget that attempt.
 #[derive(Clone, Debug)]
 pub struct Proposer<V> {
     ballot: Ballot,
@@ -221,8 +221,8 @@ impl<V> Proposer<V> {
         Self { ballot, is_proposing: false, accepted, value, tally: Tally::new(quorum), highest: ballot }
     }
 
-    /// Continues after `chosen`, whose acceptance has [reserved](Ballot::reserved) the next ballot. Phase 1 is
-    /// complete.
+    /// Continues after `chosen`, whose acceptance has [reserved](Ballot::reserved) the next ballot. Phase 1
+    /// is complete.
     pub const fn reserved(accepted: Ballot, quorum: Quorum, chosen: V) -> Self {
         let (ballot, yes) = (accepted.reserved(), NodeSet::first(NodeSet::MAX_NODES));
         let tally = Tally { quorum, yes, no: NodeSet::EMPTY };
@@ -255,8 +255,8 @@ impl<V> Proposer<V> {
         self.tally.quorum.is_met(self.tally.yes)
     }
 
-    /// Returns true if too many acceptors have refused. A value that was sent to some may still be chosen, by a
-    /// proposer that finds it there.
+    /// Returns true if too many acceptors have refused. A value that was sent to some may still be chosen, by
+    /// a proposer that finds it there.
     pub const fn is_lost(&self) -> bool {
         self.tally.is_lost()
     }
@@ -267,7 +267,8 @@ impl<V> Proposer<V> {
             return;
         }
         self.tally.yes.insert(acceptor);
-        // Rule synod.value: A proposer continues from the value with the highest ballot, because it may be chosen.
+        // Rule synod.value: A proposer continues from the value with the highest ballot, because it may be
+        // chosen.
         if accepted > self.accepted {
             (self.accepted, self.value) = (accepted, value);
         }
@@ -328,8 +329,8 @@ impl<V: Default> Reader<V> {
 
     /// The chosen value. `None` while it is not certain: an acceptor may have a value that is not chosen yet.
     pub fn chosen(&self) -> Option<&V> {
-        // Rule synod.read: A value is read only if a majority has accepted its ballot. Otherwise a later read could
-        // return an older value.
+        // Rule synod.read: A value is read only if a majority has accepted its ballot. Otherwise a later read
+        // could return an older value.
         self.tally.quorum.is_met(self.tally.yes).then_some(&self.value)
     }
 

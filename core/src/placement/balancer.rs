@@ -11,8 +11,8 @@ use core::time::Duration;
 use ejection::Health;
 use latency::PeakEwma;
 
-/// The credit of smooth weighted round robin that a request costs. It does not depend on the weights, so credits
-/// keep their meaning when nodes or weights change.
+/// The credit of smooth weighted round robin that a request costs. It does not depend on the weights, so
+/// credits keep their meaning when nodes or weights change.
 const REQUEST_CREDIT: i64 = 1 << 48;
 /// Turns of smooth weighted round robin among which a balancer begins, unless it has more nodes.
 const MAX_FIRST_TURNS: usize = 1_024;
@@ -93,7 +93,8 @@ struct BalancedTarget<N> {
 type LastPicked = Option<u64>;
 
 impl<N: PlacementTarget, S: Space, const NODES: usize> Balancer<N, S, NODES> {
-    /// Creates a balancer without nodes. Give each client its own seed, so that they begin at different nodes.
+    /// Creates a balancer without nodes. Give each client its own seed, so that they begin at different
+    /// nodes.
     #[must_use]
     pub fn new(policy: Policy, seed: u64) -> Self {
         Self {
@@ -115,7 +116,8 @@ impl<N: PlacementTarget, S: Space, const NODES: usize> Balancer<N, S, NODES> {
         if weight == 0 {
             return Err(Refusal::ZeroWeight(node));
         }
-        // A node that joins later gets a random place in the round. So it has a chance, however short its stay.
+        // A node that joins later gets a random place in the round. So it has a chance, however short its
+        // stay.
         let credit =
             self.last_picked.map_or(0, |_| self.rng.below(REQUEST_CREDIT as u64) as i64 - REQUEST_CREDIT / 2);
         let target =
@@ -308,8 +310,8 @@ fn round_robin_order<N: PlacementTarget>(
     targets.iter().enumerate().skip(start).chain(targets.iter().enumerate().take(start))
 }
 
-/// Divides the credit of a request among the usable targets by weight. The first target with the highest credit
-/// is chosen, and pays for the request.
+/// Divides the credit of a request among the usable targets by weight. The first target with the highest
+/// credit is chosen, and pays for the request.
 fn smooth_weighted<N>(
     targets: &mut [BalancedTarget<N>],
     is_usable: impl Fn(&BalancedTarget<N>) -> bool,

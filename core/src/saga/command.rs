@@ -7,7 +7,8 @@ use core::time::Duration;
 use heapless::Vec;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// Bytes that clients choose, such as names and results: [`Name`] inline, or a type that shares them on the heap.
+/// Bytes that clients choose, such as names and results: [`Name`] inline, or a type that shares them on the
+/// heap.
 pub trait Text: Deref<Target = [u8]> + Clone + Debug + Ord + Serialize + DeserializeOwned + 'static {}
 
 impl<T: Deref<Target = [u8]> + Clone + Debug + Ord + Serialize + DeserializeOwned + 'static> Text for T {}
@@ -23,8 +24,8 @@ pub enum Command<T = Name, const LENGTH: usize = 4> {
         steps: Vec<Step<T>, LENGTH>,
         /// Position of the step that cannot be undone. After it, the saga is always completed.
         pivot: Option<u32>,
-        /// Time after which the saga is [aborted](Self::Abort), unless that is too late. A repeated command does
-        /// not move this deadline.
+        /// Time after which the saga is [aborted](Self::Abort), unless that is too late. A repeated command
+        /// does not move this deadline.
         timeout: Option<Duration>,
         /// Time for which the saga stays in the table after its end.
         keep: Duration,
@@ -57,7 +58,8 @@ pub enum Command<T = Name, const LENGTH: usize = 4> {
         /// Its result.
         answer: Answer<T>,
     },
-    /// Undoes a saga: [`Reply::Accepted`], [`Reply::TooLate`] or [`Reply::Stale`]. A running action ends first.
+    /// Undoes a saga: [`Reply::Accepted`], [`Reply::TooLate`] or [`Reply::Stale`]. A running action ends
+    /// first.
     Abort {
         /// The saga.
         saga: T,
@@ -89,8 +91,8 @@ pub enum Answer<T = Name> {
     Done(T),
     /// The operation failed or its outcome is unknown, for this reason. It is repeated after a pause.
     Retry(T),
-    /// The action had no effect and cannot succeed, for this reason. The saga is undone. A compensation, and an
-    /// action after the pivot, is repeated instead.
+    /// The action had no effect and cannot succeed, for this reason. The saga is undone. A compensation, and
+    /// an action after the pivot, is repeated instead.
     Failed(T),
 }
 
@@ -135,8 +137,8 @@ pub enum Reply<T = Name> {
     Accepted,
     /// The token is not valid any more, or the saga does not exist. The command had no effect.
     Stale,
-    /// The command had no effect. For an abort: the saga is completed, or its pivot was started. For a renewal: the
-    /// saga has timed out, and the action has to answer within its present lease.
+    /// The command had no effect. For an abort: the saga is completed, or its pivot was started. For a
+    /// renewal: the saga has timed out, and the action has to answer within its present lease.
     TooLate,
     /// The table has no room for these steps. The command had no effect.
     Full,

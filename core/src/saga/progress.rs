@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 
 /// Number of unsuccessful attempts at an operation after which a saga is [`Stuck`](SagaStatus::Stuck).
 pub const STUCK_ATTEMPTS: u32 = 10;
-/// Pause after the first failure of an operation. Each further failure doubles it, up to `MAX_DOUBLINGS` times.
+/// Pause after the first failure of an operation. Each further failure doubles it, up to `MAX_DOUBLINGS`
+/// times.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const MAX_DOUBLINGS: u32 = 9;
 
@@ -23,7 +24,8 @@ pub(super) struct Saga<S: Space, T: Text, const LENGTH: usize> {
     pivot: Option<u32>,
     deadline: Deadline,
     keep: Duration,
-    /// The direction of the saga: all steps are performed in order, or those with effects are undone in reverse.
+    /// The direction of the saga: all steps are performed in order, or those with effects are undone in
+    /// reverse.
     operation: Operation,
     /// Attempts at the current operation of the current step.
     attempts: u32,
@@ -46,7 +48,8 @@ enum Deadline {
 pub(super) enum State<T> {
     /// A worker, since this entry.
     Ready { queue: T, since: Index },
-    /// The answer of a worker, or the end of its lease. An abort does not change the operation of the attempt.
+    /// The answer of a worker, or the end of its lease. An abort does not change the operation of the
+    /// attempt.
     Running { operation: Operation, worker: T, token: Token, expires_at: Timestamp },
     /// The next attempt, after a failure.
     Paused { until: Timestamp },
@@ -115,7 +118,8 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
     pub(super) fn renew(&mut self, now: EntryMeta, token: Token, ttl: Ttl) -> Reply<T> {
         match &mut self.state {
             State::Running { operation, token: valid, expires_at, .. } if *valid == token => {
-                // Rule saga.deadline.renewal: An action that hangs cannot put off the compensation by renewing its lease.
+                // Rule saga.deadline.renewal: An action that hangs cannot put off the compensation by
+                // renewing its lease.
                 if self.deadline == Deadline::Missed && *operation == Operation::Action {
                     return Reply::TooLate;
                 }
@@ -200,7 +204,8 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
                 // Rule saga.repeat: A compensation is repeated until it is done.
                 if operation == Operation::Action && can_be_undone {
                     self.operation = Operation::Compensation;
-                    // Rule saga.earlier-attempt: An earlier attempt may have taken effect, so the step is compensated.
+                    // Rule saga.earlier-attempt: An earlier attempt may have taken effect, so the step is
+                    // compensated.
                     if self.attempts == 1 || pivot == Some(at) {
                         step.status = StepStatus::Failed;
                     }

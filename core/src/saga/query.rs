@@ -63,7 +63,8 @@ pub enum SagaStatus {
     Running,
     /// It is being undone.
     Compensating,
-    /// [`STUCK_ATTEMPTS`](super::STUCK_ATTEMPTS) attempts at an operation were not successful. It is still repeated.
+    /// [`STUCK_ATTEMPTS`](super::STUCK_ATTEMPTS) attempts at an operation were not successful. It is still
+    /// repeated.
     Stuck,
     /// All actions took effect.
     Done,

@@ -11,8 +11,9 @@ use heapless::Vec;
 
 /// Replicated state of a saga service: sagas with their steps, and the leases of workers.
 ///
-/// The table has room for `STEPS` steps of all sagas together, and a saga has at most `LENGTH` steps. These limits
-/// must be the same on every replica. `S` selects inline or heap storage, and `T` the type of names and results.
+/// The table has room for `STEPS` steps of all sagas together, and a saga has at most `LENGTH` steps. These
+/// limits must be the same on every replica. `S` selects inline or heap storage, and `T` the type of names
+/// and results.
 ///
 /// ```
 /// use core::time::Duration;

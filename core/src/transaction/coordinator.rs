@@ -34,7 +34,8 @@ where
         let ticket = Ticket::Transaction(self.last_task_id + 1);
         let groups = write_sets.iter().filter_map(|(group, _)| self.groups.get(*group));
         let latest = groups.map(|group| group.application().latest_timestamp).max().unwrap_or_default();
-        // Rule transaction.timestamp: A new transaction is younger than all that its groups know (wound-wait).
+        // Rule transaction.timestamp: A new transaction is younger than all that its groups know
+        // (wound-wait).
         self.latest_timestamp = self.latest_timestamp.max(latest);
         self.begin_transaction(ticket, self.latest_timestamp.next(), self.now, write_sets);
         Ok(ticket)
@@ -76,8 +77,8 @@ where
         groups.clone().find(is_led).or_else(|| groups.next())
     }
 
-    /// The time by which the timeouts of a transaction grow if the network or the disks are slow: four times the growth of
-    /// the election timeout of its commit group.
+    /// The time by which the timeouts of a transaction grow if the network or the disks are slow: four times
+    /// the growth of the election timeout of its commit group.
     pub(super) fn grace(&self, commit_group: GroupId) -> Duration {
         self.groups
             .get(commit_group)
@@ -189,8 +190,8 @@ where
         if let Some(transaction) = self.transaction_mut(task_id) {
             transaction.phase = CoordinatorPhase::PreparingCommitGroup;
         }
-        // Rule transaction.wound.commit: A transaction that is wounded during its commit restarts if it has to
-        // wait.
+        // Rule transaction.wound.commit: A transaction that is wounded during its commit restarts if it has
+        // to wait.
         if is_wounded {
             self.counters.wounded += 1;
             self.retry_transaction(task_id);

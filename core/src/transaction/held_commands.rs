@@ -1,10 +1,10 @@
 //! Commands that wait at their node while others are queued in the group.
 //!
 //! A queued command takes several log entries, and queued commands with the same key run one after the other.
-//! If new commands joined them, the queue would last as long as the load. So a node holds back a command while
-//! others are queued for one of its keys, as far as it knows. Then it sends all of them at once, and each takes
-//! one entry. Transactions and queries in the queue hold back nothing, because new ones could follow them
-//! without end.
+//! If new commands joined them, the queue would last as long as the load. So a node holds back a command
+//! while others are queued for one of its keys, as far as it knows. Then it sends all of them at once, and
+//! each takes one entry. Transactions and queries in the queue hold back nothing, because new ones could
+//! follow them without end.
 
 use super::{
     GroupRequest, MAX_PENDING_BYTES, QUEUE_TIMEOUT, TASK_POLL_INTERVAL, Ticket, TransactionManager,

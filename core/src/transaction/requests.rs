@@ -330,7 +330,8 @@ where
             Notification::LocksReleased => self.send_held(group),
             Notification::Wounded(tx) => self.on_wounded(tx),
             Notification::InDoubt { tx, commit_group, decide_by } => {
-                // Recovery would abort a transaction whose coordinator is merely slow. The notification is repeated.
+                // Recovery would abort a transaction whose coordinator is merely slow. The notification is
+                // repeated.
                 let grace = self.grace(commit_group);
                 let is_overdue = |machine: &super::ParticipantGroup<A, S, SESSIONS, REPLIES>| {
                     machine.application().received_at(tx).is_none_or(|at| machine.time().since(at) >= grace)

@@ -50,8 +50,8 @@ pub(super) enum TaskKind<A: Transactional> {
     Transaction(CoordinatorTransaction<A>),
     /// Asks the commit group for the decision about a participant in doubt.
     RecoverDecision { participant: GroupId, tx: TxId, decide_by: Timestamp },
-    /// Sends a decision to participants until they have acknowledged it. `recorded_in` is the commit group, if
-    /// it has a record to delete then.
+    /// Sends a decision to participants until they have acknowledged it. `recorded_in` is the commit group,
+    /// if it has a record to delete then.
     ApplyDecision { tx: TxId, commit: bool, recorded_in: Option<GroupId> },
     /// Deletes transaction records.
     End { transactions: Vec<TxId> },

@@ -287,9 +287,9 @@ impl<W: Command, S: Space> Coordinator<W, S> {
     /// Decides to commit: all participants can.
     fn decide_commit(&mut self, at: usize) {
         let (_, transaction) = self.transactions.entry_mut(at);
-        // Rule 2pc.commit.recorded: Only a read-only transaction commits without a record. One is needed even if
-        // a single participant writes: it may have committed when both nodes crash, and a presumed abort would
-        // contradict it.
+        // Rule 2pc.commit.recorded: Only a read-only transaction commits without a record. One is needed even
+        // if a single participant writes: it may have committed when both nodes crash, and a presumed abort
+        // would contradict it.
         if transaction.has_writers() {
             transaction.phase = Phase::Deciding(self.ledger.stage());
             self.unsaved.push(at);
@@ -405,7 +405,8 @@ impl<W: Command, S: Space> CoordinatorTransaction<W, S> {
         self.participants.len() == 1
     }
 
-    /// Returns true if there is a record of the decision: not for aborts, and not if all participants only read.
+    /// Returns true if there is a record of the decision: not for aborts, and not if all participants only
+    /// read.
     fn is_recorded(&self) -> bool {
         matches!(self.phase, Phase::Deciding(_) | Phase::Completing { commit: true }) && self.has_writers()
     }
@@ -446,7 +447,8 @@ impl<W: Command, S: Space> Machine for Coordinator<W, S> {
         if let Some(reason) = self.refusal_reason(&request) {
             return Err(Refusal { request, reason });
         }
-        // Rule two-phase.write-set.decodes: A participant prepares a write set as it decodes it, or not at all.
+        // Rule two-phase.write-set.decodes: A participant prepares a write set as it decodes it, or not at
+        // all.
         if let Request::Begin(transaction) = &mut request
             && let Err(error) = transaction.check_write_sets()
         {

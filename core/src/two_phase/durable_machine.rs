@@ -1,7 +1,8 @@
 //! Interface to drivers, and the encoding of messages and records.
 //!
 //! A message is a tag and its fields. A record is a version, a tag and its fields. Numbers are encoded by
-//! postcard, and tags follow the order of the variants. `docs/internals/reference/wire-format.md` and `docs/internals/reference/storage-formats.md` describe both.
+//! postcard, and tags follow the order of the variants. `docs/internals/reference/wire-format.md` and
+//! `docs/internals/reference/storage-formats.md` describe both.
 
 use super::message::{ParticipantSource, Participants, PrepareId};
 use super::{ByRole, CheckpointRecords, Config, Message, Record, TwoPhase, Vote, coordinator};

@@ -125,7 +125,8 @@ enum ParticipantState {
     HeuristicDecision { commit: bool, is_applied: bool, is_mixed: bool },
     /// The application has applied the outcome, and the coordinator gets an acknowledgement.
     Finished { commit: bool },
-    /// Aborted, or read-only and decided. If it is retained, it voted no at the request of another participant.
+    /// Aborted, or read-only and decided. If it is retained, it voted no at the request of another
+    /// participant.
     Aborted,
     /// The only participant has read only, and the coordinator gets its vote.
     ReadOnly,

@@ -22,8 +22,8 @@ pub enum Command {
     Report(Incarnation, Vec<(TxId, Report)>),
     /// Keeps new transactions from the resource of an incarnation, until that registers again.
     Close(Incarnation),
-    /// Decides a transaction for an operator, and gives up the branches that cannot follow: the mixed ones, and
-    /// those of resources at these addresses, which have left the cluster.
+    /// Decides a transaction for an operator, and gives up the branches that cannot follow: the mixed ones,
+    /// and those of resources at these addresses, which have left the cluster.
     Resolve(TxId, Decision, Vec<String>),
 }
 
@@ -41,10 +41,11 @@ pub struct Incarnation {
 /// How much the coordinator holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
-    /// The transactions that this resource prepares at a time. It takes as many unfinished ones for each node.
+    /// The transactions that this resource prepares at a time. It takes as many unfinished ones for each
+    /// node.
     pub branches: u32,
-    /// The finished transactions with a key that it remembers, and as many without one. The largest number of any
-    /// resource counts.
+    /// The finished transactions with a key that it remembers, and as many without one. The largest number of
+    /// any resource counts.
     pub outcomes: u32,
 }
 
@@ -149,20 +150,22 @@ impl fmt::Display for Rejection {
         match self {
             Self::Invalid => write!(
                 f,
-                "the transaction is not valid: give it one write of up to {MAX_WRITE_BYTES} bytes for each of its \
-                 addresses, and a key of up to {MAX_KEY_BYTES} bytes"
+                "the transaction is not valid: give it one write of up to {MAX_WRITE_BYTES} bytes for each \
+                 of its addresses, and a key of up to {MAX_KEY_BYTES} bytes"
             ),
             Self::KeyConflict(tx) => {
                 write!(
                     f,
-                    "the key belongs to transaction {tx}, which has other writes: see its `outcome`, and give each order its own key"
+                    "the key belongs to transaction {tx}, which has other writes: see its `outcome`, and \
+                     give each order its own key"
                 )
             }
             Self::Aborted(tx) => write!(f, "transaction {tx} with this key was aborted: repeat it"),
             Self::Unavailable(at) => write!(f, "{at} takes no transactions: check that this node runs"),
             Self::Busy(at) => write!(
                 f,
-                "{at} has too many unfinished transactions: send fewer, check its resource, and resolve those in doubt"
+                "{at} has too many unfinished transactions: send fewer, check its resource, and resolve \
+                 those in doubt"
             ),
             Self::Unknown => f.write_str("the transaction is not known: check its ID"),
             Self::Decided => f.write_str("the transaction has the other decision, which is final"),

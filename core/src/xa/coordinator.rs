@@ -67,7 +67,8 @@ pub(super) enum Access {
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum BranchState {
-    /// The registered incarnation has to prepare this write, which is from this entry. The transaction is undecided.
+    /// The registered incarnation has to prepare this write, which is from this entry. The transaction is
+    /// undecided.
     Requested(Index, Bytes),
     /// The resource may have prepared the transaction, and has to apply its decision.
     Pending,

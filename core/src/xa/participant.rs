@@ -47,11 +47,11 @@ pub struct Counters {
     pub in_doubt: u64,
 }
 
-/// The participant of one resource. It stores nothing: after a restart, the coordinator and the resource tell it
-/// what is left to do.
+/// The participant of one resource. It stores nothing: after a restart, the coordinator and the resource tell
+/// it what is left to do.
 ///
-/// Call [`observe`](Self::observe) after each change of the coordinator, and several times a second. Then make its
-/// [`calls`](Self::calls), and submit its [`command`](Self::command), one at a time.
+/// Call [`observe`](Self::observe) after each change of the coordinator, and several times a second. Then
+/// make its [`calls`](Self::calls), and submit its [`command`](Self::command), one at a time.
 #[derive(Debug)]
 pub struct Participant {
     address: String,
@@ -90,8 +90,9 @@ struct Listing {
 }
 
 impl Participant {
-    /// The participant of the resource at `address`. `process` is a random number, which is new at each start. A
-    /// transaction is aborted if its votes take a quarter longer than `timeout`, the limit for a call.
+    /// The participant of the resource at `address`. `process` is a random number, which is new at each
+    /// start. A transaction is aborted if its votes take a quarter longer than `timeout`, the limit for a
+    /// call.
     pub fn new(address: String, process: u64, limits: Limits, timeout: Duration) -> Self {
         Self {
             address,
@@ -125,8 +126,8 @@ impl Participant {
         self.is_closing = true;
     }
 
-    /// Ends a transaction in this resource alone, without the coordinator (*heuristic completion* in XA). If the
-    /// coordinator decides otherwise while this process runs, the branch is reported as mixed.
+    /// Ends a transaction in this resource alone, without the coordinator (*heuristic completion* in XA). If
+    /// the coordinator decides otherwise while this process runs, the branch is reported as mixed.
     ///
     /// # Errors
     /// The resource has not prepared the transaction, or the other decision is known.
@@ -158,13 +159,15 @@ impl Participant {
         Ok(())
     }
 
-    /// Looks at this node's copy of the coordinator, which may be behind. `member` is the identity of the node.
+    /// Looks at this node's copy of the coordinator, which may be behind. `member` is the identity of the
+    /// node.
     pub fn observe(&mut self, now: Instant, member: Option<(ClusterId, NodeId)>, coordinator: &Coordinator) {
         let incarnation = member.map(|(cluster, node)| Incarnation { cluster, node, process: self.process });
         if incarnation.is_some() && incarnation != self.incarnation {
             (self.incarnation, self.requested_through) = (incarnation, Index::default());
         }
-        // Rule xa.session.current: A copy without this incarnation is from the past, or is meant for another process.
+        // Rule xa.session.current: A copy without this incarnation is from the past, or is meant for another
+        // process.
         let own = coordinator.resources.iter().find(|resource| Some(resource.incarnation) == incarnation);
         self.access =
             own.map(|own| self.access.filter(|(was, _)| *was == own.access).unwrap_or((own.access, now)));
@@ -209,7 +212,8 @@ impl Participant {
         (self.counters.unfinished, self.counters.in_doubt) = (own.branches.len() as u64, in_doubt);
     }
 
-    /// Processes the end of a [`Call::Prepare`] or a [`Call::End`]. A call that has failed may have had its effect.
+    /// Processes the end of a [`Call::Prepare`] or a [`Call::End`]. A call that has failed may have had its
+    /// effect.
     pub fn on_result(&mut self, now: Instant, tx: TxId, result: Result<(), Failure>) {
         let Some(branch) = self.branches.get_mut(&tx) else { return };
         match (&branch.step, result) {
@@ -269,7 +273,8 @@ impl Participant {
                 _ => {}
             }
         }
-        // Rule xa.prepare.order: Resources give their room to the oldest transactions, so none waits for another.
+        // Rule xa.prepare.order: Resources give their room to the oldest transactions, so none waits for
+        // another.
         queued.sort_by_key(|(index, ..)| *index);
         due.sort_by_key(|(at, ..)| *at);
         let mut calls = Vec::new();
@@ -342,7 +347,8 @@ impl Participant {
             && !self.unfinished.iter().any(is_recent)
     }
 
-    /// Returns true if the resource has not applied the decision on a transaction that this participant knows.
+    /// Returns true if the resource has not applied the decision on a transaction that this participant
+    /// knows.
     pub fn is_pending(&self, tx: TxId) -> bool {
         self.branches.get(&tx).is_some_and(|branch| !matches!(branch.step, Step::Ended(_)))
     }

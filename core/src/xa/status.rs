@@ -18,13 +18,13 @@ pub struct Status {
     pub key: Option<String>,
     /// Its decision, if it has one.
     pub outcome: Outcome,
-    /// The time since it began, or since it was found if its record was lost. It depends on the time of day at two
-    /// nodes.
+    /// The time since it began, or since it was found if its record was lost. It depends on the time of day
+    /// at two nodes.
     pub age: Duration,
     /// The addresses of the resources that have not applied the decision yet.
     pub pending: Vec<String>,
-    /// The addresses of the resources that have lost it, or have ended it against the decision (*heuristic mixed*
-    /// in XA). Their data need a repair.
+    /// The addresses of the resources that have lost it, or have ended it against the decision (*heuristic
+    /// mixed* in XA). Their data need a repair.
     pub mixed: Vec<String>,
 }
 

@@ -5,7 +5,8 @@ use quorate::cluster::{Loss, Operation, Problem, Role};
 
 const THREE: [u64; 3] = [1, 2, 3];
 
-/// Runs copies of the `copied` hosts out of reach of the originals, three addresses further. Returns the last one.
+/// Runs copies of the `copied` hosts out of reach of the originals, three addresses further. Returns the last
+/// one.
 fn drill(hosts: &mut Hosts, copied: &[u64], act: impl FnOnce(&mut Hosts)) -> Disk {
     hosts.run_seconds(1);
     hosts.cuts =

@@ -1,4 +1,5 @@
-//! The verbs of scripts for clusters: hosts with an address and a data directory, and a network that takes 10 ms.
+//! The verbs of scripts for clusters: hosts with an address and a data directory, and a network that takes 10
+//! ms.
 
 use crate::driver::{self, Driver, Envelope, disk};
 use crate::sum::{Sum, SumCommand};

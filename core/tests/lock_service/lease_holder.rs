@@ -127,7 +127,8 @@ fn reply_after_the_end_of_the_lease_does_not_count() {
 
 #[test]
 fn release_at_any_point_leaves_nothing_behind() {
-    // The call is the open, the acquire, and a renewal. It has taken effect or not, and its reply may be lost.
+    // The call is the open, the acquire, and a renewal. It has taken effect or not, and its reply may be
+    // lost.
     for (earlier, outcome) in (0..3).flat_map(|earlier| (0..8).map(move |outcome| (earlier, outcome))) {
         let mut client = Client::new();
         for _ in 0..earlier {

@@ -17,7 +17,8 @@ fn messages_and_records_have_golden_bytes() {
     let mut cluster = Driver::<Node>::of(1, Config::new);
     cluster.request(1, Request::Change { register: 1, change: Update::Set(300) });
     let (records, node) = (cluster.host(1).disk.record_bytes(), cluster.node(1));
-    // Version, register, promised, accepted, value, number of changes, change. Ballots are round * 65,536 + node.
+    // Version, register, promised, accepted, value, number of changes, change. Ballots are round * 65,536 +
+    // node.
     let (first, second) = ([0x81, 0x80, 4], [0x81, 0x80, 8]);
     let prepared = [&[1, 1][..], &first, &[0, 0, 0]].concat();
     let accepted = [&[1, 1][..], &second, &first, &[0xAC, 2, 1], &first].concat();

@@ -442,8 +442,8 @@ fn leader_survives_a_follower_that_lost_acknowledged_entries() {
     assert!(cluster.node(2).status().commit <= cluster.node(2).status().last);
 }
 
-/// `quorate-sim explore --machine members` found it: a restart makes a follower forget the heartbeat round of its rejection, so
-/// the acknowledgement after it has an earlier round.
+/// `quorate-sim explore --machine members` found it: a restart makes a follower forget the heartbeat round of
+/// its rejection, so the acknowledgement after it has an earlier round.
 #[test]
 fn rejection_from_before_a_restart_does_not_prove_lost_entries() {
     let take = |cluster: &mut Cluster, from: u64, to: u64| {
@@ -514,7 +514,8 @@ fn full_logs_leave_room_for_new_leaders() {
     assert!(cluster.node(leads).status().commit.get() > 50, "all entries in the window are committed");
 }
 
-/// Fills all logs with uncommitted entries, and lets twenty leaders in a row replicate their first entry and fail.
+/// Fills all logs with uncommitted entries, and lets twenty leaders in a row replicate their first entry and
+/// fail.
 fn cluster_after_failed_leaders() -> Cluster {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);

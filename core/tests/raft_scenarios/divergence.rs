@@ -29,7 +29,8 @@ fn restarted_node_keeps_entries_that_an_old_copy_would_overwrite() {
     }
 }
 
-/// Node 2 has the entries 1 to 4 of term 2, knows from its records that 3 are committed, and has compacted `base`.
+/// Node 2 has the entries 1 to 4 of term 2, knows from its records that 3 are committed, and has compacted
+/// `base`.
 fn restarted_follower(base: u64) -> Cluster {
     let mut cluster = Cluster::new(3);
     let entries = [1, 2, 3, 4].map(|value| entry(2, value));

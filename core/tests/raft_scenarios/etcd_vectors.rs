@@ -1,16 +1,17 @@
-//! Facts about quorums and configuration changes that etcd-io/raft publishes as test vectors: `quorum/testdata` and
-//! `confchange/testdata` in its repository.
+//! Facts about quorums and configuration changes that etcd-io/raft publishes as test vectors:
+//! `quorum/testdata` and `confchange/testdata` in its repository.
 //!
-//! Left out, because the rules differ on purpose: an empty set of voters decides nothing here, a voter does not become a
-//! learner again, each step is a change of its own, and a joint configuration is entered and left without a request.
+//! Left out, because the rules differ on purpose: an empty set of voters decides nothing here, a voter does
+//! not become a learner again, each step is a change of its own, and a joint configuration is entered and
+//! left without a request.
 
 use super::membership::{admit, voters};
 use super::*;
 use quorate::quorum::{NodeSet, Quorum};
 use quorate::raft::{ChangeRefusal, MemberRole, MembershipChange, Reason};
 
-/// The voters, the old voters of a joint configuration, and cases: the last entry that each voter has stored, and the
-/// last that is committed.
+/// The voters, the old voters of a joint configuration, and cases: the last entry that each voter has stored,
+/// and the last that is committed.
 const COMMITTED: &str = "
     1      -     _=0  12=12
     12     -     _,_=0  12,_=0  12,5=5
@@ -31,7 +32,8 @@ const COMMITTED: &str = "
     123    456   _,99,90,97,95,_=90  92,99,90,97,95,_=92  92,99,90,97,95,77=92
 ";
 
-/// The voters, the old voters, and the replies to a candidate with which it has won, has lost, or has to wait.
+/// The voters, the old voters, and the replies to a candidate with which it has won, has lost, or has to
+/// wait.
 const VOTES: &[(&str, &str, [&str; 3])] = &[
     ("1", "", ["y", "n", "_"]),
     ("12", "", ["yy", "n_ ny", "__ y_"]),
@@ -45,8 +47,8 @@ const VOTES: &[(&str, &str, [&str; 3])] = &[
     ("123", "234", ["_yy_ yyny", "_nn_ yynn", "____ _n__ yy__ yyn_"]),
 ];
 
-/// A configuration, changes to it (`l` adds a learner, `v` a voter, `r` removes a node), and the configuration that
-/// results: voters, then learners.
+/// A configuration, changes to it (`l` adds a learner, `v` a voter, `r` removes a node), and the
+/// configuration that results: voters, then learners.
 const CHANGES: &[([&str; 2], &str, [&str; 2])] = &[
     (["1", ""], "v1", ["1", ""]),
     (["1", ""], "v1 r0 v0 l0", ["1", ""]),
@@ -131,8 +133,8 @@ fn configuration(cluster: &Cluster) -> [Vec<u64>; 2] {
     [voters(cluster, leading), learners]
 }
 
-/// Makes a change, and waits until it is complete. A change that is refused has no effect. A leader hands over before it
-/// is removed.
+/// Makes a change, and waits until it is complete. A change that is refused has no effect. A leader hands
+/// over before it is removed.
 fn change(cluster: &mut Cluster, kind: char, id: u64) {
     let leading = leader(cluster).expect("the cluster has a leader");
     let [voters, learners] = configuration(cluster);

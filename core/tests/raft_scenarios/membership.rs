@@ -255,7 +255,8 @@ fn node_stands_for_election_only_after_it_has_loaded_its_snapshot() {
     assert_eq!(cluster.node(1).status().role, Role::PreCandidate);
 }
 
-/// The snapshot contains the members, and takes time to load. Until then, the old voters could elect a second leader.
+/// The snapshot contains the members, and takes time to load. Until then, the old voters could elect a second
+/// leader.
 #[test]
 fn candidate_gives_up_when_it_installs_a_snapshot() {
     let mut cluster = three_nodes();
@@ -298,7 +299,8 @@ fn new_leader_leaves_a_joint_configuration_after_its_own_commit() {
     append(&mut cluster, 1, MembershipChange::AddVoter(node(new))).expect("it has the log");
     let joint = append(&mut cluster, 1, MembershipChange::RemoveVoter(node(2))).expect("all nodes are up");
     let replies = deliver_and_hold_replies(&mut cluster);
-    // Before it knows, node 1 reverses the change. The others learn of the commit with a write, and not of the reversal.
+    // Before it knows, node 1 reverses the change. The others learn of the commit with a write, and not of
+    // the reversal.
     let write = cluster.propose(1, 5);
     append(&mut cluster, 1, MembershipChange::AddVoter(node(2))).expect("the old voters stay the same");
     append(&mut cluster, 1, MembershipChange::RemoveVoter(node(new))).expect("the old voters stay the same");
@@ -381,7 +383,8 @@ fn change_that_cannot_succeed_is_refused_with_its_reason() {
     assert_eq!(voters(&cluster, 3), [1, 3]);
 }
 
-/// As a voter it could be needed to commit entries, and the next leader writes a snapshot only of committed entries.
+/// As a voter it could be needed to commit entries, and the next leader writes a snapshot only of committed
+/// entries.
 #[test]
 fn learner_that_waits_for_its_snapshot_does_not_become_a_voter() {
     let mut cluster = three_nodes();
@@ -519,7 +522,8 @@ fn joint_configuration_survives_a_restart_and_a_snapshot() {
             cluster.node_mut(1).change_membership(now, change).expect("all nodes are up");
         }
         cluster.wake(1);
-        // The followers learn with a write that the joint configuration is committed. The entry that ends it is lost.
+        // The followers learn with a write that the joint configuration is committed. The entry that ends it
+        // is lost.
         let replies = deliver_and_hold_replies(&mut cluster);
         let write = cluster.propose(1, 8);
         cluster.in_flight = replies;

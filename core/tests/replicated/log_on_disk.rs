@@ -114,7 +114,8 @@ fn eviction_that_waits_for_space_does_not_hold_up_the_snapshot() {
     assert_eq!(cluster.hosts[&follower].written_snapshots.len(), 1);
 }
 
-/// Lets a follower store the first chunk of a snapshot, and then cuts it off. Returns the leader and the follower.
+/// Lets a follower store the first chunk of a snapshot, and then cuts it off. Returns the leader and the
+/// follower.
 fn begin_transfer(cluster: &mut Cluster) -> (u64, u64) {
     let (leader, follower) = (cluster.leader(), leave_behind(cluster, 20));
     cluster.pass_chunks(1);

@@ -3,8 +3,8 @@
 //! Each message and record passes through its codec. The tests of a protocol add their own verbs, such as
 //! `elect`, in an `impl` for their machine, and receive events in an [`App`].
 //!
-//! `quorate_sim::Script` cannot serve here. It would switch on the feature `alloc` in every test of this crate,
-//! which `--cfg quorate_narrow` forbids, and it hands out neither receipts nor disks.
+//! `quorate_sim::Script` cannot serve here. It would switch on the feature `alloc` in every test of this
+//! crate, which `--cfg quorate_narrow` forbids, and it hands out neither receipts nor disks.
 
 #![allow(dead_code, unused_imports, unused_macros, reason = "each test uses only some items")]
 

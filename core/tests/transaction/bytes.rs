@@ -145,6 +145,7 @@ fn truncated_or_corrupt_snapshot_restores_or_is_malformed() {
             }
         }
     }
-    // A flipped bit may leave a valid snapshot. The checksum of the snapshot file detects it, not this decoder.
+    // A flipped bit may leave a valid snapshot. The checksum of the snapshot file detects it, not this
+    // decoder.
     assert!(refused > 100 && taken > 100, "{refused} refused, {taken} taken");
 }

@@ -195,7 +195,8 @@ fn only_participant_without_a_commit_sends_a_vote() {
     }
 }
 
-/// After a crash without any record, a late request would commit in one phase what the application has aborted.
+/// After a crash without any record, a late request would commit in one phase what the application has
+/// aborted.
 #[test]
 fn only_participant_reports_an_abort_after_its_record() {
     let mut participant = LoneParticipant::new();
@@ -251,7 +252,8 @@ fn decision(number: u64, commit: bool) -> Message<'static, u32> {
     Message::Decision { tx: tx(number), commit, prepare_id: PrepareId::default() }
 }
 
-/// The vote may be on its way from another thread of the application, which holds no locks for a new transaction.
+/// The vote may be on its way from another thread of the application, which holds no locks for a new
+/// transaction.
 #[test]
 fn vote_for_an_aborted_transaction_does_not_count_for_a_late_copy_of_its_prepare_message() {
     let mut participant = LoneParticipant::new();

@@ -1,7 +1,7 @@
 //! Interface to drivers, and the encoding of messages and records.
 //!
-//! A message is a tag and its fields. A record is a version, and then for each register its number, the promised
-//! and the accepted ballot, and the contents: the value and a list of ballots.
+//! A message is a tag and its fields. A record is a version, and then for each register its number, the
+//! promised and the accepted ballot, and the contents: the value and a list of ballots.
 
 use super::message::{AcceptorRequest, Answer, Contents, Message, Record};
 use super::{Config, Outcome, Registers, Ticket};

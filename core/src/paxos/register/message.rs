@@ -61,7 +61,8 @@ pub enum Answer<V, S: Space> {
 /// The value of a register, and the latest change of each node in it.
 pub struct Contents<V, S: Space> {
     pub(super) value: V,
-    /// The ballots at which the changes were proposed. A node finds its own one here if it missed the answers.
+    /// The ballots at which the changes were proposed. A node finds its own one here if it missed the
+    /// answers.
     pub(super) changes: S::PeerList<Ballot>,
 }
 
@@ -71,7 +72,8 @@ impl<V, S: Space> Contents<V, S> {
         &self.value
     }
 
-    /// Returns true if the change that was proposed at this ballot is the latest of its proposer in the value.
+    /// Returns true if the change that was proposed at this ballot is the latest of its proposer in the
+    /// value.
     pub fn contains(&self, ballot: Ballot) -> bool {
         self.changes.contains(&ballot)
     }
@@ -109,8 +111,8 @@ impl<V: fmt::Debug, S: Space> fmt::Debug for Contents<V, S> {
     }
 }
 
-/// The state of consecutive registers: of one after each change, or of all for a checkpoint. The latest record of
-/// a register counts.
+/// The state of consecutive registers: of one after each change, or of all for a checkpoint. The latest
+/// record of a register counts.
 pub struct Record<'a, V, S: Space> {
     pub(super) first: usize,
     pub(super) registers: &'a [Register<V, S>],

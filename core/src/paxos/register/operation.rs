@@ -84,8 +84,8 @@ impl<C: Change, S: Space> Operation<C, S> {
             return Ok(());
         }
         let (ballot, mut contents) = (proposer.ballot(), proposer.value().clone());
-        // Rule register.settle: While an earlier attempt may still take effect, a proposer only repeats the value that it
-        // has found. Once that is chosen, it shows whether the change is part of it.
+        // Rule register.settle: While an earlier attempt may still take effect, a proposer only repeats the
+        // value that it has found. Once that is chosen, it shows whether the change is part of it.
         let change = self.change.as_ref().filter(|_| self.attempt.is_none());
         if let Some(value) = change.and_then(|change| change.apply(&contents.value)) {
             // Rule register.decodes: A register holds a value as other nodes decode it, or not at all.

@@ -6,8 +6,8 @@ use crate::quorum::NodeSet;
 use crate::{NodeId, Space};
 use serde::{Deserialize, Serialize};
 
-/// A node passes on IDs that are greater than its own, and sends its own in place of smaller ones. The one whose ID
-/// comes back leads, and its ID goes round again.
+/// A node passes on IDs that are greater than its own, and sends its own in place of smaller ones. The one
+/// whose ID comes back leads, and its ID goes round again.
 ///
 /// The receiver confirms each message. A node that does not is skipped.
 #[derive(Debug, Default)]

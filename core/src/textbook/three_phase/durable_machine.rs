@@ -10,7 +10,8 @@ use crate::{
 
 impl<S: Space> DurableMachine for ThreePhase<S> {
     type Settings = ClusterConfig<S>;
-    /// A request is complete when it is accepted. [`Event::Decided`](super::Event::Decided) reports the decision at each node.
+    /// A request is complete when it is accepted. [`Event::Decided`](super::Event::Decided) reports the
+    /// decision at each node.
     type Outcome = TxId;
 
     fn unrestored(settings: &Self::Settings, now: Instant) -> Self {

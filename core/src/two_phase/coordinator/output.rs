@@ -47,8 +47,8 @@ impl<W: Command, S: Space> SplitPoll for Coordinator<W, S> {
                 return None;
             }
             let at = self.ready.front()?;
-            // Rule 2pc.forget.sent: A transaction keeps its turn until its last message is sent, and is forgotten
-            // after that.
+            // Rule 2pc.forget.sent: A transaction keeps its turn until its last message is sent, and is
+            // forgotten after that.
             if let Some(plan) = self.plan_transaction(at) {
                 return Some(plan);
             }
@@ -108,7 +108,8 @@ impl<W: Command, S: Space> Coordinator<W, S> {
             let participant = transaction.participants.get(participant)?.node;
             Some(Output::Event(Event::HeuristicMixed { tx, participant }))
         } else {
-            // Rule 2pc.forget: The coordinator forgets a transaction after all participants confirm its outcome.
+            // Rule 2pc.forget: The coordinator forgets a transaction after all participants confirm its
+            // outcome.
             if transaction.has_ended() {
                 self.forget(at);
             }

@@ -45,8 +45,9 @@ impl<W: Command, S: Space> Participant<W, S> {
             return;
         }
         let CoordinatorProgress { applied_through, aborted_through, .. } = *progress;
-        // Rule 2pc.late-vote: A vote that is on its way to an aborted transaction does not count for a late copy of its
-        // prepare message. The only participant refuses no other transaction, since its no is final.
+        // Rule 2pc.late-vote: A vote that is on its way to an aborted transaction does not count for a late
+        // copy of its prepare message. The only participant refuses no other transaction, since its no is
+        // final.
         if tx.number <= aborted_through && (!is_one_phase || self.recent_decision(tx) == Some(false)) {
             self.counters.stale_messages += 1;
             return self.vote_abort(tx);
@@ -64,7 +65,8 @@ impl<W: Command, S: Space> Participant<W, S> {
             return self.activate(at);
         }
         self.flush_ended();
-        // Rule 2pc.one-phase.full: The only participant does not vote no for lack of room, since that is final.
+        // Rule 2pc.one-phase.full: The only participant does not vote no for lack of room, since that is
+        // final.
         if is_one_phase {
             self.counters.dropped_replies += 1;
         } else {
@@ -112,11 +114,12 @@ impl<W: Command, S: Space> Participant<W, S> {
                     return self.finish(at, ParticipantState::Finished { commit: heuristic_commit });
                 }
                 if is_mixed {
-                    // Rule 2pc.heuristic.kept: A participant keeps a heuristic abort until the coordinator has forgotten
-                    // the transaction, since an acknowledgement may be lost.
+                    // Rule 2pc.heuristic.kept: A participant keeps a heuristic abort until the coordinator
+                    // has forgotten the transaction, since an acknowledgement may be lost.
                     return self.reply(tx.coordinator, Message::Ack { tx, commit: false });
                 }
-                // The event is sent before a record ends the transaction. The coordinator repeats its decision.
+                // The event is sent before a record ends the transaction. The coordinator repeats its
+                // decision.
                 transaction.state = ParticipantState::HeuristicDecision {
                     commit: heuristic_commit,
                     is_applied,
@@ -157,7 +160,8 @@ impl<W: Command, S: Space> Participant<W, S> {
 
     /// Handles a participant in doubt that asks for the decision.
     fn on_decision_request(&mut self, from: NodeId, tx: TxId, prepare_id: PrepareId) {
-        // A no vote for a coordinator outside the cluster would reach nobody, and its outcome would stay for ever.
+        // A no vote for a coordinator outside the cluster would reach nobody, and its outcome would stay for
+        // ever.
         let coordinator = self.config.peer_index(tx.coordinator);
         let Some(peer) = self.config.peer_index(from).filter(|_| coordinator.is_some()) else {
             return self.counters.drop_message(&self.config, from);
@@ -166,8 +170,8 @@ impl<W: Command, S: Space> Participant<W, S> {
             return self.reply(from, Message::Decision { tx, commit, prepare_id });
         }
         if self.transactions.find(tx).is_none() {
-            // `Prepare` was lost, got a no vote, or came before a crash. This node has not voted yes, unless it
-            // may have applied the transaction and forgotten it.
+            // `Prepare` was lost, got a no vote, or came before a crash. This node has not voted yes, unless
+            // it may have applied the transaction and forgotten it.
             if tx.number <= self.progress(tx.coordinator).applied_through || !self.can_retain() {
                 return;
             }
@@ -220,8 +224,8 @@ impl<W: Command, S: Space> Participant<W, S> {
                 continue;
             }
             transaction.sent_at = self.now;
-            // Asks the coordinator first, and the other participants after its vote timeout. A participant that
-            // has not voted may answer with a no, which would abort a transaction that still has time.
+            // Asks the coordinator first, and the other participants after its vote timeout. A participant
+            // that has not voted may answer with a no, which would abort a transaction that still has time.
             let is_too_long = transaction.began_at.after(vote_timeout) <= self.now;
             // Rule 2pc.recovery.timeout: Participants ask each other for the outcome only after the
             // coordinator's vote timeout.

@@ -22,7 +22,8 @@ impl<W: Command, S: Space> Participant<W, S> {
         match (request, transaction.state) {
             (Request::VotePrepared(_), ParticipantState::Preparing { is_one_phase }) => {
                 let is_first = transaction.is_first;
-                // Rule 2pc.one-phase.new: Only a transaction that is new to the participant commits in one phase.
+                // Rule 2pc.one-phase.new: Only a transaction that is new to the participant commits in one
+                // phase.
                 if is_one_phase && is_first && self.retain(at) {
                     self.commit(at);
                 } else {
@@ -50,8 +51,8 @@ impl<W: Command, S: Space> Participant<W, S> {
                 }
             }
             (Request::Acknowledge(_), ParticipantState::Preparing { is_one_phase }) => {
-                // Rule 2pc.one-phase.room: The only participant finishes only if there is room to remember the
-                // outcome.
+                // Rule 2pc.one-phase.room: The only participant finishes only if there is room to remember
+                // the outcome.
                 if is_one_phase && !self.retain(at) {
                     return Err(Reason::Busy);
                 }

@@ -56,12 +56,13 @@ impl<W: Command, S: Space> Participant<W, S> {
                 self.remember_decision(tx, false);
             }
             if is_one_phase {
-                // Rule 2pc.one-phase.abort: The only participant records an abort, so that a late request does not
-                // commit.
+                // Rule 2pc.one-phase.abort: The only participant records an abort, so that a late request
+                // does not commit.
                 self.finish(at, ParticipantState::Aborted);
             }
         } else {
-            // The record may wait for the next other one: if it is lost, the coordinator repeats the decision.
+            // The record may wait for the next other one: if it is lost, the coordinator repeats the
+            // decision.
             self.note_applied(tx);
             self.unsaved.push(at);
         }
@@ -147,8 +148,8 @@ impl<W: Command, S: Space> Participant<W, S> {
         peer.and_then(|peer| self.coordinator_progress.get(peer)).copied().unwrap_or_default()
     }
 
-    /// Writes a record that a message or an event depends on. Other records are written together with the next
-    /// one of these.
+    /// Writes a record that a message or an event depends on. Other records are written together with the
+    /// next one of these.
     pub(super) fn save(&mut self, at: usize) {
         let (_, transaction) = self.transactions.entry_mut(at);
         // Rule 2pc.vote.rewritten: A record that was written again is durable only with the later receipt.
@@ -193,8 +194,8 @@ impl<W> ParticipantTransaction<W> {
         self.owes_event = !self.owes_event && self.write_set.is_some();
         (self.state, self.owes_reply, self.pending_sends) =
             (ParticipantState::Aborted, false, NodeSet::EMPTY);
-        // Rule 2pc.one-phase.release: The only participant reports an abort after the record of its vote is durable.
-        // Without a record, a late request could commit after a crash.
+        // Rule 2pc.one-phase.release: The only participant reports an abort after the record of its vote is
+        // durable. Without a record, a late request could commit after a crash.
         if self.participants.len() > 1 {
             // The locks need not wait for the record of a vote that does not count.
             self.epoch = Epoch::default();
