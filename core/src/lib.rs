@@ -55,8 +55,8 @@
 //! type Node = Raft<u32, Fixed<3, 64>>;
 //!
 //! let ids = [1, 2, 3].map(NodeId::new);
-//! let start = |id: NodeId| Node::new(Config::new(id, &ids), id.get(), Instant::default()).expect("valid settings");
-//! let nodes = ids.map(|id| (id, RefCell::new(start(id))));
+//! let start = |id: NodeId| Node::new(Config::new(id, &ids), id.get(), Instant::default());
+//! let nodes = ids.map(|id| (id, RefCell::new(start(id).expect("valid settings"))));
 //! let (mut is_proposed, mut applied) = (false, Vec::new());
 //!
 //! while applied.len() < 3 {
@@ -77,7 +77,7 @@
 //!                     node.handle(now, Input::Saved(receipt));
 //!                 }
 //!                 Output::Send { to, message } => {
-//!                     let (_, peer) = nodes.iter().find(|(id, _)| *id == to).expect("a node of this cluster");
+//!                     let (_, peer) = nodes.iter().find(|(id, _)| *id == to).expect("a known node");
 //!                     peer.borrow_mut().handle(now, Input::Message { from: *id, message });
 //!                 }
 //!                 Output::Event(event) => event.for_each_command(|&command| applied.push((*id, command))),

@@ -50,7 +50,8 @@ use serde::{Deserialize, Serialize};
 /// ```
 /// use core::time::Duration;
 /// use quorate::mutex::{Acquired, Request, RicartAgrawala};
-/// use quorate::{ClusterConfig, DurableMachine, Input, Instant, Machine, NodeId, Output, StoredState, space::Fixed};
+/// use quorate::{ClusterConfig, DurableMachine, Input, Instant, Machine, NodeId, Output};
+/// use quorate::{StoredState, space::Fixed};
 ///
 /// let (now, id) = (Instant::default(), NodeId::new(1));
 /// let settings = ClusterConfig::new(id, &[id], Duration::from_millis(50));

@@ -90,8 +90,8 @@ enum Pace {
 /// ```
 /// use quorate::codec::{self, BufferFull, Malformed, Sink};
 /// use quorate::replicated::{Event, Outcome, Request, Settings};
-/// use quorate::{Application, DurableMachine, EntryMeta, Input, Instant, Machine, NodeId, Output, Replicated};
-/// use quorate::{StoredState, Timestamp, space::Fixed};
+/// use quorate::{Application, DurableMachine, EntryMeta, Input, Instant, Machine, NodeId, Output};
+/// use quorate::{Replicated, StoredState, Timestamp, space::Fixed};
 ///
 /// /// The sum of all numbers so far.
 /// #[derive(Debug, Default)]
@@ -123,7 +123,8 @@ enum Pace {
 /// // A cluster of one node, with storage that never fails.
 /// let (id, now) = (NodeId::new(1), Instant::default());
 /// let nothing = StoredState { records: core::iter::empty(), snapshots: &[] };
-/// let mut node = Replicated::<Sum, Fixed<1, 16>, 4, 8>::restore(&Settings::new(id, &[id]), 7, now, nothing)?;
+/// let settings = Settings::new(id, &[id]);
+/// let mut node = Replicated::<Sum, Fixed<1, 16>, 4, 8>::restore(&settings, 7, now, nothing)?;
 /// let ticket = node.request(now, Request::Command(42)).expect("the node has no other requests");
 /// let mut now = now;
 /// let reply = loop {
@@ -132,7 +133,7 @@ enum Pace {
 ///             let receipt = write.commit(|_record| Ok::<_, ()>(())).expect("this disk never fails");
 ///             node.handle(now, Input::Saved(receipt));
 ///         }
-///         Some(Output::Event(Event::RequestCompleted { ticket: completed, outcome })) if completed == ticket => {
+///         Some(Output::Event(Event::RequestCompleted { ticket: ended, outcome })) if ended == ticket => {
 ///             break outcome;
 ///         }
 ///         Some(_) => {}

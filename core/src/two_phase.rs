@@ -30,7 +30,7 @@
 //!   Preparing ------------> Completing          commit: all votes are read-only
 //!   Preparing ------------> Completing          abort: a no vote, a timeout, wounded or cancelled
 //!   Deciding -------------> Completing          the record of the commit is durable
-//!   Completing -----------> (forgotten)         all yes voters have acknowledged the commit, or it is an abort
+//!   Completing -----------> (forgotten)         all yes voters have acknowledged, or it is an abort
 //!
 //! participant
 //!   Preparing ------------> Prepared            the application votes yes or read-only

@@ -364,7 +364,11 @@ fn one_node_of_a_small_cluster_is_ejected() {
 }
 
 quickcheck! {
-    fn few_nodes_are_ejected_and_none_while_half_are_bad(nodes: u8, percent: u8, steps: Vec<(u8, u8)>) -> bool {
+    fn few_nodes_are_ejected_and_none_while_half_are_bad(
+        nodes: u8,
+        percent: u8,
+        steps: Vec<(u8, u8)>
+    ) -> bool {
         let (nodes, percent) = (u64::from(nodes % 30) + 1, u32::from(percent % 101));
         let members: Vec<_> = (0..nodes).map(|node| (node, 1)).collect();
         let mut balancer = with_members::<30>(Policy::RoundRobin, &members);
@@ -388,7 +392,8 @@ quickcheck! {
                     failures.insert(node, 0);
                 }
             }
-            let (ejected, bad) = (balancer.ejected_nodes(now), failures.values().filter(|count| **count >= 5).count());
+            let (ejected, bad) =
+                (balancer.ejected_nodes(now), failures.values().filter(|count| **count >= 5).count());
             let pick = |_| balancer.pick(now).expect("some are left");
             let mut used: Vec<_> = (0..failures.len() - ejected).map(pick).collect();
             used.iter().for_each(|node| assert!(balancer.done(*node)));
@@ -401,12 +406,15 @@ quickcheck! {
     }
 
     fn smooth_weighted_is_exact_in_every_round(weights: Vec<u8>) -> bool {
-        let members: Vec<_> = (0..).zip(weights.iter().take(8).map(|weight| u32::from(weight % 20) + 1)).collect();
+        let members: Vec<_> =
+            (0..).zip(weights.iter().take(8).map(|weight| u32::from(weight % 20) + 1)).collect();
         let round: u32 = members.iter().map(|(_, weight)| weight).sum();
         let mut balancer = with_members::<8>(Policy::SmoothWeighted, &members);
         (0..3).all(|_| {
             let turns = if round == 0 { Vec::new() } else { pick_many(&mut balancer, round as usize) };
-            members.iter().all(|(node, weight)| turns.iter().filter(|turn| *turn == node).count() == *weight as usize)
+            members
+                .iter()
+                .all(|(node, weight)| turns.iter().filter(|turn| *turn == node).count() == *weight as usize)
         })
     }
 

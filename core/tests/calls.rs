@@ -55,7 +55,8 @@ fn call_takes_effect_once_and_never_after_a_later_one() {
                 cluster.call(1, |node, now| node.propose_call(now, &call, Some(command))).unwrap();
             }
             cluster.drain(1);
-            let is_applied = matches!(cluster.node(1).call_status(&call), CallStatus::Applied(_, Some(&reply)) if reply == step);
+            let is_applied = matches!(cluster.node(1).call_status(&call), CallStatus::Applied(_, Some(&reply))
+                if reply == step);
             assert_eq!(is_applied, cluster.node(1).application().0[client] == step, "seed {seed}");
         }
     }

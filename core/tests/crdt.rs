@@ -153,7 +153,8 @@ quickcheck! {
         // An older state changes nothing.
         all.merge(&b).expect("there is room");
         let [own, other, lost] = before.1;
-        (all.quota.value(), [0, 1, 2].map(|at| all.quota.permissions(actor(at)))) == (before.0, [own + lost, other, 0])
+        (all.quota.value(), [0, 1, 2].map(|at| all.quota.permissions(actor(at))))
+            == (before.0, [own + lost, other, 0])
     }
 }
 

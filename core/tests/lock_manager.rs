@@ -410,7 +410,11 @@ quickcheck! {
         [[&[1], &bytes[..]].concat(), bytes].iter().all(|bytes| works_if_restored(bytes) != Some(false))
     }
 
-    fn corrupt_snapshot_restores_or_is_malformed(calls: Vec<ManagerCall>, place: usize, bit: u8) -> TestResult {
+    fn corrupt_snapshot_restores_or_is_malformed(
+        calls: Vec<ManagerCall>,
+        place: usize,
+        bit: u8
+    ) -> TestResult {
         let mut locks = Manager::<OnHeap>::default();
         for call in calls {
             match call {

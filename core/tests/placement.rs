@@ -186,7 +186,11 @@ quickcheck! {
         is_same_ring(&ring, &other)
     }
 
-    fn moves_are_exact_when_a_node_joins_or_leaves(drawn: Vec<(u8, u8)>, weight: u8, hashes: Vec<u64>) -> bool {
+    fn moves_are_exact_when_a_node_joins_or_leaves(
+        drawn: Vec<(u8, u8)>,
+        weight: u8,
+        hashes: Vec<u64>
+    ) -> bool {
         let (members, node, weight) = (few_members(&drawn), 50, u32::from(weight % 25) + 1);
         let before = small::<Heap<0, 0>>(&members);
         let mut after = before.clone();
@@ -211,21 +215,24 @@ quickcheck! {
         let mut ring = small::<Heap<0, 0>>(&few_members(&drawn));
         let count = ring.nodes().len();
         let replicas = ring.replicas_of::<3>(&key);
-        replicas.len() == count.min(3) && replicas.iter().all(|node| {
-            let inherits = ring.owner_of(&key) == *node;
-            inherits && (ring.remove(*node).is_ok() || count <= 3)
-        })
+        replicas.len() == count.min(3)
+            && replicas.iter().all(|node| {
+                let inherits = ring.owner_of(&key) == *node;
+                inherits && (ring.remove(*node).is_ok() || count <= 3)
+            })
     }
 
     fn load_is_proportional_to_weight(seed: u32, weights: Vec<u8>) -> bool {
-        let weights: Vec<u32> = weights.iter().take(5).map(|weight| 1024 * u32::from(weight % 3 + 1)).collect();
+        let weights: Vec<u32> =
+            weights.iter().take(5).map(|weight| 1024 * u32::from(weight % 3 + 1)).collect();
         let members: Vec<_> = (u64::from(seed)..).zip(weights.iter().copied().chain([1024])).collect();
         let ring = Large::of(members.iter().copied()).expect("they fit");
-        members.len() == 1 || members.iter().all(|&(node, weight)| {
-            let fair = f64::from(weight) / ring.points() as f64;
-            let (got, gives) = (moved_fraction(ring.joined(node)), moved_fraction(ring.leaving(node)));
-            got == gives && (0.8..1.2).contains(&(got / fair))
-        })
+        members.len() == 1
+            || members.iter().all(|&(node, weight)| {
+                let fair = f64::from(weight) / ring.points() as f64;
+                let (got, gives) = (moved_fraction(ring.joined(node)), moved_fraction(ring.leaving(node)));
+                got == gives && (0.8..1.2).contains(&(got / fair))
+            })
     }
 
     fn weight_change_moves_keys_of_that_node_only(drawn: Vec<(u8, u8)>, at: usize, weight: u8) -> bool {
@@ -241,7 +248,8 @@ quickcheck! {
 
     fn bounded_load_is_never_exceeded(drawn: Vec<(u8, u8)>, percent: u8, steps: Vec<(u8, bool)>) -> bool {
         let percent = 100 + u32::from(percent);
-        let mut bounded = BoundedRing::new(small::<Heap<0, 0>>(&few_members(&drawn)), percent).expect("enough");
+        let mut bounded =
+            BoundedRing::new(small::<Heap<0, 0>>(&few_members(&drawn)), percent).expect("enough");
         let mut taken = Vec::new();
         steps.iter().all(|&(key, takes)| {
             if !takes && let Some(node) = taken.pop() {
@@ -253,7 +261,9 @@ quickcheck! {
             let share = f64::from(bounded.ring().weight_of(node).unwrap()) / bounded.ring().points() as f64;
             let load = taken.iter().filter(|other| **other == node).count();
             load as f64 <= (f64::from(percent) / 100.0 * total * share + 1e-9).ceil()
-        }) && bounded.loads().all(|(node, load)| taken.iter().filter(|other| **other == node).count() == load as usize)
+        }) && bounded
+            .loads()
+            .all(|(node, load)| taken.iter().filter(|other| **other == node).count() == load as usize)
     }
 
     fn rendezvous_chooses_the_lowest_logarithm_by_weight(drawn: Vec<(u8, u8)>, key: Vec<u8>) -> bool {
@@ -268,14 +278,19 @@ quickcheck! {
         replicas.iter().eq(sorted.iter().map(|(node, _)| node))
     }
 
-    fn rendezvous_moves_keys_of_the_changed_node_only(drawn: Vec<(u8, u8)>, hashes: Vec<u64>, weight: u8) -> bool {
+    fn rendezvous_moves_keys_of_the_changed_node_only(
+        drawn: Vec<(u8, u8)>,
+        hashes: Vec<u64>,
+        weight: u8
+    ) -> bool {
         let members = few_members(&drawn);
         let (joined, mut changed) = ([&members[..], &[(50, 9)]].concat(), members.clone());
         let (node, had) = changed[0];
         changed[0].1 = weight.into();
         changed.reverse();
         hashes.iter().all(|hash| {
-            let [owner, with_guest, after] = [&members, &joined, &changed].map(|all| Rendezvous::of(all).owner_at(*hash));
+            let [owner, with_guest, after] =
+                [&members, &joined, &changed].map(|all| Rendezvous::of(all).owner_at(*hash));
             let moves_right = if u32::from(weight) > had { after == Some(node) } else { owner == Some(node) };
             (with_guest == owner || with_guest == Some(50)) && (after == owner || moves_right)
         })
@@ -283,7 +298,8 @@ quickcheck! {
 
     fn added_partition_takes_keys_from_others_only(key: Vec<u8>, parts: u16) -> bool {
         let parts = u32::from(parts) + 1;
-        let [before, after] = [parts, parts + 1].map(|parts| Partition::new(NonZeroU32::new(parts).unwrap()).of(&key));
+        let [before, after] =
+            [parts, parts + 1].map(|parts| Partition::new(NonZeroU32::new(parts).unwrap()).of(&key));
         before < parts && (after == before || after == parts)
     }
 }

@@ -42,7 +42,12 @@ quickcheck! {
         codec::decode_frame(&frame, header.cluster, header.to) == Err(Malformed::Checksum)
     }
 
-    fn decode_returns_exactly_what_was_encoded(number: u64, text: String, maybe: Option<u16>, rest: Vec<u8>) -> bool {
+    fn decode_returns_exactly_what_was_encoded(
+        number: u64,
+        text: String,
+        maybe: Option<u16>,
+        rest: Vec<u8>
+    ) -> bool {
         let item = (number, text, maybe);
         let mut bytes = Vec::new();
         codec::encode(&item, &mut bytes).expect("a vector is never full");
@@ -51,7 +56,9 @@ quickcheck! {
         let all = [&bytes[..], &rest].concat();
         let mut input = &all[..];
         let taken = codec::decode::<(u64, String, Option<u16>)>(&mut input);
-        count.0 == bytes.len() && taken.as_ref() == Ok(&item) && input == rest
+        count.0 == bytes.len()
+            && taken.as_ref() == Ok(&item)
+            && input == rest
             && codec::decode_exact(&bytes) == Ok(item)
             && codec::decode_exact::<(u64, String, Option<u16>)>(&bytes[..bytes.len() - 1]).is_err()
     }
@@ -73,7 +80,10 @@ quickcheck! {
         let mut shown = Vec::new();
         encoded.for_each(|item| shown.push(*item));
         let lent = Batch::from_slice(&items);
-        input == rest && shown == items && encoded.len() == items.len() && encoded.is_empty() == items.is_empty()
+        input == rest
+            && shown == items
+            && encoded.len() == items.len()
+            && encoded.is_empty() == items.is_empty()
             && until_stopped(&encoded) == until_stopped(&lent)
             && until_stopped(&lent).0 == items[..items.len().min(stop.saturating_add(1))]
     }
@@ -107,8 +117,10 @@ quickcheck! {
         let ttl = Ttl::new(Duration::from_micros(micros));
         let mut encoded = Vec::new();
         codec::encode(&micros, &mut encoded).expect("a vector is never full");
-        ttl.is_some() == within && codec::decode_exact(&encoded).ok() == ttl
-            && ttl.is_none_or(|ttl| ttl.duration() == Duration::from_micros(micros) && u64::from(ttl) == micros)
+        ttl.is_some() == within
+            && codec::decode_exact(&encoded).ok() == ttl
+            && ttl
+                .is_none_or(|ttl| ttl.duration() == Duration::from_micros(micros) && u64::from(ttl) == micros)
     }
 }
 

@@ -175,10 +175,13 @@ quickcheck! {
     }
 
     fn restoring_arbitrary_records_never_panics(records: Vec<Vec<u8>>) -> bool {
-        let records: Vec<Vec<u8>> = records.into_iter().map(|mut record| {
-            record.splice(0..0, [1, record.len() as u8 % 5]);
-            record
-        }).collect();
+        let records: Vec<Vec<u8>> = records
+            .into_iter()
+            .map(|mut record| {
+                record.splice(0..0, [1, record.len() as u8 % 5]);
+                record
+            })
+            .collect();
         restore_and_run(&records, &[]);
         true
     }
@@ -186,21 +189,28 @@ quickcheck! {
     fn restoring_valid_records_in_any_order_never_panics(seed: u64) -> TestResult {
         let mut rng = Rng::new(seed);
         let mut snapshots = Vec::new();
-        let records: Vec<Vec<u8>> = (0..rng.below(8)).map(|_| {
-            let entries = entries::<Changing>(&mut rng);
-            let id = SnapshotId::new(position(&mut rng), rng.below(9));
-            snapshots.push((id, rng.below(12)));
-            let snapshot = (rng.below(3) != 0).then_some(id);
-            let (term, vote, after) = (Term::new(rng.below(6)), Some(NodeId::new(rng.below(4))), Index::new(rng.below(9)));
-            let record = match rng.below(3) {
-                0 => Record::HardState { term, vote },
-                1 => Record::Append { after, commit: Index::new(term.get()), entries: Batch::from_slice(&entries) },
-                _ => Record::Checkpoint { term, vote, snapshot, entries: Batch::from_slice(&entries) },
-            };
-            let mut bytes = Vec::new();
-            Node::encode_record(&record, &mut bytes).expect("a vector is never full");
-            bytes
-        }).collect();
+        let records: Vec<Vec<u8>> = (0..rng.below(8))
+            .map(|_| {
+                let entries = entries::<Changing>(&mut rng);
+                let id = SnapshotId::new(position(&mut rng), rng.below(9));
+                snapshots.push((id, rng.below(12)));
+                let snapshot = (rng.below(3) != 0).then_some(id);
+                let (term, vote, after) =
+                    (Term::new(rng.below(6)), Some(NodeId::new(rng.below(4))), Index::new(rng.below(9)));
+                let record = match rng.below(3) {
+                    0 => Record::HardState { term, vote },
+                    1 => Record::Append {
+                        after,
+                        commit: Index::new(term.get()),
+                        entries: Batch::from_slice(&entries),
+                    },
+                    _ => Record::Checkpoint { term, vote, snapshot, entries: Batch::from_slice(&entries) },
+                };
+                let mut bytes = Vec::new();
+                Node::encode_record(&record, &mut bytes).expect("a vector is never full");
+                bytes
+            })
+            .collect();
         // Most orders are refused, and do not count as cases.
         let has_run = restore_and_run(&records, &snapshots) && !records.is_empty();
         if has_run { TestResult::passed() } else { TestResult::discard() }

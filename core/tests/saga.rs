@@ -506,7 +506,8 @@ impl Arbitrary for Entry {
 quickcheck! {
     /// Entries give the same replies and states inline, on the heap, and after a restart.
     fn replicas_are_identical(entries: Vec<Entry>) -> bool {
-        let (mut heap, mut inline, mut time) = (Table::default(), Box::new(InlineTable::default()), Timestamp::default());
+        let (mut heap, mut inline, mut time) =
+            (Table::default(), Box::new(InlineTable::default()), Timestamp::default());
         entries.iter().zip(1..).all(|(Entry(command, pause), index)| {
             time = time.after(*pause);
             let now = EntryMeta::new(Index::new(index), time);
@@ -515,7 +516,9 @@ quickcheck! {
             heap.tick(now);
             inline.tick(now);
             let replies = (heap.apply(now, command), inline.apply(now, command));
-            replies.0 == replies.1 && snapshot(&heap) == snapshot(&*inline) && heap.deadline() == inline.deadline()
+            replies.0 == replies.1
+                && snapshot(&heap) == snapshot(&*inline)
+                && heap.deadline() == inline.deadline()
         })
     }
 

@@ -388,7 +388,9 @@ quickcheck! {
             }
             let mut member = member_one();
             tell(&mut member, Instant::default(), 3, MessageKind::Gossip, &[claim(2, 0, 0, Status::Alive)]);
-            claims.iter().for_each(|claim| tell(&mut member, Instant::default(), 3, MessageKind::Gossip, &[*claim]));
+            claims
+                .iter()
+                .for_each(|claim| tell(&mut member, Instant::default(), 3, MessageKind::Gossip, &[*claim]));
             member.member(node(2)).map(|member| (member.incarnation, member.status))
         });
         there == back

@@ -189,7 +189,9 @@ mod tests {
 
         fn next_wrapping_visits_every_node(set: usize, from: u8) -> bool {
             let (set, from) = (NodeSet(set), usize::from(from) % NodeSet::MAX_NODES);
-            let naive = (from..from + NodeSet::MAX_NODES).map(|node| node % NodeSet::MAX_NODES).find(|&node| set.contains(node));
+            let naive = (from..from + NodeSet::MAX_NODES)
+                .map(|node| node % NodeSet::MAX_NODES)
+                .find(|&node| set.contains(node));
             set.next_wrapping(from) == naive
         }
     }

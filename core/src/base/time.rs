@@ -74,7 +74,9 @@ mod tests {
 
     quickcheck! {
         fn micros_and_durations_convert_losslessly(micros: u64) -> bool {
-            converts_losslessly(micros) && converts_losslessly(micros / 1_000_000 * 1_000_000) && converts_losslessly(!micros)
+            converts_losslessly(micros)
+                && converts_losslessly(micros / 1_000_000 * 1_000_000)
+                && converts_losslessly(!micros)
         }
     }
 

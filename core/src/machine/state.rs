@@ -177,7 +177,8 @@ impl<S: State> Application for S {
         self.encode(version, sink)
     }
 
-    #[cfg_attr(target_pointer_width = "32", inline(never))] // Its copies of the state take stack only while it runs.
+    // Its copies of the state take stack only while it runs.
+    #[cfg_attr(target_pointer_width = "32", inline(never))]
     fn load_snapshot(&mut self, bytes: &[u8]) -> Result<(), Malformed> {
         *self = match bytes.split_first().ok_or(Malformed::Content)? {
             (&version, _) if version > <S as State>::VERSION => return Err(Malformed::Version(version)),

@@ -80,7 +80,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         for progress in leader.progress.iter_mut() {
             // Rule raft.snapshot.withheld.transfer: A transfer does not go on with a snapshot that lacks the
             // state.
-            if matches!(progress.state, ProgressState::Snapshot { snapshot, .. } if Some(snapshot) == self.snapshot)
+            if matches!(progress.state, ProgressState::Snapshot { snapshot, .. }
+                if Some(snapshot) == self.snapshot)
             {
                 progress.state = ProgressState::Probe { sent: false };
             }

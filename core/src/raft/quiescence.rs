@@ -36,7 +36,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             && !self.status_due
             && self.pending_load.is_none()
             // The log has passed an older partial snapshot, so the rest of it is not needed.
-            && self.incoming.as_ref().is_none_or(|incoming| incoming.id.last_included.index <= self.commit_index)
+            && self.incoming.as_ref().is_none_or(|part| part.id.last_included.index <= self.commit_index)
             // Rule quiesce.reads: A node with pending reads does not quiesce.
             && self.reads.is_idle();
         let leader = self.leader().filter(|_| is_idle && self.is_caught_up(absent))?;

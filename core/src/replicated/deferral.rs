@@ -79,6 +79,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     fn can_wait(&self, operation: &LogOperation<A::Command>) -> bool {
-        matches!(operation, LogOperation::Apply { command: Some(command), .. } if self.application.can_wait(command))
+        let LogOperation::Apply { command: Some(command), .. } = operation else { return false };
+        self.application.can_wait(command)
     }
 }

@@ -246,7 +246,10 @@ mod tests {
             (phi - expected).abs() < 0.002 + expected / 10_000.0
         }
 
-        fn suspicion_starts_when_phi_reaches_the_threshold(thousandths: u16, intervals: std::vec::Vec<u16>) -> bool {
+        fn suspicion_starts_when_phi_reaches_the_threshold(
+            thousandths: u16,
+            intervals: std::vec::Vec<u16>
+        ) -> bool {
             let threshold = Phi::from_thousandths(u32::from(thousandths).max(400));
             let config = Config { threshold, ..Config::new(Duration::from_millis(100)) };
             let mut detector = FailureDetector::<8>::new(config, micros(0));

@@ -17,7 +17,7 @@
 //! # States
 //!
 //! ```text
-//! Voting ------------> Prepared             the application votes yes; the record is durable before the vote is sent
+//! Voting ------------> Prepared             the application votes yes; the vote is sent once it is durable
 //! Prepared ----------> PreCommitted         all nodes have voted yes
 //! PreCommitted ------> Committed            all nodes know that, or are silent
 //! Voting, Prepared --> Aborted              a node votes no, or is silent

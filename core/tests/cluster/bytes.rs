@@ -20,7 +20,8 @@ fn greeting_and_node_record_have_these_bytes() {
     assert_eq!(
         [hex(&hosts.in_flight[0].bytes), hex(&record.expect("the first record").bytes)],
         [
-            "000a686f7374323a373531310001e5c6f3e6a8dee9e0df0101000101cfb5bf94b0d9c2c5ed0100020001000100000000",
+            "000a686f7374323a373531310001e5c6f3e6a8dee9e0df01\
+             01000101cfb5bf94b0d9c2c5ed0100020001000100000000",
             "c3010701010101010a686f7374313a3735313100000101dfc48aa212000199a6e7c305000000"
         ]
     );

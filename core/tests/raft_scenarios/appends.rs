@@ -112,9 +112,10 @@ fn mismatched_append_is_rejected_without_side_effects() {
         cluster.sync(2);
         let answers = take_sent(&mut cluster, 2, 1);
         assert!(
-            answers.iter().any(
-                |answer| matches!(answer.message(), Message::AppendEntriesConflict { prev_index: at, .. } if at == prev.index)
-            ),
+            answers.iter().any(|answer| {
+                matches!(answer.message(), Message::AppendEntriesConflict { prev_index: at, .. }
+                        if at == prev.index)
+            }),
             "{prev}"
         );
         assert!(!answers.iter().any(|answer| matches!(answer.message(), Message::AppendEntriesReply { .. })));
@@ -359,7 +360,10 @@ fn receipt_of_overwritten_entries_acknowledges_nothing() {
     cluster.in_flight.clear();
     cluster.handle(2, Input::Saved(early));
     cluster.poll(2);
-    let accepted = |envelope: &Envelope| matches!(envelope.message(), Message::AppendEntriesReply { matched, .. } if matched.get() > 0);
+    let accepted = |envelope: &Envelope| {
+        matches!(envelope.message(), Message::AppendEntriesReply { matched, .. }
+            if matched.get() > 0)
+    };
     assert!(!take_sent(&mut cluster, 2, 3).iter().any(accepted));
     cluster.sync(2);
     assert!(take_sent(&mut cluster, 2, 3).iter().any(accepted));

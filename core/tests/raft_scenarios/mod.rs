@@ -88,5 +88,6 @@ fn is_between(a: u64, b: u64) -> impl Fn(&Envelope) -> bool {
 }
 
 fn is_vote_reply(envelope: &Envelope, granted: bool) -> bool {
-    matches!(envelope.message(), Message::RequestVoteReply { granted: given, pre_vote: false, .. } if given == granted)
+    matches!(envelope.message(), Message::RequestVoteReply { granted: given, pre_vote: false, .. }
+        if given == granted)
 }

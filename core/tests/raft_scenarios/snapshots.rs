@@ -174,11 +174,10 @@ fn stale_snapshot_is_acknowledged_and_ignored() {
     );
     assert_eq!(cluster.node(2).status().last.get(), 20);
     let replies = take_sent(&mut cluster, 2, 1);
-    assert!(
-        replies.iter().any(
-            |envelope| matches!(envelope.message(), Message::AppendEntriesReply { matched, .. } if matched.get() == 20)
-        )
-    );
+    assert!(replies.iter().any(|envelope| {
+        matches!(envelope.message(), Message::AppendEntriesReply { matched, .. }
+                    if matched.get() == 20)
+    }));
 }
 
 /// openraft#437: the log was compacted before its snapshot was durable.

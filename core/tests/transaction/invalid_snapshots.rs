@@ -58,9 +58,8 @@ fn transaction_ids_of_node_0_are_reserved_for_queued_commands() {
 fn restored_queued_command_keeps_its_transaction_id() {
     let mut participant = prepared();
     let name = tx(0, 9);
-    assert!(
-        matches!(participant.apply(at(9, 1), &Command::Application(Pay { account: 1, amount: 5 })), Reply::Queued { tx, .. } if tx == name)
-    );
+    let reply = participant.apply(at(9, 1), &Command::Application(Pay { account: 1, amount: 5 }));
+    assert!(matches!(reply, Reply::Queued { tx, .. } if tx == name));
     let later = snapshot(&participant);
     let mut participant = Participant::<Bank>::restore(&later).expect("the snapshot is valid");
     for command in [

@@ -119,7 +119,11 @@ macro_rules! parts {
             type Ok = usize;
             type Error = EncodingError;
 
-            $(fn $method<T: Serialize + ?Sized>(&mut self, $(_: $name,)? part: &T) -> Result<(), EncodingError> {
+            $(fn $method<T: Serialize + ?Sized>(
+                &mut self,
+                $(_: $name,)?
+                part: &T,
+            ) -> Result<(), EncodingError> {
                 self.0 += count_unnamed_fields(part)?;
                 Ok(())
             })+
