@@ -29,6 +29,23 @@
 //! stopped.
 //!
 //! **Not included:** authentication, which is the transport's task.
+//!
+//! # Terms
+//!
+//! | term | meaning |
+//! |---|---|
+//! | directory | The stored data of one node. It can be lost, copied, or replaced by an old copy. |
+//! | joiner | A process without usable data. It has no ID, and asks a cluster for one. |
+//! | member | A process whose directory has an ID. |
+//! | founder | One of the first voters of a cluster. |
+//! | greeting | The heartbeat between two processes. It carries the state of its sender. |
+//! | invitation | The answer in a greeting that gives a joiner its ID. |
+//! | incarnation | One run of a member. A directory lists its own, and the latest one of each peer. |
+//! | claim | The part of a greeting that names the incarnations of sender and receiver. |
+//! | accuser | A peer that remembers an incarnation of this node which this directory does not list. |
+//! | suspended | A member that neither votes nor serves, because it has an accuser. It keeps its data. |
+//! | session | Two incarnations that have admitted each other. All messages but greetings need one. |
+//! | correction | A change of the table that its leader proposes without an operator. |
 
 mod lineage;
 

@@ -1,7 +1,13 @@
 //! Decides which members a node talks to, and what follows if one of them says that its data are outdated.
 //!
-//! A peer's claim has two effects at most, and both end by themselves: the node refuses that peer, or it
-//! suspends itself. The node gives up its data only for an ID that a majority has committed.
+//! Suppose that node 3 remembers an incarnation of node 1 which the directory of node 1 does not list. If
+//! that incarnation ran at an address where this directory never was, node 3 has met a copy of node 1. Node 3
+//! is then *forked*, and node 1 refuses it. Otherwise node 1 probably runs on an old copy of its directory.
+//! Node 3 is then its *accuser*, and node 1 suspends itself. The running peers that find no fault with node 1
+//! are its *supporters*.
+//!
+//! A peer may be wrong, so neither effect is final. A node gives up its data only for a new ID that a
+//! majority has committed.
 
 use super::lineage::{Claim, Finding};
 use super::member::LocalNode;
@@ -18,32 +24,34 @@ use serde::{Deserialize, Serialize};
 
 /// The number of its own addresses that a directory lists.
 const MAX_OWN_ADDRESSES: usize = 32;
-/// A suspended node with a supporter waits this long for a silent accuser, which may have later data.
+/// An accuser that has gone silent may have later data, so the suspended node waits for its return. After
+/// this long the node goes on, if it has a supporter.
 const MAX_SUSPENSION: Duration = Duration::from_secs(30);
 
-/// What the process at an address is to a member.
+/// How a member treats the process at an address. The first variant that applies counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Relation {
-    /// It has not greeted, has no ID, or belongs to another cluster.
+    /// The peer has not greeted, has no ID, or belongs to another cluster.
     #[default]
     Outsider,
-    /// It descends from another copy of the directories than this node or its peers.
+    /// The peer has met a copy of this node or of an accepted peer, or it is such a copy.
     Forked,
-    /// Its ID runs at another address too.
+    /// The peer's ID runs at another address too.
     Duplicate,
-    /// Its ID last ran at another address, and this process is too young to know whether it still does.
+    /// The peer's ID last ran at another address. This node has just started, and still listens for the
+    /// original.
     Moved,
-    /// It was removed, and has left all groups.
+    /// The peer was removed, and has left all groups.
     Departed,
-    /// It cannot run the version of the cluster.
+    /// The peer cannot run the version of the cluster.
     TooOld,
-    /// It uses a version that this node cannot run.
+    /// The peer uses a version that this node cannot run.
     TooNew,
-    /// It remembers an incarnation of this node that this directory lacks.
+    /// The peer remembers an incarnation of this node that this directory lacks.
     Accuser,
-    /// It takes no part, because it has an accuser.
+    /// The peer takes no part, because it has an accuser.
     Suspended,
-    /// It gets a session once both have recorded each other's incarnation.
+    /// The peer gets a session once both have recorded each other's incarnation.
     Accepted,
 }
 
@@ -52,19 +60,20 @@ pub(super) enum Relation {
 pub(super) enum Standing {
     #[default]
     Undisputed,
-    /// It has an accuser, and goes on with a majority that agrees with it.
+    /// The member has an accuser, and goes on with a majority that agrees with it.
     Disputed,
-    /// It has an accuser, and has no sessions.
+    /// The member has an accuser. It closes its sessions and refuses requests.
     Suspended,
 }
 
-/// Hashes of the addresses at which directories have run. They tell a copy that ran elsewhere from an old
-/// one.
+/// Hashes of the addresses at which directories have run.
+/// A peer may remember an incarnation that a directory does not list. The address of that incarnation shows
+/// whether a copy ran elsewhere, or whether the directory itself is an old copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct AddressHistory {
-    /// Of this directory.
+    /// The addresses at which this directory has run.
     own: Vec<u32>,
-    /// Of the recorded incarnation of each peer.
+    /// For each peer, the address of its recorded incarnation.
     pub(super) peers: BTreeMap<NodeId, u32>,
 }
 
@@ -78,6 +87,7 @@ impl AddressHistory {
     /// Returns true if this directory has met `id` at an address at which the `other` one, of that ID, never
     /// ran.
     fn has_met_copy(&self, id: NodeId, other: &Self) -> bool {
+        // A full list may lack an address, so it proves nothing.
         let is_complete = other.own.len() < MAX_OWN_ADDRESSES;
         is_complete && self.peers.get(&id).is_some_and(|hash| !other.own.contains(hash))
     }
@@ -87,20 +97,23 @@ pub(super) fn address_hash(address: &str) -> u32 {
     address_id(address).get() as u32
 }
 
-/// An admitted peer.
+/// An incarnation of a peer whose messages this node handles.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct PeerSession {
     pub(super) id: NodeId,
     pub(super) address_id: NodeId,
-    /// The numbers in the messages from the peer, and in those to it.
+    /// The number that messages from the peer must carry, and the one for messages to it. Both change when
+    /// either node restarts.
     pub(super) incoming: u64,
     pub(super) outgoing: u64,
 }
 
 impl LocalNode {
-    /// Derives the relation to each peer from the latest greetings. The accepted peers agree with each other,
-    /// so this node is no bridge between two histories. In a conflict, a node with a leader keeps its
-    /// sessions. Otherwise it prefers the peer that has run at fewer addresses.
+    /// Derives the relation to each peer from the latest greetings.
+    ///
+    /// Two peers may descend from different copies of the directories. If this node accepted both, it would
+    /// mix their histories, so it has to choose. A node with a leader keeps the peers with which it has
+    /// sessions. Any other node prefers the peer that has run at fewer addresses, since a copy adds one.
     pub(super) fn classify(&mut self, departed: &[NodeId], has_leader: bool) {
         // Rule cluster.greeting.cluster: The members of other clusters are ignored.
         let members = self.peers.members().filter(|(_, theirs)| theirs.cluster == self.identity().cluster);
@@ -135,12 +148,14 @@ impl LocalNode {
         // Rule cluster.fork.own: A peer that has met a copy of this node, or is a copy of a peer, has no say.
         let is_forked =
             theirs.addresses.has_met_copy(self.id(), own) || own.has_met_copy(id, &theirs.addresses);
-        // Rule cluster.fork.peers: Neither has one that conflicts in this way with an accepted peer.
+        // Rule cluster.fork.peers: A peer that conflicts in this way with an accepted peer has no say either.
         let is_forked = is_forked || others.clone().any(conflicts);
         let is_recorded_at =
             |peer: &Peer| own.peers.get(&id).map(|at| *at == address_hash(&peer.info().address));
         let has_moved = is_recorded_at(peer) == Some(false);
-        // The original may have stopped together with this peer, whose last greeting is then hardly later.
+        // The ID has appeared at a new address. Either the node has moved, or this peer is a copy and the
+        // original still runs. Both may have stopped since, so the test uses the time of the peer's last
+        // greeting, and not the present.
         let is_original = |(other, it): (&Peer, &MemberGreeting)| {
             let is_there = (it.cluster, it.id) == (theirs.cluster, id) && is_recorded_at(other) == Some(true);
             is_there && has_moved && other.is_live(peer.heard_at.after(LIVE_TIME / 4))
@@ -208,7 +223,11 @@ impl LocalNode {
         self.sessions = sessions.collect();
     }
 
-    /// Notes a peer that accuses this node, and decides what follows. `members` is empty without groups.
+    /// Records an accuser of this node, and decides whether the node suspends itself. It goes on in three
+    /// cases: a majority is accused and agrees with itself; the majority of its leader needs it; or it has
+    /// waited long enough for a silent accuser.
+    ///
+    /// `members` is empty if the machine has no groups.
     pub(super) fn update_standing(&mut self, members: &[Member], leader: Option<NodeId>) {
         let running = self.related(Relation::Accuser).filter(|(peer, _)| peer.is_live(self.now));
         let running: BTreeSet<_> = running.map(|(_, theirs)| theirs.id).collect();
@@ -225,20 +244,23 @@ impl LocalNode {
         let Some(accuser) = self.record.accuser else {
             return (self.condition.standing, self.accused_for) = Default::default();
         };
+        // True if `first` and the supporters that `counts` selects are a majority.
         let has_quorum = |first: NodeId, counts: &dyn Fn(&MemberGreeting) -> bool| {
             let is_counted = |id| self.supporters().any(|(_, theirs)| theirs.id == id && counts(theirs));
             is_quorum(members, &accusers, |id| id == first || is_counted(id))
         };
         // Rule cluster.disputed.majority: A majority that agrees with itself outvotes its accusers.
         let outvotes = has_quorum(self.id(), &|theirs| theirs.condition.standing != Standing::Undisputed);
+        // The accuser and the supporters that hear it can serve without this node.
         let is_dispensable = has_quorum(accuser, &|theirs| theirs.contacts().any(|(id, _)| id == accuser));
         // Rule cluster.disputed.needed: A node goes on while its majority serves, and there is none without
         // it.
         let is_needed = !is_dispensable && has_leader && has_quorum(self.id(), &|_| true);
-        // It cannot tell whether its supporters are a majority, because it may not know the latest voters.
+        // The accuser is silent. An old copy may not know the latest voters, so this node cannot tell whether
+        // its supporters are a majority.
         let is_waiting = running.is_empty() && !is_dispensable && self.supporters().next().is_some();
         self.accused_for = if is_waiting { self.accused_for + self.elapsed } else { Duration::ZERO };
-        // Rule cluster.disputed.waited: It does not wait for ever for an accuser that is gone.
+        // Rule cluster.disputed.waited: A node does not wait for ever for an accuser that is gone.
         let has_waited = self.accused_for >= MAX_SUSPENSION;
         self.condition.standing =
             if outvotes || is_needed || has_waited { Standing::Disputed } else { Standing::Suspended };
@@ -255,13 +277,15 @@ impl LocalNode {
         self.groups.iter().all(|group| is_quorum(&group.members, &BTreeSet::new(), is_heard))
     }
 
-    /// The running peers that agree with this node. Fixed members are quiet while they run.
+    /// The running peers that agree with this node. Fixed members stop greeting while all is well, so they
+    /// count without a recent greeting.
     fn supporters(&self) -> impl Iterator<Item = (&Peer, &MemberGreeting)> {
         let peers = self.related(Relation::Accepted).chain(self.related(Relation::Suspended));
         peers.filter(|(peer, _)| self.agrees_with(peer) && (peer.is_live(self.now) || self.peers.is_fixed))
     }
 
-    /// The claim for a member of this cluster. It vouches only for a peer that may get a session.
+    /// The claim for a member of this cluster. The claim confirms the peer's own claim only if that peer may
+    /// get a session.
     pub(super) fn claim_for(&self, peer: &Peer) -> Option<(NodeId, Claim)> {
         let id = peer.as_member().filter(|_| peer.relation != Relation::Outsider)?.id;
         let is_vouched_for = matches!(peer.relation, Relation::Accepted | Relation::Suspended);
@@ -305,7 +329,7 @@ impl LocalNode {
         self.peers.members().filter(move |(peer, _)| peer.relation == relation)
     }
 
-    /// The peers with a session that run.
+    /// The peers that have a session, and have greeted recently.
     pub(super) fn live_members(&self) -> impl Iterator<Item = (&Peer, &MemberGreeting)> {
         self.peers.members().filter(|(peer, _)| peer.is_live(self.now) && self.has_session(peer))
     }

@@ -43,7 +43,8 @@ impl Peers {
         Some(Identity { cluster, id: *id, groups: own.groups, version, founders, contacts })
     }
 
-    /// The empty node that has greeted under a listed ID, and its nonce.
+    /// The empty node that has greeted under a listed ID, and its nonce. `None` if it has not greeted again
+    /// since the last listed node appeared, or if it has met a cluster.
     pub(super) fn founder(&self, own: &JoinRequest, id: NodeId) -> Option<(&Peer, u64)> {
         self.listed(own).filter(|(.., listed)| *listed == id).find_map(|(peer, theirs, _)| {
             // Rule cluster.bootstrap.together: The first voters are empty at the same time, not one after the
@@ -62,9 +63,11 @@ impl Peers {
         self.iter().filter_map(|peer| Some((peer, peer.as_joiner()?, own.listed_id(peer.as_joiner()?)?)))
     }
 
-    /// Returns true if the bootstrap of a first voter can get no majority: another attempt of the same list
-    /// has one, or half of the first voters are out. `is_out` tells that of a joiner by whether it still has
-    /// the directory that was found empty.
+    /// Returns true if the cluster that `own` was to begin can never get a majority. That is so if another
+    /// attempt with the same list has entries, or if half of the founders cannot take part any more.
+    ///
+    /// A founder cannot take part if it belongs to another attempt. If it is still a joiner, `is_out`
+    /// decides. Its argument is true if the joiner still has the directory that was found empty.
     pub(super) fn has_failed(&self, own: &Identity, now: Instant, is_out: impl Fn(bool) -> bool) -> bool {
         let is_listed = |peer: &&Peer| peer.is_live(now) && self.list.is_some() && peer.list() == self.list;
         let listed = self.iter().filter(is_listed);
@@ -82,7 +85,7 @@ impl Peers {
         own.founders.iter().any(|founder| founder.nonce.is_some()) && (is_overtaken || is_blocked)
     }
 
-    /// Empties the directory, and stores a new nonce.
+    /// The stop that makes the driver empty the directory and store a new nonce.
     pub(super) fn start_over(&self) -> Stop {
         Stop::Restart(IdentityFile::Empty { nonce: mix(self.process), list: self.list.unwrap_or_default() })
     }

@@ -1,4 +1,8 @@
 //! Keeps the table in line with the greetings.
+//!
+//! Each member runs a replica of the table. Its leader derives *corrections* from the greetings: it gives a
+//! joiner an ID, records a new address, or replaces a silent voter. It proposes one at a time, and derives
+//! the next one from the result.
 
 use super::admission::{Relation, Standing};
 use super::member::LocalNode;
@@ -17,7 +21,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-/// A node that joins loses its place after this much silence. It applies again when it returns.
+/// A node that joins loses its place after this much silence. It asks for a new ID when it returns.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// After this long without a leader, a node tries its seeds, and asks whether it is still a member.
 const ISOLATED_AFTER: Duration = Duration::from_secs(2);
@@ -26,13 +30,14 @@ pub(super) type TableSpace = Heap<{ 2 * MAX_MEMBERS + 2 }, 256, { 16 << 10 }, 32
 pub(super) type TableGroup = Replicated<Table, TableSpace, 32, 16>;
 pub(super) type TableEvent<'a> = replicated::Event<'a, Table, TableSpace, 32, 16>;
 
+/// The part of a member that exists only if the cluster manages its members.
 #[derive(Debug)]
 pub(super) struct Controller {
     pub(super) config: Config,
     table: TableGroup,
     /// The table's group may have outputs.
     pub(super) is_table_ready: bool,
-    /// The table's group at the last look.
+    /// The status of the table's group at the last tick.
     pub(super) group: Option<GroupStatus>,
     /// The progress of its log at that time.
     pub(super) progress: Option<raft::Status>,
@@ -44,6 +49,7 @@ pub(super) struct Controller {
     /// For how long this node has known no leader of the table's group, and whether this process ever has.
     leaderless: Duration,
     pub(super) has_had_leader: bool,
+    /// The earliest time at which this node hands over to a preferred leader.
     pub(super) transfer_at: Instant,
     /// The greatest ID of a recorded peer at the last tick, if pairs are allowed.
     pub(super) latest_peer: Option<NodeId>,
@@ -85,7 +91,7 @@ impl Controller {
         &mut self.table
     }
 
-    /// Looks at the table's group.
+    /// Reads the status of the table's group, and keeps it until the next tick.
     pub(super) fn refresh_status(&mut self) -> GroupStatus {
         self.progress = Some(self.table.status());
         self.group.insert(self.table.group_status()).clone()
@@ -97,7 +103,7 @@ impl Controller {
         ticket: replicated::Ticket,
         outcome: replicated::Outcome<Table>,
     ) -> Option<Result<(), Rejection>> {
-        // The next look follows at once.
+        // Without a recorded progress, `poll` ticks as soon as the table has no more outputs.
         self.progress = None;
         if let Steering::Reading(read, leaderships) = &mut self.steering
             && *read == ticket
@@ -112,6 +118,7 @@ impl Controller {
         (!is_correction).then(|| reply.unwrap_or(Err(Rejection::Unconfirmed)))
     }
 
+    /// Steers the groups that this node leads. On the leader of the table, proposes the next correction.
     pub(super) fn tick(&mut self, node: &mut LocalNode, groups: &mut dyn Groups) {
         let now = node.now;
         node.follow_version(self.table().version);
@@ -119,7 +126,7 @@ impl Controller {
         self.leaderless = if has_leader { Duration::ZERO } else { self.leaderless + node.elapsed };
         self.has_had_leader |= has_leader;
         self.update_contacts(node);
-        // A member follows an answer only while it asks for one.
+        // An answer can make this node give up its ID. So it counts only while the node is asking that peer.
         let asked = node.peers.members().filter(|(peer, _)| self.own_request(node, peer).is_some());
         let stop = asked.filter_map(|(_, theirs)| theirs.answer.as_ref()).find_map(Answer::stop);
         stop.into_iter().for_each(|stop| node.stop(stop));
@@ -154,7 +161,8 @@ impl Controller {
             return Vec::from([Command::Found(identity.founders.clone(), identity.version)]);
         }
         let mut commands = Vec::new();
-        // Addresses come first: a new machine at the former address of a node must not replace it.
+        // A node has moved, and an empty machine has taken its former address. By the old row, that machine
+        // would replace the node. So new addresses come before joins.
         for row in &table.rows {
             let moved = node.info_of(row.id).filter(|info| **info != row.node);
             commands.extend(moved.map(|info| Command::Update(row.id, info.clone())));
@@ -176,7 +184,8 @@ impl Controller {
     /// The correction for a node that joins, or whose predecessors have not left yet.
     fn next_step(&self, node: &LocalNode, row: &Row) -> Option<Command> {
         let mut running = row.replaces.iter().filter_map(|id| Some((*id, node.info_of(*id)?)));
-        // The predecessor runs at this address again, for example on a volume that was mounted late.
+        // A node that starts before its volume is mounted looks empty, and gets a new ID. If it then returns
+        // with its old data, the new ID is withdrawn.
         let is_back = running.clone().any(|(_, old)| old.address == row.node.address);
         if is_back && node.info_of(row.id).is_none()
             || row.joining.is_some() && self.is_silent(row.id, JOIN_TIMEOUT)
@@ -187,7 +196,8 @@ impl Controller {
         // Rule cluster.join.ready: A node replaces another only after it has said itself that it has the
         // data.
         let is_ready = node.condition_of(row.id).is_some_and(|condition| condition.is_ready);
-        // Rule cluster.join.contested: It does not replace a node that runs, even if only a peer hears that.
+        // Rule cluster.join.contested: A node does not replace one that runs, even if only a peer hears that
+        // one.
         let is_contested = row.replaces.iter().any(|old| node.heard_at(*old).next().is_some());
         let keep = running.next().map(|(old, _)| Command::Keep(old));
         keep.or((is_ready && !is_contested).then_some(Command::Activate(row.id)))
@@ -215,7 +225,7 @@ impl Controller {
             Operation::SetRole(id, role) => Command::SetRole(id, role),
             Operation::Replace { spare, replaced } => Command::Replace(spare, replaced, Removal::Requested),
             Operation::SetLeadership(id, leadership) => Command::SetLeadership(id, leadership),
-            // This node does not know yet whom to ask.
+            // Without a table, this node cannot check the versions of the members.
             Operation::Upgrade(_) if self.table().rows.is_empty() => return Err(Reason::Busy),
             Operation::Upgrade(version) => {
                 // Rule cluster.version.all: The version rises only while all nodes run and can run it. One

@@ -45,7 +45,7 @@ pub enum StoredRecord<'r> {
     Machine(&'r [u8]),
     /// The bytes of a record of the table's group.
     Table(&'r [u8]),
-    /// The identity of the node.
+    /// The identity of the node, and the incarnations that it knows.
     Node(Box<NodeRecord>),
 }
 
@@ -113,7 +113,7 @@ impl Part {
 }
 
 impl<M: DurableMachine> Settings<M> {
-    /// The state of a node whose members are fixed.
+    /// The first state of a node whose members are fixed: a member, or stopped if it has lost data.
     fn start_fixed(
         &self,
         identity: Identity,
@@ -136,7 +136,8 @@ impl<M: DurableMachine> Settings<M> {
         Ok(State::Member(Box::new(Member::new(record, peers, None, now)), machine))
     }
 
-    /// The state of a node whose cluster manages its members. `read` tells whether the records could be read.
+    /// The first state of a node whose cluster manages its members. A node without usable data is a joiner.
+    /// `read` tells whether the records could be read.
     fn start_managed(
         &self,
         config: &Config,
@@ -144,7 +145,7 @@ impl<M: DurableMachine> Settings<M> {
         process: u64,
         now: Instant,
     ) -> Result<State<M>, RestoreError> {
-        let apply = |directory| Ok(State::Joiner(Joiner::new(config.clone(), directory, process, now)));
+        let join = |directory| Ok(State::Joiner(Joiner::new(config.clone(), directory, process, now)));
         let (filed, nonce) = match &self.identity {
             Some(IdentityFile::Member(identity)) => (Some(identity), None),
             // Rule cluster.bootstrap.relisted: A directory is not counted as empty under two lists.
@@ -158,8 +159,8 @@ impl<M: DurableMachine> Settings<M> {
             is_damaged || !contents.machine.records.is_empty() || !contents.table.records.is_empty();
         let record = match contents.node.or_else(|| filed.cloned().map(NodeRecord::new)) {
             Some(record) => record,
-            None if has_log => return apply(Directory::Unusable(None, Loss::Damaged)),
-            None => return apply(Directory::Empty(nonce)),
+            None if has_log => return join(Directory::Unusable(None, Loss::Damaged)),
+            None => return join(Directory::Empty(nonce)),
         };
         let identity = record.identity.clone();
         // Rule cluster.version.start: A node does not start on data of a version that it cannot run.
@@ -168,7 +169,7 @@ impl<M: DurableMachine> Settings<M> {
         }
         // Rule cluster.lost.start: A node whose data are unusable does not start under its ID.
         if let Some(loss) = record.loss.or(is_damaged.then_some(Loss::Damaged)) {
-            return apply(Directory::Unusable(Some(identity), loss));
+            return join(Directory::Unusable(Some(identity), loss));
         }
         let table =
             contents.table.restore(&Controller::table_settings(config, &identity), mix(process ^ 2), now);
@@ -178,7 +179,7 @@ impl<M: DurableMachine> Settings<M> {
             (Ok(table), Ok(machine)) => (table, machine),
             (Err(error), _) | (_, Err(error)) => {
                 is_damage(Err(error))?;
-                return apply(Directory::Unusable(Some(identity), Loss::Damaged));
+                return join(Directory::Unusable(Some(identity), Loss::Damaged));
             }
         };
         if machine.as_groups().is_none() {

@@ -19,13 +19,13 @@ const MAX_STALENESS: Duration = Duration::from_secs(2);
 /// A hash of the state of a group. All replicas compute one after the same entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digest {
-    /// The group.
+    /// The group whose state was hashed.
     pub group: GroupId,
     /// The last applied entry.
     pub index: Index,
     /// Names the way in which the hash is computed. Only hashes of one scheme are compared.
     pub scheme: u8,
-    /// The hash.
+    /// Equal on all replicas that have the same state.
     pub hash: u64,
 }
 
@@ -74,7 +74,7 @@ pub(super) struct Freshness {
 }
 
 impl Freshness {
-    /// Looks at the groups. Returns true if the state is recent enough for clients.
+    /// Returns true if this node has applied all that was committed at some time within `MAX_STALENESS`.
     pub(super) fn update(&mut self, now: Instant, groups: &[GroupStatus]) -> bool {
         self.check_target(groups);
         // Rule cluster.serve.stalled: A node that cannot commit does not know how far behind it is.
@@ -120,7 +120,7 @@ pub enum DiskState {
     /// The next snapshots fit.
     #[default]
     Ample,
-    /// They may not fit.
+    /// The next snapshots may not fit.
     AlmostFull,
     /// Records wait for space. The node hands over its leaderships.
     Full,
@@ -140,7 +140,8 @@ impl DiskSpace {
     /// A node that `is_filling` a follower keeps its log anyway, until its disk is almost full.
     pub(super) fn assess(&self, previous: DiskState, is_filling: impl FnOnce() -> bool) -> (DiskState, bool) {
         let needed_bytes = self.needed_bytes();
-        // The state ends with more space than it begins with, so that it does not alternate.
+        // Free space near the limit would switch the state with each measurement. So a disk needs a quarter
+        // more to count as ample again.
         let margin_bytes = if previous == DiskState::Ample { 0 } else { needed_bytes / 4 };
         let state = match self.free_bytes.saturating_sub(margin_bytes) < needed_bytes {
             _ if self.has_rejected_write => DiskState::Full,

@@ -11,8 +11,10 @@ use crate::{NodeId, raft};
 use alloc::vec::Vec;
 
 impl Controller {
-    /// The request of this node for a new ID, for a peer whose answer would count. Only the table can tell
-    /// whether it needs one.
+    /// The request for a new ID that this node sends to a peer, if any.
+    ///
+    /// A member that is removed, isolated or suspended may need a new ID, but only a current table can tell.
+    /// So it asks the peers that share its history.
     pub(super) fn own_request(&self, node: &LocalNode, peer: &Peer) -> Option<JoinRequest> {
         let Identity { cluster, id, groups, .. } = *node.identity();
         let is_removed = self.table().row(id).is_some_and(|row| row.removal.is_some());
@@ -43,7 +45,7 @@ impl Controller {
                 let is_meant = knows_list || peer.caller == peer.process();
                 request.cluster().map_or(is_meant, |cluster| cluster == node.identity().cluster)
             }),
-            // A node that is accused itself cannot tell whether the accuser is right.
+            // The peer is accused, and so is this node. Their accuser may be the one with the wrong data.
             Relation::Suspended if node.condition.standing != Standing::Undisputed => None,
             // Rule cluster.join.dispensable: An accused node gives up its data only if no group needs its
             // vote.
@@ -75,7 +77,8 @@ impl Controller {
         let is_elsewhere = |id| !is_replaced_here && node.heard_at(id).any(|at| at != peer.address);
         let is_duplicate = |id: &NodeId| peer.relation == Relation::Duplicate || is_elsewhere(*id);
         if let Some(id) = previous.filter(is_duplicate) {
-            // A node that has moved is still heard at its former address for a while.
+            // A node that has just moved still counts as live at its former address, and looks like a
+            // duplicate. So the rejection waits until those greetings have expired.
             let original = node.info_of(id).filter(|_| node.now >= peer.met_at.after(2 * LIVE_TIME))?;
             return Some(Err(Rejection::Duplicate(original.address.clone())));
         }
@@ -83,7 +86,8 @@ impl Controller {
             Start::Join { role, replaces, .. } => (Some(role), replaces.filter(|_| previous.is_none())),
             Start::Wait | Start::Listed { .. } => (None, None),
         };
-        // An empty node that only lists this cluster may belong to another one.
+        // An empty node may list these addresses by mistake. So it rejoins only if this cluster knows its
+        // data or its address.
         let is_known =
             previous.is_some() || self.table().rows.iter().any(|row| row.node.address == peer.address);
         let rejoins = (request.rejoins && is_known).then(|| role.unwrap_or(Role::Voter));
@@ -101,8 +105,8 @@ impl Controller {
         if let Some(identity) = self.invitation(node, peer) {
             return Some(Answer::Invitation(identity));
         }
-        // Only a leader with a table that needs no correction rejects a request. A duplicate may be the
-        // leader's.
+        // A rejection stops the peer, so it needs a current table: that of a leader without a pending
+        // correction. Any member rejects a duplicate, since the copied node may be the leader itself.
         let is_leader = self.table_group().status().role == raft::Role::Leader && self.is_current();
         let previous = self.request_of(node, peer)?.previous;
         // Rule cluster.answer.behind: A leader whose table has not reached the ID of a node was deposed.
@@ -120,7 +124,7 @@ impl Controller {
         let contacts = own.contacts.iter().chain([&self.config.node.address]).cloned().collect();
         // Rule cluster.bootstrap.nonce: A first voter's ID goes only to the directory that was found empty.
         let founder = own.founders.iter().find(|founder| nonce.is_some() && founder.nonce == nonce);
-        // Rule cluster.bootstrap.once: It does not go there again after it has been used.
+        // Rule cluster.bootstrap.once: That ID is not given out again after it has been used.
         let is_unused =
             |id| node.record.lineage.remembered(id).is_none() && id != own.id && !self.has_left(node, id);
         if let Some(founder) = founder.filter(|founder| is_unused(founder.id)) {
@@ -142,7 +146,8 @@ impl Controller {
             Some(theirs) => peer.relation == Relation::Accepted && theirs.id > self.table().last_id,
             None => self.request_of(node, peer).is_some() && self.invitation(node, peer).is_none(),
         };
-        // A new ID ends no problem: a group without a majority never takes the successor in.
+        // The successor may have its ID while a group has no majority, and so cannot add it. The old member
+        // is therefore reported as lost for as long as any group has it.
         let is_successor = |new: &Row| {
             new.node.address == row.node.address && (new.replaces.contains(&id) || row.removal.is_some())
         };

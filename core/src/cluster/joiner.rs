@@ -12,7 +12,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-/// A wait is reported after this long.
+/// A normal start takes less time than this. A node that waits longer reports a problem.
 pub(super) const REPORT_WAIT_AFTER: Duration = Duration::from_secs(3);
 
 /// The content of a data directory that no member can use.
@@ -24,10 +24,11 @@ pub(super) enum Directory {
     Unusable(Option<Identity>, Loss),
 }
 
-/// A member with entries that this process has met, and which may have lost them since.
+/// This process has met a member with entries. That member may lose them later, so the process remembers it,
+/// and begins no second cluster.
 #[derive(Debug, PartialEq, Eq)]
 enum KnownData {
-    /// It runs at this address, and nothing shows that its cluster is the right one.
+    /// The member runs at this address, and nothing shows that its cluster is the right one.
     Unlisted(String),
     /// This node would join its cluster.
     Cluster,
@@ -64,14 +65,17 @@ impl Joiner {
         }
     }
 
-    /// Looks at the latest greetings, and returns the end of the application if there is one.
+    /// Processes the latest greetings. Returns a stop once this node has a new identity or a new nonce, or is
+    /// rejected.
     pub(super) fn decide(&mut self, now: Instant) -> Option<Stop> {
         if matches!(self.directory, Directory::Empty(None)) && self.config.founder_id().is_some() {
-            // The nonce has to be durable first. Otherwise a power cut could void a majority of the first
-            // voters.
+            // A founder's ID goes only to the holder of its nonce. If a power cut erased the nonces, no
+            // majority could take its IDs. So the node stores a nonce before it greets.
             return Some(self.peers.start_over());
         }
-        // A lost log has had no entry if its cluster never had a majority. An emptied disk proves nothing.
+        // This node has lost its log. If half of the founders still have their unused nonces, the cluster
+        // never had a majority, and the log was empty. A founder with another nonce may have lost entries
+        // too, so it does not count.
         if self.identity().is_some_and(|own| self.peers.has_failed(own, now, |is_unused| is_unused)) {
             return Some(self.peers.start_over());
         }
@@ -115,8 +119,9 @@ impl Joiner {
             })
         };
         let has_waited = self.known_addresses().next().is_none() || now >= self.started_at.after(LIVE_TIME);
-        // Rule cluster.join.listed: If a member with entries answers at a known address, no caller counts.
-        // That one may belong to another cluster that had this address, or be a copy.
+        // Rule cluster.join.listed: If a member with entries answers at a known address, members that only
+        // dial this node do not count. They may belong to another cluster that had this address, or be
+        // copies.
         let takes_any = has_waited && !listed.clone().any(|(_, member)| member.condition.has_entries);
         let is_expected = |member: &MemberGreeting| !matches!(member.answer, Some(Answer::Unlisted) | None);
         members.filter(|(peer, member)| is_listed(peer) || takes_any && is_expected(member)).collect()

@@ -12,7 +12,7 @@ impl Incarnation {
     /// An incarnation that no node lists.
     const REJECTED: Self = Self(u64::MAX);
 
-    /// The number.
+    /// The count in the upper 32 bits, and the random bits in the lower ones.
     pub const fn get(self) -> u64 {
         self.0
     }
@@ -31,8 +31,9 @@ pub struct Claim {
     is_new: bool,
     /// The incarnation of the receiver that the sender has recorded.
     remembered: Option<Incarnation>,
-    /// The incarnation in the receiver's latest claim, and what that claim remembered of the sender. The
-    /// sender has found the latter among its own.
+    /// Confirms the receiver's latest claim, by repeating its `incarnation` and its `remembered`. It is set
+    /// only if the sender lists that remembered incarnation, and so has lost nothing that the receiver knows
+    /// of.
     checked: Option<(Incarnation, Option<Incarnation>)>,
 }
 
@@ -224,7 +225,8 @@ impl<const PEERS: usize, const RUNS: usize> Lineage<PEERS, RUNS> {
         is_recent && self.lists(theirs.remembered)
     }
 
-    /// Incarnations that are older than the list count as listed.
+    /// Returns true if this storage has had the incarnation that a peer remembers. The list holds only the
+    /// last `RUNS`, so older ones cannot be checked, and count as listed.
     fn lists(&self, remembered: Option<Incarnation>) -> bool {
         let oldest = self.own.first().map_or(0, |oldest| oldest.count());
         remembered.is_none_or(|remembered| remembered.count() < oldest || self.own.contains(&remembered))

@@ -153,7 +153,8 @@ impl<M: DurableMachine> Cluster<M> {
         }
     }
 
-    /// Draws the consequences of all that has happened since the last call.
+    /// Derives relations, corrections and the status from the latest greetings and from the state of the
+    /// groups.
     pub(super) fn tick(&mut self) {
         let (now, is_greeting_due) = (self.now, self.now >= self.greet_at);
         if is_greeting_due {
@@ -221,7 +222,8 @@ impl<M: DurableMachine> Cluster<M> {
     }
 
     fn on_greeting(&mut self, from: NodeId, greeting: Greeting) {
-        // A joiner may wait for a peer to repeat its greeting.
+        // A greeting without news matters to a joiner too: a bootstrap waits until each founder has greeted
+        // again.
         let (now, is_joiner) = (self.now, matches!(self.state, State::Joiner(_)));
         if self.peers().is_some_and(|peers| peers.on_greeting(now, from, greeting)) || is_joiner {
             self.tick();
@@ -302,7 +304,8 @@ impl<M: DurableMachine> Cluster<M> {
         if let Some(problem) = self.unreported.pop() {
             return Some(Plan::Problem(problem));
         }
-        // A node that stops leads no more, and has no deadline. On a full disk it may never report its stop.
+        // On a full disk, the last write of a node that stops may never end, and the node has no timers. It
+        // leads no more either, so its hand-over completes here.
         let is_stopping = self.running(self.now).is_none();
         if self.hand_over.take_if(|hand_over| is_stopping || matches!(hand_over, HandOver::Done)).is_some() {
             return Some(Plan::Completed(Ticket::HandOver, Ok(())));
@@ -322,7 +325,8 @@ impl<M: DurableMachine> Cluster<M> {
         Some(Plan::Greeting(to, Box::new(self.peers()?.take_greeting(to, sender))))
     }
 
-    /// The next action of the table's group, except those that end here.
+    /// The next action of the table's group, if the driver has to see it. Outcomes of this node's own
+    /// requests are handled here, and messages to peers without a session are dropped.
     fn plan_table(&mut self) -> Option<Plan<M::Ticket>> {
         loop {
             let (Member { node, controller }, _) = self.running(self.now)?;
@@ -408,7 +412,8 @@ impl<M: DurableMachine> Machine for Cluster<M> {
                 Ok(Ticket::Done)
             }
             (request, None) => refuse(request, Reason::NotMember),
-            // Rule cluster.suspended.requests: An old copy of the only voter would answer by itself.
+            // Rule cluster.suspended.requests: A suspended node refuses requests. If its old data name it as
+            // the only voter, it would answer them without any peer.
             (request, Some((member, _))) if member.node.condition.standing == Standing::Suspended => {
                 refuse(request, Reason::NotMember)
             }

@@ -52,7 +52,7 @@ impl NodeRecord {
     }
 }
 
-/// The part of a member that does not depend on a table.
+/// This node's own record, peers and sessions. Fixed and managed members both have them.
 #[derive(Debug)]
 pub(super) struct LocalNode {
     pub(super) now: Instant,
@@ -61,12 +61,12 @@ pub(super) struct LocalNode {
     ticked_at: Instant,
     /// For how long this node has been unable to commit in some group.
     stalled: Duration,
-    /// For how long it has had a supporter, and an accuser without a majority.
+    /// For how long this node has waited for a silent accuser, while it had a supporter.
     pub(super) accused_for: Duration,
     pub(super) record: NodeRecord,
     pub(super) peers: Peers,
     pub(super) sessions: Vec<PeerSession>,
-    /// The groups of the machine at the last look.
+    /// The groups of the machine at the last tick.
     pub(super) groups: Vec<GroupStatus>,
     pub(super) condition: Condition,
     pub(super) disk: DiskState,
@@ -140,7 +140,8 @@ impl Member {
         }
     }
 
-    /// Looks at the groups and at the latest greetings, and acts on what it sees.
+    /// Updates the condition of this node from its groups, and its relations and sessions from the latest
+    /// greetings. Then runs the controller.
     pub(super) fn tick(&mut self, mut groups: Option<&mut (dyn Groups + '_)>) {
         let Self { node, controller } = self;
         // Rule cluster.silence.frozen: The time in which this node was frozen does not count against its
@@ -207,7 +208,7 @@ impl Member {
             .for_each(|controller| controller.table_mut().hand_over(self.node.now, None));
     }
 
-    /// The groups of the machine and that of the table, at the last look.
+    /// The groups of the machine and that of the table, at the last tick.
     pub(super) fn all_groups(&self) -> impl Iterator<Item = &GroupStatus> {
         self.node.groups.iter().chain(self.controller.as_ref().and_then(|it| it.group.as_ref()))
     }
@@ -216,7 +217,8 @@ impl Member {
     pub(super) fn greeting(&self, to: NodeId) -> Option<MemberGreeting> {
         let Self { node, controller } = self;
         let (peer, &Identity { cluster, id, version, .. }) = (node.peers.get(to)?, node.identity());
-        // Hearsay ends sooner than what a node hears itself, so it does not delay a node that has moved.
+        // A node that has moved is refused while any peer reports it at its former address. A report stays
+        // valid at its receiver for a while, so it names only peers that have greeted in half the usual time.
         let contacts = node.live_members().filter(|(peer, _)| peer.is_live(node.now.after(LIVE_TIME / 2)));
         Some(MemberGreeting {
             cluster,
@@ -315,7 +317,8 @@ impl LocalNode {
             && self.groups.iter().all(|group| !group.lacks_state)
     }
 
-    /// Notes the version of the table.
+    /// Stores a later version from the table in the identity, or stops the node if it cannot run that
+    /// version.
     pub(super) fn follow_version(&mut self, version: u8) {
         if version <= self.record.identity.version {
             return;
@@ -339,7 +342,8 @@ impl LocalNode {
         }
     }
 
-    /// Goes on as after a restart, so that the peers can tell this directory from its copies so far.
+    /// Begins a new incarnation without a restart. Earlier copies of this directory do not list it, so the
+    /// peers recognise them as old.
     pub(super) fn begin_incarnation(&mut self) {
         self.record.lineage.begin((mix(self.record.lineage.incarnation().get()) >> 32) as u32);
         self.save();
@@ -421,7 +425,8 @@ impl LocalNode {
         self.addresses_of(id, peers.filter(|(peer, _)| peer.is_live(self.now) && self.agrees_with(peer)))
     }
 
-    /// A voter that is down stores nothing, so it counts as one without space.
+    /// Returns true if some disk is almost full, and the voters with space are no majority. A voter that is
+    /// down stores nothing, so it counts as one without space.
     fn refuses_data(&self) -> bool {
         let members = self.groups.first().into_iter().flat_map(|group| &group.members);
         let voters = members.filter(|member| member.role == MemberRole::Voter);

@@ -20,28 +20,29 @@ pub enum Message<'a, V> {
     Greeting(Box<Greeting>),
     /// A message of the wrapped machine.
     Machine {
-        /// Identifies sender and receiver.
+        /// Derived from the incarnations of sender and receiver.
         session: u64,
-        /// The message.
+        /// The machine gets it only if the session is current.
         message: V,
     },
     /// A message of the table's group.
     Table {
-        /// Identifies sender and receiver.
+        /// Derived from the incarnations of sender and receiver.
         session: u64,
-        /// The message.
+        /// The table's group gets it only if the session is current.
         message: replicated::Message<'a, Proposal>,
     },
     /// The digest of the sender's state.
     Digest {
-        /// Identifies sender and receiver.
+        /// Derived from the incarnations of sender and receiver.
         session: u64,
-        /// The digest.
+        /// The receiver compares it with its own digest at the same index.
         digest: Digest,
     },
 }
 
-/// What a node is and wants. A later greeting replaces an earlier one, so any may be lost.
+/// The heartbeat of a process: its addresses, and its state as a member or its request for an ID. A later
+/// greeting replaces an earlier one, so any may be lost.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Greeting {
     pub(super) node: NodeInfo,
@@ -77,9 +78,9 @@ pub(super) struct JoinRequest {
     pub(super) previous: Option<(ClusterId, NodeId)>,
     /// Derived from the number in its file of identity and from its listed ID, if it has no data at all.
     pub(super) nonce: Option<u64>,
-    /// It has met a member of a cluster, and so begins none.
+    /// The sender has met a member of a cluster, and so begins none.
     pub(super) knows_cluster: bool,
-    /// It wants a new ID even if it was removed.
+    /// The sender wants a new ID even if it was removed.
     pub(super) rejoins: bool,
 }
 
@@ -111,6 +112,7 @@ pub(super) struct MemberGreeting {
     pub(super) addresses: AddressHistory,
     /// Set while the sender may need a new ID.
     pub(super) request: Option<JoinRequest>,
+    /// The reply to the receiver's request for an ID.
     pub(super) answer: Option<Answer>,
 }
 
@@ -136,7 +138,8 @@ pub(super) struct Condition {
 }
 
 impl Condition {
-    /// Returns true if the peers have to follow this condition.
+    /// Returns true if something is wrong. Fixed members then go on greeting, so that they learn when it
+    /// ends.
     pub(super) const fn is_alarming(self) -> bool {
         self.has_diverged || self.is_disk_almost_full || !matches!(self.standing, Standing::Undisputed)
     }
@@ -149,14 +152,14 @@ pub(super) enum Answer {
     Invitation(Identity),
     /// The node has to stop.
     Rejected(Rejection),
-    /// The joiner means this cluster, which has not decided yet.
+    /// The request is for this cluster, which has not decided yet.
     Pending,
-    /// Nothing shows that the joiner means this cluster.
+    /// The joiner may be looking for another cluster that had this address.
     Unlisted,
 }
 
 impl Answer {
-    /// The end of the request, if this answer is one.
+    /// The stop that follows a final answer: a restart under the new identity, or a rejection.
     pub(super) fn stop(&self) -> Option<Stop> {
         match self {
             Self::Invitation(identity) => Some(Stop::Restart(IdentityFile::Member(identity.clone()))),

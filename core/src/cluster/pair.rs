@@ -14,8 +14,8 @@ use crate::groups::{Groups, MemberRole};
 use alloc::vec::Vec;
 
 impl Controller {
-    /// Tells all groups which voters are lost. A change of the members undoes that, so this follows the
-    /// steering.
+    /// Tells all groups which voters are lost. A group forgets that when its members change, so the tick
+    /// calls this after it has steered the groups.
     pub(super) fn exclude_lost_partners(&mut self, node: &mut LocalNode, groups: &mut dyn Groups) {
         if !self.config.allows_pair {
             return;
@@ -23,8 +23,10 @@ impl Controller {
         let latest = node.record.addresses.peers.keys().next_back().copied();
         let is_new =
             core::mem::replace(&mut self.latest_peer, latest).is_some_and(|before| Some(before) < latest);
+        // This node may later return on a copy from before the replacement. That copy would find its old
+        // partner lost again, and decide alone a second time.
         // Rule cluster.pair.successor: A newcomer meets a new incarnation. So it accuses any earlier copy of
-        // this node, which would take its partner for lost once more.
+        // this node.
         if is_new && self.is_pair() {
             node.begin_incarnation();
         }

@@ -13,7 +13,7 @@ use core::time::Duration;
 
 pub(super) const MAX_ADDRESS_BYTES: usize = 255;
 pub(super) const MAX_PEERS: usize = 128;
-/// The time between two greetings, and between two looks at the groups.
+/// The time between two greetings, and between two periodic ticks.
 pub(super) const INTERVAL: Duration = Duration::from_millis(250);
 /// A node counts as running for this long after a greeting.
 pub(super) const LIVE_TIME: Duration = Duration::from_secs(2);
@@ -32,7 +32,7 @@ pub(super) fn hash_list<'a>(addresses: impl Iterator<Item = &'a String>) -> u64 
     addresses.map(|address| mix(address_id(address).get())).fold(0, u64::wrapping_add)
 }
 
-/// The process at an address.
+/// The process at an address. It is *inbound* if this node knows it only because it has dialled this node.
 #[derive(Debug, Default)]
 pub(super) struct Peer {
     pub(super) address: String,
@@ -86,6 +86,7 @@ impl Peer {
 #[derive(Debug)]
 pub(super) struct Peers {
     pub(super) own: NodeInfo,
+    /// A random number for this start of the node. Unlike an incarnation, it needs no storage.
     pub(super) process: u64,
     /// The hash of the list of addresses in the settings of this node.
     pub(super) list: Option<u64>,
@@ -133,7 +134,7 @@ impl Peers {
         self.by_address.values().filter_map(|peer| Some((peer, peer.as_member()?)))
     }
 
-    /// Sets the relations by address ID. A peer gets a greeting if its own has changed.
+    /// Sets the relations by address ID. A peer whose relation has changed gets a greeting.
     pub(super) fn set_relations(&mut self, mut relations: BTreeMap<NodeId, Relation>) {
         for peer in self.by_address.values_mut() {
             let relation = relations.remove(&peer.address_id).unwrap_or_default();
@@ -175,7 +176,8 @@ impl Peers {
         self.by_address.get_mut(&address_id)
     }
 
-    /// Stores a greeting if it counts. Returns whether it says something new.
+    /// Stores a greeting if it answers this process, and is later than the stored one. Returns whether it
+    /// says something new.
     pub(super) fn on_greeting(&mut self, now: Instant, from: NodeId, greeting: Greeting) -> bool {
         let own_process = self.process;
         let peer = if self.is_fixed {

@@ -24,7 +24,7 @@ pub enum Request<R> {
     /// Transfers them to any other voters, before a stop. The outcome follows when none is left that another
     /// node would take, or after six election timeouts.
     HandOver,
-    /// Never refused.
+    /// Reports an observation. It is never refused.
     Fact(Fact),
 }
 
@@ -74,7 +74,7 @@ pub enum Ticket<T> {
     Machine(T),
     /// A change of the table.
     Operation(replicated::Ticket),
-    /// The hand-over.
+    /// A [`Request::HandOver`], of which one is pending at most.
     HandOver,
     /// The request is complete.
     Done,
@@ -105,7 +105,7 @@ pub enum Reason {
     NotMember,
     /// The request needs this version, which the cluster does not use yet: see [`Operation::Upgrade`].
     Version(u8),
-    /// The members are fixed.
+    /// The members are fixed, so there is no table to change.
     Fixed,
     /// Too many such requests are pending.
     Busy,
@@ -155,6 +155,6 @@ pub enum Event<'a, E, T> {
     Problem(Problem),
     /// A request to the cluster has completed.
     Completed(Ticket<T>, Result<(), Rejection>),
-    /// The last event.
+    /// The node has stopped. No event follows.
     Stopped(Stop),
 }

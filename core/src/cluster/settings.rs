@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 /// The settings of a [`Cluster`](super::Cluster) around the machine `M`.
 #[derive(Debug)]
 pub struct Settings<M: DurableMachine> {
-    /// Who the other nodes are.
+    /// Fixed, or managed by the cluster.
     pub members: Members,
     /// The content of the file of identity, if there is one that can be read.
     pub identity: Option<IdentityFile>,
@@ -65,7 +65,7 @@ impl<M: DurableMachine> Clone for Settings<M> {
     }
 }
 
-/// Who the other nodes are.
+/// How a node learns which other nodes there are.
 #[derive(Clone, Debug)]
 pub enum Members {
     /// The IDs never change, so any machine can run on them. There is no table and no file of identity. A
@@ -101,8 +101,8 @@ pub struct Config {
     pub start: Start,
     /// Addresses of nodes that may belong to the cluster. The node tries them until it knows a leader.
     pub seeds: Vec<String>,
-    /// The places at which the application looks up the seeds, if it does. The node does not dial them, but
-    /// its cluster knows it by them while it is empty and they do not answer.
+    /// The names under which the application looks up the seeds, if it does. The node does not dial them. The
+    /// seeds may change with each lookup, so a cluster recognises its empty nodes by these names instead.
     pub lookups: Vec<String>,
     /// The number of groups of a cluster that begins here. Nodes that join learn it.
     pub groups: u64,
@@ -154,7 +154,8 @@ impl Config {
         Some(*id).filter(|id| is_enough && nodes.get(id) == Some(&self.node.address))
     }
 
-    /// Fewer listed nodes begin no cluster: one lost disk, or two, would make a second one.
+    /// The number of listed nodes that begin a cluster by themselves. They begin another one if all lose
+    /// their disks, which is too likely for one or two nodes.
     pub(super) const fn min_founders(&self) -> usize {
         if self.allows_pair { 2 } else { 3 }
     }
@@ -205,7 +206,7 @@ pub enum Start {
     Join {
         /// The only cluster that it joins, if that is known.
         cluster: Option<ClusterId>,
-        /// Its role.
+        /// The role that the node gets once it has the data.
         role: Role,
         /// A member that leaves once this node has the data.
         replaces: Option<NodeId>,
@@ -233,7 +234,7 @@ pub struct Identity {
     pub cluster: ClusterId,
     /// This node. No other directory gets this ID.
     pub id: NodeId,
-    /// The number of groups.
+    /// The number of the machine's Raft groups, which is fixed when the cluster begins.
     pub groups: u64,
     /// The version of the application that the cluster uses, as far as this node knows.
     pub version: u8,
@@ -246,9 +247,9 @@ pub struct Identity {
 /// One of the first voters of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Founder {
-    /// Its ID.
+    /// Its ID in the list of nodes.
     pub id: NodeId,
-    /// Its address at that time.
+    /// Its address when the cluster began.
     pub address: String,
     /// Derived from its ID and its [`IdentityFile::Empty`]. `None` if the cluster began by an explicit act.
     pub nonce: Option<u64>,

@@ -37,12 +37,13 @@ pub struct Status {
 pub struct NodeStatus {
     /// The row, with the addresses of the node's latest greeting.
     pub row: Row,
-    /// Its progress.
+    /// How far the groups have followed the row.
     pub state: NodeState,
     /// The number of the machine's groups in which it has the role that it should have.
     pub settled_groups: usize,
-    /// One of these groups has it as a member, also at the end of this node's log. The row and the state are
-    /// older while a restarted node applies its log again.
+    /// One of these groups has it as a member, also at the end of this node's log. A restarted node applies
+    /// its log again, so its `row` and `state` may show a member that has long left. This field is then
+    /// false.
     pub is_in_groups: bool,
     /// It is this node, or has greeted it within the last two seconds.
     pub is_live: bool,
@@ -78,7 +79,7 @@ pub enum Loss {
     Damaged,
     /// A majority has another state after the same entries.
     Differs {
-        /// The group.
+        /// The group whose replicas differ.
         group: GroupId,
         /// The last of these entries.
         index: Index,
@@ -124,39 +125,39 @@ pub enum Problem {
     AwaitsId(Loss),
     /// A listed node was started with another list, or with another number of groups.
     ListsDiffer {
-        /// Its address.
+        /// The address of that node.
         address: String,
     },
-    /// This node is empty, and no listed node answers. Another one calls it, whose cluster does not know the
-    /// list.
+    /// This node is empty, and no listed node answers. A member that is not listed has dialled it, but no
+    /// node of that member's cluster was started with this list.
     Unlisted {
-        /// Its address.
+        /// The address of that node.
         address: String,
     },
     /// A node of another cluster exchanges greetings with this one.
     OtherCluster {
-        /// Its address.
+        /// The address of that node.
         address: String,
-        /// Its cluster.
+        /// The ID of the other cluster.
         cluster: ClusterId,
     },
     /// A node of this cluster descends from another copy of the data directories. It is not admitted.
     OtherHistory {
-        /// Its address.
+        /// The address of that node.
         address: String,
     },
     /// A node of this cluster uses a version that this node cannot run. It is not admitted.
     TooOld {
-        /// Its address.
+        /// The address of that node.
         address: String,
-        /// Its version.
+        /// The version that the cluster uses, according to that node.
         version: u8,
     },
     /// This node has not been able to commit for two seconds.
     Stalled {
         /// The first group in which it cannot.
         group: GroupId,
-        /// The reason.
+        /// What the node waits for in that group.
         stall: Stall,
     },
     /// The application of this node has lost its state. The node votes, and waits for a copy.
@@ -167,9 +168,9 @@ pub enum Problem {
     Diverged(NodeId),
     /// A member has another state than this node after the same entries.
     Differs {
-        /// The group.
+        /// The group whose replicas differ.
         group: GroupId,
-        /// The member.
+        /// The other member. Either of the two may be the wrong one.
         node: NodeId,
     },
 }

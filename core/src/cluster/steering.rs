@@ -10,7 +10,8 @@ use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-/// A leader hands over to a preferred one after this long, so that an operator's transfer lasts a moment.
+/// A leader waits this long before it hands over to a preferred one. Otherwise it would undo an operator's
+/// transfer at once.
 const TRANSFER_AFTER: Duration = Duration::from_secs(2);
 /// The pause after such an attempt, which stops commands for a while if it fails.
 const TRANSFER_PAUSE: Duration = Duration::from_secs(5);
@@ -49,7 +50,8 @@ impl Controller {
             }
             Steering::Allowed(_) => led.iter().for_each(|(group, _)| groups.steer(now, *group, &wanted)),
         }
-        // A node follows the table until it has left all other groups, which it may lead.
+        // A removed node may still lead a group, and needs the table to steer itself out of that. So it stays
+        // a learner of the table's group until it has left all others.
         for member in wanted.iter_mut().filter(|member| member.role == WantedRole::Removed) {
             if !self.has_left_groups(&node.groups, member.id) {
                 member.role = WantedRole::Learner;
@@ -103,7 +105,7 @@ impl Controller {
         match row.removal {
             Some(_) if self.has_left(node, row.id) => NodeState::Removed,
             Some(_) => NodeState::Leaving,
-            // A first voter cannot be operated on before the table has it.
+            // Operations on a founder fail until the table has its row, so it counts as joining until then.
             None if is_settled && row.joining.is_none() && !self.table().rows.is_empty() => NodeState::Active,
             None => NodeState::Joining,
         }

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 pub(super) const MAX_MEMBERS: usize = 15;
 /// The number of removed nodes that the table keeps after they have left all groups.
 pub(super) const MAX_REMOVED: usize = 32;
-/// The number of lists that the table keeps.
+/// The number of hashes of address lists that the table keeps.
 const MAX_LISTS: usize = 128;
 
 /// What a node says about itself.
@@ -134,9 +134,10 @@ pub struct Join {
 /// An entry in the log of the table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal {
-    /// The change.
+    /// Takes effect as a whole, or is rejected.
     pub command: Command,
-    /// For a correction: the last entry of the leader that has derived it. An operator's command has none.
+    /// For a correction: the entry from whose table the leader has derived it. It takes effect only as the
+    /// very next entry. An operator's command has none.
     pub after: Option<Index>,
 }
 
@@ -151,7 +152,7 @@ pub enum Command {
     Activate(NodeId),
     /// A node has another address or version.
     Update(NodeId, NodeInfo),
-    /// A node runs, so none that joins is its successor.
+    /// A node that a joiner was to replace turns out to run, so it stays.
     Keep(NodeId),
     /// Removes a node.
     Remove(NodeId, Removal),
@@ -172,9 +173,9 @@ pub enum Command {
 /// Why the table was not changed, or a node is not taken in.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Rejection {
-    /// This node is no member.
+    /// The node with this ID is no member.
     NotMember(NodeId),
-    /// This node votes already, or is still joining, so it cannot replace another.
+    /// The node with this ID votes already, or is still joining, so it cannot replace another.
     NotSpare(NodeId),
     /// No voter would be left.
     LastVoter,
@@ -378,7 +379,8 @@ impl Table {
         }
         let old = member.or_else(|| self.rows.iter().rfind(is_own));
         let (old, role) = match (old.map(|row| (row.removal, row.role)), join.as_new) {
-            // The machine may repeat the command of its first start, long after its role has changed.
+            // The machine replaces a member. Its settings may still name the role of its first start, which
+            // an operator has changed since. So the role in the table counts.
             (Some((None, role)), _) => (old, role),
             (_, Some(role)) if join.previous.is_none() => (None, role),
             (Some((Some(Removal::Withdrawn), role)), _) => (old, role),
