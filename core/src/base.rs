@@ -1,4 +1,4 @@
-//! What all engines are made of: IDs, time, chance, bounded collections and their encoding.
+//! What all engines are made of: IDs, time, random numbers, bounded collections and their encoding.
 
 pub(crate) mod batch;
 pub mod codec;

@@ -100,7 +100,7 @@
 //! - [`paxos`]: registers and locks without a leader.
 //! - [`two_phase`]: atomic commitment across nodes.
 //! - `xa` (feature `alloc`): two-phase commit between databases, with a replicated coordinator.
-//! - [`three_phase`] and [`election`]: protocols from textbooks that a partition splits, to see how.
+//! - [`three_phase`] and [`election`]: textbook protocols that fail in a partition, for study.
 //! - [`mutex`]: mutual exclusion between nodes without a server.
 //! - [`lock_manager`]: locks on keys for transactions, with wound-wait instead of deadlock detection.
 //! - `transaction` (feature `alloc`): an application that is partitioned over groups, with
@@ -109,6 +109,7 @@
 //! - [`failure_detector`]: how suspicious the silence of a peer is.
 //! - [`swim`]: the running members of a fleet.
 //! - [`crdt`]: counters, quotas and sets that nodes change without agreement.
+//! - [`placement`]: consistent hashing of keys to nodes, and load balancing.
 //! - [`space`]: collections with a fixed capacity, inline or on the heap.
 //! - [`codec`]: the encoding of frames, messages and records.
 //! - [`DurableMachine`]: the interface for drivers that do not depend on a protocol. `quorate-tokio` and

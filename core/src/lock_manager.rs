@@ -428,7 +428,7 @@ impl<K: Debug + Ord, S: Space, const KEYS: usize, const TXS: usize> LockManager<
         for queue in queue::contended_queues(&self.requests) {
             let held = queue.iter().filter(|request| holds(&self.transactions, request.priority.tx));
             let (count, has_exclusive) = held.fold((0, false), |(count, has_exclusive), request| {
-                (count + 1, has_exclusive || request.mode == Mode::Exclusive) //
+                (count + 1, has_exclusive || request.mode == Mode::Exclusive)
             });
             if count > 1 && has_exclusive {
                 return Err("an exclusive lock has one holder");

@@ -47,9 +47,8 @@
 //! A node that leaves messages unanswered for twice the liveness timeout is *absent*. Groups quiesce without
 //! it, and wake up when they hear from it. Until then it gets heartbeats, which it answers when it returns.
 //!
-//! **Leases** for reads will need one rule here. The heartbeats of nodes do not renew a lease, so a leader
-//! that wakes up must complete a heartbeat round before it serves a read from its lease. A follower keeps its
-//! promise not to vote: when it wakes up, its timer starts no earlier than the last message of its leader.
+//! **Leases** for reads run out while a group is quiescent, because the heartbeats of nodes do not renew
+//! them. The first read after that waits for a heartbeat round.
 //!
 //! # Preferred leaders
 //!

@@ -154,7 +154,7 @@ pub enum Reason {
 /// Message between nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Message {
-    /// Epoch of the sender.
+    /// The number of the sender's start. Messages of earlier starts are dropped.
     pub incarnation: u64,
     /// The question or the answer.
     pub body: Body,
@@ -170,7 +170,7 @@ pub enum Body {
     },
     /// The sender agrees to a request of the receiver.
     Reply {
-        /// Epoch of the receiver at its request.
+        /// The incarnation in which the receiver has made the request.
         incarnation: u64,
         /// Time of the request.
         clock: u64,

@@ -26,10 +26,11 @@
 //! **How it works.** Requests and events change the state. [`poll`](Machine::poll) derives the next action
 //! from it: first records to save, then messages, then events. No output is queued, so none is outdated, and
 //! a slow driver needs no more memory. Each part has a module: `election` (Raft 5.2, 5.4.1), `replication`
-//! (5.3), `commit` (5.3, 5.4.2), `membership` (6), `snapshot` (7), `read` (8), `lease` (thesis 6.4.1),
-//! `restore` for restarts, `divergence`, `heartbeat`, `timing` for timeouts, `refill` for a lost state,
-//! `retention` for a log on the disk, `stall` for a leader that cannot commit, and `width` for narrow
-//! numbers. Every majority decision goes through [`Quorum`].
+//! (5.3), `commit` (5.3, 5.4.2), `membership` (6), `compaction` and `snapshot` (7), `read` (8), `lease`
+//! (thesis 6.4.1), `transfer` (thesis 3.10), `placeholder` for elections with a full log, `restore` for
+//! restarts, `divergence`, `heartbeat`, `timing` for timeouts, `refill` for a lost state, `retention` for a
+//! log on the disk, `stall` for a leader that cannot commit, and `width` for narrow numbers. Every majority
+//! decision goes through [`Quorum`].
 
 mod commit;
 mod compaction;

@@ -311,7 +311,7 @@ pub fn encode_frame<B: Sink + AsRef<[u8]>>(
 /// [`encode_frame`] with a faster implementation of CRC-32 (IEEE).
 ///
 /// # Errors
-/// The same.
+/// As [`encode_frame`].
 pub fn encode_frame_with<B: Sink + AsRef<[u8]>>(
     crc32: impl FnOnce(&[u8]) -> u32,
     buffer: &mut B,
@@ -339,7 +339,7 @@ pub fn decode_frame(frame: &[u8], cluster: ClusterId, to: NodeId) -> Result<(Nod
 /// [`decode_frame`] with a faster implementation of CRC-32 (IEEE).
 ///
 /// # Errors
-/// The same.
+/// As [`decode_frame`].
 pub fn decode_frame_with(
     crc32: impl FnOnce(&[u8]) -> u32,
     frame: &[u8],

@@ -1,7 +1,7 @@
 //! Quorums: every majority decision goes through [`Quorum`].
 
-/// A set of nodes, each represented by its index in the list of voters. A single machine word, since sets are
-/// read often.
+/// A set of nodes, each represented by its index in the machine's list of peers. A single machine word, since
+/// sets are read often.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub struct NodeSet(usize);
 
@@ -117,7 +117,7 @@ impl Quorum {
         Self { voters, majority, old_voters, old_majority }
     }
 
-    /// The same system, in which `survivor` decides alone wherever its only fellow voter is `lost`. Each
+    /// The same system, in which `survivor` decides alone wherever the only other voter is `lost`. Each
     /// majority of two voters has both, so the new quorums intersect the old ones.
     #[cfg(feature = "alloc")]
     pub(crate) fn without_partner(self, survivor: usize, lost: NodeSet) -> Self {

@@ -51,7 +51,7 @@ pub trait Space: Copy + Debug + 'static {
     /// effect without it.
     const IS_ON_HEAP: bool = false;
 
-    /// One item per voter.
+    /// One item per node, up to [`PEERS`](Self::PEERS).
     type PeerList<T: Debug>: List<T>;
     /// The entries of a log.
     type Window<T: Debug>: Window<T>;

@@ -76,7 +76,7 @@ pub struct Refusal<E> {
 /// What may help after a [`Refusal`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Remedy {
-    /// Nothing: the log has refused this attempt, and so does it with all others.
+    /// Nothing: the log has refused this attempt, and refuses all others in the same way.
     Final,
     /// Nothing: the request is not valid.
     None,

@@ -14,7 +14,7 @@ pub const WINDOW_BYTES: usize = 4 << 20;
 const MAX_QUEUED_BYTES: usize = 64 << 20;
 /// Further requests that it takes if they are urgent.
 const RESERVED_REQUESTS: usize = MAX_REQUESTS / 4;
-/// The nodes that are asked for what the first one lacks.
+/// The number of further nodes that get a request after [`Remedy::AnyOther`].
 const MAX_OTHERS: usize = 5;
 /// Addresses that a node can add.
 const MAX_NODES: usize = 64;
@@ -114,7 +114,7 @@ enum Stage {
     Held,
 }
 
-/// How a request is told from its repetitions.
+/// How the cluster recognises a repeated request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// It may be executed several times, as a query may.
@@ -132,7 +132,7 @@ pub enum Kind {
 pub enum Input<A, E> {
     /// A message has arrived on the present connection.
     Response(Response<A, E>),
-    /// A part of a message has.
+    /// A part of a message has arrived, so the node is not silent.
     Progress,
     /// The present connection has failed.
     Disconnected,
@@ -143,9 +143,9 @@ pub enum Input<A, E> {
 pub enum Action<C, A, E> {
     /// Open a connection to this address.
     Connect(String),
-    /// Close it, and pass on nothing more from it.
+    /// Close the connection, and pass on nothing more from it.
     Disconnect,
-    /// Send this on it.
+    /// Send this request on the connection.
     Send(Request<C>),
     /// The request with this number has ended.
     Complete(u64, Result<A, Failure<E>>),

@@ -36,7 +36,8 @@ impl<S: Space, const TOTALS: usize> Document for PnCounter<S, TOTALS> {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(bound = "")]
 pub struct Quota<S: Space, const TOTALS: usize> {
-    /// An actor counts until it is ahead of the others of its node.
+    /// Shows the latest actor of each node: a new one increments its count until that exceeds those of its
+    /// predecessors.
     ranks: PnCounter<S, TOTALS>,
     parts: BoundedCounter<S, TOTALS>,
 }

@@ -52,7 +52,7 @@ pub enum Command<const NAME: usize = 64, T = NoOptions> {
         /// Name of the lock.
         name: Name<NAME>,
     },
-    /// Acquires a lock on these options: as [`Acquire`](Self::Acquire), or [`Reply::Deadlock`].
+    /// Acquires a lock with these options: as [`Acquire`](Self::Acquire), or [`Reply::Deadlock`].
     ///
     /// If the session holds the lock and now tolerates fewer others, it waits ahead of all other waiters, and
     /// gets a new token. Meanwhile, and if the wait ends without success, it holds the lock as before.
@@ -187,7 +187,7 @@ pub enum Reply {
     /// The wait would never end: the request waits for sessions that wait for this one. The command had no
     /// effect. [`LockTable::cycle`](super::LockTable::cycle) returns them.
     Deadlock,
-    /// The session holds the lock on the new options.
+    /// The session holds the lock with the new options.
     Updated,
 }
 
@@ -196,7 +196,7 @@ pub enum Reply {
 pub enum Limit {
     /// Open sessions.
     Sessions,
-    /// Locks that are held. A free lock takes no space.
+    /// Holders of locks, and waiters for shared ones. A free lock takes no space.
     Locks,
     /// Waiting requests, over all locks.
     Waiters,

@@ -211,7 +211,8 @@ impl<S: Space, const N: usize, const NAME: usize, T: OptionsStorage> Holders<S, 
         for holder in self.holders.iter_mut().filter(|holder| holder.name == *name) {
             if let Some(options) = &mut holder.options {
                 let options: &mut LockOptions = options.borrow_mut();
-                // A holder without a session has a delay. This one began long ago.
+                // The invariants require a delay for a holder without a session. So it gets the shortest one,
+                // from time zero.
                 options.delay = (holder.session == SessionId::NONE).then_some(Ttl::MIN);
                 holder.since = Timestamp::default();
             }

@@ -132,7 +132,7 @@ pub struct HeldLock<const NAME: usize = 64> {
 pub struct Totals {
     /// Open sessions.
     pub sessions: u32,
-    /// Locks that are held.
+    /// Locks that are held. A shared lock counts once for each holder.
     pub locks: u32,
     /// Waiting requests, over all locks.
     pub waiters: u32,

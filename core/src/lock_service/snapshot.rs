@@ -7,7 +7,7 @@ use crate::space::List;
 use crate::{Bounded, Space};
 use core::fmt::Debug;
 
-/// Session, lock or waiter.
+/// An item of a table in a snapshot: a session, a holder, a waiter or a saga.
 pub(crate) trait SnapshotRow: Debug + Sized {
     fn encode(&self, sink: &mut dyn Sink) -> Result<(), BufferFull>;
     fn decode(input: &mut &[u8]) -> Result<Self, Malformed>;

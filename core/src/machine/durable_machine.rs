@@ -42,7 +42,7 @@ pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash> + fmt::D
     /// The outcome of an accepted request; [`Infallible`](core::convert::Infallible) if requests have none.
     type Outcome: fmt::Debug + 'static;
 
-    /// The rules that a node applies to its peers. The default is safe for any machine.
+    /// How a node treats new peers, and peers that have lost data. The default is safe for any machine.
     const MEMBERSHIP: Membership = Membership::Voters;
 
     /// Creates a machine that still lacks its stored state. Call [`restore`](Self::restore) or use
@@ -130,8 +130,8 @@ pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash> + fmt::D
         Ok(machine)
     }
 
-    /// Reports that the store may be an old copy. A node calls this after the restore of a machine that has
-    /// no [voters](Membership::Voters), since it does not detect such copies for that.
+    /// Reports that the store may be an old copy. Peers detect old copies only among
+    /// [voters](Membership::Voters). So a node calls this after each restore of any other machine.
     fn distrust_store(&mut self) {}
 
     /// Returns the place where a record is stored.

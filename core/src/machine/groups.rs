@@ -25,8 +25,8 @@ pub trait Groups {
     /// Spreads the preferred leaders of the groups over these nodes. All nodes pass the same list.
     fn spread_leaders(&mut self, _nodes: &[NodeId]) {}
 
-    /// Reports that the application has lost the state that it stores itself: see
-    /// [`Fact::LostState`](crate::cluster::Fact::LostState). The default ignores that.
+    /// Reports that the application has lost the state that it stores itself. The node keeps its log and its
+    /// vote, and applies nothing until a leader has sent it a snapshot. The default ignores the call.
     fn lose_state(&mut self) {}
 
     /// Reports whether the disk is almost full. Meanwhile a log on it keeps no entries for followers, and no

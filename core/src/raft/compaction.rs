@@ -47,7 +47,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         (self.config.trailing_entries as usize, self.config.window_bytes / 4)
     }
 
-    /// After a whole checkpoint, the store keeps a single snapshot.
+    /// Restarts all transfers with the new snapshot, since a whole checkpoint deletes the others from the
+    /// store.
     fn restart_transfers(&mut self, snapshot: SnapshotId) {
         self.incoming = None;
         if let RoleState::Leader(leader) = &mut self.state {

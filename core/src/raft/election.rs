@@ -461,7 +461,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         *pending = None;
         Some(match reply {
             PendingReply::RequestVoteReply { term, granted, pre_vote } => {
-                // The candidate can win only from now on.
+                // The vote has waited for a sync, and leaves only now. The candidate gets a whole timeout to
+                // win with it.
                 if granted && !pre_vote {
                     self.election_timer.postponed_at = self.now;
                 }

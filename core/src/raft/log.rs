@@ -111,7 +111,7 @@ impl<C: Command, S: Space> Log<C, S> {
         self.base
     }
 
-    /// A follower that has this entry can get all later ones. Its term is known.
+    /// The oldest entry after which the log is complete. A follower that has it needs no snapshot.
     pub(super) fn start(&self) -> Index {
         let start = Index::new(self.base.index.get() - self.trailing.saturating_sub(1) as u64);
         self.older.get().and_then(OlderEntries::start).map_or(start, |older| older.min(start))

@@ -202,7 +202,8 @@ impl<C: Command, S: Space> Raft<C, S> {
                 | MemberRole::Stranger => continue,
             };
             steps_left = true;
-            // Without a dead node, as many others may fail as with it.
+            // A live voter stays until its replacement votes. A dead one leaves at once, since it adds no
+            // fault tolerance.
             if is_adding && self.is_replicating_to(wanted.id) {
                 continue;
             }

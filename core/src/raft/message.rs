@@ -35,7 +35,7 @@ pub enum Content<C> {
 #[serde(transparent)]
 pub struct Round(pub(crate) u64);
 
-/// A message between peers. `term` is the sender's current term, except in pre-votes.
+/// Why a node requests votes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Campaign {
     /// The election timeout expired (Raft 5.2).

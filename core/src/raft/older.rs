@@ -13,7 +13,7 @@ use crate::{Command, Index, Instant, Position, Space, Term};
 use core::fmt::Debug;
 use serde::{Deserialize, Serialize};
 
-/// A checkpoint has all spans, each in up to 40 bytes.
+/// Limits the size of a checkpoint, which has all spans, each in up to 40 bytes.
 pub(super) const MAX_SPANS: usize = 1 << 16;
 /// A log at its limit has this many spans, and one more for each term, membership change and checkpoint.
 const SPANS_AT_LIMIT: u64 = 1 << 13;

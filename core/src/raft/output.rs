@@ -295,7 +295,8 @@ impl<C: Command, S: Space> Raft<C, S> {
             MessagePlan::TimeoutNow { last } if S::LEADERSHIP_TRANSFER => Message::TimeoutNow { term, last },
             MessagePlan::Heartbeat { matched, round, round_trip_micros } => {
                 let leader_commit = self.commit_index;
-                // An estimate that never falls is not passed on.
+                // Without adaptive timing, the estimate only rises. It would lengthen the timeouts of all
+                // followers for good, so it is not passed on.
                 let (sent_at, round_trip_micros) =
                     if S::ADAPTIVE_TIMING { (timing::stamp(self.now), round_trip_micros) } else { (0, 0) };
                 Message::Heartbeat { term, matched, leader_commit, round, sent_at, round_trip_micros }

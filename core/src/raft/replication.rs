@@ -371,8 +371,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         let can_start = needs_snapshot && !self.has_joined_in_log(self.members.get(to)?);
         // Rule raft.snapshot.withheld: A snapshot without the state is never sent.
         let can_start = can_start && !self.is_snapshot_withheld();
-        // A leader holds its log only for a follower that answers, so no earlier transfer would be sure to
-        // end.
+        // A log on the disk is kept only for a follower that answers. A transfer to a silent one could lose
+        // its entries, so it does not start.
         let can_start = can_start && (!self.is_log_on_disk() || leader.active_peers().contains(to));
         let RoleState::Leader(leader) = &mut self.state else { return None };
         let progress = leader.progress.get_mut(to)?;

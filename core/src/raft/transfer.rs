@@ -1,4 +1,4 @@
-//! Leadership transfer (thesis 3.10): a leader hands its office to a chosen follower.
+//! Leadership transfer (thesis 3.10): a leader hands its leadership to a chosen follower.
 //!
 //! The leader stops accepting commands and brings the follower up to date. Then it sends `TimeoutNow`, and
 //! the follower starts an election without waiting for its election timeout. Its requests for votes are

@@ -41,7 +41,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             } else {
                 self.apply_call(entry, &operation);
             }
-            // Only a replica has watchers, and it applies the commands itself.
+            // Nobody reads these events. Only a `Replica` has watchers, and it applies commands outside this
+            // machine.
             #[cfg(feature = "alloc")]
             drop(self.application.take_events());
         }
@@ -152,8 +153,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
                 CommandOutcome::Applied { reply: reply.clone(), index: *index, time: *time }
             }
             Dedup::Failed(failure) => CommandOutcome::Failed(*failure),
-            // The number of the command was skipped. An expired request gets no second outcome, so the leader
-            // did that.
+            // The entry has no command. Either the request has expired, and then it has its outcome already,
+            // or the leader found the command too large.
             Dedup::Duplicate(CachedReply { reply: None, .. }) => CommandOutcome::Failed(Failure::TooLarge),
             Dedup::Gap | Dedup::New => CommandOutcome::Failed(Failure::TimedOut),
         };

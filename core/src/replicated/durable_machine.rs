@@ -351,7 +351,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
                 self.raft.handle_snapshot_chunk(now, to, snapshot, offset, bytes);
             }
             SnapshotResult::Loaded { snapshot, bytes } => self.load_snapshot(now, snapshot, bytes)?,
-            // A detached state has applied more than Raft has delivered.
+            // A `DetachedState` reads entries too, and has applied more than Raft has delivered. So this arm
+            // skips the invariants.
             SnapshotResult::Entries { record, .. } => {
                 return Ok(self.raft.handle_stored_record(now, record)?);
             }

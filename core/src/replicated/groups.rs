@@ -10,7 +10,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 {
     pub(crate) fn group_status(&self) -> GroupStatus {
         let status = self.status();
-        // Leaders that commit nothing may follow each other, before any has waited for long.
+        // One leader after the other may fail before it has waited long enough to report a stall. So a leader
+        // counts as stalled until it commits its first entry.
         let is_untried = self.raft.leader_first_index().is_some_and(|first| status.commit < first);
         let stays = |id| self.raft.members().iter().any(|member| member.id == id && member.role.is_member());
         let members = self.applied_members();

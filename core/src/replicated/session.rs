@@ -19,7 +19,8 @@ name! {
     Sequence, "#"
 }
 
-/// A [`Call`] whose number is further ahead may be from before its client has lost count.
+/// A client that restarts numbers its [`Call`]s from a random start. So only numbers this close show an
+/// order.
 const MAX_CALL_GAP: u64 = 256;
 
 /// The reply to a command, kept until the client acknowledges it. `None` if the command was skipped.

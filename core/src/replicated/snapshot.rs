@@ -10,7 +10,8 @@ use crate::codec::{BufferFull, Sink, VERSION, encode};
 use crate::raft::Member;
 use crate::{Index, Snapshot, Space};
 
-/// Large entries cause no more snapshots than these while a log on the disk grows by its limit.
+/// A few large entries reach the threshold in bytes. They cause at most this many snapshots while a log on
+/// the disk grows by its limit.
 const SNAPSHOTS_PER_LIMIT: u64 = 32;
 
 /// A state of which the first part is encoded already.

@@ -96,7 +96,7 @@ pub enum Answer<T = Name> {
     Failed(T),
 }
 
-/// The reaction of a worker to a step.
+/// The direction in which a worker runs a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Operation {
     /// Performs the step.

@@ -54,7 +54,8 @@ pub struct Config {
     /// Longest regular interval between heartbeats of the peer. The detector assumes it until it has samples.
     /// A peer that always takes longer, and longer than the pause, is suspected before each heartbeat.
     pub heartbeat_interval: Duration,
-    /// Least standard deviation. It keeps regular heartbeats from making the detector nervous.
+    /// Least standard deviation. Without it, a peer with very regular heartbeats would be suspected after a
+    /// tiny delay.
     pub min_deviation: Duration,
     /// Silence beyond the expected interval that is not suspicious, such as a pause for garbage collection.
     pub acceptable_pause: Duration,

@@ -244,8 +244,8 @@ where
         }
     }
 
-    /// Aborts a transaction and starts it again with the same timestamp. It thereby becomes the oldest in
-    /// time.
+    /// Aborts a transaction and starts it again with the same timestamp. It eventually becomes the oldest,
+    /// which is never wounded.
     fn retry_transaction(&mut self, task_id: u64) {
         let Some((transaction, began_at)) = self.send_decision(task_id, false) else { return };
         if let Some(ticket) = transaction.ticket {

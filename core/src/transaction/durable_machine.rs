@@ -14,8 +14,8 @@ use core::fmt::Display;
 /// Settings of all groups of a node.
 pub type Settings<S> = multi_raft::Settings<replicated::Settings<S>>;
 
-/// Settings for groups 0 to `count`, with their preferred leaders spread evenly over the nodes. An idle group
-/// transfers its leadership to the preferred leader, also after that node has restarted.
+/// Settings for `count` groups, numbered from 0, with their preferred leaders spread evenly over the nodes.
+/// An idle group transfers its leadership to the preferred leader, also after that node has restarted.
 ///
 /// ```
 /// use quorate::replicated::Settings;

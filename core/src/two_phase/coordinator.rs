@@ -186,8 +186,8 @@ pub enum AbortReason {
     VotedAbort(NodeId),
     /// A vote was missing at the timeout.
     TimedOut,
-    /// An older transaction needed its locks. A retry should use the same timestamp, so that it becomes the
-    /// oldest in time.
+    /// An older transaction needed its locks. A retry should use the same timestamp, so that it eventually
+    /// becomes the oldest.
     Wounded,
     /// The application cancelled it.
     Cancelled,

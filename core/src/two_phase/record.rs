@@ -39,7 +39,7 @@ pub enum Record<'a, W> {
         /// Operations of this participant, as a single item.
         write_set: Batch<'a, W>,
     },
-    /// Participant: no vote on which another participant relies.
+    /// Participant: a vote to abort, on which another participant relies.
     VotedAbort {
         /// The transaction.
         tx: TxId,

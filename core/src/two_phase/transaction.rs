@@ -93,7 +93,7 @@ impl<W: Command, S: Space> Transaction<W, S> {
         Ok(Self { timestamp: None, participants })
     }
 
-    /// Retries an aborted transaction with its old timestamp, so that it becomes the oldest in time.
+    /// Retries an aborted transaction with its old timestamp, so that it eventually becomes the oldest.
     #[must_use]
     pub fn with_timestamp(self, timestamp: TxTimestamp) -> Self {
         Self { timestamp: Some(timestamp), ..self }

@@ -68,8 +68,8 @@ impl Branch {
         };
     }
 
-    /// Returns true if a commit waits for a listing. Afterwards, a lost transaction would look like a
-    /// committed one.
+    /// Returns true if a commit waits for a listing. Committing a transaction that the resource has lost
+    /// succeeds without an effect, so only a listing before the commit can show the loss.
     pub(super) fn awaits_listing(&self) -> bool {
         self.step == Step::Prepared && self.demand == Some(Demand::Apply(Decision::Commit))
     }

@@ -1,4 +1,4 @@
-//! Changes of state, and what they leave to do.
+//! The state changes of a participant's transactions, with the records and messages that each makes due.
 
 use super::super::message::{Message, PrepareId, Vote};
 use super::{CoordinatorProgress, Participant, ParticipantState, ParticipantTransaction};
