@@ -47,7 +47,7 @@ use core::fmt;
 /// Writer of changes: a node, from its first start with an empty store on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Actor {
-    /// The node.
+    /// A node has a new actor after each loss of its store.
     pub node: NodeId,
     /// Differs between actors of a node. They retire in this order.
     pub incarnation: u32,

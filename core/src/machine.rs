@@ -117,7 +117,7 @@ pub enum Input<M> {
     Message {
         /// The sender, as the transport identified it.
         from: NodeId,
-        /// The message.
+        /// Decoded, but not trusted: it may be late, repeated or invalid.
         message: M,
     },
     /// A write and all earlier writes of this machine are durable.
@@ -134,9 +134,9 @@ pub enum Output<M, R, E> {
     Save(Write<R>),
     /// Send this message. The network may lose it.
     Send {
-        /// The recipient.
+        /// The peer that gets it as [`Input::Message`].
         to: NodeId,
-        /// The message.
+        /// May borrow from the machine: encode it before the next call.
         message: M,
     },
     /// Pass this event to the application.
@@ -146,7 +146,7 @@ pub enum Output<M, R, E> {
 /// A refused request. Returns it unchanged, with the reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Refusal<R, W> {
-    /// The request.
+    /// Unchanged, so that the caller can retry it without a copy.
     pub request: R,
     /// The reason for the refusal.
     pub reason: W,

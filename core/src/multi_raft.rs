@@ -82,9 +82,9 @@ use quiescence::Quiescence;
 /// A request to a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request<R> {
-    /// The group.
+    /// A group that this node hosts.
     pub group: GroupId,
-    /// The request.
+    /// Passed to the machine of that group. It wakes the group if it is accepted.
     pub request: R,
 }
 
@@ -95,7 +95,7 @@ pub enum Refusal<R, F> {
     NotHosted(Request<R>),
     /// The group refused.
     RefusedByGroup {
-        /// The group.
+        /// The group that the request has named.
         group: GroupId,
         /// The group's refusal.
         refusal: F,

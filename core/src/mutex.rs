@@ -120,7 +120,7 @@ pub enum Request {
 /// A peer whose agreement is missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SilentPeer {
-    /// The peer.
+    /// May have crashed, be slow, or hold the resource.
     pub node: NodeId,
     /// Its latest known incarnation; 0 if this node has not heard from it since its own start.
     pub incarnation: u64,
@@ -140,7 +140,7 @@ pub enum Ticket {
 /// A refused request, unchanged, and the reason.
 pub type Refusal = crate::Refusal<Request, Reason>;
 
-/// Reason for a rejection.
+/// Why a request was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
     /// This node waits for the resource or holds it: release it first.

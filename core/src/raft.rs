@@ -259,7 +259,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.ledger.incarnation()
     }
 
-    /// The configuration.
+    /// The settings of this run. Its `voters` are the first ones: see [`members`](Self::members).
     pub const fn config(&self) -> &Config<S> {
         &self.config
     }

@@ -123,11 +123,11 @@ pub struct Leave;
 /// The status of a member changed, or it has restarted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// The member.
+    /// Never this node itself.
     pub member: NodeId,
-    /// Its incarnation.
+    /// Its `starts` rise when it has restarted.
     pub incarnation: Incarnation,
-    /// Its status.
+    /// The latest status. Changes between two polls are not reported one by one.
     pub status: Status,
 }
 

@@ -194,16 +194,16 @@ pub struct Counters {
 pub enum Request<A: Transactional> {
     /// Command of one group.
     Command {
-        /// The group.
+        /// The group that has all keys of the command.
         group: GroupId,
-        /// The command.
+        /// Queues if a transaction has locked one of its keys.
         command: A::Command,
     },
     /// Query of one group. It never reads undecided writes.
     Query {
-        /// The group.
+        /// The group that has all keys of the query.
         group: GroupId,
-        /// The query.
+        /// Waits if a transaction writes one of its keys.
         query: A::Query,
     },
     /// Transaction: all write sets take effect, or none.
@@ -214,11 +214,11 @@ pub enum Request<A: Transactional> {
     /// Heuristic decision by an operator, for a participant in doubt whose commit group is lost. If the
     /// commit group decided otherwise, [`Event::HeuristicMixed`] reports it.
     DecideHeuristically {
-        /// The group.
+        /// The participant in doubt. Other groups are not affected.
         group: GroupId,
-        /// The transaction.
+        /// As [`TransactionManager::in_doubt`] lists it.
         tx: TxId,
-        /// Decision: commit or abort.
+        /// True for commit, false for abort.
         commit: bool,
     },
 }
@@ -237,7 +237,7 @@ pub enum Ticket {
 /// A refused request, unchanged, and the reason.
 pub type Refusal<A> = crate::Refusal<Request<A>, Reason>;
 
-/// Reason for a rejection.
+/// Why a request was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
     /// Too many requests are active: retry when some have ended.
@@ -336,21 +336,21 @@ where
     Ended {
         /// Ticket of the request.
         ticket: Ticket,
-        /// Its outcome.
+        /// Reported once, on the node that has accepted the request.
         outcome: Outcome<A>,
     },
     /// Notification of the application. Every node gets it.
     Notification {
-        /// The group.
+        /// The group whose application has emitted it.
         group: GroupId,
-        /// The notification.
+        /// A node that loads a snapshot skips those of the entries before it.
         notification: A::Notification,
     },
     /// A heuristic decision contradicts the decision of the commit group (*heuristic mixed* in XA).
     HeuristicMixed {
         /// The group whose state is wrong.
         group: GroupId,
-        /// The transaction.
+        /// The transaction that the operator has decided.
         tx: TxId,
         /// The operator's decision.
         heuristic_commit: bool,

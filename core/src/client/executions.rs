@@ -43,7 +43,7 @@ pub struct Executions<const ROWS: usize = { 1 << 17 }, const KEYS: usize = MAX_K
     keys_floor: Index,
 }
 
-/// A session.
+/// What the table remembers of one client's session.
 #[derive(Debug, Serialize, Deserialize)]
 struct Row {
     /// An earlier session of this client may have been used up to this entry.

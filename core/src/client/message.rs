@@ -12,7 +12,7 @@ pub struct Request<C> {
     pub number: u64,
     /// `None` for a call that does no harm if it is executed twice.
     pub id: Option<CommandId>,
-    /// What is asked.
+    /// The same in all attempts.
     pub call: C,
 }
 
@@ -57,7 +57,7 @@ pub enum Response<A, E> {
     Reply {
         /// The number of the request.
         number: u64,
-        /// Its answer.
+        /// A refusal says whether to try again, and where.
         result: Result<A, Refusal<E>>,
     },
 }
@@ -65,7 +65,7 @@ pub enum Response<A, E> {
 /// An attempt that has no answer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refusal<E> {
-    /// The cause.
+    /// The caller gets it if this attempt is the last one.
     pub error: E,
     /// This attempt has taken effect, or still may.
     pub is_in_doubt: bool,

@@ -124,7 +124,7 @@ pub enum Message<D: Document> {
     Digest(D::Versions),
     /// Changes that the recipient lacks.
     Changes {
-        /// The changes.
+        /// Merging them twice does no harm.
         delta: D,
         /// The versions of the sender, if it lacks changes too.
         versions: Option<D::Versions>,
@@ -152,7 +152,7 @@ pub struct Record<D> {
     pub incarnation: u32,
     /// True if the delta is the whole state, so that earlier records are obsolete.
     pub is_checkpoint: bool,
-    /// The changes.
+    /// A restart merges the deltas of all records.
     pub delta: D,
 }
 

@@ -17,20 +17,20 @@ pub enum Command<const NAME: usize = 64, T = NoOptions> {
     },
     /// Renews the lease of a session: [`Reply::Renewed`].
     Renew {
-        /// The session.
+        /// If it has ended, the reply is [`Reply::SessionExpired`].
         session: SessionId,
     },
     /// Ends a session: [`Reply::Closed`]. Its locks pass to the next waiters, and its own requests are
     /// cancelled.
     Close {
-        /// The session.
+        /// If it has ended already, the reply is the same.
         session: SessionId,
     },
     /// Acquires a lock: [`Reply::Granted`], [`Reply::Queued`] or [`Reply::Held`].
     Acquire {
         /// The session that requests the lock.
         session: SessionId,
-        /// Name of the lock.
+        /// The lock to acquire. It exists only while it is held.
         name: Name<NAME>,
         /// Behaviour if another session holds the lock.
         wait: Wait,
@@ -39,9 +39,9 @@ pub enum Command<const NAME: usize = 64, T = NoOptions> {
     Release {
         /// The session that holds the lock.
         session: SessionId,
-        /// Name of the lock.
+        /// The lock to release.
         name: Name<NAME>,
-        /// Token of the grant.
+        /// Token of the grant. With any other, the reply is [`Reply::NotHeld`].
         token: Token,
     },
     /// Cancels a request that waits for a lock: [`Reply::Cancelled`], or [`Reply::Granted`] if the session
@@ -49,7 +49,7 @@ pub enum Command<const NAME: usize = 64, T = NoOptions> {
     Cancel {
         /// The waiting session.
         session: SessionId,
-        /// Name of the lock.
+        /// The lock whose queue the session leaves.
         name: Name<NAME>,
     },
     /// Acquires a lock with these options: as [`Acquire`](Self::Acquire), or [`Reply::Deadlock`].
@@ -61,7 +61,7 @@ pub enum Command<const NAME: usize = 64, T = NoOptions> {
         options: T,
         /// The session that requests the lock.
         session: SessionId,
-        /// Name of the lock.
+        /// The lock to acquire. It exists only while it is held.
         name: Name<NAME>,
         /// Behaviour if the lock is not available.
         wait: Wait,
@@ -74,9 +74,9 @@ pub enum Command<const NAME: usize = 64, T = NoOptions> {
         options: T,
         /// The session that holds the lock.
         session: SessionId,
-        /// Name of the lock.
+        /// The lock that the session holds.
         name: Name<NAME>,
-        /// Token of the grant.
+        /// Token of the grant. With any other, the reply is [`Reply::NotHeld`].
         token: Token,
     },
     /// Undoes an [`Attempt`](super::Attempt), unless another request relies on it: ends its wait, and
@@ -85,7 +85,7 @@ pub enum Command<const NAME: usize = 64, T = NoOptions> {
     Abandon {
         /// The session of the attempt.
         session: SessionId,
-        /// Name of the lock.
+        /// The lock that the attempt has requested.
         name: Name<NAME>,
         /// ID of the attempt.
         attempt: u64,
@@ -155,7 +155,7 @@ pub enum Wait {
 pub enum Reply {
     /// The session is open, with a full lease.
     Opened {
-        /// ID of the session.
+        /// Later commands name the session by this ID.
         session: SessionId,
     },
     /// The session has a full lease again.
@@ -216,7 +216,7 @@ pub enum Notification<const NAME: usize = 64> {
     Granted {
         /// The session that waited.
         session: SessionId,
-        /// Name of the lock.
+        /// The lock that it now holds.
         name: Name<NAME>,
         /// Fencing token, which the client passes to the protected resource.
         token: Token,
@@ -226,24 +226,24 @@ pub enum Notification<const NAME: usize = 64> {
     TimedOut {
         /// The session that waited.
         session: SessionId,
-        /// Name of the lock.
+        /// The lock whose queue it has left.
         name: Name<NAME>,
     },
     /// The request was cancelled.
     Cancelled {
         /// The session that waited.
         session: SessionId,
-        /// Name of the lock.
+        /// The lock whose queue it has left.
         name: Name<NAME>,
     },
     /// The lease of the session expired. The session has no locks and no requests.
     Expired {
-        /// The session.
+        /// Its client needs a new session: this ID is never used again.
         session: SessionId,
     },
     /// The session was closed. It has no locks and no requests.
     Closed {
-        /// The session.
+        /// The session that [`Command::Close`] has named.
         session: SessionId,
     },
     /// The holders of a lock changed, or their values. Only tables whose requests have options report it.

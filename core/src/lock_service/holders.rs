@@ -11,7 +11,7 @@ use core::borrow::Borrow;
 /// Session that holds a lock.
 #[derive(Debug)]
 pub struct Holder<const NAME: usize = 64, T = NoOptions> {
-    /// Name of the lock.
+    /// A shared lock has several holders with the same name.
     pub name: Name<NAME>,
     /// The session; [`SessionId::NONE`] while the lock is unavailable, because the session has expired and
     /// its [delay](LockOptions::delay) is not over.

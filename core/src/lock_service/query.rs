@@ -12,19 +12,19 @@ pub const PAGE_LEN: usize = 4;
 pub enum Query<const NAME: usize = 64> {
     /// Holder of a lock: [`QueryReply::Owner`].
     Owner {
-        /// Name of the lock.
+        /// Of a shared lock, the reply names the first holder.
         name: Name<NAME>,
     },
     /// Lease of a session: [`QueryReply::Session`].
     Session {
-        /// The session.
+        /// The query does not renew its lease.
         session: SessionId,
     },
     /// Asks if a session holds a lock or waits for it: [`QueryReply::Status`].
     Status {
-        /// The session.
+        /// A session that has ended gets [`LockStatus::NotRequested`].
         session: SessionId,
-        /// Name of the lock.
+        /// The lock to look up.
         name: Name<NAME>,
     },
     /// Page of locks that are held, sorted by name: [`QueryReply::Locks`].
@@ -84,7 +84,7 @@ impl Revision {
 /// Holder of a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Owner {
-    /// The session.
+    /// [`SessionId::NONE`] during the delay after an expiry.
     pub session: SessionId,
     /// Fencing token of the grant.
     pub token: Token,
@@ -119,9 +119,9 @@ pub struct Lease {
 /// Lock that is held.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HeldLock<const NAME: usize = 64> {
-    /// Name of the lock.
+    /// Pass the last name of a page as `after` to get the next page.
     pub name: Name<NAME>,
-    /// Holder of the lock.
+    /// The holder, or the first one of a shared lock.
     pub owner: Owner,
     /// Number of waiters.
     pub waiters: u32,

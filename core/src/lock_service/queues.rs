@@ -15,9 +15,9 @@ use core::borrow::Borrow;
 /// Session that waits for a lock.
 #[derive(Debug)]
 pub struct Waiter<const NAME: usize = 64, T = NoOptions> {
-    /// Name of the lock.
+    /// The lock in whose queue it waits.
     pub name: Name<NAME>,
-    /// The session.
+    /// An open session. It waits for each lock at most once.
     pub session: SessionId,
     /// Start of the wait. Zero if it is not known: snapshots have it for requests with options.
     pub since: Timestamp,

@@ -104,7 +104,7 @@ impl<R> Write<R> {
         (self.record, self.pending)
     }
 
-    /// The record.
+    /// Borrows the record, for example to find its size. That yields no receipt.
     pub const fn record(&self) -> &R {
         &self.record
     }

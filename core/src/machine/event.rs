@@ -27,7 +27,7 @@ impl Event {
         Self { key: key.into(), value: encoded.map(|()| bytes.into()).unwrap_or_default() }
     }
 
-    /// The key.
+    /// The whole key, with all its levels.
     pub fn key(&self) -> &str {
         &self.key
     }

@@ -46,7 +46,7 @@ pub trait Groups {
 #[cfg(feature = "alloc")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupStatus {
-    /// The group.
+    /// 0 in a machine with a single group.
     pub group: GroupId,
     /// The latest term that this node knows.
     pub term: Term,
@@ -93,9 +93,9 @@ impl GroupStatus {
 /// A member of a cluster, and its role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// The node.
+    /// Never used again after the node has left.
     pub id: NodeId,
-    /// Its role.
+    /// Whether it votes, and on which side of a joint configuration.
     pub role: MemberRole,
 }
 
@@ -128,7 +128,7 @@ impl MemberRole {
 /// The role that a node should have in a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WantedMember {
-    /// The node.
+    /// A member, or a new node whose ID is greater than all earlier ones.
     pub id: NodeId,
     /// Its role once all changes are made.
     pub role: WantedRole,

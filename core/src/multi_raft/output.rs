@@ -7,7 +7,7 @@ use crate::{Batch, GroupId, NodeId, Output, OutputOf, SplitPoll};
 /// A record or event of one group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WithGroup<T> {
-    /// The group.
+    /// The group whose machine has produced it.
     pub group: GroupId,
     /// The record or event.
     pub inner: T,
@@ -18,9 +18,9 @@ pub struct WithGroup<T> {
 pub enum Message<'a, V> {
     /// A message between two members of a group.
     Group {
-        /// The group.
+        /// A node that does not host this group drops the message.
         group: GroupId,
-        /// The message.
+        /// In the format of the group's machine.
         message: V,
     },
     /// The sender is alive, and still leads its quiescent groups.

@@ -32,11 +32,11 @@ pub(super) enum Quiescence {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(from = "QuiescentGroupFields", into = "QuiescentGroupFields")]
 pub struct QuiescentGroup {
-    /// The group.
+    /// A group that the sender leads.
     pub group: GroupId,
     /// The leader's term.
     pub term: Term,
-    /// The last entry.
+    /// The leader's last entry. A follower quiesces only if its log ends there too.
     pub last: Position,
 }
 

@@ -118,7 +118,7 @@ enum Answer {
 pub struct Chosen<'a, C> {
     /// Its index in the log.
     pub index: Index,
-    /// The command.
+    /// Delivered again after each restart.
     pub command: &'a C,
 }
 

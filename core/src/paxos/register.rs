@@ -210,7 +210,7 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
         Ok(())
     }
 
-    /// The settings.
+    /// The settings with which this node was started.
     pub const fn config(&self) -> &Config<S> {
         &self.config
     }

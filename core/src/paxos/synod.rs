@@ -229,7 +229,7 @@ impl<V> Proposer<V> {
         Self { ballot, is_proposing: false, accepted, value: chosen, tally, highest: ballot }
     }
 
-    /// The ballot.
+    /// The ballot for the requests of both phases.
     pub const fn ballot(&self) -> Ballot {
         self.ballot
     }

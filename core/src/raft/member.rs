@@ -53,7 +53,7 @@ impl LoggedChange {
         Some(Self { kind, node: u32::try_from(change.node().get()).ok()? })
     }
 
-    /// The change.
+    /// The change as it was requested.
     pub const fn get(self) -> MembershipChange {
         let node = NodeId::new(self.node as u64);
         match self.kind {

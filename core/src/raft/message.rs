@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 pub struct Entry<C> {
     /// The term of the leader that created it.
     pub term: Term,
-    /// Its contents.
+    /// A command, or an entry that Raft needs itself.
     pub content: Content<C>,
 }
 

@@ -19,7 +19,7 @@ pub enum Event<'a, C> {
     Committed {
         /// Index of the first entry.
         first_index: Index,
-        /// The entries.
+        /// At least one. Not all of them are commands.
         entries: Batch<'a, Entry<C>>,
     },
     /// Reads up to `through` may be answered once the state includes the entry at `read_index`.
@@ -48,7 +48,7 @@ pub enum Event<'a, C> {
         snapshot: SnapshotId,
         /// Position of the first byte.
         offset: u64,
-        /// Number of bytes.
+        /// Number of bytes, at most [`Space::CHUNK`].
         len: usize,
     },
 }

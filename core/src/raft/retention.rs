@@ -51,7 +51,7 @@ impl<S: Space> Retention<S> {
 /// A leader has removed entries that a follower still needed after a snapshot. The follower gets a new one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AbandonedFill {
-    /// The follower.
+    /// The follower whose transfer begins again.
     pub node: NodeId,
     /// The size of the entries that it lacked.
     pub missing_bytes: u64,

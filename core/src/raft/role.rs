@@ -38,7 +38,7 @@ impl fmt::Display for Role {
 pub struct Status {
     /// ID of the node.
     pub id: NodeId,
-    /// Its role.
+    /// A leader that is cut off reports this role until it steps down.
     pub role: Role,
     /// Its current term.
     pub term: Term,

@@ -143,7 +143,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         })
     }
 
-    /// The application.
+    /// The state after the whole log, and after the commands since.
     pub const fn application(&self) -> &A {
         self.0.application()
     }

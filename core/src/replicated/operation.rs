@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 pub struct StampedOperation<C> {
     /// Cluster time at which the leader appended the entry.
     pub time: Timestamp,
-    /// The operation.
+    /// Applied after the application's tick to that time.
     pub operation: LogOperation<C>,
 }
 

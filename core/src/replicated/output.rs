@@ -41,7 +41,7 @@ pub enum Event<'a, A: Application, S: Space, const SESSIONS: usize, const REPLIE
     RequestCompleted {
         /// Identifies the request.
         ticket: Ticket,
-        /// Its outcome.
+        /// Reported once, and only on the node that has accepted the request.
         outcome: Outcome<A>,
     },
     /// The application has emitted a notification. Every node reports it.
@@ -77,7 +77,7 @@ pub enum Event<'a, A: Application, S: Space, const SESSIONS: usize, const REPLIE
         snapshot: SnapshotId,
         /// Position of the first byte.
         offset: u64,
-        /// Number of bytes.
+        /// Number of bytes, at most [`Space::CHUNK`].
         len: usize,
     },
     /// Read entries of a [log on the disk](super::Settings::log_bytes).

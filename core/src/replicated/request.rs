@@ -30,7 +30,7 @@ pub enum Request<A: Application> {
         sequence: Sequence,
         /// The client has received all replies up to this number, so the session may delete them.
         acknowledged: Sequence,
-        /// The command.
+        /// A retry under the same number returns the cached reply, whatever its command is.
         command: A::Command,
     },
     /// Closes a client's session.

@@ -42,7 +42,7 @@ pub enum Command<T = Name, const LENGTH: usize = 4> {
     },
     /// Renews the lease of a step: [`Reply::Accepted`], [`Reply::TooLate`] or [`Reply::Stale`].
     Renew {
-        /// The saga.
+        /// From [`Task::saga`].
         saga: T,
         /// Token of the attempt.
         token: Token,
@@ -51,17 +51,17 @@ pub enum Command<T = Name, const LENGTH: usize = 4> {
     },
     /// Reports the result of an attempt: [`Reply::Accepted`] or [`Reply::Stale`].
     Answer {
-        /// The saga.
+        /// From [`Task::saga`].
         saga: T,
         /// Token of the attempt.
         token: Token,
-        /// Its result.
+        /// Decides whether the saga goes on, repeats the operation, or is undone.
         answer: Answer<T>,
     },
     /// Undoes a saga: [`Reply::Accepted`], [`Reply::TooLate`] or [`Reply::Stale`]. A running action ends
     /// first.
     Abort {
-        /// The saga.
+        /// The name under which the saga was started.
         saga: T,
     },
 }
@@ -108,7 +108,7 @@ pub enum Operation {
 /// Step that a worker has claimed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Task<T = Name> {
-    /// The saga.
+    /// The name of the saga. With `step` and `operation`, it identifies a repeated operation.
     pub saga: T,
     /// Position of the step in the saga, from 0.
     pub step: u32,

@@ -13,7 +13,7 @@ pub const PAGE_LEN: usize = 16;
 pub enum Query<T = Name> {
     /// State of a saga: [`QueryReply::Saga`].
     Saga {
-        /// The saga.
+        /// The name under which the saga was started.
         saga: T,
     },
     /// Page of sagas, sorted by name: [`QueryReply::Sagas`].
@@ -25,7 +25,7 @@ pub enum Query<T = Name> {
     },
     /// Asks if a step waits for a worker: [`QueryReply::Ready`].
     Ready {
-        /// The queue.
+        /// As in [`Step::queue`].
         queue: T,
     },
 }
@@ -46,7 +46,7 @@ pub enum QueryReply<T = Name, const LENGTH: usize = 4> {
 pub struct SagaSummary<T = Name> {
     /// Name of the saga.
     pub saga: T,
-    /// Its status.
+    /// Its direction, or how it has ended.
     pub status: SagaStatus,
     /// Attempts at the current operation.
     pub attempts: u32,
@@ -75,9 +75,9 @@ pub enum SagaStatus {
 /// Step of a saga with its progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StepState<T = Name> {
-    /// The step.
+    /// As the client has submitted it.
     pub step: Step<T>,
-    /// Its status.
+    /// Whether its action may have taken effect.
     pub status: StepStatus,
     /// Result of the action.
     pub result: Option<T>,

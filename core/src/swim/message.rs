@@ -40,7 +40,7 @@ pub enum MessageKind {
     PingRequest {
         /// The probe to repeat.
         probe: Probe,
-        /// Its target.
+        /// The recipient pings it only if it knows that member.
         target: NodeId,
     },
     /// Confirms a `PingRequest`, so that the prober knows that its own connection works.
@@ -60,9 +60,9 @@ impl MessageKind {
 /// A claim about a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Update {
-    /// The member.
+    /// The member that the claim is about.
     pub member: NodeId,
-    /// Its incarnation.
+    /// A claim with a higher incarnation wins.
     pub incarnation: Incarnation,
     /// Its status in that incarnation.
     pub status: Status,

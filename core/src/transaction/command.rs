@@ -22,9 +22,9 @@ pub enum Command<C, W> {
     },
     /// First phase: locks the keys, prepares the write set, and votes.
     Prepare {
-        /// The transaction.
+        /// While the group has this transaction, a repeated command returns its vote.
         tx: TxId,
-        /// Wound-wait timestamp.
+        /// Priority in a conflict over locks: the older transaction wins (wound-wait).
         timestamp: TxTimestamp,
         /// The group that decides.
         commit_group: GroupId,
@@ -35,7 +35,7 @@ pub enum Command<C, W> {
     },
     /// To a commit group that is prepared: commits, unless the deadline has passed.
     Decide {
-        /// The transaction.
+        /// If it has a record, the reply is the recorded decision.
         tx: TxId,
         /// Groups that must learn the decision. Empty for a read-only transaction, which leaves no record.
         participants: Vec<GroupId>,
@@ -44,7 +44,7 @@ pub enum Command<C, W> {
     },
     /// Second phase: commits or aborts the prepared write set.
     ApplyDecision {
-        /// The transaction.
+        /// The command has no effect if the group does not have this transaction.
         tx: TxId,
         /// Decision of the commit group.
         commit: bool,
@@ -52,7 +52,7 @@ pub enum Command<C, W> {
     /// To the commit group: returns the decision to a participant in doubt, and aborts an undecided
     /// transaction.
     RecoverDecision {
-        /// The transaction.
+        /// The transaction in doubt.
         tx: TxId,
         /// Deadline of the decision.
         decide_by: Timestamp,
@@ -61,18 +61,18 @@ pub enum Command<C, W> {
     End(Vec<TxId>),
     /// Heuristic decision of an operator about a participant in doubt.
     DecideHeuristically {
-        /// The transaction.
+        /// Must be prepared in this group.
         tx: TxId,
-        /// Decision: commit or abort.
+        /// True for commit, false for abort.
         commit: bool,
     },
     /// To the commit group, when all other participants are prepared: prepares its write set and commits in
     /// one entry, unless the deadline has passed. If the keys are locked, it acts as
     /// [`Prepare`](Self::Prepare).
     PrepareAndDecide {
-        /// The transaction.
+        /// Must be new to this group: the results are not kept for a repetition.
         tx: TxId,
-        /// Wound-wait timestamp.
+        /// Priority in a conflict over locks: the older transaction wins (wound-wait).
         timestamp: TxTimestamp,
         /// This group.
         commit_group: GroupId,
@@ -163,7 +163,7 @@ pub enum Notification<N> {
     Wounded(TxId),
     /// A participant has waited too long for its locks or for the decision.
     InDoubt {
-        /// The transaction.
+        /// The leader of this group asks the commit group about it.
         tx: TxId,
         /// The group that decides.
         commit_group: GroupId,
@@ -172,14 +172,14 @@ pub enum Notification<N> {
     },
     /// Some participants of a committed transaction have not acknowledged it in time.
     Unacknowledged {
-        /// The transaction.
+        /// The leader of this group sends its decision again.
         tx: TxId,
         /// All participants.
         participants: Vec<GroupId>,
     },
     /// A heuristic decision contradicts the decision of the commit group.
     HeuristicMixed {
-        /// The transaction.
+        /// The transaction that the operator has decided.
         tx: TxId,
         /// The operator's decision.
         heuristic_commit: bool,

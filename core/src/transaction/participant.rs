@@ -57,9 +57,9 @@ pub struct Participant<A: Transactional> {
 /// Participant in doubt: prepared, without a decision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InDoubt {
-    /// The transaction.
+    /// Names the transaction in a heuristic decision.
     pub tx: TxId,
-    /// Wound-wait timestamp.
+    /// Priority in a conflict over locks: the older transaction wins (wound-wait).
     pub timestamp: TxTimestamp,
     /// The group of the participant.
     pub group: GroupId,
@@ -85,7 +85,7 @@ impl<A: Transactional> Default for Participant<A> {
 }
 
 impl<A: Transactional> Participant<A> {
-    /// The application.
+    /// The state after the last applied entry. Reading it here ignores all locks.
     pub const fn application(&self) -> &A {
         &self.application
     }

@@ -128,7 +128,7 @@ pub enum Ticket {
 /// A refused request, unchanged, and the reason.
 pub type Refusal<W, S> = crate::Refusal<Request<W, S>, Reason>;
 
-/// Reason for a rejection.
+/// Why a request was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
     /// Too many transactions are active: retry when one has ended.
@@ -198,19 +198,19 @@ pub enum AbortReason {
 pub enum Event {
     /// A transaction ended.
     Ended {
-        /// The transaction.
+        /// The ID from [`Ticket::Begun`].
         tx: TxId,
         /// Its wound-wait timestamp, for a retry.
         timestamp: TxTimestamp,
-        /// Its outcome.
+        /// The participants may not have applied it yet.
         outcome: Outcome,
     },
     /// A participant has aborted a committed transaction, because of a heuristic decision. Its state
     /// contradicts the other nodes.
     HeuristicMixed {
-        /// The transaction.
+        /// The committed transaction.
         tx: TxId,
-        /// The participant.
+        /// The node whose data need a repair.
         participant: NodeId,
     },
 }

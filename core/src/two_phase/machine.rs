@@ -67,12 +67,12 @@ impl<W: Command, S: Space> TwoPhase<W, S> {
         }
     }
 
-    /// The coordinator.
+    /// The role that drives the transactions which begin at this node.
     pub const fn coordinator(&self) -> &Coordinator<W, S> {
         &self.coordinator
     }
 
-    /// The participant.
+    /// The role that votes, and lists the transactions in doubt.
     pub const fn participant(&self) -> &Participant<W, S> {
         &self.participant
     }

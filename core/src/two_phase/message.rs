@@ -11,13 +11,13 @@ use serde::{Deserialize, Serialize};
 pub enum Message<'a, W> {
     /// Coordinator to participant: prepare this write set, and vote.
     Prepare {
-        /// The transaction.
+        /// Its coordinator has to be the sender.
         tx: TxId,
         /// All transactions of this coordinator with lower numbers have ended.
         ended_below: u64,
         /// The receiver is the only participant: it commits at once, and acknowledges (one-phase commit).
         is_one_phase: bool,
-        /// Wound-wait timestamp.
+        /// Priority in a conflict over locks: the older transaction wins (wound-wait).
         timestamp: TxTimestamp,
         /// All participants.
         participants: Participants<'a, W>,
@@ -26,32 +26,32 @@ pub enum Message<'a, W> {
     },
     /// Participant to coordinator: a vote.
     Vote {
-        /// The transaction.
+        /// If the coordinator has no record of it, it was aborted.
         tx: TxId,
-        /// The vote.
+        /// A yes is durable before it is sent.
         vote: Vote,
         /// Latest wound-wait timestamp that the participant has seen.
         latest_timestamp: TxTimestamp,
     },
     /// To a participant: the decision.
     Decision {
-        /// The transaction.
+        /// The sender is its coordinator, or one of its participants.
         tx: TxId,
-        /// Decision: commit or abort.
+        /// True for commit, false for abort.
         commit: bool,
         /// The yes vote that the decision is about.
         prepare_id: PrepareId,
     },
     /// Participant to coordinator: the decision is applied and need not be sent again.
     Ack {
-        /// The transaction.
+        /// The coordinator forgets it after the last acknowledgement.
         tx: TxId,
         /// True if the participant has committed. It is false after a heuristic abort.
         commit: bool,
     },
     /// Participant in doubt to the coordinator or another participant: asks for the decision.
     DecisionRequest {
-        /// The transaction.
+        /// The transaction whose decision the sender lacks.
         tx: TxId,
         /// The yes vote of the sender.
         prepare_id: PrepareId,
@@ -59,7 +59,7 @@ pub enum Message<'a, W> {
     /// Participant to coordinator: an older transaction waits for the locks of this one. The coordinator
     /// aborts it unless it is decided.
     Wound {
-        /// The transaction.
+        /// The younger transaction, which holds the locks.
         tx: TxId,
     },
 }

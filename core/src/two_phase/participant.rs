@@ -171,9 +171,9 @@ pub enum Request {
     /// Heuristic decision about a transaction in doubt, when no node that knows the decision is reachable. If
     /// the coordinator decided otherwise, [`Event::HeuristicMixed`] reports it.
     DecideHeuristically {
-        /// The transaction.
+        /// As [`Participant::in_doubt`] lists it.
         tx: TxId,
-        /// Decision: commit or abort.
+        /// True for commit, false for abort.
         commit: bool,
     },
 }
@@ -181,7 +181,7 @@ pub enum Request {
 /// A refused request, unchanged, and the reason.
 pub type Refusal = crate::Refusal<Request, Reason>;
 
-/// Reason for a rejection.
+/// Why a request was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
     /// The transaction is not active here.
@@ -199,11 +199,11 @@ pub enum Reason {
 pub enum Event<'a, W> {
     /// A restored transaction: lock its keys again. These events come before all others.
     ReacquireLocks {
-        /// The transaction.
+        /// A transaction that was prepared before the restart.
         tx: TxId,
-        /// Wound-wait timestamp.
+        /// Priority in a conflict over locks: the older transaction wins (wound-wait).
         timestamp: TxTimestamp,
-        /// Its operations.
+        /// The part of the transaction for this node.
         write_set: &'a W,
     },
     /// All restored transactions have been reported. The application may serve other requests now.
@@ -212,27 +212,27 @@ pub enum Event<'a, W> {
     /// [`VoteReadOnly`](Request::VoteReadOnly) or [`VoteAbort`](Request::VoteAbort). The vote may come later.
     /// The transaction may abort before it.
     Prepare {
-        /// The transaction.
+        /// The vote names this ID.
         tx: TxId,
-        /// Wound-wait timestamp.
+        /// Priority in a conflict over locks: the older transaction wins (wound-wait).
         timestamp: TxTimestamp,
-        /// Its operations.
+        /// The part of the transaction for this node.
         write_set: &'a W,
     },
     /// Apply the decision and release the locks. A commit must be confirmed with
     /// [`Acknowledge`](Request::Acknowledge). A read-only participant always gets an abort, because it has
     /// nothing to apply.
     Decision {
-        /// The transaction.
+        /// May come again after a crash: apply each ID once.
         tx: TxId,
-        /// Decision: commit or abort.
+        /// True for commit, false for abort.
         commit: bool,
-        /// Its operations.
+        /// The part of the transaction for this node.
         write_set: &'a W,
     },
     /// The coordinator's decision contradicts the heuristic one.
     HeuristicMixed {
-        /// The transaction.
+        /// The transaction whose data need a repair.
         tx: TxId,
         /// The operator's decision.
         heuristic_commit: bool,
@@ -242,11 +242,11 @@ pub enum Event<'a, W> {
 /// Transaction in doubt: voted, without a decision.
 #[derive(Clone, Copy, Debug)]
 pub struct InDoubt<'a, W> {
-    /// The transaction.
+    /// Names the transaction in a heuristic decision.
     pub tx: TxId,
-    /// Wound-wait timestamp.
+    /// Priority in a conflict over locks: the older transaction wins (wound-wait).
     pub timestamp: TxTimestamp,
-    /// Its operations.
+    /// The part of the transaction for this node.
     pub write_set: &'a W,
     /// The operator's decision, if there is one.
     pub heuristic_commit: Option<bool>,

@@ -14,25 +14,25 @@ pub enum Record<'a, W> {
     },
     /// Coordinator: decision to commit.
     Committed {
-        /// The transaction.
+        /// A restart sends its decision again, unless an `End` follows.
         tx: TxId,
         /// The participants, each with the number of its yes vote.
         participants: Participants<'a, W>,
     },
     /// Both: the transaction has ended. If a participant votes in it again, that vote is not its first.
     End {
-        /// The transaction.
+        /// A restart does not restore this transaction.
         tx: TxId,
     },
     /// Participant: yes vote, or read-only vote.
     Prepared {
-        /// The transaction.
+        /// In doubt after a restart, unless an `End` follows.
         tx: TxId,
         /// Number of the vote.
         prepare_id: PrepareId,
         /// True if this is certainly the first vote in the transaction.
         is_first: bool,
-        /// Wound-wait timestamp.
+        /// Priority in a conflict over locks: the older transaction wins (wound-wait).
         timestamp: TxTimestamp,
         /// All participants.
         participants: Participants<'a, W>,
@@ -41,24 +41,24 @@ pub enum Record<'a, W> {
     },
     /// Participant: a vote to abort, on which another participant relies.
     VotedAbort {
-        /// The transaction.
+        /// Kept until the coordinator confirms the abort.
         tx: TxId,
     },
     /// Participant: one-phase commit.
     OnePhaseCommitted {
-        /// The transaction.
+        /// Kept until the coordinator confirms that it knows the outcome.
         tx: TxId,
     },
     /// Participant: heuristic decision of an operator.
     HeuristicDecision {
-        /// The transaction.
+        /// An earlier record has its yes vote.
         tx: TxId,
-        /// Decision: commit or abort.
+        /// True for commit, false for abort.
         commit: bool,
     },
     /// Participant: some transactions of this coordinator up to this number have been applied and forgotten.
     AppliedThrough {
-        /// The coordinator.
+        /// The node that has numbered these transactions.
         coordinator: NodeId,
         /// Largest such number.
         number: u64,

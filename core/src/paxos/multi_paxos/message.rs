@@ -8,7 +8,7 @@ use crate::{Batch, Index};
 pub struct Entry<C> {
     /// The ballot at which the command was accepted.
     pub ballot: Ballot,
-    /// The command.
+    /// A higher ballot may replace it until it is chosen.
     pub command: C,
 }
 

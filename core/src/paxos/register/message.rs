@@ -15,14 +15,14 @@ pub enum Message<V, S: Space> {
         id: u64,
         /// Number of the register.
         register: u16,
-        /// The request.
+        /// Its ballot has to be one of the sender's.
         request: AcceptorRequest<V, S>,
     },
     /// From an acceptor.
     Answer {
         /// ID of the request.
         id: u64,
-        /// The answer.
+        /// Counts only if `id` is that of the latest request of an operation.
         answer: Answer<V, S>,
     },
 }
@@ -67,7 +67,7 @@ pub struct Contents<V, S: Space> {
 }
 
 impl<V, S: Space> Contents<V, S> {
-    /// The value.
+    /// The application's part of the contents.
     pub const fn value(&self) -> &V {
         &self.value
     }

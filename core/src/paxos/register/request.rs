@@ -12,7 +12,7 @@ pub enum Request<C> {
     Change {
         /// Number of the register, from 0.
         register: u16,
-        /// The change.
+        /// May run several times, and takes effect at most once.
         change: C,
     },
 }
@@ -39,9 +39,9 @@ pub enum Reason {
 /// The end of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Event<V> {
-    /// The request.
+    /// As `request` has returned it.
     pub ticket: Ticket,
-    /// Its outcome.
+    /// Reported once for each accepted request.
     pub outcome: Outcome<V>,
 }
 

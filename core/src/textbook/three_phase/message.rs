@@ -11,7 +11,7 @@ pub enum Request {
     Begin,
     /// Answers [`Event::Prepare`]. After a yes, the application must be able to commit.
     Vote {
-        /// The transaction.
+        /// The ID from that event.
         tx: TxId,
         /// True for yes.
         commit: bool,
@@ -21,7 +21,7 @@ pub enum Request {
 /// A refused request, unchanged, and the reason.
 pub type Refusal = crate::Refusal<Request, Reason>;
 
-/// Reason for a rejection.
+/// Why a request was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
     /// Some node does not know the decision on this node's last transaction: retry later, or repair the
@@ -34,7 +34,7 @@ pub enum Reason {
 /// Message about a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Message {
-    /// The transaction.
+    /// A message about an earlier transaction of this coordinator is dropped.
     pub tx: TxId,
     /// The statement or the question.
     pub body: Body,
@@ -65,7 +65,7 @@ pub enum Event {
     Prepare(TxId),
     /// A transaction was decided. Repeated after a restart. The application may not have seen an aborted one.
     Decided {
-        /// The transaction.
+        /// The latest transaction of its coordinator.
         tx: TxId,
         /// True for commit.
         commit: bool,
