@@ -159,3 +159,14 @@ fn guide_to_protocols_quotes_its_example() {
         assert!(example.contains(item), "the example lacks:\n{item}");
     }
 }
+
+#[test]
+fn index_lists_each_page() {
+    let folder = root().join("docs");
+    let index = fs::read_to_string(folder.join("README.md")).expect("text");
+    let listed: Vec<_> =
+        between(&index, "](", ')').chain(["README.md"]).map(|link| folder.join(link)).collect();
+    for page in files(&folder, "md") {
+        assert!(listed.contains(&page), "docs/README.md lacks {}", page.display());
+    }
+}
