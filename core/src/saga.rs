@@ -6,7 +6,7 @@
 //!
 //! **A step can run more than once, and can still run after its lease.** Its service must recognise a
 //! repeated or late operation by the saga, the step and the [`Operation`].
-//! `docs/protocols/reference/sagas.md` has a table for that.
+//! `docs/protocols/guides/saga-barrier.md` has a table for that.
 //!
 //! # Guarantees
 //!
