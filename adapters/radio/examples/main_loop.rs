@@ -78,7 +78,7 @@ struct Thread {
     air: Vec<mpsc::Sender<Vec<u8>>>,
     antenna: mpsc::Receiver<Vec<u8>>,
     is_pressed: bool,
-    /// Is told when all lamps are lit.
+    /// Gets a message when all lamps are lit.
     observer: Option<mpsc::Sender<()>>,
 }
 
