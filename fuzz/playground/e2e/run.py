@@ -81,7 +81,8 @@ def large(scope):
     simulator(scope, "--machine", "lock", "--seed", seed, "--report", page)
     assert page.stat().st_size < 2_000_000, page.stat().st_size
     scope.browser.open(page)
-    return f"{count} steps, {page.stat().st_size // 1000} kB, opened in {scope.browser.js('performance.now()') / 1000:.2f} s"
+    seconds = scope.browser.js("performance.now()") / 1000
+    return f"{count} steps, {page.stat().st_size // 1000} kB, opened in {seconds:.2f} s"
 
 
 def markup(scope):

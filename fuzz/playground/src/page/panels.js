@@ -41,7 +41,8 @@ function drawLogs({nodes, step}, {commits}) {
   const rows = nodes.map(node => memberRow(node, indexes.map(index => make('td', {}, cell(node, index)))));
   return panel('logs', 'Logs', [headRow('index', indexes), ...rows],
     make('p', {class: 'key'}, make('span', {}, 't1: term 1'), key('cell solid', 'committed'),
-      key('cell', 'not yet'), key('dot', 'new')));
+      key('cell', 'not yet'), key('dot', 'new'),
+      rows.some(row => row.textContent.includes('…')) && make('span', {}, '… in a snapshot')));
 }
 
 /** The last of these items, each a `label` with the step `from` which it holds. */
@@ -65,8 +66,12 @@ function drawRecords({nodes, step, since}, timeline) {
 }
 
 function drawHistory({members, protocol, step, since}) {
-  const rows = members.filter(({node}) => !protocol.service || !node).map(member =>
-    chipRow(member, member.lane.spans.filter(({from, label}) => label && from <= step), since));
+  const changes = ({spans}) => spans.filter(({from}) => from <= step).flatMap(({from, label}, at) => {
+    const old = partsOf(spans[at - 1]?.label ?? '');
+    return partsOf(label).filter(part => !old.includes(part)).map(label => ({from, label}));
+  });
+  const rows = members.filter(({node}) => !protocol.service || !node)
+    .map(member => chipRow(member, changes(member.lane), since));
   return panel('past', 'So far', rows);
 }
 

@@ -264,8 +264,8 @@ class Playground {
     const isOver = this.hasEnded && cursor >= timeline.last;
     const ending = !isOver || scene.violation ? ''
       : cursor < MAX_STEPS - AHEAD ? ' Nothing more happens until you act.' : ' The run ends here.';
-    const text =
-      scene.caption?.text ?? (cursor ? timeline.narrate(scene) : 'The nodes have started.') + ending;
+    const {about} = this.index.machines.find(({name}) => name == this.replay.machine);
+    const text = scene.caption?.text ?? (cursor ? timeline.narrate(scene) : `${about}.`) + ending;
     $('words').className = scene.caption ? '' : 'narration';
     $('words').setAttribute('aria-live', playing && !scene.caption ? 'off' : 'polite');
     this.keep('words', text, () =>

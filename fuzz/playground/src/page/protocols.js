@@ -9,6 +9,7 @@ const RAFT = {
     'RequestVote': 'Vote for me in this term.',
     'Vote': 'I vote once a term, and never for a log that is behind mine.',
     'Heartbeat': 'I still lead.',
+    'Reply': 'I have your heartbeat.',
     'Append': 'Store the entries with these indexes (AppendEntries).',
     'Stored': 'My disk has your log up to this index.',
     'Commit': 'The log is committed up to this index.',
@@ -86,6 +87,11 @@ function toneOf(label) {
 /** The label of a node or an actor, without the ID of an only transaction. */
 function wordsOf(label) {
   return label.replace(/^([a-z ]+) n\d+\.\d+$/, '$1').replace(/^(accepts|refuses) (\d+)$/, '$1 token $2');
+}
+
+/** A label may list several transactions or members. */
+function partsOf(label) {
+  return label.split(/, (?=\D)/).filter(Boolean);
 }
 
 /** The record of two-phase commit in a write, if the outcome depends on it. */

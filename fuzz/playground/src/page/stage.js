@@ -28,7 +28,7 @@ class Stage {
     const key = [this.svg.clientWidth, protocol.title, members.length].join();
     if (key == this.key) return;
     const width = Math.min(this.svg.clientWidth, 460);
-    const height = Math.max(protocol.service ? 340 : nodes.length > 3 ? 296 : 280, width * 0.8);
+    const height = Math.max(protocol.service ? 340 : 250 + 9 * nodes.length, width * 0.8);
     Object.assign(this, {key, width, height, places: new Map()});
     this.svg.setAttribute('viewBox', `0 0 ${width} ${height}`);
     if (protocol.service) this.arrangeRows(members, nodes);
@@ -146,13 +146,14 @@ class Stage {
 
   drawRole({name, label}) {
     const {x, y, r, isLabelAbove, isSmall, isBox} = this.places.get(name);
+    const isTight = isSmall || this.scene.nodes.length > 7;
     // The arrows of a worker say what it does, and they leave no room.
-    if (!label || name == 'worker' || isSmall && toneOf(label) == 'plain') return [];
+    if (!label || name == 'worker' || isTight && toneOf(label) == 'plain') return [];
     const role = label.replace(/ t\d+$| at b.*|^holds (?=token)/, '');
-    const parts = isLabelAbove && role.length < 30 ? [role] : role.split(/(?<=doubt): |, (?=\D)/);
-    const lines = parts.length > 2 ? [parts[0], `and ${parts.length - 1} more`] : parts;
-    const top =
-      isLabelAbove ? y - r - (isSmall ? 6 : 12) - 12 * (lines.length - 1) : y + r + (isBox ? 14 : 21);
+    const parts = partsOf(role);
+    const short = parts.length > 1 ? `${parts[0]} +${parts.length - 1}` : role;
+    const lines = isLabelAbove ? [short] : short.split(/: (?=holds|expired)/);
+    const top = isLabelAbove ? y - r - (isSmall ? 6 : 12) : y + r + (isBox ? 14 : 21);
     return lines.map((line, at) => {
       const box = this.boxOf(line, {x, y: top + 13 * at - 4}, 4);
       this.taken.push({...box, height: 13});

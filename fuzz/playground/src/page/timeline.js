@@ -80,8 +80,12 @@ class Timeline {
     const captions = this.story?.captions.map(({step}) => step);
     const first = captions?.[0] ?? 0;
     const fixed = new Set([first, this.last, ...captions ?? this.actionSteps]);
+    // An idle service shows nothing. Without these stops, a lease would end before a person could act.
+    const ticks = this.story || !this.protocol.service ? []
+      : this.run.steps.filter(({micros}, at, all) => micros - all[at - 1]?.micros > 100e3);
     const steps = [...new Set([
       ...fixed,
+      ...ticks.map(({step}) => step),
       ...this.run.events.filter(isVisible).map(({step}) => step),
       ...this.messages.flatMap(({sent, ended}) => [sent, ended]),
     ])].filter(step => step >= first && step <= this.last).sort((a, b) => a - b);
@@ -123,7 +127,7 @@ class Timeline {
     }));
     for (const client of members.filter(({node, label}) => !node && label.startsWith('holds'))) {
       const hasExpired = timeLeft(client.timer, this.microsAt(step)) === 0;
-      if (hasExpired) client.label = `${client.label.replace('holds ', '')}, expired`;
+      if (hasExpired) client.label = `${client.label.replace('holds ', '')}: expired`;
     }
     // No caption is about an append without entries.
     const isTopic = ({send}) =>
@@ -157,25 +161,32 @@ class Timeline {
   /** A few sentences on what has happened since the previous stop. */
   narrate({step, previous, messages, events, nodes}) {
     const subjects = new Map();
-    const note = (subject, deed) => subjects.set(deed, new Set(subjects.get(deed)).add(subject));
+    const note = (subject, predicate) =>
+      subjects.set(predicate, new Set(subjects.get(predicate)).add(subject));
     const sent = messages.filter(message => message.sent > previous);
     for (const {to, label, isLost, isCall, ended} of messages) {
       if (!isCall && ended <= step) note(to, `${isLost ? 'missed' : 'received'} “${label}”`);
     }
     for (const event of events) {
       const isSender = sent.some(message => message.sent == event.step);
-      const deed = event.kind != 'wake' || isSender ? this.deedOf(event) : undefined;
-      if (deed) note(event.node ? `n${event.node}` : event.name ?? 'The network', deed);
+      const predicate = event.kind != 'wake' || isSender ? this.predicateOf(event) : undefined;
+      if (predicate) note(event.node ? `n${event.node}` : event.name ?? 'The network', predicate);
     }
     for (const {name, fields, oldFields} of this.protocol.panel == 'logs' ? nodes : []) {
       const [now, old] = [fields, oldFields].map(commitOf);
       if (now > old) note(name, `committed entry ${now}`);
     }
     for (const {from, label} of sent) note(from, `sent “${label}”`);
-    return [...subjects].slice(0, 4).map(([deed, names]) => `${listOf([...names])} ${deed}.`).join(' ');
+    const sentences = new Map();
+    for (const [predicate, names] of [...subjects].slice(0, 5)) {
+      const subject = listOf([...names].sort());
+      sentences.set(subject, [...sentences.get(subject) ?? [], predicate]);
+    }
+    return [...sentences].map(([subject, predicates]) => `${subject} ${listOf(predicates)}.`).join(' ')
+      || 'Time passes. The trace below has the details.';
   }
 
-  deedOf(event) {
+  predicateOf(event) {
     const changed = () => `changed to “${wordsOf(event.label).replace(/ t(\d+)$/, ', term $1')}”`;
     switch (event.kind) {
       case 'start': return 'started';
