@@ -100,6 +100,12 @@ function recordOf(text) {
   return names[text.split(' ')[0]];
 }
 
+/** One label for several appends. */
+function joinedLabel(appends) {
+  const indexes = appends.flatMap(({label}) => label.match(/\d+/g));
+  return appends.length == 1 ? appends[0].label : `Append ${Math.min(...indexes)}–${Math.max(...indexes)}`;
+}
+
 /** The few words on the arrow of a message. */
 function labelOf({name, text}) {
   const find = pattern => text.match(pattern)?.[1];

@@ -223,7 +223,7 @@ class Stage {
     return [...flights, ...this.findTrails(flying)];
   }
 
-  /** Each way keeps the trail of one message: the first that has changed a log, or else the last. */
+  /** Each way keeps the trail of the appends that have changed a log, or else of its last message. */
   findTrails(flying) {
     const {messages, step, previous, nodes} = this.scene;
     const ended = messages.filter(({ended, isLost}) =>
@@ -231,8 +231,11 @@ class Stage {
     // A larger cluster has room for only one direction of each link.
     const covers = (a, b) =>
       isSameWay(a, b) || a.send && nodes.length > 3 && a.from == b.to && a.to == b.from;
+    const appends = ended.filter(({changesLog, label}) => changesLog && label.startsWith('Append'));
+    const joined = appends.map(append =>
+      ({...append, label: joinedLabel(appends.filter(other => isSameWay(other, append)))}));
     const kept = [];
-    for (const message of [...ended.filter(message => message.changesLog), ...ended.reverse()]) {
+    for (const message of [...joined, ...ended.reverse()]) {
       if (![...flying, ...kept].some(other => covers(other, message))) kept.push(message);
     }
     return kept.sort((a, b) => a.isLost - b.isLost)
