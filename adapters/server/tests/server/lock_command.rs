@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
+use tokio::signal::unix::{self, SignalKind};
 
 /// Running nodes and their data directories.
 struct TestCluster {
@@ -64,7 +65,21 @@ fn lock(options: &str, command: &[&str]) -> Command {
     lock
 }
 
+/// A script starts its background jobs with SIGINT ignored. Their children inherit that, and then neither
+/// `quorate lock` nor `sh` reacts to the signal. A handler is not inherited, so one that does nothing gives
+/// the children the default, and changes nothing for this process.
+fn stop_passing_on_ignored_interrupt() {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let ignored = ignored.map_or(0, |bits| u64::from_str_radix(bits.trim(), 16).expect("a mask"));
+    if ignored >> (Signal::INT.as_raw() - 1) & 1 == 1 {
+        // Tokio never removes a handler.
+        drop(unix::signal(SignalKind::interrupt()).expect("a handler"));
+    }
+}
+
 fn quorate(arguments: &str) -> Command {
+    stop_passing_on_ignored_interrupt();
     let mut quorate = Command::new(env!("CARGO_BIN_EXE_quorate"));
     quorate.args(arguments.split_whitespace());
     quorate.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
