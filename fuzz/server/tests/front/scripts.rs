@@ -41,6 +41,7 @@ fn results_are_converted_as_in_redis() {
         ("return cjson.decode('{\"a\": [1, 2.5, null]}').a[1]", "1"),
         ("return cjson.decode('[null]')[1] == cjson.null", "1"),
         ("return {cmsgpack.unpack(cmsgpack.pack(1, {'two', {a = 3.5}}))}", "[1 [\"two\" []]]"),
+        ("return cmsgpack.unpack(cmsgpack.pack({1, nil, 3, x = 4})).x", "4"),
         ("return cmsgpack.unpack('\\147')", "ERR Bad data format in input."),
         ("return {bit.band(0x1FF, 255, 7), bit.bor(1, 2), bit.bnot(0), bit.rshift(-1, 28)}", "[7 3 -1 15]"),
         (

@@ -63,13 +63,13 @@ fn append(lua: &Lua, value: &LuaValue, depth: usize, bytes: &mut Vec<u8>) -> Res
 
 /// A table whose keys are the numbers from 1 on becomes an array.
 fn append_table(lua: &Lua, table: &Table, depth: usize, bytes: &mut Vec<u8>) -> Result<()> {
-    let mut count = 0;
+    let (mut count, mut highest) = (0, 0);
     for pair in table.pairs::<LuaValue, LuaValue>() {
-        pair?;
+        highest = highest.max(if let LuaValue::Integer(index @ 1..) = pair?.0 { index } else { i64::MAX });
         limits::check(lua)?;
         count += 1;
     }
-    if table.raw_len() == count {
+    if highest == count {
         write_array_len(bytes, count as u32).map_err(Error::runtime)?;
         for value in table.sequence_values::<LuaValue>() {
             append(lua, &value?, depth, bytes)?;
