@@ -1,6 +1,6 @@
 //! The time that a disk takes to sync.
 
-use std::fs::{File, remove_file};
+use std::fs::File;
 use std::io::{Result, Seek, SeekFrom, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -11,10 +11,7 @@ const SYNCS: usize = 500;
 /// Returns the 99th percentile of 500 syncs in a directory. Each follows a write of 4 KiB to a preallocated
 /// file, as in the log of a node.
 pub(super) fn measure(directory: &Path) -> Result<Duration> {
-    let path = directory.join(format!("quorate-plan-{}", std::process::id()));
-    let times = File::create_new(&path).and_then(|file| time_syncs(&file));
-    remove_file(&path)?;
-    let mut times = times?;
+    let mut times = time_syncs(&tempfile::tempfile_in(directory)?)?;
     times.sort_unstable();
     Ok(times[SYNCS * 99 / 100])
 }
@@ -30,4 +27,14 @@ fn time_syncs(mut file: &File) -> Result<Vec<Duration>> {
         Ok(start.elapsed())
     };
     (0..SYNCS).map(time_sync).collect()
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    #[test]
+    fn unwritable_directory_is_not_reported_as_missing() {
+        // Not even root can create a file there.
+        let error = super::measure("/dev/pts".as_ref()).expect_err("no file can be created");
+        assert_eq!(error.kind(), std::io::ErrorKind::PermissionDenied);
+    }
 }
