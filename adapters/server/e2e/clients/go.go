@@ -23,7 +23,7 @@ const (
 )
 
 var (
-	extend  = redis.NewScript(1, "if redis.call('GET', KEYS[1]) == ARGV[1] "+
+	extend = redis.NewScript(1, "if redis.call('GET', KEYS[1]) == ARGV[1] "+
 		"then return redis.call('PEXPIRE', KEYS[1], ARGV[2]) end return 0")
 	release = redis.NewScript(1, "if redis.call('GET', KEYS[1]) == ARGV[1] "+
 		"then return redis.call('DEL', KEYS[1]) end return 0")

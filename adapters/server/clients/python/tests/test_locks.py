@@ -1,6 +1,6 @@
 """The lock client at nodes that fail, which are sockets of this process.
 
-In adapters/server/clients/python, `python3 -m unittest discover tests` runs these tests.
+In adapters/server/clients/python, `PYTHONPATH=. python3 -m unittest discover tests` runs these tests.
 """
 
 import contextlib
