@@ -18,6 +18,10 @@ use std::time::Duration;
 
 /// The time of day at which a run begins.
 pub(crate) const EPOCH: Duration = Duration::from_secs(1_800_000_000);
+/// The sockets and the timer of a scene have its number above these bits. Other clients have 0 there.
+pub(crate) const SCENE_SHIFT: u32 = 32;
+/// Longer than a client of a scene is silent, unless it means to be.
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 /// Bytes that a socket passes on at a time.
 const READ_BYTES: usize = 16 * 1024;
 
@@ -296,7 +300,7 @@ impl Machine for Server {
         self.on_input(now);
         match request {
             Request::Connect(id) => {
-                let address = ([127, 0, (id >> crate::stage::SCENE_SHIFT) as u8, 1], id as u16);
+                let address = ([127, 0, (id >> SCENE_SHIFT) as u8, 1], id as u16);
                 let connection = self.front.connect(self.time(), Some(address.into()), None);
                 let waker = Waker::from(Arc::new(SocketWaker(id, Arc::clone(&self.program))));
                 waker.wake_by_ref();

@@ -11,7 +11,7 @@ pub(crate) use client::Client;
 pub(crate) use reply::Reply;
 pub(crate) use scene::Scene;
 
-use crate::node::Server;
+use crate::node::{SCENE_SHIFT, Server};
 use futures_util::future::LocalBoxFuture;
 use quorate::{Instant, NodeId};
 use quorate_sim::{BrokenInvariant, Check, Health, SimRng, WorkloadContext};
@@ -21,8 +21,6 @@ use std::rc::Rc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-/// The sockets and the timer of a scene have its number above these bits. Other clients have 0 there.
-pub(crate) const SCENE_SHIFT: u32 = 32;
 /// The timer that starts a scene during the faults.
 const START: u64 = u64::MAX;
 /// The cluster counts as healthy when its leaders have not changed for this time.

@@ -10,7 +10,7 @@ mod replicas;
 
 use crate::history::{self, Entry, Outcome};
 use crate::model::{KEYS, LISTS, LOCKS, Operation};
-use crate::node::{EPOCH, Event, Server, Settings, SocketEvent, address};
+use crate::node::{EPOCH, Event, IDLE_TIMEOUT, Server, Settings, SocketEvent, address};
 use crate::scenes::SCENES;
 use crate::stage::{Phase, Setup, Stage};
 use client::{Client, Role};
@@ -37,8 +37,6 @@ const BRISK_ROUNDS: usize = 4;
 /// The most that a connection may buffer, while its client asks for ten times as much.
 const MAX_BUFFERED_BYTES: usize = 4 << 20;
 
-/// Longer than a client of a scene is silent, unless it means to be.
-pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 
 type Context = WorkloadContext<Server>;
 

@@ -197,7 +197,7 @@ pub(super) async fn full_disks(scene: Scene) -> Played {
 /// A client that stalls or idles is disconnected in time. One that waits or listens is not.
 pub(super) async fn timeouts(scene: Scene) -> Played {
     let [partial, deaf, idle, active, waiter, subscriber] = [(); 6].map(|()| scene.connect());
-    let idle_millis = crate::workload::IDLE_TIMEOUT.as_millis() as u64;
+    let idle_millis = crate::node::IDLE_TIMEOUT.as_millis() as u64;
     waiter.send("BLPOP $q 0");
     subscriber.call("SUBSCRIBE $c", "*").await?;
     deaf.submit(|id| Request::Pause(id, true));
