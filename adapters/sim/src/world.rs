@@ -9,6 +9,7 @@ pub(crate) mod faults;
 pub(crate) mod health;
 pub(crate) mod nemesis;
 pub mod panics;
+pub(crate) mod replay;
 pub(crate) mod rng;
 pub(crate) mod script;
 pub(crate) mod simulation;
@@ -33,6 +34,7 @@ use crate::world::health::Health;
 use crate::world::nemesis::SlowDisks;
 use crate::world::network::Network;
 use crate::world::node::SimNode;
+use crate::world::replay::{Harm, Topic};
 use crate::world::rng::SimRng;
 use crate::world::workload::{At, BrokenInvariant, Check, Workload, WorkloadContext, ensure};
 use quorate::{ClusterId, DurableMachine, GroupId, Instant, NodeId, Position};
@@ -131,8 +133,49 @@ impl Environment {
     }
 
     /// Returns true with the given probability. A probability of zero uses no random number.
+    #[track_caller]
     pub(crate) fn happens(&mut self, parts_per_million: u32) -> bool {
         parts_per_million > 0 && self.rng.below(1_000_000) < u64::from(parts_per_million)
+    }
+
+    /// Returns true with the given probability, and then records a fault of a node with this effect.
+    #[track_caller]
+    pub(crate) fn befalls(&mut self, node: usize, parts_per_million: u32, effect: &'static str) -> bool {
+        let strikes = self.happens(parts_per_million) && self.rng.strikes(node, Harm::Node(effect));
+        if strikes {
+            self.trace.fault(Some(node), || effect.into());
+        }
+        strikes
+    }
+
+    fn topic_of(&mut self, event: SimEvent) -> Topic {
+        use SimEvent::*;
+        match event {
+            Arrival { frame } => Topic::Node(self.network.frame(frame).to.into()),
+            Wake { node }
+            | Poll { node, .. }
+            | Synced { node, .. }
+            | Receipt { node, .. }
+            | SnapshotJob { node, .. }
+            | Resume { node, .. }
+            | Restart { node } => Topic::Node(node.into()),
+            Timer { timer } => Topic::Timer(timer),
+            Storm { .. }
+            | Nemesis
+            | AimedFault { .. }
+            | Outage
+            | Partition { .. }
+            | Unclog { .. }
+            | Check => Topic::World,
+        }
+    }
+
+    /// Tells a replay that the next step begins.
+    fn announce_step(&mut self, event: SimEvent) {
+        if self.rng.replay.is_some() {
+            let topic = self.topic_of(event);
+            self.rng.begin_step(self.trace.steps() + 1, self.queue.now_micros(), topic);
+        }
     }
 }
 
@@ -391,6 +434,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
     /// Handles the next event up to `limit_micros`. Returns `false` if there is none.
     pub(crate) fn step(&mut self, limit_micros: u64) -> Result<bool, BrokenInvariant> {
         let Some(event) = self.environment.queue.next(limit_micros) else { return Ok(false) };
+        self.environment.announce_step(event);
         if let SimEvent::Wake { node } = event
             && !self.is_due(node.into())
         {
@@ -419,7 +463,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
     fn on_stop(&mut self) -> Check {
         let Environment { trace, forks, max_steps, next_stop, rng, .. } = &mut self.environment;
         while let Some((_, seed)) = forks.pop_if(|(step, _)| *step <= trace.steps()) {
-            *rng = SimRng::seeded(seed);
+            rng.reseed(seed);
             self.context.rng = rng.split();
         }
         *next_stop = forks.last().map_or(*max_steps, |(step, _)| *step.min(max_steps));

@@ -12,7 +12,9 @@ use quorate_driver::MemoryDisk;
 use quorate_driver::doors::Builder;
 use quorate_driver::replica::Error;
 use quorate_sim::internals::{SECOND, Scratch, Site, address_of, panics};
-use quorate_sim::{BrokenInvariant, Check, Coverage, Fault, Happening, Outcome, Simulation, ensure};
+use quorate_sim::{
+    BrokenInvariant, Check, Coverage, Fault, Happening, Outcome, ProcessFault, Simulation, ensure,
+};
 use runtime::{Call, Simulated};
 use std::cell::RefCell;
 use std::ops::{Deref, Range};
@@ -99,9 +101,11 @@ impl<E: Engine> World<E> {
             let (at, until) = (self.any_host(), self.calm_at.min(self.now() + self.below(4 * SECOND)));
             self.all().filter(|_| self.below(2) == 0).try_for_each(|at| self.start(at))?;
             match self.below(6) {
-                0 => self.cut_off(at, until),
-                1 => self.host(at).paused_until = until,
+                0 if self.strikes(at, ProcessFault::Partition) => self.cut_off(at, until),
+                1 if self.strikes(at, ProcessFault::Pause) => self.host(at).paused_until = until,
+                0 | 1 => {}
                 2 => copies[at] = self.disks[at].borrow().copy(),
+                3 if E::SURVIVES_LOSS && !self.strikes(at, ProcessFault::DataLoss) => {}
                 3 if E::SURVIVES_LOSS => {
                     self.reach(if copies[at].contents().records.is_empty() {
                         Path::Emptied
@@ -110,6 +114,7 @@ impl<E: Engine> World<E> {
                     });
                     self.restart_with(at, copies[at].copy())?;
                 }
+                _ if !self.strikes(at, ProcessFault::Crash) => {}
                 _ => {
                     self.hit(Fault::Crash);
                     self.host(at).is_off = self.below(2) == 0;

@@ -31,11 +31,12 @@ mod upgrades;
 use super::state::directory::Scratch;
 use super::state::{Checkable, Inspect};
 use crate::trace::Trace;
-use crate::world::panics;
+use crate::world::replay::{Harm, Topic};
 use crate::world::simulation::Leases;
+use crate::world::{BOUNDED_STEPS, panics};
 use crate::{
-    BrokenInvariant, Check, Coverage, Fault, Faults, MicrosRange, Outcome, Report, SimRng, Simulation,
-    Violation, ensure,
+    BrokenInvariant, Check, Coverage, Fault, Faults, MicrosRange, Outcome, ProcessFault, Report, SimRng,
+    Simulation, Violation, ensure,
 };
 use executor::Executor;
 use host::Host;
@@ -228,18 +229,20 @@ impl Site {
             let task = self.tasks.next().expect("the trials wait for a time");
             self.trace.borrow_mut().step(self.now());
             if let Some((_, seed)) = forks.first().filter(|(at, _)| *at <= step) {
-                self.rng.replace(SimRng::seeded(*seed));
+                self.rng.borrow_mut().reseed(*seed);
                 forks = &forks[1..];
             }
             if self.is_calm() {
                 self.rng.borrow_mut().end_tape();
             }
+            self.rng.borrow().begin_step(step, self.now(), task.owner.map_or(Topic::World, Topic::Node));
             self.tasks.poll(task);
+            self.trace.borrow_mut().record(|recorder| recorder.links(self.cut_links()));
             if let Some(end) = self.end.take() {
                 return end;
             }
         }
-        ensure(false, "a run ends within the limit of steps", || "too many steps".into())
+        ensure(false, BOUNDED_STEPS, || "too many steps".into())
     }
 
     pub fn outcome(&self, result: Check) -> Outcome {
@@ -283,26 +286,59 @@ impl Site {
         self.hosts[at].borrow_mut()
     }
 
+    #[track_caller]
     pub fn below(&self, bound: u64) -> u64 {
         self.rng.borrow_mut().below(bound)
     }
 
+    #[track_caller]
     pub fn choose<T: Copy>(&self, items: &[T]) -> T {
         self.rng.borrow_mut().choose(items)
     }
 
+    #[track_caller]
     pub fn any_host(&self) -> usize {
         self.below(self.hosts.len() as u64) as usize
     }
 
     /// A delay from this range, or a short one after the faults.
+    #[track_caller]
     pub fn delay(&self, range: MicrosRange) -> u64 {
         if self.is_calm() { MicrosRange::new(100, 600) } else { range }.draw(&mut self.rng.borrow_mut())
     }
 
     /// Returns true with this probability, until the faults end.
+    #[track_caller]
     fn happens(&self, parts_per_million: u32) -> bool {
         parts_per_million > 0 && !self.is_calm() && self.below(1_000_000) < parts_per_million.into()
+    }
+
+    /// Returns true unless a report leaves out this fault of a host, to find the cause of a failure.
+    #[track_caller]
+    pub fn strikes(&self, at: usize, fault: ProcessFault) -> bool {
+        let strikes = self.rng.borrow().strikes(at, Harm::Process(fault));
+        if strikes {
+            self.trace.borrow_mut().fault(Some(at), || fault.effect().into());
+        }
+        strikes
+    }
+
+    /// As [`happens`](Self::happens), for a fault of a host with this effect.
+    #[track_caller]
+    fn befalls(&self, at: usize, parts_per_million: u32, effect: &'static str) -> bool {
+        let strikes = self.happens(parts_per_million) && self.rng.borrow().strikes(at, Harm::Node(effect));
+        if strikes {
+            self.trace.borrow_mut().fault(Some(at), || effect.into());
+        }
+        strikes
+    }
+
+    /// The links that deliver nothing now, by the numbers of their hosts.
+    fn cut_links(&self) -> Vec<(u8, u8)> {
+        let all = 0..self.hosts.len();
+        let links = all.clone().flat_map(|from| all.clone().map(move |to| (from, to)));
+        let cut = links.filter(|&(from, to)| from != to && self.host(from).cut_until[to] > self.now());
+        cut.map(|(from, to)| (from as u8 + 1, to as u8 + 1)).collect()
     }
 
     pub fn hit(&self, fault: Fault) {

@@ -145,7 +145,7 @@ impl<M: DurableMachine<Request: Clone> + Debug + 'static> Process<M> {
             Action::SnapshotJob => {
                 let job = self.jobs.pop_front().expect("the step is possible");
                 let machine = (&mut self.machine, self.now);
-                self.jobs.extend(job.complete(&mut self.disk, machine, (workload, at))?);
+                self.jobs.extend(job.complete(&mut self.disk, machine, (workload, at), |_| true)?);
             }
             Action::Restart => {
                 workload.on_crash(at, context)?;

@@ -8,6 +8,8 @@
 //! moment after each vote, and deviates at most of their members.
 
 use crate::world::coverage::Fault;
+use crate::world::faults::ProcessFault;
+use crate::world::replay::{Draw, Harm};
 use crate::world::workload::{Check, Workload};
 use crate::world::{Environment, World};
 use quorate::codec::digest;
@@ -99,6 +101,13 @@ pub(crate) struct Counts {
     pub(crate) has_event_after_crash: bool,
 }
 
+/// The first byte of a message, which usually names its kind.
+pub(crate) fn kind_of<M: DurableMachine>(message: &M::Message<'_>) -> u8 {
+    let mut bytes = Vec::new();
+    M::encode_message(message, &mut bytes).expect("a vector is never full");
+    bytes.first().copied().unwrap_or(0)
+}
+
 impl Environment {
     const fn is_aiming(&self) -> bool {
         (self.aim.planned.is_some() || self.faults.deviations > 0) && !self.is_healed
@@ -126,9 +135,7 @@ impl Environment {
         if !self.is_aiming() {
             return None;
         }
-        let mut bytes = Vec::new();
-        M::encode_message(message, &mut bytes).expect("a vector is never full");
-        let kind = *effects.sent_kind.insert(bytes.first().copied().unwrap_or(0));
+        let kind = *effects.sent_kind.insert(kind_of::<M>(message));
         let classes = [digest(&(from.min(to), from.max(to))), digest(&(from, to, kind))];
         let options = &[Deviation::Lose, Deviation::Delay, Deviation::Duplicate];
         self.choose(from, Target { options, is_critical: effects.is_critical(), classes, quarters: 4 })
@@ -151,13 +158,33 @@ impl Environment {
         self.aim
             .choices
             .extend((number < MAX_CHOICES).then_some(Choice { step: self.trace.steps(), options }));
-        let deviation = match &self.aim.planned {
-            Some(planned) => *options.iter().find(|option| planned.contains(&(number, **option)))?,
-            None if is_critical || number < FIRST_CHOICES => self.draw(target)?,
-            None => return None,
+        let selected = match &self.aim.planned {
+            Some(planned) => options.iter().copied().find(|option| planned.contains(&(number, *option))),
+            None if is_critical || number < FIRST_CHOICES => self.draw(target),
+            None => None,
         };
+        // The numbers of the choices shift in a replay, so it repeats the result.
+        let position = options.iter().position(|option| Some(*option) == selected).unwrap_or(options.len());
+        let position = self.rng.decide(Draw::Choice, options.len() as u64 + 1, position as u64);
+        let deviation = *options.get(position as usize)?;
+        let frame = self.network.last_number + 1;
+        let harm = match deviation {
+            Deviation::Lose => Harm::Message(frame, "is lost"),
+            Deviation::Delay => Harm::Message(frame, "is delayed"),
+            Deviation::Duplicate => Harm::Message(frame, "is duplicated"),
+            Deviation::Stall => Harm::Process(ProcessFault::DiskStall),
+            Deviation::Crash => Harm::Process(ProcessFault::Crash),
+            Deviation::CrashAll => Harm::Process(ProcessFault::RestartAll),
+        };
+        if !self.rng.strikes(node, harm) {
+            return None;
+        }
         self.aim.counts.deviations[deviation as usize] += 1;
-        self.trace.fault(Some(node), || format!("{deviation:?}"));
+        self.trace.fault(Some(node), || match harm {
+            Harm::Message(_, effect) => format!("its message {effect}"),
+            Harm::Process(fault) => fault.effect().into(),
+            Harm::Node(effect) => effect.into(),
+        });
         Some(deviation)
     }
 

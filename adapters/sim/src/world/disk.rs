@@ -5,6 +5,7 @@ use crate::world::coverage::Fault;
 use crate::world::disk_store::SnapshotJob;
 use crate::world::event_queue::SimEvent;
 use crate::world::node::SimNode;
+use crate::world::replay::Harm;
 use crate::world::workload::{Check, Workload};
 use crate::world::{Environment, World};
 use quorate::{DurableMachine, GroupId, Input};
@@ -54,9 +55,10 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         }
         let disk = environment.faults.disk;
         node.sync_state.running -= 1;
-        if !environment.is_healed && environment.happens(disk.sync_failure) {
+        if !environment.is_healed
+            && environment.befalls(index, disk.sync_failure, "fails to sync, and crashes")
+        {
             environment.hit(Fault::SyncFailed);
-            environment.trace.fault(Some(index), || "a sync fails".into());
             return self.crash_and_restart(index);
         }
         let upto = if disk.batched { node.store.last_write() } else { last_write };
@@ -110,6 +112,9 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         if *has_external_snapshots && jobs.iter().any(SnapshotJob::is_write) {
             return;
         }
+        if !environment.rng.strikes(index, Harm::Node("is short of storage, and has to shorten its log")) {
+            return;
+        }
         environment.hit(Fault::CheckpointRequested);
         environment.trace.fault(Some(index), || "storage is short".into());
         let now = environment.read_clock(index);
@@ -135,7 +140,8 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         };
         let Some(job) = jobs.pop_front() else { return Ok(()) };
         let now = environment.read_clock(index);
-        match job.complete(store, (machine, now), (workload, environment.at(*id)))? {
+        let strikes = |effect| environment.rng.strikes(index, Harm::Node(effect));
+        match job.complete(store, (machine, now), (workload, environment.at(*id)), strikes)? {
             Some(next) => environment.begin_snapshot_job(index, incarnation, jobs, next),
             None => self.after_input(index)?,
         }

@@ -483,12 +483,13 @@ impl SnapshotJob {
     }
 
     /// Completes the job, and passes the result to the machine. A written snapshot is durable before the machine is
-    /// notified, which is the next job.
+    /// notified, which is the next job. `strikes` gets the effect of a fault of a read, and may prevent it.
     pub(crate) fn complete<M: DurableMachine>(
         self,
         disk: &mut SimDisk,
         (machine, now): (&mut M, Instant),
         (workload, at): (&mut impl Workload<M>, At),
+        strikes: impl FnOnce(&'static str) -> bool,
     ) -> Result<Option<Self>, BrokenInvariant> {
         let mut buffer;
         let result = match self {
@@ -506,7 +507,10 @@ impl SnapshotJob {
                 buffer = bytes.to_vec();
                 // Another bit each time: two flips of the same one would hide each other from a digest.
                 let bit = quorate::Rng::new(at.now.as_micros()).below(8 * len.max(1) as u64) as usize;
-                if let Some(byte) = buffer.get_mut(bit / 8).filter(|_| is_read_damaged(at.now)) {
+                if let Some(byte) = buffer
+                    .get_mut(bit / 8)
+                    .filter(|_| is_read_damaged(at.now) && strikes("reads a damaged chunk of a snapshot"))
+                {
                     *byte ^= 1 << (bit % 8);
                 }
                 SnapshotResult::Read { to, snapshot: of, offset, bytes: &buffer }
@@ -514,7 +518,8 @@ impl SnapshotJob {
             Self::ReadEntries { group, first } => {
                 // One read in eight fails.
                 let choice = quorate::Rng::new(at.now.as_micros()).below(8) as usize;
-                for record in disk.read_entries(group, first, choice * choice / 3).filter(|_| choice != 1) {
+                let fails = choice == 1 && strikes("fails to read entries from its disk");
+                for record in disk.read_entries(group, first, choice * choice / 3).filter(|_| !fails) {
                     let handled =
                         machine.handle_snapshot_result(now, SnapshotResult::Entries { group, record });
                     handled.map_err(|error| BrokenInvariant::new("a stored record can be read", error))?;

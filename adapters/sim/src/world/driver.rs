@@ -1,13 +1,14 @@
 //! The driver of a node: passes inputs to the machine, and carries out its outputs.
 
 use crate::trace::Happening;
-use crate::world::aim::Deviation;
+use crate::world::aim::{Deviation, kind_of};
 use crate::world::coverage::Fault;
 use crate::world::disk_store::{SimDisk, SnapshotJob};
 use crate::world::event_queue::SimEvent;
 use crate::world::health::MAX_POLL_DELAY_MICROS;
 use crate::world::network::{Fate, NetworkFrame};
 use crate::world::node::{CrashPoints, Deferred, MAX_INBOX, MAX_JOBS, Pace, SimNode};
+use crate::world::replay::Topic;
 use crate::world::workload::{
     BrokenInvariant, Check, SubmitResult, SubmittedRequest, TraceItem, Workload, ensure,
 };
@@ -45,7 +46,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         // A batch often has an old message beside a new one, such as a command behind the last vote.
         let Environment { faults, network, queue, rng, is_healed, .. } = &mut self.environment;
         if faults.max_batch_micros > 0 && !*is_healed && frame.is_urgent && rng.below(8) == 0 {
-            network.repeat(rng.below(self.nodes.len() as u64) as usize, node, queue);
+            network.repeat(rng.below(self.nodes.len() as u64) as usize, node, queue, rng);
         }
         network.recycle_frame(index, frame);
         if outcome? { self.after_input(node) } else { Ok(()) }
@@ -172,6 +173,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
 
     /// Polls the machine after an input, immediately or later.
     pub(crate) fn after_input(&mut self, node: usize) -> Check {
+        self.environment.rng.turn_to(Topic::Node(node));
         if self.environment.happens(self.environment.faults.checkpoints) {
             self.request_checkpoint(node);
         }
@@ -273,10 +275,12 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
                     // A message that violates an invariant is in the trace.
                     let checked = workload.on_sent(at, to, &message);
                     let is_held = hold_filter.as_ref().is_some_and(|hold| hold(*id, to, &message));
+                    environment.turn_to_link::<M>(index, node_index(to), &message);
                     let deviation =
                         environment.aim_at_message::<M>((index, node_index(to)), &message, effects);
                     let (fate, held) =
                         environment.send::<M>(index, node_index(to), is_held, deviation, &message);
+                    environment.rng.turn_to(Topic::Node(index));
                     held_frames.extend(held);
                     environment.trace.record(|recorder| {
                         let (link, frame) =
@@ -306,7 +310,11 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
                         SnapshotRequest::Write { group, .. }
                             if is_full
                                 || now < sync_state.full_until_micros
-                                || environment.happens(environment.faults.disk.snapshot_failure)
+                                || environment.befalls(
+                                    index,
+                                    environment.faults.disk.snapshot_failure,
+                                    "fails to write a snapshot",
+                                )
                                 || jobs.iter().any(|job| job.writes_another_group(group))
                                     && environment.rng.below(2) == 0 =>
                         {
@@ -356,6 +364,13 @@ impl Environment {
         let frame = self.network.take_frame(index);
         self.trace.note(frame.to.into(), || Happening::Drop { frame: frame.number, reason: reason.into() });
         self.network.recycle_frame(index, frame);
+    }
+
+    /// Tells a replay that the next decisions are about this message.
+    fn turn_to_link<M: DurableMachine>(&self, from: usize, to: usize, message: &M::Message<'_>) {
+        if self.rng.replay.is_some() {
+            self.rng.turn_to(Topic::Link(from, to, kind_of::<M>(message)));
+        }
     }
 
     /// Writes a record. Returns the persistence point at which the node crashes, if it does.
@@ -409,11 +424,13 @@ impl Environment {
         if held {
             return (fate, Some(index));
         }
-        if self.network.drop_if_selected(index, self.queue.now_micros()) {
+        let is_spared = self.rng.spares(self.network.last_number);
+        if self.network.is_selected(index, self.queue.now_micros()) && !is_spared {
+            self.network.free_frame(index);
             self.hit(Fault::KindDropped);
             return (Fate::Lost, None);
         }
-        if self.network.drop_if_too_large(index, self.queue.now_micros()) {
+        if !is_spared && self.network.drop_if_too_large(index, self.queue.now_micros()) {
             return (Fate::Lost, None);
         }
         if self.faults.max_batch_micros > 0 && fate == Fate::Delivered {

@@ -1,5 +1,6 @@
 //! The faults that a simulation injects, and their random selection from a seed.
 
+use crate::world::replay::Draw;
 use crate::world::rng::SimRng;
 use std::time::Duration;
 
@@ -19,8 +20,9 @@ impl MicrosRange {
         Self { min, max }
     }
 
+    #[track_caller]
     pub(crate) fn draw(self, rng: &mut SimRng) -> u64 {
-        self.min + rng.below(self.max.saturating_sub(self.min) + 1)
+        self.min + rng.draw(Draw::Delay, self.max.saturating_sub(self.min) + 1)
     }
 }
 
@@ -242,6 +244,53 @@ impl ProcessFault {
         Self::SelectiveLoss,
         Self::LinkClog,
     ];
+
+    pub(crate) const fn is_partition(self) -> bool {
+        use ProcessFault::*;
+        matches!(
+            self,
+            Partition
+                | OneWayPartition
+                | BridgePartition
+                | FlappingPartition
+                | QuorumLoss
+                | MinorityPartition
+        )
+    }
+
+    /// Continues a sentence about the victim, in traces and reports.
+    pub(crate) const fn effect(self) -> &'static str {
+        match self {
+            Self::Crash => "is about to crash",
+            Self::RestartStorm => "and the other nodes begin to crash repeatedly",
+            Self::RestartAll => "crashes together with all other nodes",
+            Self::Pause => "is paused",
+            Self::Slow => "changes its speed",
+            Self::DiskStall | Self::DiskHang => "has a disk that stalls",
+            Self::DiskCrawl => "has a disk that changes its speed",
+            Self::Partition
+            | Self::OneWayPartition
+            | Self::BridgePartition
+            | Self::FlappingPartition
+            | Self::QuorumLoss
+            | Self::MinorityPartition => "is in a partition",
+            Self::SelectiveLoss => "and the others lose one kind of message",
+            Self::LinkClog => "has a link that holds its messages back",
+            Self::ClockJump => "has a clock that jumps back",
+            Self::SlowDisks => "and all other nodes get slow disks",
+            Self::LargeFrameLoss => "begins to lose its large messages",
+            Self::FarNode => "gets slow links",
+            Self::ApplicationHang => "has an application that hangs",
+            Self::SlowApplication => "has an application that becomes slow",
+            Self::ApplicationFailure => "has an application that is about to fail",
+            Self::SnapshotHang => "cannot write snapshots for a while",
+            Self::Shortage => "runs out of file descriptors and threads",
+            Self::FullDisk => "has a full disk",
+            Self::Shutdown => "is shut down",
+            Self::DataLoss => "loses stored data",
+            Self::Removal => "is removed from the cluster",
+        }
+    }
 }
 
 /// All faults of one run.

@@ -5,6 +5,7 @@ use crate::world::driver::{node_id, node_index};
 use crate::world::event_queue::SimEvent;
 use crate::world::faults::{MicrosRange, ProcessFault};
 use crate::world::node::{CrashTrigger, Pace};
+use crate::world::replay::{Harm, Topic};
 use crate::world::workload::{Check, Workload};
 use crate::world::{Environment, World};
 use quorate::{DurableMachine, Instant};
@@ -14,6 +15,9 @@ const AIM_INTERVAL_MICROS: u64 = 200_000;
 
 /// The clients are idle in an outage, except for this time after its start and before its end.
 const BUSY_OUTAGE_MICROS: u64 = 7_000_000;
+
+/// Marks the start of the liveness phase in a trace.
+pub(crate) const HEALED: &str = "the faults stop";
 
 /// A time in which each sync of each disk takes longer.
 #[derive(Clone, Copy, Debug, Default)]
@@ -33,6 +37,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
     /// Schedules the first process fault and the outage. Returns the time at which the faults stop.
     pub(crate) fn start_nemesis(&mut self) -> u64 {
         let Environment { faults, queue, rng, .. } = &mut self.environment;
+        rng.turn_to(Topic::World);
         if !faults.processes.is_empty() {
             // A long fault hits a cluster that has settled.
             let first = faults.span.map_or(faults.interval.max.min(100_000), |_| faults.interval.draw(rng));
@@ -107,6 +112,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         preferred.map_or_else(|| self.any_node(), node_index)
     }
 
+    #[track_caller]
     fn any_node(&mut self) -> usize {
         self.environment.rng.below(self.nodes.len() as u64) as usize
     }
@@ -119,7 +125,13 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         let usual = self.environment.faults.span.unwrap_or(MicrosRange::new(10_000, 9_999 + longest));
         let span = outage_micros.unwrap_or(usual.draw(&mut self.environment.rng));
         let is_in_outage = now < self.environment.outage_until_micros;
-        self.environment.trace.fault(Some(victim), || format!("{fault:?}"));
+        // A replay leaves out each crash of these two on its own.
+        if !matches!(fault, ProcessFault::RestartStorm | ProcessFault::RestartAll) {
+            if !self.environment.rng.strikes(victim, Harm::Process(fault)) {
+                return Ok(());
+            }
+            self.environment.trace.fault(Some(victim), || fault.effect().into());
+        }
         match fault {
             ProcessFault::Crash if outage_micros.is_some() || self.environment.faults.span.is_some() => {
                 self.crash(victim)?;
@@ -134,12 +146,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
             }
             ProcessFault::RestartAll => {
                 self.environment.hit(Fault::RestartAll);
-                for node in 0..self.nodes.len() {
-                    self.crash(node)?;
-                    let down = 1 + self.environment.rng.below(500_000);
-                    self.schedule_restart(node, down);
-                }
-                Ok(())
+                (0..self.nodes.len()).try_for_each(|node| self.crash_briefly(node, 500_000))
             }
             ProcessFault::Pause => {
                 self.environment.hit(Fault::Paused);
@@ -279,11 +286,20 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
             return Ok(());
         }
         let victim = self.any_node();
-        self.crash(victim)?;
-        let down = 1 + self.environment.rng.below(20_000);
-        self.schedule_restart(victim, down);
+        self.crash_briefly(victim, 20_000)?;
         let next = 1 + self.environment.rng.below(60_000);
         self.environment.queue.schedule_after(next, SimEvent::Storm { left: left - 1 });
+        Ok(())
+    }
+
+    fn crash_briefly(&mut self, node: usize, max_down_micros: u64) -> Check {
+        let topic = self.environment.rng.turn_to(Topic::Node(node));
+        if self.environment.rng.strikes(node, Harm::Process(ProcessFault::Crash)) {
+            self.crash(node)?;
+            let down = 1 + self.environment.rng.below(max_down_micros);
+            self.schedule_restart(node, down);
+        }
+        self.environment.rng.turn_to(topic);
         Ok(())
     }
 
@@ -332,18 +348,25 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
     /// Starts the liveness phase: ends all faults and restarts all nodes, or all but a minority.
     pub(crate) fn heal(&mut self) -> Check {
         self.environment.is_healed = true;
+        let Environment { rng, trace, queue, .. } = &self.environment;
+        rng.begin_step(trace.steps(), queue.now_micros(), Topic::World);
         self.environment.rng.end_tape();
         self.context.rng.end_tape();
         let faults = &mut self.environment.faults;
         (faults.partial_polls, faults.checkpoints, faults.disk.snapshot_failure) = (0, 0, 0);
         faults.end_slowness();
         self.environment.network.heal(faults.network.latency, &mut self.environment.queue);
-        self.environment.trace.fault(None, || "the faults stop".into());
+        self.environment.trace.fault(None, || HEALED.into());
         let count = self.nodes.len();
         let down = if self.environment.faults.minority_stays_down { (count - 1) / 2 } else { 0 };
         let first = self.any_node();
-        let is_retired: Vec<_> = self.nodes.iter().map(|node| node.is_retired).collect();
-        let stays_down = |node: usize| (node + count - first) % count < down || is_retired[node];
+        let is_chosen = |node: usize| {
+            (node + count - first) % count < down
+                && self.environment.rng.strikes(node, Harm::Node("goes down for good"))
+        };
+        let stays_down =
+            Vec::from_iter((0..count).map(|node| self.nodes[node].is_retired || is_chosen(node)));
+        let stays_down = |node: usize| stays_down[node];
         for node in 0..count {
             if stays_down(node) {
                 self.crash(node)?;

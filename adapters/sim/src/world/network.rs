@@ -3,6 +3,7 @@
 use crate::world::coverage::{Coverage, Fault};
 use crate::world::event_queue::{EventQueue, SimEvent};
 use crate::world::faults::{MicrosRange, NetworkFaults, PartsPerMillion};
+use crate::world::replay::Harm;
 use crate::world::rng::SimRng;
 use quorate::codec::FRAME_OVERHEAD;
 
@@ -81,6 +82,19 @@ impl Fate {
             Self::Misdelivered => "misdelivered",
         }
     }
+
+    /// Continues a sentence about the message.
+    const fn effect(self) -> &'static str {
+        match self {
+            Self::Lost => "is lost",
+            Self::Delivered => "arrives",
+            Self::Duplicated => "is duplicated",
+            Self::DuplicatedLate => "is duplicated, and the copy arrives much later",
+            Self::Damaged => "is damaged on its way",
+            Self::OtherCluster => "gets the ID of another cluster",
+            Self::Misdelivered => "is duplicated, and the copy goes to a random node",
+        }
+    }
 }
 
 /// The loss of all messages that begin with the same bytes as a sample. The first bytes of a message are its kind
@@ -136,15 +150,21 @@ impl Network {
     /// Selects the fate of a frame before it is encoded.
     pub(crate) fn fate(&self, from: usize, to: usize, rng: &mut SimRng, coverage: &mut Coverage) -> Fate {
         let link = &self.links[self.link(from, to)];
-        if link.is_cut {
+        let frame = self.last_number;
+        if link.is_cut && !rng.spares(frame) {
             coverage.hit(Fault::CutOff as usize);
             return Fate::Lost;
         }
-        if link.in_flight >= link.faults.max_in_flight {
+        if link.in_flight >= link.faults.max_in_flight
+            && rng.strikes(from, Harm::Message(frame, "is lost on a congested link"))
+        {
             coverage.hit(Fault::Overflowed as usize);
             return Fate::Lost;
         }
         let fate = link.faults.draw_fate(rng);
+        if fate == Fate::Delivered || !rng.strikes(from, Harm::Message(frame, fate.effect())) {
+            return Fate::Delivered;
+        }
         match fate {
             Fate::Lost => coverage.hit(Fault::Dropped as usize),
             Fate::Duplicated => coverage.hit(Fault::Duplicated as usize),
@@ -177,19 +197,19 @@ impl Network {
         self.selective_loss = SelectiveLoss { until_micros, prefix_len, prefix: None };
     }
 
-    /// Frees an encoded frame if the selective loss applies to it. Returns whether it does.
-    pub(crate) fn drop_if_selected(&mut self, index: u32, now_micros: u64) -> bool {
+    /// Returns true if the selective loss applies to an encoded frame.
+    pub(crate) fn is_selected(&mut self, index: u32, now_micros: u64) -> bool {
         let SelectiveLoss { until_micros, prefix_len, prefix } = &mut self.selective_loss;
         if now_micros >= *until_micros {
             return false;
         }
         let body = &self.frames[index as usize].bytes[HEADER_BYTES..];
-        let is_selected =
-            body.starts_with(prefix.get_or_insert_with(|| body.iter().copied().take(*prefix_len).collect()));
-        if is_selected {
-            self.free.push(index);
-        }
-        is_selected
+        body.starts_with(prefix.get_or_insert_with(|| body.iter().copied().take(*prefix_len).collect()))
+    }
+
+    /// Frees a frame that was not scheduled.
+    pub(crate) fn free_frame(&mut self, index: u32) {
+        self.free.push(index);
     }
 
     /// Keeps an encoded frame for [`repeat`](Self::repeat).
@@ -204,10 +224,13 @@ impl Network {
     }
 
     /// Delivers a late duplicate of the frame that a link has remembered, right behind the present input.
-    pub(crate) fn repeat(&mut self, from: usize, to: usize, queue: &mut EventQueue) {
+    pub(crate) fn repeat(&mut self, from: usize, to: usize, queue: &mut EventQueue, rng: &SimRng) {
         let link = self.link(from, to);
         let (at, number, bytes) = &self.links[link].last_ordinary;
-        if bytes.is_empty() || at + MAX_LATENESS_MICROS < queue.now_micros() {
+        if bytes.is_empty()
+            || at + MAX_LATENESS_MICROS < queue.now_micros()
+            || !rng.strikes(from, Harm::Message(*number, "arrives a second time"))
+        {
             return;
         }
         let (number, bytes) = (*number, bytes.clone());
@@ -318,7 +341,8 @@ impl Network {
         if delay_micros == 0 {
             let last_arrival_micros = &mut link.last_arrival_micros[usize::from(overtakes)];
             if at < *last_arrival_micros {
-                if link.faults.reorder {
+                let harm = Harm::Message(frame.number, "overtakes an earlier one");
+                if link.faults.reorder && rng.strikes(frame.from.into(), harm) {
                     coverage.hit(Fault::Reordered as usize);
                 } else {
                     at = *last_arrival_micros;

@@ -6,6 +6,7 @@ use crate::world::coverage::Fault;
 use crate::world::disk_store::{Disk, SimDisk};
 use crate::world::event_queue::SimEvent;
 use crate::world::node::{Deferred, Pace};
+use crate::world::replay::Topic;
 use crate::world::workload::{BrokenInvariant, Check, SubmitResult, SubmittedRequest, Workload};
 use quorate::{DurableMachine, StoredState};
 
@@ -15,6 +16,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         let Self { nodes, environment, workload, .. } = self;
         let node = &mut nodes[index];
         let at = environment.at(node.id);
+        environment.rng.turn_to(Topic::Node(index));
         let mut disk = Disk(std::mem::take(&mut node.store));
         let starts = workload.prepare_start(at, &mut node.settings, &mut disk);
         (node.sync_state.last_covered_write, node.store) = (disk.0.last_write(), disk.0);

@@ -1,6 +1,9 @@
 //! A random number generator that can take its first numbers from a given sequence of bytes.
 
+use crate::world::replay::{Draw, Harm, Replay, Topic};
 use quorate::Rng;
+use std::panic::Location;
+use std::sync::{Arc, Mutex};
 use std::vec;
 
 /// The source of all random decisions of a simulation.
@@ -20,6 +23,8 @@ use std::vec;
 pub struct SimRng {
     tape: vec::IntoIter<u8>,
     rng: Rng,
+    /// Set while a report looks for the cause of a failure. All generators of a world share it.
+    pub(crate) replay: Option<Arc<Mutex<Replay>>>,
 }
 
 impl SimRng {
@@ -32,7 +37,7 @@ impl SimRng {
     /// A generator that reads `tape` first, and then continues with the seed.
     #[must_use]
     pub fn taped(seed: u64, tape: Vec<u8>) -> Self {
-        Self { tape: tape.into_iter(), rng: Rng::new(seed) }
+        Self { tape: tape.into_iter(), rng: Rng::new(seed), replay: None }
     }
 
     /// The generator of a world. It differs from the one that selects the world's faults from the same
@@ -42,26 +47,36 @@ impl SimRng {
     }
 
     /// Returns 64 random bits. A byte of a tape selects one of 256 unrelated values.
+    #[track_caller]
     pub fn next_u64(&mut self) -> u64 {
-        match self.tape.next() {
+        let fresh = match self.tape.next() {
             None => self.rng.next(),
             Some(byte) => Rng::new(byte.into()).next(),
-        }
+        };
+        self.decide(Draw::Seed, u64::MAX, fresh)
     }
 
     /// Returns a number below `bound`, or 0 if `bound` is 0. A byte of a tape is scaled to the range.
     /// Events with a probability occur at low values, so any event is within reach of the fuzzer.
+    #[track_caller]
     pub fn below(&mut self, bound: u64) -> u64 {
-        match self.tape.next() {
+        self.draw(Draw::Choice, bound)
+    }
+
+    #[track_caller]
+    pub(crate) fn draw(&mut self, draw: Draw, bound: u64) -> u64 {
+        let fresh = match self.tape.next() {
             None => self.rng.below(bound),
             Some(byte) => ((u128::from(byte) * u128::from(bound)) >> 8) as u64,
-        }
+        };
+        if self.replay.is_none() { fresh } else { self.decide(draw, bound, fresh) }
     }
 
     /// Returns one of the items.
     ///
     /// # Panics
     /// If there are none.
+    #[track_caller]
     pub fn choose<T: Copy>(&mut self, items: &[T]) -> T {
         items[self.below(items.len() as u64) as usize]
     }
@@ -76,7 +91,7 @@ impl SimRng {
             theirs.extend(rest.next());
         }
         self.tape = ours.into_iter();
-        Self { tape: theirs.into_iter(), rng: other }
+        Self { tape: theirs.into_iter(), rng: other, replay: self.replay.clone() }
     }
 
     /// The seed and the tape of a generator that returns the same numbers from here on.
@@ -87,6 +102,44 @@ impl SimRng {
     /// Discards the rest of the tape.
     pub(crate) fn end_tape(&mut self) {
         self.tape = vec::IntoIter::default();
+    }
+
+    /// Goes on as a generator with this seed.
+    pub(crate) fn reseed(&mut self, seed: u64) {
+        *self = Self { replay: self.replay.take(), ..Self::seeded(seed) };
+    }
+
+    /// Tells a replay when the next decisions are taken, and what they are about.
+    pub(crate) fn begin_step(&self, step: u64, micros: u64, topic: Topic) {
+        self.with_replay(|replay| (replay.step, replay.micros, replay.topic) = (step, micros, topic));
+    }
+
+    /// Tells a replay what the next decisions are about. Returns the topic so far.
+    pub(crate) fn turn_to(&self, topic: Topic) -> Topic {
+        self.with_replay(|replay| std::mem::replace(&mut replay.topic, topic)).unwrap_or_default()
+    }
+
+    /// Returns true unless a replay leaves out this fault, which has just been drawn.
+    #[track_caller]
+    pub(crate) fn strikes(&self, node: usize, harm: Harm) -> bool {
+        let at = Location::caller();
+        self.with_replay(|replay| replay.strikes(at, node, harm)).unwrap_or(true)
+    }
+
+    /// Returns true if a replay delivers this frame in spite of a lasting fault.
+    pub(crate) fn spares(&self, frame: u32) -> bool {
+        self.with_replay(|replay| replay.spares(frame)).unwrap_or(false)
+    }
+
+    /// Returns `fresh`, which is below `bound`, unless a replay has another value for this decision.
+    #[track_caller]
+    pub(crate) fn decide(&self, draw: Draw, bound: u64, fresh: u64) -> u64 {
+        let at = Location::caller();
+        self.with_replay(|replay| replay.decide(at, draw, bound, fresh)).unwrap_or(fresh)
+    }
+
+    fn with_replay<T>(&self, call: impl FnOnce(&mut Replay) -> T) -> Option<T> {
+        self.replay.as_ref().map(|replay| call(&mut replay.lock().expect("no holder panics")))
     }
 }
 

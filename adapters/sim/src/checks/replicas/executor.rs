@@ -21,7 +21,7 @@ pub struct Executor {
 
 pub(super) struct Task {
     /// The host whose process runs it.
-    owner: Option<usize>,
+    pub(super) owner: Option<usize>,
     future: Pin<Box<dyn Future<Output = ()>>>,
     signal: Arc<Signal>,
 }

@@ -34,8 +34,9 @@ impl Site {
                 span.unwrap_or_else(|| 20_000 + self.below(self.choose(&[300_000, SECOND, 4 * SECOND])));
             let at = leader().filter(|_| self.below(2) == 0).unwrap_or_else(|| self.any_host());
             let (kind, until) = (self.choose(&self.faults.processes), self.calm_at.min(self.now() + span));
-            self.trace.borrow_mut().fault(Some(at), || format!("{kind:?} until {until} us"));
-            self.spawn(cause(kind, at, until));
+            if self.strikes(at, kind) {
+                self.spawn(cause(kind, at, until));
+            }
         }
     }
 

@@ -2,6 +2,7 @@
 
 use super::{Fault, Path, SECOND, Site};
 use crate::Happening;
+use crate::world::replay::Topic;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
@@ -61,7 +62,9 @@ impl Site {
     /// The time at which something arrives that is sent at `sent_at`.
     fn arrival(&self, sent_at: u64, from: usize, to: usize) -> u64 {
         let far = self.host(from).far.at(sent_at);
+        let topic = self.rng.borrow().turn_to(Topic::Link(from, to, 0));
         let latency = self.delay(self.faults.network.latency) + far + self.host(to).far.at(sent_at);
+        self.rng.borrow().turn_to(topic);
         self.host(from).cut_until[to].max(sent_at) + latency
     }
 }
@@ -134,7 +137,7 @@ impl Socket {
             site.reach(Path::WindowFull);
             self.outgoing.borrow_mut().writer = Some(context.waker().clone());
             return Poll::Pending;
-        } else if site.happens(site.faults.network.drop / 200) {
+        } else if site.befalls(self.here, site.faults.network.drop / 200, "has a connection that is reset") {
             site.reach(Path::Reset);
             return Poll::Ready(Err(ErrorKind::ConnectionReset.into()));
         }
@@ -142,7 +145,7 @@ impl Socket {
         let len =
             if site.happens(site.faults.partial_polls) { 1 + site.below(len as u64) as usize } else { len };
         let mut arrives_at = site.arrival(now, self.here, self.there);
-        if site.happens(site.faults.network.drop / 20) {
+        if site.befalls(self.here, site.faults.network.drop / 20, "has to retransmit a lost packet") {
             site.hit(Fault::Dropped);
             arrives_at += RETRANSMISSION_MICROS;
         }

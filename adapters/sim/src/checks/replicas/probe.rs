@@ -107,7 +107,8 @@ fn check_descriptors<S: Checkable>() -> io::Result<()> {
     let is_short = cluster.now() < cluster.host(at).short_until;
     if S::IS_DURABLE
         && (is_short
-            || cluster.faults.processes.contains(&ProcessFault::Shortage) && cluster.happens(100_000))
+            || cluster.faults.processes.contains(&ProcessFault::Shortage)
+                && cluster.befalls(at, 100_000, "lacks a file descriptor"))
     {
         cluster.reach(Path::StatePostponed);
         return Err(out_of_descriptors());
@@ -265,8 +266,8 @@ impl<S: Checkable> StateMachine for Probe<S> {
         })?;
         let open = Arc::downgrade(&self.open);
         Ok(Box::new(move |to| {
-            let ((cluster, _), mut bytes) = (host::<S>(), Vec::new());
-            if cluster.happens(cluster.faults.disk.snapshot_failure / 4) {
+            let ((cluster, at), mut bytes) = (host::<S>(), Vec::new());
+            if cluster.befalls(at, cluster.faults.disk.snapshot_failure / 4, "fails to write a snapshot") {
                 cluster.reach(Path::SnapshotFailed);
                 return Err("the application has a fault".into());
             } else if let Err(broken) = panics::catch(|| write(&mut bytes).map_err(failed("snapshot"))) {

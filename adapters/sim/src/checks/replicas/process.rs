@@ -9,6 +9,7 @@ use super::storage::WatchedStorage;
 use super::{Cluster, Fault, Path, SECOND, Settings, Site};
 use crate::checks::state::Checkable;
 use crate::world::clock::SkewedClock;
+use crate::world::replay::Topic;
 use crate::{BrokenInvariant, Check, Happening, MicrosRange, NodeView, ensure};
 use quorate::cluster::Rejection;
 use quorate_disk::Options;
@@ -82,7 +83,7 @@ impl<S: Checkable> Cluster<S> {
         if drift != 0 {
             self.hit(Fault::ClockDrifted);
         }
-        if now > 0 && self.happens(self.faults.aimed / 2) {
+        if now > 0 && self.befalls(at, self.faults.aimed / 2, "is about to lose power as it starts") {
             self.cut_power_after(at, self.below(20) as usize);
         }
         let (time, date, skew) = (self.tasks.clock(), self.tasks.clock(), SkewedClock::new(now, 0, drift));
@@ -161,6 +162,7 @@ impl<S: Checkable> Cluster<S> {
             return Poll::Ready(Ok(()));
         }
         ready!(self.tasks.poll_time(runner.next_turn.0.max(paused_until), &mut runner.next_turn.1, context));
+        self.rng.borrow().turn_to(Topic::Node(at));
         let batch = if self.is_calm() { 0 } else { self.below(self.faults.max_batch_micros) };
         runner.next_turn.0 = now + 1 + batch + self.host(at).slow.at(now);
         let (turns, since) = runner.turns;
@@ -293,7 +295,7 @@ impl Site {
         host.disk.fail_opens(if now < host.short_until { 0..usize::MAX } else { 0..0 });
         if queue != Queue::Application
             && host.process.last_operation.is_none()
-            && self.happens(self.faults.disk.sync_failure)
+            && self.befalls(at, self.faults.disk.sync_failure, "has a disk that fails")
         {
             let after_operation = host.disk.operations() + self.below(3) as usize;
             host.disk.inject_fault(Some(InjectedFault {

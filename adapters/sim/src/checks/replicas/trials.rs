@@ -41,6 +41,7 @@ impl<S: Checkable> Cluster<S> {
             self.tasks.sleep(self.settings.timeout_micros).await;
         }
         self.try_upgrade().await?;
+        self.trace.borrow_mut().fault(None, || "a trial with a planned fault begins".into());
         match if self.faults.disk.loses_synced_writes { 0 } else { self.below(29) } {
             0 => (0..self.hosts.len()).for_each(|at| self.crash(at, true, None)),
             1 => self.try_hung_application().await?,
