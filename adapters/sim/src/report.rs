@@ -1,10 +1,12 @@
-//! Explains a run to a person: shrinks it, finds the moment of its cause, and draws it.
+//! Explains a run to a person: shrinks it, finds the cause of its failure, and draws it.
 
 mod call;
+mod cause;
 pub(crate) mod page;
 mod picture;
 mod shrink;
 pub(crate) mod source;
+mod wording;
 
 pub(crate) use call::Call;
 pub use page::{Page, Run};
@@ -32,10 +34,10 @@ impl Page {
     #[must_use]
     pub fn announce(&self, violation: &Violation, name: &str) -> (String, String) {
         let path = self.save(&format!("{name}-seed-{}", violation.seed));
-        let Run { about, test, .. } = &self.runs[0];
+        let (summary, test) = (self.summary(), &self.runs[0].test);
         let repeat =
             if self.repeat.is_empty() { String::new() } else { format!("\n  repeat: {}", self.repeat) };
-        let text = format!("{violation}\n  {about}\n  page: {path}{repeat}\n\n{test}");
+        let text = format!("{violation}\n{summary}  page: {path}{repeat}\n\n{test}");
         (path, text)
     }
 }

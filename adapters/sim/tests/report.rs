@@ -19,6 +19,7 @@ fn failing_test_prints_the_invariant_its_page_and_how_to_repeat_it() {
     for part in ["violated: ", "shrunk: 3 nodes", "repeat: QUORATE_SEED=", "let simulation = Simulation::"] {
         assert!(text.contains(part), "{text}");
     }
+    assert!(text.contains("cause:    No fault is needed"), "{text}");
     let path = text.lines().find_map(|line| line.strip_prefix("  page: ")).expect("it names a page");
     assert!(Path::new(path).is_file() && path.contains("failing_test_prints"), "{path}");
 }

@@ -244,7 +244,8 @@ impl Workload<Synod> for Proposers {
 #[test]
 fn search_alone_finds_promises_and_values_that_a_restart_loses() {
     for mistake in [Mistake::DoesNotSavePromise, Mistake::ForgetsPromise, Mistake::ForgetsValue] {
-        assert!(panic_of(|| simulate(0..0, 3, |_| proposers(mistake))).contains(AGREEMENT), "{mistake:?}");
+        let report = panic_of(|| simulate(0..0, 3, |_| proposers(mistake)));
+        assert!(report.contains(AGREEMENT) && report.contains(" crashes"), "{mistake:?}: {report}");
     }
 }
 

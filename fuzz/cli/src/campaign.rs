@@ -102,12 +102,14 @@ impl<'o> Campaign<'o> {
         let mut sum = sum.into_inner().expect("a world catches panics");
         sum.violations.sort_by_key(|violation| violation.seed);
         sum.known_violations.sort_by_key(|violation| violation.seed);
-        Ok(self.print_summary(&sum, begin.elapsed()))
+        let has_passed = self.print_summary(&sum, begin.elapsed());
+        self.options.report.iter().try_for_each(|path| self.write_report(path))?;
+        Ok(has_passed)
     }
 
     /// Runs a seed, and writes the files that were asked for.
     fn run_one(&self, simulation: Simulation) -> io::Result<Outcome> {
-        let Options { machine, report, trace, history, steps, .. } = self.options;
+        let Options { machine, trace, history, steps, .. } = self.options;
         let outcome =
             machine.run(if trace.is_some() { simulation.clone().recorded() } else { simulation.clone() });
         if let Some(path) = trace {
@@ -134,16 +136,19 @@ impl<'o> Campaign<'o> {
             }
             save(path, |to| traces.iter().try_for_each(|trace| write!(to, "{trace}")))?;
         }
-        if let Some(path) = report {
-            let spinner = ProgressBar::new_spinner().with_message("recording, and shrinking a violation");
-            spinner.enable_steady_tick(Duration::from_millis(100));
-            let mut page = machine.investigate(simulation);
-            spinner.finish_and_clear();
-            page.repeat = self.repeat_command(self.seeds.start);
-            page.runs.iter().for_each(|run| eprintln!("{}", run.about));
-            pages::write(path, page.html())?;
-        }
         Ok(outcome)
+    }
+
+    /// Writes the page of the seed, and prints the cause of its violation.
+    fn write_report(&self, path: &Path) -> io::Result<()> {
+        let spinner = ProgressBar::new_spinner().with_message("recording, and looking for a cause");
+        spinner.enable_steady_tick(Duration::from_millis(100));
+        let simulation = Simulation::random(self.seeds.start, self.options.nodes.into());
+        let mut page = self.options.machine.investigate(simulation);
+        spinner.finish_and_clear();
+        page.repeat = self.repeat_command(self.seeds.start);
+        eprint!("{}", page.summary());
+        pages::write(path, page.html())
     }
 
     fn progress(&self) -> ProgressBar {
@@ -193,9 +198,10 @@ impl<'o> Campaign<'o> {
             let reached = coverage.iter().map(|(name, count)| format!("\n  {count:>12} {name}"));
             reached.collect::<String>()
         };
-        say(format_args!("faults{}", list(&summary.faults)));
-        if let Some(paths) = &summary.paths {
-            say(format_args!("rare paths{}", list(paths)));
+        // The counts would push the violation of a report off the screen.
+        if self.options.report.is_none() {
+            say(format_args!("faults{}", list(&summary.faults)));
+            summary.paths.iter().for_each(|paths| say(format_args!("rare paths{}", list(paths))));
         }
         let load = summary.simulated.as_secs_f64() / elapsed.as_secs_f64();
         let rate = summary.events as f64 / elapsed.as_secs_f64();

@@ -34,7 +34,7 @@ pub(crate) struct Options {
     /// Runs one seed only.
     #[arg(long, conflicts_with = "seeds")]
     pub(crate) seed: Option<u64>,
-    /// Writes the run as one HTML page. A run that violates an invariant is also shrunk. Needs --seed.
+    /// Writes the run as one HTML page. A violation is shrunk, and its cause is printed. Needs --seed.
     #[arg(long, requires = "seed", value_name = "FILE")]
     pub(crate) report: Option<PathBuf>,
     /// Writes a line for each event of the run: JSON if the name ends with .jsonl, or else text. Needs

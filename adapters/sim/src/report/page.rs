@@ -1,15 +1,18 @@
 //! One HTML file with the events of a run, and the viewer that draws them.
 
-use super::shrink::{Odds, Search};
+use super::shrink::Search;
 use super::source::test_of;
+use super::wording::{Cause, counted};
+use super::{cause, paragraph};
 use crate::trace::{Happening, TRACE_VERSION, TraceEvent};
+use crate::world::BOUNDED_STEPS;
 use crate::{Outcome, Simulation};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde::Serialize;
 use std::path::PathBuf;
 use std::{env, fs};
 
-/// The steps that shrinking may take. The two curves take as many together.
+/// The steps that shrinking may take. The search for the cause takes half as many.
 const BUDGET_STEPS: u64 = if cfg!(debug_assertions) { 150_000 } else { 3_000_000 };
 
 /// A report. Its HTML needs no server and nothing from the network.
@@ -20,20 +23,23 @@ pub struct Page {
     pub title: String,
     /// The command that repeats the run, or an empty text.
     pub repeat: String,
-    /// The shrunk run if there is one, and the original.
+    /// For a failed simulation: the shrunk run, the original, and the shrunk run without its cause.
     pub runs: Vec<Run>,
+    /// Of the violation in the first run.
+    cause: Option<Cause>,
+    /// If the nodes are copies of an application outside a cluster: how each of them is treated.
+    pub(crate) copies: Vec<&'static str>,
 }
 
 /// One run on a [`Page`].
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Run {
-    /// Its size, and its relation to the other run.
+    /// Its size, and its relation to the other runs.
     pub about: String,
-    /// The source of a test that repeats it, or an empty text.
+    /// The source of a test that violates the same invariant, or an empty text.
     pub test: String,
     /// What has happened.
     pub events: Vec<TraceEvent>,
-    odds: Vec<Odds>,
 }
 
 impl Run {
@@ -49,34 +55,58 @@ impl Run {
 impl Page {
     /// The page of one run.
     pub fn of(title: impl Into<String>, run: Run) -> Self {
-        Self { version: TRACE_VERSION, title: title.into(), repeat: String::new(), runs: vec![run] }
+        Self {
+            version: TRACE_VERSION,
+            title: title.into(),
+            repeat: String::new(),
+            runs: vec![run],
+            cause: None,
+            copies: Vec::new(),
+        }
     }
 
-    /// The page of a simulation. If that violates an invariant, the page also has a shrunk run, and for both
-    /// the share of the futures that fail from each step. The tests on it end with the statements `check`.
+    /// The page of a simulation. If that violates an invariant, the page also has a shrunk run, and names
+    /// the fault without which that run passes. The tests on it end with the statements `check`.
     pub fn investigate(
         title: impl Into<String>,
         run: &dyn Fn(Simulation) -> Outcome,
         simulation: &Simulation,
         check: &str,
     ) -> Self {
-        let record = |simulation: &Simulation, kind: &str| {
-            let Outcome { events, violation, .. } = run(simulation.clone().recorded());
-            let is_fault =
-                |event: &&TraceEvent| matches!(event.what, Happening::Fault { .. }) && event.node > 0;
-            let (faults, run) = (events.iter().filter(is_fault).count(), Run::of(events));
-            let about =
-                format!("{kind}: {}, {faults} fault{}", run.about, if faults == 1 { "" } else { "s" });
-            (Run { about, test: test_of(simulation, check), ..run }, violation)
+        let titled = |kind: &str, simulation: &Simulation, events| {
+            let run = Run::of(events);
+            Run { about: format!("{kind}: {}", run.about), test: test_of(simulation, check), ..run }
         };
-        let (mut original, violation) = record(simulation, &format!("seed {}", simulation.seed));
-        let Some(violation) = violation else { return Self::of(title, original) };
-        let (last, mut search) = (violation.step, Search::new(run, violation));
-        let (shrunk, step) = search.shrink(simulation, BUDGET_STEPS);
-        let (mut small, _) = record(&shrunk, "shrunk");
-        small.odds = search.odds(&shrunk, step, BUDGET_STEPS / 3);
-        original.odds = search.odds(simulation, last, BUDGET_STEPS / 6);
-        Self { runs: vec![small, original], ..Self::of(title, Run::default()) }
+        let Outcome { events, violation, .. } = run(simulation.clone().recorded());
+        let mut page = Self::of(title, titled(&format!("seed {}", simulation.seed), simulation, events));
+        // Each try with an endless run would take as long as the run.
+        let Some(violation) = violation.filter(|it| it.invariant != BOUNDED_STEPS) else { return page };
+        let shrunk = Search::new(run, violation).shrink(simulation, BUDGET_STEPS);
+        let Some(findings) = cause::find(run, &shrunk, BUDGET_STEPS / 2) else {
+            page.cause = Some(Cause::stated(
+                "The code under test is not deterministic: the same run does not fail each time. Look for the \
+                 order of a hash map, the clock, and statics.",
+            ));
+            return page;
+        };
+        page.cause = Some(Cause::of(&findings));
+        page.runs.insert(0, titled("shrunk", &shrunk, findings.events));
+        page.runs[0].about += &format!(", {}", counted(findings.incidents.len(), "fault"));
+        let passed = |(_, events)| Run { about: "shrunk, without the cause".into(), ..Run::of(events) };
+        page.runs.extend(findings.turning_point.map(passed));
+        page
+    }
+
+    /// Lines for a terminal: the size of the first run, its violation, and the cause of that.
+    #[must_use]
+    pub fn summary(&self) -> String {
+        let Some(Run { about, events, .. }) = self.runs.first() else { return String::new() };
+        let seen = events.iter().rev().find_map(|event| match &event.what {
+            Happening::Violation { text, .. } => Some(paragraph("ends in", text.lines().next()?)),
+            _ => None,
+        });
+        let cause = self.cause.as_ref().map(Cause::to_string);
+        format!("  {about}\n{}{}", seen.unwrap_or_default(), cause.unwrap_or_default())
     }
 
     /// The same page has the same bytes.

@@ -1,6 +1,6 @@
-//! Finds a shorter run with the same violation, and the step from which a run was bound to fail.
+//! Finds a shorter run with the same violation.
 //!
-//! A run cannot be edited: without one of its faults, all later decisions differ. So shrinking is a search
+//! The result has to follow from a few numbers, so that a printed test can repeat it. So shrinking is a search
 //! among runs that are simpler, or that share a past with the best one so far. Its budget counts steps, so it
 //! repeats exactly.
 
@@ -10,14 +10,9 @@ use quorate::Rng;
 use std::time::Duration;
 
 /// A world takes about as long to start as for this many steps.
-const SETUP_STEPS: u64 = 25;
+pub(super) const SETUP_STEPS: u64 = 25;
 /// New seeds for one simplification, and forks in one round.
 const TRIES: usize = 16;
-/// Forks at one point of the curve.
-const FORKS: u32 = 32;
-
-/// A step, the forks from there that fail, and all that were tried.
-pub(super) type Odds = (u64, u32, u32);
 
 /// Runs that fail as one violation does.
 pub(super) struct Search<'r> {
@@ -32,12 +27,11 @@ impl<'r> Search<'r> {
         Self { run, wanted, rng: Rng::new(1), spent_steps: 0 }
     }
 
-    /// Returns a run and the step of its violation.
-    pub(super) fn shrink(&mut self, original: &Simulation, budget_steps: u64) -> (Simulation, u64) {
-        let (start, mut best) = (self.spent_steps, (original.clone(), self.wanted.step));
+    pub(super) fn shrink(mut self, original: &Simulation, budget_steps: u64) -> Simulation {
+        let mut best = (original.clone(), self.wanted.step);
         // A simpler run may be longer at first. The last third of the budget only shortens it.
-        let (simplified_at, end) = (start + budget_steps / 3 * 2, start + budget_steps);
-        best = self.leap(original, start + budget_steps / 3).unwrap_or(best);
+        let (simplified_at, end) = (budget_steps / 3 * 2, budget_steps);
+        best = self.leap(original, budget_steps / 3).unwrap_or(best);
         let mut improved_at = self.spent_steps;
         while self.spent_steps < end.min(improved_at + budget_steps / 3) {
             let before = best.1;
@@ -55,7 +49,7 @@ impl<'r> Search<'r> {
             }
             improved_at = if best.1 < before { self.spent_steps } else { improved_at };
         }
-        if best.1 <= self.wanted.step { best } else { (original.clone(), self.wanted.step) }
+        if best.1 <= self.wanted.step { best.0 } else { original.clone() }
     }
 
     /// Tries short runs of three nodes with one or two kinds of faults in quick succession, longer ones more
@@ -113,32 +107,6 @@ impl<'r> Search<'r> {
         false
     }
 
-    /// How many futures fail from some steps of a run, which fails at `last`. Half of the points are spread
-    /// evenly, and the others halve the steepest rise.
-    pub(super) fn odds(&mut self, run: &Simulation, last: u64, budget_steps: u64) -> Vec<Odds> {
-        let (limit, end) = (2 * last + 100, self.spent_steps + budget_steps);
-        let affordable = budget_steps / (limit + SETUP_STEPS);
-        let forks = (affordable / 24).clamp(4, FORKS.into()) as u32;
-        let points = (affordable / u64::from(forks) / 2).clamp(2, 48).min(last);
-        let measure = |search: &mut Self, step| {
-            let fails = |_: &u32| {
-                let seed = search.new_seed();
-                search.fails(&run.clone().fork(step, seed), limit).is_some()
-            };
-            (step, (0..forks).filter(fails).count() as u32, forks)
-        };
-        let mut odds: Vec<Odds> = (0..points).map(|at| measure(self, 1 + last * at / points)).collect();
-        odds.push((last + 1, forks, forks));
-        while self.spent_steps < end {
-            let rise = |at: &usize| odds[*at].1.saturating_sub(odds[at - 1].1);
-            let gaps = (1..odds.len()).filter(|at| odds[*at].0 > odds[at - 1].0 + 1 && 5 * rise(at) > forks);
-            let Some(at) = gaps.max_by_key(rise) else { break };
-            odds.insert(at, measure(self, odds[at - 1].0.midpoint(odds[at].0)));
-        }
-        // A fork at a step decides that step anew. The page shows the odds once the step before has happened.
-        odds.into_iter().map(|(step, fails, tries)| (step - 1, fails, tries)).collect()
-    }
-
     /// The step at which a run fails in the wanted way, if that is before `limit`.
     fn fails(&mut self, run: &Simulation, limit: u64) -> Option<u64> {
         let mut run = run.clone();
@@ -146,17 +114,19 @@ impl<'r> Search<'r> {
         // A workload may refuse so few nodes.
         let outcome = panics::catch(|| Ok((self.run)(run))).ok();
         self.spent_steps += SETUP_STEPS + outcome.as_ref().map_or(0, |outcome| outcome.report.events);
-        let place = |violation: &Violation| violation.detail.rsplit(" at ").next().map(str::to_owned);
-        let is_same = |found: &Violation| {
-            found.invariant == self.wanted.invariant
-                && (found.invariant != NO_PANIC || place(found) == place(&self.wanted))
-        };
+        let is_same = |found: &Violation| is_same_violation(found, &self.wanted);
         outcome?.violation.filter(is_same).map(|found| found.step).filter(|step| *step < limit)
     }
 
     const fn new_seed(&mut self) -> u64 {
         self.rng.below(1_000_000)
     }
+}
+
+/// Two panics are the same violation only if they come from the same line.
+pub(super) fn is_same_violation(one: &Violation, other: &Violation) -> bool {
+    let [here, there] = [one, other].map(|violation| violation.detail.rsplit(" at ").next());
+    one.invariant == other.invariant && (one.invariant != NO_PANIC || here == there)
 }
 
 fn reseeded(run: &Simulation, seed: u64) -> Simulation {
