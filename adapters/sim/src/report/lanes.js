@@ -26,25 +26,25 @@ function tint(label) {
   return `var(--tint${tints.get(word)})`;
 }
 
+/** A text, or nothing: `accepted [1` or `pr…` would say something else. A long one may end after a word. */
 function fit(text, width) {
   const letters = Math.floor((width - 8) / LETTER);
-  return text.length <= letters ? text : letters < 3 ? '' : `${text.slice(0, letters - 1)}…`;
+  if (text.length <= letters) return text;
+  const words = letters < 24 ? '' : text.slice(0, letters - 1).match(/^[^[({]* /)?.[0];
+  return words ? `${words}…` : '';
 }
 
 function drawStrip(svg, view) {
   const {run, columns} = view;
-  const [width, base] = [svg.clientWidth, run.odds.length ? 44 : 14];
+  const [width, base] = [svg.clientWidth, 14];
   const x = step => LEFT + (width - LEFT - RIGHT) * view.position(step) / Math.max(1, columns.length - 1);
-  const curve = run.odds.map(([step, fails, tries]) => `L${x(step)} ${base - 36 * fails / tries}`).join('');
   const ticks = new Set(run.events.filter(event => ['crash', 'pause', 'links'].includes(event.kind) && event.step <= view.horizon)
     .map(event => Math.round(x(event.step))));
   const [from, to] = [columns[view.first], columns[Math.min(view.first + view.width, columns.length) - 1]].map(x);
   svg.style.height = `${base + 14}px`;
   svg.replaceChildren(make('g', {},
     make('rect', {x: from - 2, y: 2, width: to - from + 4, height: base + 10, rx: 3, fill: 'var(--now-back)'}),
-    curve && make('path', {d: `M${LEFT} ${base}${curve}V${base}Z`, fill: 'var(--bad-back)', stroke: 'var(--bad)'}),
-    make('text', {y: curve ? 20 : base + 3, class: 'dim'}, curve ? 'fails again' : 'whole run'),
-    curve && [make('text', {y: 34, class: 'dim'}, 'from here'), make('text', {x: width - 26, y: 12, class: 'dim'}, 'all')],
+    make('text', {y: base + 3, class: 'dim'}, 'whole run'),
     make('path', {d: `M${LEFT} ${base}H${width - RIGHT}`, stroke: 'var(--dim)'}),
     make('path', {d: [...ticks].map(at => `M${at} ${base + 2}v7`).join(''), stroke: 'var(--bad)'}, make('title', {}, 'faults')),
     view.isViolationVisible && make('text', {x: x(run.last) + 6, y: base + 5, class: 'bad name'}, '!'),
@@ -67,13 +67,16 @@ class Lanes {
     const lanes = [...run.lanes.values()].filter(lane => !view.hidden.has(lane.name));
     const gap = lanes.filter(lane => lane.node).length > 3 ? 62 : 88;
     this.rows = new Map();
-    let y = 44 - gap;
+    let y = (run.causes.length ? 62 : 44) - gap;
     for (const lane of lanes) this.rows.set(lane.name, y += lane.node ? gap : 30);
     const bottom = this.drawRequests(y + 22) + 10;
     this.drawCuts(bottom);
+    // Labels that come first get the free places.
+    this.drawCauses(bottom);
+    this.drawMessages(true);
     lanes.forEach(lane => this.drawLane(lane));
     this.drawMarks(bottom);
-    this.drawMessages();
+    this.drawMessages(false);
     svg.style.height = `${bottom + 20}px`;
     svg.replaceChildren(...this.back, ...this.bars, ...this.arrows, ...this.texts);
   }
@@ -105,7 +108,7 @@ class Lanes {
 
   /** Writes a text at the first of these places that is free. */
   label(text, places, style = '') {
-    const half = text.length * LETTER / 2 + 2;
+    const half = text.length * LETTER * (style.includes('name') ? 0.68 : 0.5) + 2;
     const inside = places.map(([x, y]) => [Math.max(LEFT + half, Math.min(this.width - half, x)), y]);
     const place = inside.find(([x, y]) => !this.taken.some(other => Math.abs(other.x - x) < other.half + half && Math.abs(other.y - y) < 12));
     if (!place) return;
@@ -123,10 +126,14 @@ class Lanes {
 
   drawLane(lane) {
     const y = this.rows.get(lane.name);
-    const spans = this.within(lane.spans).filter(span => span.to > span.from && (lane.node || span.label));
+    const spans = this.within(this.view.spans.get(lane.name)).filter(span => span.to > span.from && (lane.node || span.label));
+    for (const {from, to, label} of spans.filter(span => span.label && lane.node && span.from >= this.from)) {
+      const above = [this.x(from) + label.length * LETTER / 2, y - 18];
+      if (label.length < 40 && !fit(label, this.x(to) - this.x(from))) this.label(label, [above], 'dim');
+    }
     const writes = this.within(lane.writes).map(({from, to}) => `M${this.x(from)} ${y + 9}H${this.x(to)}`);
     this.bars.push(make('g', {class: 'lane', 'data-lane': lane.name, click: () => this.view.onLane?.(lane)},
-      make('text', {y: y + 5, class: 'name'}, fit(lane.name, LEFT)),
+      make('text', {y: y + 5, class: 'name'}, lane.name),
       make('path', {d: `M${LEFT} ${y}H${this.x(Infinity)}`, stroke: 'var(--line)'}),
       spans.flatMap(({from, to, label, isOff}) => this.bar(from, to, y, 20, label, isOff ? {class: 'off'} : {fill: tint(label)})),
       make('path', {d: writes.join(''), stroke: 'var(--write)', 'stroke-width': 4})));
@@ -153,14 +160,22 @@ class Lanes {
       const [left, width] = [this.x(from), this.x(to) - this.x(from)];
       const text = `cut: ${describeLinks(links)}`;
       this.back.push(make('rect', {x: left, width, height: bottom, fill: 'var(--bad-back)', opacity: 0.6}, make('title', {}, text)),
-        make('text', {x: left + 4, y: 11, class: 'bad'}, fit(text, width)));
+        make('text', {x: left + 4, y: 11, class: 'bad'}, fit(text, width) || fit('links cut', width)));
     }
   }
 
-  /** Times, timers, requests, faults, the cause, the cursor and the violation. */
+  drawCauses(bottom) {
+    this.run.causes.forEach(({step}, at) => {
+      if (step < this.from || step > this.to) return;
+      this.back.push(make('path', {d: `M${this.x(step)} 34V${bottom}`, stroke: 'var(--bad)', 'stroke-width': 3}));
+      this.label(at ? 'also needed' : 'cause', [[this.x(step), 25]], 'bad name');
+    });
+  }
+
+  /** Times, timers, requests, faults, the cursor and the violation. */
   drawMarks(bottom) {
     const {view, run} = this;
-    const line = (step, stroke, dash) => make('path', {d: `M${this.x(step)} 0V${bottom}`, stroke, 'stroke-dasharray': dash});
+    const line = (step, stroke) => make('path', {d: `M${this.x(step)} 0V${bottom}`, stroke});
     this.shown.forEach((step, at) => {
       const {micros, events} = view.stepAt(step);
       if (at % Math.ceil(72 / this.spacing) == 0) {
@@ -170,10 +185,9 @@ class Lanes {
         const [x, y] = [this.x(step), this.y(event.node)];
         if (event.kind == 'wake') this.label('◷', [[x, y - 18]]);
         if (event.kind == 'request' && event.refusal == null) this.label(`▼ ${event.name}`, [-18, 20].map(off => [x + event.name.length * LETTER / 2 + 3, y + off]));
-        if (event.kind == 'fault' && !run.isRoutine(event)) this.label(`⚡︎ ${event.text}`.slice(0, 24), [[x, y - 18], [x, y + 19]], 'bad');
+        if (event.kind == 'fault' && !run.isRoutine(event)) this.label(`⚡︎ ${event.text}`, [[x, y - 18], [x, y + 19]], 'bad');
       }
     });
-    if (run.cause && run.cause.step >= this.from && run.cause.step <= this.to) this.back.push(line(run.cause.step, 'var(--bad)', '2 3'));
     this.back.push(line(view.cursor, 'var(--now)'));
     if (view.isViolationVisible && run.last <= this.to) {
       const [x, y] = [this.x(run.last) + 12, (this.y(run.violation.node) ?? bottom) - 22];
@@ -183,14 +197,17 @@ class Lanes {
     }
   }
 
-  drawMessages() {
+  /** Draws the messages that are lost or belong to the cause, or else all others. */
+  drawMessages(areFaulty) {
     const {view, run} = this;
     const steps = run.steps.slice(bisect(run.steps, step => step.step >= this.from), bisect(run.steps, step => step.step > this.to));
     const frames = new Set(steps.filter(step => view.isColumn.has(step.step)).flatMap(step => step.events.map(event => event.frame)));
-    const messages = [...frames].map(frame => run.messages.get(frame)).filter(message => message && view.isShown(message.send));
+    const isFaulty = ({send, ends}) => isLost(send, ends[0]) || run.decisive.has(send.frame);
+    const messages = [...frames].map(frame => run.messages.get(frame))
+      .filter(message => message && view.isShown(message.send) && isFaulty(message) == areFaulty);
     const isCurrent = ({send, ends}) => send.frame == view.selected || [send, ...ends].some(event => event.step == view.cursor);
-    // Labels that come first get the free places.
-    for (const message of [...messages.filter(isCurrent), ...messages.filter(message => !isCurrent(message))].slice(0, 400)) {
+    const rank = message => run.decisive.has(message.send.frame) ? 0 : isCurrent(message) ? 1 : 2;
+    for (const message of messages.sort((one, other) => rank(one) - rank(other)).slice(0, 400)) {
       const ends = message.ends.filter(end => end.step <= view.horizon && end.node == message.send.to);
       for (const end of ends.length ? ends : [null]) this.drawMessage(message.send, end, isCurrent(message));
     }
@@ -198,20 +215,30 @@ class Lanes {
 
   drawMessage(send, end, isCurrent) {
     const [from, to] = [this.y(send.node), this.y(send.to)];
-    const [isLost, side] = [['lost', 'cut'].includes(send.fate) || end?.kind == 'drop', Math.sign(to - from) || 1];
-    const [x, y, isOpen] = [this.x(send.step), from + side * 10, !end && !isLost];
-    // A message that does not arrive ends on its way.
-    const [x1, y1, x2, y2] = end ? this.clip(send, y, end, to - side * (isLost ? 18 : 11))
-      : [x, y, isOpen && this.view.isLive ? this.x(this.view.horizon) + COLUMN : x + 12, y + (to - side * 10 - y) * (isOpen ? 0.7 : 0.42)];
+    const [isGone, side] = [isLost(send, end), Math.sign(to - from) || 1];
+    const [x, y, isOpen] = [this.x(send.step), from + side * 10, !end && !isGone];
+    // A lost message ends just before its receiver, and one in flight on its way.
+    const ahead = isOpen && this.view.isLive ? this.x(this.view.horizon) + COLUMN : x + 16;
+    const [x1, y1, x2, y2] = end ? this.clip(send, y, end, to - side * (isGone ? 18 : 11))
+      : [x, y, ahead, isOpen ? y + (to - side * 10 - y) * 0.7 : to - side * 18];
     const [d, angle] = [`M${x1} ${y1}L${x2} ${y2}`, Math.atan2(y2 - y1, x2 - x1) * 180 / Math.PI];
-    const style = `message${isLost ? ' lost' : ''}${send.frame == this.view.selected || isCurrent && this.view.selected == null ? ' chosen' : ''}`;
+    const isDecisive = this.run.decisive.has(send.frame);
+    const isChosen = send.frame == this.view.selected || isCurrent && this.view.selected == null;
+    const style = `message${isGone ? ' lost' : ''}${isChosen ? ' chosen' : ''}${isDecisive ? ' decisive' : ''}`;
     this.arrows.push(make('g', {class: style, 'data-frame': send.frame, click: () => this.view.select(send.frame)},
-      make('title', {}, this.run.say(send)), make('path', {d, class: 'grip'}), make('path', {d, class: isLost || isOpen ? 'open' : null}),
-      isLost ? make('path', {d: `M${x2 - 4} ${y2 - 4}l8 8m0 -8l-8 8`, 'stroke-width': 1.8})
+      make('title', {}, this.run.say(send)), make('path', {d, class: 'grip'}), make('path', {d, class: isGone || isOpen ? 'open' : null}),
+      isGone ? make('path', {d: `M${x2 - 4} ${y2 - 4}l8 8m0 -8l-8 8`, 'stroke-width': 1.8})
         : make('path', {d: 'M0 0l-8 -3.5v7z', class: 'tip', transform: `translate(${x2} ${y2}) rotate(${angle})`})));
     const isOnLane = y => [...this.rows.values()].some(row => Math.abs(row - y) < 17);
-    const places = [0.5, 0.3, 0.7, 0.2, 0.8].map(share => [x1 + (x2 - x1) * share, y1 + (y2 - y1) * share]);
+    const nearEnd = [14, 27, 40, 53, 79, 92, 105].map(back => 1 - back / Math.abs(y2 - y1));
+    const shares = isGone ? nearEnd.filter(share => share > 0) : [0.5, 0.3, 0.7, 0.2, 0.8];
+    const places = shares.map(share => [x1 + (x2 - x1) * share, y1 + (y2 - y1) * share]);
     const verdict = {true: ' ✓', false: ' ✗'}[send.text.match(/\b(?:granted|commit): (true|false)/)?.[1]] ?? '';
-    if (end || !isLost) this.label(send.name + verdict, places.filter(([, y]) => !isOnLane(y)));
+    const paint = isDecisive ? 'bad name' : isGone ? 'bad' : '';
+    this.label(send.name + verdict, places.filter(([, y]) => !isOnLane(y)), paint);
   }
+}
+
+function isLost(send, end) {
+  return ['lost', 'cut'].includes(send.fate) || end?.kind == 'drop';
 }

@@ -37,8 +37,11 @@ function mentions(text, word) {
 }
 
 class Run {
-  constructor({events, odds = [], about = '', test = ''}) {
-    Object.assign(this, {events, odds, about, test});
+  constructor({events, cause = null, about = '', test = ''}) {
+    Object.assign(this, {events, about, test});
+    // The faults that the violation needs, from the turning point on, and the messages that they hit.
+    this.causes = cause?.turning_point.step == null ? [] : [cause.turning_point, ...cause.others];
+    this.decisive = new Set(this.causes.flatMap(({frames}) => frames));
     this.steps = []; // {step, micros, events}
     this.messages = new Map(); // by frame: {send, ends}
     this.requests = new Map(); // by number: {request, outcome}
@@ -49,7 +52,6 @@ class Run {
     for (const event of events) this.add(event);
     this.last = events.at(-1)?.step ?? 0;
     this.violation = events.findLast(event => event.kind == 'violation');
-    this.cause = this.findCause();
   }
 
   lane(name, node = 0) {
@@ -92,18 +94,6 @@ class Run {
     }
   }
 
-  /** The step at which the share of failing futures rises most, unless nearly all fail anyway. */
-  findCause() {
-    const share = ([, fails, tries]) => fails / tries;
-    const rises = this.odds.slice(1).map((point, at) => ({
-      step: point[0], before: share(this.odds[at]), after: share(point),
-      // A rise counts as far as it lasts.
-      rise: Math.min(...this.odds.slice(at + 1, at + 4).map(share)) - share(this.odds[at]),
-    }));
-    const steepest = rises.reduce((best, other) => other.rise > best.rise ? other : best, {rise: 0.15});
-    return steepest.step === undefined ? null : steepest;
-  }
-
   /** The transaction, the name or the commands that the violation is about, if messages have them too. */
   findSubject() {
     const text = this.violation?.text ?? '';
@@ -126,8 +116,8 @@ class Run {
   isRoutine(event) {
     if (event.frame !== undefined) return /^Heartbeat/.test(this.sendOf(event)?.name);
     if (event.kind == 'state') return !event.isRelabelled;
-    // The event of the links tells what a partition changes, if anything.
-    if (event.kind == 'fault' && event.text.endsWith('Partition')) return true;
+    // Another event shows the effect of these faults.
+    if (event.kind == 'fault' && /^is (in a partition|about to crash|paused)$/.test(event.text)) return true;
     return ['wake', 'durable'].includes(event.kind) || event.refusal != null || /^(storage is short|its clock jumps)/.test(event.text);
   }
 

@@ -60,14 +60,33 @@ class View {
     const names = send ? [`n${send.node}`, `n${send.to}`, send.name] : [event.kind == 'actor' ? event.name : `n${event.node}`];
     const content = this.subject.length ? this.run.contentOf(event) : undefined;
     const isOffTopic = content !== undefined && !this.subject.some(word => mentions(content, word));
-    return event.kind == 'violation' || !isOffTopic && !names.some(name => this.hidden.has(name));
+    const isNeeded = !isOffTopic || this.run.decisive.has(event.frame);
+    return event.kind == 'violation' || isNeeded && !names.some(name => this.hidden.has(name));
+  }
+
+  /** The spans of a lane. If its labels list several things, only the subject of the view is left. */
+  focus({spans}) {
+    const isOnTopic = text => this.subject.some(word => mentions(text, word));
+    if (!spans.some(({label}) => isOnTopic(label))) return spans;
+    const focused = [];
+    for (const span of spans) {
+      const label = span.isOff ? span.label : span.label.split(/, (?![^[(]*[\])])/).filter(isOnTopic).join(', ');
+      if (focused.at(-1)?.label === label) focused.at(-1).to = span.to;
+      else focused.push({...span, label});
+    }
+    return focused;
   }
 
   /** Chooses the steps that get a column. */
   filter() {
     const {run} = this;
-    const counts = event => this.isShown(event) && (this.folds ? !run.isRoutine(event) : event.kind != 'state' || event.isRelabelled);
-    const isKept = ({step, events}) => step == run.last || step == run.cause?.step || events.some(counts);
+    const lanes = [...run.lanes.values()].filter(lane => !this.hidden.has(lane.name));
+    this.spans = new Map(lanes.map(lane => [lane.name, this.focus(lane)]));
+    const starts = [...this.spans.values()].flat().map(span => span.from);
+    const marked = new Set([run.last, ...run.causes.map(({step}) => step), ...starts]);
+    const counts = event => run.decisive.has(event.frame)
+      || event.kind != 'state' && this.isShown(event) && !(this.folds && run.isRoutine(event));
+    const isKept = ({step, events}) => marked.has(step) || events.some(counts);
     this.columns = run.steps.filter(isKept).map(({step}) => step);
     if (!this.columns.length) this.columns = [0];
     this.isColumn = new Set(this.columns);

@@ -21,7 +21,7 @@ use std::time::Duration;
 pub(super) const DETERMINISTIC: &str = "the application is deterministic";
 pub(super) const WHOLE_SNAPSHOT: &str = "a snapshot contains the whole state";
 pub(super) const WHOLE_COMMIT: &str = "a crash leaves the state of a commit";
-const READABLE_SNAPSHOT: &str = "a snapshot can be read back";
+pub(super) const READABLE_SNAPSHOT: &str = "a snapshot can be read back";
 pub(super) const WHOLE_COMMAND: &str = "the log contains the whole command";
 const KNOWN_VERSION: &str = "a release knows the version of each of its commands";
 

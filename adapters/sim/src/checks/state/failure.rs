@@ -2,7 +2,8 @@
 
 use super::commands;
 use super::copies::{
-    Copies, DETERMINISTIC, Flaw, Observation, WHOLE_COMMAND, WHOLE_COMMIT, WHOLE_SNAPSHOT, cut_off,
+    Copies, DETERMINISTIC, Flaw, Observation, READABLE_SNAPSHOT, WHOLE_COMMAND, WHOLE_COMMIT, WHOLE_SNAPSHOT,
+    cut_off,
 };
 use super::processes::{NEEDS_OTHER_LISTS, NO_STATICS};
 use super::regression;
@@ -107,6 +108,8 @@ impl Failure {
         let mut run = Run::of(events(flaw, &detail));
         (run.about, run.test) = (about.clone(), test.clone());
         let mut page = Page::of(&origin.test, run);
+        page.copies =
+            if flaw.copies.len() == 1 { vec!["applies the commands"] } else { treatments(invariant).into() };
         page.repeat = seed.map(report::repeat_test).unwrap_or_default();
         let path = page.save(&format!(
             "{}-{}",
@@ -130,6 +133,20 @@ impl fmt::Display for Failure {
 }
 
 impl std::error::Error for Failure {}
+
+/// The difference between the two copies that a check compares.
+fn treatments(invariant: &str) -> [&'static str; 2] {
+    match invariant {
+        WHOLE_SNAPSHOT | OLD_SNAPSHOT | READABLE_SNAPSHOT => {
+            ["never restarts", "restarts from its snapshots"]
+        }
+        WHOLE_COMMAND => ["gets the commands as they are", "decodes the commands from the log"],
+        WHOLE_COMMIT => ["never crashes", "crashes before its commits"],
+        SAME_RELEASES | SHARED_TYPES => ["runs the new release", "runs the old release at times"],
+        NO_STATICS => ["stays in one process", "continues in a new process"],
+        _ => ["applies the commands", "applies the same commands"],
+    }
+}
 
 fn advice(invariant: &str) -> &'static str {
     match invariant {
@@ -233,15 +250,19 @@ fn events<C: Debug>(Flaw { broken, steps, copies }: &Flaw<C>, detail: &str) -> V
             if !seen.reply.is_empty() {
                 recorder.push(
                     node,
-                    Happening::Event { name: "reply".into(), text: cut_off(&seen.reply), ends: None },
+                    Happening::Event {
+                        name: "reply".into(),
+                        text: cut_off(&Value::parse(&seen.reply).sorted().to_string()),
+                        ends: None,
+                    },
                 );
             }
             let Some(state) = &seen.state else { continue };
-            if node == 2 && broken.invariant == WHOLE_SNAPSHOT {
-                recorder.push(node, Happening::Fault { text: "restarts from a snapshot".into() });
-            }
-            recorder
-                .state(node, NodeView::labelled(cut_off(&seen.reply)).parts("", &format_args!("{state}")));
+            // With a new label, the page learns of a state even if that has not changed.
+            recorder.state(
+                node,
+                NodeView::labelled(format!("after command {at}")).parts("", &format_args!("{state}")),
+            );
         }
     }
     recorder.violation(broken.invariant, detail);
