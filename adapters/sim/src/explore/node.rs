@@ -3,9 +3,10 @@
 use super::fingerprint::fingerprint;
 use super::visited::Numbered;
 use super::{RequestKind, hash_of};
-use crate::world::disk_store::{SimDisk, SnapshotJob};
+use crate::world::disk_store::SimDisk;
 use crate::world::driver::{BOUNDED_OUTPUTS, MAX_OUTPUTS};
 use crate::world::rng::SimRng;
+use crate::world::snapshot_job::SnapshotJob;
 use crate::world::workload::{
     At, BrokenInvariant, Call, Check, SubmitResult, SubmittedRequest, Workload, WorkloadContext, ensure,
 };

@@ -2,10 +2,10 @@
 
 use crate::trace::Happening;
 use crate::world::coverage::Fault;
-use crate::world::disk_store::SnapshotJob;
 use crate::world::event_queue::SimEvent;
 use crate::world::node::SimNode;
 use crate::world::replay::Harm;
+use crate::world::snapshot_job::SnapshotJob;
 use crate::world::workload::{Check, Workload};
 use crate::world::{Environment, World};
 use quorate::{DurableMachine, GroupId, Input};

@@ -3,12 +3,13 @@
 use crate::trace::Happening;
 use crate::world::aim::{Deviation, kind_of};
 use crate::world::coverage::Fault;
-use crate::world::disk_store::{SimDisk, SnapshotJob};
+use crate::world::disk_store::SimDisk;
 use crate::world::event_queue::SimEvent;
 use crate::world::health::MAX_POLL_DELAY_MICROS;
 use crate::world::network::{Fate, NetworkFrame};
 use crate::world::node::{CrashPoints, Deferred, MAX_INBOX, MAX_JOBS, Pace, SimNode};
 use crate::world::replay::Topic;
+use crate::world::snapshot_job::SnapshotJob;
 use crate::world::workload::{
     BrokenInvariant, Check, SubmitResult, SubmittedRequest, TraceItem, Workload, ensure,
 };

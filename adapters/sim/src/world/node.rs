@@ -1,8 +1,9 @@
 //! A simulated node: machine, disk, clock, and process state.
 
 use crate::world::aim::Effects;
-use crate::world::disk_store::{SimDisk, SnapshotJob};
+use crate::world::disk_store::SimDisk;
 use crate::world::event_queue::SimEvent;
+use crate::world::snapshot_job::SnapshotJob;
 use crate::world::workload::SubmittedRequest;
 use quorate::{DurableMachine, NodeId, Receipt};
 use std::collections::VecDeque;
