@@ -1,4 +1,4 @@
-//! The checks of an application, and an invariant that any workload can use.
+//! The checks of an application, of a protocol and of a schema, and an invariant that any workload can use.
 
 pub(crate) mod availability;
 pub(crate) mod protocol;

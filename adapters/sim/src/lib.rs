@@ -30,8 +30,8 @@
 //! - [`Script`] runs one schedule step by step, for bugs that random seeds rarely find.
 //! - [`explore`] visits all schedules of a small cluster.
 //!
-//! **A failure explains itself.** It is shrunk, printed as a test, and drawn on a [page](report::Page) below
-//! `target/`.
+//! **A failure explains itself.** It is shrunk, and printed with its cause and as a test. A
+//! [page](report::Page) below `target/` draws it.
 #![forbid(unsafe_code)]
 
 pub mod explore;

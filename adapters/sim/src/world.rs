@@ -184,9 +184,9 @@ impl Environment {
 /// Result of a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// Number of steps.
+    /// The number of steps: arrivals, timers, syncs and faults.
     pub events: u64,
-    /// Simulated time.
+    /// The time that has passed in the world, including the liveness phase.
     pub simulated: std::time::Duration,
     /// Count of each [`Fault`].
     pub faults: Coverage,
@@ -203,9 +203,9 @@ pub struct Violation {
     pub invariant: &'static str,
     /// The observation that violates it.
     pub detail: String,
-    /// Seed of the run.
+    /// The value of `QUORATE_SEED` or `--seed` that repeats the run.
     pub seed: u64,
-    /// Step of the violation.
+    /// Counts from 1, as in a trace. A violation at the first start of a node has step 0.
     pub step: u64,
     /// Simulated time of the violation.
     pub now: Instant,

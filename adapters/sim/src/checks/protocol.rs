@@ -75,7 +75,7 @@ impl Simulation {
     ///
     /// # Panics
     /// At a violation. The run is shrunk first, and its page is written below `target/`. The message has the
-    /// invariant, the path of the page, and the shrunk run as a test. A million steps in 20 simulated seconds
+    /// invariant, the cause, the path of the page, and the shrunk run as a test. A million steps in 20 simulated seconds
     /// for each four nodes are a violation too.
     ///
     /// A call that does not return within 20 s, or `QUORATE_PATIENCE` seconds, ends the process with a report.

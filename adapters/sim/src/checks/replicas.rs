@@ -50,6 +50,7 @@ use std::cell::{Cell, RefCell, RefMut};
 use std::ops::Deref;
 use std::rc::Rc;
 
+/// In microseconds, the unit of all times of a [`Site`].
 pub const SECOND: u64 = 1_000_000;
 /// No correct run has more steps.
 const MAX_STEPS: u64 = 3_000_000;

@@ -54,7 +54,7 @@ pub(super) struct Search<'a, M: DurableMachine, S> {
     /// Numbers of the nodes' states, by fingerprint.
     node_state_numbers: HashMap<u64, u32>,
     pub(super) transitions: HashMap<(u32, Step), Transition>,
-    /// Returns true if a node in this state can ignore a message forever.
+    /// For a state of a node and a message: whether the node can ignore the message for ever.
     obsolete: HashMap<(u32, u32), bool>,
     /// The workloads of all states that the search still has to go on from, by hash.
     workloads: HashMap<u64, S>,

@@ -105,7 +105,7 @@ impl<T: ?Sized + Eq + Hash> Default for Numbered<T> {
 }
 
 impl<T: ?Sized + Eq + Hash> Numbered<T> {
-    /// Has no items.
+    /// An empty list. Its first item gets the number 0.
     pub fn new() -> Self {
         Self { items: Vec::new(), numbers: HashMap::new() }
     }

@@ -19,7 +19,7 @@ const BUDGET_STEPS: u64 = if cfg!(debug_assertions) { 150_000 } else { 3_000_000
 #[derive(Clone, Debug, Serialize)]
 pub struct Page {
     version: u32,
-    /// What has run.
+    /// The name of the test or of the machine.
     pub title: String,
     /// The command that repeats the run, or an empty text.
     pub repeat: String,
@@ -34,11 +34,11 @@ pub struct Page {
 /// One run on a [`Page`].
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Run {
-    /// Its size, and its relation to the other runs.
+    /// The text of its button, such as `shrunk: 3 nodes, 72 steps, 1 fault`.
     pub about: String,
     /// The source of a test that violates the same invariant, or an empty text.
     pub test: String,
-    /// What has happened.
+    /// In the order of their steps. A failing run has a [`Happening::Violation`] in its last step.
     pub events: Vec<TraceEvent>,
 }
 
@@ -109,7 +109,7 @@ impl Page {
         format!("  {about}\n{}{}", seen.unwrap_or_default(), cause.unwrap_or_default())
     }
 
-    /// The same page has the same bytes.
+    /// The whole file, with its scripts and data. The same page always gives the same bytes.
     #[must_use]
     pub fn html(&self) -> String {
         html(&[("page", &serde_json::to_vec(self).expect("all keys are texts"))], include_str!("report.js"))

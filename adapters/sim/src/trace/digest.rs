@@ -25,7 +25,7 @@ impl Trace {
         self.steps
     }
 
-    /// The hash of all so far.
+    /// The hash of all steps, messages and records so far.
     pub const fn digest(&self) -> u64 {
         self.digest
     }

@@ -16,7 +16,7 @@ pub struct TraceEvent {
     pub micros: u64,
     /// The node, from 1, or 0 for the whole world.
     pub node: u8,
-    /// What happened.
+    /// In JSON, the variant is the field `kind`, and its fields stand beside the others.
     #[serde(flatten)]
     pub what: Happening,
 }

@@ -42,7 +42,7 @@ impl NodeView {
         self
     }
 
-    /// The label.
+    /// The text on the lane of the node. It is empty by default.
     #[must_use]
     pub fn label(&self) -> &str {
         &self.label

@@ -18,7 +18,8 @@ use quorate::{DurableMachine, Output, Rng};
 /// A seed deviates this often in a row, and then once in each interval, so that the protocol makes progress.
 const BURST: u64 = 16;
 const INTERVAL_MICROS: u64 = 300_000;
-/// A seed also deviates at this many first choices if no write is near, because the write may be missing.
+/// A seed usually deviates only near a write. A machine that forgets to write would then escape, so this many
+/// first choices are targets too.
 const FIRST_CHOICES: usize = 64;
 /// A search knows this many choices of a run.
 const MAX_CHOICES: usize = 80;

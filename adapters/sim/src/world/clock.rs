@@ -19,12 +19,12 @@ pub struct SkewedClock {
 }
 
 impl SkewedClock {
-    /// A clock that shows `shown_micros` at the true time `now_micros`.
+    /// A clock that shows `shown_micros` at the simulated time `now_micros`.
     pub const fn new(now_micros: u64, shown_micros: u64, drift_ppm: i32) -> Self {
         Self { set_at_micros: now_micros, shown_micros, drift_ppm, has_jumped: false, behind_until_micros: 0 }
     }
 
-    /// What it shows at this true time.
+    /// The reading of the clock at this simulated time.
     pub fn read(&self, now_micros: u64) -> Instant {
         let passed = now_micros.saturating_sub(self.set_at_micros);
         let drift = (passed as i64 * i64::from(self.drift_ppm)).div_euclid(MILLION);

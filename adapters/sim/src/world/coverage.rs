@@ -13,14 +13,17 @@ use std::fmt;
 ///     }
 /// }
 ///
-/// let mut tally = quorate_sim::Coverage::of(Path::NAMES);
-/// assert_eq!(tally.unreached().count(), 1);
-/// tally.hit(Path::Overtaken as usize);
-/// assert_eq!(tally.unreached().count(), 0);
+/// let mut coverage = quorate_sim::Coverage::of(Path::NAMES);
+/// assert_eq!(coverage.unreached().count(), 1);
+/// coverage.hit(Path::Overtaken as usize);
+/// assert_eq!(coverage.unreached().count(), 0);
 /// ```
 #[macro_export]
 macro_rules! paths {
-    ($(#[$doc:meta])* $vis:vis enum $name:ident { $($(#[$path_doc:meta])* $path:ident = $text:literal,)* }) => {
+    (
+        $(#[$doc:meta])*
+        $vis:vis enum $name:ident { $($(#[$path_doc:meta])* $path:ident = $text:literal,)* }
+    ) => {
         $(#[$doc])*
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         $vis enum $name { $($(#[$path_doc])* $path,)* }

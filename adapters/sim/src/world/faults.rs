@@ -122,7 +122,7 @@ pub enum ProcessFault {
     RestartAll,
     /// A node is paused, then resumes with its old state.
     Pause,
-    /// A node needs extra time for each input, for a while.
+    /// A node needs extra time for each input, until it crashes or the same fault hits it again.
     Slow,
     /// A disk completes no sync for a while.
     DiskStall,
@@ -144,7 +144,7 @@ pub enum ProcessFault {
     SelectiveLoss,
     /// A link holds all frames, then releases them at once.
     LinkClog,
-    /// A clock jumps back.
+    /// A clock jumps back by up to 500 ms.
     ClockJump,
     /// A disk completes no sync for a while. Meanwhile another node restarts, or loses its link to this one.
     DiskHang,
@@ -158,9 +158,9 @@ pub enum ProcessFault {
     /// No call of the application of a replica begins for a while. Like those below, this has no effect on a
     /// machine alone.
     ApplicationHang,
-    /// Each call of it takes up to 30 ms.
+    /// Each call of the application takes up to 30 ms.
     SlowApplication,
-    /// A call of it fails.
+    /// A call of the application returns an error.
     ApplicationFailure,
     /// No snapshot is written for a while.
     SnapshotHang,

@@ -1,4 +1,4 @@
-//! A simulated node: machine, disk, clock, and process state.
+//! A simulated node: machine, disk and process state.
 
 use crate::world::aim::Effects;
 use crate::world::disk_store::SimDisk;

@@ -175,7 +175,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> Script<M, S> {
         });
     }
 
-    /// The simulated time.
+    /// The simulated time since the start of the script. The clocks of the nodes differ from it.
     pub fn now(&self) -> Instant {
         Instant::from_micros(self.world.environment.queue.now_micros())
     }
@@ -267,7 +267,7 @@ impl<M: DurableMachine + 'static, S: Workload<M>> Script<M, S> {
         self.world.nodes[node_index(node)].is_up()
     }
 
-    /// The workload.
+    /// The workload, with all that it has observed so far.
     pub const fn workload(&self) -> &S {
         &self.world.workload
     }

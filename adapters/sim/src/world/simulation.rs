@@ -144,13 +144,13 @@ impl Simulation {
         self.with_leases()
     }
 
-    /// Its seed.
+    /// The seed that the workload is made from, and that a violation reports. A fork does not change it.
     #[must_use]
     pub const fn seed(&self) -> u64 {
         self.seed
     }
 
-    /// Its number of nodes.
+    /// The size of the cluster. Its nodes have the IDs from 1 to this number.
     #[must_use]
     pub const fn nodes(&self) -> usize {
         self.nodes
@@ -205,7 +205,7 @@ pub struct Leases {
 }
 
 impl Leases {
-    /// The setting of a node. One in eight lacks it.
+    /// The drift bound of a node. One node in eight gets `None`, so that a cluster mixes both ways to read.
     pub fn of(self, node: u64) -> Option<u8> {
         self.drift_percent.filter(|_| Rng::new(self.seed ^ node << 32).below(8) > 0)
     }

@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Once, Weak};
 use std::time::Duration;
 
-/// A call counts as endless after this many looks without progress. A suspended process misses only one.
+/// A call counts as endless after this many looks without progress. A single long wait would also end when a
+/// suspended process resumes. Here the suspension counts as one look.
 pub(crate) const LOOKS: u32 = 10;
 
 struct Watched {

@@ -26,7 +26,7 @@ impl BrokenInvariant {
     }
 }
 
-/// Result of a check.
+/// The result of checking invariants. An error ends the run.
 pub type Check = Result<(), BrokenInvariant>;
 
 /// Returns an error if `condition` is false. Only then it calls `detail`.
@@ -42,14 +42,14 @@ pub fn ensure(condition: bool, invariant: &'static str, detail: impl FnOnce() ->
 pub struct At {
     /// The simulated time. The clocks of the nodes differ from it.
     pub now: Instant,
-    /// The node.
+    /// The node whose machine is observed.
     pub node: NodeId,
     /// The reading of the node's own clock, against which its timeouts can be checked exactly. `None` if this
     /// clock has jumped back, and in a search.
     pub clock: Option<Instant>,
 }
 
-/// The node. A violation has the time.
+/// Prints only the node, because a violation already has the time.
 impl fmt::Display for At {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.node.fmt(f)
@@ -160,11 +160,11 @@ impl<M: Machine> WorkloadContext<M> {
     }
 }
 
-/// An item of a trace.
+/// A value that [`Workload::describe`] turns into the text of a trace.
 pub enum TraceItem<'t, 'm, M: Machine + 'm> {
     /// A client request.
     Request(&'t M::Request),
-    /// A message.
+    /// A message that the machine sends.
     Message(&'t M::Message<'m>),
     /// A record that the machine saves.
     Record(&'t M::Record<'m>),
@@ -188,7 +188,7 @@ impl<M: Machine> fmt::Debug for TraceItem<'_, '_, M> {
 ///
 /// Only [`settings`](Self::settings) is required. Start with one invariant.
 pub trait Workload<M: DurableMachine> {
-    /// The settings of a node.
+    /// The settings with which `node` starts and restarts. `nodes` lists all nodes, including this one.
     fn settings(&self, node: NodeId, nodes: &[NodeId]) -> M::Settings;
 
     /// Called before the nodes start.
@@ -371,7 +371,7 @@ pub trait Workload<M: DurableMachine> {
         Ok(None)
     }
 
-    /// Time limit of the liveness phase.
+    /// The simulated time after which an unfinished liveness phase is a violation. The default is 30 s.
     fn liveness_timeout(&self) -> Duration {
         Duration::from_secs(30)
     }

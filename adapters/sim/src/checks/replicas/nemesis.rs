@@ -100,7 +100,7 @@ impl Site {
         }
     }
 
-    /// At once, or in the midst of a job.
+    /// Crashes a host at once, or in the midst of one of its next jobs.
     fn crash_soon(&self, at: usize, restart_at: u64) {
         self.hit(Fault::Crash);
         match self.below(4) {
@@ -204,7 +204,7 @@ impl<S: Checkable> Cluster<S> {
         status.members.len() == self.hosts.len() && (0..self.hosts.len()).all(is_active)
     }
 
-    /// Returns true if it also has all of its data.
+    /// Returns true if a node sees all members, and has recovered from any loss of its data.
     fn has_healed(&self, at: usize) -> bool {
         let is_whole = self.sees_all(at);
         let host = &mut *self.host(at);

@@ -35,10 +35,11 @@ pub(super) struct History {
     pub(super) sent_at: Vec<u64>,
     /// The latest version that somebody has asked for.
     pub(super) allowed_version: u8,
-    /// The commands whose errors have said that they have no effect, and that they had one.
+    /// The commands whose error has promised that they have no effect.
     pub(super) refused: BTreeSet<u64>,
+    /// The commands whose error has said that they took effect, but that the reply is lost.
     pub(super) unanswered: BTreeSet<u64>,
-    /// The token under which each such command was sent.
+    /// The fencing token of each command that was sent under a lock, by the number of the command.
     pub(super) fences: BTreeMap<u64, u64>,
     /// The guards that exist, and the tokens of all exclusive ones so far.
     pub(super) grants: Vec<Grant>,
@@ -355,7 +356,8 @@ impl<S: Checkable> Cluster<S> {
         open
     }
 
-    /// A leader fills a lost state again, which would hide that a node has lost it by itself.
+    /// Fails if a node needs a copy of the state although no fault has deleted its own. The leader would send
+    /// that copy, and so hide the defect.
     fn note_restore(&self, at: usize) -> Check {
         let mut host = self.host(at);
         host.process.restores += 1;

@@ -179,7 +179,8 @@ impl<S: Checkable> Cluster<S> {
         polled.map(Ok)
     }
 
-    /// A cluster heals the loss of data by a new ID, which would hide that a node has lost them by itself.
+    /// Records the state of a node. Fails if the node has a new ID although no fault has damaged its data:
+    /// the cluster would heal, and so hide the defect.
     fn observe(&self, at: usize) -> Check {
         let node = self.nodes[at].borrow();
         let Some(node) = &*node else { return Ok(()) };
@@ -334,7 +335,7 @@ impl Site {
         host.process.last_operation = Some(after_operation);
     }
 
-    /// Returns true if that has happened now.
+    /// Crashes a host whose disk has reached the operation of `cut_power_after`. Returns whether it has.
     fn check_power(&self, at: usize, path: Path) -> bool {
         let host = self.host(at);
         let is_cut_off = host.process.last_operation.is_some_and(|last| host.disk.operations() > last);

@@ -26,7 +26,8 @@ pub(super) struct Watch {
 }
 
 impl WatchedStorage {
-    /// A shortage of descriptors would seldom hit these rare calls.
+    /// Fails the first call with this name after the start. A random shortage of descriptors would seldom hit
+    /// such a rare call.
     fn fail_once(&self, call: &'static str) -> Result<(), StorageError> {
         let fails = self.1.has_started.load(Ordering::Relaxed)
             && self.1.failed.lock().expect("no panic holds it").insert(call);

@@ -158,7 +158,7 @@ impl<S: Checkable> Cluster<S> {
         Ok(waited.and(self.read(at, node).await?))
     }
 
-    /// The node says so, does not lead, and keeps only so many entries for it. The others serve.
+    /// A node whose application hangs reports that, does not lead, and limits its backlog. The others serve.
     async fn try_hung_application(self: &Rc<Self>) -> Check {
         let at = self.leader().filter(|_| self.below(3) > 0).unwrap_or_else(|| self.any_host());
         let (node, other) = (self.running(at)?, (at + 1) % self.hosts.len());

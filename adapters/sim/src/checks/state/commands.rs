@@ -53,7 +53,7 @@ impl<C> Step<C> {
     }
 }
 
-/// Random numbers hardly ever meet. So most commands are shrunk at random, which makes their keys small and
+/// Two random keys are hardly ever equal. So most commands are shrunk at random, which makes their keys small and
 /// equal.
 pub(super) fn pool<C>(seed: u64, generate: fn(&mut Gen) -> C, shrink: Shrink<C>) -> Vec<C> {
     let mut rng = Rng::new(seed);
@@ -91,7 +91,7 @@ pub(super) fn lists<C: Clone>(
     })
 }
 
-/// The same for all seeds.
+/// Commands from which an [`Editor`] learns the range of each field. They are the same for all seeds.
 pub(super) fn samples<C>(generate: fn(&mut Gen) -> C) -> impl Iterator<Item = C> {
     (0..3).map(generator).flat_map(move |mut generator| (0..SAMPLES).map(move |_| generate(&mut generator)))
 }

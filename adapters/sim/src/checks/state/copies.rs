@@ -56,7 +56,7 @@ type Model<A> =
 type Examine<A> =
     fn(&Copies<A>, &[Step<<A as StateMachine>::Command>]) -> Option<Flaw<<A as StateMachine>::Command>>;
 
-/// How a copy lives.
+/// The treatment of a copy between its commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mode {
     /// It gets the commands as they are.
@@ -156,7 +156,7 @@ impl<A: Checkable> Copies<A> {
                 .find_map(|(mode, invariant)| self.compare(steps, &first, mode, invariant))
                 .or_else(|| self.release?(self, steps))
                 .or_else(|| releases::examine_versions(self, steps))?;
-            // Chance would explain that difference too.
+            // An application that is not deterministic differs in any mode, so test for that again.
             again(24).or(Some(flaw))
         })
     }

@@ -18,7 +18,7 @@ impl Default for Scratch {
 }
 
 impl Scratch {
-    /// Creates it.
+    /// Creates an empty directory, which is deleted when the value is dropped. Panics if that fails.
     pub fn new() -> Self {
         let in_memory = std::env::var_os("TMPDIR")
             .is_none()

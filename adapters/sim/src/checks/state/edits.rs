@@ -5,7 +5,7 @@ use quorate::Rng;
 use serde::{Serialize, de::DeserializeOwned};
 use std::collections::HashMap;
 
-/// The keys of a place with fewer values meet by themselves, and other values may be invalid there.
+/// A field with fewer different values is not edited. Its values collide anyway, and others may be invalid.
 const MANY_VALUES: usize = 12;
 
 /// The values that a generator gives to one place.
