@@ -26,7 +26,8 @@
 //! clocks. It uses a machine only as drivers do, and passes each message and record through its codec. The
 //! same seed gives the same run in every build.
 //!
-//! - [`simulate`] searches its first steps, runs it under the [`Faults`] of many seeds, and says what they hit.
+//! - [`simulate`] searches its first steps, runs it under the [`Faults`] of many seeds, and says what they
+//!   hit.
 //! - [`Script`] runs one schedule step by step, for bugs that random seeds rarely find.
 //! - [`explore`] visits all schedules of a small cluster.
 //!

@@ -32,7 +32,8 @@ const RINGS_LATE: u8 = 3;
 const SNOOZES: u8 = 4;
 const LOOPS: u8 = 5;
 
-/// A command sets some of eight alarms. A tick records its time, rings two alarms at most, and watches the time of day.
+/// A command sets some of eight alarms. A tick records its time, rings two alarms at most, and watches the
+/// time of day.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Alarms<const MISTAKE: u8> {
     alarms: BinaryHeap<Reverse<Timestamp>>,
@@ -383,9 +384,10 @@ fn printed_test_of_a_fuzzer_needs_no_generator() {
 #[test]
 #[should_panic(expected = "violated: replies agree with the model")]
 fn printed_test_with_a_model_fails() {
-    quorate_sim::check::<Weights<CARELESS>>()
-        .model(Vec::new(), count_keys)
-        .replay(b"\x00\x00\xe7\xc3\xb1\xab\xfa\xde\xce\xe2\x8c\x01\x01\x00\x00\x00\x00\x00\x00\x80;\x00\x01\xe7\xc3\xb1\xab\xfa\xde\xce\xe2\x8c\x01\xe7\xc3\xb1\xab\xfa\xde\xce\xe2\x8c\x01");
+    quorate_sim::check::<Weights<CARELESS>>().model(Vec::new(), count_keys).replay(
+        b"\x00\x00\xe7\xc3\xb1\xab\xfa\xde\xce\xe2\x8c\x01\x01\x00\x00\x00\x00\x00\x00\x80;\
+              \x00\x01\xe7\xc3\xb1\xab\xfa\xde\xce\xe2\x8c\x01\xe7\xc3\xb1\xab\xfa\xde\xce\xe2\x8c\x01",
+    );
 }
 
 #[test]
@@ -393,7 +395,10 @@ fn printed_test_with_a_model_fails() {
 fn printed_test_with_an_invariant_fails() {
     quorate_sim::check::<crate::Weights<0>>()
         .invariant("no sum is NaN", |state| !state.0.values().any(|sum| sum.is_nan()))
-        .replay(b"\x00\x00\xb8\x8f\xe4\xf5\xf1\x85\xd5\x81R\x00\x00\x00\x00\x00\x00\xf0\x7f0\x00\x00\xb8\x8f\xe4\xf5\xf1\x85\xd5\x81R\x00\x00\x00\x00\x00\x00\xf0\xff.");
+        .replay(
+            b"\x00\x00\xb8\x8f\xe4\xf5\xf1\x85\xd5\x81R\x00\x00\x00\x00\x00\x00\xf0\x7f0\
+              \x00\x00\xb8\x8f\xe4\xf5\xf1\x85\xd5\x81R\x00\x00\x00\x00\x00\x00\xf0\xff.",
+        );
 }
 
 #[test]

@@ -9,12 +9,12 @@ const TIMEOUTS: u32 = 8;
 /// Round trips and syncs without a write: elections, and the repair of a log.
 const ROUNDS: u32 = 12;
 
-/// Checks that writes resume while a majority of the voters is healthy and connected, whatever the other nodes
-/// do.
+/// Checks that writes resume while a majority of the voters is healthy and connected, whatever the other
+/// nodes do.
 ///
-/// The time limit is the allowance, plus eight of the longest election timeout since the last write, plus twelve
-/// round trips and syncs. Retries back off, so the time without a write before the majority was healthy is
-/// added too. The clients have to write all the time.
+/// The time limit is the allowance, plus eight of the longest election timeout since the last write, plus
+/// twelve round trips and syncs. Retries back off, so the time without a write before the majority was
+/// healthy is added too. The clients have to write all the time.
 #[derive(Clone, Debug, Default)]
 pub struct Availability {
     allowance: Duration,

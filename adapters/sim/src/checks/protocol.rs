@@ -58,8 +58,8 @@ where
                 let (simulation, violation) = *found;
                 protocol.expect_no_violation(&simulation);
                 panic!(
-                    "{violation}\n  The machine or its workload is not deterministic: the same run has passed\n  \
-                     the second time. Look for the order of a hash map, the clock, and statics."
+                    "{violation}\n  The machine or its workload is not deterministic: the same run has \
+                     passed\n  the second time. Look for the order of a hash map, the clock, and statics."
                 );
             }
         }
@@ -75,10 +75,11 @@ impl Simulation {
     ///
     /// # Panics
     /// At a violation. The run is shrunk first, and its page is written below `target/`. The message has the
-    /// invariant, the cause, the path of the page, and the shrunk run as a test. A million steps in 20 simulated seconds
-    /// for each four nodes are a violation too.
+    /// invariant, the cause, the path of the page, and the shrunk run as a test. A million steps in 20
+    /// simulated seconds for each four nodes are a violation too.
     ///
-    /// A call that does not return within 20 s, or `QUORATE_PATIENCE` seconds, ends the process with a report.
+    /// A call that does not return within 20 s, or `QUORATE_PATIENCE` seconds, ends the process with a
+    /// report.
     #[track_caller]
     pub fn check<M: DurableMachine + 'static, W: Workload<M>>(&self, new: impl Fn(u64) -> W) {
         let caller = (Location::caller(), "check", 0);

@@ -1,7 +1,7 @@
 //! Compares a stored type with the layout that a file has recorded for it.
 //!
-//! The file has a line for each place in the type, such as `order.Place.count: u32`. A type that occurs again refers
-//! to its first place, so a recursive type ends.
+//! The file has a line for each place in the type, such as `order.Place.count: u32`. A type that occurs again
+//! refers to its first place, so a recursive type ends.
 
 mod probe;
 #[cfg(test)]
@@ -27,9 +27,9 @@ const UPDATE: &str = "QUORATE_UPDATE_SCHEMAS";
 /// quorate_sim::check_schema::<Order>("schemas/order.txt");
 /// ```
 ///
-/// An enum may get variants at its end, and anything may be renamed. The file has to record these changes too, or it
-/// would not protect the new variants. `QUORATE_UPDATE_SCHEMAS=1 cargo test` writes it, unless the change is
-/// incompatible. Tests run in the folder of their package.
+/// An enum may get variants at its end, and anything may be renamed. The file has to record these changes
+/// too, or it would not protect the new variants. `QUORATE_UPDATE_SCHEMAS=1 cargo test` writes it, unless the
+/// change is incompatible. Tests run in the folder of their package.
 ///
 /// # Panics
 /// The change is incompatible, the file is missing or outdated, or postcard cannot decode the type.
@@ -49,9 +49,10 @@ fn check<T: DeserializeOwned>(file: &Path, may_update: bool) -> Result<(), Strin
             let (old, new) = (Schema::parse(&recorded)?, Schema::parse(&text)?);
             compare(&root, [&old, &new], [old.0[0].0, new.0[0].0], &mut BTreeSet::new()).map_err(|change| {
                 format!(
-                    "{change}, so stored data would be misread. Undo that, and append a new variant to an enum \
-                     instead. Or, for a state: raise `VERSION`, keep the old type to read its layout in `decode`, and \
-                     check the new type with a new file. If no data have this layout yet, delete the file"
+                    "{change}, so stored data would be misread. Undo that, and append a new variant to an \
+                     enum instead. Or, for a state: raise `VERSION`, keep the old type to read its layout in \
+                     `decode`, and check the new type with a new file. If no data have this layout yet, \
+                     delete the file"
                 )
             })?;
             "the type has changed in a compatible way"
@@ -85,7 +86,8 @@ impl<'a> Schema<'a> {
     }
 }
 
-/// Returns the first incompatible change between an old and a new place. Each pair of places is compared once.
+/// Returns the first incompatible change between an old and a new place. Each pair of places is compared
+/// once.
 fn compare<'a>(
     path: &str,
     schemas: [&Schema<'a>; 2],

@@ -57,7 +57,8 @@ thread_local!(static REPLAYED: Cell<Option<Replayed>> = const { Cell::new(None) 
 /// A part of a [`check`] that it can do [`without`](Checker::without).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Technique {
-    /// Generated commands get colliding keys and special floats. Omit this if only the generated ones are valid.
+    /// Generated commands get colliding keys and special floats. Omit this if only the generated ones are
+    /// valid.
     EditedCommands,
     /// A tick before the deadline must change nothing. Omit this if `tick` also does work that may wait.
     EarlyTicks,
@@ -103,13 +104,14 @@ pub(super) fn failed(method: &'static str) -> impl Fn(StateError) -> BrokenInvar
 ///
 /// First, copies of the application apply lists of up to 1,000 commands. They must agree, also a second
 /// later, and also if one restarts from a snapshot after each command, crashes before a commit, or resumes in
-/// [a new process](Technique::NewProcesses). Each must keep the [laws](quorate::State#laws) of timers and versions. Then real
-/// replicas run it under the faults of each seed: those of networks, disks, jobs and processes, crashes between
-/// any two calls, and lost data. Replicas must agree, no acknowledged command may be lost or applied twice, and
-/// replies and reads must be linearizable. A check that passes prints what it has tried, and what it cannot see.
+/// [a new process](Technique::NewProcesses). Each must keep the [laws](quorate::State#laws) of timers and
+/// versions. Then real replicas run it under the faults of each seed: those of networks, disks, jobs and
+/// processes, crashes between any two calls, and lost data. Replicas must agree, no acknowledged command may
+/// be lost or applied twice, and replies and reads must be linearizable. A check that passes prints what it
+/// has tried, and what it cannot see.
 ///
-/// States and replies are equal if their `Debug` texts are, with maps and sets in any order. States on disk are
-/// compared only by what [`compare`](Checker::compare) reads from them.
+/// States and replies are equal if their `Debug` texts are, with maps and sets in any order. States on disk
+/// are compared only by what [`compare`](Checker::compare) reads from them.
 ///
 /// # Panics
 /// With the first [`Failure`], after it is shrunk. The environment variable `QUORATE_SEED` repeats one seed.
@@ -181,7 +183,8 @@ impl<A: Checkable> Checker<A> {
         self.set(Setting::new("invariant"), |copies| copies.invariants.push((name, Box::new(holds))))
     }
 
-    /// Adds a claim about a state and its last entry, which has the time. It holds after each command and tick.
+    /// Adds a claim about a state and its last entry, which has the time. It holds after each command and
+    /// tick.
     #[track_caller]
     pub fn invariant_at(
         self,
@@ -205,8 +208,8 @@ impl<A: Checkable> Checker<A> {
         self.set(Setting::new("postcondition"), |copies| copies.claims.push(Claim { name, holds }))
     }
 
-    /// Compares each reply with that of a simpler implementation, whose first state is `model`. It gets no ticks:
-    /// `apply` has the time of the entry.
+    /// Compares each reply with that of a simpler implementation, whose first state is `model`. It gets no
+    /// ticks: `apply` has the time of the entry.
     #[track_caller]
     pub fn model<M: Clone + Send + Sync + 'static>(
         self,
@@ -245,7 +248,8 @@ impl<A: Checkable> Checker<A> {
     }
 
     /// The first version that this release supports. Replicas begin at any version from this one on. They are
-    /// upgraded, go back, and finish upgrades among all other faults. By default only copies begin earlier, from 1 on.
+    /// upgraded, go back, and finish upgrades among all other faults. By default only copies begin earlier,
+    /// from 1 on.
     #[track_caller]
     pub fn earliest_version(self, version: u8) -> Self {
         self.set(Setting::new("earliest_version"), |copies| {
@@ -341,7 +345,8 @@ impl<A: Checkable> Debug for Checker<A> {
     }
 }
 
-/// Commands that a fuzzer has tried, when, and with which result. Applications may share the type of their commands.
+/// Commands that a fuzzer has tried, when, and with which result. Applications may share the type of their
+/// commands.
 type Remembered<A> =
     (Instant, Vec<Step<<A as StateMachine>::Command>>, Vec<copies::Observation>, PhantomData<A>);
 

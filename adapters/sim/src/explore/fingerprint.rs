@@ -6,8 +6,8 @@ use std::hash::{DefaultHasher, Hasher};
 /// Fields of all machines that have no effect on their outputs, or that count more time than a search covers.
 const IGNORED_FIELDS: &[&str] = &["incarnation", "foreign", "counters", "backlog", "stalls"];
 
-/// Hash of a machine's `Debug` text. It leaves out points in time and ignored fields. Epochs count from the last durable
-/// one, since a machine only asks whether an epoch is durable.
+/// Hash of a machine's `Debug` text. It leaves out points in time and ignored fields. Epochs count from the
+/// last durable one, since a machine only asks whether an epoch is durable.
 pub fn fingerprint(machine: &impl Debug, ignored: &[&str]) -> u64 {
     let text = format!("{machine:?}");
     let is_ignored =

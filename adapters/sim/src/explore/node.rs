@@ -116,7 +116,8 @@ impl<M: DurableMachine<Request: Clone> + Debug + 'static> Process<M> {
         !self.jobs.is_empty()
     }
 
-    /// Takes a step, then submits the requests in `context` and those that the workload adds. The workload sees it all.
+    /// Takes a step, then submits the requests in `context` and those that the workload adds. The workload
+    /// sees it all.
     pub(super) fn take_step<S: Workload<M>>(
         &mut self,
         action: Action,

@@ -62,7 +62,8 @@ pub(super) struct Search<'a, M: DurableMachine, S> {
     checked: HashMap<(u64, u32, Step), u64>,
 }
 
-/// Searches all schedules within the bounds. Calls `on_progress` at each depth, with the depth and the number of states.
+/// Searches all schedules within the bounds. Calls `on_progress` at each depth, with the depth and the number
+/// of states.
 ///
 /// # Errors
 /// The workload has no requests of this kind, or node 1 refuses one during the setup.
@@ -241,8 +242,8 @@ where
         Ok(())
     }
 
-    /// Returns true if the step was possible before the last step, which a node with a greater number took. Both orders
-    /// lead to the same state.
+    /// Returns true if the step was possible before the last step, which a node with a greater number took.
+    /// Both orders lead to the same state.
     fn is_reached_otherwise(&self, at: u32, step: Step) -> bool {
         if at <= self.first {
             return false;

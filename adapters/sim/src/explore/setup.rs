@@ -13,8 +13,8 @@ where
     M: DurableMachine<Request: Clone> + Debug + 'static,
     S: ExploredWorkload<M>,
 {
-    /// Lets node 1 lead, and submits the requests of the setup to it. After each step, its timers expire again, which
-    /// lets the others know what is committed.
+    /// Lets node 1 lead, and submits the requests of the setup to it. After each step, its timers expire
+    /// again, which lets the others know what is committed.
     pub(super) fn set_up(&mut self) -> Result<Option<Counterexample>, RequestKind> {
         let Some(requests) = self.bounds.setup else { return Ok(None) };
         let requests = (1..).zip(requests).map(|(number, &kind)| Action::Request { kind, number });

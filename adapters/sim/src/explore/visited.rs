@@ -69,8 +69,8 @@ impl Visited {
         }
     }
 
-    /// Adds a state, unless a known one differs from it only by more messages in flight. Since messages can be lost, its
-    /// successors include those of the new one.
+    /// Adds a state, unless a known one differs from it only by more messages in flight. Since messages can
+    /// be lost, its successors include those of the new one.
     pub(super) fn insert(&mut self, reached: Reached, sets: &Numbered<[u32]>) {
         let latest = self.latest.entry(hash_of(&reached.state)).or_insert(END);
         let mut known = *latest;

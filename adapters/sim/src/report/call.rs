@@ -1,9 +1,11 @@
-//! The source of a call in a user's test. A printed test takes its closures and the names of its types from there.
+//! The source of a call in a user's test. A printed test takes its closures and the names of its types from
+//! there.
 
 use std::panic::Location;
 use std::{env, fs};
 
-/// Among the local names, these stand for the unknown ones that a `use` brings: methods of a trait, or any name.
+/// Among the local names, these stand for the unknown ones that a `use` brings: methods of a trait, or any
+/// name.
 const ANY_METHOD: &str = "any method";
 const ANY_NAME: &str = "any name";
 
@@ -61,7 +63,8 @@ fn captures(token: &str) -> impl Iterator<Item = &str> {
     placeholders.flat_map(|(inside, _)| inside.split(|letter| !is_letter(letter)))
 }
 
-/// The parameters of the function in which this text ends, and all that it has declared. In doubt, a name counts.
+/// The parameters of the function in which this text ends, and all that it has declared. In doubt, a name
+/// counts.
 fn locals(before: &str) -> Vec<String> {
     let (mut function, mut depth, mut outer_depth) = (Vec::new(), 0, 0);
     for token in tokens(before).filter(|token| !token.trim().is_empty()) {

@@ -84,8 +84,8 @@ impl Page {
         let shrunk = Search::new(run, violation).shrink(simulation, BUDGET_STEPS);
         let Some(findings) = cause::find(run, &shrunk, BUDGET_STEPS / 2) else {
             page.cause = Some(Cause::stated(
-                "The code under test is not deterministic: the same run does not fail each time. Look for the \
-                 order of a hash map, the clock, and statics.",
+                "The code under test is not deterministic: the same run does not fail each time. Look for \
+                 the order of a hash map, the clock, and statics.",
             ));
             return page;
         };

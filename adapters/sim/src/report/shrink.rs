@@ -1,8 +1,8 @@
 //! Finds a shorter run with the same violation.
 //!
-//! The result has to follow from a few numbers, so that a printed test can repeat it. So shrinking is a search
-//! among runs that are simpler, or that share a past with the best one so far. Its budget counts steps, so it
-//! repeats exactly.
+//! The result has to follow from a few numbers, so that a printed test can repeat it. So shrinking is a
+//! search among runs that are simpler, or that share a past with the best one so far. Its budget counts
+//! steps, so it repeats exactly.
 
 use crate::world::panics::{self, NO_PANIC};
 use crate::{DiskFaults, Faults, MicrosRange, NetworkFaults, Outcome, Simulation, Violation};

@@ -18,7 +18,8 @@ pub(super) fn test_of(simulation: &Simulation, run: &str) -> String {
         let _ = write!(made, "\n    .deviating(&[{}])", Vec::from_iter(each).join(", "));
     }
     let body = format!(
-        "use quorate_sim::*;\nlet faults = Faults {{\n{}    ..Faults::none()\n}};\nlet simulation = Simulation::{made};\n{run}",
+        "use quorate_sim::*;\nlet faults = Faults {{\n{}    ..Faults::none()\n}};\n\
+         let simulation = Simulation::{made};\n{run}",
         changed_fields(faults)
     );
     as_test(&body)

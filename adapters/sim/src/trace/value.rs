@@ -74,8 +74,8 @@ impl<'t> Value<'t> {
         self
     }
 
-    /// The path to the first part in which two values differ, and both forms of it. A single value may become one of
-    /// the `tolerated` texts, also inside a wrapper.
+    /// The path to the first part in which two values differ, and both forms of it. A single value may become
+    /// one of the `tolerated` texts, also inside a wrapper.
     pub fn difference<'v>(
         &'v self,
         other: &'v Self,
@@ -271,8 +271,9 @@ fn name_bytes(text: &str) -> usize {
 mod tests {
     use super::*;
 
-    const APPEND: &str = "WithGroup { group: GroupId(1), inner: Raft(AppendEntries { term: Term(2), prev: Position \
-                          { term: Term(1), index: Index(7) }, round: Round(3), sent_at: 5, text: \"a, }\" }) }";
+    const APPEND: &str = "WithGroup { group: GroupId(1), inner: Raft(AppendEntries { term: Term(2), prev: \
+                          Position { term: Term(1), index: Index(7) }, round: Round(3), sent_at: 5, \
+                          text: \"a, }\" }) }";
 
     #[test]
     fn text_is_shortened_and_named_by_its_innermost_variant() {
@@ -292,7 +293,8 @@ mod tests {
     quickcheck::quickcheck! {
         fn any_text_has_a_tree(parts: Vec<(u8, String)>) -> bool {
             let part = |(kind, text): &(u8, String)| {
-                ["(", ")", "[", "]", "{", "}", ", ", ": ", "\"", "\\", "A", text][usize::from(kind % 12)].to_owned()
+                let parts = ["(", ")", "[", "]", "{", "}", ", ", ": ", "\"", "\\", "A", text];
+                parts[usize::from(kind % 12)].to_owned()
             };
             let text: String = parts.iter().map(part).collect();
             let value = Value::parse(&text).sorted();

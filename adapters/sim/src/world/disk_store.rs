@@ -367,7 +367,8 @@ impl SimDisk {
         self.records.iter().map(|record| &self.log[record.range.clone()])
     }
 
-    /// What a crash leaves behind: the records in order, and the snapshots, each with the number of its bytes.
+    /// What a crash leaves behind: the records in order, and the snapshots, each with the number of its
+    /// bytes.
     pub(crate) fn durable(&self) -> (impl Iterator<Item = &[u8]>, Vec<(SnapshotId, u64)>) {
         let snapshots = self.snapshots.iter().filter(|snapshot| snapshot.durable_bytes > 0);
         let snapshots = snapshots.map(|snapshot| (snapshot.id, snapshot.durable_bytes as u64));

@@ -52,8 +52,8 @@ pub struct NetworkFaults {
     pub max_in_flight: u32,
     /// Bandwidth of the link, if it is limited. A frame waits until earlier ones have left.
     pub bytes_per_second: Option<u64>,
-    /// [Urgent](quorate::DurableMachine::is_urgent) messages have a connection of their own. They wait for no others,
-    /// and overtake them.
+    /// [Urgent](quorate::DurableMachine::is_urgent) messages have a connection of their own. They wait for no
+    /// others, and overtake them.
     pub has_urgent_connection: bool,
 }
 
@@ -314,21 +314,23 @@ pub struct Faults {
     /// Probability that a fault hits a node just after it has restarted, or has passed
     /// [a critical moment](crate::Workload::take_critical_node).
     pub aimed: PartsPerMillion,
-    /// Probability that a class of moments gets a [`Deviation`](crate::Deviation), where a machine writes, gets a
-    /// receipt or has an event, and at its first messages. After the first 16, one occurs in 300 ms at most.
+    /// Probability that a class of moments gets a [`Deviation`](crate::Deviation), where a machine writes,
+    /// gets a receipt or has an event, and at its first messages. After the first 16, one occurs in 300 ms at
+    /// most.
     pub deviations: PartsPerMillion,
     /// Probability that a driver asks for a checkpoint or for free storage after an input.
     pub checkpoints: PartsPerMillion,
     /// Probability that a driver delays a poll. Half as often, it stops before the machine has no more
     /// outputs.
     pub partial_polls: PartsPerMillion,
-    /// After an input, a driver passes on further ones for up to this many microseconds before it polls. After a
-    /// pause, it passes on all that waited, in any order of their senders.
+    /// After an input, a driver passes on further ones for up to this many microseconds before it polls.
+    /// After a pause, it passes on all that waited, in any order of their senders.
     pub max_batch_micros: u64,
     /// Maximum drift of a clock in either direction, in parts per million.
     pub max_drift_ppm: u32,
-    /// The bound on that drift with which most nodes of Raft [read by leases](quorate::raft::Config::lease_drift_percent).
-    /// Reads can be stale if the clocks exceed it, or jump.
+    /// The bound on that drift with which most nodes of Raft [read by
+    /// leases](quorate::raft::Config::lease_drift_percent). Reads can be stale if the clocks exceed it, or
+    /// jump.
     pub lease_drift_percent: Option<u8>,
     /// Maximum delay of a wake-up after the deadline, in microseconds.
     pub max_wake_delay_micros: u64,
@@ -405,9 +407,9 @@ impl Faults {
         }
     }
 
-    /// Adds what a machine must stand if its timeouts follow the network and the disks: urgent messages that overtake
-    /// others, batches of inputs, narrow links, gray faults, outages of up to 45 s, round trips of up to a second,
-    /// and syncs of up to 400 ms. The delays end with the other faults.
+    /// Adds what a machine must stand if its timeouts follow the network and the disks: urgent messages that
+    /// overtake others, batches of inputs, narrow links, gray faults, outages of up to 45 s, round trips of
+    /// up to a second, and syncs of up to 400 ms. The delays end with the other faults.
     pub(crate) fn add_slowness(&mut self, rng: &mut SimRng) {
         self.network.has_urgent_connection = rng.below(2) == 0;
         self.max_batch_micros = rng.choose(&[0, 100, 3_000]);

@@ -100,7 +100,8 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         let shortest = if disk.batched { 0 } else { disk.sync_time.min };
         let sync = MicrosRange::new(shortest, 2 * disk.sync_time.max + disk.receipt_delay.max + poll);
         let is_as_fast = (round_trip, sync) == (before.round_trip, before.sync);
-        // `ends` is the end of the known faults, and `drains` that of the work which earlier ones have delayed.
+        // `ends` is the end of the known faults, and `drains` that of the work which earlier ones have
+        // delayed.
         let since = |before: Option<&Option<Instant>>, ends: u64, drains: u64| {
             let before = before.copied().flatten().filter(|_| is_as_fast);
             before.unwrap_or(Instant::from_micros(now.max(drains))).max(Instant::from_micros(ends))

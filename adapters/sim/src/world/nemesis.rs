@@ -251,8 +251,8 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         Ok(())
     }
 
-    /// Slows all disks down. The clients write for up to four seconds more, and are idle until `span_micros` after
-    /// the end.
+    /// Slows all disks down. The clients write for up to four seconds more, and are idle until `span_micros`
+    /// after the end.
     fn slow_down_disks(&mut self, span_micros: u64) {
         let Environment { rng, queue, slow_disks, faults_end_micros, .. } = &mut self.environment;
         let (now, busy_micros) = (queue.now_micros(), span_micros.min(4_000_000));

@@ -381,8 +381,8 @@ impl<M: DurableMachine + 'static, S: Workload<M>> Script<M, S> {
             held.into_iter().filter(|&index| !self.is_held_frame(index, &filter)).collect();
     }
 
-    /// Delivers a copy of a held message: the one with this number on its link, from 0. The message stays held, so it
-    /// can arrive again.
+    /// Delivers a copy of a held message: the one with this number on its link, from 0. The message stays
+    /// held, so it can arrive again.
     ///
     /// # Panics
     /// If no such message is held.
@@ -478,8 +478,8 @@ impl<M: DurableMachine + 'static, S: Workload<M>> Script<M, S> {
         self.run_for(Duration::from_micros(1));
     }
 
-    /// Makes the oldest write of a node durable that is not, and returns its receipt to the machine. For nodes whose
-    /// syncs are held.
+    /// Makes the oldest write of a node durable that is not, and returns its receipt to the machine. For
+    /// nodes whose syncs are held.
     pub fn sync(&mut self, node: NodeId) {
         let SimNode { store, sync_state, incarnation, .. } = &mut self.world.nodes[node_index(node)];
         sync_state.running += 1;
@@ -490,8 +490,9 @@ impl<M: DurableMachine + 'static, S: Workload<M>> Script<M, S> {
         self.run_for(Duration::ZERO);
     }
 
-    /// Completes the oldest snapshot request of a node: to write, read or load one. A written snapshot is durable first,
-    /// and the next call notifies the machine. For nodes that started [step by step](Self::by_step).
+    /// Completes the oldest snapshot request of a node: to write, read or load one. A written snapshot is
+    /// durable first, and the next call notifies the machine. For nodes that started [step by
+    /// step](Self::by_step).
     pub fn complete_snapshot_job(&mut self, node: NodeId) {
         let incarnation = self.world.nodes[node_index(node)].incarnation;
         let job = SimEvent::SnapshotJob { node: node_index(node) as u8, incarnation };

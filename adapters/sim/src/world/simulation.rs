@@ -77,8 +77,8 @@ impl Simulation {
         self
     }
 
-    /// The same run with exactly these deviations, each at the choice with its number, from 0 to 79. Each message is
-    /// a choice, and so is the end of each poll loop with an output or after a receipt.
+    /// The same run with exactly these deviations, each at the choice with its number, from 0 to 79. Each
+    /// message is a choice, and so is the end of each poll loop with an output or after a receipt.
     #[must_use]
     pub fn deviating(self, deviations: &[(usize, Deviation)]) -> Self {
         Self { deviations: Some(deviations.to_vec()), ..self }
@@ -122,7 +122,8 @@ impl Simulation {
         self
     }
 
-    /// The same run with a further node and time for several changes of the members. All nodes return in the end.
+    /// The same run with a further node and time for several changes of the members. All nodes return in the
+    /// end.
     #[must_use]
     pub fn for_operator(mut self) -> Self {
         self.faults.duration *= 2;

@@ -6,8 +6,8 @@ use quorate::{
     DurableMachine, GroupId, Index, Instant, Position, SnapshotId, SnapshotRequest, SnapshotResult,
 };
 
-/// The bytes that a node stores for a state. Each node has its own, of the same size, as if the state were a hash map.
-/// So parts from two nodes do not fit together.
+/// The bytes that a node stores for a state. Each node has its own, of the same size, as if the state were a
+/// hash map. So parts from two nodes do not fit together.
 fn to_stored_form(node: quorate::NodeId, state: &[u8]) -> Vec<u8> {
     let mask = node.get() as u8;
     std::iter::once(mask).chain(state.iter().map(|byte| byte ^ mask)).collect()
@@ -17,7 +17,8 @@ fn from_stored_form(stored: &[u8]) -> Vec<u8> {
     stored.split_first().map_or_else(Vec::new, |(mask, state)| state.iter().map(|byte| byte ^ mask).collect())
 }
 
-/// Returns true if a chunk that is read at this time gets a wrong bit, which no checksum of a disk or a frame covers.
+/// Returns true if a chunk that is read at this time gets a wrong bit, which no checksum of a disk or a frame
+/// covers.
 const fn is_read_damaged(now: Instant) -> bool {
     now.as_micros() % 127 == 1
 }
@@ -98,8 +99,9 @@ impl SnapshotJob {
         matches!(self, Self::Write { .. } | Self::Written(_))
     }
 
-    /// Completes the job, and passes the result to the machine. A written snapshot is durable before the machine is
-    /// notified, which is the next job. `strikes` gets the effect of a fault of a read, and may prevent it.
+    /// Completes the job, and passes the result to the machine. A written snapshot is durable before the
+    /// machine is notified, which is the next job. `strikes` gets the effect of a fault of a read, and may
+    /// prevent it.
     pub(crate) fn complete<M: DurableMachine>(
         self,
         disk: &mut SimDisk,

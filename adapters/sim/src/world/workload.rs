@@ -121,8 +121,8 @@ impl<M: Machine> WorkloadContext<M> {
         self.requests.push_back(SubmittedRequest { node, tag, request });
     }
 
-    /// Calls a method of a machine after the current step, as the program that owns it would. A node that is down or busy
-    /// misses the call.
+    /// Calls a method of a machine after the current step, as the program that owns it would. A node that is
+    /// down or busy misses the call.
     pub fn call(&mut self, node: NodeId, call: impl Fn(&mut M, Instant) + 'static) {
         self.calls.push_back((node, std::rc::Rc::new(call)));
     }
@@ -133,8 +133,8 @@ impl<M: Machine> WorkloadContext<M> {
         self.snapshots.push((node, at, bytes));
     }
 
-    /// Stops a node for good, and empties its disk. Drivers do this with a node that was removed, and with one whose disk was
-    /// emptied or is outdated: its computer comes back as a new node.
+    /// Stops a node for good, and empties its disk. Drivers do this with a node that was removed, and with
+    /// one whose disk was emptied or is outdated: its computer comes back as a new node.
     pub fn retire(&mut self, node: NodeId) {
         self.retired.push(node);
     }
@@ -149,7 +149,8 @@ impl<M: Machine> WorkloadContext<M> {
         self.copies.push(node);
     }
 
-    /// Fills the disk of a node for a while, also across restarts. Its new records wait for space, and its snapshots fail.
+    /// Fills the disk of a node for a while, also across restarts. Its new records wait for space, and its
+    /// snapshots fail.
     pub fn fill_disk(&mut self, node: NodeId, duration: Duration) {
         self.full_disks.push((node, duration));
     }
@@ -290,8 +291,8 @@ pub trait Workload<M: DurableMachine> {
         Ok(())
     }
 
-    /// A node is about to start. The workload may change its settings and replace its disk, as an operator would. The
-    /// node stays down if this returns false.
+    /// A node is about to start. The workload may change its settings and replace its disk, as an operator
+    /// would. The node stays down if this returns false.
     fn prepare_start(&mut self, at: At, settings: &mut M::Settings, disk: &mut Disk) -> bool {
         let _ = (at, settings, disk);
         true
@@ -302,8 +303,8 @@ pub trait Workload<M: DurableMachine> {
         let _ = (node, copy);
     }
 
-    /// The node that gets a message which the machine of `from` sends to `address_id`. `None` drops the message. Only
-    /// for machines that do not name their peers by the IDs of the world.
+    /// The node that gets a message which the machine of `from` sends to `address_id`. `None` drops the
+    /// message. Only for machines that do not name their peers by the IDs of the world.
     fn recipient(&self, from: NodeId, address_id: NodeId) -> Option<NodeId> {
         let _ = from;
         Some(address_id)
@@ -333,8 +334,8 @@ pub trait Workload<M: DurableMachine> {
         Ok(())
     }
 
-    /// A fault has begun or ended. [`Availability`](crate::Availability) checks with this that a healthy majority
-    /// serves. A [`Script`](crate::Script) reports only crashes and restarts reliably.
+    /// A fault has begun or ended. [`Availability`](crate::Availability) checks with this that a healthy
+    /// majority serves. A [`Script`](crate::Script) reports only crashes and restarts reliably.
     fn on_health(&mut self, health: &Health) {
         let _ = health;
     }
@@ -344,9 +345,9 @@ pub trait Workload<M: DurableMachine> {
         None
     }
 
-    /// Returns a node that has passed a critical moment since the last call: it was elected, it began to change
-    /// the members, or it decided a transaction. The simulator asks after each step, and aims some faults at
-    /// such moments ([`Faults::aimed`](crate::Faults::aimed)).
+    /// Returns a node that has passed a critical moment since the last call: it was elected, it began to
+    /// change the members, or it decided a transaction. The simulator asks after each step, and aims some
+    /// faults at such moments ([`Faults::aimed`](crate::Faults::aimed)).
     fn take_critical_node(&mut self) -> Option<NodeId> {
         None
     }

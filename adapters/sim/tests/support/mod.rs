@@ -8,8 +8,8 @@ pub fn panic_of(run: impl FnOnce() + std::panic::UnwindSafe) -> String {
     panic.downcast_ref::<String>().expect("with a text").clone()
 }
 
-/// Calls a function in a new process with these variables, once in a test. Returns whether it passes, and all that
-/// it prints, with single spaces between the words.
+/// Calls a function in a new process with these variables, once in a test. Returns whether it passes, and all
+/// that it prints, with single spaces between the words.
 pub fn output_of(variables: &[(&str, &str)], run: impl FnOnce()) -> (bool, String) {
     if std::env::var_os("IS_CHILD").is_some() {
         run();
@@ -24,10 +24,11 @@ pub fn output_of(variables: &[(&str, &str)], run: impl FnOnce()) -> (bool, Strin
     (output.status.success(), Vec::from_iter(text.split_whitespace()).join(" "))
 }
 
-/// Asserts that a file has the body of the test in a report, apart from its layout. So the compiler has seen it.
+/// Asserts that a file has the body of the test in a report, apart from its layout. So the compiler has seen
+/// it.
 #[track_caller]
 pub fn assert_has_printed_test(file: &str, report: &str) {
     let (_, body) = report.split_once("fn regression() ").expect("the report has a test");
-    let dense = |code: &str| code.replace([' ', '\n', '\r', ','], "");
+    let dense = |code: &str| code.replace('\r', "").replace("\\\n", "").replace([' ', '\n', ','], "");
     assert!(dense(file).contains(&dense(body)), "paste this test:\n{report}");
 }

@@ -1,9 +1,9 @@
 //! Runs all schedules with few deviations from a run without faults.
 //!
 //! Most mistakes need only one or two faults, at the right moments. So the search bounds their number, as
-//! delay-bounded scheduling does (Emmi, Qadeer and Rakamarić, 2011). Each schedule is an ordinary run from the
-//! start. Unlike [`explore`](crate::explore), this compares no states and keeps the clocks true, so it works with
-//! any workload.
+//! delay-bounded scheduling does (Emmi, Qadeer and Rakamarić, 2011). Each schedule is an ordinary run from
+//! the start. Unlike [`explore`](crate::explore), this compares no states and keeps the clocks true, so it
+//! works with any workload.
 
 use crate::world::BOUNDED_STEPS;
 use crate::world::aim::{Aim, Choice};
@@ -69,8 +69,8 @@ impl Search<'_> {
         Ok(searched)
     }
 
-    /// Adds one later deviation to each schedule in each way, choice by choice. Returns the new schedules, and the
-    /// number of choices that are complete.
+    /// Adds one later deviation to each schedule in each way, choice by choice. Returns the new schedules,
+    /// and the number of choices that are complete.
     fn extend(&mut self, shorter: &[Schedule], max_choices: usize) -> Result<(Vec<Schedule>, usize), Found> {
         let end = shorter.iter().map(|schedule| schedule.choices.len()).max().unwrap_or(0).min(max_choices);
         let mut longer = Vec::new();

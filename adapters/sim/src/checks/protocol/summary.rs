@@ -64,8 +64,8 @@ impl Summary {
             let [one, two] =
                 [0, 1].map(|at| self.searched.iter().map(|it| it.choices[at]).min().unwrap_or(0));
             let extent = format!(
-                "{schedules} schedules at {} speeds: all with one fault in the first {one} choices, or with two in \
-                 the first {two}; each is cut off {LAST_STEPS} steps after the last choice",
+                "{schedules} schedules at {} speeds: all with one fault in the first {one} choices, or with \
+                 two in the first {two}; each is cut off {LAST_STEPS} steps after the last choice",
                 self.searched.len()
             );
             text += &paragraph("search", &extent);
@@ -80,8 +80,8 @@ impl Summary {
         );
         let [lost, delayed, duplicated, stalls, crashes, all] = deviations;
         let aimed = format!(
-            "{crashes} crashes of one node, {all} of all, {stalls} stalled writes; {lost} lost, {delayed} delayed and \
-             {duplicated} duplicated messages"
+            "{crashes} crashes of one node, {all} of all, {stalls} stalled writes; {lost} lost, {delayed} \
+             delayed and {duplicated} duplicated messages"
         );
         let hit = format!(
             "{} crashes lost a write, {restarts_with_records} restarts read records, {} messages were lost; \

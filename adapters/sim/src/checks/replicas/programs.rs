@@ -190,7 +190,8 @@ impl<S: Checkable> Cluster<S> {
         Ok(())
     }
 
-    /// A node that was paused passes on a command which its client has completed elsewhere, before a further one.
+    /// A node that was paused passes on a command which its client has completed elsewhere, before a further
+    /// one.
     pub(super) async fn try_late_attempt(&self) -> Check {
         let Some(client) = self.patient_client().filter(|_| self.hosts.len() >= 3) else { return Ok(()) };
         for at in 0..self.hosts.len() {
@@ -307,7 +308,8 @@ impl<S: Checkable> Cluster<S> {
         }
     }
 
-    /// Nodes restart one after the other, or all at once. No request of a client fails, and a key keeps its reply.
+    /// Nodes restart one after the other, or all at once. No request of a client fails, and a key keeps its
+    /// reply.
     pub(super) async fn try_restarts(self: &Rc<Self>) -> Check {
         let Some(client) = self.patient_client() else { return Ok(()) };
         let (keyed, seen) = (self.new_command(), self.history.borrow().acknowledged);

@@ -28,7 +28,8 @@ struct Start {
 
 thread_local!(static START: RefCell<Option<Start>> = const { RefCell::new(None) });
 
-/// Polls the start of a node or a client once, and returns what it has launched. A node waits for nothing here.
+/// Polls the start of a node or a client once, and returns what it has launched. A node waits for nothing
+/// here.
 pub fn start<N: Drivable, T>(
     clock: Clock,
     seed: u64,

@@ -312,7 +312,8 @@ impl<S: Checkable> Cluster<S> {
         })
     }
 
-    /// The disk of a deposed leader has entries that were replaced. It replays that part of its log from the disk.
+    /// The disk of a deposed leader has entries that were replaced. It replays that part of its log from the
+    /// disk.
     async fn try_replaced_entries(self: &Rc<Self>) -> Check {
         let Some(at) = self.leader().filter(|_| self.hosts.len() >= 3) else { return Ok(()) };
         let (other, count) = ((at + 1) % self.hosts.len(), self.settings.snapshot_entries);

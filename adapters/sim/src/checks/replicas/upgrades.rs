@@ -8,7 +8,8 @@ use quorate::Index;
 use std::rc::Rc;
 
 impl<S: Checkable> Cluster<S> {
-    /// Restarts nodes with later and earlier releases while there are faults, and tries to finish the upgrades.
+    /// Restarts nodes with later and earlier releases while there are faults, and tries to finish the
+    /// upgrades.
     pub(super) async fn change_releases(self: Rc<Self>) -> Check {
         while !self.is_calm() && self.settings.first_version < S::VERSION {
             self.tasks.sleep(self.below(SECOND)).await;

@@ -1,8 +1,8 @@
 //! Finds the layout of a type from the calls that its `Deserialize` makes.
 //!
-//! A *probe* is a deserializer that leads to one place in the type, and fails with what it finds there. It reaches
-//! variants and named fields directly. Only in a tuple does it need values, for the earlier elements: it tries random
-//! bytes until postcard decodes one.
+//! A *probe* is a deserializer that leads to one place in the type, and fails with what it finds there. It
+//! reaches variants and named fields directly. Only in a tuple does it need values, for the earlier elements:
+//! it tries random bytes until postcard decodes one.
 
 use quorate::Rng;
 use serde::de::value::StrDeserializer;
@@ -207,7 +207,9 @@ impl<'de> Deserializer<'de> for Probe<'de> {
         },
         deserialize_identifier() => probe.deserialize_any(visitor),
         deserialize_ignored_any() => probe.deserialize_any(visitor),
-        deserialize_any() => Err(Stop::Failed("postcard cannot decode `untagged`, `tag`, `flatten` or JSON values".into())),
+        deserialize_any() => {
+            Err(Stop::Failed("postcard cannot decode `untagged`, `tag`, `flatten` or JSON values".into()))
+        },
     }
 
     fn is_human_readable(&self) -> bool {

@@ -53,8 +53,8 @@ impl<C> Step<C> {
     }
 }
 
-/// Two random keys are hardly ever equal. So most commands are shrunk at random, which makes their keys small and
-/// equal.
+/// Two random keys are hardly ever equal. So most commands are shrunk at random, which makes their keys small
+/// and equal.
 pub(super) fn pool<C>(seed: u64, generate: fn(&mut Gen) -> C, shrink: Shrink<C>) -> Vec<C> {
     let mut rng = Rng::new(seed);
     let mut generator = generator(seed);
@@ -116,8 +116,8 @@ fn generator(seed: u64) -> Gen {
     Gen::from_size_and_seed([3, 8, 30][(seed % 3) as usize], seed)
 }
 
-/// Each command follows one byte, whose low half is its gap, and whose high half may edit or repeat it. A byte
-/// after which no command decodes is skipped.
+/// Each command follows one byte, whose low half is its gap, and whose high half may edit or repeat it. A
+/// byte after which no command decodes is skipped.
 pub(super) fn decode<C: Clone + Serialize + DeserializeOwned>(bytes: &[u8]) -> Vec<Step<C>> {
     let (mut steps, mut bytes, mut at, mut fields) = (Vec::new(), bytes.to_vec(), 0, Vec::new());
     while let Some(&control) = bytes.get(at).filter(|_| steps.len() < MAX_COMMANDS) {

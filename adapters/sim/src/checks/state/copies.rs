@@ -233,7 +233,8 @@ impl<A: Checkable> Copies<A> {
         };
         let is_early =
             |broken: &Option<BrokenInvariant>| broken.as_ref().is_some_and(|it| it.invariant == EARLY_TICK);
-        // An early tick may depend on the time of day. So it is a mistake only if it changes the state with each clock.
+        // An early tick may depend on the time of day. So it is a mistake only if it changes the state with
+        // each clock.
         let (mut broken, mut seen) = run(WallClock::Stopped);
         if is_early(&broken) {
             (broken, seen) = run(WallClock::Running);
@@ -406,8 +407,8 @@ impl<A: Checkable> Instance<A> {
         Ok(Self { state, committed, directory })
     }
 
-    /// A state on disk applies its last command again before the snapshot is written, and is opened again after
-    /// the restore.
+    /// A state on disk applies its last command again before the snapshot is written, and is opened again
+    /// after the restore.
     fn restarted(mut self, last: EntryMeta, command: Option<&A::Command>) -> Result<Self, BrokenInvariant> {
         let unreadable = |error| {
             BrokenInvariant::new(READABLE_SNAPSHOT, format!("the state cannot be copied, because {error}"))

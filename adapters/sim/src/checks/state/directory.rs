@@ -7,8 +7,8 @@ use tempfile::TempDir;
 
 const WORKS: &str = "the temporary directory can be used";
 
-/// A temporary directory. Unless `TMPDIR` is set, it is in memory if the system has a place for that: syncs cost
-/// nothing there.
+/// A temporary directory. Unless `TMPDIR` is set, it is in memory if the system has a place for that: syncs
+/// cost nothing there.
 pub struct Scratch(TempDir);
 
 impl Default for Scratch {

@@ -71,8 +71,8 @@ impl Editor {
     }
 }
 
-/// Edits a command of a fuzzer. Its floats become special, and half of its other fields repeat one of the first
-/// fields of the input, which `earlier` collects.
+/// Edits a command of a fuzzer. Its floats become special, and half of its other fields repeat one of the
+/// first fields of the input, which `earlier` collects.
 pub(super) fn edit_input<C: Serialize + DeserializeOwned>(command: C, earlier: &mut Vec<Field>) -> C {
     let (mut fields, mut rng) = (fields::split(&command), Rng::new(quorate::codec::digest(&command)));
     for field in &mut fields {

@@ -151,28 +151,32 @@ fn treatments(invariant: &str) -> [&'static str; 2] {
 fn advice(invariant: &str) -> &'static str {
     match invariant {
         DETERMINISTIC => {
-            "\n  The application is not deterministic: n1 and n2 have applied the same commands. Look for the order of a\n  \
-             hash map or set, the clock (use `entry.time`), random numbers, and statics or anything else of the node."
+            "\n  The application is not deterministic: n1 and n2 have applied the same commands. Look for \
+             the order of a\n  hash map or set, the clock (use `entry.time`), random numbers, and statics or \
+             anything else of the node."
         }
         WHOLE_SNAPSHOT => {
-            "\n  n2 has restarted from a snapshot. Look for a field that serde skips, or that `encode` forgets. If it may\n  \
-             differ between nodes, as a cache does, leave it out with `compare`. On disk, look for a writer that\n  \
-             sees later commands, and for a `restore` whose data the next commit does not store."
+            "\n  n2 has restarted from a snapshot. Look for a field that serde skips, or that `encode` \
+             forgets. If it may\n  differ between nodes, as a cache does, leave it out with `compare`. On \
+             disk, look for a writer that\n  sees later commands, and for a `restore` whose data the next \
+             commit does not store."
         }
         WHOLE_COMMAND => {
-            "\n  n2 has decoded the commands from the log, as a follower does. Look for a field that serde skips."
+            "\n  n2 has decoded the commands from the log, as a follower does. Look for a field that serde \
+             skips."
         }
         WHOLE_COMMIT => {
-            "\n  n2 has crashed before a commit, and has applied the commands again. Look for a change outside the\n  \
-             transaction, for an index that is stored apart from it, and for data that only memory has."
+            "\n  n2 has crashed before a commit, and has applied the commands again. Look for a change \
+             outside the\n  transaction, for an index that is stored apart from it, and for data that only \
+             memory has."
         }
         SAME_RELEASES => {
-            "\n  n1 has always run the new release, and n2 at times the old one. Raise `VERSION`, let `apply` change only\n  \
-             from that `entry.version` on, and fill new fields in `migrate`."
+            "\n  n1 has always run the new release, and n2 at times the old one. Raise `VERSION`, let \
+             `apply` change only\n  from that `entry.version` on, and fill new fields in `migrate`."
         }
         SHARED_TYPES => {
-            "\n  Add variants at the end, and name new commands in `version_of`. If the fields of the state have changed,\n  \
-             `encode` and `decode` have to know both layouts."
+            "\n  Add variants at the end, and name new commands in `version_of`. If the fields of the state \
+             have changed,\n  `encode` and `decode` have to know both layouts."
         }
         OLD_SNAPSHOT => {
             "\n  n2 has restarted from a snapshot before that. `decode` has to undo `encode`\n  \

@@ -1,8 +1,9 @@
-//! Finds state that lives in a static: one new process applies commands, and another one resumes from its snapshot.
+//! Finds state that lives in a static: one new process applies commands, and another one resumes from its
+//! snapshot.
 //!
-//! Copies in one process cannot show that. They share a table that is filled once, and agree. Safe Rust cannot
-//! fork either. So the test starts itself again with a job. Its earlier checks return their known results, and
-//! this one does the job and ends the process.
+//! Copies in one process cannot show that. They share a table that is filled once, and agree. Safe Rust
+//! cannot fork either. So the test starts itself again with a job. Its earlier checks return their known
+//! results, and this one does the job and ends the process.
 
 use super::commands::{self, Step};
 use super::copies::{Copies, Flaw, Instance, Mode, Observation, entry_of, first_difference};
