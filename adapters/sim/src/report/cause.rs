@@ -48,6 +48,8 @@ pub(super) struct Suspect {
     pub(super) lost: Vec<u32>,
     /// Some of these frames with which the run passes, or none.
     pub(super) decisive: Range<u32>,
+    /// It is a partition whose own losses do not matter. It is needed because it ends an earlier partition.
+    pub(super) only_heals: bool,
 }
 
 impl Suspect {
@@ -177,7 +179,15 @@ impl Inquiry<'_> {
                 failed_timings += u64::from(self.fails(&outcome));
             }
         }
-        Some(Suspect { incident, other_violation, timings, failed_timings, lost: Vec::new(), decisive: 0..0 })
+        Some(Suspect {
+            incident,
+            other_violation,
+            timings,
+            failed_timings,
+            lost: Vec::new(),
+            decisive: 0..0,
+            only_heals: false,
+        })
     }
 
     fn conclude(mut self, mut suspects: Vec<Suspect>) -> Option<Findings> {
@@ -186,10 +196,15 @@ impl Inquiry<'_> {
         let (incidents, first) = (self.journal.incidents.clone(), self.count() - suspects.len());
         for (at, suspect) in suspects.iter_mut().enumerate().rev() {
             let lost = lost_by(&incidents[first + at..], &events);
+            suspect.only_heals = self.only_heals(suspect.incident, &lost, &events);
+            if suspect.only_heals {
+                continue;
+            }
             suspect.decisive = self.decisive_frames(&lost).unwrap_or_default();
             suspect.lost = lost.into_iter().map(|(_, frame)| frame).collect();
         }
-        let weight = |it: &Suspect| (it.other_violation.is_none(), !it.may_only_shift_timing());
+        let weight =
+            |it: &Suspect| (!it.only_heals, it.other_violation.is_none(), !it.may_only_shift_timing());
         let turning_point = (0..suspects.len()).max_by_key(|at| weight(&suspects[*at])).map(|at| {
             let passed = self.replay(without(first + at..first + at + 1), self.horizon(), true);
             let mut events = passed.map(|(outcome, _)| outcome.events).unwrap_or_default();
@@ -199,6 +214,25 @@ impl Inquiry<'_> {
             (at, events)
         });
         Some(Findings { events, incidents, suspects, turning_point })
+    }
+
+    /// Returns true if a partition restores a link, and the run also fails if it loses no message.
+    fn only_heals(&mut self, incident: Incident, lost: &[(u64, u32)], events: &[TraceEvent]) -> bool {
+        let cut_before = |step| {
+            let cut = events.iter().rev().find_map(|event| match &event.what {
+                Happening::Links { cut } if event.step < step => Some(&cut[..]),
+                _ => None,
+            });
+            cut.unwrap_or_default()
+        };
+        let (before, after) = (cut_before(incident.step), cut_before(incident.step + 1));
+        let is_partition = matches!(incident.harm, Harm::Process(fault) if fault.is_partition());
+        if !is_partition || before.iter().all(|link| after.contains(link)) {
+            return false;
+        }
+        let Some((_, first)) = lost.first() else { return true };
+        let changes = Changes { spared: *first..u32::MAX, ..Changes::default() };
+        self.replay(changes, self.horizon(), false).is_some_and(|(outcome, _)| self.fails(&outcome))
     }
 
     /// The first lost message, or the first ones of one step, with which the run passes.

@@ -168,7 +168,7 @@ class Lanes {
     this.run.causes.forEach(({step}, at) => {
       if (step < this.from || step > this.to) return;
       this.back.push(make('path', {d: `M${this.x(step)} 34V${bottom}`, stroke: 'var(--bad)', 'stroke-width': 3}));
-      this.label(at ? 'also needed' : 'cause', [[this.x(step), 25]], 'bad name');
+      this.label(at ? 'also needed' : 'cause', [25, 38].map(y => [this.x(step), y]), 'bad name');
     });
   }
 

@@ -48,7 +48,8 @@ impl Run {
     pub fn of(events: Vec<TraceEvent>) -> Self {
         let nodes = events.iter().map(|event| event.node).max().unwrap_or(0);
         let steps = events.last().map_or(0, |event| event.step);
-        Self { about: format!("{nodes} nodes, {steps} steps"), events, ..Self::default() }
+        let about = format!("{}, {}", counted(nodes.into(), "node"), counted(steps as usize, "step"));
+        Self { about, events, ..Self::default() }
     }
 }
 

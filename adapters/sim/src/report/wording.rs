@@ -44,6 +44,7 @@ impl Cause {
         let Some((at, _)) = *turning_point else { return Self::stated(without_faults(events)) };
         let mut others = Vec::from_iter(suspects.iter().map(|suspect| moment(suspect, events)));
         let (turning_point, mut evidence) = (others.remove(at), evidence(&suspects[at]));
+        others.sort_by_key(|other| other.step);
         if incidents.len() > suspects.len() {
             let untested = counted(incidents.len() - suspects.len(), "earlier fault");
             evidence += &format!(" The search could not remove {untested}, which may matter too.");
@@ -86,10 +87,22 @@ fn without_faults(events: &[TraceEvent]) -> String {
     };
     let longest = events.iter().filter_map(delay).max().filter(|micros| *micros > USUAL_DELAY_MICROS);
     let slowness = longest.map(|micros| format!(" Its messages take up to {}.", time(micros)));
-    format!(
-        "No fault is needed: the run fails although the simulator injects none.{}",
-        slowness.unwrap_or_default()
-    )
+    let details = String::from_iter(slowness.into_iter().chain(last_input(events)));
+    format!("No fault is needed: the run fails although the simulator injects none.{details}")
+}
+
+/// A sentence about the input that a node handles in the step of the violation.
+fn last_input(events: &[TraceEvent]) -> Option<String> {
+    let last = events.last()?.step;
+    events.iter().filter(|event| event.step == last).find_map(|TraceEvent { node, what, .. }| {
+        let input = match what {
+            Happening::Receive { frame } => format!("{} arrives", messages(&[*frame], events)),
+            Happening::Request { name, .. } => format!("n{node} gets the request {name}"),
+            Happening::Wake => format!("a timer of n{node} expires"),
+            _ => return None,
+        };
+        Some(format!(" It fails when {input}."))
+    })
 }
 
 fn evidence(suspect: &Suspect) -> String {
@@ -100,8 +113,8 @@ fn evidence(suspect: &Suspect) -> String {
     };
     text += match decisive.len() {
         0 => "",
-        1 => " It is enough that this one message arrives.",
-        _ => " It is enough that these messages arrive.",
+        1 => " It also passes if only this message is delivered.",
+        _ => " It also passes if only these messages are delivered.",
     };
     if *timings > 0 {
         text += &format!(
@@ -115,7 +128,7 @@ fn evidence(suspect: &Suspect) -> String {
     text
 }
 
-fn moment(Suspect { incident, lost, decisive, .. }: &Suspect, events: &[TraceEvent]) -> Moment {
+fn moment(Suspect { incident, lost, decisive, only_heals, .. }: &Suspect, events: &[TraceEvent]) -> Moment {
     let Incident { mut step, mut micros, node, harm } = *incident;
     let (node, later) = (node as u8 + 1, &events[events.partition_point(|event| event.step < step)..]);
     let mut frames = Vec::from_iter(lost.iter().copied().filter(|frame| decisive.contains(frame)));
@@ -139,6 +152,7 @@ fn moment(Suspect { incident, lost, decisive, .. }: &Suspect, events: &[TraceEve
                 crash(event, events)
             })
         }
+        Harm::Process(_) if *only_heals => "the earlier partition ends".into(),
         Harm::Process(fault) if fault.is_partition() => cut.unwrap_or("the partition is prolonged".into()),
         Harm::Process(fault @ ProcessFault::DiskHang) => {
             let second = cut.or_else(|| at_once.clone().find(is_crash).map(|event| crash(event, events)));
