@@ -16,8 +16,11 @@ async function main() {
 
 function showHead(page, run, choices) {
   document.title = `${page.title}: ${run.violation?.invariant ?? 'no violation'}`;
-  $('top').replaceChildren(make('b', {}, page.title), ...choices,
-    make('span', {class: 'end'}, run.test && copyButton('Copy as test', () => run.test)));
+  $('top').replaceChildren(
+    make('b', {}, page.title),
+    ...choices,
+    make('span', {class: 'end'}, run.test && copyButton('Copy as test', () => run.test)),
+  );
   $('controls').replaceChildren(page.repeat && make('code', {class: 'dim end'}, `repeat: ${page.repeat}`));
   [$('title').textContent, $('seen').textContent] = ['No invariant is violated', ''];
   if (run.violation) showViolation(run.violation);
@@ -31,10 +34,10 @@ function showCause(paragraphs) {
 
 function showRuns(page) {
   const runs = [];
-  const runAt = at => runs[at] ??= new Run({...page.runs[at], cause: at == SHRUNK ? page.cause : null});
+  const runAt = at => (runs[at] ??= new Run({...page.runs[at], cause: at == SHRUNK ? page.cause : null}));
   let chosen = SHRUNK;
   const onMove = () => history.replaceState(null, '', `#run=${chosen}&step=${view.cursor}`);
-  const view = window.view = new View({onMove});
+  const view = (window.view = new View({onMove}));
 
   function open(number, step) {
     chosen = page.runs[number] ? number : SHRUNK;
@@ -47,20 +50,36 @@ function showRuns(page) {
       view.subject = target.value.split(' ').filter(Boolean);
       view.show(run, view.cursor);
     };
-    $('controls').prepend(make('label', {}, 'Show only what mentions ',
-      make('input', {id: 'subject', size: 12, value: view.subject.join(' '), placeholder: 'anything', input})));
+    $('controls').prepend(
+      make(
+        'label',
+        {},
+        'Show only what mentions ',
+        make('input', {
+          id: 'subject',
+          size: 12,
+          value: view.subject.join(' '),
+          placeholder: 'anything',
+          input,
+        }),
+      ),
+    );
     showCause(explain(run));
     // The window ends with the violation if it then has the cause too.
     Object.assign(view, {selected: null, run});
     view.filter();
     const width = Math.floor(($('lanes').clientWidth - LEFT - RIGHT) / COLUMN);
     view.first = view.columns.length - 1 + MARGIN - width;
-    view.show(run, Number.isFinite(step) ? step : failed.causes[0]?.step ?? (run.violation ? run.last : 0));
+    view.show(run, Number.isFinite(step) ? step : (failed.causes[0]?.step ?? (run.violation ? run.last : 0)));
   }
 
   function explain({last}) {
     if (!page.cause) return [];
-    const {turning_point: {text, step}, evidence, others} = page.cause;
+    const {
+      turning_point: {text, step},
+      evidence,
+      others,
+    } = page.cause;
     const goTo = (name, step) => step != null && button(name, () => view.go(step));
     if (chosen == WITHOUT_CAUSE) return [[make('b', {}, 'Left out: '), text]];
     if (chosen != SHRUNK) return [['This is the original run. The cause is shown in the shrunk one.']];
@@ -90,28 +109,59 @@ function showCopies(page) {
       // In a long list, the states after most commands are unknown.
       const {fields, old} = run.stateAt(lane, step);
       const state = own.some(event => event.kind == 'state') ? [...fields] : [];
-      return {parts: new Map([...reply, ...state.map(([name, text]) => [statePath(name), text])]),
-        changed: [...old.keys()].map(statePath), hasState: state.length > 0};
+      return {
+        parts: new Map([...reply, ...state.map(([name, text]) => [statePath(name), text])]),
+        changed: [...old.keys()].map(statePath),
+        hasState: state.length > 0,
+      };
     });
-    const differs = name => (name == 'reply' || copies.every(copy => copy.hasState))
-      && new Set(copies.map(({parts}) => parts.get(name))).size > 1;
+    const differs = name =>
+      (name == 'reply' || copies.every(copy => copy.hasState)) &&
+      new Set(copies.map(({parts}) => parts.get(name))).size > 1;
     const differences = [...new Set(copies.flatMap(({parts}) => [...parts.keys()]))].filter(differs);
     return {step, micros, command: events.find(event => event.kind == 'request')?.text, copies, differences};
   });
-  const cell = ({parts, changed}, differences) => make('td', {}, [...parts].map(([name, text]) =>
-    make('div', {class: differences.includes(name) ? 'differs' : !changed.includes(name) && 'dim'},
-      `${name}: ${text}`)));
+  const cell = ({parts, changed}, differences) =>
+    make(
+      'td',
+      {},
+      [...parts].map(([name, text]) =>
+        make(
+          'div',
+          {class: differences.includes(name) ? 'differs' : !changed.includes(name) && 'dim'},
+          `${name}: ${text}`,
+        ),
+      ),
+    );
   const treatments = page.copies.map((treatment, at) => `n${at + 1} ${treatment}`);
   showHead(page, run, [run.about]);
   $('seen').style.maxHeight = 'none';
   showCause([[make('b', {}, 'Cause: '), explainCopies(rows, treatments)]]);
   document.querySelectorAll('header ~ *').forEach(part => part.toggleAttribute('hidden', true));
-  document.body.append(make('table', {id: 'copies'},
-    make('tr', {}, ['command', ...treatments].map(head => make('th', {}, head))),
-    rows.map(({step, micros, command, copies, differences}) => make('tr', {},
-      make('td', {}, step ? `${step}. ${command}` : 'before the first command',
-        make('div', {class: 'dim'}, `at ${formatTime(micros)}`)),
-      copies.map(copy => cell(copy, differences))))));
+  document.body.append(
+    make(
+      'table',
+      {id: 'copies'},
+      make(
+        'tr',
+        {},
+        ['command', ...treatments].map(head => make('th', {}, head)),
+      ),
+      rows.map(({step, micros, command, copies, differences}) =>
+        make(
+          'tr',
+          {},
+          make(
+            'td',
+            {},
+            step ? `${step}. ${command}` : 'before the first command',
+            make('div', {class: 'dim'}, `at ${formatTime(micros)}`),
+          ),
+          copies.map(copy => cell(copy, differences)),
+        ),
+      ),
+    ),
+  );
 }
 
 function statePath(field) {
@@ -126,4 +176,6 @@ function explainCopies(rows, treatments) {
   return `The copy ${treatments[0]}, and the copy ${treatments[1]}. ${result} ${when}.`;
 }
 
-main().catch(showFailure).finally(() => document.body.dataset.ready = '');
+main()
+  .catch(showFailure)
+  .finally(() => (document.body.dataset.ready = ''));

@@ -7,7 +7,9 @@ async function unpack(id) {
   const text = atob(document.getElementById(`${id}-data`).textContent);
   const bytes = new Uint8Array(text.length);
   for (let at = 0; at < text.length; at++) bytes[at] = text.charCodeAt(at);
-  return new Response(new Blob([bytes]).stream().pipeThrough(new DecompressionStream('deflate'))).arrayBuffer();
+  return new Response(
+    new Blob([bytes]).stream().pipeThrough(new DecompressionStream('deflate')),
+  ).arrayBuffer();
 }
 
 /** The first position in a sorted list at which `isAfter` holds, or its length. */
@@ -27,13 +29,18 @@ function formatTime(micros) {
 
 /** A text with the short names that events have. */
 function plain(text) {
-  const ids = text.replace(/\b(NodeId|Term|Index)\((\d+)\)/g, (_, type, number) => type[0].toLowerCase() + number);
+  const ids = text.replace(
+    /\b(NodeId|Term|Index)\((\d+)\)/g,
+    (_, type, number) => type[0].toLowerCase() + number,
+  );
   return ids.replace(/\bSome\((\w+)\)/g, '$1').replace(/\b(t\d+)\.(i\d+)\b/g, '$2/$1');
 }
 
 /** True if a text has this word, and not only a longer one. */
 function mentions(text, word) {
-  return text.split(word).some((before, at, parts) => at + 1 < parts.length && !/\w$/.test(before) && !/^\w/.test(parts[at + 1]));
+  return text
+    .split(word)
+    .some((before, at, parts) => at + 1 < parts.length && !/\w$/.test(before) && !/^\w/.test(parts[at + 1]));
 }
 
 class Run {
@@ -55,7 +62,8 @@ class Run {
   }
 
   lane(name, node = 0) {
-    if (!this.lanes.has(name)) this.lanes.set(name, {name, node, spans: [], writes: [], synced: 0, states: []});
+    if (!this.lanes.has(name))
+      this.lanes.set(name, {name, node, spans: [], writes: [], synced: 0, states: []});
     return this.lanes.get(name);
   }
 
@@ -70,11 +78,12 @@ class Run {
       if (last) last.to = step;
       return lane.spans.push({from: step, to: Infinity, label, isOff}) > 0;
     };
-    const sync = count => lane.writes.slice(lane.synced, lane.synced + count).forEach(write => {
-      write.to = step;
-      lane.synced++;
-    });
-    if (kind == 'start' || kind == 'resume') relabel(kind == 'start' ? '' : lane.label ?? '');
+    const sync = count =>
+      lane.writes.slice(lane.synced, lane.synced + count).forEach(write => {
+        write.to = step;
+        lane.synced++;
+      });
+    if (kind == 'start' || kind == 'resume') relabel(kind == 'start' ? '' : (lane.label ?? ''));
     else if (kind == 'pause') relabel('paused', true);
     else if (kind == 'crash') [relabel('down', true), sync(Infinity)];
     else if (kind == 'actor') relabel(event.label, event.label == 'paused');
@@ -118,7 +127,11 @@ class Run {
     if (event.kind == 'state') return !event.isRelabelled;
     // Another event shows the effect of these faults.
     if (event.kind == 'fault' && /^is (in a partition|about to crash|paused)$/.test(event.text)) return true;
-    return ['wake', 'durable'].includes(event.kind) || event.refusal != null || /^(storage is short|its clock jumps)/.test(event.text);
+    return (
+      ['wake', 'durable'].includes(event.kind) ||
+      event.refusal != null ||
+      /^(storage is short|its clock jumps)/.test(event.text)
+    );
   }
 
   /** The fields of a node after a step, and the values that those which changed in it had before. */
@@ -142,24 +155,44 @@ class Run {
   say(event) {
     const [node, send] = [event.node ? `n${event.node} ` : '', this.sendOf(event)];
     switch (event.kind) {
-      case 'start': return `${node}starts`;
-      case 'crash': return `${node}crashes${event.lost ? ` and loses ${event.lost} unsynced records` : ''}`;
-      case 'pause': return `${node}is paused`;
-      case 'resume': return `${node}resumes`;
-      case 'wake': return `${node}timer`;
-      case 'request': return `${node}${event.refusal == null ? `accepts ${event.text}` : `refuses ${event.text}: ${event.refusal}`}`;
-      case 'send': return `${node}→ n${event.to}${['delivered', 'held'].includes(event.fate) ? '' : ` (${event.fate})`} ${event.text}`;
-      case 'receive': return `${node}← ${send ? `n${send.node} ${send.text}` : 'an earlier message'}`;
-      case 'drop': return `${node}does not get ${send?.name ?? 'a message'}: ${event.reason}`;
-      case 'save': return `${node}writes ${event.text}`;
-      case 'durable': return `${node}has synced ${event.count} record${event.count == 1 ? '' : 's'}`;
-      case 'event': return `${node}reports ${event.text}`;
-      case 'links': return event.cut.length ? `links cut: ${describeLinks(event.cut)}` : 'all links work again';
-      case 'fault': return `${node}⚡︎ ${event.text}`;
-      case 'state': return `n${event.node}: ${event.label}`;
-      case 'actor': return `${event.name}: ${event.label || 'idle'}`;
-      case 'violation': return `violated: ${plain(event.text)}`;
-      default: return `${node}${event.kind}`;
+      case 'start':
+        return `${node}starts`;
+      case 'crash':
+        return `${node}crashes${event.lost ? ` and loses ${event.lost} unsynced records` : ''}`;
+      case 'pause':
+        return `${node}is paused`;
+      case 'resume':
+        return `${node}resumes`;
+      case 'wake':
+        return `${node}timer`;
+      case 'request':
+        if (event.refusal == null) return `${node}accepts ${event.text}`;
+        return `${node}refuses ${event.text}: ${event.refusal}`;
+      case 'send':
+        if (['delivered', 'held'].includes(event.fate)) return `${node}→ n${event.to} ${event.text}`;
+        return `${node}→ n${event.to} (${event.fate}) ${event.text}`;
+      case 'receive':
+        return `${node}← ${send ? `n${send.node} ${send.text}` : 'an earlier message'}`;
+      case 'drop':
+        return `${node}does not get ${send?.name ?? 'a message'}: ${event.reason}`;
+      case 'save':
+        return `${node}writes ${event.text}`;
+      case 'durable':
+        return `${node}has synced ${event.count} record${event.count == 1 ? '' : 's'}`;
+      case 'event':
+        return `${node}reports ${event.text}`;
+      case 'links':
+        return event.cut.length ? `links cut: ${describeLinks(event.cut)}` : 'all links work again';
+      case 'fault':
+        return `${node}⚡︎ ${event.text}`;
+      case 'state':
+        return `n${event.node}: ${event.label}`;
+      case 'actor':
+        return `${event.name}: ${event.label || 'idle'}`;
+      case 'violation':
+        return `violated: ${plain(event.text)}`;
+      default:
+        return `${node}${event.kind}`;
     }
   }
 }
