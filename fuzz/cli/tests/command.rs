@@ -52,6 +52,17 @@ fn search_fails_without_the_known_violation() {
     assert!(!output.status.success() && text.contains("without the known violation"), "{text}");
 }
 
+/// The example of the README. `.ci/causes` checks the causes of removed rules.
+#[test]
+fn report_names_the_partition_that_loses_pre_commit() {
+    let page = format!("{}/split.html", env!("CARGO_TARGET_TMPDIR"));
+    let output = quorate_sim(&format!("--machine three-phase --seed 4 --report {page}"));
+    let text = Vec::from_iter(String::from_utf8_lossy(&output.stderr).split_whitespace()).join(" ");
+    for part in [", 1 fault ", "a partition cuts", "so the messages PreCommit", "the same run passes"] {
+        assert!(text.contains(part), "{text}");
+    }
+}
+
 #[test]
 fn closed_pipe_changes_nothing() {
     for arguments in ["--list", "--seeds 1 --nodes 3", "--seed 1 --nodes 1 --trace /dev/stdout"] {
