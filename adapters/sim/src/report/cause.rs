@@ -41,6 +41,8 @@ pub(super) struct Suspect {
     pub(super) incident: Incident,
     /// The invariant that the run without it violates instead of passing.
     pub(super) other_violation: Option<&'static str>,
+    /// False if the budget had no room for runs with other delays.
+    pub(super) is_varied: bool,
     /// The runs with other delays, and how many of them fail with the fault. None does without it.
     pub(super) timings: u64,
     pub(super) failed_timings: u64,
@@ -99,14 +101,7 @@ impl Inquiry<'_> {
         if self.count() == 0 || self.adopt(without(0..self.count()), self.end()) {
             return;
         }
-        // The last faults go first, whatever the budget: leaving them out disturbs no other fault.
-        let mut kept = 0;
-        while kept + 1 < self.count() {
-            let middle = kept.midpoint(self.count());
-            if !self.adopt(without(middle..self.count()), self.horizon()) {
-                kept = middle;
-            }
-        }
+        self.omit_last_faults(Self::horizon);
         let mut size = self.count().div_ceil(2);
         while size > 0 && self.left_steps > 0 {
             let before = self.count();
@@ -116,6 +111,17 @@ impl Inquiry<'_> {
                 }
             }
             size = if self.count() < before { size.div_ceil(2) } else { size / 2 };
+        }
+    }
+
+    /// Bisects, whatever the budget. Leaving out the last faults disturbs no other fault.
+    fn omit_last_faults(&mut self, max_steps: fn(&Self) -> u64) {
+        let mut least = 0;
+        while least < self.count() {
+            let middle = least.midpoint(self.count());
+            if !self.adopt(without(middle..self.count()), max_steps(self)) {
+                least = middle + 1;
+            }
         }
     }
 
@@ -147,6 +153,10 @@ impl Inquiry<'_> {
 
     /// Returns `None` if one of the faults has turned out to be needless.
     fn test_suspects(&mut self) -> Option<Vec<Suspect>> {
+        if self.left_steps == 0 {
+            // Otherwise each of hundreds of faults might take a round of its own.
+            self.omit_last_faults(Self::end);
+        }
         let mut suspects = Vec::new();
         for at in (0..self.count()).rev().take(MAX_SUSPECTS) {
             if suspects.is_empty() || self.left_steps > 0 {
@@ -158,6 +168,9 @@ impl Inquiry<'_> {
 
     fn test_suspect(&mut self, at: usize) -> Option<Suspect> {
         let (incident, omission) = (self.journal.incidents[at], without(at..at + 1));
+        let is_varied = self.left_steps > 0;
+        let tries =
+            if is_varied { (self.left_steps / (8 * self.horizon())).clamp(2, MAX_TIMINGS) } else { 0 };
         let other_violation = match self.replay(omission.clone(), self.end(), false) {
             Some((outcome, journal)) if self.fails(&outcome) => {
                 self.replace(outcome, journal);
@@ -167,7 +180,7 @@ impl Inquiry<'_> {
             None => Some(panics::NO_PANIC),
         };
         let (mut timings, mut failed_timings) = (0, 0);
-        for _ in 0..(self.left_steps / (8 * self.horizon())).clamp(2, MAX_TIMINGS) {
+        for _ in 0..tries {
             let variation = self.variation(incident.step + 1, None);
             if self.adopt(Changes { variation: variation.clone(), ..omission.clone() }, self.horizon()) {
                 return None;
@@ -182,6 +195,7 @@ impl Inquiry<'_> {
         Some(Suspect {
             incident,
             other_violation,
+            is_varied,
             timings,
             failed_timings,
             lost: Vec::new(),

@@ -122,7 +122,9 @@ fn evidence(suspect: &Suspect) -> String {
              fault, and in none without it."
         );
     }
-    if suspect.may_only_shift_timing() {
+    if !suspect.is_varied {
+        text += " The run is too long to try other delays, so the fault may only shift the timing.";
+    } else if suspect.may_only_shift_timing() {
         text += " So the failure needs a rare timing, and the fault may only bring that about.";
     }
     text
