@@ -27,7 +27,7 @@ pub fn stories() -> Vec<Story> {
     ]
 }
 
-pub(super) fn election() -> Story {
+fn election() -> Story {
     let mut story = Story::new("Raft: an election", "raft", 3);
     story.say(
         "Three nodes have started as followers, and wait for a leader. The ring around each is its election \
@@ -172,7 +172,7 @@ fn figure_8() -> Story {
     story
 }
 
-pub(super) fn paused_holder() -> Story {
+fn paused_holder() -> Story {
     let mut story = Story::new("Locks: a paused holder", "lock", 3);
     let leader = story.until("is now Leader");
     story.settle();
@@ -211,7 +211,7 @@ pub(super) fn paused_holder() -> Story {
     story
 }
 
-pub(super) fn blocking() -> Story {
+fn blocking() -> Story {
     let mut story = Story::new("Two-phase commit blocks", "commit", 3);
     story.show(&["Prepare", "Vote", "Decision", "DecisionRequest"]);
     story.settle().act("commit", 1).until("n1 -> n3");
@@ -244,7 +244,7 @@ pub(super) fn blocking() -> Story {
     story
 }
 
-pub(super) fn split() -> Story {
+fn split() -> Story {
     let mut story = Story::new("Three-phase commit splits", "three-phase", 3);
     story.show(&["Prepare", "Prepared", "PreCommit", "PreCommitted", "Decision", "StateRequest"]);
     story.settle().act("commit", 1).until("n1 -> n3");
@@ -273,7 +273,7 @@ pub(super) fn split() -> Story {
     story
 }
 
-pub(super) fn two_proposers() -> Story {
+fn two_proposers() -> Story {
     let mut story = Story::new("Paxos with two proposers", "register", 3);
     story.show(&["Prepare", "Promise", "Accept", "Accepted"]).act("write", 1).expect("Prepare");
     story.say(
@@ -309,7 +309,7 @@ pub(super) fn two_proposers() -> Story {
     story
 }
 
-pub(super) fn compensation() -> Story {
+fn compensation() -> Story {
     let mut story = Story::new("A saga compensates", "saga", 3);
     let leader = story.until("is now Leader");
     let work = |story: &mut Story, result| {

@@ -88,7 +88,7 @@ quickcheck::quickcheck! {
 }
 
 #[test]
-fn pictures_are_current_and_each_protocol_has_one() {
+fn pictures_are_current_and_each_is_on_a_page() {
     let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
     let pictures = quorate_playground::pictures();
     for (name, svg) in &pictures {
@@ -98,11 +98,10 @@ fn pictures_are_current_and_each_protocol_has_one() {
             "{name}.svg is stale: run `cargo run -p quorate-sim-cli -- pictures`, and look at it"
         );
     }
-    for page in
-        docs.join("protocols").read_dir().expect("the folder").map(|entry| entry.expect("a page").path())
-    {
-        let (name, text) =
-            (page.file_stem().expect("a name").display(), std::fs::read_to_string(&page).expect("text"));
-        assert!(text.contains(&format!("(../pictures/{name}.svg)")), "{name}.md lacks its picture");
+    let pages = docs.join("protocols/reference").read_dir().expect("the folder");
+    let read = |page: std::io::Result<std::fs::DirEntry>| std::fs::read_to_string(page?.path());
+    let text = pages.map(read).collect::<Result<String, _>>().expect("each is a page");
+    for (name, _) in pictures.iter().filter(|(name, _)| *name != "readme") {
+        assert!(text.contains(&format!("/pictures/{name}.svg)")), "no page shows {name}.svg");
     }
 }
