@@ -3,14 +3,12 @@
 mod call;
 mod cause;
 pub(crate) mod page;
-mod picture;
 mod shrink;
 pub(crate) mod source;
 mod wording;
 
 pub(crate) use call::Call;
 pub use page::{Page, Run};
-pub use picture::Picture;
 pub(crate) use source::as_test;
 
 use crate::{Script, Violation, Workload};
