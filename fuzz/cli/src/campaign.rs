@@ -189,7 +189,8 @@ impl<'o> Campaign<'o> {
     fn repeat_command(&self, seed: u64) -> String {
         let Options { machine, nodes, .. } = self.options;
         format!(
-            "cargo run --release -p quorate-sim-cli -- --machine {machine} --nodes {nodes} --seed {seed} --report run.html"
+            "cargo run --release -p quorate-sim-cli -- --machine {machine} --nodes {nodes} --seed {seed} \
+             --report run.html"
         )
     }
 
