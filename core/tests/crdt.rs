@@ -304,7 +304,7 @@ fn message_of_a_stranger_is_dropped_and_counted() {
 }
 
 /// Golden bytes, as in `docs/internals/reference/wire-format.md` and
-/// `docs/internals/reference/storage-formats.md`. A change needs a new `codec::VERSION`.
+/// `docs/internals/reference/record-formats.md`. A change needs a new `codec::VERSION`.
 #[test]
 fn encoding_is_stable() {
     let mut state = Stock::<Inline>::default();

@@ -1,5 +1,5 @@
 //! Golden bytes of each message and record, as documented in `docs/internals/reference/wire-format.md` and
-//! `docs/internals/reference/storage-formats.md`.
+//! `docs/internals/reference/record-formats.md`.
 //!
 //! A failure here means that a format has changed, which requires a new `codec::VERSION`.
 

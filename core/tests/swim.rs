@@ -425,7 +425,7 @@ quickcheck! {
 }
 
 /// Golden bytes, as in `docs/internals/reference/wire-format.md` and
-/// `docs/internals/reference/storage-formats.md`. A change needs a new `codec::VERSION`.
+/// `docs/internals/reference/record-formats.md`. A change needs a new `codec::VERSION`.
 #[test]
 fn encoding_is_stable() {
     let probe = Probe { prober: node(300), number: 7 };

@@ -3,7 +3,7 @@
 //! The pages of a region form a ring. All data are *entries* of one *segment*: a header, and the pages that
 //! follow it. When the segment is full, and at each boot, the entries that are still needed move to a new
 //! segment behind it. So the pages wear evenly, and an incarnation never writes near data that a power cut
-//! may have torn. `docs/internals/reference/storage-formats.md` has the format, and
+//! may have torn. `docs/internals/reference/flash-format.md` has the format, and
 //! `docs/internals/decisions/0007-flash-log.md` its reasons.
 //!
 //! ```text

@@ -8,7 +8,7 @@
 //! Numbers are varints as in postcard (seven bits a byte, lowest first); the checksum is little-endian. IDs
 //! are not shortened, so frames of two clusters or nodes cannot be confused. An authenticated frame has a key
 //! hint before the message, and a tag of 16 bytes instead of the checksum.
-//! `docs/internals/reference/wire-format.md` has the table.
+//! `docs/internals/reference/radio-format.md` has the table.
 
 use crc::{CRC_32_ISO_HDLC, Crc, Table};
 use quorate::codec::{self, BufferFull, Malformed, Sink, VERSION};

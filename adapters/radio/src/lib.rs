@@ -8,7 +8,7 @@
 //!   commands.
 //! - [`RegisterMember`] keeps one value on Paxos, for chips that cannot afford a log.
 //! - [`Link`] turns messages into frames. It checks and splits them, drops duplicates, and decides when to
-//!   send. [`Phy`] computes their airtime. `docs/internals/reference/wire-format.md` describes the bytes.
+//!   send. [`Phy`] computes their airtime. `docs/internals/reference/radio-format.md` describes the bytes.
 //! - [`Flash`] is a log that survives power cuts, and [`StoredMachine`] keeps the records of any machine in
 //!   it.
 //! - [`Fence`] checks the tokens of a lock at the resource that it protects.

@@ -2,7 +2,7 @@
 //!
 //! A message is a tag, then the session in eight bytes unless it is a greeting, then its content. A record is
 //! a tag and its content. `docs/internals/reference/wire-format.md` and
-//! `docs/internals/reference/storage-formats.md` describe the formats.
+//! `docs/internals/reference/record-formats.md` describe the formats.
 
 use super::controller::{Controller, TableGroup};
 use super::joiner::{Directory, Joiner};

@@ -2,7 +2,7 @@
 //!
 //! A message is a tag and its fields, with the message of the group last. A record is the format version, the
 //! group and the record of the group. Numbers are in postcard format.
-//! `docs/internals/reference/wire-format.md` and `docs/internals/reference/storage-formats.md` describe the
+//! `docs/internals/reference/wire-format.md` and `docs/internals/reference/record-formats.md` describe the
 //! formats.
 
 use super::peer::Peer;

@@ -2,7 +2,7 @@
 //!
 //! A message is a tag followed by its fields; a record has its format version before them. Numbers are
 //! encoded with postcard, and tags follow the order of the variants.
-//! `docs/internals/reference/wire-format.md` and `docs/internals/reference/storage-formats.md` define the
+//! `docs/internals/reference/wire-format.md` and `docs/internals/reference/record-formats.md` define the
 //! formats.
 
 use super::membership::MEMBERS_MISSING;

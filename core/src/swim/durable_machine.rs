@@ -1,5 +1,5 @@
 //! Interface to drivers, and the encoding of messages and records. `docs/internals/reference/wire-format.md`
-//! and `docs/internals/reference/storage-formats.md` describe both.
+//! and `docs/internals/reference/record-formats.md` describe both.
 
 use super::{Config, Message, Swim};
 use crate::codec::{

@@ -2,7 +2,7 @@
 //!
 //! A message is a tag and its fields. A record is a version, a tag and its fields. Numbers are encoded by
 //! postcard, and tags follow the order of the variants. `docs/internals/reference/wire-format.md` and
-//! `docs/internals/reference/storage-formats.md` describe both.
+//! `docs/internals/reference/record-formats.md` describe both.
 
 use super::message::{ParticipantSource, Participants, PrepareId};
 use super::{ByRole, CheckpointRecords, Config, Message, Record, TwoPhase, Vote, coordinator};

@@ -1,5 +1,5 @@
 //! Encoding of each message and record, as in `docs/internals/reference/wire-format.md` and
-//! `docs/internals/reference/storage-formats.md`, and the decoding of damaged bytes.
+//! `docs/internals/reference/record-formats.md`, and the decoding of damaged bytes.
 //!
 //! A change here is a change of the format, and needs a new `codec::VERSION`.
 

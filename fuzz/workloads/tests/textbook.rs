@@ -237,7 +237,7 @@ fn assert_bytes<M: DurableMachine>(message: &M::Message<'_>, golden: &[u8]) {
     assert_eq!((bytes.as_slice(), again.as_slice()), (golden, golden));
 }
 
-/// The tables of `docs/internals/reference/wire-format.md` and `docs/internals/reference/storage-formats.md`.
+/// The tables of `docs/internals/reference/wire-format.md` and `docs/internals/reference/record-formats.md`.
 /// A change here is a change of the format, and needs a new `codec::VERSION`.
 #[test]
 fn messages_and_records_have_golden_bytes() {

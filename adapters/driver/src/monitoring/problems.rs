@@ -1,4 +1,4 @@
-//! Logs what a cluster reports, under the codes of `docs/server/guides/operations.md`.
+//! Logs what a cluster reports, under the codes of `docs/server/reference/problems.md`.
 
 use quorate::cluster::{DiskState, NodeState, NodeStatus, Problem, Removal, Status};
 use tracing::{error, info, warn};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 const TENANT: &str = "~$* &* +@all -@admin";
 /// The work that a node does for one user at once, and in each millisecond, as
-/// `docs/server/guides/tenants.md` has them.
+/// `docs/server/reference/limits.md` has them.
 const BURST_MICROS: u64 = 5_000;
 const SHARE_MICROS: u64 = 167;
 

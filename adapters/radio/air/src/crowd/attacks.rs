@@ -5,7 +5,7 @@ use crate::World;
 use quorate::codec;
 use quorate_embassy::Membership;
 
-/// The kinds of frames, as in `docs/internals/reference/wire-format.md`.
+/// The kinds of frames, as in `docs/internals/reference/radio-format.md`.
 const REQUEST: u8 = 2;
 const RESPONSE: u8 = 4;
 const CLAIM: u8 = 6;
