@@ -1,9 +1,10 @@
-//! Benchmark of a replicated keyspace: three nodes in one process, TCP connections, 256-byte values.
+//! Benchmark of a replicated map: three nodes in one process, TCP connections, 256-byte values.
 //! `cargo run --release -p quorate-tokio --example store [DIRECTORY]`
 //!
 //! With a directory, each node stores and syncs its records there. Otherwise storage is in memory. Each
 //! client has one request to the leader in flight.
 
+use std::collections::BTreeMap;
 use std::net::TcpListener;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -11,15 +12,26 @@ use std::time::{Duration, Instant};
 use quorate::raft::Role;
 use quorate::replicated::{Outcome, Request, Settings};
 use quorate::space::Heap;
-use quorate::{ClusterId, NodeId, Replicated};
+use quorate::{ClusterId, EntryMeta, NodeId, Replicated, State};
 use quorate_disk::Options;
-use quorate_kv::keyspace::{Command, Condition, Expiry, Keyspace, WriteOperation};
 use quorate_tokio::{Handle, MemoryDisk, Node};
 
-type Store = Replicated<Keyspace, Heap<3, 4096>, 16, 2048>;
+type Store = Replicated<Map, Heap<3, 4096>, 16, 2048>;
 type BoxError = Box<dyn std::error::Error>;
 
 const SECONDS: u64 = 3;
+
+#[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
+struct Map(BTreeMap<String, String>);
+
+impl State for Map {
+    type Command = (String, String);
+    type Reply = ();
+
+    fn apply(&mut self, _: EntryMeta, (key, value): &(String, String)) {
+        self.0.insert(key.clone(), value.clone());
+    }
+}
 
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
@@ -96,18 +108,12 @@ async fn measure(handle: &Handle<Store>, clients: usize) -> Result<Vec<Duration>
 }
 
 async fn run_client(handle: Handle<Store>, client: usize, end: Instant) -> Vec<Duration> {
-    let (key, value) = (format!("key {client}"), [b'x'; 256]);
+    let (key, value) = (format!("key {client}"), "x".repeat(256));
     let mut times = Vec::new();
     while Instant::now() < end {
-        let set = WriteOperation::Set {
-            key: key.as_str().into(),
-            value: value.as_slice().into(),
-            condition: Condition::Always,
-            expiry: Expiry::Never,
-            return_previous: false,
-        };
+        let set = (key.clone(), value.clone());
         let start = Instant::now();
-        let outcome = handle.request(Request::Command(Command::Write(set))).await;
+        let outcome = handle.request(Request::Command(set)).await;
         assert!(matches!(outcome, Ok(Outcome::Applied { .. })), "{outcome:?}");
         times.push(start.elapsed());
     }

@@ -17,16 +17,18 @@ use crate::{Driven, Handle, Node};
 /// cluster is dropped.
 ///
 /// ```
+/// use quorate::lock_service::{Command, LockTable, Reply, Ttl};
 /// use quorate::replicated::{Outcome, Request, Settings};
 /// use quorate::{NodeId, Replicated, space::Heap};
-/// use quorate_kv::keyspace::{Command, Keyspace, WriteOperation};
+/// use quorate_tokio::TestCluster;
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// let mut cluster = quorate_tokio::TestCluster::<Replicated<Keyspace, Heap>>::start(3, Settings::new).await?;
-/// let add = Command::Write(WriteOperation::Add { key: "visits".into(), delta: 1 });
-/// let outcome = cluster.handle(NodeId::new(2)).request(Request::Command(add)).await?;
-/// assert!(matches!(outcome, Outcome::Applied { .. }));
+/// let mut cluster = TestCluster::<Replicated<LockTable, Heap>>::start(3, Settings::new).await?;
+/// let ttl = Ttl::new(std::time::Duration::from_secs(10)).ok_or("too long")?;
+/// let open = Request::Command(Command::Open { client: 7, ttl });
+/// let outcome = cluster.handle(NodeId::new(2)).request(open).await?;
+/// assert!(matches!(outcome, Outcome::Applied { reply: Reply::Opened { .. }, .. }));
 /// cluster.kill(NodeId::new(1)).await;
 /// # Ok(())
 /// # }

@@ -134,23 +134,24 @@ pub type Quota = doors::Quota<Tokio>;
 /// A node that runs any machine `M`.
 ///
 /// ```
-/// use quorate_kv::keyspace::{OperationReply, Keyspace, Query};
+/// use quorate::lock_service::{Command, LockTable, Reply, Ttl};
 /// use quorate::replicated::{Outcome, Request, Settings};
 /// use quorate::{ClusterId, NodeId, Replicated, space::Heap};
 /// use quorate_tokio::{MemoryDisk, Node, StopReason};
 ///
-/// type Store = Replicated<Keyspace, Heap<1, 64>>;
+/// type LockService = Replicated<LockTable, Heap<1, 64>>;
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// let id = NodeId::new(1);
-/// let node = Node::<Store>::builder(ClusterId::new(1), id, Settings::new(id, &[id]))
+/// let node = Node::<LockService>::builder(ClusterId::new(1), id, Settings::new(id, &[id]))
 ///     .start(MemoryDisk::default().open()) // or `.start_in("data", Default::default())`
 ///     .await?;
 ///
-/// let query = Request::Query(Query::Get { key: "nothing".into() });
-/// let outcome = node.handle().request(query).await?;
-/// assert!(matches!(outcome, Outcome::Queried(OperationReply::Value(None))));
+/// let ttl = Ttl::new(std::time::Duration::from_secs(10)).ok_or("too long")?;
+/// let open = Request::Command(Command::Open { client: 7, ttl });
+/// let outcome = node.handle().request(open).await?;
+/// assert!(matches!(outcome, Outcome::Applied { reply: Reply::Opened { .. }, .. }));
 /// assert!(matches!(node.shutdown().await, StopReason::Shutdown));
 /// # Ok(())
 /// # }

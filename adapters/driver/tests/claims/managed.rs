@@ -10,8 +10,8 @@ use quorate::replicated::Settings;
 use quorate::space::Heap;
 use quorate::{ClusterId, NodeId, Replicated};
 use quorate_driver::{MemoryDisk, RequestError, StopReason, Storage};
-use quorate_kv::keyspace::Keyspace;
 
+use super::counter::Counter;
 use super::handshake::{HELLO_BYTES, URGENT, VERSION, head};
 use super::raw_peer::{connect, framed_with};
 use super::replicated::{addition, count};
@@ -21,7 +21,7 @@ use super::{
 };
 use crate::driver::{Builder, Handle, Node};
 
-pub type Store = Replicated<Keyspace, Heap<8, 64>>;
+pub type Store = Replicated<Counter, Heap<8, 64>>;
 
 const FOUR: NodeId = NodeId::new(4);
 const JOIN: Start = Start::Join { cluster: None, role: Role::Voter, replaces: None };
@@ -215,7 +215,7 @@ struct Trio {
     _others: [Node<Store>; 2],
     third: Host,
     /// The counter after the last addition.
-    sum: i64,
+    sum: u64,
 }
 
 impl Trio {

@@ -5,6 +5,7 @@
 
 #[path = "../common/adder.rs"]
 pub mod adder;
+pub mod counter;
 #[path = "../common/handshake.rs"]
 pub mod handshake;
 mod lost_data;

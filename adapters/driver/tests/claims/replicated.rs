@@ -1,4 +1,4 @@
-//! Claims about a replicated keyspace on three nodes.
+//! Claims about a replicated counter on three nodes.
 
 use std::thread::sleep;
 use std::time::Duration;
@@ -8,22 +8,22 @@ use quorate::replicated::{Outcome, Request, Settings};
 use quorate::space::Heap;
 use quorate::{Index, NodeId, Replicated};
 use quorate_driver::{MemoryDisk, StopReason};
-use quorate_kv::keyspace::{Command, Keyspace, OperationReply, Query, Reply, WriteOperation};
 
+use super::counter::{Command, Counter};
 use super::{ONE, THREE, TWO, run_with_timeout, wait_for_outcome, wait_until};
 use crate::driver::{Handle, Node, TestCluster, clusters};
 
-type Store = Replicated<Keyspace, Heap<3, 1024>>;
+type Store = Replicated<Counter, Heap<3, 1024>>;
 /// Takes snapshots often and sends them in small chunks.
-type SmallStore = Replicated<Keyspace, Heap<3, 64, 256>>;
-type ReplicatedKeyspace<const PEERS: usize, const WINDOW: usize, const CHUNK: usize> =
-    Replicated<Keyspace, Heap<PEERS, WINDOW, CHUNK>>;
+type SmallStore = Replicated<Counter, Heap<3, 64, 256>>;
+type ReplicatedCounter<const PEERS: usize, const WINDOW: usize, const CHUNK: usize> =
+    Replicated<Counter, Heap<PEERS, WINDOW, CHUNK>>;
 
 /// Repeats a request until its outcome is known.
 fn request_until_known<const P: usize, const W: usize, const C: usize>(
-    handle: &Handle<ReplicatedKeyspace<P, W, C>>,
-    request: impl Fn() -> Request<Keyspace>,
-) -> Outcome<Keyspace> {
+    handle: &Handle<ReplicatedCounter<P, W, C>>,
+    request: impl Fn() -> Request<Counter>,
+) -> Outcome<Counter> {
     for _ in 0..1000 {
         let pending = handle.submit(request()).expect("the node runs");
         match wait_for_outcome("request", pending).expect("the node runs") {
@@ -35,26 +35,24 @@ fn request_until_known<const P: usize, const W: usize, const C: usize>(
 }
 
 /// Adds one to the counter.
-pub fn addition() -> Request<Keyspace> {
-    Request::Command(Command::Write(WriteOperation::Add { key: "counter".into(), delta: 1 }))
+pub fn addition() -> Request<Counter> {
+    Request::Command(Command::AddOne)
 }
 
 /// Adds one to the counter and returns the sum. A repeated request may add more than one.
 pub fn count<const P: usize, const W: usize, const C: usize>(
-    handle: &Handle<ReplicatedKeyspace<P, W, C>>,
-) -> i64 {
+    handle: &Handle<ReplicatedCounter<P, W, C>>,
+) -> u64 {
     match request_until_known(handle, addition) {
-        Outcome::Applied { reply: Reply::Operation(OperationReply::Integer(sum)), .. } => sum,
+        Outcome::Applied { reply: sum, .. } => sum,
         other => panic!("another outcome: {other:?}"),
     }
 }
 
 /// Reads the counter.
-fn read(handle: &Handle<Store>) -> i64 {
-    match request_until_known(handle, || Request::Query(Query::Get { key: "counter".into() })) {
-        Outcome::Queried(OperationReply::Value(Some(value))) => {
-            std::str::from_utf8(&value).expect("a number").parse().expect("a number")
-        }
+fn read(handle: &Handle<Store>) -> u64 {
+    match request_until_known(handle, || Request::Query(())) {
+        Outcome::Queried(sum) => sum,
         other => panic!("another outcome: {other:?}"),
     }
 }
@@ -167,9 +165,7 @@ fn isolated_leader_is_replaced_and_catches_up() {
 fn free_storage_replaces_even_a_short_log_by_a_snapshot() {
     for cluster in clusters::<Store>(3, Settings::new) {
         let handle = cluster.handle(ONE);
-        request_until_known(&handle, || {
-            Request::Command(Command::Write(WriteOperation::Delete { keys: vec!["key".into()] }))
-        });
+        count(&handle);
         assert_eq!(handle.counters().snapshot_tasks, 0);
         handle.free_storage();
         // A leader may already read the snapshot to send it, which counts as well.
@@ -182,15 +178,7 @@ fn lagging_node_receives_a_snapshot() {
     for mut cluster in clusters::<SmallStore>(3, Settings::new) {
         count(&cluster.handle(ONE));
         cluster.kill(THREE);
-        let large = || {
-            Request::Command(Command::Write(WriteOperation::Set {
-                key: "large".into(),
-                value: [b'x'; 3000].as_slice().into(),
-                condition: Default::default(),
-                expiry: Default::default(),
-                return_previous: false,
-            }))
-        };
+        let large = || Request::Command(Command::Pad("x".repeat(3000)));
         request_until_known(&cluster.handle(ONE), large);
         let mut sum = 0;
         for _ in 0..200 {

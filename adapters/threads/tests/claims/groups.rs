@@ -10,14 +10,13 @@ use quorate::replicated::{self, Outcome};
 use quorate::space::Heap;
 use quorate::{GroupId, Replicated};
 use quorate_disk::Options;
-use quorate_kv::keyspace::limits::VALUE_BYTES;
-use quorate_kv::keyspace::{Command, Keyspace, OperationReply, Reply, WriteOperation};
 use quorate_threads::{Builder, Handle, MemoryDisk, Node, PendingOutcome};
 
+use crate::shared::counter::{Command, Counter};
 use crate::shared::{CLUSTER, ONE, run_with_timeout, wait_for_outcome, wait_until};
 
 /// Takes snapshots often.
-type Store = MultiRaft<Replicated<Keyspace, Heap<1, 64, 256>>>;
+type Store = MultiRaft<Replicated<Counter, Heap<1, 64, 256>>>;
 
 const ACTIVE_GROUP: GroupId = GroupId::new(0);
 const IDLE_GROUPS: u64 = 40;
@@ -34,12 +33,12 @@ fn start(directory: &Path) -> Node<Store> {
 }
 
 /// Adds one to the counter of each group concurrently. Returns the known sums.
-fn add(handle: &Handle<Store>, groups: &[GroupId]) -> Vec<Option<i64>> {
+fn add(handle: &Handle<Store>, groups: &[GroupId]) -> Vec<Option<u64>> {
     groups.iter().map(|group| submit(handle, *group)).collect::<Vec<_>>().into_iter().map(sum).collect()
 }
 
 /// Like [`add`], with a paused disk, so that all additions but the first share a sync.
-fn add_together(node: &Node<Store>, disk: &MemoryDisk, groups: &[GroupId]) -> Vec<Option<i64>> {
+fn add_together(node: &Node<Store>, disk: &MemoryDisk, groups: &[GroupId]) -> Vec<Option<u64>> {
     let requests = node.handle().counters().requests;
     disk.set_paused(true);
     let mut outcomes = vec![submit(node.handle(), groups[0])];
@@ -54,20 +53,19 @@ fn add_together(node: &Node<Store>, disk: &MemoryDisk, groups: &[GroupId]) -> Ve
 }
 
 fn submit(handle: &Handle<Store>, group: GroupId) -> PendingOutcome<Store> {
-    let add = WriteOperation::Add { key: "counter".into(), delta: 1 };
-    let request = Request { group, request: replicated::Request::Command(Command::Write(add)) };
+    let request = Request { group, request: replicated::Request::Command(Command::AddOne) };
     handle.submit(request).expect("the node runs")
 }
 
-fn sum(pending: PendingOutcome<Store>) -> Option<i64> {
+fn sum(pending: PendingOutcome<Store>) -> Option<u64> {
     match wait_for_outcome("addition", pending) {
-        Ok(Outcome::Applied { reply: Reply::Operation(OperationReply::Integer(sum)), .. }) => Some(sum),
+        Ok(Outcome::Applied { reply: sum, .. }) => Some(sum),
         _ => None,
     }
 }
 
 /// Adds one to the counter of each group, repeating until the sum is known.
-fn add_in_all(handle: &Handle<Store>) -> Vec<i64> {
+fn add_in_all(handle: &Handle<Store>) -> Vec<u64> {
     let groups: Vec<_> = (0..=IDLE_GROUPS).map(GroupId::new).collect();
     let one = |group: &GroupId| {
         (0..1000).find_map(|_| add(handle, &[*group])[0]).expect("an outcome is known after 1000 requests")
@@ -117,14 +115,11 @@ fn large_snapshots_are_written_before_any_log_fills() {
     let settings = Settings::new(groups.iter().map(|group| (*group, replica.clone())));
     let disk = MemoryDisk::default();
     let node = Node::<Store>::builder(CLUSTER, ONE, settings).start(disk.open()).expect("the node starts");
-    for (group, key) in groups.iter().flat_map(|group| (0..12_u8).map(move |key| (*group, key))) {
-        let items = vec![(vec![key].into(), vec![0; VALUE_BYTES].into())];
-        let set = replicated::Request::Command(Command::Write(WriteOperation::SetAll { items }));
-        let set = node.handle().submit(Request { group, request: set }).expect("the node runs");
-        let outcome = wait_for_outcome("write", set);
-        let is_set =
-            matches!(outcome, Ok(Outcome::Applied { reply: Reply::Operation(OperationReply::Done), .. }));
-        assert!(is_set, "{outcome:?}");
+    for group in groups.iter().flat_map(|group| [*group; 12]) {
+        let pad = replicated::Request::Command(Command::Pad("0".repeat(512 << 10)));
+        let pad = node.handle().submit(Request { group, request: pad }).expect("the node runs");
+        let outcome = wait_for_outcome("write", pad);
+        assert!(matches!(outcome, Ok(Outcome::Applied { .. })), "{outcome:?}");
     }
     // All logs are due for a snapshot at the same time.
     for sum in 1..=60 {
