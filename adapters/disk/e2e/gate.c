@@ -1,5 +1,6 @@
-// Preloaded into a node. Before it creates, syncs, renames or deletes a file, the node names the call to the socket in $GATE, and
-// waits for a verdict: after 'n', it only pretends to sync. With $NO_DIRECT, it is refused O_DIRECT as on some file systems.
+// Preloaded into a node. Before it creates, syncs, renames or deletes a file, the node names the call to the
+// socket in $GATE, and waits for a verdict: after 'n', it only pretends to sync. With $NO_DIRECT, it is
+// refused O_DIRECT as on some file systems.
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
@@ -21,7 +22,8 @@ static int may(const char *call, const char *path) {
     int gate = socket(AF_UNIX, SOCK_SEQPACKET | SOCK_CLOEXEC, 0);
     char verdict;
     // A node ends with the check, even if that was killed.
-    if (connect(gate, (struct sockaddr *)&address, sizeof address) || dprintf(gate, "%s %s", call, path) < 0 ||
+    if (connect(gate, (struct sockaddr *)&address, sizeof address) ||
+        dprintf(gate, "%s %s", call, path) < 0 ||
         TEMP_FAILURE_RETRY(read(gate, &verdict, 1)) != 1)
         _exit(99);
     close(gate);

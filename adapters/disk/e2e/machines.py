@@ -16,7 +16,8 @@ from run import TIMEOUT, Process
 # EXT4_IOC_SHUTDOWN and XFS_IOC_GOINGDOWN, and their flag NOLOGFLUSH.
 SHUTDOWN, NO_FLUSH = 0x8004587D, 2
 IMAGE_BYTES = 512 << 20
-# The options of each file system. Without `noauto_da_alloc`, ext4 makes up for a missing sync before a rename.
+# The options of each file system. Without `noauto_da_alloc`, ext4 makes up for a missing sync before a
+# rename.
 FILE_SYSTEMS = {"ext4": "loop,noauto_da_alloc,noinit_itable", "xfs": "loop"}
 LOG = "info,quorate_driver::network=warn"
 # Set by Ctrl-C. Each wait then fails, and so each thread unmounts its own disks.
@@ -43,7 +44,12 @@ class Disk:
     """A new file system on a loop device. The kernel detaches that device at each unmount."""
 
     def __init__(self, path, file_system):
-        self.path, self.image, self.file_system, self.is_mounted = path, path.with_suffix(".image"), file_system, False
+        self.path, self.image, self.file_system, self.is_mounted = (
+            path,
+            path.with_suffix(".image"),
+            file_system,
+            False,
+        )
         path.mkdir()
         with open(self.image, "xb") as image:
             image.truncate(IMAGE_BYTES)
@@ -78,7 +84,8 @@ class Disk:
             os.close(root)
 
     def commit_journal(self):
-        """Syncs another file, as any program may. New names then outlast a cut, and their unsynced contents do not."""
+        """Syncs another file, as any program may. New names then outlast a cut, and their unsynced contents
+        do not."""
         with open(self.path / "neighbour", "ab", buffering=0) as file:
             file.write(b".")
             os.fsync(file.fileno())
@@ -114,7 +121,12 @@ class Machine:
         return f"node {self.number}"
 
     def start(self, *command):
-        environment = {"LD_PRELOAD": self.trial.library, "GATE": self.gate.getsockname(), "RUST_LOG": LOG, "NO_COLOR": "1"}
+        environment = {
+            "LD_PRELOAD": self.trial.library,
+            "GATE": self.gate.getsockname(),
+            "RUST_LOG": LOG,
+            "NO_COLOR": "1",
+        }
         environment |= {} if self.trial.is_direct else {"NO_DIRECT": "1"}
         self.process = Process(self.trial, *command, env=environment, process_group=0)
 
@@ -140,7 +152,8 @@ class Machine:
 
 
 def cut_power(machines, commits_journal):
-    """Kills first, since no process sees the errors of a disk without power. The disks are mounted again afterwards."""
+    """Kills first, since no process sees the errors of a disk without power. The disks are mounted again
+    afterwards."""
     for machine in machines:
         machine.process.process.kill()
     for machine in machines:

@@ -76,25 +76,39 @@ def run_trial(trial, has_syncs):
 
 
 def run_trials(options, library, obstacles):
-    """Runs each program on each file system without syncs, and then trials with syncs until they have made enough cuts."""
+    """Runs each program on each file system without syncs, and then trials with syncs until they have made
+    enough cuts."""
 
     def trials(seeds):
         made = (Trial(options.target, library, seed) for seed in seeds)
-        return (trial for trial in made if trial.file_system not in obstacles and options.only in (None, trial.name))
+        return (
+            trial
+            for trial in made
+            if trial.file_system not in obstacles and options.only in (None, trial.name)
+        )
 
     controls = list(trials(range(options.seed, options.seed + len(PROGRAMS) * len(FILE_SYSTEMS))))
     others, results, running, cuts, failures = trials(itertools.count(options.seed)), [], set(), 0, 0
     with concurrent.futures.ThreadPoolExecutor(options.jobs) as pool:
         while not INTERRUPTED.is_set():
             # Each running trial is about to add a cut, at least.
-            while len(running) < options.jobs and failures < MAX_FAILURES and (controls or cuts + len(running) < options.cuts):
-                running.add(pool.submit(run_trial, *((controls.pop(0), False) if controls else (next(others), True))))
+            while (
+                len(running) < options.jobs
+                and failures < MAX_FAILURES
+                and (controls or cuts + len(running) < options.cuts)
+            ):
+                running.add(
+                    pool.submit(run_trial, *((controls.pop(0), False) if controls else (next(others), True)))
+                )
             if not running:
                 break
             ended, running = concurrent.futures.wait(running, return_when="FIRST_COMPLETED")
             for result in [] if INTERRUPTED.is_set() else [future.result() for future in ended]:
                 results.append(result)
-                cuts, failures = cuts + result["has_syncs"] * len(result["cuts"]), failures + (not result["has_passed"])
+                cuts, failures = (
+                    cuts + result["has_syncs"] * len(result["cuts"]),
+                    failures + (not result["has_passed"]),
+                )
                 print(*progress(result, f"{cuts} of {options.cuts} cuts"), sep="\n", file=sys.stderr)
     return results
 
@@ -105,7 +119,9 @@ def progress(result, count):
     if result["error"] or not result["has_passed"]:
         yield textwrap.indent(textwrap.fill(result["error"] or "the check has not noticed that", 72), " " * 8)
     if not result["has_passed"]:
-        yield from ("        cut of {nodes} in {phase}, before: {call}".format(**cut) for cut in result["cuts"])
+        yield from (
+            "        cut of {nodes} in {phase}, before: {call}".format(**cut) for cut in result["cuts"]
+        )
         yield from (f"        {node}: {line}" for node, lines in result["outputs"].items() for line in lines)
         yield "        try it again with --seed {seed} --only {program} --cuts 1".format(**result)
 
@@ -115,7 +131,10 @@ def table(results):
 
     def row(title, count, has_syncs=True):
         chosen = [result for result in results if result["has_syncs"] == has_syncs]
-        cells = [sum(count(one) for one in chosen if (one["program"], one["file_system"]) == column) for column in columns]
+        cells = [
+            sum(count(one) for one in chosen if (one["program"], one["file_system"]) == column)
+            for column in columns
+        ]
         return f"{title:24}" + "".join(f"{cell:6}" for cell in cells) + f"{sum(cells):8}"
 
     cuts = lambda counts: lambda result: sum(bool(counts(cut)) for cut in result["cuts"])
@@ -132,10 +151,14 @@ def table(results):
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("target", type=lambda path: pathlib.Path(path).resolve(), help="such as target/debug")
     parser.add_argument("--cuts", type=int, default=300, help="least number of cuts (default: 300)")
-    parser.add_argument("--seed", type=int, default=random.randrange(10**6), help="of the first trial (default: random)")
+    parser.add_argument(
+        "--seed", type=int, default=random.randrange(10**6), help="of the first trial (default: random)"
+    )
     parser.add_argument("--jobs", type=int, default=4, help="clusters at a time (default: 4)")
     parser.add_argument("--only", choices=PROGRAMS)
     parser.add_argument("-o", "--output", choices=["table", "json"], default="table")
@@ -163,9 +186,15 @@ def main():
     for phase in sorted(missed):
         print(f"FAILED  no cut has hit '{phase}': check its patterns in trial.py", file=sys.stderr)
     if options.output == "json":
-        print(json.dumps({"passed": len(results) - failed, "failed": failed, "skipped": obstacles, "trials": results}))
+        print(
+            json.dumps(
+                {"passed": len(results) - failed, "failed": failed, "skipped": obstacles, "trials": results}
+            )
+        )
     else:
-        print(*(table(results) if results else []), f"{len(results) - failed} passed, {failed} failed", sep="\n")
+        print(
+            *(table(results) if results else []), f"{len(results) - failed} passed, {failed} failed", sep="\n"
+        )
     return 130 if INTERRUPTED.is_set() else 1 if failed or missed else 0
 
 

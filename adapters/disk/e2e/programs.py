@@ -1,4 +1,5 @@
-"""The programs whose power is cut: how each starts, what it has acknowledged, and how to see that it still has that."""
+"""The programs whose power is cut: how each starts, what it has acknowledged, and how to see that it still
+has that."""
 
 import collections
 import contextlib
@@ -30,7 +31,8 @@ def expect_none(what, found):
 
 
 class Store:
-    """A program with a client at each node. A subclass has its `command`, a `write`, and a search for `missing` writes."""
+    """A program with a client at each node. A subclass has its `command`, a `write`, and a search for
+    `missing` writes."""
 
     def __init__(self, trial):
         self.trial, self.numbers = trial, itertools.count()
@@ -42,7 +44,8 @@ class Store:
         threading.Thread(target=self.keep_writing, args=(node, node.process), daemon=True).start()
 
     def keep_writing(self, node, process):
-        """Writes after a start and before a cut. With a steady load, a slow machine would have ever more to replay."""
+        """Writes after a start and before a cut. With a steady load, a slow machine would have ever more to
+        replay."""
         while process.process.poll() is None:
             if (self.trial.is_cut_near() or process not in self.has_served) and self.write_next(node):
                 self.has_served.add(process)
@@ -80,7 +83,15 @@ class Server(Store):
         return self.quorate("serve", node, "--peer-address", node.address, *contacts)
 
     def quorate(self, verb, node, *options):
-        return [self.trial.target / "quorate", verb, "--data", node.data, "--listen", node.client_address, *options]
+        return [
+            self.trial.target / "quorate",
+            verb,
+            "--data",
+            node.data,
+            "--listen",
+            node.client_address,
+            *options,
+        ]
 
     def ask(self, node, *commands):
         """Returns the replies, or `None` after any error."""
@@ -94,10 +105,19 @@ class Server(Store):
 
     def write(self, node, number, padding):
         began = time.monotonic()
-        keys = ["MSET", f"left {number}", number, f"right {number}", number, *(["padding", padding] if padding else [])]
+        keys = [
+            "MSET",
+            f"left {number}",
+            number,
+            f"right {number}",
+            number,
+            *(["padding", padding] if padding else []),
+        ]
         if self.ask(node, keys):
             # The client of another node may take the lock in between.
-            replies = self.ask(node, ["DEL", "lock"], ["SET", "lock", number, "NX"], ["FENCE", "lock", number])
+            replies = self.ask(
+                node, ["DEL", "lock"], ["SET", "lock", number, "NX"], ["FENCE", "lock", number]
+            )
             return began, time.monotonic(), replies and replies[-1]
 
     def missing(self, node, acknowledged):
@@ -105,19 +125,24 @@ class Server(Store):
         keys = [f"{side} {number}" for number in numbers for side in ("left", "right")]
         [values] = until(f"{node} answers a read", lambda: self.ask(node, ["MGET", *keys]))
         left, right = values[::2], values[1::2]
-        expect_none("transactions that have set one key of two", [at for at in numbers if left[at] != right[at]])
+        expect_none(
+            "transactions that have set one key of two", [at for at in numbers if left[at] != right[at]]
+        )
         return [number for number in acknowledged if left[number] != b"%d" % number]
 
     def verify(self, nodes):
         super().verify(nodes)
-        grants = sorted((token, began, ended) for began, ended, token in self.acknowledged.copy().values() if token)
+        grants = sorted(
+            (token, began, ended) for began, ended, token in self.acknowledged.copy().values() if token
+        )
         pairs = itertools.combinations(grants, 2)
         stale = {low for (low, began, _), (high, _, ended) in pairs if low == high or ended < began}
         expect_none("fencing tokens that have not risen", stale)
 
 
 class Sqlite(Store):
-    """A `Replica` with a `StateMachine` of its own. Each write adds a row, which must be there exactly once."""
+    """A `Replica` with a `StateMachine` of its own. Each write adds a row, which must be there exactly
+    once."""
 
     stories = ["join", "join", "join", "compact"]
 
@@ -138,7 +163,9 @@ class Sqlite(Store):
             return reply.startswith("Ok") and reply
 
     def write(self, node, number, padding):
-        return self.ask(node, f"CREATE TABLE IF NOT EXISTS t (n); INSERT INTO t VALUES ({number}) -- {padding}")
+        return self.ask(
+            node, f"CREATE TABLE IF NOT EXISTS t (n); INSERT INTO t VALUES ({number}) -- {padding}"
+        )
 
     def missing(self, node, acknowledged):
         reply = until(f"{node} answers a read", lambda: self.ask(node, "SELECT n FROM t"))
@@ -148,7 +175,8 @@ class Sqlite(Store):
 
 
 class Redb(Store):
-    """A `Replica` on redb, the scheduler. Each write submits a job for tomorrow, whose ID is the index of its entry."""
+    """A `Replica` on redb, the scheduler. Each write submits a job for tomorrow, whose ID is the index of its
+    entry."""
 
     stories = ["join", "join", "join", "compact"]
 
@@ -157,14 +185,22 @@ class Redb(Store):
         return ["scheduler", node.data, node.client_address, "no-hook", node.address, *founders]
 
     def write(self, node, number, padding):
-        reply = try_request(node.client_address, "/jobs", {"key": str(number), "delay_ms": 86_400_000, "payload": padding})
+        reply = try_request(
+            node.client_address, "/jobs", {"key": str(number), "delay_ms": 86_400_000, "payload": padding}
+        )
         return reply and reply[0] == 200 and int(reply[1])
 
     def missing(self, node, acknowledged):
         # A later job may have taken the ID of a lost one.
         ids = collections.Counter(acknowledged.values())
-        look_up = lambda id: until(f"{node} answers a read", lambda: try_request(node.client_address, f"/jobs/{id}"))
-        return [number for number, id in acknowledged.items() if ids[id] > 1 or look_up(id) != (200, '"Scheduled"')]
+        look_up = lambda id: until(
+            f"{node} answers a read", lambda: try_request(node.client_address, f"/jobs/{id}")
+        )
+        return [
+            number
+            for number, id in acknowledged.items()
+            if ids[id] > 1 or look_up(id) != (200, '"Scheduled"')
+        ]
 
 
 # The tables of the example, with accounts that never run empty, and a history of the committed changes.
@@ -173,14 +209,17 @@ PRAGMA journal_mode = WAL;
 CREATE TABLE prepared (tx TEXT PRIMARY KEY, account INT, amount INT);
 CREATE TABLE history (tx TEXT, account INT, amount INT);
 CREATE TABLE accounts AS
-    WITH ids(id) AS (SELECT 0 UNION SELECT id + 1 FROM ids WHERE id < 9) SELECT id, 1000000 AS balance FROM ids;
-CREATE TRIGGER changed AFTER UPDATE ON accounts BEGIN INSERT INTO history VALUES (NULL, new.id, new.balance - old.balance); END;
+    WITH ids(id) AS (SELECT 0 UNION SELECT id + 1 FROM ids WHERE id < 9)
+    SELECT id, 1000000 AS balance FROM ids;
+CREATE TRIGGER changed AFTER UPDATE ON accounts
+    BEGIN INSERT INTO history VALUES (NULL, new.id, new.balance - old.balance); END;
 CREATE TRIGGER ended AFTER DELETE ON prepared BEGIN UPDATE history SET tx = old.tx WHERE tx IS NULL; END;
 """
 
 
 class Transfers:
-    """`Transactions` between SQLite databases. Each process withdraws from its ten accounts in turn, and prints each outcome."""
+    """`Transactions` between SQLite databases. Each process withdraws from its ten accounts in turn, and
+    prints each outcome."""
 
     stories = ["join"]
 
@@ -207,11 +246,17 @@ class Transfers:
         return rows
 
     def withdrawals(self, node):
-        return set(self.select([node], "SELECT * FROM (SELECT * FROM prepared UNION SELECT * FROM history) WHERE amount < 0"))
+        return set(
+            self.select(
+                [node], "SELECT * FROM (SELECT * FROM prepared UNION SELECT * FROM history) WHERE amount < 0"
+            )
+        )
 
     def acknowledged(self, process):
         """The number of committed transfers from each account."""
-        return collections.Counter(turn % 10 for turn, line in enumerate(process.lines.queue.copy()) if line == "committed\n")
+        return collections.Counter(
+            turn % 10 for turn, line in enumerate(process.lines.queue.copy()) if line == "committed\n"
+        )
 
     def serves(self, node):
         return bool(self.acknowledged(node.process))
@@ -220,11 +265,16 @@ class Transfers:
         return sum(self.acknowledged(process).total() for runs in self.runs.values() for process, _ in runs)
 
     def verify(self, nodes):
-        # The transfers go on. Each one that has committed by now has ended everywhere once those prepared now have ended.
-        acknowledged = {process: self.acknowledged(process) for node in nodes for process, _ in self.runs[node]}
+        # The transfers go on. Each one that has committed by now has ended everywhere once those prepared now
+        # have ended.
+        acknowledged = {
+            process: self.acknowledged(process) for node in nodes for process, _ in self.runs[node]
+        }
         committed = self.select(nodes, "SELECT tx FROM history")
         prepared = set(self.select(nodes, "SELECT tx FROM prepared"))
-        remaining = lambda: [row[0] for row in self.select(nodes, "SELECT tx FROM prepared") if row in prepared]
+        remaining = lambda: [
+            row[0] for row in self.select(nodes, "SELECT tx FROM prepared") if row in prepared
+        ]
         with contextlib.suppress(AssertionError):
             until("they end", lambda: not remaining(), MAX_PREPARED_SECONDS)
         expect_none("transfers that stay prepared", remaining())
@@ -232,11 +282,19 @@ class Transfers:
         history, amounts = self.select(nodes, "SELECT * FROM history"), collections.defaultdict(list)
         for tx, _, amount in history:
             amounts[tx].append(amount)
-        expect_none("transfers that are not atomic", {tx for tx, in committed if sorted(amounts[tx]) != [-7, 7]})
+        expect_none(
+            "transfers that are not atomic", {tx for (tx,) in committed if sorted(amounts[tx]) != [-7, 7]}
+        )
         for node in nodes:
-            for (process, before), (_, after) in itertools.pairwise([*self.runs[node], (None, self.withdrawals(node))]):
-                found = collections.Counter(account for _, account, _ in (after - before).intersection(history))
-                expect_none(f"accounts of {node} that lack an acknowledged transfer", acknowledged[process] - found)
+            for (process, before), (_, after) in itertools.pairwise(
+                [*self.runs[node], (None, self.withdrawals(node))]
+            ):
+                found = collections.Counter(
+                    account for _, account, _ in (after - before).intersection(history)
+                )
+                expect_none(
+                    f"accounts of {node} that lack an acknowledged transfer", acknowledged[process] - found
+                )
 
 
 PROGRAMS = {"server": Server, "sqlite": Sqlite, "redb": Redb, "transfers": Transfers}

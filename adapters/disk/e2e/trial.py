@@ -14,7 +14,8 @@ import time
 from machines import FILE_SYSTEMS, Machine, cut_power, execute, until
 from programs import PAUSE, PROGRAMS
 
-# For each phase: a pattern for the call with which it begins, one for the calls that belong to it, and about their number.
+# For each phase: a pattern for the call with which it begins, one for the calls that belong to it, and about
+# their number.
 PHASES = {
     "bootstrap": ("", "", 24),
     "load": ("", "", 8),
@@ -26,11 +27,13 @@ PHASES = {
     "restore": ("", "", 32),
     "recover": ("", "", 32),
 }
-# The power fails this long after a call was stopped, so that a reply which does not wait for the call gets out.
+# The power fails this long after a call was stopped, so that a reply which does not wait for the call gets
+# out.
 HOLD_SECONDS = 0.03
 # Of a segment of the log.
 HEADER_BYTES = 4096
-# A node compacts if that frees more than this, and less than twice as much is free (core/src/cluster/health.rs).
+# A node compacts if that frees more than this, and less than twice as much is free
+# (core/src/cluster/health.rs).
 MIN_LOG_BYTES = 16 << 20
 
 
@@ -74,19 +77,25 @@ class Trial:
         self.story = self.program.stories[rest % len(self.program.stories)]
         self.is_direct, self.has_syncs = self.random.random() < 0.5, True
         self.nodes, self.aim, self.cuts, self.outputs = [], None, [], {}
-        # The first identity of each node, and the nodes that have received a snapshot since they were verified.
+        # The first identity of each node, and the nodes that have received a snapshot since they were
+        # verified.
         self.identities, self.copied = {}, set()
 
     def run(self, script):
         """Runs `with_syncs` or `without_syncs`, and returns its error."""
-        with tempfile.TemporaryDirectory(prefix="power-cuts-") as directory, contextlib.ExitStack() as self.stack:
+        with (
+            tempfile.TemporaryDirectory(prefix="power-cuts-") as directory,
+            contextlib.ExitStack() as self.stack,
+        ):
             self.directory = pathlib.Path(directory).resolve()
             try:
                 self.founders = [Machine(self, number) for number in (1, 2, 3)]
                 self.nodes = self.founders.copy()
                 script(self)
             except Exception as error:
-                self.outputs = {str(node): node.output().splitlines()[-30:] for node in self.nodes if node.process}
+                self.outputs = {
+                    str(node): node.output().splitlines()[-30:] for node in self.nodes if node.process
+                }
                 return error
 
     def with_syncs(self):
@@ -97,7 +106,8 @@ class Trial:
         self.cut_load()
 
     def without_syncs(self):
-        """Has to fail. The cluster begins with syncs, so that it loses writes and not its whole directories."""
+        """Has to fail. The cluster begins with syncs, so that it loses writes and not its whole
+        directories."""
         self.is_direct = False
         self.verify()
         self.has_syncs = False
@@ -127,7 +137,8 @@ class Trial:
         self.verify(may_copy=self.nodes)
 
     def compact(self):
-        """A node that is short of space replaces its log. Its snapshot omits a state on disk, which is only synced."""
+        """A node that is short of space replaces its log. Its snapshot omits a state on disk, which is only
+        synced."""
         node = self.random.choice(self.nodes)
         segments = lambda: sorted(node.data.glob("*.log"))
         is_long = lambda: sum(segment.stat().st_size for segment in segments()[:-1]) > MIN_LOG_BYTES
@@ -143,7 +154,9 @@ class Trial:
 
     def restore(self):
         node, acknowledged = self.nodes[0], self.program.acknowledged.copy()
-        execute(self.target / "quorate", "backup", node.disk.path / "backup", "--connect", node.client_address)
+        execute(
+            self.target / "quorate", "backup", node.disk.path / "backup", "--connect", node.client_address
+        )
         self.cut("load", is_total=True)
         self.program.acknowledged = acknowledged
         self.begin_again("restore", node.disk.path / "backup")
@@ -155,9 +168,12 @@ class Trial:
         self.begin_again("recover", "--from", survivors, "--accept-data-loss")
 
     def begin_again(self, verb, *options):
-        """The node of an interrupted command has all data, or refuses to start. It has no peers to heal from."""
+        """The node of an interrupted command has all data, or refuses to start. It has no peers to heal
+        from."""
         self.founders, self.nodes = [], [node := Machine(self, 4)]
-        begin = lambda: node.start(*self.program.quorate(verb, node, "--peer-address", node.address, *options))
+        begin = lambda: node.start(
+            *self.program.quorate(verb, node, "--peer-address", node.address, *options)
+        )
         has_ended = lambda: node.status() is not None
         refuses = lambda: has_ended() or "waiting for an ID" in node.output()
         for _ in range(4):
@@ -177,10 +193,13 @@ class Trial:
         self.verify()
 
     def cut(self, phase, begin=lambda: None, is_over=lambda: False, nodes=None, is_total=False):
-        """Cuts the power of one of `nodes`, or of all nodes, at a call of a phase or else just after that phase."""
+        """Cuts the power of one of `nodes`, or of all nodes, at a call of a phase or else just after that
+        phase."""
         nodes = nodes or [self.random.choice(self.nodes)]
         is_total, commits_journal = self.random.random() < 0.6 or is_total, self.random.random() < 0.5
-        self.aim = aim = Aim(phase, nodes, self.random.randrange(PHASES[phase][2]), self.nodes if is_total else [])
+        self.aim = aim = Aim(
+            phase, nodes, self.random.randrange(PHASES[phase][2]), self.nodes if is_total else []
+        )
         try:
             begin()
             until(f"the phase '{phase}' goes on", lambda: aim.stopped_call or is_over())
@@ -188,7 +207,14 @@ class Trial:
             time.sleep(HOLD_SECONDS)
             self.expect_no_healing()
             cut_power(victims, commits_journal)
-            self.cuts.append({"phase": phase, "call": call, "nodes": [node.number for node in victims], "all": victims == self.nodes})
+            self.cuts.append(
+                {
+                    "phase": phase,
+                    "call": call,
+                    "nodes": [node.number for node in victims],
+                    "all": victims == self.nodes,
+                }
+            )
         finally:
             self.aim = None
             aim.is_over.set()
@@ -220,7 +246,8 @@ class Trial:
         return all(map(self.program.serves, nodes))
 
     def verify(self, may_copy=()):
-        """Starts the nodes that are down. Only a node whose peer has just shortened its log `may_copy` a snapshot."""
+        """Starts the nodes that are down. Only a node whose peer has just shortened its log `may_copy` a
+        snapshot."""
         self.start()
         for node in self.nodes:
             until(f"{node} acknowledges a write", lambda: self.serves([node]))
@@ -238,7 +265,8 @@ class Trial:
         for node in self.nodes:
             assert node.status() in (None, 0), f"{node} has ended with status {node.status()}"
             assert "Q401" not in node.output(), f"{node} reports that it has lost data"
-            # A cut between a new log and its identity leaves a log without batches, which the next start sets aside.
+            # A cut between a new log and its identity leaves a log without batches, which the next start sets
+            # aside.
             for log in node.data.glob("*/*.log"):
                 assert not log.read_bytes()[HEADER_BYTES:].strip(b"\0"), f"{node} has set its log aside"
             assert not (node.data / "state-previous").exists(), f"{node} has set its state aside"

@@ -42,10 +42,17 @@ class Process:
 
     def __init__(self, scope, example, *arguments, **options):
         command = [scope.target / "examples" / example, *map(str, arguments)]
-        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+        pipes = {
+            "stdin": subprocess.PIPE,
+            "stdout": subprocess.PIPE,
+            "stderr": subprocess.STDOUT,
+            "text": True,
+        }
         self.process = subprocess.Popen(command, cwd=scope.directory, **pipes, **options)
         self.lines = queue.Queue()
-        threading.Thread(target=lambda: [*map(self.lines.put, self.process.stdout), self.lines.put("ended")], daemon=True).start()
+        threading.Thread(
+            target=lambda: [*map(self.lines.put, self.process.stdout), self.lines.put("ended")], daemon=True
+        ).start()
         scope.stack.callback(self.kill)
 
     def line(self):
@@ -61,7 +68,9 @@ class Process:
 
     def insist(self, line):
         """Repeats a request that does no harm twice, since a busy machine may let one time out."""
-        return until(lambda: (reply := self.ask(line)) and not re.match("error|.*takes too long", reply) and reply)
+        return until(
+            lambda: (reply := self.ask(line)) and not re.match("error|.*takes too long", reply) and reply
+        )
 
     def peak_megabytes(self):
         status = pathlib.Path(f"/proc/{self.process.pid}/status").read_text()
@@ -116,9 +125,14 @@ def seats(scope):
     issue = [scope.target / "quorate", "certificates", "issue", "127.0.0.1"]
     subprocess.run(issue, cwd=scope.directory, check=True, capture_output=True)
     nodes = addresses(3)
-    running = [Process(scope, "seats", at, "certificates/127.0.0.1", own, *nodes) for at, own in enumerate(nodes)]
+    running = [
+        Process(scope, "seats", at, "certificates/127.0.0.1", own, *nodes) for at, own in enumerate(nodes)
+    ]
     said = [node.line().removeprefix("seat 7 is mine: ").split("; ") for node in running]
-    equal((sorted(mine for mine, _ in said), len({holder for _, holder in said})), (["false", "false", "true"], 1))
+    equal(
+        (sorted(mine for mine, _ in said), len({holder for _, holder in said})),
+        (["false", "false", "true"], 1),
+    )
 
 
 def smol(scope):
@@ -148,9 +162,18 @@ STATEMENTS = [
     ("INSERT INTO shelf VALUES (8, 'a'); DELETE FROM book", "kept"),
     ("SELECT id FROM shelf", "Ok([[Integer(7)]])"),
     # The transaction, the connection and the file are out of reach.
-    *[(line, "not authorized") for line in ["BEGIN", "COMMIT", "ROLLBACK", "SAVEPOINT s", "ANALYZE", "ATTACH ':memory:' AS m"]],
-    *[(line, "not authorized") for line in ["PRAGMA user_version = 0", "SELECT 1; PRAGMA foreign_keys = OFF"]],
-    *[(f"CREATE {what}", "not authorized") for what in ["TEMP TABLE t (a)", "TABLE temp.t (a)", "VIRTUAL TABLE t USING fts5 (a)"]],
+    *[
+        (line, "not authorized")
+        for line in ["BEGIN", "COMMIT", "ROLLBACK", "SAVEPOINT s", "ANALYZE", "ATTACH ':memory:' AS m"]
+    ],
+    *[
+        (line, "not authorized")
+        for line in ["PRAGMA user_version = 0", "SELECT 1; PRAGMA foreign_keys = OFF"]
+    ],
+    *[
+        (f"CREATE {what}", "not authorized")
+        for what in ["TEMP TABLE t (a)", "TABLE temp.t (a)", "VIRTUAL TABLE t USING fts5 (a)"]
+    ],
     ("CREATE TRIGGER temp.t AFTER INSERT ON book BEGIN DELETE FROM shelf; END", "not authorized"),
     ("CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT)", "not authorized"),
     ("CREATE TABLE t AS SELECT * FROM pragma_database_list", "not authorized"),
@@ -158,25 +181,48 @@ STATEMENTS = [
     ("SELECT DISTINCT rootpage FROM sqlite_schema", "Ok([[Null]])"),
     ("VACUUM INTO 'copy'", "within a transaction"),
     # Time and chance come from the entry, wherever they are used.
-    ("CREATE TABLE visit (at DEFAULT CURRENT_TIMESTAMP, luck DEFAULT (random()), what CHECK (date() > '2020'))", "Ok(0)"),
+    (
+        "CREATE TABLE visit (at DEFAULT CURRENT_TIMESTAMP, luck DEFAULT (random()), "
+        "what CHECK (date() > '2020'))",
+        "Ok(0)",
+    ),
     ("CREATE VIEW present AS SELECT strftime('%f'), unixepoch('subsec'), randomblob(8)", "Ok(0)"),
-    ("CREATE TRIGGER echo AFTER INSERT ON shelf BEGIN INSERT INTO visit (at, luck, what) SELECT * FROM present; END", "Ok(0)"),
+    (
+        "CREATE TRIGGER echo AFTER INSERT ON shelf "
+        "BEGIN INSERT INTO visit (at, luck, what) SELECT * FROM present; END",
+        "Ok(0)",
+    ),
     ("INSERT INTO shelf VALUES (1, 'NOW'), (2, x'6e6f7700ff')", "Ok(4)"),
-    ("INSERT INTO visit (what) SELECT julianday(name) || timediff('subsec', '2020-01-01') FROM shelf", "Ok(3)"),
-    ("SELECT count(DISTINCT luck) > 3, count(what), date('2020-02-28', '+1 day') FROM visit", '(1), Integer(4), Text("2020-02-29")'),
+    (
+        "INSERT INTO visit (what) SELECT julianday(name) || timediff('subsec', '2020-01-01') FROM shelf",
+        "Ok(3)",
+    ),
+    (
+        "SELECT count(DISTINCT luck) > 3, count(what), date('2020-02-28', '+1 day') FROM visit",
+        '(1), Integer(4), Text("2020-02-29")',
+    ),
     ("ALTER TABLE visit ADD COLUMN more CHECK (more IS NULL); ALTER TABLE visit RENAME TO visits", "Ok(0)"),
     ("INSERT INTO visits (what) VALUES (datetime('now', 'local' || 'time'))", "time zone"),
     ("CREATE INDEX i ON visits (date(at))", "non-deterministic"),
-    *[(f"INSERT INTO visits (what) VALUES ({call}())", "differs") for call in ["changes", "total_changes", "sqlite_version"]],
+    *[
+        (f"INSERT INTO visits (what) VALUES ({call}())", "differs")
+        for call in ["changes", "total_changes", "sqlite_version"]
+    ],
     ("CREATE TABLE t (a DEFAULT (last_insert_rowid())); INSERT INTO t DEFAULT VALUES", "differs"),
     ("INSERT INTO shelf (id) VALUES (9223372036854775807), (NULL)", "greatest rowid"),
     ("CREATE TABLE t AS SELECT 1 a, 1 a, 1 a, 1 a, 1 a, 1 a", "same name"),
     # Everything has a limit.
     (f"{ENDLESS} INSERT INTO book SELECT max(i) FROM n", "too long"),
     (f"{ENDLESS} SELECT zeroblob(100000) FROM n", "too much"),
-    *[(f"INSERT INTO visits (what) VALUES ({blob}(1000000000))", "too big") for blob in ["zeroblob", "randomblob"]],
+    *[
+        (f"INSERT INTO visits (what) VALUES ({blob}(1000000000))", "too big")
+        for blob in ["zeroblob", "randomblob"]
+    ],
     ("REINDEX;" * 50_000, "too many statements"),
-    (f"WITH {', '.join(f'a{at + 1} AS (SELECT {DEEP} IN a{at})' for at in range(500))} SELECT * FROM a500", "Err("),
+    (
+        f"WITH {', '.join(f'a{at + 1} AS (SELECT {DEEP} IN a{at})' for at in range(500))} SELECT * FROM a500",
+        "Err(",
+    ),
     ("DELETE FROM visits\0 WHERE 0", "NUL"),
     ("SELECT CAST(x'ff' AS TEXT)", "Ok([[Text("),
     ("-- nothing", "Ok([])"),
@@ -199,7 +245,9 @@ def statements(scope):
     time.sleep(1)
     running[1].kill()
     running[1:] = [node.ready() for node in [start(1), start(2)]]
-    everything = "SELECT sql FROM sqlite_schema; SELECT rowid, * FROM visits; SELECT * FROM shelf; SELECT * FROM book"
+    everything = (
+        "SELECT sql FROM sqlite_schema; SELECT rowid, * FROM visits; SELECT * FROM shelf; SELECT * FROM book"
+    )
     states = {node.insist(everything) for node in running}
     assert len(states) == 1 and states.pop().startswith("Ok([["), states
     return None if is_exact else "a line timed out, so not all replies were checked"
@@ -214,7 +262,9 @@ def sqlite(scope):
 
     def term():
         line = writer.ask(".status")
-        return until(lambda: (last := line if line.startswith("term") else writer.line()).startswith("term") and last)
+        return until(
+            lambda: (last := line if line.startswith("term") else writer.line()).startswith("term") and last
+        )
 
     # These bytes cannot be compressed.
     writer.insist(f"CREATE TABLE IF NOT EXISTS seed AS SELECT x'{random.randbytes(400_000).hex()}' AS bytes")
@@ -247,10 +297,14 @@ def sqlite(scope):
     restarts.append(restart(3))
     equal(running[3].insist("SELECT count(*) FROM small"), f"Ok([[Integer({writes})]])")
     for first in range(0, rows, 100):
-        count = f"SELECT count(*) FROM large WHERE id BETWEEN {first} AND {first + 99} AND bytes = (SELECT bytes FROM seed)"
+        count = (
+            f"SELECT count(*) FROM large WHERE id BETWEEN {first} AND {first + 99} "
+            "AND bytes = (SELECT bytes FROM seed)"
+        )
         equal(running[3].insist(count), f"Ok([[Integer({min(100, rows - first)})]])")
     figures = (
-        f"{scope.megabytes} MiB: restarts {max(restarts):.1f} s, filled in {filled:.0f} s beside {writes} writes "
+        f"{scope.megabytes} MiB: restarts {max(restarts):.1f} s, filled in {filled:.0f} s "
+        f"beside {writes} writes "
         f"of up to {slowest:.2f} s, {elections} elections, {max(peaks)} MiB of memory"
     )
     # A small database is for a machine of any speed.
@@ -263,7 +317,9 @@ class Hook(http.server.BaseHTTPRequestHandler):
 
     def do_POST(self):
         payload = self.rfile.read(int(self.headers["Content-Length"])).decode()
-        is_accepted = self.server.accept(int(self.headers["Job-Id"]), int(self.headers["Fencing-Token"]), payload)
+        is_accepted = self.server.accept(
+            int(self.headers["Job-Id"]), int(self.headers["Fencing-Token"]), payload
+        )
         with contextlib.suppress(OSError):
             self.send_response(200 if is_accepted else 500)
             self.end_headers()
@@ -276,7 +332,12 @@ def try_request(address, path, body=None):
     """Returns the status and the text of a reply, unless the node is down or unavailable."""
     with contextlib.closing(http.client.HTTPConnection(address, timeout=TIMEOUT)) as connection:
         with contextlib.suppress(OSError, http.client.HTTPException):
-            connection.request("POST" if body else "GET", path, body and json.dumps(body), {"Content-Type": "application/json"})
+            connection.request(
+                "POST" if body else "GET",
+                path,
+                body and json.dumps(body),
+                {"Content-Type": "application/json"},
+            )
             reply = connection.getresponse()
             return reply.status != 503 and (reply.status, reply.read().decode())
 
@@ -326,9 +387,12 @@ def scheduler(scope):
     equal(request(apis[2], "/jobs/0/wait")[0], 404)
     id, began = submit(0, "fails once"), time.monotonic()
     reply = request(apis[1], f"/jobs/{id}/wait")
-    assert reply == (200, '"Delivered"') or time.monotonic() - began >= 30, f"the long poll returned {reply} early"
+    assert reply == (200, '"Delivered"') or time.monotonic() - began >= 30, (
+        f"the long poll returned {reply} early"
+    )
 
-    # The sender dies after the hook has the job, and before the job is marked. Another node has to post it again.
+    # The sender dies after the hook has the job, and before the job is marked. Another node has to post it
+    # again.
     for number in range(10):
         submit(number % 3, f"first {number}")
     with concurrent.futures.ThreadPoolExecutor() as pool:
@@ -370,12 +434,18 @@ def scheduler(scope):
     equal(len({(post.token, post.at) for post in posts}), len({post.token for post in posts}))
     return f"{len(jobs) - 1} jobs in {len(posts)} posts"
 
+
 def start_postgres(scope):
     """Returns the settings of a server with accounts, a function that asks it, and one that crashes it."""
-    programs, data = pathlib.Path(sorted(glob.glob("/usr/lib/postgresql/*/bin"))[-1]), scope.directory / "postgres"
+    programs, data = (
+        pathlib.Path(sorted(glob.glob("/usr/lib/postgresql/*/bin"))[-1]),
+        scope.directory / "postgres",
+    )
     [server], user = addresses(1), "postgres" if os.getuid() == 0 else None
     scope.directory.chmod(0o777)
-    run = lambda name, *words: subprocess.run([programs / name, *words], user=user, cwd="/", check=True, capture_output=True, text=True)
+    run = lambda name, *words: subprocess.run(
+        [programs / name, *words], user=user, cwd="/", check=True, capture_output=True, text=True
+    )
     port = server.split(":")[1]
     options = f"-c listen_addresses=127.0.0.1 -p {port} -c max_prepared_transactions=100 -k {data}"
     control = lambda *words: run("pg_ctl", "-D", data, "-l", data / "log", "-o", options, "-w", *words)
@@ -391,7 +461,18 @@ def start_postgres(scope):
 
 def postgres(scope):
     """PostgreSQL meets the requirements for a resource"""
-    test = ["cargo", "test", "--locked", "-p", "quorate-tokio", "--test", "replica", "--", "--ignored", "postgres"]
+    test = [
+        "cargo",
+        "test",
+        "--locked",
+        "-p",
+        "quorate-tokio",
+        "--test",
+        "replica",
+        "--",
+        "--ignored",
+        "postgres",
+    ]
     subprocess.run(test, env={**os.environ, "QUORATE_POSTGRES": start_postgres(scope)[0]}, check=True)
 
 
@@ -399,13 +480,17 @@ def transfers(scope):
     """the total in PostgreSQL and SQLite stays the same under kills, emptied disks and old copies of disks"""
     (settings, ask_postgres, restart_postgres), nodes = start_postgres(scope), addresses(3)
     databases, logs = [settings, "one.db", "two.db"], [scope.directory / f"log-{at}" for at in range(3)]
-    start = lambda at, count=10**9: Process(scope, "transfers", databases[at], logs[at], count, nodes[at], *nodes)
+    start = lambda at, count=10**9: Process(
+        scope, "transfers", databases[at], logs[at], count, nodes[at], *nodes
+    )
 
     def ask(at, query):
         if at == 0:
             return ask_postgres(query.replace("tx FROM prepared", "transaction FROM pg_prepared_xacts"))
-        with contextlib.closing(sqlite3.connect(scope.directory / databases[at], timeout=TIMEOUT)) as database:
-            return [value for value, in database.execute(query)]
+        with contextlib.closing(
+            sqlite3.connect(scope.directory / databases[at], timeout=TIMEOUT)
+        ) as database:
+            return [value for (value,) in database.execute(query)]
 
     def seconds_to_finish(hosts):
         """The time until these databases have ended all that they have prepared now."""
@@ -460,16 +545,28 @@ def transfers(scope):
     equal(sum(balances), 3000)
     assert committed > scope.kills, f"only {committed} transfers were committed"
     assert max(longest.values()) <= 10, f"seconds for which a transaction stayed prepared: {longest}"
-    return f"{scope.kills} kills, {committed} transfers, balances {balances}, longest seconds prepared {longest}"
+    return (
+        f"{scope.kills} kills, {committed} transfers, balances {balances}, longest seconds prepared {longest}"
+    )
 
 
 def main():
-    parts = {part.__name__: part for part in [tutorial, seats, smol, statements, sqlite, scheduler, postgres, transfers]}
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parts = {
+        part.__name__: part
+        for part in [tutorial, seats, smol, statements, sqlite, scheduler, postgres, transfers]
+    }
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("target", type=lambda path: pathlib.Path(path).resolve(), help="such as target/debug")
     parser.add_argument("--only", choices=parts)
     parser.add_argument("--megabytes", type=int, default=8, help="size of the SQLite database")
-    parser.add_argument("--kills", type=int, default=200, help="during the transfers, with a tenth as many of each other fault")
+    parser.add_argument(
+        "--kills",
+        type=int,
+        default=200,
+        help="during the transfers, with a tenth as many of each other fault",
+    )
     scope, results = parser.parse_args(), []
     for part in [parts[scope.only]] if scope.only else [tutorial, seats, smol, statements, sqlite, scheduler]:
         with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as scope.stack:
