@@ -2,7 +2,7 @@
 """Cuts the power of clusters on real file systems, and looks for lost writes.
 
     cargo build -p quorate-server -p quorate-tokio --bins --examples
-    sudo adapters/disk/e2e/power_cuts.py target/debug
+    sudo adapters/server/e2e/power_cuts/power_cuts.py target/debug
 
 Needs Linux, root, loop devices, mkfs.ext4, mkfs.xfs, cc, Python 3.11 and
 redis-py. It shuts down only file systems that it has made, in image files in
@@ -26,7 +26,7 @@ import tempfile
 import textwrap
 
 HERE = pathlib.Path(__file__).resolve().parent
-sys.path += [str(HERE.parents[1] / adapter / "e2e") for adapter in ("tokio", "server")]
+sys.path += [str(HERE.parents[2] / adapter / "e2e") for adapter in ("tokio", "server")]
 
 try:
     from machines import FILE_SYSTEMS, INTERRUPTED, Disk, execute
