@@ -1,6 +1,6 @@
 //! Typed nodes for the engines beside [`Replica`](crate::replica::Replica), on any [`Runtime`].
 //!
-//! Each of these *doors* runs one machine of [`quorate`] on a [`Node`](crate::Node), and begins with the same
+//! Each of these *doors* runs one machine of [`quorate`] on a [`Node`], and begins with the same
 //! [`Builder`]. The [`Membership`](quorate::Membership) of the machine decides which peers it takes, and what
 //! follows a loss of data.
 
