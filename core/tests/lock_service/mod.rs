@@ -4,7 +4,6 @@ mod attempts;
 mod bytes;
 mod deadlocks;
 mod lease_holder;
-#[path = "../../../fuzz/workloads/src/lock_service/model.rs"]
 mod model;
 mod options;
 mod properties;

@@ -1,6 +1,6 @@
 //! Model of the lock table: a lock is a list of requests, and those with a token hold it.
 //!
-//! The tests of the lock table in `core` use this file too.
+//! The workloads for locks in `fuzz/workloads` use this file too.
 
 use quorate::lock_service::{
     Command, Limit, LockOptions, Name, Notification, OptionsStorage, Reply, SessionId, Token, Wait,

@@ -1,7 +1,7 @@
 //! The lock manager of a node, beside a model that applies each of its rules to a plain list.
 //!
 //! Timeouts hide most defects of a lock manager from the transactions. So each call panics if the two differ.
-//! The properties in `core/tests/lock_manager.rs` use it too.
+//! The workload for two-phase commit in `fuzz/workloads` uses it too.
 
 use quorate::lock_manager::{CapacityExceeded, LockManager, Mode, RequestStatus};
 use quorate::{Space, TxId, TxTimestamp};

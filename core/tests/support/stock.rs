@@ -1,4 +1,4 @@
-//! The document: a counter, a quota, and the nodes that are online. `core/tests/crdt.rs` uses it too.
+//! The document: a counter, a quota, and the nodes that are online. `fuzz/workloads` uses it too.
 
 use quorate::crdt::{Actor, BoundedCounter, Document, Full, OrSet, PnCounter, SpendError, Versions};
 use quorate::{NodeId, Space};
