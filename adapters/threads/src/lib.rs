@@ -102,6 +102,8 @@ pub use runtime::Threads;
 
 /// One node of a replicated [`State`](quorate::State) or [`StateMachine`], with locks beside it. Begin with
 /// `at`, as [the front page](crate) does. Its requests are those of a [`ReplicaHandle`].
+///
+/// [`quorate_driver::replica::Replica`] has `at`, `shutdown` and `stopped`.
 pub type Replica<S> = quorate_driver::replica::Replica<S, Threads>;
 
 /// One of several nodes that change their [`Resource`]s together or not at all. Begin with `at`.
@@ -116,6 +118,8 @@ pub type Sagas = sagas::Sagas<Threads>;
 
 /// A client outside the cluster of a [`Replica`]. Begin with `of`, and end with [`ClientBuilder::connect`].
 /// Its requests are those of a [`ClientHandle`].
+///
+/// [`quorate_driver::replica::Client`] describes its retries.
 pub type Client<S> = quorate_driver::replica::Client<S, Threads>;
 
 /// One node of small linearizable values and their locks, without a leader. See [`doors::Registers`].
@@ -133,7 +137,7 @@ pub type SharedCounter = doors::SharedCounter<Threads>;
 /// One node of a quota, of which each node spends its part alone. See [`doors::Quota`].
 pub type Quota = doors::Quota<Threads>;
 
-/// A node that runs any machine `M`.
+/// A node that runs any machine `M`. [`quorate_driver::Node`] has its methods.
 ///
 /// ```
 /// use quorate::lock_service::{Command, LockTable, Reply, Ttl};
@@ -158,10 +162,10 @@ pub type Quota = doors::Quota<Threads>;
 /// ```
 pub type Node<M> = quorate_driver::Node<quorate_driver::Bare<M>, Threads>;
 
-/// The settings of a [`Node`].
+/// The settings of a [`Node`]. [`quorate_driver::Builder`] lists them.
 pub type Builder<M> = quorate_driver::Builder<quorate_driver::Bare<M>, Threads>;
 
-/// The requests to a [`Node`].
+/// The requests to a [`Node`]. [`NodeHandle`] lists them.
 pub type Handle<M> = NodeHandle<quorate_driver::Bare<M>>;
 
 /// [Checks a resource](quorate_driver::transactions::check_resource) in a test, and blocks meanwhile.
