@@ -71,6 +71,17 @@ def violations(scope):
     assert not browser.js("document.querySelector('[data-lane=n1]')"), "the filter hides a node"
 
 
+def cause(scope):
+    "the page of the README's example opens at the partition, and labels the messages that it loses"
+    browser, page = scope.browser, scope.directory / "cause.html"
+    simulator(scope, "--machine", "three-phase", "--seed", 4, "--report", page)
+    browser.open(page)
+    assert f"(step {browser.js('view.cursor')}), a partition" in browser.text("cause")
+    assert "PreCommit" in browser.each("#lanes text.bad", "it.textContent")
+    browser.click("#top > button:last-of-type")
+    assert browser.text("title") == "No invariant is violated"
+
+
 def large(scope):
     "a run of 20,000 steps has less than 2 MB"
     steps = lambda seed: json.loads(simulator(scope, "--machine", "lock", "--seed", seed, "-o", "json"))[
@@ -257,7 +268,7 @@ def tour(scope):
 def main():
     parts = {
         part.__name__: part
-        for part in [reports, violations, large, markup, playground, stories, screens, links, tour]
+        for part in [reports, violations, cause, large, markup, playground, stories, screens, links, tour]
     }
     path = lambda text: pathlib.Path(text).resolve()
     parser = argparse.ArgumentParser(
