@@ -1,6 +1,10 @@
 //! The checks of an application, of a protocol and of a schema, and an invariant that any workload can use.
 
+#[cfg(not(target_family = "wasm"))]
+pub(crate) mod application;
 pub(crate) mod availability;
+#[cfg(not(target_family = "wasm"))]
+pub(crate) mod directory;
 pub(crate) mod protocol;
 #[cfg(not(target_family = "wasm"))]
 #[doc(hidden)]

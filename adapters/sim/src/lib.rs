@@ -42,12 +42,14 @@ mod checks;
 mod trace;
 mod world;
 
+#[cfg(not(target_family = "wasm"))]
+pub use checks::application::Checkable;
 pub use checks::availability::Availability;
 pub use checks::protocol::simulate;
 #[cfg(not(target_family = "wasm"))]
 pub use checks::schema::check_schema;
 #[cfg(not(target_family = "wasm"))]
-pub use checks::state::{Checkable, Checker, Failure, Technique, check, fuzz, replay, replay_in};
+pub use checks::state::{Checker, Failure, Technique, check, fuzz, replay, replay_in};
 pub use trace::{Happening, NodeView, TRACE_VERSION, TraceEvent, read_trace, write_trace};
 pub use world::aim::Deviation;
 pub use world::coverage::{Coverage, Fault};
@@ -68,10 +70,10 @@ pub use world::{Report, Violation, World};
 pub mod internals {
     #[cfg(not(target_family = "wasm"))]
     pub use crate::checks::{
+        directory::Scratch,
         replicas::host::Delay,
         replicas::network::{Listener, Socket, address_of},
         replicas::{SECOND, Site, runtime},
-        state::directory::Scratch,
     };
     pub use crate::explore::fingerprint::fingerprint;
     pub use crate::explore::visited::{MAX_NODES, Numbered};

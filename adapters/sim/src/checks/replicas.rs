@@ -28,8 +28,8 @@ mod storage;
 mod trials;
 mod upgrades;
 
-use super::state::directory::Scratch;
-use super::state::{Checkable, Inspect};
+use super::application::{Checkable, Inspect};
+use super::directory::Scratch;
 use crate::trace::Trace;
 use crate::world::replay::{Harm, Topic};
 use crate::world::simulation::Leases;

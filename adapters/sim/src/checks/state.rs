@@ -2,7 +2,6 @@
 
 mod commands;
 mod copies;
-pub(crate) mod directory;
 mod edits;
 mod failure;
 mod fields;
@@ -15,16 +14,17 @@ mod timers;
 
 pub use failure::Failure;
 
+use super::application::{Checkable, NO_FAILURE, failed};
 use super::replicas;
 use crate::report::{self, Page};
 use crate::trace::Value;
 use crate::world::watchdog::{LOOKS, Watchdog};
-use crate::{BrokenInvariant, Outcome, Simulation, Violation, ensure};
+use crate::{Outcome, Simulation, Violation, ensure};
 use commands::Step;
 use copies::{Applied, Claim, Copies, Flaw, cut_off};
 use quickcheck::{Arbitrary, Gen};
 use quorate::EntryMeta;
-use quorate_driver::replica::{StateError, StateMachine};
+use quorate_driver::replica::StateMachine;
 use regression::Setting;
 use std::any::{Any, type_name};
 use std::cell::{Cell, RefCell};
@@ -42,7 +42,6 @@ const INPUTS_PER_CLUSTER: u64 = 512;
 const STACK_BYTES: usize = 32 << 20;
 
 const SAME_AS_MODEL: &str = "replies agree with the model";
-const NO_FAILURE: &str = "no call of the application fails";
 
 /// The arguments of [`replay_in`], while its test runs.
 #[derive(Clone, Copy)]
@@ -65,19 +64,6 @@ pub enum Technique {
     /// The test, or the `main` of a program, starts again in new processes, up to the check.
     /// Omit this if its earlier code must run only once.
     NewProcesses,
-}
-
-/// A [`State`](quorate::State) or a [`StateMachine`] that implements `Debug`, as do its commands and replies.
-pub trait Checkable: StateMachine<Command: Debug, Reply: Debug> + Debug {}
-
-impl<S: StateMachine<Command: Debug, Reply: Debug> + Debug> Checkable for S {}
-
-/// Checks a state. Returns the text by which it is compared.
-pub(super) type Inspect<S> = Box<dyn Fn(&S) -> Result<String, BrokenInvariant>>;
-
-/// The error of a method of the application, as a violation.
-pub(super) fn failed(method: &'static str) -> impl Fn(StateError) -> BrokenInvariant {
-    move |error| BrokenInvariant::new(NO_FAILURE, format!("`{method}`: {error}"))
 }
 
 /// Checks a [`State`](quorate::State), or a [`StateMachine`] on disk, with commands from [`Arbitrary`]. The

@@ -3,7 +3,7 @@
 use super::host::Delay;
 use super::trials::RESIGNATION_MICROS;
 use super::{Cluster, SECOND};
-use crate::checks::state::Checkable;
+use crate::checks::application::Checkable;
 use crate::{Check, ensure};
 use futures_util::future::{join, join_all};
 use quorate_driver::replica::ErrorKind;

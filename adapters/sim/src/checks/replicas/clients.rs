@@ -4,7 +4,7 @@ use super::probe::Probe;
 use super::process::Node;
 use super::programs::Handle;
 use super::{Cluster, Path, SECOND};
-use crate::checks::state::Checkable;
+use crate::checks::application::Checkable;
 use crate::{BrokenInvariant, Check, Happening, ensure};
 use quorate::Index;
 use quorate_driver::replica::{Change, Error, ErrorKind};

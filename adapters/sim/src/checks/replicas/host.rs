@@ -3,7 +3,7 @@
 use super::network::Listener;
 use super::storage::Watch;
 use super::{Fault, Site};
-use crate::checks::state::directory::Image;
+use crate::checks::directory::Image;
 use quorate::{ClusterId, Index, NodeId};
 use quorate_disk::memory::MemoryDisk;
 use quorate_driver::Queue;

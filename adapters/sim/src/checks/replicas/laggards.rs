@@ -3,7 +3,7 @@
 use super::host::Delay;
 use super::trials::{RESIGNATION_MICROS, none_in_doubt};
 use super::{Cluster, SECOND};
-use crate::checks::state::Checkable;
+use crate::checks::application::Checkable;
 use crate::{Check, ensure};
 use std::rc::Rc;
 

@@ -3,7 +3,7 @@
 use super::clients::is_passing;
 use super::programs::Handle;
 use super::{Cluster, Path, SECOND};
-use crate::checks::state::Checkable;
+use crate::checks::application::Checkable;
 use crate::{Check, ensure};
 use quorate_driver::replica::{ErrorKind, LockGuard};
 use std::future::poll_fn;

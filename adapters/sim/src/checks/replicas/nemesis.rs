@@ -3,7 +3,7 @@
 use super::host::{Delay, Fuse, Loss, StateFiles};
 use super::network::address_of;
 use super::{Cluster, Fault, SECOND, Site};
-use crate::checks::state::Checkable;
+use crate::checks::application::Checkable;
 use crate::world::nemesis::partition;
 use crate::{Check, ProcessFault, ensure};
 use quorate::cluster::{Fact, NodeState};

@@ -4,8 +4,8 @@
 use super::host::{Fuse, Loss, Skew, StateFiles};
 use super::locks::Grant;
 use super::{Cluster, Path};
-use crate::checks::state::directory::Image;
-use crate::checks::state::{Checkable, failed};
+use crate::checks::application::{Checkable, failed};
+use crate::checks::directory::Image;
 use crate::trace::Value;
 use crate::world::panics;
 use crate::{BrokenInvariant, Check, ProcessFault, ensure};

@@ -7,7 +7,7 @@ use super::programs::Look;
 use super::runtime::{self, Simulated, SimulatedIo};
 use super::storage::WatchedStorage;
 use super::{Cluster, Fault, Path, SECOND, Settings, Site};
-use crate::checks::state::Checkable;
+use crate::checks::application::Checkable;
 use crate::world::clock::SkewedClock;
 use crate::world::replay::Topic;
 use crate::{BrokenInvariant, Check, Happening, MicrosRange, NodeView, ensure};

@@ -5,7 +5,7 @@ use super::network::address_of;
 use super::probe::{Probe, keys_of};
 use super::runtime::{self, Simulated};
 use super::{Cluster, Path, SECOND};
-use crate::checks::state::Checkable;
+use crate::checks::application::Checkable;
 use crate::{BrokenInvariant, Check, ensure};
 use futures_util::future::{Either, select};
 use quorate::{Index, Instant, Timestamp};

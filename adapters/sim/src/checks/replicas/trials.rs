@@ -6,7 +6,7 @@ use super::host::Delay;
 use super::nemesis::SHUTDOWN_MICROS;
 use super::process::Node;
 use super::{Cluster, Path, SECOND};
-use crate::checks::state::Checkable;
+use crate::checks::application::Checkable;
 use crate::{BrokenInvariant, Check, ensure};
 use futures_util::future::{Either, select};
 use quorate::cluster::Problem;

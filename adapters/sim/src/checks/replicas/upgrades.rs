@@ -2,7 +2,7 @@
 
 use super::host::{Loss, Skew};
 use super::{Cluster, Path, SECOND};
-use crate::checks::state::Checkable;
+use crate::checks::application::Checkable;
 use crate::{Check, ensure};
 use quorate::Index;
 use std::rc::Rc;

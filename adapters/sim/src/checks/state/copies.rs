@@ -2,11 +2,11 @@
 //! shrink.
 
 use super::commands::{self, Shrink, Step};
-use super::directory::{Image, Scratch};
 use super::processes::Route;
 use super::regression::Setting;
 use super::timers::{DUE_TICK, EARLY_TICK, ENDLESS_TICKS, Timers, WallClock};
 use super::{Checkable, Technique, failed, releases};
+use crate::checks::directory::{Image, Scratch};
 use crate::trace::Value;
 use crate::world::{panics, watchdog};
 use crate::{BrokenInvariant, ensure};

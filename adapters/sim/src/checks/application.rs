@@ -1,0 +1,20 @@
+//! The application of a user, as both its copies and its replicas see it.
+
+use crate::BrokenInvariant;
+use quorate_driver::replica::{StateError, StateMachine};
+use std::fmt::Debug;
+
+pub(super) const NO_FAILURE: &str = "no call of the application fails";
+
+/// A [`State`](quorate::State) or a [`StateMachine`] that implements `Debug`, as do its commands and replies.
+pub trait Checkable: StateMachine<Command: Debug, Reply: Debug> + Debug {}
+
+impl<S: StateMachine<Command: Debug, Reply: Debug> + Debug> Checkable for S {}
+
+/// Checks a state. Returns the text by which it is compared.
+pub(super) type Inspect<S> = Box<dyn Fn(&S) -> Result<String, BrokenInvariant>>;
+
+/// The error of a method of the application, as a violation.
+pub(super) fn failed(method: &'static str) -> impl Fn(StateError) -> BrokenInvariant {
+    move |error| BrokenInvariant::new(NO_FAILURE, format!("`{method}`: {error}"))
+}
