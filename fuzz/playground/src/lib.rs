@@ -5,6 +5,7 @@
 //! [report](quorate_sim::report).
 
 mod cue;
+mod packing;
 mod pictures;
 mod replay;
 mod services;
@@ -88,6 +89,9 @@ pub fn answer(address: &str) -> String {
 }
 
 /// The page, around the WebAssembly module that exports [`answer`].
+///
+/// # Panics
+/// If the module is malformed, or a story does not happen as it is told.
 #[must_use]
 pub fn page(module: &[u8]) -> String {
     let has = |list: &[Playable], name| list.iter().any(|playable| playable.name == name);
@@ -100,7 +104,9 @@ pub fn page(module: &[u8]) -> String {
     });
     let mut version = Trace::default();
     version.mix_bytes(module);
+    let (pieces, packed) = packing::pack(module);
     let index = json!({
+        "pieces": pieces,
         "version": format!("{:08x}", version.digest() >> 32),
         "machines": Vec::from_iter(machines),
         "stories": stories(),
@@ -117,7 +123,7 @@ pub fn page(module: &[u8]) -> String {
         "}\n",
     );
     let index = index.to_string();
-    let viewer = quorate_sim::internals::html(&[("index", index.as_bytes()), ("module", module)], script);
+    let viewer = quorate_sim::internals::html(&[("index", index.as_bytes()), ("module", &packed)], script);
     format!(
         "{viewer}<style>\n{}</style>\n{}",
         include_str!("page/style.css"),

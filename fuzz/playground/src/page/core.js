@@ -1,8 +1,16 @@
 // The simulator and the engines, as WebAssembly.
 
 class Core {
-  static async load() {
-    return Object.assign(new Core(), {module: await WebAssembly.compile(await unpack('module'))});
+  /** `lengths` are those of the module's pieces, which `packing.rs` has sorted by length. */
+  static async load(lengths) {
+    const [packed, pieces] = [await unpack('module'), []];
+    let start = 0;
+    for (const [at, length] of [...lengths.entries()].sort(([, a], [, b]) => a - b)) {
+      pieces[at] = new Uint8Array(packed, start, length);
+      start += length;
+    }
+    const module = await WebAssembly.compile(await new Blob(pieces).arrayBuffer());
+    return Object.assign(new Core(), {module});
   }
 
   /** Plays up to a step. After a panic, the answer has its text, and the next call gets a new instance. */

@@ -348,7 +348,7 @@ function layOut() {
 const start = async () => {
   layOut();
   const index = JSON.parse(new TextDecoder().decode(await unpack('index')));
-  const playground = window.playground = new Playground(index, await Core.load());
+  const playground = window.playground = new Playground(index, await Core.load(index.pieces));
   await playground.follow(location.hash.slice(1));
   playground.listen();
 };
