@@ -127,7 +127,10 @@ def playground(scope):
         browser.choose("machine", machine["name"])
         assert not browser.text("notice"), machine
         for seed in ["&seed=1", "&seed=2"] * machine["seeded"] + [""] * machine["calm"]:
-            link = f"machine={machine['name']}&nodes=5{seed}&actions=9:crash:2"
+            # Without a seed there are no clients, and some machines take no step until they get a request.
+            requests = [] if seed else browser.js("playground.played.requests")
+            first = f"1:{requests[0]}:1," if requests else ""
+            link = f"machine={machine['name']}&nodes=5{seed}&actions={first}9:crash:2"
             native = json.loads(simulator(scope, "playground", "--play", f"{link}&step=1500"))
             assert browser.js(f"playground.core.call('{link}', 1500)") == native and native["steps"] >= 9, (
                 link
