@@ -12,6 +12,7 @@ use crate::world::replay::{Changes, Harm, Incident, Journal, Replay, Variation};
 use crate::world::{BOUNDED_STEPS, panics};
 use crate::{Outcome, ProcessFault, Simulation, Violation};
 use quorate::Rng;
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
@@ -214,7 +215,7 @@ impl Inquiry<'_> {
             if suspect.only_heals {
                 continue;
             }
-            suspect.decisive = self.decisive_frames(&lost).unwrap_or_default();
+            suspect.decisive = self.decisive_frames(&first_of_each_kind(&lost, &events)).unwrap_or_default();
             suspect.lost = lost.into_iter().map(|(_, frame)| frame).collect();
         }
         let weight =
@@ -348,6 +349,21 @@ fn lost_by(incidents: &[Incident], events: &[TraceEvent]) -> Vec<(u64, u32)> {
         _ => None,
     };
     events.iter().filter(|event| (incidents[0].step..end).contains(&event.step)).filter_map(lost).collect()
+}
+
+/// The first lost message of each name on each link. If the run passes with the tenth of many such messages,
+/// and with no earlier one, that is rather luck than a cause.
+fn first_of_each_kind(lost: &[(u64, u32)], events: &[TraceEvent]) -> Vec<(u64, u32)> {
+    let (mut kinds, mut firsts) = (BTreeSet::new(), Vec::new());
+    for TraceEvent { step, node, what, .. } in events {
+        if let Happening::Send { frame, to, name, .. } = what
+            && lost.binary_search(&(*step, *frame)).is_ok()
+            && kinds.insert((node, to, name))
+        {
+            firsts.push((*step, *frame));
+        }
+    }
+    firsts
 }
 
 #[cfg(test)]
