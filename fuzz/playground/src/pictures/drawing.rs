@@ -135,11 +135,9 @@ impl Drawing {
         let (top, mut last) = (self.y, None::<&Arrow<'_>>);
         let earlier = std::mem::take(&mut self.body);
         for arrow @ &Arrow { from, to, name, is_lost } in arrows {
-            // The same message to both sides, or from both, takes one row.
+            // The same message to both sides takes one row.
             let is_mirrored = |last: &Arrow<'_>| {
-                last.name == name
-                    && (last.from == from || last.to == to)
-                    && (last.from + last.to).abs_diff(from + to) == 2
+                last.name == name && last.from == from && (last.from + last.to).abs_diff(from + to) == 2
             };
             if !last.take().is_some_and(is_mirrored) {
                 (self.y, last) = (self.y + LINE + 6, Some(arrow));
