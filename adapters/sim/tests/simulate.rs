@@ -242,6 +242,7 @@ impl Workload<Synod> for Proposers {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn search_alone_finds_promises_and_values_that_a_restart_loses() {
     for mistake in [Mistake::DoesNotSavePromise, Mistake::ForgetsPromise, Mistake::ForgetsValue] {
         let report = panic_of(|| simulate(0..0, 3, |_| proposers(mistake)));
@@ -279,6 +280,7 @@ fn faults_that_hit_nothing_cause_a_warning() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn search_of_a_large_cluster_ends_and_states_its_extent() {
     let (passes, text) = output_of(&[], || simulate(0..0, 64, |_| proposers(Mistake::None)));
     assert!(passes && text.contains("all with one fault in the first 4 choices"));
@@ -296,6 +298,7 @@ fn crash_of_all_nodes_spares_none() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn endless_outputs_and_steps_are_reported() {
     let calm = || Faults { duration: Duration::from_secs(5), ..Faults::none() };
     let report = |mistake| panic_of(move || Simulation::new(0, 3, calm()).check(|_| proposers(mistake)));

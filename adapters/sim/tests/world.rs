@@ -58,6 +58,7 @@ fn different_seeds_give_different_runs() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn many_seeds_pass_and_cover_all_faults() {
     let (mut faults, mut paths) = (Coverage::of(Fault::NAMES), Coverage::of(Path::NAMES));
     for seed in 0..300 {

@@ -154,6 +154,7 @@ fn restarted_node_reads_no_entries_before_it_has_loaded_its_snapshot() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn transfer_ends_although_the_leader_writes_many_windows() {
     let mut cluster = Cluster::with(on_disk::<100_000>);
     let (leader, follower) = begin_transfer(&mut cluster);

@@ -151,6 +151,7 @@ fn transaction_is_atomic_whichever_node_crashes() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn transaction_is_atomic_whichever_node_restarts() {
     crash_after_each_message(100, |_, _, _| {});
 }

@@ -237,6 +237,7 @@ fn retried_transaction_keeps_its_place_in_the_limit() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn queued_requests_are_bounded() {
     let mut cluster = Cluster::new(3, 64);
     let write_sets: Vec<_> = (0..64).map(|number| (number, pay(1, 0))).collect();

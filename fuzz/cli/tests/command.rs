@@ -24,6 +24,7 @@ fn list_names_each_machine() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn history_is_written_or_rejected() {
     let file = std::env::temp_dir().join(format!("quorate-sim-history-{}", std::process::id()));
     for machine in machines() {

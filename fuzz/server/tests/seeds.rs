@@ -6,6 +6,7 @@ use quorate_sim::{Faults, Simulation};
 
 /// `SCENE=users SEEDS=50` plays the scenes with such a name more often, and with faults.
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn each_scene_reaches_its_end() {
     let filter = std::env::var("SCENE").unwrap_or_default();
     let seeds = std::env::var("SEEDS").map_or(0, |seeds| seeds.parse().expect("SEEDS is a number"));

@@ -31,6 +31,7 @@ fn assert_holds(machine: &str, bounds: Bounds<'_>) {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn no_schedule_violates_an_invariant() {
     for machine in ["raft", "commit"] {
         assert_holds(machine, BOUNDS);
@@ -44,6 +45,7 @@ fn no_schedule_violates_an_invariant() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn no_schedule_with_read_only_participants_violates_an_invariant() {
     use RequestKind::{Other, Read};
     for request in [Read, Other("one-reader"), Other("one-writer")] {
@@ -72,6 +74,7 @@ fn no_schedule_of_a_one_phase_commit_violates_an_invariant() {
 /// The first search finds a stale read without the rule `raft.read.own-term`, and the last one finds a lost
 /// entry without `raft.quorum.joint`.
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn no_schedule_of_reads_snapshots_and_members_violates_an_invariant() {
     use RequestKind::{Join, Promote, Read, Snapshot, Write};
     let setup = Some(&[][..]);
@@ -82,6 +85,7 @@ fn no_schedule_of_reads_snapshots_and_members_violates_an_invariant() {
 
 /// The first search finds an ID in two directories without the rule `cluster.bootstrap.nonce`.
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn no_order_of_a_bootstrap_makes_two_clusters() {
     assert_holds("cluster", Bounds { requests: &[], ..BOUNDS });
     // `.ci/deep` runs this one to its end.

@@ -23,6 +23,7 @@ fn for_each_machine(check: fn(&SimulatedMachine)) {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn seeds_violate_no_invariant() {
     for_each_machine(|machine| {
         for (seed, nodes) in (0..12).zip([1, 2, 3, 4, 5, 7].into_iter().cycle()) {
@@ -58,6 +59,7 @@ fn new_voters_need_not_have_served_before_their_change() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn same_seed_gives_the_same_run() {
     for_each_machine(|machine| {
         for (seed, nodes) in [(0, 3), (1, 5), (2, 3)] {
@@ -77,6 +79,7 @@ fn known_violations_are_found() {
 
 /// Shows that the invariants of each machine can fail.
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn lost_synced_writes_are_detected() {
     for_each_machine(|machine| {
         for seed in (0..10).filter(|_| machine.meets(Fault::NAMES[Fault::RecordsLost as usize])) {

@@ -12,6 +12,7 @@ fn passes(machine: &str, seeds: u64) {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn log_on_disk_keeps_its_terms_and_members() {
     passes("members", 48);
 }

@@ -36,6 +36,7 @@ fn partition_splits_a_transaction_in_three_phases() {
 /// The assumptions of three-phase commit: nodes crash, also between two messages, and the others notice it in
 /// time.
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn crashes_alone_do_not_split_a_transaction() {
     let faults = Faults {
         duration: 5 * SECOND,

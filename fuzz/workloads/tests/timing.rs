@@ -280,6 +280,7 @@ fn one_group_fails_over_within_ten_round_trips_or_syncs() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn many_groups_fail_over_within_ten_round_trips_or_syncs() {
     assert_fail_over_is_quick::<ManyGroups>();
 }

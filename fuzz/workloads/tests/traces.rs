@@ -4,6 +4,7 @@ use quorate_sim::{Happening, Simulation, read_trace, write_trace};
 use quorate_workloads::{MACHINES, SimulatedMachine};
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn recording_changes_no_run_and_each_arrival_has_its_send() {
     for machine in MACHINES {
         let short = Simulation::from_input(&[3, 2, 40]);

@@ -183,6 +183,7 @@ impl State for Lease {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: .ci/deep runs it"]
 async fn timers_follow_a_paused_clock() {
     let machines = Machines::new();
     let (nodes, minutes) = (machines.three::<Lease>().await, |count: u64| Duration::from_secs(60 * count));

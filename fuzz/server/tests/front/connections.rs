@@ -215,6 +215,7 @@ fn shutdown_delivers_pending_replies() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn requests_queue_for_admission_instead_of_failing() {
     let server = Standalone::new(2);
     let large = "v".repeat(quorate_kv::keyspace::limits::VALUE_BYTES);

@@ -112,6 +112,7 @@ fn only_tenants_have_shorter_times() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn each_way_to_write_obeys_the_limits_on_keys() {
     let (_server, [mut admin, mut ann, mut bob]) = serve(4);
     let ([full, other, ..], value) = (name_in_each_group("k"), "v".repeat(500_000));

@@ -27,6 +27,7 @@ fn repeat(world: &mut World, frame: Vec<u8>, pause_millis: u64) {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn invariants_hold_in_a_crowd_under_attack() {
     for (loss, seed) in [(0.0, 0), (0.0, 1)] {
         assert_eq!(crowd::run(loss, seed), Ok(()), "seed {seed}");

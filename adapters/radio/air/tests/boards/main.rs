@@ -41,6 +41,7 @@ fn count<const NODES: usize, const CHANGES: bool>(
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn invariants_hold_under_faults() {
     for seed in [0, 3, 6, 9, 12, 15] {
         assert_eq!(faults::run::<4>(0.2, seed).violation, None, "seed {seed}");
@@ -81,6 +82,7 @@ fn founder_that_meets_the_others_only_while_one_sleeps_takes_part() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn flash_lasts_ten_years_with_a_timer_or_a_lock() {
     assert!(figures::years(64 * 1024, figures::wear_with_timer(240)) > 10.0);
     assert!(figures::years(256 * 1024, figures::wear_with_lock(90, 60, true)) > 10.0);

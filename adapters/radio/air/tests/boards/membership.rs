@@ -95,6 +95,7 @@ fn erased_replacement_is_refused_by_a_leader_that_has_never_met_it() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn replacement_votes_soon_among_seven_members_that_compete_for_a_lock() {
     let start = |cluster: &mut Cluster<Locks, 8, true>, at| {
         cluster.boot(at);

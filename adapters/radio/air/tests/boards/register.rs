@@ -13,6 +13,7 @@ use std::time::Duration;
 const PHY: Phy = Phy::IEEE_802_15_4;
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn invariants_hold_under_faults() {
     for seed in [0, 5, 10, 15] {
         assert_eq!(faults::register::run::<3>(0.2, seed).violation, None, "seed {seed}");

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 use std::time::Duration;
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn boards_are_updated_and_go_back_under_faults() {
     for seed in [0, 1, 6, 10, 12] {
         assert_eq!(updates::run::<3>(0.2, seed), Ok(()));

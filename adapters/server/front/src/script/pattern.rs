@@ -348,6 +348,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow: .ci/deep runs it"]
     fn long_comparisons_count_as_many_steps_even_if_they_fail() {
         let too_long = Err("the search for this pattern takes too long");
         let nearly = format!("{}x", "a".repeat(9_999)).repeat(4);

@@ -392,6 +392,7 @@ mod tests {
 
     quickcheck! {
         /// Records match a vector after any changes, and copies do not change.
+        #[ignore = "slow: .ci/deep runs it"]
         fn records_match_a_vector(steps: Vec<(usize, usize, u16)>) -> bool {
             let (mut records, mut model): (Numbers, Vec<[u8; 8]>) = Default::default();
             for (step, (start, len, added)) in steps.into_iter().enumerate() {
