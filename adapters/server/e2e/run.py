@@ -83,13 +83,13 @@ def main():
     }
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("binary", type=pathlib.Path, help="the quorate binary")
-    only = "one part; `locks` is the part of `clients` for other redis-py versions, `dask` is `jobs` on Dask,"
-    only += (
-        " `late-writes` is a long `fencing`, `stores`, `distance` and `tenants` take minutes,"
-        " `page` needs chromium, `costs` strace, and `client-libraries` and `redis-py` what `.ci/deep`"
-        " installs"
+    only = (
+        "a part to run, as often as needed. `locks` is the part of `clients` for other redis-py versions,"
+        " `dask` is `jobs` on Dask, `late-writes` is a long `fencing`, `stores`, `distance` and `tenants`"
+        " take minutes, `page` needs chromium, `costs` strace, and `client-libraries` and `redis-py` what"
+        " `.ci/deep` installs"
     )
-    parser.add_argument("--only", choices=[*parts, "service"], help=only)
+    parser.add_argument("--only", choices=[*parts, "service"], action="append", default=[], help=only)
     parser.add_argument("--repeat", type=int, default=1, help="number of times that each part runs")
     parser.add_argument("--package", type=pathlib.Path, help="the Debian package, for `service`")
     parser.add_argument(
@@ -97,7 +97,7 @@ def main():
     )
     arguments = parser.parse_args()
     binary = str(arguments.binary.resolve())
-    if arguments.only == "service" and not (arguments.package and arguments.system):
+    if "service" in arguments.only and not (arguments.package and arguments.system):
         parser.error("`service` needs --package and --system")
     if arguments.package:
         parts["service"] = functools.partial(service, package=arguments.package, system=arguments.system)
@@ -113,7 +113,7 @@ def main():
         "client-libraries",
         "redis-py",
     )
-    names = [arguments.only] if arguments.only else [name for name in parts if name not in long]
+    names = arguments.only or [name for name in parts if name not in long]
 
     def too_long(*_):
         raise SystemExit(f"e2e: stopped after the time limit of {LIMIT_SECONDS} s for each part")
