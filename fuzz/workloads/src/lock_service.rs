@@ -7,7 +7,7 @@ mod client;
 mod comparison;
 mod erratic;
 mod grants;
-#[path = "../../../core/tests/lock_service/model.rs"]
+#[path = "../../../core/tests/protocols/lock_service/model.rs"]
 mod model;
 mod steps;
 mod workload;

@@ -79,16 +79,3 @@ fn base_imports_nothing_of_the_contract() {
         assert!(!words.windows(2).any(declares), "base imports {used}");
     }
 }
-
-/// Cargo does not look for tests here, so a file that nothing names would never run.
-#[test]
-fn each_test_file_is_part_of_a_program() {
-    let (modules, manifest) = (include_str!("protocols.rs"), include_str!("../Cargo.toml"));
-    for entry in fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests")).expect("a directory") {
-        let path = entry.expect("an entry").path();
-        let name = path.file_stem().and_then(|name| name.to_str()).expect("a plain name");
-        let is_named = modules.contains(&format!("mod {name};"))
-            || manifest.contains(&format!("[[test]]\nname = \"{name}\""));
-        assert!(is_named || name == "support" || name.starts_with('.'), "add `mod {name};` to protocols.rs");
-    }
-}

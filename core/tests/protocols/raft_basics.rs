@@ -1,7 +1,7 @@
 //! Basic behaviour of a Raft cluster: election, replication, reads, limits and restarts.
 
 #[allow(clippy::duplicate_mod, reason = "this copy has fixed members")]
-#[path = "support/raft.rs"]
+#[path = "../support/raft.rs"]
 mod support;
 
 use quorate::raft::{Event, Message, Reason, Request, Role};

@@ -1,11 +1,11 @@
 //! The tests of all protocols, as one program, so that their driver and their machines are compiled once.
 //!
-//! A new file in this folder needs a line here. The other programs are in `Cargo.toml`.
+//! `calls` and `small` are apart because they also run without `alloc`, and `worlds` replaces the allocator.
 #![cfg(feature = "alloc")]
 
-#[path = "support/driver.rs"]
+#[path = "../support/driver.rs"]
 mod driver;
-#[path = "support/sum.rs"]
+#[path = "../support/sum.rs"]
 mod sum;
 
 mod balancer;

@@ -1,6 +1,6 @@
 //! SWIM: which members notice what, and when.
 
-#[path = "support/fleet.rs"]
+#[path = "../support/fleet.rs"]
 mod fleet;
 
 use crate::driver::disk::Disk;

@@ -10,7 +10,7 @@ mod notices;
 mod peers;
 mod reads;
 mod snapshots;
-#[path = "../support/raft.rs"]
+#[path = "../../support/raft.rs"]
 mod support;
 mod timeouts;
 mod transfer;
