@@ -13,7 +13,7 @@ fn files(place: &Path, ending: &str) -> Vec<PathBuf> {
     for entry in fs::read_dir(place).expect("a directory") {
         let path = entry.expect("an entry").path();
         let skipped = path.file_name().is_some_and(|name| name == "target" || name == ".git");
-        if path.is_dir() && !skipped {
+        if path.is_dir() && !path.is_symlink() && !skipped {
             found.extend(files(&path, ending));
         } else if path.extension().is_some_and(|extension| extension == ending) {
             found.push(path);
@@ -22,10 +22,9 @@ fn files(place: &Path, ending: &str) -> Vec<PathBuf> {
     found
 }
 
-/// The README and all pages in `docs`, with their contents.
+/// All pages of the repository, with their contents.
 fn documents() -> Vec<(PathBuf, String)> {
-    let mut paths = files(&root().join("docs"), "md");
-    paths.push(root().join("README.md"));
+    let paths = files(&root(), "md");
     paths.into_iter().map(|path| (path.clone(), fs::read_to_string(path).expect("text"))).collect()
 }
 
@@ -169,4 +168,21 @@ fn index_lists_each_page() {
     for page in files(&folder, "md") {
         assert!(listed.contains(&page), "docs/README.md lacks {}", page.display());
     }
+}
+
+/// Comments, help texts and errors name pages by their path from the root.
+#[test]
+fn pages_that_the_source_names_exist() {
+    let mut named = 0;
+    for path in ["rs", "py", "toml", "yml", "html", "js"].iter().flat_map(|ending| files(&root(), ending)) {
+        let text = fs::read_to_string(&path).expect("text");
+        for rest in text.split("docs/").skip(1) {
+            let word = rest.split(|c: char| !c.is_alphanumeric() && !"/-.".contains(c)).next();
+            if let Some((page, _)) = word.and_then(|word| word.split_once(".md")) {
+                assert!(root().join(format!("docs/{page}.md")).exists(), "{}: {page}", path.display());
+                named += 1;
+            }
+        }
+    }
+    assert!(named > 50, "only {named} pages are named");
 }
