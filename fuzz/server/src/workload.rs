@@ -37,7 +37,6 @@ const BRISK_ROUNDS: usize = 4;
 /// The most that a connection may buffer, while its client asks for ten times as much.
 const MAX_BUFFERED_BYTES: usize = 4 << 20;
 
-
 type Context = WorkloadContext<Server>;
 
 quorate_sim::paths! {
