@@ -1,6 +1,7 @@
 """Replaces a file on a local disk, unless a later holder of the lock has replaced it.
 
-Do not use it on a network file system such as NFS: its locks expire while a client is paused, whose late write then succeeds.
+Do not use it on a network file system such as NFS: its locks expire while a client is paused, whose late
+write then succeeds.
 """
 
 import fcntl

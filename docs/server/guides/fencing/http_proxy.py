@@ -31,4 +31,5 @@ class Proxy(BaseHTTPRequestHandler):
         self.end_headers()
 
 
-HTTPServer(("127.0.0.1", int(sys.argv[1])), Proxy).serve_forever()  # one request at a time, so that their order is kept
+# One request at a time, so that their order is kept.
+HTTPServer(("127.0.0.1", int(sys.argv[1])), Proxy).serve_forever()

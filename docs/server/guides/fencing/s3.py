@@ -20,7 +20,8 @@ def write(s3, bucket: str, key: str, token: int, value) -> None:
         if token < highest:
             raise StaleToken(f"{key}: token {token}, highest is {highest}")
         try:
-            s3.put_object(Bucket=bucket, Key=key, Body=json.dumps({"token": token, "value": value}), **unchanged)
+            fenced = json.dumps({"token": token, "value": value})
+            s3.put_object(Bucket=bucket, Key=key, Body=fenced, **unchanged)
             return
         except ClientError as error:  # somebody else was faster: compare again
             if error.response["ResponseMetadata"]["HTTPStatusCode"] not in (404, 409, 412):
