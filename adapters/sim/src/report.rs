@@ -73,3 +73,6 @@ pub(crate) fn paragraph(label: &str, text: &str) -> String {
     }
     lines + &line + "\n"
 }
+
+#[cfg(test)]
+mod tests;

@@ -369,13 +369,16 @@ fn first_of_each_kind(lost: &[(u64, u32)], events: &[TraceEvent]) -> Vec<(u64, u
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::report::Page;
     use crate::world::replay::Topic;
     use crate::{Coverage, Faults, MicrosRange, Report};
 
     /// A run of eight steps, each with a fault and a delay below 100. A fault takes a further random number.
-    /// Returns the faults that are named, if the run fails under this condition.
-    fn causes(fails: impl Fn(&[bool], &[u64]) -> bool) -> Vec<usize> {
-        let run = |Simulation { mut rng, seed, .. }| {
+    /// `violated` returns the invariant that these faults and delays violate, with the step.
+    fn model(
+        violated: impl Fn(&[bool], &[u64]) -> Option<(&'static str, u64)>,
+    ) -> impl Fn(Simulation) -> Outcome {
+        move |Simulation { mut rng, seed, .. }| {
             let step = |at: usize| {
                 rng.begin_step(at as u64 + 1, at as u64, Topic::Node(0));
                 let strikes = rng.strikes(at, Harm::Node("fails"));
@@ -384,15 +387,28 @@ mod tests {
             };
             let (faults, delays): (Vec<_>, Vec<_>) = (0..8).map(step).unzip();
             let (detail, now, simulated) = Default::default();
-            let violation =
-                fails(&faults, &delays).then_some(Violation { invariant: "", detail, seed, step: 8, now });
+            let violation = violated(&faults, &delays).map(|(invariant, step)| Violation {
+                invariant,
+                detail,
+                seed,
+                step,
+                now,
+            });
             let (faults, paths) = (Coverage::of(&[]), Coverage::of(&[]));
             let report = Report { events: 8, simulated, faults, paths, digest: delays.iter().sum() };
             Outcome { report, violation, known_violation: None, history: None, events: Vec::new() }
-        };
+        }
+    }
+
+    fn findings(run: impl Fn(Simulation) -> Outcome) -> Findings {
         let mut seeds = (0..100_000).map(|seed| Simulation::new(seed, 3, Faults::none()));
         let failing = seeds.find(|seed| run(seed.clone()).violation.is_some()).expect("a seed fails");
-        let findings = find(&run, &failing, 75_000).expect("it fails again");
+        find(&run, &failing, 75_000).expect("it fails again")
+    }
+
+    /// Returns the faults that are named, if the run fails under this condition.
+    fn causes(fails: impl Fn(&[bool], &[u64]) -> bool) -> Vec<usize> {
+        let findings = findings(model(|faults, delays| fails(faults, delays).then_some(("safety", 8))));
         findings.suspects.iter().map(|suspect| suspect.incident.node).collect()
     }
 
@@ -417,5 +433,49 @@ mod tests {
         let meet =
             |faults: &[bool], delays: &[u64]| (delays[6] + 20 * u64::from(faults[5])).abs_diff(delays[7]) < 5;
         assert_eq!(causes(|faults, delays| faults[2] && meet(faults, delays)), [2]);
+    }
+
+    #[test]
+    fn only_the_timings_that_fail_count_against_a_fault() {
+        let suspect = |limit| {
+            let run = model(|faults, delays| (faults[2] && delays[7] < limit).then_some(("safety", 8)));
+            findings(run).suspects.remove(0)
+        };
+        let (certain, rare) = (suspect(100), suspect(1));
+        assert!(certain.timings > 0 && certain.failed_timings == certain.timings);
+        assert!(rare.may_only_shift_timing());
+    }
+
+    #[test]
+    fn turning_point_is_the_last_fault_without_which_the_run_passes() {
+        let found = findings(model(|faults, _| {
+            (faults[1] && faults[3]).then_some(if faults[5] { ("safety", 7) } else { ("liveness", 8) })
+        }));
+        let others = Vec::from_iter(found.suspects.iter().map(|it| (it.incident.node, it.other_violation)));
+        assert_eq!(others, [(1, None), (3, None), (5, Some("liveness"))]);
+        assert_eq!(found.turning_point.map(|(at, _)| found.suspects[at].incident.node), Some(3));
+    }
+
+    #[test]
+    fn summary_counts_the_faults_that_it_does_not_list() {
+        let run = model(|faults, _| (faults == [true; 8]).then_some(("safety", 8)));
+        let text = Page::investigate("", &run, &Simulation::new(0, 3, Faults::none()), "").summary();
+        let text = Vec::from_iter(text.split_whitespace()).join(" ");
+        assert!(text.contains(", 8 faults") && text.contains("could not remove 2 earlier faults"), "{text}");
+        assert_eq!(text.matches("and also:").count(), 5, "{text}");
+    }
+
+    #[test]
+    fn partition_loses_messages_until_the_next_partition() {
+        let incidents =
+            [(2, ProcessFault::Partition), (3, ProcessFault::Pause), (6, ProcessFault::QuorumLoss)]
+                .map(|(step, fault)| Incident { step, micros: 0, node: 0, harm: Harm::Process(fault) });
+        let send = |(frame, fate): (u32, &str)| {
+            let (name, text) = Default::default();
+            let what = Happening::Send { frame, to: 2, name, text, fate: fate.into() };
+            TraceEvent { step: frame.into(), micros: 0, node: 1, what }
+        };
+        let events = Vec::from_iter((1..).zip(["cut", "cut", "delivered", "lost", "cut", "cut"]).map(send));
+        assert_eq!(lost_by(&incidents, &events), [(2, 2), (5, 5)]);
     }
 }

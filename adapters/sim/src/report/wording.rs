@@ -263,3 +263,90 @@ fn time(micros: u64) -> String {
         _ => format!("{:.3} s", micros as f64 / 1e6),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each event takes a step of 10 ms. The first is step 1.
+    fn trace<const N: usize>(events: [(u8, Happening); N]) -> Vec<TraceEvent> {
+        let event = |(step, (node, what))| TraceEvent { step, micros: step * 10_000, node, what };
+        (1..).zip(events).map(event).collect()
+    }
+
+    fn state(label: &str) -> Happening {
+        Happening::State { label: label.into(), fields: Vec::new() }
+    }
+
+    fn send(frame: u32, to: u8, name: &str) -> Happening {
+        Happening::Send { frame, to, name: name.into(), text: String::new(), fate: "delivered".into() }
+    }
+
+    /// A fault that strikes n2 in step 2.
+    fn suspect(fault: ProcessFault) -> Suspect {
+        Suspect {
+            incident: Incident { step: 2, micros: 20_000, node: 1, harm: Harm::Process(fault) },
+            other_violation: None,
+            is_varied: true,
+            timings: 0,
+            failed_timings: 0,
+            lost: Vec::new(),
+            decisive: 0..0,
+            only_heals: false,
+        }
+    }
+
+    #[test]
+    fn crash_that_waits_for_a_write_has_the_time_and_the_role_of_that_moment() {
+        let events = trace([
+            (2, state("Candidate")),
+            (2, Happening::Fault { text: "is about to crash".into() }),
+            (2, state("Leader")),
+            (2, Happening::Crash { lost: 1 }),
+            (3, Happening::Start),
+            (2, Happening::Start),
+            (2, state("Follower")),
+        ]);
+        assert_eq!(
+            moment(&suspect(ProcessFault::Crash), &events).text,
+            "At 40.0 ms (step 4), n2 (Leader) crashes, loses 1 unsynced write and restarts 20.0 ms later."
+        );
+    }
+
+    #[test]
+    fn partition_is_named_by_its_shape_and_direction() {
+        let text = |cut: &[_]| partition(cut, &trace([(3, Happening::Start)]));
+        assert_eq!(text(&[]), "the partition ends");
+        assert_eq!(text(&[(1, 2), (2, 1), (2, 3), (3, 2)]), "a partition cuts n2 off from the others");
+        assert_eq!(
+            text(&[(1, 2), (2, 1), (3, 1)]),
+            "a partition blocks all messages between n1 and n2 and from n3 to n1"
+        );
+    }
+
+    #[test]
+    fn run_without_faults_has_its_longest_delay_and_its_last_input() {
+        let events = trace([
+            (1, send(1, 2, "Vote")),
+            (1, send(2, 3, "Ping")),
+            (3, Happening::Receive { frame: 2 }),
+            (2, Happening::Receive { frame: 1 }),
+        ]);
+        assert_eq!(
+            without_faults(&events),
+            "No fault is needed: the run fails although the simulator injects none. Its messages take up to \
+             30.0 ms. It fails when the message Vote from n1 to n2 arrives."
+        );
+    }
+
+    #[test]
+    fn weak_evidence_says_so() {
+        let pause = || suspect(ProcessFault::Pause);
+        let text = |failed_timings| evidence(&Suspect { timings: 32, failed_timings, ..pause() });
+        assert!(text(4).ends_with("in 4 of 32 runs with the fault, and in none without it."));
+        assert!(text(3).contains("needs a rare timing"));
+        assert!(evidence(&Suspect { is_varied: false, ..pause() }).contains("too long to try other delays"));
+        let other = evidence(&Suspect { other_violation: Some("liveness"), ..pause() });
+        assert_eq!(other, "Without this fault, the same run violates \"liveness\" instead.");
+    }
+}
