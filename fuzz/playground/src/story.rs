@@ -202,3 +202,19 @@ fn line(event: &TraceEvent) -> String {
         _ => event.to_string(),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn captions_keep_their_messages_until_others_are_shown() {
+        let mut story = Story::new("", "commit", 3);
+        story.say("The nodes start.");
+        story.show(&["Prepare"]).say("n1 asks.");
+        story.say("n1 asks again.");
+        story.show(&["Decision"]).say("n1 decides.");
+        let shown = Vec::from_iter(story.captions.iter().map(|caption| caption.messages.concat()));
+        assert_eq!(shown, ["", "Prepare", "Prepare", "Decision"]);
+    }
+}

@@ -3,6 +3,7 @@
 use quorate::NodeId;
 use quorate_playground::Replay;
 use quorate_sim::{Happening, Script};
+use serde_json::json;
 use std::path::Path;
 
 #[test]
@@ -37,6 +38,29 @@ fn node_wakes_when_its_drawn_timer_ends() {
         // A timer that is due at once takes a microsecond.
         assert_eq!(set + left.max(1), wake.micros, "{wake}");
     }
+}
+
+#[test]
+fn calls_of_a_client_are_drawn_to_its_node_and_restart_its_lease() {
+    let address = "machine=lock&nodes=3&actions=50:A-locks:2,110:A-renews:3,150:A-unlocks:1";
+    let played = address.parse::<Replay>().expect("it is valid").play(220);
+    let json = serde_json::to_value(played).expect("all keys are texts");
+    let cues = json["cues"].as_array().expect("a list").iter().map(|cue| cue[2].clone());
+    let call = |from, to, text| json!({ "kind": "call", "from": from, "to": to, "text": text });
+    let lease = |micros| json!({ "kind": "timer", "owner": "client A", "left_micros": micros });
+    assert_eq!(
+        Vec::from_iter(cues.filter(|cue| cue["kind"] == "call" || cue["owner"] == "client A")),
+        [
+            call("client A", "n2", "lock"),
+            lease(Some(3_000_000)),
+            call("n2", "client A", "token 4 ✓"),
+            call("client A", "n3", "renew"),
+            lease(Some(3_000_000)),
+            call("n3", "client A", "renewed ✓"),
+            call("client A", "n1", "unlock"),
+            lease(None),
+        ]
+    );
 }
 
 /// As the playground has printed it.
