@@ -13,10 +13,10 @@ pub(super) struct SlotQueue<S: Space> {
     back: usize,
 }
 
-/// Successor of a slot that is not in the queue.
-const NOT_QUEUED: usize = usize::MAX;
+/// Successor of a slot that is not in the queue. It is the same on targets of 32 bits, as their traces are.
+const NOT_QUEUED: usize = 0xffff_ffff;
 /// Successor of the last slot, and `front` of an empty queue.
-const END_OF_QUEUE: usize = usize::MAX - 1;
+const END_OF_QUEUE: usize = NOT_QUEUED - 1;
 
 impl<S: Space> Default for SlotQueue<S> {
     fn default() -> Self {
