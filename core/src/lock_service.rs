@@ -65,7 +65,7 @@ pub use attempt::{Attempt, Grant};
 pub use command::{Command, Limit, Notification, Reply, Wait};
 pub use deadlock::MAX_CYCLE;
 pub use holders::Holder;
-pub use id::{SessionId, Token, Ttl};
+pub use id::{SessionId, Token, Ttl, TtlOutOfRange};
 pub use lease_holder::LeaseHolder;
 pub use name::Name;
 pub use options::{LockOptions, NoOptions, OptionsStorage, Value};
