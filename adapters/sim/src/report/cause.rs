@@ -333,9 +333,12 @@ fn replay(
 
 /// The steps and numbers of the frames that the first incident loses, until one of its kind replaces it.
 fn lost_by(incidents: &[Incident], events: &[TraceEvent]) -> Vec<(u64, u32)> {
+    let changes_links =
+        |step| events.iter().any(|it| it.step == step && matches!(it.what, Happening::Links { .. }));
     let fate_of = |incident: &Incident| match incident.harm {
         Harm::Process(ProcessFault::SelectiveLoss | ProcessFault::LargeFrameLoss) => Some("lost"),
-        Harm::Process(fault) if fault.is_partition() || fault == ProcessFault::DiskHang => Some("cut"),
+        // A disk that hangs sometimes comes with a partition.
+        Harm::Process(fault) if fault.is_partition() || changes_links(incident.step) => Some("cut"),
         Harm::Process(_) | Harm::Message(..) | Harm::Node(_) => None,
     };
     let wanted = fate_of(&incidents[0]);
@@ -468,14 +471,18 @@ mod tests {
     #[test]
     fn partition_loses_messages_until_the_next_partition() {
         let incidents =
-            [(2, ProcessFault::Partition), (3, ProcessFault::Pause), (6, ProcessFault::QuorumLoss)]
+            [(2, ProcessFault::Partition), (3, ProcessFault::DiskHang), (6, ProcessFault::QuorumLoss)]
                 .map(|(step, fault)| Incident { step, micros: 0, node: 0, harm: Harm::Process(fault) });
         let send = |(frame, fate): (u32, &str)| {
             let (name, text) = Default::default();
             let what = Happening::Send { frame, to: 2, name, text, fate: fate.into() };
             TraceEvent { step: frame.into(), micros: 0, node: 1, what }
         };
-        let events = Vec::from_iter((1..).zip(["cut", "cut", "delivered", "lost", "cut", "cut"]).map(send));
+        let mut events =
+            Vec::from_iter((1..).zip(["cut", "cut", "delivered", "lost", "cut", "cut"]).map(send));
         assert_eq!(lost_by(&incidents, &events), [(2, 2), (5, 5)]);
+        assert_eq!(lost_by(&incidents[1..], &events), []);
+        events[2].what = Happening::Links { cut: vec![(1, 2)] };
+        assert_eq!(lost_by(&incidents[1..], &events), [(5, 5)]);
     }
 }

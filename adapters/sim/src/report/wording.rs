@@ -113,8 +113,8 @@ fn evidence(suspect: &Suspect) -> String {
     };
     text += match decisive.len() {
         0 => "",
-        1 => " It also passes if only this message is delivered.",
-        _ => " It also passes if only these messages are delivered.",
+        1 => " With the fault, it passes if only this message is delivered.",
+        _ => " With the fault, it passes if only these messages are delivered.",
     };
     if *timings > 0 {
         text += &format!(
