@@ -9,7 +9,6 @@ mod wording;
 
 pub(crate) use call::Call;
 pub use page::{Page, Run};
-pub(crate) use source::as_test;
 
 use crate::{Script, Violation, Workload};
 use quorate::DurableMachine;

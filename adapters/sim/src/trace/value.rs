@@ -60,6 +60,7 @@ impl<'t> Value<'t> {
     }
 
     /// Returns true if two texts differ at most in the order of their maps and sets.
+    #[cfg(not(target_family = "wasm"))]
     pub(crate) fn are_equal(one: &str, other: &str) -> bool {
         one == other || Value::parse(one).sorted() == Value::parse(other).sorted()
     }
