@@ -266,10 +266,13 @@ impl TypedValueParser for NodeParser {
         }
         let has_port =
             address.rsplit_once(':').is_some_and(|(_, port)| port.parse().is_ok_and(|port: u16| port > 0));
-        if has_port {
+        let message = if address.contains(',') {
+            format!("'{address}' is a list, but this command asks one node: name any that runs\n")
+        } else if has_port {
             return Ok(Endpoint::node(address, password_from_environment()));
-        }
-        let message = format!("'{address}' is not of the form HOST:PORT\n");
+        } else {
+            format!("'{address}' is not of the form HOST:PORT\n")
+        };
         Err(clap::Error::raw(ErrorKind::ValueValidation, message).with_cmd(command))
     }
 }
@@ -353,6 +356,12 @@ mod tests {
         assert!(far.client().is_err() && far.on_trusted_network().client().is_ok());
         assert!(Endpoint::node("host:1", None).client().is_ok());
         assert!(Endpoint::parse("redis://:secret@host").expect("a URL").client().is_ok());
+    }
+
+    #[test]
+    fn list_is_refused_where_one_node_is_asked() {
+        let parsed = NodeParser.parse_ref(&clap::Command::new("status"), None, OsStr::new("a:1,b:2"));
+        assert!(parsed.expect_err("a list").to_string().contains("asks one node"));
     }
 
     #[test]
