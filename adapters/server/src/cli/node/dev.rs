@@ -54,7 +54,9 @@ pub(crate) async fn run(arguments: DevArgs, screen: Option<LiveText>) -> Result<
     let mut cluster = Cluster::start(&arguments).await?;
     let (plural, data) = (if arguments.nodes == 1 { "" } else { "s" }, arguments.data.display());
     println!("quorate: cluster of {} node{plural} ready, data in {data}, stop with Ctrl-C", arguments.nodes);
-    println!("quorate: status page at http://127.0.0.1:{}", arguments.port + PAGE_PORT_OFFSET);
+    if cluster.settings.page.is_some() {
+        println!("quorate: status page at http://127.0.0.1:{}", arguments.port + PAGE_PORT_OFFSET);
+    }
     let mut keyboard = screen.as_ref().and_then(|_| Keyboard::open());
     let result = cluster.run(screen.as_ref(), keyboard.as_mut()).await;
     cluster.shutdown().await;
