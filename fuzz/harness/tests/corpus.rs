@@ -24,6 +24,7 @@ fn check(target: &Target) {
 }
 
 #[test]
+#[ignore = "slow: .ci/run runs it"]
 fn corpus_reveals_no_defect() {
     let next = AtomicUsize::new(0);
     let check_targets = || {
