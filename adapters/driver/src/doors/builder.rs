@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use quorate::cluster::{Settings, address_id};
 use quorate::{ClusterId, DurableMachine, Membership, NodeId};
 
@@ -117,7 +118,9 @@ impl<D: 'static> Builder<D> {
         let (timeout, service) = (self.timeout, service(Arc::clone(&setup.metrics)));
         let mut node = crate::driver::Builder::<S, R>::with_service(setup, service);
         let (node, storage) =
-            R::unblock(move || self.open(&mut node, (cluster, id), remedy).map(|it| (node, it))).await?;
+            R::unblock(move || self.open(&mut node, (cluster, id), remedy).map(|it| (node, it)))
+                .boxed()
+                .await?;
         let running = node.launch(|| Ok(storage)).await.map_err(|error| explain(error, remedy))?;
         nodes.remove(&id);
         let node =

@@ -8,6 +8,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use futures_util::FutureExt;
 use quorate::cluster::{Members, Settings};
 use quorate::{DurableMachine, Machine, Membership, NodeId};
 
@@ -189,7 +190,8 @@ impl<S: Service, R: Runtime> Builder<S, R> {
             let shared = Shared::new(node.view(), &limits, clock, Arc::clone(node.metrics()), address);
             Ok(Launch { listener, limits, node, shared })
         };
-        let restored = R::unblock(|| catch_unwind(AssertUnwindSafe(restore))).await;
+        // Without the box, Rust 1.91 cannot prove that the future is `Send`.
+        let restored = R::unblock(|| catch_unwind(AssertUnwindSafe(restore))).boxed().await;
         let launch = restored.unwrap_or(Err(StartError::RestorePanicked))?;
         let running = Node(Handle(Arc::clone(&launch.shared)).into());
         R::spawn(launch).map(|()| running).map_err(StartError::Thread)

@@ -78,7 +78,7 @@ fn no_request_starts_while_an_earlier_one_may_still_take_effect() {
     client.assert_replies(&[(&format!("SET {a} 0"), "OK")]);
     server.set_disk_hangs(true);
     assert!(client.request(&format!("INCR {a}")).starts_with("CLUSTERDOWN"));
-    let replies = client.pipeline(&[&format!("INCR {b}"), "PING", &format!("GET {a}")]);
+    let replies = client.pipeline(&[format!("INCR {b}").as_str(), "PING", &format!("GET {a}")]);
     assert!(
         replies[0].starts_with("CLUSTERDOWN") && replies[1] == "PONG" && replies[2] == replies[0],
         "{replies:?}"

@@ -70,8 +70,8 @@ async fn print_values(
     output: &mut impl Write,
 ) -> Result<(), BoxError> {
     for key in keys {
-        client.send(&[b"GET", *key]).await?;
-        client.send(&[b"PTTL", *key]).await?;
+        client.send(&[b"GET".as_slice(), *key]).await?;
+        client.send(&[b"PTTL".as_slice(), *key]).await?;
     }
     let mut received = Vec::new();
     for key in keys {
@@ -80,7 +80,7 @@ async fn print_values(
     for (key, mut value, remaining) in received {
         let dump = matches!(&value, OwnedFrame::Error(error) if error.starts_with("WRONGTYPE"));
         if dump {
-            value = client.request(&[b"DUMP", key]).await?;
+            value = client.request(&[b"DUMP".as_slice(), key]).await?;
         }
         let is_large = matches!(&value, OwnedFrame::Error(error) if error.contains("value is longer"));
         let value = match value {
@@ -122,7 +122,8 @@ async fn print_elements(
     let (mut position, mut first, mut restarts) = (0, None, 0);
     loop {
         let from = position.to_string();
-        let dumped = reply(client.request(&[b"DUMP", &key.key[..], b"FROM", from.as_bytes()]).await?)?;
+        let dumped =
+            reply(client.request(&[b"DUMP".as_slice(), &key.key[..], b"FROM", from.as_bytes()]).await?)?;
         let Some([next, revision, OwnedFrame::BulkString(value)]) = items(&dumped) else {
             // It was deleted, so an import has to delete it.
             key.expires_at = Some(0);
