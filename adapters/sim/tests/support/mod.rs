@@ -16,7 +16,8 @@ pub fn output_of(variables: &[(&str, &str)], run: impl FnOnce()) -> (bool, Strin
         std::process::exit(0);
     }
     let mut test = Command::new(std::env::current_exe().expect("this program"));
-    test.args([std::thread::current().name().expect("a test"), "--exact", "--nocapture", "--quiet"]);
+    test.arg(std::thread::current().name().expect("a test"));
+    test.args(["--exact", "--include-ignored", "--nocapture", "--quiet"]);
     let output = test.env("IS_CHILD", "1").envs(variables.iter().copied()).output().expect("it starts");
     let text = String::from_utf8([output.stdout, output.stderr].concat()).expect("text");
     println!("{text}");
