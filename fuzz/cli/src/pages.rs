@@ -52,6 +52,11 @@ impl Playground {
         cargo
             .args(["build", "--release", "--locked", "--target", WASM, "--target-dir"])
             .arg(target.join("wasm"));
+        // The page is published, and the places of its panics would show the folders of whoever built it.
+        for folder in std::env::home_dir().as_deref().into_iter().chain([repository()]) {
+            let flag = format!("--remap-path-prefix={}=.", folder.display());
+            cargo.args(["--config", &format!("target.{WASM}.rustflags=[{flag:?}]")]);
+        }
         if !cargo
             .current_dir(repository().join("fuzz/playground/wasm"))
             .status()
