@@ -74,9 +74,9 @@ impl Command {
         {
             return Err(OperationError::CrossGroup);
         }
+        let is_message = |write: &WriteOperation| matches!(write, WriteOperation::Publish(_));
         // Rule keyspace.split.messages: All messages are in one log, so that all nodes deliver them in one
         // order.
-        let is_message = |write: &WriteOperation| matches!(write, WriteOperation::Publish(_));
         let publishes = match &self {
             Self::Write(write) => is_message(write),
             Self::Transaction(transaction) => transaction.writes().any(is_message),
