@@ -20,6 +20,7 @@ const CHANCE: u8 = 7;
 const ENDLESS: u8 = 8;
 const CACHE: u8 = 9;
 const IDLE: u8 = 10;
+const LATE_CLOCK: u8 = 11;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 enum Command {
@@ -96,6 +97,9 @@ impl<const MISTAKE: u8> State for Seats<MISTAKE> {
                 self.guests.remove(&seat).map(|_| seat.into())
             }
             (Command::Close, CLOCK) => UNIX_EPOCH.elapsed().ok().map(|time| time.as_secs()),
+            (Command::Close, LATE_CLOCK) if self.guests.len() >= 5 => {
+                UNIX_EPOCH.elapsed().ok().map(|time| time.as_secs())
+            }
             (Command::Close, CHANCE) => Some(RandomState::new().hash_one(0) % 2),
             (Command::Close, NODE) => Some(NODES.fetch_add(1, Ordering::Relaxed)),
             (Command::Reopen, ENDLESS) => loop {
@@ -151,6 +155,11 @@ fn hash_order_is_found() {
 #[test]
 fn clock_that_counts_seconds_is_found() {
     assert_eq!(found::<CLOCK>(DETERMINISTIC, 1).commands, ["Close"]);
+}
+
+#[test]
+fn clock_that_needs_many_commands_is_found() {
+    found::<LATE_CLOCK>(DETERMINISTIC, 6);
 }
 
 #[test]

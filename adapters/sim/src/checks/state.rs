@@ -340,7 +340,9 @@ impl<A: Checkable> Copies<A> {
     fn replay(self, bytes: &'static [u8]) -> Option<Failure> {
         self.watch(move |copies, origin| {
             let steps = commands::decode(bytes);
-            let flaw = copies.examine(&steps, 32).or_else(|| copies.examine_later(vec![steps.clone()]));
+            let flaw = copies
+                .examine(&steps, 32)
+                .or_else(|| Some(copies.examine_later(std::slice::from_ref(&steps))?.1));
             Some(Failure::of(copies, flaw.or_else(|| copies.examine_process(&steps))?, origin, None))
         })
     }

@@ -161,15 +161,16 @@ impl<A: Checkable> Copies<A> {
         })
     }
 
-    /// Applies each list now, and again a second later. Returns the flaw with the fewest commands.
-    pub(super) fn examine_later(&self, lists: Vec<Vec<Step<A::Command>>>) -> Option<Flaw<A::Command>> {
+    /// Applies each list now, and again a second later. Returns the flaw with the fewest commands, and the
+    /// position of its list.
+    pub(super) fn examine_later(&self, lists: &[Vec<Step<A::Command>>]) -> Option<(usize, Flaw<A::Command>)> {
         let observed: Vec<_> = lists.iter().map(|steps| self.observe(steps, Mode::Original)).collect();
         for _ in 0..10 {
             std::thread::sleep(CLOCK_TICK / 10);
             self.note_call();
         }
-        let again = |(steps, first): (&Vec<_>, Result<Vec<_>, _>)| self.compare_again(steps, &first.ok()?);
-        lists.iter().zip(observed).filter_map(again).min_by_key(|flaw| flaw.steps.len())
+        let again = |at: usize| Some((at, self.compare_again(&lists[at], observed[at].as_ref().ok()?)?));
+        (0..lists.len()).filter_map(again).min_by_key(|(_, flaw)| flaw.steps.len())
     }
 
     pub(super) fn compare_again(

@@ -13,6 +13,8 @@ use std::sync::atomic::Ordering;
 
 /// The short lists of this many seeds also run in new processes.
 const SEEDS_IN_PROCESSES: usize = 6;
+/// About this many lists wait together for the clock. They and their states stay in memory until then.
+const WAITING_LISTS: usize = 1_000;
 
 #[derive(Default)]
 struct Tried {
@@ -33,20 +35,23 @@ impl<A: Checkable> Copies<A> {
         let editor = self
             .uses(Technique::EditedCommands)
             .then(|| Editor::new(commands::samples(generate).inspect(|_| self.note_call())));
-        for seed in seeds.clone() {
+        let (mut waiting, mut remaining) = (Vec::new(), seeds.clone().peekable());
+        while let Some(seed) = remaining.next() {
             let mut lists = self.lists(seed, generate, editor.as_ref());
             if let Some(flaw) = lists.iter().find_map(|steps| self.examine(steps, 1)) {
                 return Some(Failure::of(self, flaw, origin, Some(seed)));
+            }
+            waiting.extend(lists.iter().map(|steps| (seed, steps.clone())));
+            if waiting.len() >= WAITING_LISTS || remaining.peek().is_none() {
+                let (seeds, lists): (Vec<_>, Vec<_>) = waiting.drain(..).unzip();
+                if let Some((at, flaw)) = self.examine_later(&lists) {
+                    return Some(Failure::of(self, flaw, origin, Some(seeds[at])));
+                }
             }
             tried.lists += lists.len();
             tried.commands += lists.iter().map(Vec::len).sum::<usize>();
             lists.retain(|steps| steps.len() <= 40);
             batches.extend((batches.len() < SEEDS_IN_PROCESSES).then_some((seed, lists)));
-        }
-        if let Some(flaw) =
-            self.examine_later(batches.iter().flat_map(|(_, lists)| lists).take(40).cloned().collect())
-        {
-            return Some(Failure::of(self, flaw, origin, seeds.clone().next()));
         }
         for (seed, lists) in batches {
             if let Some(flaw) = self.examine_processes(&lists) {

@@ -14,6 +14,9 @@ const BUDGET_COMMANDS: usize = 6_000;
 const SLOW_TRY_COMMANDS: usize = 150;
 /// Simpler forms of one command that are tried.
 const MAX_SIMPLER: usize = 60;
+/// Rounds that wait a second for the clock, and the parts into which each cuts the commands.
+const CLOCK_ROUNDS: usize = 20;
+const CLOCK_PARTS: usize = 20;
 
 struct Shrinker<'c, A: Checkable> {
     copies: &'c Copies<A>,
@@ -26,8 +29,10 @@ pub(super) fn shrink<A: Checkable>(copies: &Copies<A>, flaw: Flaw<A::Command>) -
     let mut shrinker = Shrinker { copies, best: flaw, budget };
     // Each round uses up some of the budget.
     while shrinker.remove_commands() | shrinker.simplify_commands() {}
-    if shrinker.best.broken.invariant == DETERMINISTIC && shrinker.best.steps.len() > 1 {
-        shrinker.wait_for_the_clock();
+    for _ in 0..CLOCK_ROUNDS {
+        if shrinker.best.broken.invariant != DETERMINISTIC || !shrinker.remove_commands_later() {
+            break;
+        }
     }
     let Shrinker { best, .. } = shrinker;
     // A flaw of one copy was shrunk without its states.
@@ -77,16 +82,19 @@ impl<A: Checkable> Shrinker<'_, A> {
         has_changed
     }
 
-    /// A clock that counts seconds shows in no quick try. So all short lists are tried at once, over one
-    /// second.
-    fn wait_for_the_clock(&mut self) {
-        let (steps, last) = (&self.best.steps, self.best.steps.len() - 1);
-        let singles = steps.iter().map(|step| vec![step.clone()]);
-        let pairs = (0..last).map(|at| vec![steps[at].clone(), steps[last].clone()]);
-        let shorter = self.copies.examine_later(singles.chain(pairs).collect());
-        if let Some(shorter) = shorter.filter(|flaw| flaw.steps.len() < steps.len()) {
-            self.best = shorter;
+    /// A clock that counts seconds shows in no quick try. So the removals of all adjacent parts are tried at
+    /// once, over one second. Returns true if one of them keeps the flaw.
+    fn remove_commands_later(&mut self) -> bool {
+        let (steps, length) = (&self.best.steps, self.best.steps.len());
+        if length <= 1 {
+            return false;
         }
+        let cuts = (0..length).step_by(length.div_ceil(CLOCK_PARTS)).chain([length]);
+        let lists = cuts.clone().flat_map(|start| {
+            let ends = cuts.clone().filter(move |end| start < *end);
+            ends.map(move |end| [&steps[..start], &steps[end..]].concat())
+        });
+        self.copies.examine_later(&Vec::from_iter(lists)).map(|(_, flaw)| self.best = flaw).is_some()
     }
 
     /// Keeps these commands if they violate the same invariant.
