@@ -381,7 +381,10 @@ impl<S: Checkable> Cluster<S> {
         entry.deadline = state.deadline();
         let first = entry.state.get_or_insert_with(|| found.clone());
         ensure(Value::are_equal(first, &found), "replicas have the same state", || {
-            format!("after {applied}, n{} has {found}, and another node had {first}", at + 1)
+            let [found, first] = [&found, first].map(|text| Value::parse(text).sorted());
+            let (path, found, first) =
+                found.difference(&first, &[]).unwrap_or((String::new(), &found, &first));
+            format!("after {applied}, state{path} is {found} at n{}, and {first} at another node", at + 1)
         })
     }
 }
