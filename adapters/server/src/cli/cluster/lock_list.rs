@@ -88,9 +88,9 @@ fn rows(lock: &HeldLock) -> Vec<String> {
         .collect()
 }
 
-/// A row fits 80 columns with a name and a value of 32 bytes together.
+/// A row fits 80 columns with a name and a value of 29 bytes together.
 fn format_row([state, mode, token, session, since, lock]: [&str; 6]) -> String {
-    format!("{state}  {mode:<9} {token:>11} {session:>11} {since:>5}  {lock}")
+    format!("{state}  {mode:<9} {token:>11} {session:>14} {since:>5}  {lock}")
 }
 
 fn number(number: Option<u64>) -> String {
@@ -120,7 +120,8 @@ mod tests {
 
     #[test]
     fn rows_fit_80_columns() {
-        let row = format_row(["holds", "exclusive", "99999999999", "99999999999", "9999d", &"x".repeat(32)]);
+        let row =
+            format_row(["holds", "exclusive", "99999999999", &"9".repeat(14), "9999d", &"x".repeat(29)]);
         assert_eq!(row.len(), 80);
     }
 }

@@ -451,7 +451,10 @@ fn paint_row(row: &str) -> String {
 }
 
 fn lock_line(HeldLock { name, value, token, held_for, key_expires_in, waiters, .. }: &HeldLock) -> String {
-    let [name, holder] = [name, value].map(|text| text.escape_debug().take(16).collect::<String>());
+    let [name, holder] = [name, value].map(|text| {
+        let text = text.escape_debug();
+        if text.clone().count() <= 16 { text.to_string() } else { text.take(15).chain(['…']).collect() }
+    });
     let holder = if holder.is_empty() { "a session" } else { &holder };
     match key_expires_in {
         Some(seconds) => format!("lock {name}: a Redis client, token {token}, for {seconds} s more"),
