@@ -390,5 +390,4 @@ fn main() {
     script.request(NodeId::new(1), 1, 42);
     script.run_for(Duration::from_millis(10));
     assert_eq!(script.machine(NodeId::new(3)).value(), 42);
-    println!("100 worlds and a script, and nothing is broken");
 }
