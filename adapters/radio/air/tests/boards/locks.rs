@@ -61,9 +61,9 @@ fn guard_is_lost_before_another_board_gets_the_lock() {
 }
 
 #[test]
-#[cfg_attr(quorate_narrow, ignore = "it reaches the bounds with indexes of 64 bits")]
 fn full_lock_table_stays_within_its_bounds() {
-    let (mut table, mut index) = (Locks::default(), u64::MAX / 2);
+    // An index has 32 bits in a narrow build.
+    let (mut table, mut index) = (Locks::default(), Index::new(u64::MAX).get() / 2);
     let mut apply = |command: Command<16>| {
         index += 1;
         assert!(codec::encoded_bytes(&command) <= Locks::COMMAND_BYTES);
@@ -86,5 +86,7 @@ fn full_lock_table_stays_within_its_bounds() {
     }
     let mut bytes = codec::ByteCounter(0);
     table.write_snapshot(&mut bytes).expect("it is counted");
-    assert!((Locks::STATE_BYTES * 8 / 10..=Locks::STATE_BYTES).contains(&bytes.0), "{}", bytes.0);
+    assert!(bytes.0 <= Locks::STATE_BYTES, "{}", bytes.0);
+    // Both builds have the same bound, which only indexes of 64 bits come near.
+    assert!(cfg!(quorate_narrow) || bytes.0 >= Locks::STATE_BYTES * 8 / 10, "{}", bytes.0);
 }
