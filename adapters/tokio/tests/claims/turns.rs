@@ -44,8 +44,8 @@ async fn sockets_are_polled_between_the_turns_of_a_busy_node() {
     let node = node.start(MemoryDisk::default().open()).await.expect("the node starts");
     let commands = (0..60).map(|_| node.handle().request(Request::Command(())));
     let (_, applied) = tokio::join!(futures_util::future::join_all(commands), async {
-        socket.readable().await.expect("the byte arrives");
+        socket.peek(&mut [0]).await.expect("the byte arrives");
         APPLIED.load(Ordering::Relaxed)
     });
-    assert!(applied < 20, "the byte was noticed after {applied} commands");
+    assert!((11..20).contains(&applied), "the byte was noticed after {applied} commands");
 }
