@@ -212,3 +212,63 @@ impl<M: Driven> fmt::Debug for Bare<M> {
         write!(f, "Bare({} pending)", self.pending.len())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::time::Duration;
+
+    use quorate::space::Heap;
+    use quorate::{EntryMeta, Replicated, State, WallTime, replicated};
+
+    use super::*;
+    use crate::node::{Action, RawNode, Work};
+    use crate::storage::{MemoryDisk, Storage};
+
+    thread_local! {
+        static NOW: Cell<Instant> = Cell::default();
+    }
+
+    /// Each command takes a millisecond.
+    #[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
+    struct Slow;
+
+    impl State for Slow {
+        type Command = ();
+        type Reply = ();
+
+        fn apply(&mut self, _: EntryMeta, (): &()) {
+            NOW.set(NOW.get().after(Duration::from_millis(1)));
+        }
+    }
+
+    /// Returns the milliseconds that the step has taken.
+    fn step(node: &mut RawNode<Bare<Replicated<Slow, Heap>>>) -> u128 {
+        let start = NOW.get().after(Duration::from_millis(10));
+        NOW.set(start);
+        node.set_time(start, WallTime::default());
+        node.step(|| NOW.get());
+        while let Some(action) = node.poll() {
+            if let Action::Run(_, job) = action {
+                node.on_done(job.run());
+            }
+        }
+        NOW.get().since(start).as_millis()
+    }
+
+    #[test]
+    fn step_ends_after_two_milliseconds_of_commands() {
+        let (id, mut storage) = (NodeId::new(1), MemoryDisk::default().open());
+        let (peers, machine) = ([(id, "a:1".into())].into(), replicated::Settings::new(id, &[id]));
+        let setup = Setup::new(Settings::fixed(ClusterId::new(1), id, peers, machine));
+        let (service, contents) = (Bare::new(Arc::default()), storage.load().expect("it is empty"));
+        let mut node =
+            RawNode::new(setup, service, (Box::new(storage), contents), 1, NOW.get()).expect("it is new");
+        (0..100).for_each(|_| _ = step(&mut node));
+
+        let (replies, _outcomes): (Vec<_>, Vec<_>) = (0..10).map(|_| reply()).unzip();
+        replies.into_iter().for_each(|reply| node.request((replicated::Request::Command(()), reply)));
+        let busy_steps: Vec<_> = (0..100).map(|_| step(&mut node)).filter(|millis| *millis > 0).collect();
+        assert_eq!(busy_steps, [2; 5]);
+    }
+}

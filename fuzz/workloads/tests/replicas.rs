@@ -4,19 +4,10 @@ use quorate_sim::{Faults, MicrosRange, ProcessFault, Simulation, check};
 use quorate_workloads::SimulatedMachine;
 use std::time::Duration;
 
-fn passes(seed: u64) {
-    let replica = SimulatedMachine::by_name("replica").expect("a machine");
-    assert_eq!(replica.run(Simulation::random(seed, 3)).violation, None);
-}
-
 #[test]
 fn upgrades_run_each_migration() {
-    passes(529);
-}
-
-#[test]
-fn request_of_a_dead_process_does_not_displace_its_successor() {
-    passes(1290);
+    let replica = SimulatedMachine::by_name("replica").expect("a machine");
+    assert_eq!(replica.run(Simulation::random(529, 3)).violation, None);
 }
 
 #[derive(Debug, Default, serde::Serialize, serde::Deserialize)]

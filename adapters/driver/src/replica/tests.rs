@@ -1,8 +1,9 @@
-//! Replicas whose applications are slow, without threads, sockets or a clock.
+//! Replicas whose applications are slow or faulty, without threads, sockets or a clock.
 
 mod backlog;
 mod nodes;
 
+use std::cell::Cell;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -19,6 +20,11 @@ use nodes::{BACKLOG_ENTRIES, Nodes, SNAPSHOT_ENTRIES, TIMEOUT};
 /// The command that makes a [`List`] panic.
 const POISON: u32 = u32::MAX;
 
+thread_local! {
+    /// The next [`List`] that applies a command stores a number that is too high by this much.
+    static ERROR: Cell<u32> = const { Cell::new(0) };
+}
+
 /// The numbers so far. The reply is the number.
 #[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
 struct List(Vec<u32>);
@@ -28,7 +34,7 @@ impl State for List {
     type Reply = u32;
 
     fn apply(&mut self, _: EntryMeta, number: &u32) -> u32 {
-        self.0.push(*number);
+        self.0.push(*number + ERROR.take());
         assert_ne!(*number, POISON);
         *number
     }
@@ -139,4 +145,17 @@ fn read_at_an_index_fails_if_the_node_has_lost_that_entry_again() {
     nodes.complete(follower.port.status_where(|status| status.id > before)).expect("it joins again");
     nodes.pass_requests(1, requests);
     assert_eq!(nodes.complete(read).map_err(|error| error.kind()), Err(ErrorKind::Unavailable));
+}
+
+#[test]
+fn replica_that_differs_gets_the_state_of_the_majority() {
+    let (mut nodes, handles) = Nodes::start();
+    let lists = |nodes: &mut Nodes| {
+        handles.each_ref().map(|node| nodes.complete(node.read(|list| list.0.clone())).expect("it serves"))
+    };
+    ERROR.set(1);
+    assert_eq!(nodes.complete(handles[0].command(7)), Ok(7));
+    assert_eq!(lists(&mut nodes), [[8], [7], [7]]);
+    nodes.run_for(5 * TIMEOUT);
+    assert_eq!(lists(&mut nodes), [[7]; 3]);
 }

@@ -49,6 +49,35 @@ fn loss_is_reported_while_a_group_does_not_take_the_successor_in() {
 }
 
 #[test]
+fn request_of_a_dead_process_does_not_displace_its_successor() {
+    // The successor gets no data, so it is still joining when the leader changes.
+    let run_half_a_second = |hosts: &mut Hosts| {
+        for _ in 0..50 {
+            hosts.in_flight.retain(|packet| packet.to != 3 || !packet.is_of_machine());
+            hosts.step();
+        }
+    };
+    let mut hosts = Hosts::three();
+    hosts.kill(3);
+    hosts.run_seconds(3);
+    hosts.submit(2, Request::HandOver).expect("it runs");
+    // A node that has resigned refuses to lead for a while.
+    hosts.run_seconds(10);
+    // Only node 2 hears the first process, and only node 1, the leader, hears the second one.
+    for deaf in [1, 2] {
+        hosts.cuts = [(3, deaf), (deaf, 3)].into();
+        hosts.swap_disk(3, Disk::default());
+        run_half_a_second(&mut hosts);
+    }
+    assert_eq!(hosts.id(3), Some(4));
+    hosts.submit(1, Request::HandOver).expect("it runs");
+    run_half_a_second(&mut hosts);
+    assert_eq!(hosts.leader(1), Some(2));
+    hosts.heal();
+    hosts.settle(1, &[1, 2, 4]);
+}
+
+#[test]
 fn restarted_nodes_report_no_loss_that_has_healed() {
     let mut hosts = Hosts::three();
     hosts.swap_disk(3, Disk::default());
