@@ -1,6 +1,6 @@
 //! Tests of `quorate-client` with nodes in this process.
 
-use crate::support::{TIMEOUT, TestClient, TestServer, cluster};
+use crate::support::{TIMEOUT, TestClient, TestServer, cluster, data_directory};
 use quorate_client::{Client, Error, Request, blocking};
 use quorate_server::Replica;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ async fn within<T>(future: impl Future<Output = T>) -> T {
 
 #[tokio::test]
 async fn lock_excludes_other_requests_until_it_is_released_or_dropped() {
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let (_nodes, client) = connect(&data).await;
     let first = client.lock("printer").await.expect("it is free");
     assert!(first.holds());
@@ -46,7 +46,7 @@ async fn lock_excludes_other_requests_until_it_is_released_or_dropped() {
 
 #[tokio::test]
 async fn readers_share_a_lock_and_a_semaphore_has_a_limit() {
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let (_nodes, client) = connect(&data).await;
     let two = || Request::semaphore("gpu", 2).wait(Duration::ZERO);
     for (request, other) in [(Request::shared("catalogue"), now("catalogue")), (two(), two())] {
@@ -61,7 +61,7 @@ async fn readers_share_a_lock_and_a_semaphore_has_a_limit() {
 
 #[tokio::test]
 async fn observer_sees_the_present_leader_and_then_each_change() {
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let (mut nodes, client) = connect(&data).await;
     let first = client.campaign("reports", "one").await.expect("nobody leads");
     let mut leaders = client.observe("reports");
@@ -90,7 +90,7 @@ async fn observer_sees_the_present_leader_and_then_each_change() {
 
 #[tokio::test]
 async fn withdrawn_request_leaves_the_queue() {
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let (_nodes, client) = connect(&data).await;
     let held = client.lock("printer").await.expect("it is free");
     let waiting = tokio::time::timeout(Duration::from_millis(300), client.lock("printer")).await;
@@ -101,7 +101,7 @@ async fn withdrawn_request_leaves_the_queue() {
 
 #[tokio::test]
 async fn holder_and_waiter_continue_when_their_node_stops() {
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let (mut nodes, client) = connect(&data).await;
     let client = client.with_ttl(Duration::from_secs(10));
     let held = client.lock("printer").await.expect("it is free");
@@ -123,7 +123,7 @@ async fn holder_and_waiter_continue_when_their_node_stops() {
 
 #[tokio::test]
 async fn holder_learns_that_its_lock_is_in_jeopardy_and_then_lost() {
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let (nodes, client) = connect(&data).await;
     let ttl = Duration::from_secs(3);
     let held = client.with_ttl(ttl).lock("printer").await.expect("it is free");
@@ -142,7 +142,7 @@ async fn holder_learns_that_its_lock_is_in_jeopardy_and_then_lost() {
 
 #[tokio::test]
 async fn holder_learns_that_its_session_was_closed() {
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let (nodes, client) = connect(&data).await;
     let held = client.with_ttl(Duration::from_secs(3)).lock("printer").await.expect("it is free");
     let mut other = TestClient::connect(&nodes[1].1).await;
@@ -155,7 +155,7 @@ async fn holder_learns_that_its_session_was_closed() {
 
 #[tokio::test]
 async fn blocking_client_releases_a_lock_at_the_end_of_its_scope() {
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let (nodes, _) = connect(&data).await;
     let addresses = addresses(&nodes);
     let blocking = move || {
@@ -181,7 +181,7 @@ async fn errors_name_the_nodes_and_no_password() {
     assert!(text.contains("127.0.0.1:1: Connection refused") && text.contains("127.0.0.1:2"), "{text}");
     assert!(!text.contains("secret"), "{text}");
     assert_eq!(Client::connect(["http://ann:secret@x"]).await.expect_err("invalid"), Error::Address);
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let (_nodes, client) = connect(&data).await;
     let error = client.lock("x".repeat(65)).await.expect_err("too long");
     assert!(error.to_string().contains("lock name is longer than 64 bytes"), "{error}");

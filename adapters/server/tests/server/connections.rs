@@ -1,17 +1,16 @@
 //! Sockets of clients, and those for HTTP.
 
-use crate::support::{TestClient, cluster, serve};
+use crate::support::{TestClient, cluster, data_directory, serve};
 use quorate_server::Server;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
 #[tokio::test]
 async fn client_can_send_a_long_pipeline_before_it_reads() {
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let nodes = cluster(1, &data).await;
     let served = serve(Arc::clone(&nodes[0].0), 100).await;
     let mut client = TestClient::connect(&served).await;
@@ -26,7 +25,7 @@ async fn client_can_send_a_long_pipeline_before_it_reads() {
 
 #[tokio::test]
 async fn client_over_the_connection_limit_is_rejected() {
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let nodes = cluster(1, &data).await;
     let served = serve(Arc::clone(&nodes[0].0), 1).await;
     let mut first = TestClient::connect(&served).await;
@@ -47,7 +46,7 @@ async fn client_over_the_connection_limit_is_rejected() {
 
 #[tokio::test]
 async fn idle_connections_do_not_delay_a_health_check() {
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let (nodes, (_stop, stopped)) = (cluster(1, &data).await, watch::channel(false));
     let bind = async || TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let listener = bind().await;

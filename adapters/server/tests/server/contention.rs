@@ -1,12 +1,11 @@
 //! Clients of several nodes that use the same channels, collections and keys at the same time.
 
-use crate::support::{TestClient, cluster};
+use crate::support::{TestClient, cluster, data_directory};
 use std::time::{Duration, Instant};
-use tempfile::TempDir;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn message_reaches_subscribers_at_all_nodes_if_its_transaction_takes_effect() {
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let nodes = cluster(3, &data).await;
     let mut subscribers = Vec::new();
     for (_, served) in &nodes {
@@ -45,7 +44,7 @@ async fn message_reaches_subscribers_at_all_nodes_if_its_transaction_takes_effec
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn element_pushed_at_one_node_ends_the_wait_at_another() {
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let nodes = cluster(3, &data).await;
     let (mut waiting, mut pushing) =
         (TestClient::connect(&nodes[0].1).await, TestClient::connect(&nodes[1].1).await);
@@ -57,7 +56,7 @@ async fn element_pushed_at_one_node_ends_the_wait_at_another() {
 
 #[tokio::test]
 async fn large_elements_move_and_too_large_arguments_are_refused() {
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let nodes = cluster(1, &data).await;
     let mut client = TestClient::connect(&nodes[0].1).await;
     let (element, key) = ("x".repeat(500 * 1024), "x".repeat(1900 * 1024));
@@ -91,7 +90,7 @@ async fn elements_move_while_others_push_without_pause() {
     const MOVES: u32 = 20;
     /// Most of this is for a busy machine.
     const TIME_FOR_ONE: Duration = Duration::from_secs(1);
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let nodes = cluster(3, &data).await;
     let group = |key: &str| nodes[0].0.front().placement().group(key.as_bytes());
     let distant = (0..).map(|number| format!("done:{number}")).find(|key| group(key) != group("{jobs}"));
@@ -116,7 +115,7 @@ async fn elements_move_while_others_push_without_pause() {
 #[tokio::test(flavor = "multi_thread")]
 async fn scripts_on_all_nodes_end_while_others_write_their_key_without_pause() {
     const SCRIPTS: usize = 3;
-    let data = TempDir::new().expect("a temporary directory");
+    let data = data_directory();
     let nodes = cluster(3, &data).await;
     for (write, script) in [
         ("INCR k", "return redis.call('INCRBY', KEYS[1], 2)"),
@@ -147,7 +146,7 @@ async fn scripts_on_all_nodes_end_while_others_write_their_key_without_pause() {
 #[tokio::test(flavor = "multi_thread")]
 async fn scripts_that_read_see_one_state_while_others_write() {
     const SCRIPTS: usize = 20;
-    let data = TempDir::new().expect("a temporary directory");
+    let data = data_directory();
     let nodes = cluster(3, &data).await;
     let mut client = TestClient::connect(&nodes[0].1).await;
     client.assert_replies(&[("SET a 1", "OK")]).await;
@@ -177,7 +176,7 @@ async fn scripts_that_read_see_one_state_while_others_write() {
 #[tokio::test(flavor = "multi_thread")]
 async fn scripts_on_all_nodes_change_keys_of_several_groups_together() {
     const TRANSFERS: i64 = 20;
-    let data = TempDir::new().expect("a temporary directory");
+    let data = data_directory();
     let nodes = cluster(3, &data).await;
     // The second key of each transfer is not in KEYS.
     let transfer = "redis.call('DECR', KEYS[1]) return redis.call('INCR', ARGV[1])";

@@ -1,6 +1,6 @@
 //! Tests of the `quorate lock` binary with nodes in this process.
 
-use crate::support::{TIMEOUT, TestClient, TestServer, cluster};
+use crate::support::{TIMEOUT, TestClient, TestServer, cluster, data_directory};
 
 use quorate_server::Replica;
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -20,7 +20,7 @@ struct TestCluster {
 
 impl TestCluster {
     async fn start(count: u64) -> Self {
-        let data = TempDir::new().expect("a directory");
+        let data = data_directory();
         Self { running: cluster(count, &data).await, _data: data }
     }
 

@@ -1,12 +1,11 @@
 //! Locks and sagas on several nodes.
 
-use crate::support::{TestClient, TestServer, cluster};
+use crate::support::{TestClient, TestServer, cluster, data_directory};
 use quorate::raft::Role;
 use quorate_server::Replica;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tempfile::TempDir;
 
 /// Connects and opens a session with this TTL.
 async fn open_session(served: &TestServer, number: u64, millis: u64) -> (TestClient, String) {
@@ -27,7 +26,7 @@ async fn request_on_new_connection(served: &TestServer, line: &str) -> String {
 
 #[tokio::test]
 async fn shutdown_answers_waiters_but_keeps_their_place() {
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let mut nodes = cluster(3, &data).await;
     let ((_one, one), (_other, other)) = (nodes.remove(0), nodes.remove(0));
     let (mut ann, holder) = open_session(&other, 1, 3_600_000).await;
@@ -48,7 +47,7 @@ async fn shutdown_answers_waiters_but_keeps_their_place() {
 
 #[tokio::test]
 async fn waiters_on_all_nodes_are_granted_in_fifo_order() {
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let nodes = cluster(3, &data).await;
     let (mut ann, holder) = open_session(&nodes[0].1, 1, 3_600_000).await;
     let mut last = ann.request(&format!("LOCK.ACQUIRE {holder} x 1000")).await;
@@ -74,7 +73,7 @@ async fn waiters_on_all_nodes_are_granted_in_fifo_order() {
 
 #[tokio::test]
 async fn acquire_returns_nil_after_its_timeout() {
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let nodes = cluster(3, &data).await;
     let (mut ann, holder) = open_session(&nodes[0].1, 1, 3_600_000).await;
     let (mut bob, session) = open_session(&nodes[1].1, 2, 3_600_000).await;
@@ -89,7 +88,7 @@ async fn acquire_returns_nil_after_its_timeout() {
 
 #[tokio::test]
 async fn unrenewed_lock_is_granted_to_the_next_after_its_lease() {
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let nodes = cluster(3, &data).await;
     let (mut bob, session) = open_session(&nodes[2].1, 2, 3_600_000).await;
     // All groups have leaders by now. An election could outlast a lease.
@@ -122,7 +121,7 @@ async fn wait_for_leader(nodes: &[(Arc<Replica>, TestServer)]) -> usize {
 
 #[tokio::test]
 async fn lock_and_waiter_survive_leader_failure() {
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let mut nodes = cluster(3, &data).await;
     let leader = wait_for_leader(&nodes).await;
     let (mut ann, holder) = open_session(&nodes[leader].1, 1, 3_600_000).await;
@@ -146,7 +145,7 @@ fn median(mut took: Vec<Duration>) -> Duration {
 
 #[tokio::test]
 async fn released_lock_is_granted_within_about_one_commit() {
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let nodes = cluster(3, &data).await;
     // The fastest of several attempts counts, since a busy machine delays some.
     for _ in 0..4 {
@@ -189,7 +188,7 @@ fn parse_revision(reply: &str) -> &str {
 
 #[tokio::test]
 async fn observer_at_another_node_sees_each_leader() {
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let nodes = cluster(3, &data).await;
     let mut ann = TestClient::connect(&nodes[0].1).await;
     let mut eve = TestClient::connect(&nodes[2].1).await;
@@ -220,7 +219,7 @@ async fn claim(client: &mut TestClient, request: &str) -> (String, String, Strin
 
 #[tokio::test]
 async fn claims_find_the_steps_of_all_groups() {
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let nodes = cluster(3, &data).await;
     let mut one = TestClient::connect(&nodes[0].1).await;
     let mut other = TestClient::connect(&nodes[1].1).await;

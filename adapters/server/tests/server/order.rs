@@ -1,11 +1,10 @@
 //! The commands of a connection take effect in the order in which they were sent, on nodes with logs and wait
 //! queues.
 
-use crate::support::{TestClient, TestServer, cluster};
+use crate::support::{TestClient, TestServer, cluster, data_directory};
 use quorate_front::Placement;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use tempfile::TempDir;
 use tokio::task::JoinSet;
 
 /// Repetitions in a test, so that a wrong order is likely to show.
@@ -75,7 +74,7 @@ async fn count_up(served: &TestServer, keys: &[String]) {
 
 #[tokio::test]
 async fn write_does_not_overtake_one_that_waits_for_a_locked_key() {
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let (nodes, mut others) = (cluster(1, &data).await, Bystanders::default());
     let served = &nodes[0].1;
     // A read over several groups locks its keys.
@@ -90,7 +89,7 @@ async fn write_does_not_overtake_one_that_waits_for_a_locked_key() {
 
 #[tokio::test]
 async fn read_does_not_overtake_one_that_waits_for_a_locked_key() {
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let (nodes, mut others) = (cluster(1, &data).await, Bystanders::default());
     let served = &nodes[0].1;
     // It locks the flag for writing, and never changes it.
@@ -107,7 +106,7 @@ async fn read_does_not_overtake_one_that_waits_for_a_locked_key() {
 
 #[tokio::test]
 async fn other_nodes_see_writes_to_several_groups_in_order() {
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let (nodes, mut others) = (cluster(3, &data).await, Bystanders::default());
     let keys = names("k");
     let reads: Vec<_> = keys.iter().rev().map(|key| format!("GET {key}")).collect();
@@ -120,7 +119,7 @@ async fn other_nodes_see_writes_to_several_groups_in_order() {
 
 #[tokio::test]
 async fn other_nodes_deliver_messages_in_order() {
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let nodes = cluster(3, &data).await;
     let (mut publisher, mut subscriber) =
         (TestClient::connect(&nodes[0].1).await, TestClient::connect(&nodes[1].1).await);
@@ -144,7 +143,7 @@ async fn other_nodes_deliver_messages_in_order() {
 
 #[tokio::test]
 async fn subscription_begins_after_earlier_messages() {
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let nodes = cluster(1, &data).await;
     let mut client = TestClient::connect(&nodes[0].1).await;
     let replies = client.pipeline(&["PUBLISH c early", "SUBSCRIBE c", "UNSUBSCRIBE c"]).await;
@@ -153,7 +152,7 @@ async fn subscription_begins_after_earlier_messages() {
 
 #[tokio::test]
 async fn changes_of_users_keep_their_place() {
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let nodes = cluster(3, &data).await;
     let (mut admin, mut other) =
         (TestClient::connect(&nodes[0].1).await, TestClient::connect(&nodes[1].1).await);
@@ -166,7 +165,7 @@ async fn changes_of_users_keep_their_place() {
 
 #[tokio::test]
 async fn sagas_start_in_order() {
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let nodes = cluster(1, &data).await;
     let mut client = TestClient::connect(&nodes[0].1).await;
     let starts = (0..ROUNDS).rev().map(|number| format!("SAGA.START {{t}}{number} STEP queue payload"));

@@ -1,8 +1,7 @@
 //! Tests of servers on replicated nodes, with files and sockets.
 
-use crate::support::{TestClient, cluster};
+use crate::support::{TestClient, cluster, data_directory};
 use std::time::{Duration, Instant};
-use tempfile::TempDir;
 
 /// Time without requests after which all groups are quiescent.
 const IDLE_TIME: Duration = Duration::from_secs(1);
@@ -11,7 +10,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test]
 async fn pipelined_writes_are_applied_in_order() {
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let nodes = cluster(1, &data).await;
     let mut client = TestClient::connect(&nodes[0].1).await;
     // A single write, so that the requests arrive together.
@@ -23,7 +22,7 @@ async fn pipelined_writes_are_applied_in_order() {
 
 #[tokio::test]
 async fn acknowledged_writes_survive_their_node() {
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let mut nodes = cluster(3, &data).await;
     let mut clients = Vec::new();
     for (_, served) in &nodes {
@@ -48,7 +47,7 @@ async fn acknowledged_writes_survive_their_node() {
 
 #[tokio::test]
 async fn front_that_is_made_after_the_stop_of_its_node_has_ended() {
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let (replica, _served) = cluster(1, &data).await.remove(0);
     replica.shutdown().await;
     replica.renew();
@@ -57,7 +56,7 @@ async fn front_that_is_made_after_the_stop_of_its_node_has_ended() {
 
 #[tokio::test]
 async fn commands_on_all_keys_see_acknowledged_transactions() {
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let nodes = cluster(3, &data).await;
     let mut client = TestClient::connect(&nodes[0].1).await;
     for _ in 0..15 {
@@ -74,7 +73,7 @@ async fn commands_on_all_keys_see_acknowledged_transactions() {
 
 #[tokio::test]
 async fn status_shows_no_leader_without_a_majority() {
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let mut nodes = cluster(3, &data).await;
     let mut client = TestClient::connect(&nodes[2].1).await;
     // The first leaders of the groups may be other nodes.
@@ -97,7 +96,7 @@ async fn status_shows_no_leader_without_a_majority() {
 
 #[tokio::test]
 async fn every_node_returns_the_token_of_a_grant_to_its_holder_alone() {
-    let data = TempDir::new().expect("a directory");
+    let data = data_directory();
     let nodes = cluster(3, &data).await;
     for (_, served) in &nodes {
         let mut client = TestClient::connect(served).await;

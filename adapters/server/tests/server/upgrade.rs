@@ -1,6 +1,6 @@
 //! Upgrades of real nodes to a release that only these tests have.
 
-use crate::support::{TestClient, TestServer, serve};
+use crate::support::{TestClient, TestServer, data_directory, serve};
 use quorate::cluster::{Config, Identity, Rejection, Start};
 use quorate::transaction::Request;
 use quorate::{ClusterId, NodeId};
@@ -42,7 +42,7 @@ impl Cluster {
     /// Starts nodes 1 to 3 on data of this release.
     async fn start(releases: [Release; 3]) -> Self {
         let bind = |id| (NodeId::new(id), std::net::TcpListener::bind("127.0.0.1:0").expect("a port"));
-        let (data, listeners) = (TempDir::new().expect("a directory"), (1..=3).map(bind).collect());
+        let (data, listeners) = (data_directory(), (1..=3).map(bind).collect());
         let mut cluster = Self { data, listeners, nodes: BTreeMap::new() };
         let addresses = (1..=3).map(|number| (NodeId::new(number), cluster.address(number))).collect();
         for (number, release) in (1..).zip(releases) {
