@@ -1,7 +1,13 @@
 //! Clients of several nodes that use the same channels, collections and keys at the same time.
 
 use crate::support::{TestClient, cluster, data_directory};
+use std::cell::Cell;
 use std::time::{Duration, Instant};
+use tokio::sync::Mutex;
+
+/// Tests that keep all processors busy take turns. Together, they make requests time out, also in other
+/// tests.
+static FULL_LOAD: Mutex<()> = Mutex::const_new(());
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn message_reaches_subscribers_at_all_nodes_if_its_transaction_takes_effect() {
@@ -90,6 +96,7 @@ async fn elements_move_while_others_push_without_pause() {
     const MOVES: u32 = 20;
     /// Most of this is for a busy machine.
     const TIME_FOR_ONE: Duration = Duration::from_secs(1);
+    let _turn = FULL_LOAD.lock().await;
     let data = data_directory();
     let nodes = cluster(3, &data).await;
     let group = |key: &str| nodes[0].0.front().placement().group(key.as_bytes());
@@ -115,6 +122,7 @@ async fn elements_move_while_others_push_without_pause() {
 #[tokio::test(flavor = "multi_thread")]
 async fn scripts_on_all_nodes_end_while_others_write_their_key_without_pause() {
     const SCRIPTS: usize = 3;
+    let _turn = FULL_LOAD.lock().await;
     let data = data_directory();
     let nodes = cluster(3, &data).await;
     for (write, script) in [
@@ -146,6 +154,7 @@ async fn scripts_on_all_nodes_end_while_others_write_their_key_without_pause() {
 #[tokio::test(flavor = "multi_thread")]
 async fn scripts_that_read_see_one_state_while_others_write() {
     const SCRIPTS: usize = 20;
+    let _turn = FULL_LOAD.lock().await;
     let data = data_directory();
     let nodes = cluster(3, &data).await;
     let mut client = TestClient::connect(&nodes[0].1).await;
@@ -165,8 +174,7 @@ async fn scripts_that_read_see_one_state_while_others_write() {
         let mut client = TestClient::connect(server).await;
         for _ in 0..SCRIPTS {
             let count = "return redis.call('EXISTS', KEYS[1]) + redis.call('EXISTS', KEYS[2])";
-            client.send_parts(&["EVAL_RO", count, "2", "a", "b"]).await;
-            assert_eq!(client.next_reply().await, "1");
+            assert_eq!(client.request_parts_until_served(&["EVAL_RO", count, "2", "a", "b"]).await, "1");
         }
     });
     futures_util::future::join_all(readers).await;
@@ -175,24 +183,29 @@ async fn scripts_that_read_see_one_state_while_others_write() {
 /// Scripts read keys while other scripts, on all nodes, change them in transactions across groups.
 #[tokio::test(flavor = "multi_thread")]
 async fn scripts_on_all_nodes_change_keys_of_several_groups_together() {
-    const TRANSFERS: i64 = 20;
+    const TRANSFERS: usize = 20;
+    let _turn = FULL_LOAD.lock().await;
     let data = data_directory();
     let nodes = cluster(3, &data).await;
     // The second key of each transfer is not in KEYS.
     let transfer = "redis.call('DECR', KEYS[1]) return redis.call('INCR', ARGV[1])";
     let accounts = ["a", "b", "c", "d"];
+    let balances = accounts.map(|_| Cell::new(0));
     let clients = (0..6).map(async |client| {
         let mut connection = TestClient::connect(&nodes[client % 3].1).await;
-        for at in 0..TRANSFERS as usize {
-            let (from, to) = (accounts[(client + at) % 4], accounts[(client + 2 * at + 1) % 4]);
-            connection.send_parts(&["EVAL", transfer, "1", from, to]).await;
-            let reply = connection.next_reply().await;
+        for at in 0..TRANSFERS {
+            let (from, to) = ((client + at) % 4, (client + 2 * at + 1) % 4);
+            let request = ["EVAL", transfer, "1", accounts[from], accounts[to]];
+            let reply = connection.request_parts_until_served(&request).await;
             assert!(reply.parse::<i64>().is_ok(), "{reply}");
+            balances[from].update(|balance| balance - 1);
+            balances[to].update(|balance| balance + 1);
         }
     });
     futures_util::future::join_all(clients).await;
+    // Each transfer took effect once, and no refused attempt did.
     let mut client = TestClient::connect(&nodes[0].1).await;
-    let sum = "local sum = 0 for _, key in ipairs(KEYS) do sum = sum + redis.call('GET', key) end return sum";
-    client.send_parts(&[&["EVAL", sum, "4"][..], &accounts].concat()).await;
-    assert_eq!(client.next_reply().await, "0");
+    for (account, balance) in accounts.iter().zip(balances) {
+        client.assert_replies(&[(&format!("GET {account}"), &format!("\"{}\"", balance.get()))]).await;
+    }
 }

@@ -152,9 +152,14 @@ impl TestClient {
 
     /// Repeats a request while the server refuses it without effect, as it may on a busy machine.
     pub(crate) async fn request_until_served(&mut self, line: &str) -> String {
+        self.request_parts_until_served(&line.split(' ').collect::<Vec<_>>()).await
+    }
+
+    pub(crate) async fn request_parts_until_served(&mut self, parts: &[&str]) -> String {
         let served = async {
             loop {
-                let reply = self.request(line).await;
+                self.send_parts(parts).await;
+                let reply = self.next_reply().await;
                 if !reply.contains("TRYAGAIN") {
                     return reply;
                 }
