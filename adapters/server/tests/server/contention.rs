@@ -1,7 +1,6 @@
 //! Clients of several nodes that use the same channels, collections and keys at the same time.
 
 use crate::support::{TestClient, cluster, data_directory};
-use std::cell::Cell;
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 
@@ -190,22 +189,16 @@ async fn scripts_on_all_nodes_change_keys_of_several_groups_together() {
     // The second key of each transfer is not in KEYS.
     let transfer = "redis.call('DECR', KEYS[1]) return redis.call('INCR', ARGV[1])";
     let accounts = ["a", "b", "c", "d"];
-    let balances = accounts.map(|_| Cell::new(0));
     let clients = (0..6).map(async |client| {
         let mut connection = TestClient::connect(&nodes[client % 3].1).await;
         for at in 0..TRANSFERS {
-            let (from, to) = ((client + at) % 4, (client + 2 * at + 1) % 4);
-            let request = ["EVAL", transfer, "1", accounts[from], accounts[to]];
-            let reply = connection.request_parts_until_served(&request).await;
+            let (from, to) = (accounts[(client + at) % 4], accounts[(client + 2 * at + 1) % 4]);
+            let reply = connection.request_parts_until_served(&["EVAL", transfer, "1", from, to]).await;
             assert!(reply.parse::<i64>().is_ok(), "{reply}");
-            balances[from].update(|balance| balance - 1);
-            balances[to].update(|balance| balance + 1);
         }
     });
     futures_util::future::join_all(clients).await;
-    // Each transfer took effect once, and no refused attempt did.
+    // Each account gets as much as it gives, if each transfer took effect once and no refused attempt did.
     let mut client = TestClient::connect(&nodes[0].1).await;
-    for (account, balance) in accounts.iter().zip(balances) {
-        client.assert_replies(&[(&format!("GET {account}"), &format!("\"{}\"", balance.get()))]).await;
-    }
+    assert_eq!(client.request_until_served("MGET a b c d").await, r#"["0" "0" "0" "0"]"#);
 }
