@@ -3,11 +3,8 @@
 #[cfg(not(target_family = "wasm"))]
 pub(crate) mod application;
 pub(crate) mod availability;
-#[cfg(not(target_family = "wasm"))]
-pub(crate) mod directory;
 pub(crate) mod protocol;
 #[cfg(not(target_family = "wasm"))]
-#[doc(hidden)]
 pub(crate) mod replicas;
 #[cfg(not(target_family = "wasm"))]
 pub(crate) mod schema;

@@ -39,6 +39,9 @@ pub mod explore;
 pub mod report;
 
 mod checks;
+#[cfg(not(target_family = "wasm"))]
+#[doc(hidden)]
+mod nodes;
 mod trace;
 mod world;
 
@@ -68,15 +71,16 @@ pub use world::{Report, Violation, World};
 /// Further items for the workloads and the playground of this repository. They may change in any release.
 #[doc(hidden)]
 pub mod internals {
-    #[cfg(not(target_family = "wasm"))]
-    pub use crate::checks::{
-        directory::Scratch,
-        replicas::host::Delay,
-        replicas::network::{Listener, Socket, address_of},
-        replicas::{SECOND, Site, runtime},
-    };
     pub use crate::explore::fingerprint::fingerprint;
     pub use crate::explore::visited::{MAX_NODES, Numbered};
+    #[cfg(not(target_family = "wasm"))]
+    pub use crate::nodes::{
+        SECOND, Site,
+        directory::Scratch,
+        host::Delay,
+        network::{Listener, Socket, address_of},
+        runtime,
+    };
     pub use crate::report::{page::html, source::as_test};
     pub use crate::trace::{Recorder, Trace, Value, hash_snapshot};
     pub use crate::world::{clock::SkewedClock, panics};

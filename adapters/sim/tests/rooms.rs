@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-const ROOMS: [&str; 5] = ["trace", "world", "report", "explore", "checks"];
+const ROOMS: [&str; 6] = ["trace", "world", "nodes", "report", "explore", "checks"];
 
 fn code(path: &Path) -> String {
     let Ok(entries) = fs::read_dir(path) else {

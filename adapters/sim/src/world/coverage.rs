@@ -38,7 +38,7 @@ macro_rules! paths {
 /// Counts for a fixed list of paths.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Coverage {
-    names: &'static [&'static str],
+    names: Vec<&'static str>,
     counts: Vec<u64>,
 }
 
@@ -46,7 +46,7 @@ impl Coverage {
     /// Starts with a count of zero for each name.
     #[must_use]
     pub fn of(names: &'static [&'static str]) -> Self {
-        Self { names, counts: vec![0; names.len()] }
+        Self { names: names.to_vec(), counts: vec![0; names.len()] }
     }
 
     /// Increments the count of the path at index `at`.
@@ -67,6 +67,13 @@ impl Coverage {
     pub fn merge(&mut self, other: &Self) {
         assert!(self.names == other.names, "counts of different paths cannot be added");
         self.counts.iter_mut().zip(&other.counts).for_each(|(sum, count)| *sum += count);
+    }
+
+    /// Adds further paths with their counts.
+    #[cfg(not(target_family = "wasm"))]
+    pub(crate) fn append(&mut self, other: &Self) {
+        self.names.extend(&other.names);
+        self.counts.extend(&other.counts);
     }
 
     /// The names with their counts, in the order of declaration.

@@ -1,9 +1,9 @@
 //! Trials with a fault at the moment at which it matters, which random faults seldom hit.
 
-use super::host::Delay;
 use super::trials::RESIGNATION_MICROS;
 use super::{Cluster, SECOND};
 use crate::checks::application::Checkable;
+use crate::nodes::host::Delay;
 use crate::{Check, ensure};
 use futures_util::future::{join, join_all};
 use quorate_driver::replica::ErrorKind;

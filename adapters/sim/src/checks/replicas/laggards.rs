@@ -1,9 +1,9 @@
 //! Trials of a node that stays behind the others, although nothing fails.
 
-use super::host::Delay;
 use super::trials::{RESIGNATION_MICROS, none_in_doubt};
 use super::{Cluster, SECOND};
 use crate::checks::application::Checkable;
+use crate::nodes::host::Delay;
 use crate::{Check, ensure};
 use std::rc::Rc;
 

@@ -3,18 +3,10 @@
 crate::paths! {
     /// What the seeds should reach now and then.
     pub(super) enum Path {
-        Reset = "a connection was reset",
-        TimedOut = "a connection timed out",
-        WindowFull = "a connection took no more bytes",
-        CrashInStart = "a crash cut off a start",
-        CrashInLog = "a crash cut off a job of the log",
-        CrashInSnapshot = "a crash cut off a snapshot",
         CrashInApplication = "a crash came between two calls of the application",
-        CommitsUndone = "a power failure undid commits of a state",
         StorageFailed = "a node stopped for its storage",
         ApplicationFailed = "a node stopped for its application",
         SnapshotFailed = "the application failed to write a snapshot",
-        ThreadRefused = "a job found no thread",
         StatePostponed = "the application lacked descriptors",
         ShutDown = "a node was shut down",
         Removed = "a node was removed",
@@ -22,8 +14,6 @@ crate::paths! {
         NewIdWhileRunning = "a node got a new ID without a restart",
         Restored = "a state was restored from a snapshot",
         Refilled = "a lost state was filled again",
-        EntriesRead = "entries were read from the disk",
-        ReadBeforeCrash = "entries were read from a disk that was about to lose power",
         FilledOnce = "a slow node was filled with one copy under writes",
         Refused = "a command failed without an effect",
         InDoubt = "a command failed in doubt",

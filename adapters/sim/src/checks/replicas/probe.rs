@@ -1,19 +1,18 @@
 //! Stands between a node and its application: it checks each call against the one history of the cluster, and
 //! lets the process fail or crash between any two calls.
 
-use super::host::{Fuse, Loss, Skew, StateFiles};
 use super::locks::Grant;
 use super::{Cluster, Path};
 use crate::checks::application::{Checkable, failed};
-use crate::checks::directory::Image;
+use crate::nodes::directory::Image;
+use crate::nodes::host::{Fuse, Loss, Skew, StateFiles};
+use crate::nodes::process::running_host;
 use crate::trace::Value;
 use crate::world::panics;
 use crate::{BrokenInvariant, Check, ProcessFault, ensure};
 use quorate::{EntryMeta, Event, Index, Timestamp, WallTime};
 use quorate_disk::memory::out_of_descriptors;
 use quorate_driver::replica::{StateError, StateMachine, StateWriter};
-use std::any::Any;
-use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 use std::rc::Rc;
@@ -75,18 +74,8 @@ pub(super) struct Probe<S> {
     open: Arc<()>,
 }
 
-thread_local!(static HOST: RefCell<Option<(Rc<dyn Any>, usize)>> = const { RefCell::new(None) });
-
-/// Runs a job of a host.
-pub(super) fn with_host<T>(cluster: Rc<dyn Any>, at: usize, job: impl FnOnce() -> T) -> T {
-    HOST.set(Some((cluster, at)));
-    let result = job();
-    HOST.take();
-    result
-}
-
 fn host<S: Checkable>() -> (Rc<Cluster<S>>, usize) {
-    let (cluster, at) = HOST.with_borrow(Clone::clone).expect("only jobs call the application");
+    let (cluster, at) = running_host();
     (cluster.downcast().unwrap_or_else(|_| unreachable!("a run has one application")), at)
 }
 

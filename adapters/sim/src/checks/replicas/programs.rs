@@ -1,11 +1,11 @@
 //! Programs outside the cluster, with real clients, and the requests that these share with nodes.
 
 use super::clients::{Answer, is_passing, look};
-use super::network::address_of;
 use super::probe::{Probe, keys_of};
-use super::runtime::{self, Simulated};
 use super::{Cluster, Path, SECOND};
 use crate::checks::application::Checkable;
+use crate::nodes::network::address_of;
+use crate::nodes::runtime::{self, Simulated};
 use crate::{BrokenInvariant, Check, ensure};
 use futures_util::future::{Either, select};
 use quorate::{Index, Instant, Timestamp};

@@ -2,11 +2,11 @@
 //! thing goes wrong at a time here.
 
 use super::clients::Answer;
-use super::host::Delay;
 use super::nemesis::SHUTDOWN_MICROS;
 use super::process::Node;
 use super::{Cluster, Path, SECOND};
 use crate::checks::application::Checkable;
+use crate::nodes::host::Delay;
 use crate::{BrokenInvariant, Check, ensure};
 use futures_util::future::{Either, select};
 use quorate::cluster::Problem;

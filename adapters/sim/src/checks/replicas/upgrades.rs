@@ -1,8 +1,8 @@
 //! Hosts that change their release, and replicas that differ.
 
-use super::host::{Loss, Skew};
 use super::{Cluster, Path, SECOND};
 use crate::checks::application::Checkable;
+use crate::nodes::host::{Loss, Skew};
 use crate::{Check, ensure};
 use quorate::Index;
 use std::rc::Rc;

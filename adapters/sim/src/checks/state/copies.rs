@@ -6,7 +6,7 @@ use super::processes::Route;
 use super::regression::Setting;
 use super::timers::{DUE_TICK, EARLY_TICK, ENDLESS_TICKS, Timers, WallClock};
 use super::{Checkable, Technique, failed, releases};
-use crate::checks::directory::{Image, Scratch};
+use crate::nodes::directory::{Image, Scratch};
 use crate::trace::Value;
 use crate::world::{panics, watchdog};
 use crate::{BrokenInvariant, ensure};

@@ -8,7 +8,7 @@
 use super::commands::{self, Step};
 use super::copies::{Copies, Flaw, Instance, Mode, Observation, entry_of, first_difference};
 use super::{Checkable, Failure, Technique, failed};
-use crate::checks::directory::Scratch;
+use crate::nodes::directory::Scratch;
 use crate::report::paragraph;
 use crate::world::panics;
 use crate::world::watchdog::Watchdog;

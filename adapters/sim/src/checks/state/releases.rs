@@ -4,7 +4,7 @@
 use super::commands::Step;
 use super::copies::{Copies, Flaw, Instance, Observation, entry_of, first_difference};
 use super::{Checkable, failed};
-use crate::checks::directory::Scratch;
+use crate::nodes::directory::Scratch;
 use crate::world::panics;
 use crate::{BrokenInvariant, ensure};
 use quorate::{EntryMeta, Event, Timestamp, codec};

@@ -7,22 +7,22 @@ use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-pub(super) struct WatchedStorage(pub(super) DiskStorage, pub(super) Arc<Watch>);
+pub(crate) struct WatchedStorage(pub(crate) DiskStorage, pub(crate) Arc<Watch>);
 
 #[derive(Default)]
-pub(super) struct Watch {
+pub(crate) struct Watch {
     /// Only so many records fit, if the disk is full.
-    pub(super) room: Mutex<Option<u64>>,
+    pub(crate) room: Mutex<Option<u64>>,
     /// The node has started, so it can repeat what fails.
-    pub(super) has_started: AtomicBool,
+    pub(crate) has_started: AtomicBool,
     /// A record was written, and neither a sync nor a failure has followed.
-    pub(super) has_unsynced: AtomicBool,
+    pub(crate) has_unsynced: AtomicBool,
     /// Entries were read since this was last reset.
-    pub(super) has_read_entries: AtomicBool,
+    pub(crate) has_read_entries: AtomicBool,
     /// The calls that have failed once.
     failed: Mutex<HashSet<&'static str>>,
     /// The snapshots of the application of which chunks were written.
-    pub(super) received: Mutex<HashSet<SnapshotId>>,
+    pub(crate) received: Mutex<HashSet<SnapshotId>>,
 }
 
 impl WatchedStorage {

@@ -1,9 +1,9 @@
 //! A computer with a disk, its faults, and what the checks know about it. Times are in microseconds.
 
+use super::directory::Image;
 use super::network::Listener;
 use super::storage::Watch;
 use super::{Fault, Site};
-use crate::checks::directory::Image;
 use quorate::{ClusterId, Index, NodeId};
 use quorate_disk::memory::MemoryDisk;
 use quorate_driver::Queue;
@@ -17,10 +17,10 @@ pub struct Host {
     /// Has the name of the application, and its state. The log is on `disk`.
     pub directory: PathBuf,
     pub disk: Arc<MemoryDisk>,
-    pub(super) state: StateFiles,
+    pub(crate) state: StateFiles,
     pub process: Process,
     /// The version with which the program starts next.
-    pub(super) release: u8,
+    pub(crate) release: u8,
     pub sockets: usize,
     /// Its program listens so many ports above the first one.
     pub moves: u16,
@@ -30,22 +30,22 @@ pub struct Host {
     pub cut_until: Vec<u64>,
     pub paused_until: u64,
     /// The start of a pause after which its driver has not taken a turn.
-    pub(super) paused_at: Option<u64>,
+    pub(crate) paused_at: Option<u64>,
     /// The time until which no job of a class begins.
-    pub(super) hung_until: BTreeMap<Queue, u64>,
+    pub(crate) hung_until: BTreeMap<Queue, u64>,
     /// The process gets no descriptors and no threads before this time.
     pub short_until: u64,
-    pub(super) full_until: u64,
+    pub(crate) full_until: u64,
     /// Further delays: of each segment, of each turn of the driver, of each job of the disk, and of each call
     /// of the application.
     pub far: Delay,
     pub slow: Delay,
-    pub(super) slow_disk: Delay,
-    pub(super) slow_application: Delay,
+    pub(crate) slow_disk: Delay,
+    pub(crate) slow_application: Delay,
     /// The last identity that its node has shown.
-    pub(super) member: Option<(ClusterId, NodeId)>,
+    pub(crate) member: Option<(ClusterId, NodeId)>,
     /// What the nemesis has done to its data, until that has healed.
-    pub(super) loss: Option<Loss>,
+    pub(crate) loss: Option<Loss>,
 }
 
 /// A delay that lasts for a while.
@@ -56,7 +56,7 @@ pub struct Delay {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Loss {
+pub(crate) enum Loss {
     /// The state on disk is deleted. It has healed once it has synced this entry.
     State(Index),
     /// The node may give up this identity.
@@ -65,13 +65,13 @@ pub(super) enum Loss {
 
 /// The files of a state on disk.
 #[derive(Default)]
-pub(super) struct StateFiles {
+pub(crate) struct StateFiles {
     /// The directory that was last opened.
-    pub(super) directory: Option<PathBuf>,
+    pub(crate) directory: Option<PathBuf>,
     /// Its files at the last sync, and the last entry in them.
-    pub(super) synced: (Image, Index),
+    pub(crate) synced: (Image, Index),
     /// A restore has begun, and has not reached its sync.
-    pub(super) is_partial: bool,
+    pub(crate) is_partial: bool,
 }
 
 /// One run of the program.
@@ -80,34 +80,34 @@ pub struct Process {
     pub listener: Option<Listener>,
     /// Wakes the task that polls the driver.
     pub waker: Option<Waker>,
-    pub(super) storage: Arc<Watch>,
-    pub(super) jobs: BTreeSet<Queue>,
+    pub(crate) storage: Arc<Watch>,
+    pub(crate) jobs: BTreeSet<Queue>,
     pub crash: Option<Crash>,
     /// It loses power once its disk has done this many operations.
-    pub(super) last_operation: Option<usize>,
-    pub(super) fuse: Option<Fuse>,
+    pub(crate) last_operation: Option<usize>,
+    pub(crate) fuse: Option<Fuse>,
     /// The version that it runs.
-    pub(super) release: u8,
+    pub(crate) release: u8,
     /// How its application differs from the others, until the node has another state.
-    pub(super) skew: Option<Skew>,
+    pub(crate) skew: Option<Skew>,
     /// Its disk or its application was made to fail.
     pub has_failed: bool,
     pub is_shutting_down: bool,
     /// Lives as long as the state is open.
-    pub(super) open_state: Weak<()>,
+    pub(crate) open_state: Weak<()>,
     /// The present job of the application has found no open state.
-    pub(super) lacked_state: bool,
+    pub(crate) lacked_state: bool,
     /// A restore has begun, and may have to be repeated.
-    pub(super) is_restore_due: bool,
+    pub(crate) is_restore_due: bool,
     /// The calls of the application so far, and how many of them were restores.
-    pub(super) calls: u64,
-    pub(super) restores: u64,
+    pub(crate) calls: u64,
+    pub(crate) restores: u64,
     /// The last entry that the application has seen.
-    pub(super) applied: Index,
+    pub(crate) applied: Index,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Skew {
+pub(crate) enum Skew {
     /// Only the reply to the command with this number.
     Reply(u64),
     State,
@@ -115,21 +115,21 @@ pub(super) enum Skew {
 
 /// Ends a process after some more calls of its application. Each call counts before and after it.
 #[derive(Clone, Copy)]
-pub(super) enum Fuse {
+pub(crate) enum Fuse {
     Crash(u64),
     Failure(u64),
 }
 
 /// What the disks had at the moment of a crash. Whatever the process writes while it is dropped is lost.
 pub struct Crash {
-    pub(super) disk: Arc<MemoryDisk>,
-    pub(super) state: Option<Image>,
+    pub(crate) disk: Arc<MemoryDisk>,
+    pub(crate) state: Option<Image>,
     /// The time of the next start, unless that comes soon.
-    pub(super) restart_at: Option<u64>,
+    pub(crate) restart_at: Option<u64>,
 }
 
 impl Host {
-    pub(super) fn new(directory: PathBuf, hosts: usize) -> Self {
+    pub(crate) fn new(directory: PathBuf, hosts: usize) -> Self {
         Self { directory, cut_until: vec![0; hosts], ..Self::default() }
     }
 }
@@ -154,7 +154,7 @@ impl Site {
         let state = directory.as_deref().map(|directory| {
             let written = Image::of(directory);
             if loses_power && written != *synced && self.below(2) == 0 {
-                self.reach(super::Path::CommitsUndone);
+                self.reach(super::HostPath::CommitsUndone);
                 return synced.clone();
             }
             written

@@ -1,7 +1,7 @@
 //! The simulated world as a runtime: what `quorate-tokio` is for a real one.
 
 use super::network::{Listener, Socket, address_of};
-use super::{Fault, Path, Site};
+use super::{Fault, HostPath, Site};
 use crate::ensure;
 use futures_util::future::BoxFuture;
 use quorate_disk::memory::out_of_descriptors;
@@ -181,7 +181,7 @@ impl Io for SimulatedIo {
 
     fn run(&mut self, task: Task) -> Result<(), Task> {
         if self.check_descriptors().is_err() && self.site.below(4) == 0 {
-            self.site.reach(Path::ThreadRefused);
+            self.site.reach(HostPath::ThreadRefused);
             return Err(task);
         }
         self.site.begin_job(Rc::clone(&self.cluster), self.at, task);

@@ -1,6 +1,6 @@
 //! TCP between hosts: bytes arrive in order and in any pieces, or the connection fails.
 
-use super::{Fault, Path, SECOND, Site};
+use super::{Fault, HostPath, SECOND, Site};
 use crate::Happening;
 use crate::world::replay::Topic;
 use std::cell::RefCell;
@@ -27,10 +27,10 @@ pub struct Socket {
     outgoing: Rc<RefCell<Pipe>>,
     window_bytes: usize,
     /// The writes so far, and the bytes that the last attempt has left to its caller.
-    pub(super) writes: u64,
-    pub(super) unsent_bytes: usize,
+    pub(crate) writes: u64,
+    pub(crate) unsent_bytes: usize,
     /// Zero at the end that has accepted it.
-    pub(super) opens_at: u64,
+    pub(crate) opens_at: u64,
     fails_at: Option<(u64, ErrorKind)>,
     /// The times for which the task is woken: that of the opening or the failure, and that of a segment.
     armed: (u64, u64),
@@ -134,11 +134,11 @@ impl Socket {
         let (site, now) = (Rc::clone(&self.site), self.site.now());
         let room = self.window_bytes - self.outgoing.borrow().size_bytes;
         if room == 0 {
-            site.reach(Path::WindowFull);
+            site.reach(HostPath::WindowFull);
             self.outgoing.borrow_mut().writer = Some(context.waker().clone());
             return Poll::Pending;
         } else if site.befalls(self.here, site.faults.network.drop / 200, "has a connection that is reset") {
-            site.reach(Path::Reset);
+            site.reach(HostPath::Reset);
             return Poll::Ready(Err(ErrorKind::ConnectionReset.into()));
         }
         let len = bytes.len().min(room);
@@ -152,7 +152,7 @@ impl Socket {
         let is_closed = self.outgoing.borrow().is_closed;
         if arrives_at > now + USER_TIMEOUT_MICROS || is_closed && site.host(self.there).is_off {
             self.fails_at.get_or_insert((now + USER_TIMEOUT_MICROS, ErrorKind::TimedOut));
-            site.reach(Path::TimedOut);
+            site.reach(HostPath::TimedOut);
         } else if is_closed {
             self.fails_at
                 .get_or_insert((site.arrival(arrives_at, self.there, self.here), ErrorKind::BrokenPipe));

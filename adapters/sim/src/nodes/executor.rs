@@ -19,9 +19,9 @@ pub struct Executor {
     woken: Arc<Mutex<VecDeque<u64>>>,
 }
 
-pub(super) struct Task {
+pub(crate) struct Task {
     /// The host whose process runs it.
-    pub(super) owner: Option<usize>,
+    pub(crate) owner: Option<usize>,
     future: Pin<Box<dyn Future<Output = ()>>>,
     signal: Arc<Signal>,
 }
@@ -42,7 +42,7 @@ impl Wake for Signal {
 
 impl Executor {
     /// The simulated time in microseconds.
-    pub(super) fn now(&self) -> u64 {
+    pub(crate) fn now(&self) -> u64 {
         self.now.load(Ordering::Relaxed)
     }
 
@@ -68,7 +68,7 @@ impl Executor {
     }
 
     /// Takes the next task that is woken, and advances the time as far as that needs.
-    pub(super) fn next(&self) -> Option<Task> {
+    pub(crate) fn next(&self) -> Option<Task> {
         // Ends with the timers.
         loop {
             let woken = self.woken.lock().expect("no panic holds it").pop_front();
@@ -84,7 +84,7 @@ impl Executor {
         }
     }
 
-    pub(super) fn poll(&self, mut task: Task) {
+    pub(crate) fn poll(&self, mut task: Task) {
         task.signal.is_queued.store(false, Ordering::Relaxed);
         let waker = Waker::from(Arc::clone(&task.signal));
         if task.future.as_mut().poll(&mut Context::from_waker(&waker)).is_pending() {
@@ -92,7 +92,7 @@ impl Executor {
         }
     }
 
-    pub(super) fn wake_at(&self, at: u64, waker: &Waker) {
+    pub(crate) fn wake_at(&self, at: u64, waker: &Waker) {
         self.timers.borrow_mut().insert((at.max(self.now()), self.number()), waker.clone());
     }
 
@@ -126,7 +126,7 @@ impl Executor {
     }
 
     /// Polls a future only some time after each wake-up, as a busy runtime does.
-    pub(super) async fn lazily<T>(&self, micros: u64, future: impl Future<Output = T>) -> T {
+    pub(crate) async fn lazily<T>(&self, micros: u64, future: impl Future<Output = T>) -> T {
         let (mut future, mut due, mut armed) = (pin!(future), Some(0), 0);
         poll_fn(|context| {
             ready!(self.poll_time(*due.get_or_insert(self.now() + micros), &mut armed, context));
