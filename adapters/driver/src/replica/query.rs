@@ -1,7 +1,7 @@
 //! Reads that a client can send.
 
 use bytes::Bytes;
-use quorate::{Application, Timestamp, codec};
+use quorate::{Application, Timestamp, codec, lock_service, saga};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -10,7 +10,8 @@ use super::call::encode;
 use super::{Error, ErrorKind, StateError};
 
 /// A read of the state `S` as a value. A client can send it if serde encodes it and its reply, and the nodes
-/// [serve it](super::ReplicaBuilder::serve_query). The query of an [`Application`] is one.
+/// [serve it](super::ReplicaBuilder::serve_query). The queries of the lock table and of the saga table
+/// implement it.
 ///
 /// ```
 /// use quorate::Timestamp;
@@ -45,11 +46,27 @@ pub trait Query<S>: Send + 'static {
     }
 }
 
-impl<A: Application<Query: Send, QueryReply: Send>> Query<A> for A::Query {
+// An implementation for the query of every `Application` would conflict with each query that another crate
+// writes for a state of this crate, such as `Redb`.
+impl<A, const NAME: usize> Query<A> for lock_service::Query<NAME>
+where
+    A: Application<Query = Self, QueryReply: Send>,
+{
     type Reply = A::QueryReply;
 
-    fn run(self, state: &A, now: Timestamp) -> Result<A::QueryReply, StateError> {
-        Ok(state.query(now, &self))
+    fn run(self, table: &A, now: Timestamp) -> Result<A::QueryReply, StateError> {
+        Ok(table.query(now, &self))
+    }
+}
+
+impl<A, T: Send + 'static> Query<A> for saga::Query<T>
+where
+    A: Application<Query = Self, QueryReply: Send>,
+{
+    type Reply = A::QueryReply;
+
+    fn run(self, table: &A, now: Timestamp) -> Result<A::QueryReply, StateError> {
+        Ok(table.query(now, &self))
     }
 }
 
