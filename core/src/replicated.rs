@@ -238,6 +238,12 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.raft.last_entry()
     }
 
+    /// The last entry that this node knows to be committed. After a restart it is the one that its records
+    /// name, which may lack the last commits before the stop.
+    pub fn last_known_committed(&self) -> Position {
+        self.raft.last_known_committed()
+    }
+
     /// The size of the entries in a log on the disk, and [the limit](Settings::log_bytes) for a follower.
     pub fn disk_usage(&self) -> Option<(u64, u64)> {
         self.raft.disk_usage()

@@ -18,6 +18,8 @@
 //! - **No abort is presumed.** A transaction is in the log before any resource prepares it. So a prepared one
 //!   without a record comes from a log that is lost. It stays prepared, *in doubt*, until an operator decides
 //!   it.
+//! - **A new cluster trusts only the decisions that were known to be committed.** Any other transaction of
+//!   the old log is in doubt too, whatever that log says: see [`Coordinator::doubt_decisions_after`].
 //! - Of the transactions with one key, at most one commits, as long as the coordinator remembers the key.
 //!
 //! # Assumptions
@@ -32,9 +34,10 @@
 //! ```text
 //!   Begin --> Undecided --+-- all branches are prepared ---------------------> Committed
 //!                 |       +-- a refusal, a timeout, a restart, an operator --> Aborted
-//!                 | a new cluster has the log
-//!                 v
-//!   Found --> InDoubt ------- an operator -----------------------------------> Committed or Aborted
+//!                 | a new cluster has the log                                     |
+//!                 v                                                               |
+//!   Found --> InDoubt <------ a new cluster has the decision, but not its commit -'
+//!                 '---------- an operator -----------------------------------> Committed or Aborted
 //! ```
 //!
 //! **Not included:** read-only votes, one-phase commit, and isolation, which is the task of the resources.

@@ -122,7 +122,18 @@ pub trait ReplicaRuntime: Runtime {
         + Sync;
     /// The type to which a [`Client`] dereferences.
     type ClientHandle<S: StateMachine>: From<ClientHandle<S>> + Clone + Send + Sync;
+
+    /// Runs a long job beside the node, such as writing a backup. By default it gets a thread with this name.
+    ///
+    /// # Errors
+    /// The system lacks a thread for it.
+    fn spawn_thread(name: &str, job: ThreadJob) -> std::io::Result<()> {
+        std::thread::Builder::new().name(name.into()).spawn(job).map(drop)
+    }
 }
+
+/// The work of [`ReplicaRuntime::spawn_thread`].
+pub type ThreadJob = Box<dyn FnOnce() + Send>;
 
 pub(crate) fn unless_shut_down(reason: StopReason) -> Result<(), Error> {
     if matches!(reason, StopReason::Shutdown) { Ok(()) } else { Err(reason.into()) }

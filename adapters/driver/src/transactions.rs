@@ -109,6 +109,7 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
         let settings = ResourceSettings { resource: Arc::new(resource), limits };
         let mut builder = Builder::new(address.into(), directory.into(), settings);
         (builder.engine, builder.allows_pair) = ("Transactions: ", true);
+        builder.on_recovery = Coordinator::doubt_decisions_after;
         builder.name("default")
     }
 

@@ -9,7 +9,8 @@
 use super::Raft;
 use crate::{Command, Index, Instant, Position, Space};
 
-/// The commit index in the records of this node. It serves only to notice another history.
+/// The commit index in the records of this node. It serves to notice another history, and tells a new cluster
+/// which entries it can trust.
 #[derive(Debug, Default)]
 pub(super) struct StoredCommit {
     /// The commit index in the records that this node has replayed.
@@ -37,6 +38,17 @@ impl<C: Command, S: Space> Raft<C, S> {
         // Rule raft.diverged.restored: A node remembers across restarts how far its log is committed.
         let known = self.commit_index.max(self.stored_commit.restored);
         known.min(self.log.last().index)
+    }
+
+    /// The last entry that this node knows to be committed, in this run or an earlier one.
+    pub(crate) fn last_known_committed(&self) -> Position {
+        let index = self.known_commit();
+        self.log.term_at(index).map_or(self.compacted(), |term| Position { term, index })
+    }
+
+    /// Returns true if the log has this entry, and so all that precede it in any log (Raft 5.3).
+    pub(crate) fn has_entry(&self, entry: Position) -> bool {
+        self.log.contains(entry)
     }
 
     /// Returns true if no log can contain both `entry` and the entries that this node knows to be committed.

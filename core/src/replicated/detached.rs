@@ -6,6 +6,9 @@
 //! join that one.
 //!
 //! - Every entry of the log takes effect, also if it may not be committed: it may have been acknowledged.
+//! - Only the entries up to [`DetachedState::known_commit`] are sure to have taken effect in the old cluster.
+//!   A later one may come from a deposed leader, and the lost nodes may have decided otherwise. So it must
+//!   decide nothing about a resource that outlives the cluster.
 //! - The new log continues at an index that the [time of day](WallClock) gives, and that rises faster than
 //!   any log. So the new cluster gives out no fencing token or ID of a session that an earlier one has,
 //!   whichever data each had.
@@ -141,6 +144,21 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             node.raft.await_entries(node.applied.index);
             node.applied.index.next()
         })
+    }
+
+    /// The index up to which the log of a restored node is known to be committed. `claims` has the
+    /// [last committed entry](Replicated::last_known_committed) of each other survivor.
+    ///
+    /// It does not count how many logs have an entry: a leader may replace one that a majority has stored
+    /// (Raft 5.4.2).
+    pub fn known_commit(
+        node: &Replicated<A, S, SESSIONS, REPLIES>,
+        claims: impl IntoIterator<Item = Position>,
+    ) -> Index {
+        // Rule recover.commit.same-entry: The most up-to-date log may have another entry at an index that a
+        // survivor knows to be committed (Raft, figure 8).
+        let shared = claims.into_iter().filter(|claim| node.raft.has_entry(*claim));
+        shared.map(|claim| claim.index).fold(node.last_known_committed().index, Index::max)
     }
 
     /// The state after the whole log, and after the commands since.

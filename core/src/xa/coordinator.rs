@@ -81,6 +81,21 @@ struct Record {
     outcome: Outcome,
     key: Option<String>,
     began_at: WallTime,
+    /// The entry that has decided it. Zero if there is none, or if the record is from a snapshot, which
+    /// covers only committed entries.
+    #[serde(skip)]
+    decided_in: Index,
+}
+
+impl Record {
+    fn new(outcome: Outcome, key: Option<String>, entry: EntryMeta) -> Self {
+        Self { outcome, key, began_at: entry.wall_time, decided_in: Index::default() }
+    }
+
+    fn decide(&mut self, entry: EntryMeta, outcome: Outcome) {
+        self.outcome = outcome;
+        self.decided_in = entry.index;
+    }
 }
 
 impl State for Coordinator {
@@ -90,7 +105,7 @@ impl State for Coordinator {
     fn apply(&mut self, entry: EntryMeta, command: &Command) -> Reply {
         match command {
             Command::Register(incarnation, address, limits) => {
-                self.register(*incarnation, address, *limits)?
+                self.register(entry, *incarnation, address, *limits)?
             }
             Command::Begin(begin) => return self.begin(entry, begin).map(Some),
             Command::Report(incarnation, reports) => {
@@ -101,17 +116,38 @@ impl State for Coordinator {
                     self.resources.iter_mut().filter(|resource| resource.incarnation == *incarnation);
                 closed.for_each(|resource| resource.access = Access::Closed);
             }
-            Command::Resolve(tx, decision, departed) => self.resolve(*tx, *decision, departed)?,
+            Command::Resolve(tx, decision, departed) => self.resolve(entry, *tx, *decision, departed)?,
         }
         Ok(None)
     }
 }
 
 impl Coordinator {
-    fn register(&mut self, incarnation: Incarnation, address: &str, limits: Limits) -> Result<(), Rejection> {
+    /// Puts each transaction in doubt that an entry after `committed` has decided. A recovery calls it after
+    /// it has applied the whole log of a survivor, which is
+    /// [known to be committed](crate::replicated::DetachedState::known_commit) only up to there.
+    ///
+    /// The survivor may be a deposed leader. Its last vote or timeout then decides a transaction in its own
+    /// log, while the lost majority has told some resources the opposite.
+    pub fn doubt_decisions_after(&mut self, committed: Index) {
+        for record in self.records.values_mut() {
+            // Rule xa.recovered.tail: Only an entry that is known to be committed decides for a new cluster.
+            if record.decided_in > committed {
+                record.outcome = Outcome::InDoubt;
+            }
+        }
+    }
+
+    fn register(
+        &mut self,
+        entry: EntryMeta,
+        incarnation: Incarnation,
+        address: &str,
+        limits: Limits,
+    ) -> Result<(), Rejection> {
         // Rule xa.recovered: A cluster from a backup or from survivors may lack the last decisions.
         if self.resources.last().is_some_and(|latest| latest.incarnation.cluster != incarnation.cluster) {
-            self.unfinished().into_iter().for_each(|tx| self.decide(tx, Outcome::InDoubt));
+            self.unfinished().into_iter().for_each(|tx| self.decide(entry, tx, Outcome::InDoubt));
             self.resources.iter_mut().for_each(|resource| resource.access = Access::Silent);
         }
         let has_node = |it: &Resource| {
@@ -128,7 +164,7 @@ impl Coordinator {
             replaced.into_iter().flat_map(|it| it.branches.keys().filter(|tx| it.owes_vote(**tx)));
         // Rule xa.session.once: A new incarnation prepares nothing that an earlier one may have prepared.
         for tx in Vec::from_iter(requested.copied()) {
-            self.decide(tx, Outcome::Aborted(Abort::Restarted(address.into())));
+            self.decide(entry, tx, Outcome::Aborted(Abort::Restarted(address.into())));
         }
         let earlier = earlier.map(|at| self.resources.remove(at));
         let (first_address, branches) =
@@ -172,8 +208,7 @@ impl Coordinator {
             }
         }
         self.keys.extend(key.clone().zip(hash.map(|hash| (tx, hash))));
-        self.records
-            .insert(tx, Record { outcome: Outcome::Undecided, key: key.clone(), began_at: entry.wall_time });
+        self.records.insert(tx, Record::new(Outcome::Undecided, key.clone(), entry));
         Ok(tx)
     }
 
@@ -190,14 +225,14 @@ impl Coordinator {
                 resource.branches.insert(tx, BranchState::Pending);
                 // Rule xa.commit.all: A transaction commits only after all its resources have voted yes.
                 if !self.resources.iter().any(|resource| resource.owes_vote(tx)) {
-                    self.decide(tx, Outcome::Committed);
+                    self.decide(entry, tx, Outcome::Committed);
                 }
             }
             Report::Refused(failure) => {
                 let reason = Abort::Refused(resource.address.clone(), failure.clone());
-                self.decide(tx, Outcome::Aborted(reason));
+                self.decide(entry, tx, Outcome::Aborted(reason));
             }
-            Report::Overdue => self.on_overdue(tx),
+            Report::Overdue => self.on_overdue(entry, tx),
             Report::Ended if is_pending => {
                 resource.branches.remove(&tx);
                 self.on_branch_ended(tx);
@@ -210,27 +245,37 @@ impl Coordinator {
                 }
                 // Rule xa.orphan: A missing record is no proof of an abort.
                 let outcome = Outcome::InDoubt;
-                self.records.entry(tx).or_insert(Record { outcome, key: None, began_at: entry.wall_time });
+                self.records.entry(tx).or_insert(Record::new(outcome, None, entry));
             }
             Report::Prepared | Report::Ended | Report::Mixed | Report::Found => {}
         }
     }
 
-    fn on_overdue(&mut self, tx: TxId) {
+    fn on_overdue(&mut self, entry: EntryMeta, tx: TxId) {
         let mut reason = None;
         for late in self.resources.iter_mut().filter(|resource| resource.owes_vote(tx)) {
             late.access = if late.access == Access::Closed { Access::Closed } else { Access::Silent };
             reason = Some(Abort::TimedOut(late.address.clone()));
         }
-        reason.into_iter().for_each(|reason| self.decide(tx, Outcome::Aborted(reason)));
+        if let Some(reason) = reason {
+            self.decide(entry, tx, Outcome::Aborted(reason));
+        }
     }
 
-    fn resolve(&mut self, tx: TxId, decision: Decision, departed: &[String]) -> Result<(), Rejection> {
+    fn resolve(
+        &mut self,
+        entry: EntryMeta,
+        tx: TxId,
+        decision: Decision,
+        departed: &[String],
+    ) -> Result<(), Rejection> {
         let record = self.records.get_mut(&tx).ok_or(Rejection::Unknown)?;
         match (&record.outcome, decision) {
-            (Outcome::InDoubt, Decision::Commit) => record.outcome = Outcome::Committed,
-            (Outcome::InDoubt, Decision::Abort) => record.outcome = Outcome::Aborted(Abort::Resolved),
-            (Outcome::Undecided, Decision::Abort) => self.decide(tx, Outcome::Aborted(Abort::Resolved)),
+            (Outcome::InDoubt, Decision::Commit) => record.decide(entry, Outcome::Committed),
+            (Outcome::InDoubt, Decision::Abort) => record.decide(entry, Outcome::Aborted(Abort::Resolved)),
+            (Outcome::Undecided, Decision::Abort) => {
+                self.decide(entry, tx, Outcome::Aborted(Abort::Resolved))
+            }
             (Outcome::Undecided, Decision::Commit) => return Err(Rejection::Undecided),
             (Outcome::Committed, Decision::Commit) | (Outcome::Aborted(_), Decision::Abort) => {}
             (Outcome::Committed | Outcome::Aborted(_), _) => return Err(Rejection::Decided),
@@ -249,11 +294,11 @@ impl Coordinator {
     }
 
     /// Ends the voting on a transaction.
-    fn decide(&mut self, tx: TxId, outcome: Outcome) {
+    fn decide(&mut self, entry: EntryMeta, tx: TxId, outcome: Outcome) {
         let Some(record) = self.records.get_mut(&tx) else { return };
         // Rule xa.decision.final: A decision never changes.
         if record.outcome == Outcome::Undecided {
-            record.outcome = outcome;
+            record.decide(entry, outcome);
             let branches = self.resources.iter_mut().filter_map(|resource| resource.branches.get_mut(&tx));
             branches.for_each(|branch| *branch = BranchState::Pending);
         }
@@ -297,7 +342,7 @@ impl Coordinator {
 
     /// The state of a transaction at a time of day. `None` if it has not begun, or is forgotten.
     pub fn status(&self, tx: TxId, now: WallTime) -> Option<Status> {
-        let Record { outcome, key, began_at } = self.records.get(&tx)?;
+        let Record { outcome, key, began_at, .. } = self.records.get(&tx)?;
         let (mut pending, mut mixed) = (Vec::new(), Vec::new());
         for Resource { address, branches, .. } in &self.resources {
             match branches.get(&tx) {

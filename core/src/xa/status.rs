@@ -33,7 +33,7 @@ pub struct Status {
 pub enum Outcome {
     /// Some resource has not voted yet.
     Undecided,
-    /// The log that may have decided it is lost. Only an operator can decide it.
+    /// The log that may have decided it is lost, in whole or in part. Only an operator can decide it.
     InDoubt,
     /// All resources apply it.
     Committed,

@@ -3,10 +3,13 @@
 use crate::driver::Driver;
 use crate::driver::disk::{Disk, encoded};
 use quorate::lock_service::{Command, LockTable, Name, Reply, Ttl, Wait};
-use quorate::raft::Record;
+use quorate::raft::{Content, Entry, Record};
 use quorate::replicated::{DetachedState, Outcome, Request, Settings, WallClock, WrongClock};
 use quorate::space::Heap;
-use quorate::{Batch, DurableMachine, NodeId, Position, Replicated, Rng, Snapshot, SnapshotId};
+use quorate::{
+    Batch, DurableMachine, Index, Instant, NodeId, Position, Replicated, Rng, Snapshot, SnapshotId,
+    StoredState, Term,
+};
 use std::time::Duration;
 
 type Node = Replicated<LockTable, Heap>;
@@ -108,6 +111,30 @@ fn tokens_rise_over_any_sequence_of_restores() {
             }
         }
     }
+}
+
+/// A stopped node with entries of these terms, whose records say that the first `commit` are committed.
+fn survivor(terms: &[u64], commit: u64) -> Node {
+    let entries =
+        Vec::from_iter(terms.iter().map(|term| Entry { term: Term::new(*term), content: Content::Noop }));
+    let append = Record::Append {
+        after: Index::default(),
+        commit: Index::new(commit),
+        entries: Batch::from_slice(&entries),
+    };
+    let record = encoded(|sink| Node::encode_record(&append, sink));
+    let stored = StoredState { records: std::iter::once(&*record), snapshots: &[] };
+    Node::restore(&Settings::new(ID, &[1, 2, 3].map(NodeId::new)), 1, Instant::default(), stored)
+        .expect("a log")
+}
+
+#[test]
+fn commit_of_another_survivor_counts_only_for_the_same_entry() {
+    let chosen = survivor(&[1, 1, 3, 3], 1);
+    let known_with = |other: Node| DetachedState::known_commit(&chosen, [other.last_known_committed()]).get();
+    assert_eq!(known_with(survivor(&[1, 1, 3], 0)), 1, "two copies commit nothing");
+    assert_eq!(known_with(survivor(&[1, 1, 3], 3)), 3);
+    assert_eq!(known_with(survivor(&[1, 1, 2], 3)), 1);
 }
 
 #[test]

@@ -97,6 +97,34 @@ fn new_cluster_doubts_what_the_old_one_had_not_decided() {
 }
 
 #[test]
+fn new_cluster_doubts_each_decision_that_is_not_known_to_be_committed() {
+    let decisions: [fn(&mut World); 5] = [
+        |world| world.report(&[B], 1, Report::Prepared),
+        |world| world.report(&[B], 1, Report::Refused(Failure::new("no", None))),
+        |world| world.report(&[A], 1, Report::Overdue),
+        |world| world.register(Incarnation { process: 8, ..B }, "b"),
+        |world| world.resolve(1, Decision::Abort),
+    ];
+    for decide in decisions {
+        let mut world = World::new();
+        world.report(&[A], 1, Report::Prepared);
+        decide(&mut world);
+        world.coordinator.doubt_decisions_after(Index::new(world.index));
+        assert!(world.coordinator.outcome(tx(1)).and_then(Outcome::decision).is_some());
+
+        world.coordinator.doubt_decisions_after(Index::new(world.index - 1));
+        assert_eq!(world.coordinator.outcome(tx(1)), Some(&Outcome::InDoubt));
+        assert_eq!(world.turn(), []);
+        assert_eq!(world.apply(begin(2, "k", Some(1))), Ok(Some(tx(1))));
+
+        // The decision of an operator may be lost with the next cluster.
+        world.resolve(1, Decision::Commit);
+        world.coordinator.doubt_decisions_after(Index::new(world.index - 1));
+        assert_eq!(world.coordinator.outcome(tx(1)), Some(&Outcome::InDoubt));
+    }
+}
+
+#[test]
 fn delayed_begin_does_not_run_a_key_after_its_abort() {
     let mut world = World::new();
     world.resolve(1, Decision::Abort);

@@ -13,8 +13,8 @@ use quorate::codec::Malformed;
 use quorate::raft::Record;
 use quorate::replicated::{DetachedState, Settings, StampedOperation, WallClock};
 use quorate::{
-    Application, Batch, ClusterId, DurableMachine, GroupId, Instant, NodeId, Output, Position, Replicated,
-    Snapshot, SnapshotId, SnapshotRequest, SnapshotResult, Space, StoredState,
+    Application, Batch, ClusterId, DurableMachine, GroupId, Index, Instant, NodeId, Output, Position,
+    Replicated, Snapshot, SnapshotId, SnapshotRequest, SnapshotResult, Space, StoredState,
 };
 
 use crate::storage::body::{self, WriteError};
@@ -29,6 +29,8 @@ pub struct Survivors<G> {
     highest_id: NodeId,
     /// For each group the most up-to-date log, the node that has it, and the snapshot that it has loaded.
     pub(crate) groups: BTreeMap<GroupId, (G, Rc<Survivor>, Option<SnapshotId>)>,
+    /// For each group the last entry that each survivor knows to be committed.
+    committed: BTreeMap<GroupId, Vec<Position>>,
 }
 
 /// A node that does not run.
@@ -92,6 +94,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         settings: impl Fn(&Identity) -> M::Settings,
     ) -> Result<Self, StorageError> {
         let (mut nodes, mut ids, mut groups) = (Vec::<Rc<Survivor>>::new(), Vec::new(), BTreeMap::new());
+        let mut committed = BTreeMap::<_, Vec<_>>::new();
         for directory in directories {
             let unreadable =
                 |error| StorageError::new(format!("cannot read {}: {error}", directory.display()));
@@ -101,6 +104,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             }
             for (group, log) in split(machine) {
                 ids.extend(log.members().iter().map(|member| member.id));
+                committed.entry(group).or_default().push(log.last_known_committed());
                 let best = groups.get(&group).map(|(best, _, _)| Replicated::last_entry(best));
                 if best < Some(log.last_entry()) {
                     groups.insert(group, (log, Rc::clone(&node), None));
@@ -115,7 +119,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             ids.extend(log.members().iter().map(|member| member.id));
         }
         let highest_id = ids.into_iter().max().ok_or_else(|| StorageError::new("name a directory"))?;
-        Ok(Self { nodes, highest_id, groups })
+        Ok(Self { nodes, highest_id, groups, committed })
     }
 
     /// Each directory whose log is not intact, with the damage. What followed it is lost.
@@ -126,6 +130,13 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// The last entry of each group.
     pub fn last_entries(&self) -> impl Iterator<Item = (GroupId, Position)> {
         self.groups.iter().map(|(group, (log, ..))| (*group, log.last_entry()))
+    }
+
+    /// The index up to which the chosen log of a group is
+    /// [known to be committed](DetachedState::known_commit).
+    pub(crate) fn known_commit(&self, group: GroupId) -> Index {
+        let claims = self.committed.get(&group).into_iter().flatten().copied();
+        self.groups.get(&group).map_or(Index::default(), |(log, ..)| DetachedState::known_commit(log, claims))
     }
 
     /// The identity of the [`FirstNode`]. Its ID and version follow from all survivors, also from those whose

@@ -55,6 +55,12 @@ impl Clock {
     pub fn now(&self) -> Instant {
         (self.now)()
     }
+
+    /// The time of day.
+    #[must_use]
+    pub fn wall_time(&self) -> WallTime {
+        (self.wall_time)()
+    }
 }
 
 /// Reads a clock that goes on while the machine is suspended.

@@ -5,11 +5,11 @@
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use futures_channel::oneshot;
 use quorate::cluster::{Configure, Identity};
-use quorate::replicated::DetachedState;
+use quorate::replicated::{DetachedState, WallClock};
 use quorate::{ClusterId, GroupId, Index, Position, SnapshotId};
 use serde::{Deserialize, Serialize};
 
@@ -18,8 +18,7 @@ use super::log::{self, CommandLog, Delivery, Detached};
 use super::state_directory::{OpenState, state_directory};
 use super::submission::RequestKind;
 use super::{Error, ErrorKind, ReplicaBuilder, ReplicaHandle, ReplicaRuntime, StateError, StateMachine};
-use crate::backup::{self, BackupKey, Body, FirstNode, NewBackup, Survivor, Survivors, wall_clock};
-use crate::driver::random_seed;
+use crate::backup::{self, BackupKey, Body, FirstNode, NewBackup, Survivor, Survivors};
 use crate::storage::body;
 
 /// A recovery may apply gigabytes, which are too many for one transaction.
@@ -46,6 +45,8 @@ impl<S: StateMachine> ReplicaHandle<S> {
     /// Commands go on meanwhile. The file is compressed, encrypted if there is a key, and replaced only when
     /// the new one is durable. Returns its size in bytes. [`ReplicaBuilder::restore`] uses it.
     ///
+    /// If the future is dropped, the file may still be written.
+    ///
     /// # Errors
     /// No majority has answered in time, the node has stopped, or the file cannot be written.
     pub async fn backup(&self, file: impl Into<PathBuf>, key: Option<&BackupKey>) -> Result<u64, Error> {
@@ -54,8 +55,8 @@ impl<S: StateMachine> ReplicaHandle<S> {
         let ((last, head, body), (done, written)) =
             (self.port.ask(RequestKind::Freeze).await?, oneshot::channel());
         let failed = format!("cannot write the backup {}", file.display());
+        let created = self.port.node.wall_time().as_unix().as_secs();
         let write = move || {
-            let created = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
             let mut backup = NewBackup::create(&file, key.as_ref())?;
             backup.blocks.write_block(&serde_json::to_vec(&Header {
                 format: FORMAT,
@@ -67,10 +68,9 @@ impl<S: StateMachine> ReplicaHandle<S> {
             backup.blocks.write_state(body)?;
             backup.finish()
         };
-        let started =
-            std::thread::Builder::new().name("quorate-backup".into()).spawn(move || done.send(write()));
-        let written = match started {
-            Ok(_) => written.await.unwrap_or_else(|_| Err(io::Error::other("the application panicked"))),
+        let job = Box::new(move || drop(done.send(write())));
+        let written = match (self.port.shared.spawn_thread)("quorate-backup", job) {
+            Ok(()) => written.await.unwrap_or_else(|_| Err(io::Error::other("the application panicked"))),
             Err(error) => Err(error),
         };
         written.map_err(|error| Error::new(ErrorKind::Setup, format!("{failed}: {error}")))
@@ -105,11 +105,11 @@ impl<S: StateMachine, R: ReplicaRuntime, E: Send + 'static> ReplicaBuilder<S, R,
             let (old, version) =
                 (log.members().iter().map(|member| member.id), log.application().last.version);
             let identity =
-                backup::first_identity(old, ClusterId::new(random_seed()), &builder.address, 1, version);
+                backup::first_identity(old, ClusterId::new(R::seed()), &builder.address, 1, version);
             check_version::<S>(version)?;
             let copy = |to: &mut dyn Write| blocks.copy_state(u64::MAX, to).and_then(|()| blocks.finish());
             let copy = |to: &mut dyn Write| copy(to).map_err(|error| io::Error::other(explain(error)));
-            let state = DetachedState::new(log, wall_clock(Duration::from_secs(created)), drop)?;
+            let state = DetachedState::new(log, wall_clock::<R>(Duration::from_secs(created)), drop)?;
             builder.write_node(identity, &state, Box::new(copy))
         })
     }
@@ -119,7 +119,8 @@ impl<S: StateMachine, R: ReplicaRuntime, E: Send + 'static> ReplicaBuilder<S, R,
     /// again. The own directory has to be empty.
     ///
     /// The most up-to-date log is used, with all its commands. **Commands that only the lost nodes had are
-    /// lost**, although they were answered.
+    /// lost**, although they were answered. Its last commands take effect although the old cluster may have
+    /// discarded them. `Transactions` lists those that they decide as in doubt.
     ///
     /// # Errors
     /// As [`init`](Self::init), or the own directory is not empty, or one of the others is in use, is
@@ -128,8 +129,9 @@ impl<S: StateMachine, R: ReplicaRuntime, E: Send + 'static> ReplicaBuilder<S, R,
         let directories: Vec<PathBuf> = survivors.into_iter().map(|one| one.as_ref().into()).collect();
         self.begin_cluster(|builder| {
             let mut survivors = builder.read_survivors(&directories)?;
-            let identity = survivors.first_identity(|_| ClusterId::new(random_seed()), &builder.address);
+            let identity = survivors.first_identity(|_| ClusterId::new(R::seed()), &builder.address);
             check_version::<S>(identity.version)?;
+            let committed = survivors.known_commit(GroupId::default());
             let (group, (mut log, node, snapshot)) = survivors.groups.pop_first().ok_or("there is no log")?;
             let directory = state_directory(&builder.directory, (identity.cluster, identity.id));
             let mut open = copy_state::<S>(&node, snapshot, log.application().last.index, &directory)?;
@@ -142,8 +144,11 @@ impl<S: StateMachine, R: ReplicaRuntime, E: Send + 'static> ReplicaBuilder<S, R,
                     }
                 }
             })?;
-            applied.and_then(|()| open.sync())?;
-            let state = DetachedState::new(log, wall_clock(Duration::ZERO), drop)?;
+            applied?;
+            // Rule replica.recover.tail: A recovered state learns which of its entries may not be committed.
+            open.amend(|state| (builder.on_recovery)(state, committed));
+            open.sync()?;
+            let state = DetachedState::new(log, wall_clock::<R>(Duration::ZERO), drop)?;
             let version = state.application().last.version;
             let identity = Identity { version: identity.version.max(version), ..identity };
             builder.write_node(identity, &state, open.body(true)?)
@@ -205,6 +210,11 @@ impl<S: StateMachine, R: ReplicaRuntime, E: Send + 'static> ReplicaBuilder<S, R,
     }
 }
 
+/// The time of day of the runtime, for data that were written at a time since 1970.
+fn wall_clock<R: ReplicaRuntime>(written_at: Duration) -> WallClock {
+    WallClock { now: R::clock().wall_time().as_unix(), written_at }
+}
+
 fn check_version<S: StateMachine>(version: u8) -> Result<(), String> {
     let newer = || format!("the data have version {version} of the application: use a release that knows it");
     (version <= S::VERSION).then_some(()).ok_or_else(newer)
@@ -237,7 +247,7 @@ fn copy_state<S: StateMachine>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorate::{DurableMachine, Instant, NodeId, StoredState, replicated::WallClock};
+    use quorate::{DurableMachine, Instant, NodeId, StoredState};
 
     #[test]
     fn id_and_version_follow_from_all_survivors_whichever_log_counts() {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate::cluster::{self, Config, Identity, IdentityFile, Role, Start};
-use quorate::{ClusterId, NodeId, Position, SnapshotId};
+use quorate::{ClusterId, Index, NodeId, Position, SnapshotId};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -56,6 +56,9 @@ pub struct ReplicaBuilder<S, R, E = ()> {
     /// The further settings of that engine.
     pub(crate) extension: E,
     pub(crate) allows_pair: bool,
+    /// Tells the recovered state of that engine up to which index its log is known to be committed.
+    #[cfg_attr(not(feature = "backup"), allow(dead_code, reason = "a recovery calls it"))]
+    pub(crate) on_recovery: fn(&mut S, Index),
     nodes: Vec<String>,
     role: Role,
     version: u8,
@@ -100,6 +103,7 @@ impl<S: StateMachine, R: ReplicaRuntime, E: Send + 'static> ReplicaBuilder<S, R,
             engine: "",
             extension,
             allows_pair: false,
+            on_recovery: |_, _| {},
             nodes: Vec::new(),
             role: Role::Voter,
             version: S::VERSION,
@@ -319,6 +323,7 @@ impl<S: StateMachine, R: ReplicaRuntime, E: Send + 'static> ReplicaBuilder<S, R,
             name: self.name.clone(),
             timeout: self.timeout,
             version: self.version,
+            spawn_thread: R::spawn_thread,
             #[cfg(feature = "tls")]
             tls,
         };

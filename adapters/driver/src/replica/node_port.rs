@@ -32,6 +32,8 @@ pub(super) struct Shared {
     pub(super) timeout: Duration,
     /// The latest version that this node runs.
     pub(super) version: u8,
+    #[cfg_attr(not(feature = "backup"), expect(dead_code, reason = "it writes backups"))]
+    pub(super) spawn_thread: fn(&str, super::ThreadJob) -> std::io::Result<()>,
     #[cfg(feature = "tls")]
     #[cfg_attr(not(feature = "prometheus"), expect(dead_code, reason = "the metrics show its end"))]
     pub(super) tls: Option<Arc<crate::network::tls::Tls>>,

@@ -173,6 +173,12 @@ impl<S: StateMachine> OpenState<S> {
         self.commit()?.digest(version).map_err(Failure::of("its state cannot be compared"))
     }
 
+    /// Changes a state in memory outside of the log, before it becomes the first state of a new cluster.
+    #[cfg(feature = "backup")]
+    pub(super) fn amend(&mut self, change: impl FnOnce(&mut S)) {
+        change(&mut self.state);
+    }
+
     pub(super) fn take_events(&mut self) -> Vec<Event> {
         self.state.take_events()
     }

@@ -157,6 +157,7 @@ impl Host {
 
         let tasks = Shared::new(node.view(), &limits, Clock::new(Instant::default), Arc::default(), None);
         let shared = node_port::Shared {
+            spawn_thread: |_, _| Ok(()),
             name: "List".into(),
             timeout: TIMEOUT,
             version: 1,

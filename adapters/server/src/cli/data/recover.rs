@@ -99,7 +99,8 @@ fn print_assessment(from: &[PathBuf], state: &Survivors<Group>) {
     }
     println!(
         "\nWrites that were acknowledged after these entries are lost, and a transaction over\n\
-         several groups may have taken effect in some of them only."
+         several groups may have taken effect in some of them only. A saga may lack steps\n\
+         that its services have performed: check the running ones before you start workers."
     );
     for (_, damage) in state.damages() {
         if let Error::Corrupt { file, offset, evidence } = damage {
