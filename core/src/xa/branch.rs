@@ -2,9 +2,9 @@
 //!
 //! ```text
 //!  Queued -> Preparing -+-> Prepared <-> Checking ----.
-//!                       |                   | missing  +--> Due <-> Ending -> Ended
-//!                       '-> Uncertain <-----'         |
-//!                               '---------------------'
+//!                |      |                   | missing  +--> Due <-> Ending -> Ended
+//!                v      +-> Uncertain <-----'         |
+//!           Cancelling -'       '---------------------'
 //! ```
 
 use super::{Decision, Failure, Report};
@@ -37,6 +37,8 @@ pub(super) enum Step {
     /// Has the entry that has requested it, and the write.
     Queued(Index, Bytes),
     Preparing,
+    /// The transaction is aborted, and the prepare in progress was told to stop.
+    Cancelling,
     /// The resource has to have the transaction.
     Prepared,
     /// The same, and the listing in progress has to show it.
@@ -66,6 +68,11 @@ impl Branch {
             (Step::Uncertain, Some(Demand::Apply(decision))) => Step::Due(decision, now),
             (_, _) => return,
         };
+    }
+
+    /// Returns true if the prepare in progress has become useless. It may wait for a lock, and hold others.
+    pub(super) fn prepares_in_vain(&self) -> bool {
+        self.step == Step::Preparing && self.demand == Some(Demand::Apply(Decision::Abort))
     }
 
     /// Returns true if a commit waits for a listing. Committing a transaction that the resource has lost
@@ -108,6 +115,6 @@ impl Branch {
 
     /// Returns true if a call is in progress, or a decision waits for one.
     pub(super) const fn is_busy(&self) -> bool {
-        matches!(self.step, Step::Preparing | Step::Due(..) | Step::Ending(_))
+        matches!(self.step, Step::Preparing | Step::Cancelling | Step::Due(..) | Step::Ending(_))
     }
 }

@@ -25,7 +25,10 @@ const MAX_REPORTS: usize = 512;
 pub enum Call {
     /// Prepares an encoded write. [`Participant::on_result`] takes the result.
     Prepare(TxId, Bytes),
-    /// Commits or aborts a transaction, if it is prepared. The same method takes the result.
+    /// Stops the prepare in progress, because its transaction is aborted. That prepare still has to return a
+    /// result, and an abort follows it.
+    Cancel(TxId),
+    /// Commits or aborts a transaction, if it is prepared. [`Participant::on_result`] takes the result.
     End(TxId, Decision),
     /// Lists the prepared transactions, for [`Participant::on_listing`].
     List,
@@ -150,7 +153,9 @@ impl Participant {
             Step::Due(made, _) | Step::Ending(made) | Step::Ended(Some(made)) => {
                 return if made == decision { Ok(()) } else { Err(Rejection::Decided) };
             }
-            Step::Queued(..) | Step::Preparing | Step::Ended(None) => return Err(Rejection::Unknown),
+            Step::Queued(..) | Step::Preparing | Step::Cancelling | Step::Ended(None) => {
+                return Err(Rejection::Unknown);
+            }
             Step::Prepared | Step::Checking | Step::Uncertain => branch.step = Step::Due(decision, now),
         }
         if decision == Decision::Abort {
@@ -217,8 +222,8 @@ impl Participant {
     pub fn on_result(&mut self, now: Instant, tx: TxId, result: Result<(), Failure>) {
         let Some(branch) = self.branches.get_mut(&tx) else { return };
         match (&branch.step, result) {
-            (Step::Preparing, Ok(())) => branch.step = Step::Prepared,
-            (Step::Preparing, Err(failure)) => {
+            (Step::Preparing | Step::Cancelling, Ok(())) => branch.step = Step::Prepared,
+            (Step::Preparing | Step::Cancelling, Err(failure)) => {
                 (branch.step, branch.failure) = (Step::Uncertain, Some(failure))
             }
             (&Step::Ending(decision), Ok(())) => {
@@ -261,7 +266,8 @@ impl Participant {
             |counts: fn(&Step) -> bool| self.branches.values().filter(|branch| counts(&branch.step)).count();
         let held = count(|step| !matches!(step, Step::Queued(..) | Step::Ended(_)));
         let room = (self.limits.branches as usize).saturating_sub(held);
-        let prepares = MAX_CALLS.saturating_sub(count(|step| *step == Step::Preparing)).min(room);
+        let preparing = count(|step| matches!(step, Step::Preparing | Step::Cancelling));
+        let prepares = MAX_CALLS.saturating_sub(preparing).min(room);
         let ends = MAX_CALLS.saturating_sub(count(|step| matches!(step, Step::Ending(_))));
         let (mut queued, mut due) = (Vec::new(), Vec::new());
         for (&tx, Branch { step, .. }) in &mut self.branches {
@@ -286,7 +292,19 @@ impl Participant {
             *step = Step::Preparing;
             calls.push(call);
         }
+        // Rule xa.prepare.cancel: The prepare of an aborted transaction does not keep its locks until it
+        // times out.
+        calls.extend(self.poll_cancellations());
         calls.extend(self.poll_listing(now));
+        calls
+    }
+
+    fn poll_cancellations(&mut self) -> Vec<Call> {
+        let mut calls = Vec::new();
+        for (&tx, branch) in self.branches.iter_mut().filter(|(_, branch)| branch.prepares_in_vain()) {
+            branch.step = Step::Cancelling;
+            calls.push(Call::Cancel(tx));
+        }
         calls
     }
 

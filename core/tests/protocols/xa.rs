@@ -125,6 +125,19 @@ fn new_cluster_doubts_each_decision_that_is_not_known_to_be_committed() {
 }
 
 #[test]
+fn prepare_of_an_aborted_transaction_is_cancelled_and_then_undone() {
+    for result in [Ok(()), Err(Failure::new("cancelled", None))] {
+        let mut world = World::new();
+        world.participant.observe(NOW, Some((A.cluster, A.node)), &world.coordinator);
+        assert_eq!(world.participant.calls(NOW), [Call::Prepare(tx(1), "+".into()), Call::List]);
+        world.resolve(1, Decision::Abort);
+        assert_eq!([world.turn(), world.turn()], [vec![Call::Cancel(tx(1))], vec![]]);
+        world.participant.on_result(NOW, tx(1), result);
+        assert_eq!(world.turn(), [Call::End(tx(1), Decision::Abort)]);
+    }
+}
+
+#[test]
 fn delayed_begin_does_not_run_a_key_after_its_abort() {
     let mut world = World::new();
     world.resolve(1, Decision::Abort);

@@ -15,8 +15,9 @@ pub type ResourceError = Box<dyn Error + Send + Sync>;
 /// PostgreSQL.
 ///
 /// A node makes one call at a time for a transaction, up to 128 in all, and prepares each transaction at most
-/// once. A call that takes too long is dropped, and counts as failed: it may still have its effect later. On
-/// `quorate-threads` each call has a thread and may block, but then needs a timeout of its own.
+/// once. It drops a call that takes too long, and a prepare whose transaction is aborted. Such a call counts
+/// as failed, and may still have its effect later. On `quorate-threads` each call has a thread and may block,
+/// but then needs a timeout of its own.
 ///
 /// A [`TxId`] converts to text of up to 42 bytes, and back. Resources that share a database server add a name
 /// of their own to it. [`check_resource`](super::check_resource) tests an implementation.
@@ -74,6 +75,9 @@ pub trait Resource: Send + Sync + 'static {
 
     /// Undoes a prepared transaction. Succeeds without an effect if it is not prepared. It is repeated after
     /// an error.
+    ///
+    /// If the database still works on a prepare that was dropped, stop that work here. Otherwise it holds its
+    /// locks until it ends, and until the node finds it among the [prepared](Self::prepared) ones.
     fn abort(&self, tx: TxId) -> impl Future<Output = Result<(), ResourceError>> + Send;
 
     /// Lists the prepared transactions. The node calls it regularly to find orphans, and before commits to

@@ -1,13 +1,14 @@
 //! Connects a participant to its replica and to its resource. Its loops run on the driver, and end with it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_channel::oneshot;
-use futures_util::future::{BoxFuture, join};
+use futures_util::future::{AbortHandle, Abortable, BoxFuture, join};
 use quorate::xa::{Call, Coordinator, Decision, Failure, Participant};
-use quorate::{Instant, codec};
+use quorate::{Instant, TxId, codec};
 use tracing::warn;
 
 use super::resource::failure_of;
@@ -31,6 +32,8 @@ pub(super) struct Worker {
     pub(super) permits: Monitor<Permits>,
     /// One for each future of a caller. They share the reads of the participant.
     waiters: Monitor<Vec<Waiter>>,
+    /// The prepares in progress, which the participant limits.
+    prepares: Monitor<BTreeMap<TxId, AbortHandle>>,
 }
 
 /// The requests of this node that begin a transaction.
@@ -56,6 +59,7 @@ impl Worker {
             participant: Monitor::new(participant),
             permits,
             waiters: Monitor::default(),
+            prepares: Monitor::default(),
         }
     }
 
@@ -117,33 +121,41 @@ impl Worker {
             let due =
                 |it: &mut Participant| Some(it.calls(self.node.now())).filter(|calls| !calls.is_empty());
             for call in self.participant.until(due).await {
-                self.node.tasks().spawn(Box::pin(Arc::clone(&self).call(Arc::clone(&resource), call, spawn)));
+                self.begin_call(Arc::clone(&resource), call, spawn);
             }
         }
     }
 
-    async fn call<T: Resource>(self: Arc<Self>, resource: Arc<T>, call: Call, spawn: Spawner) {
-        let (tx, result) = match call {
+    fn begin_call<T: Resource>(self: &Arc<Self>, resource: Arc<T>, call: Call, spawn: Spawner) {
+        let this = Arc::clone(self);
+        let tasks = self.node.tasks();
+        match call {
             Call::Prepare(tx, write) => {
-                let other_type = "it cannot decode the write: run the same release on all nodes";
-                let prepare = async move {
-                    resource.prepare(tx, &codec::decode_exact(&write).or(Err(other_type))?).await
-                };
-                (tx, self.run(spawn, prepare).await)
+                let (handle, registration) = AbortHandle::new_pair();
+                self.prepares.update(|prepares| prepares.insert(tx, handle));
+                let prepare = Abortable::new(prepare(resource, tx, write), registration);
+                let prepare = async { prepare.await.unwrap_or_else(|_| Err("it was cancelled".into())) };
+                tasks.spawn(Box::pin(async move {
+                    let result = this.run(spawn, prepare).await;
+                    this.prepares.update(|prepares| prepares.remove(&tx));
+                    this.participant.update(|it| it.on_result(this.node.now(), tx, result));
+                }));
             }
-            Call::End(tx, Decision::Commit) => {
-                (tx, self.run(spawn, async move { resource.commit(tx).await }).await)
+            Call::Cancel(tx) => {
+                if let Some(prepare) = self.prepares.update(|prepares| prepares.remove(&tx)) {
+                    prepare.abort();
+                }
             }
-            Call::End(tx, Decision::Abort) => {
-                (tx, self.run(spawn, async move { resource.abort(tx).await }).await)
-            }
-            Call::List => {
-                let listed =
-                    self.run(spawn, async move { resource.prepared().await.map(BTreeSet::from_iter) }).await;
-                return self.participant.update(|it| it.on_listing(self.node.now(), listed));
-            }
-        };
-        self.participant.update(|it| it.on_result(self.node.now(), tx, result));
+            Call::End(tx, decision) => tasks.spawn(Box::pin(async move {
+                let result = this.run(spawn, end(resource, tx, decision)).await;
+                this.participant.update(|it| it.on_result(this.node.now(), tx, result));
+            })),
+            Call::List => tasks.spawn(Box::pin(async move {
+                let list = async move { resource.prepared().await.map(BTreeSet::from_iter) };
+                let listed = this.run(spawn, list).await;
+                this.participant.update(|it| it.on_listing(this.node.now(), listed));
+            })),
+        }
     }
 
     /// Runs a call where it cannot block the node. Returns once it has ended or was dropped.
@@ -218,5 +230,18 @@ impl Worker {
 
     pub(super) fn after(&self, span: Duration) -> Instant {
         self.node.now().after(span)
+    }
+}
+
+async fn prepare<T: Resource>(resource: Arc<T>, tx: TxId, write: Bytes) -> Result<(), ResourceError> {
+    let other_type = "it cannot decode the write: run the same release on all nodes";
+    let write = codec::decode_exact(&write).or(Err(other_type))?;
+    resource.prepare(tx, &write).await
+}
+
+async fn end<T: Resource>(resource: Arc<T>, tx: TxId, decision: Decision) -> Result<(), ResourceError> {
+    match decision {
+        Decision::Commit => resource.commit(tx).await,
+        Decision::Abort => resource.abort(tx).await,
     }
 }
