@@ -2,6 +2,7 @@
 //!
 //! The server needs `max_prepared_transactions` of at least `max_transactions` for each resource, which is
 //! 100 by default. A standby that may take over has to be synchronous, or it can lose prepared transactions.
+//! Connect to the server itself: a resource relies on the settings of its sessions, which a pooler may share.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -9,7 +10,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use quorate::TxId;
+use quorate::{Position, SnapshotId, TxId};
 use quorate_driver::sync::lock;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -17,6 +18,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
+use tokio_postgres::types::Type;
 use tokio_postgres::{Config, Socket};
 
 pub use tokio_postgres::{self, Client, NoTls};
@@ -31,13 +33,54 @@ const OTHER_CONNECTIONS: usize = 4;
 /// for hours, until TCP gives up.
 const SERVER_TIMEOUTS: &str =
     "SET LOCAL idle_in_transaction_session_timeout = '10s'; SET LOCAL statement_timeout = '30s'";
+/// Keeps the statements from committing their transaction. A `COMMIT` runs the query of this cursor, which
+/// fails, and the server refuses to prepare a transaction with such a cursor.
+const OPEN_GUARD: &str = "DECLARE quorate_guard CURSOR WITH HOLD FOR \
+                          SELECT pg_catalog.current_setting('the statements must not end the transaction')";
+/// Fails if a statement has failed, or if the transaction has ended or is another one. In the first two cases
+/// `PREPARE TRANSACTION` would succeed, and prepare nothing.
+const CLOSE_GUARD: &str = "CLOSE quorate_guard";
+/// Keeps the statements from writing after a `ROLLBACK`, where each would commit at once.
+const SESSION_OPTIONS: &str = "-c default_transaction_read_only=on";
+/// Only the role that has prepared a transaction can end it.
+const RESET_ROLE: &str = "RESET SESSION AUTHORIZATION; RESET ROLE";
+/// Clears what outlives a transaction. `DISCARD ALL` would also drop the statements that the client caches.
+const RESET_SESSION: &str = "RESET ALL; DISCARD SEQUENCES; SELECT pg_catalog.pg_advisory_unlock_all()";
+/// Ends the session that has an advisory lock, and returns a row while there is one. The locks of a prepared
+/// transaction have no session.
+const END_HOLDER: &str = "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_locks \
+                          WHERE locktype = 'advisory' AND objsubid = 1 AND pid IS NOT NULL \
+                          AND (classid::int8 << 32 | objid::int8) = $1";
+/// An abort looks for such a session this often, with a pause in between.
+const END_ATTEMPTS: usize = 100;
+const END_PAUSE: Duration = Duration::from_millis(10);
 
 /// The part of a transaction for one PostgreSQL database.
 pub trait Statements: Serialize + DeserializeOwned + Send + Sync + 'static {
-    /// Runs the statements. The client is inside a transaction, which this method must not end. An error is a
-    /// vote to abort. The server ends a statement after 30 s and a pause after 10 s, unless `SET LOCAL`
-    /// changes that.
+    /// Runs the statements inside a transaction. An error is a vote to abort. So is a statement that fails
+    /// outside a savepoint, and one that tries to end the transaction, even if this method ignores its error.
+    ///
+    /// The statements may change the role and other settings, which last until the transaction is prepared.
+    /// The server ends a statement after 30 s and a pause after 10 s, unless `SET LOCAL` changes that. If the
+    /// transaction is aborted meanwhile, the future is dropped and its session is ended.
     fn execute(&self, client: &Client) -> impl Future<Output = Result<(), ResourceError>> + Send;
+
+    /// The isolation level of the transaction, or `None` for the default of the server. A `SET TRANSACTION`
+    /// in [`execute`](Self::execute) comes too late to change it.
+    fn isolation(&self) -> Option<Isolation> {
+        None
+    }
+}
+
+/// An [isolation level](https://www.postgresql.org/docs/current/transaction-iso.html) of PostgreSQL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Isolation {
+    /// Each statement sees what was committed before it began.
+    ReadCommitted,
+    /// All statements see what was committed before the transaction began.
+    RepeatableRead,
+    /// The same, and the transaction is aborted if no serial order within this database explains it.
+    Serializable,
 }
 
 /// The [refusal](crate::Error::refusal) for invalid data, a violated constraint, or `RAISE EXCEPTION`.
@@ -72,7 +115,8 @@ pub struct Postgres<W> {
     prefix: String,
     lock_timeout: Duration,
     connect: Box<dyn Fn() -> BoxFuture<'static, Result<Connection, tokio_postgres::Error>> + Send + Sync>,
-    /// A connection returns here only after a call has ended, and outside of a transaction.
+    /// A connection returns here only after a call has ended, outside of a transaction, and with the settings
+    /// of a new one.
     idle: Mutex<Vec<Connection>>,
     prepares: Semaphore,
     others: Semaphore,
@@ -105,7 +149,9 @@ impl<W> Postgres<W> {
                 format!("{name:?} cannot name a resource: use 1 to 64 letters, digits, `-` or `_`").into()
             );
         }
-        let config: Config = connection.parse()?;
+        let mut config: Config = connection.parse()?;
+        let options = format!("{} {SESSION_OPTIONS}", config.get_options().unwrap_or_default());
+        config.options(options);
         let connect = move || -> BoxFuture<'static, _> {
             let (config, tls) = (config.clone(), tls.clone());
             Box::pin(async move {
@@ -144,13 +190,70 @@ impl<W> Postgres<W> {
         }
     }
 
-    async fn end(&self, verb: &str, tx: TxId) -> Result<(), ResourceError> {
-        let (connection, _permit) = self.take(&self.others).await?;
-        match connection.client.batch_execute(&format!("{verb} PREPARED '{}{tx}'", self.prefix)).await {
-            Err(error) if error.code() != Some(&SqlState::UNDEFINED_OBJECT) => return Err(error.into()),
-            Ok(()) | Err(_) => lock(&self.idle).push(connection),
+    /// The name of a transaction in `pg_prepared_xacts`. It needs no quoting.
+    fn name_of(&self, tx: TxId) -> String {
+        format!("{}{tx}", self.prefix)
+    }
+
+    /// The key of the advisory lock by which an abort finds the session of a transaction, also one that an
+    /// earlier process has left behind.
+    fn marker_of(&self, tx: TxId) -> i64 {
+        (SnapshotId::of(Position::ORIGIN, self.name_of(tx).as_bytes()).digest >> 1) as i64
+    }
+
+    /// Ends the session that still runs the statements of a transaction, if there is one. The server does not
+    /// notice a closed connection during a statement. Afterwards the transaction is prepared, or never will
+    /// be.
+    async fn stop_statements(&self, client: &Client, tx: TxId) -> Result<(), ResourceError> {
+        let marker = self.marker_of(tx);
+        for _ in 0..END_ATTEMPTS {
+            if client.query_typed(END_HOLDER, &[(&marker, Type::INT8)]).await?.is_empty() {
+                return Ok(());
+            }
+            tokio::time::sleep(END_PAUSE).await;
         }
-        Ok(())
+        Err(format!("the session of transaction {tx} does not end: see `pg_stat_activity`").into())
+    }
+
+    async fn end(&self, client: &Client, verb: &str, tx: TxId) -> Result<(), ResourceError> {
+        match client.batch_execute(&format!("{verb} PREPARED '{}'", self.name_of(tx))).await {
+            Err(error) if error.code() != Some(&SqlState::UNDEFINED_OBJECT) => Err(error.into()),
+            Ok(()) | Err(_) => Ok(()),
+        }
+    }
+}
+
+impl<W: Statements> Postgres<W> {
+    async fn run_and_prepare(&self, client: &Client, tx: TxId, write: &W) -> Result<(), ResourceError> {
+        let isolation = match write.isolation() {
+            None => "",
+            Some(Isolation::ReadCommitted) => "ISOLATION LEVEL READ COMMITTED",
+            Some(Isolation::RepeatableRead) => "ISOLATION LEVEL REPEATABLE READ",
+            Some(Isolation::Serializable) => "ISOLATION LEVEL SERIALIZABLE",
+        };
+        let millis = self.lock_timeout.as_millis().clamp(1, i32::MAX as u128);
+        let marker = self.marker_of(tx);
+        let begin = format!(
+            "BEGIN READ WRITE {isolation}; SET LOCAL lock_timeout = {millis}; {SERVER_TIMEOUTS}; \
+             SELECT pg_catalog.pg_advisory_xact_lock({marker}); {OPEN_GUARD}"
+        );
+        client.batch_execute(&begin).await?;
+
+        write.execute(client).await?;
+
+        // Deferred triggers run before the reset, under the role that the statements have chosen.
+        let name = self.name_of(tx);
+        let prepare = format!(
+            "SET CONSTRAINTS ALL IMMEDIATE; {CLOSE_GUARD}; {RESET_ROLE}; PREPARE TRANSACTION '{name}'; \
+             {RESET_SESSION}"
+        );
+        client.batch_execute(&prepare).await.map_err(|error| match error.code() {
+            Some(&SqlState::INVALID_CURSOR_NAME) => {
+                "the statements have ended the transaction, or closed all cursors: remove that statement"
+                    .into()
+            }
+            _ => error.into(),
+        })
     }
 }
 
@@ -159,31 +262,31 @@ impl<W: Statements> Resource for Postgres<W> {
 
     async fn prepare(&self, tx: TxId, write: &W) -> Result<(), ResourceError> {
         let (connection, _permit) = self.take(&self.prepares).await?;
-        let (client, millis) = (&connection.client, self.lock_timeout.as_millis().clamp(1, i32::MAX as u128));
-        let prepare = async {
-            client
-                .batch_execute(&format!("BEGIN; SET LOCAL lock_timeout = {millis}; {SERVER_TIMEOUTS}"))
-                .await?;
-            write.execute(client).await?;
-            // After a failed statement or a commit, `PREPARE TRANSACTION` succeeds and prepares nothing. A
-            // savepoint fails in both cases, so it comes first.
-            let prepare =
-                format!("SAVEPOINT is_open; RELEASE is_open; PREPARE TRANSACTION '{}{tx}'", self.prefix);
-            Ok(client.batch_execute(&prepare).await?)
+        let Err(error) = self.run_and_prepare(&connection.client, tx, write).await else {
+            lock(&self.idle).push(connection);
+            return Ok(());
         };
-        let result: Result<(), ResourceError> = prepare.await;
-        if result.is_ok() || client.batch_execute("ROLLBACK").await.is_ok() {
+
+        let reset = format!("ROLLBACK; {RESET_ROLE}; {RESET_SESSION}");
+        if connection.client.batch_execute(&reset).await.is_ok() {
             lock(&self.idle).push(connection);
         }
-        result.map_err(|error| SqlError::of(&error).map_or(error, |reason| Refusal::new(&reason).into()))
+        Err(SqlError::of(&error).map_or(error, |reason| Refusal::new(&reason).into()))
     }
 
     async fn commit(&self, tx: TxId) -> Result<(), ResourceError> {
-        self.end("COMMIT", tx).await
+        let (connection, _permit) = self.take(&self.others).await?;
+        self.end(&connection.client, "COMMIT", tx).await?;
+        lock(&self.idle).push(connection);
+        Ok(())
     }
 
     async fn abort(&self, tx: TxId) -> Result<(), ResourceError> {
-        self.end("ROLLBACK", tx).await
+        let (connection, _permit) = self.take(&self.others).await?;
+        self.stop_statements(&connection.client, tx).await?;
+        self.end(&connection.client, "ROLLBACK", tx).await?;
+        lock(&self.idle).push(connection);
+        Ok(())
     }
 
     async fn prepared(&self) -> Result<Vec<TxId>, ResourceError> {

@@ -82,7 +82,7 @@ async fn postgres_is_a_resource() -> Result<(), ResourceError> {
         ("UPDATE accounts SET balance = -1 WHERE id = 0", false, "check constraint", Some("23514")),
         ("UPDATE accounts SET balance = 1 WHERE id = 9", false, "lock timeout", None),
         ("SELECT 1 / 0", true, "transaction is aborted", None),
-        ("COMMIT", false, "transaction blocks", None),
+        ("COMMIT", false, "must not end the transaction", None),
         ("SELECT pg_sleep(60)", false, "not answered", None),
         ("SELECT pg_terminate_backend(pg_backend_pid())", false, "connection", None),
     ] {
@@ -93,4 +93,95 @@ async fn postgres_is_a_resource() -> Result<(), ResourceError> {
     }
     assert_eq!(other.prepared().await?, [tx]);
     Ok(())
+}
+
+/// A table with the rows 0 and 1, and a resource whose login is no superuser. All have this name, and the
+/// login may act as `NAME_tenant`. The client is that of a superuser.
+async fn table_with_login(name: &str) -> Result<(Client, Postgres<Sql>), ResourceError> {
+    let settings = std::env::var("QUORATE_POSTGRES")?;
+    let (client, connection) = tokio_postgres::connect(&settings, NoTls).await?;
+    tokio::spawn(connection);
+    let create = format!(
+        "CREATE ROLE {name}_tenant; CREATE ROLE {name} LOGIN IN ROLE {name}_tenant; \
+         CREATE TABLE {name} AS SELECT generate_series(0, 1) id, 0 n; GRANT ALL ON {name} TO {name}_tenant"
+    );
+    client.batch_execute(&create).await?;
+    Ok((client, Postgres::new(name, &format!("{settings} user={name} dbname=postgres"), NoTls)?))
+}
+
+async fn number(client: &Client, query: &str) -> Result<i64, ResourceError> {
+    Ok(client.query_one(query, &[]).await?.get(0))
+}
+
+const fn tx(number: u64) -> TxId {
+    TxId { coordinator: NodeId::new(1), number }
+}
+
+#[tokio::test]
+#[ignore = "`e2e/run.py --only postgres` starts its server"]
+async fn postgres_votes_yes_only_for_what_it_can_commit() -> Result<(), ResourceError> {
+    let (client, login) = table_with_login("votes").await?;
+    let superuser = Postgres::new("votes-2", &std::env::var("QUORATE_POSTGRES")?, NoTls)?;
+    let cases = [
+        (&login, "SET LOCAL ROLE votes_tenant; ADD", true),
+        (&login, "SET ROLE votes_tenant; ADD", true),
+        (&superuser, "SET SESSION AUTHORIZATION votes_tenant; ADD", true),
+        (&login, "ADD; SET search_path = pg_catalog; SELECT pg_advisory_lock(1)", true),
+        (&login, "SAVEPOINT one; ADD; ROLLBACK TO one; ADD", true),
+        (&login, "ADD; SELECT 1 / 0", false),
+        (&login, "ADD; COMMIT", false),
+        (&login, "ADD; COMMIT AND CHAIN", false),
+        (&login, "ADD; PREPARE TRANSACTION 'quorate votes own'", false),
+        (&login, "ADD; ROLLBACK; BEGIN", false),
+        (&login, "ROLLBACK AND CHAIN; ADD", false),
+        (&login, "ROLLBACK; ADD", false),
+        (&login, "ROLLBACK; SET ROLE votes_tenant; SET search_path = pg_catalog", false),
+        (&login, "ADD", true),
+    ];
+
+    let mut commits = 0;
+    for (tx, (resource, statements, can_commit)) in (1..).map(tx).zip(cases) {
+        let write = Sql(statements.replace("ADD", "UPDATE votes SET n = n + 1 WHERE id = 0"), true);
+        let vote = resource.prepare(tx, &write).await;
+        assert_eq!(vote.is_ok(), can_commit, "{statements}: {vote:?}");
+        if can_commit {
+            resource.commit(tx).await?;
+            commits += 1;
+        }
+
+        assert_eq!(number(&client, "SELECT sum(n) FROM votes").await?, commits, "{statements}");
+        let prepared = "SELECT count(*) FROM pg_prepared_xacts WHERE gid LIKE 'quorate votes%'";
+        assert_eq!(number(&client, prepared).await?, 0, "{statements}");
+    }
+    assert_eq!(number(&client, "SELECT pg_try_advisory_lock(1)::int::int8").await?, 1);
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "`e2e/run.py --only postgres` starts its server"]
+async fn postgres_stops_the_statements_of_an_aborted_transaction() -> Result<(), ResourceError> {
+    let (client, resource) = table_with_login("stops").await?;
+    let resource = resource.lock_timeout(Duration::from_secs(600));
+    resource.prepare(tx(1), &Sql("UPDATE stops SET n = 1 WHERE id = 1".into(), false)).await?;
+
+    for (tx, wait) in [(tx(2), "SELECT pg_sleep(600)"), (tx(3), "UPDATE stops SET n = 1 WHERE id = 1")] {
+        let write = Sql(format!("UPDATE stops SET n = 1 WHERE id = 0; {wait}"), false);
+        let until_it_waits = async {
+            let waiting = "SELECT count(*) FROM pg_stat_activity \
+                           WHERE usename = 'stops' AND wait_event IN ('PgSleep', 'transactionid')";
+            while number(&client, waiting).await? == 0 {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+            Ok::<_, ResourceError>(())
+        };
+        tokio::select! {
+            vote = resource.prepare(tx, &write) => panic!("{wait}: {vote:?}"),
+            waits = until_it_waits => waits?,
+        }
+
+        resource.abort(tx).await?;
+        client.batch_execute("SELECT FROM stops WHERE id = 0 FOR UPDATE NOWAIT").await?;
+    }
+    assert_eq!(resource.prepared().await?, [tx(1)]);
+    resource.abort(tx(1)).await
 }
