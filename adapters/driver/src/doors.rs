@@ -3,6 +3,11 @@
 //! Each of these *doors* runs one machine of [`quorate`] on a [`Node`], and begins with the same
 //! [`Builder`]. The [`Membership`](quorate::Membership) of the machine decides which peers it takes, and what
 //! follows a loss of data.
+//!
+//! # Cancel safety
+//!
+//! Each future may be dropped at any time, as in `select!`. One that only waits or reads loses nothing but
+//! its progress. The others say what they lose.
 
 /// Adds what all doors have to a type whose field is an `Arc<Door>`. `$shut_down` names the method of that
 /// `Door` which shuts the node down.
@@ -18,6 +23,8 @@ macro_rules! door {
             /// Refuses further requests, answers those that the node has taken, and closes the files. Fails
             /// if the node had stopped before for another reason, if its disk hangs, or if it cannot release
             /// a lock in time.
+            ///
+            /// If the future is dropped, the node may keep running. Call this again.
             pub fn shutdown(&self) -> R::Output<Result<(), Error>> {
                 let door = std::sync::Arc::clone(&self.0);
                 R::wait(async move { door.$shut_down().await })

@@ -44,8 +44,19 @@ pub trait Spawn: ReplicaRuntime {
 /// whichever node fails, and a lost disk heals. **With two, a prepared transaction keeps its locks while
 /// either node is down.** [`quorate::xa`] has the guarantees.
 ///
-/// A future may be dropped at any time, and its transaction goes on if it has begun. Clones refer to the same
-/// node, which stops as in a crash when the last one is dropped.
+/// Clones refer to the same node, which stops as in a crash when the last one is dropped.
+///
+/// # Cancel safety
+///
+/// Each future may be dropped at any time, as in `select!`, and leaves no transaction unfinished.
+///
+/// - [`transact`](Self::transact) and [`begin`](Self::begin) lose the ID and the outcome. **The transaction
+///   may still commit, and a new call without a key begins a second one.** Use a key, or keep the future.
+/// - [`resolve`](Self::resolve) and [`resolve_here`](Self::resolve_here) may still take effect, and can be
+///   repeated. A [`shutdown`](Self::shutdown) continues once it was polled.
+/// - [`remove`](Self::remove) may leave the member in place. Its resource then takes no transactions for six
+///   times the timeout.
+/// - All others only wait or read, and lose nothing but their progress.
 #[must_use = "dropping the node stops it as in a crash"]
 pub struct Transactions<T, R: ReplicaRuntime> {
     replica: Replica<Coordinator, R>,

@@ -34,6 +34,9 @@ pub struct SharedCounter<R: Runtime>(Arc<Door<Bare<Counts>, R>>);
 /// After each start, changes fail until all nodes have answered once: any of them may know of spending that
 /// the directory lacks. An old copy can spend again only what it had spent without any other node learning of
 /// it.
+///
+/// If the future of a change is dropped, the change may still take effect, and a new call makes it again. So
+/// a dropped [`spend`](Self::spend) can use up an amount that no caller gets.
 #[must_use = "dropping the node stops it as in a crash"]
 pub struct Quota<R: Runtime>(Arc<Door<Bare<Machine>, R>>);
 
@@ -64,6 +67,8 @@ impl<R: Runtime> Builder<Quota<R>> {
 
 impl<R: Runtime> SharedCounter<R> {
     /// Adds an amount, which may be negative, and waits until that is durable on this node.
+    ///
+    /// If the future is dropped, the amount may still be added, and a new call adds it again.
     pub fn add(&self, amount: i32) -> R::Output<Result<(), Error>> {
         let node = Arc::clone(&self.0.node);
         R::wait(async move { node.request(amount).await?.map_err(full) })

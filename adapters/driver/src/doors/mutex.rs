@@ -63,8 +63,10 @@ impl<R: Runtime> Builder<Mutex<R>> {
 }
 
 impl<R: Runtime> Mutex<R> {
-    /// Waits without a limit for the resource. The callers of one node get it in their order. A future that
-    /// is dropped holds nothing. Fails if the node stops, or has 4,096 waiters.
+    /// Waits without a limit for the resource. The callers of one node get it in their order. Fails if the
+    /// node stops, or has 4,096 waiters.
+    ///
+    /// A future that is dropped holds nothing, and loses its place in the queue.
     pub fn lock(&self) -> R::Output<Result<MutexGuard<R>, Error>> {
         R::wait(self.clone().acquire())
     }
@@ -85,6 +87,8 @@ impl<R: Runtime> Mutex<R> {
     /// Lets this node go on without another one, until one of the two restarts. **Make certain that it has
     /// stopped**, after [`silent_nodes`](Self::silent_nodes) has returned it. Otherwise both may hold the
     /// resource.
+    ///
+    /// If the future is dropped, the declaration may still take effect.
     pub fn declare_gone(&self, silent: &SilentNode) -> R::Output<Result<(), Error>> {
         let (node, call) = (Arc::clone(&self.0.node), Call::Gone(silent.peer));
         R::wait(async move { node.call(call).await })

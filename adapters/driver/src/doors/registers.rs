@@ -69,6 +69,8 @@ impl<V: RegisterValue, R: Runtime> Registers<V, R> {
     /// Computes the new value from the present one, atomically, and returns it. If the function returns
     /// `None`, the value stays. The node may call it several times, so it has to be short and without side
     /// effects.
+    ///
+    /// If the future is dropped, the change may still take effect, and a new call applies it again.
     pub fn update(
         &self,
         register: u16,

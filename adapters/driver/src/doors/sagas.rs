@@ -152,6 +152,7 @@ impl<R: ReplicaRuntime> Sagas<R> {
     /// Starts a saga. Repeating the call is safe, on any node, for as long as the saga is [kept](Saga::keep).
     ///
     /// Fails if the name has other steps, a limit is exceeded, or no majority has answered in time.
+    /// If the future is dropped, the saga may still start.
     pub fn start(&self, name: &str, saga: Saga) -> R::Output<Result<(), Error>> {
         let (table, name, Saga { steps, pivot, timeout, keep }) = (self.table(), limited(name.into()), saga);
         R::wait(async move {
@@ -170,6 +171,8 @@ impl<R: ReplicaRuntime> Sagas<R> {
     }
 
     /// Undoes a saga. Returns false if it is completed, has started its pivot, or does not exist.
+    ///
+    /// If the future is dropped, the saga may still be undone. Repeating the call is safe.
     pub fn abort(&self, name: &str) -> R::Output<Result<bool, Error>> {
         let (table, saga) = (self.table(), name.to_owned().into());
         R::wait(async move { Ok(table.command(Command::Abort { saga }).await? == Reply::Accepted) })
@@ -208,6 +211,9 @@ impl<R: ReplicaRuntime> Sagas<R> {
     /// The node renews the lease while a handler runs. The handler is dropped when its node learns that the
     /// step is lost. **On a node that is cut off, it runs on beyond its lease.** On threads, a handler may
     /// block.
+    ///
+    /// Dropping the future drops the handler that runs. Its step waits for the end of its lease, and is then
+    /// repeated. So spawn the future, or keep it across the turns of a `select!` loop.
     ///
     /// Fails if the lease is not valid, or the node has stopped for another reason.
     pub fn work<P: Value, T: Value, A, C>(

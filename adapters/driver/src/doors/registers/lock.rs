@@ -54,6 +54,9 @@ impl<V: RegisterValue, R: Runtime> Registers<V, R> {
     /// the lock for `ttl`.
     ///
     /// Fails if no majority answers, or if `ttl` is shorter than a round trip or longer than 49 days.
+    ///
+    /// A future that is dropped holds nothing: the node releases a lock that it has taken meanwhile. A new
+    /// call needs two round trips again, so keep the future in a loop whose turns are shorter.
     pub fn lock(&self, register: u16, ttl: Duration) -> R::Output<Result<RegisterGuard<R>, Error>> {
         R::wait(self.clone().acquire(register, ttl))
     }
@@ -116,6 +119,7 @@ impl<R: Runtime> RegisterGuard<R> {
     }
 
     /// Releases the lock, and waits for that. Fails if it was lost before, or if no majority answers.
+    /// The release continues if the future is dropped.
     pub fn release(self) -> R::Output<Result<(), Error>> {
         let result = self.result();
         drop(self);
