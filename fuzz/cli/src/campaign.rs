@@ -31,6 +31,8 @@ struct Summary {
     worlds: u64,
     events: u64,
     simulated: Duration,
+    /// The sum of the digests, which does not depend on the order in which the jobs finish.
+    digest: u64,
     faults: Coverage,
     paths: Option<Coverage>,
     violations: Vec<Violation>,
@@ -42,6 +44,7 @@ impl Summary {
         self.worlds += 1;
         self.events += report.events;
         self.simulated += report.simulated;
+        self.digest = self.digest.wrapping_add(report.digest);
         self.faults.merge(&report.faults);
         match &mut self.paths {
             Some(paths) => paths.merge(&report.paths),
@@ -75,6 +78,7 @@ impl<'o> Campaign<'o> {
             worlds: 0,
             events: 0,
             simulated: Duration::ZERO,
+            digest: 0,
             faults: Coverage::of(Fault::NAMES),
             paths: None,
             violations: Vec::new(),
@@ -208,13 +212,14 @@ impl<'o> Campaign<'o> {
         let rate = summary.events as f64 / elapsed.as_secs_f64();
         say(format_args!(
             "{} of {} nodes: {} seeds, {} events ({rate:.0} a second), {} faults, \
-             {:.0} s simulated ({load:.0} times real time), {} violations{}",
+             {:.0} s simulated ({load:.0} times real time), digest {:016x}, {} violations{}",
             self.options.machine,
             self.options.nodes,
             summary.worlds,
             summary.events,
             summary.faults.iter().map(|(_, count)| count).sum::<u64>(),
             summary.simulated.as_secs_f64(),
+            summary.digest,
             summary.violations.len(),
             match summary.known_violations.len() {
                 0 => String::new(),
@@ -234,6 +239,7 @@ impl<'o> Campaign<'o> {
             "events": summary.events,
             "events_per_second": summary.events as f64 / elapsed.as_secs_f64(),
             "simulated_seconds": summary.simulated.as_secs_f64(),
+            "digest": format!("{:016x}", summary.digest),
             "faults": counts(&summary.faults),
             "paths": summary.paths.as_ref().map(counts),
             "known_violations": summary.known_violations.len(),
