@@ -50,9 +50,21 @@ impl DiskStorage {
         node: NodeId,
         options: Options,
     ) -> Result<Self, StorageError> {
-        let directory = Box::new(directory.to_owned());
-        let state = State::open(&*directory, to_owner(cluster, node), options)?;
-        Ok(Self { directory, options, state })
+        Self::open_in(directory.to_owned(), cluster, node, options)
+    }
+
+    /// As [`open`](Self::open), also for a simulated directory.
+    ///
+    /// # Errors
+    /// The directory is in use, belongs to another node, or is damaged.
+    pub fn open_in(
+        directory: impl DataDirectory,
+        cluster: ClusterId,
+        node: NodeId,
+        options: Options,
+    ) -> Result<Self, StorageError> {
+        let state = State::open(&directory, to_owner(cluster, node), options)?;
+        Ok(Self { directory: Box::new(directory), options, state })
     }
 
     /// Opens the data directory of a node with managed members, whatever its ID is. Creates the directory if
