@@ -3,9 +3,10 @@
 pub(crate) mod directory;
 mod executor;
 pub(crate) mod host;
+pub(crate) mod jobs;
 mod nemesis;
 pub(crate) mod network;
-pub(crate) mod process;
+
 pub mod runtime;
 pub(crate) mod storage;
 

@@ -6,7 +6,7 @@ use super::{Cluster, Path};
 use crate::checks::application::{Checkable, failed};
 use crate::nodes::directory::Image;
 use crate::nodes::host::{Fuse, Loss, Skew, StateFiles};
-use crate::nodes::process::running_host;
+use crate::nodes::jobs::running_host;
 use crate::trace::Value;
 use crate::world::panics;
 use crate::{BrokenInvariant, Check, ProcessFault, ensure};
