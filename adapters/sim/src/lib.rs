@@ -31,17 +31,18 @@
 //! - [`Script`] runs one schedule step by step, for bugs that random seeds rarely find.
 //! - [`explore`] visits all schedules of a small cluster.
 //!
+//! **To test whole nodes** of any service, with their real drivers and logs, write a [`nodes::Program`].
+//!
 //! **A failure explains itself.** It is shrunk, and printed with its cause and as a test. A
 //! [page](report::Page) below `target/` draws it.
 #![forbid(unsafe_code)]
 
 pub mod explore;
+#[cfg(not(target_family = "wasm"))]
+pub mod nodes;
 pub mod report;
 
 mod checks;
-#[cfg(not(target_family = "wasm"))]
-#[doc(hidden)]
-mod nodes;
 mod trace;
 mod world;
 
@@ -73,15 +74,6 @@ pub use world::{Report, Violation, World};
 pub mod internals {
     pub use crate::explore::fingerprint::fingerprint;
     pub use crate::explore::visited::{MAX_NODES, Numbered};
-    #[cfg(not(target_family = "wasm"))]
-    pub use crate::nodes::{
-        SECOND, Site,
-        directory::Scratch,
-        host::Delay,
-        network::{Listener, Socket, address_of},
-        runtime,
-    };
     pub use crate::report::{page::html, source::as_test};
     pub use crate::trace::{Recorder, Trace, Value, hash_snapshot};
-    pub use crate::world::{clock::SkewedClock, panics};
 }

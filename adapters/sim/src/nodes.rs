@@ -1,14 +1,41 @@
-//! Simulated hosts for whole nodes: an executor, TCP, disks, and their faults.
+//! One harness for whole nodes, whatever service they run.
+//!
+//! Builders, handles, drivers, handshakes and the record log are the real ones. Only the runtime and the disk
+//! are simulated. A state on disk has real files, which a crash puts back to an earlier moment.
+//!
+//! ```text
+//!  clients, scenarios, invariants    the workload: a `Program`
+//!       |
+//!  processes, faults                 starts, turns of drivers, crashes, pauses, partitions, full disks
+//!       |
+//!  hosts: sockets, timer, jobs       tasks of one executor, on simulated time
+//! ```
+//!
+//! A workload owns [`Nodes`], implements [`Program`], and calls [`run`]. The run has two phases: the hosts
+//! suffer random faults until [`Site::calm_at`], and then the workload's scenarios check liveness. A scenario
+//! can [stop](Nodes::stop) a host, [wipe](Nodes::wipe) it, and [start it differently](Harness::start_with).
+//!
+//! All times are microseconds since the beginning of the run. This module follows the needs of the workloads
+//! in this repository, and may change in any release.
 
 pub(crate) mod directory;
 mod executor;
 pub(crate) mod host;
-pub(crate) mod jobs;
+mod jobs;
 mod nemesis;
 pub(crate) mod network;
-
-pub mod runtime;
+mod process;
+mod program;
+pub(crate) mod runtime;
 pub(crate) mod storage;
+
+pub use executor::Executor;
+pub use host::{Delay, Host, Process};
+pub use nemesis::SHUTDOWN_MICROS;
+pub use network::address_of;
+pub use process::Nodes;
+pub use program::{Harness, Program, current, run};
+pub use runtime::Simulated;
 
 use crate::trace::Trace;
 use crate::world::BOUNDED_STEPS;
@@ -17,12 +44,15 @@ use crate::{
     BrokenInvariant, Check, Coverage, Fault, Faults, MicrosRange, Outcome, ProcessFault, Report, SimRng,
     Simulation, Violation, ensure,
 };
-use directory::Scratch;
-use executor::Executor;
-use host::Host;
 use quorate::Instant;
+use quorate_disk::memory::MemoryDisk;
+use quorate_driver::Limits;
 use std::cell::{Cell, RefCell, RefMut};
+use std::ops::Range;
+use std::path::Path;
 use std::rc::Rc;
+use std::sync::Arc;
+use std::task::Waker;
 
 crate::paths! {
     /// The rare paths of hosts, whatever they run.
@@ -45,17 +75,48 @@ pub const SECOND: u64 = 1_000_000;
 /// No correct run has more steps.
 const MAX_STEPS: u64 = 3_000_000;
 
+/// The disk that has the log of a host.
+pub type Disk = Arc<MemoryDisk>;
+
+/// What a workload tells the harness before a run.
+#[derive(Clone, Copy, Debug)]
+pub struct Setup {
+    /// The names of its rare [paths](crate::paths).
+    pub paths: &'static [&'static str],
+    /// The bytes that a connection holds.
+    pub window_bytes: usize,
+    /// The bytes that a node may buffer for a connection, as in its [`Limits`].
+    pub outgoing_bytes: usize,
+    /// The size of the largest record of a log. A segment is little larger.
+    pub max_record_bytes: u32,
+}
+
+impl Default for Setup {
+    fn default() -> Self {
+        let outgoing_bytes = Limits::default().outgoing_bytes;
+        Self { paths: &[], window_bytes: outgoing_bytes, outgoing_bytes, max_record_bytes: 496 << 10 }
+    }
+}
+
 /// Hosts and their network, whatever they run.
 pub struct Site {
     seed: u64,
     forks: Vec<(u64, u64)>,
     max_steps: u64,
+    setup: Setup,
+    /// The host whose start, driver or job runs.
+    pub(crate) running: Cell<usize>,
+    /// Runs drivers, jobs, clients and faults.
     pub tasks: Executor,
+    /// The source of all random decisions.
     pub rng: RefCell<SimRng>,
+    /// The kinds and rates of the faults of this run.
     pub faults: Faults,
     /// The time at which all faults end.
     pub calm_at: u64,
+    /// By their numbers.
     pub hosts: Vec<RefCell<Host>>,
+    /// Computes the digest, and records the events for a report.
     pub trace: RefCell<Trace>,
     /// The number of segments that were sent.
     segments: Cell<u32>,
@@ -63,15 +124,18 @@ pub struct Site {
     pub(crate) lost_answers: Cell<u32>,
     faults_hit: RefCell<Coverage>,
     pub(crate) host_paths: RefCell<Coverage>,
+    /// The counts of the rare paths of the workload.
     pub paths: RefCell<Coverage>,
-    /// Set at the first violation, or after the last trial.
-    pub end: RefCell<Option<Check>>,
+    /// Set at the first violation, or after the last scenario.
+    end: RefCell<Option<Check>>,
 }
 
 impl Site {
-    pub fn new(simulation: Simulation, scratch: &Scratch) -> Rc<Self> {
+    fn new(simulation: Simulation, setup: Setup, directory: &Path) -> Self {
         let Simulation { rng, seed, nodes, faults, forks, max_steps, is_recorded, .. } = simulation;
-        let site = Rc::new(Self {
+        let site = Self {
+            setup,
+            running: Cell::new(0),
             seed,
             forks,
             max_steps: max_steps.min(MAX_STEPS),
@@ -79,27 +143,25 @@ impl Site {
             rng: rng.into(),
             calm_at: (faults.duration + faults.outage).as_micros() as u64,
             faults,
-            hosts: (0..nodes)
-                .map(|at| Host::new(scratch.path().join(format!("n{at}")), nodes).into())
-                .collect(),
+            hosts: (0..nodes).map(|at| Host::new(directory.join(format!("n{at}")), nodes).into()).collect(),
             trace: RefCell::default(),
             segments: Cell::new(0),
             lost_answers: Cell::new(0),
             faults_hit: Coverage::of(Fault::NAMES).into(),
             host_paths: Coverage::of(HostPath::NAMES).into(),
-            paths: Coverage::of(&[]).into(),
+            paths: Coverage::of(setup.paths).into(),
             end: RefCell::default(),
-        });
+        };
         site.trace.borrow_mut().recorder = is_recorded.then(Box::default);
         site
     }
 
     /// Each step polls one task.
-    pub fn run(&self) -> Check {
+    fn run(&self) -> Check {
         let mut forks = &self.forks[..];
         for step in 1..self.max_steps {
             crate::world::watchdog::note_progress();
-            let task = self.tasks.next().expect("the trials wait for a time");
+            let task = self.tasks.next().expect("the scenarios wait for a time");
             self.trace.borrow_mut().step(self.now());
             if let Some((_, seed)) = forks.first().filter(|(at, _)| *at <= step) {
                 self.rng.borrow_mut().reseed(*seed);
@@ -118,7 +180,7 @@ impl Site {
         ensure(false, BOUNDED_STEPS, || "too many steps".into())
     }
 
-    pub fn outcome(&self, result: Check) -> Outcome {
+    fn outcome(&self, result: Check) -> Outcome {
         let (mut trace, now) = (self.trace.take(), Instant::from_micros(self.now()));
         let violation = result.err().map(|BrokenInvariant { invariant, detail }| {
             trace.record(|recorder| recorder.violation(invariant, &detail));
@@ -141,34 +203,52 @@ impl Site {
         self.tasks.spawn(None, async move { site.expect(task.await) });
     }
 
+    /// The same for a task that ends with the process of a host. Returns its waker.
+    pub fn spawn_on(self: &Rc<Self>, at: usize, task: impl Future<Output = Check> + 'static) -> Waker {
+        let site = Rc::clone(self);
+        self.tasks.spawn(Some(at), async move { site.expect(task.await) })
+    }
+
+    /// Ends the run after this step if the check has failed.
     pub fn expect(&self, check: Check) {
         if check.is_err() {
             self.end.borrow_mut().get_or_insert(check);
         }
     }
 
+    /// The simulated time.
     pub fn now(&self) -> u64 {
         self.tasks.now()
     }
 
+    /// Returns true in the liveness phase, which follows the faults.
     pub fn is_calm(&self) -> bool {
         self.now() >= self.calm_at
     }
 
+    /// The numbers of all hosts.
+    pub fn all(&self) -> Range<usize> {
+        0..self.hosts.len()
+    }
+
+    /// Borrows a host. Drop it before any other call that needs this host.
     pub fn host(&self, at: usize) -> RefMut<'_, Host> {
         self.hosts[at].borrow_mut()
     }
 
+    /// A random number below a bound, or zero.
     #[track_caller]
     pub fn below(&self, bound: u64) -> u64 {
         self.rng.borrow_mut().below(bound)
     }
 
+    /// A random item.
     #[track_caller]
     pub fn choose<T: Copy>(&self, items: &[T]) -> T {
         self.rng.borrow_mut().choose(items)
     }
 
+    /// The number of a random host.
     #[track_caller]
     pub fn any_host(&self) -> usize {
         self.below(self.hosts.len() as u64) as usize
@@ -182,7 +262,7 @@ impl Site {
 
     /// Returns true with this probability, until the faults end.
     #[track_caller]
-    pub(crate) fn happens(&self, parts_per_million: u32) -> bool {
+    pub fn happens(&self, parts_per_million: u32) -> bool {
         parts_per_million > 0 && !self.is_calm() && self.below(1_000_000) < parts_per_million.into()
     }
 
@@ -198,7 +278,7 @@ impl Site {
 
     /// As [`happens`](Self::happens), for a fault of a host with this effect.
     #[track_caller]
-    pub(crate) fn befalls(&self, at: usize, parts_per_million: u32, effect: &'static str) -> bool {
+    pub fn befalls(&self, at: usize, parts_per_million: u32, effect: &'static str) -> bool {
         let strikes = self.happens(parts_per_million) && self.rng.borrow().strikes(at, Harm::Node(effect));
         if strikes {
             self.trace.borrow_mut().fault(Some(at), || effect.into());
@@ -214,6 +294,7 @@ impl Site {
         cut.map(|(from, to)| (from as u8 + 1, to as u8 + 1)).collect()
     }
 
+    /// Counts a fault for the report.
     pub fn hit(&self, fault: Fault) {
         self.faults_hit.borrow_mut().hit(fault as usize);
     }

@@ -1,24 +1,21 @@
-//! Simulates the [doors](quorate_driver::doors) on whole nodes, with the network of the replicas. The seed
-//! chooses the engine. Clients use it among faults, and then its trials check progress and its rules for lost
-//! data.
+//! Simulates the [services](quorate_driver::doors) without a log of commands, on the harness for whole nodes.
+//! The seed chooses the engine. Clients use it among faults, and then its scenarios check progress and its
+//! rules for lost data.
 
 mod counters;
 mod fleet;
 mod mutex;
 mod registers;
-mod runtime;
 
-use quorate_driver::MemoryDisk;
 use quorate_driver::doors::Builder;
 use quorate_driver::replica::Error;
-use quorate_sim::internals::{SECOND, Scratch, Site, address_of, panics};
-use quorate_sim::{
-    BrokenInvariant, Check, Coverage, Fault, Happening, Outcome, ProcessFault, Simulation, ensure,
-};
-use runtime::{Call, Simulated};
-use std::cell::RefCell;
-use std::ops::{Deref, Range};
+use quorate_sim::nodes::{self, Disk, Harness, Nodes, Program, SECOND, Setup, Simulated, address_of};
+use quorate_sim::{BrokenInvariant, Check, Outcome, ProcessFault, Simulation, ensure};
+use std::ops::Deref;
+use std::pin::Pin;
 use std::rc::Rc;
+
+type Call<T> = Pin<Box<dyn Future<Output = T>>>;
 
 quorate_sim::paths! {
     /// The rare paths that the seeds should reach.
@@ -33,11 +30,12 @@ quorate_sim::paths! {
 
 /// The clients and the checks of one door.
 trait Engine: Default + 'static {
-    type Door: Clone;
-    /// The faults include the loss of data at any moment. Otherwise only the trials do.
+    type Door: Clone + 'static;
+    /// The faults include the loss of data at any moment. Otherwise only the scenarios do.
     const SURVIVES_LOSS: bool;
 
-    fn start(world: &World<Self>, at: usize) -> Call<Result<Self::Door, Error>>;
+    async fn start(world: &World<Self>, at: usize) -> Result<Self::Door, Error>;
+    fn shutdown(door: &Self::Door) -> Call<Result<(), Error>>;
     /// Ends with the process of its host.
     async fn client(world: &World<Self>, at: usize, door: Self::Door) -> Check;
     /// Begins when the faults have ended, and all nodes run.
@@ -45,11 +43,8 @@ trait Engine: Default + 'static {
 }
 
 struct World<E: Engine> {
-    site: Rc<Site>,
+    nodes: Nodes<E::Door>,
     engine: E,
-    doors: Vec<RefCell<Option<E::Door>>>,
-    disks: Vec<RefCell<MemoryDisk>>,
-    reached: RefCell<Coverage>,
 }
 
 pub(crate) fn run(simulation: Simulation) -> Outcome {
@@ -63,102 +58,84 @@ pub(crate) fn run(simulation: Simulation) -> Outcome {
     }
 }
 
+impl<E: Engine> Program for World<E> {
+    type Node = E::Door;
+
+    async fn build(&self, at: usize) -> Result<E::Door, Error> {
+        E::start(self, at).await
+    }
+
+    async fn shutdown(door: &E::Door) -> Result<(), Error> {
+        E::shutdown(door).await
+    }
+
+    async fn check_stop(&self, at: usize, _: E::Door, _: bool) -> Check {
+        ensure(self.may_stop(at), "a node stops only for a reason", || format!("n{}", at + 1))
+    }
+
+    async fn run_scenarios(self: &Rc<Self>) -> Check {
+        let all_run = async || {
+            let down = self.all().find(|at| self.node(*at).is_none() || self.may_stop(*at));
+            ensure(down.is_none(), "all nodes run after the faults", || format!("host {down:?}"))
+        };
+        // A disk may have failed in the last job of the faults.
+        self.tasks.sleep(SECOND).await;
+        for at in self.all().filter(|at| self.host(*at).process.has_failed) {
+            self.crash(at, false, None);
+        }
+        self.eventually(40, all_run).await?;
+
+        let result = self.tasks.within(600 * SECOND, E::trials(self)).await;
+        result.unwrap_or_else(|| ensure(false, "each call ends", String::new))
+    }
+
+    fn on_start(self: &Rc<Self>, at: usize, door: E::Door) {
+        let this = Rc::clone(self);
+        self.spawn_on(at, async move { E::client(&this, at, door).await });
+    }
+
+    fn first_start(&self, _: usize) -> u64 {
+        if self.below(8) == 0 { self.below(self.calm_at) } else { 0 }
+    }
+
+    async fn cause(self: &Rc<Self>, kind: ProcessFault, at: usize, until: u64) -> Check {
+        if kind != ProcessFault::DataLoss || !E::SURVIVES_LOSS {
+            return self.cause_on_host(kind, at, until).await;
+        }
+        let copy = self.copy_disk(at);
+        self.tasks.sleep(self.below(until - self.now())).await;
+        self.lose_data(at, Some(&copy))
+    }
+}
+
 impl<E: Engine> World<E> {
     fn run(simulation: Simulation) -> Outcome {
-        let nodes = simulation.nodes();
-        let world = Rc::new(Self {
-            site: Site::new(simulation, &Scratch::new()),
-            engine: E::default(),
-            doors: (0..nodes).map(|_| RefCell::default()).collect(),
-            disks: (0..nodes).map(|_| RefCell::default()).collect(),
-            reached: Coverage::of(Path::NAMES).into(),
-        });
-        let this = Rc::clone(&world);
-        world.spawn(async move {
-            this.cause_faults().await?;
-            this.tasks
-                .within(600 * SECOND, E::trials(&this))
-                .await
-                .unwrap_or_else(|| ensure(false, "each call ends", String::new))?;
-            this.end.borrow_mut().get_or_insert(Ok(()));
-            Ok(())
-        });
-        let result = panics::catch(|| world.site.run());
-        // Tasks and sockets refer to the site.
-        let _ = panics::catch(|| {
-            world.tasks.abort(|_| true);
-            world.all().for_each(|at| world.stop(at));
-            Ok(())
-        });
-        world.paths.swap(&world.reached);
-        world.outcome(result)
+        let setup = Setup { paths: Path::NAMES, window_bytes: 64 << 10, ..Setup::default() };
+        nodes::run(Self { nodes: Nodes::new(simulation, setup), engine: E::default() })
     }
 
-    async fn cause_faults(self: &Rc<Self>) -> Check {
-        let mut copies = Vec::from_iter(self.all().map(|_| MemoryDisk::default()));
-        self.all().filter(|_| self.below(8) > 0).try_for_each(|at| self.start(at))?;
-        while !self.is_calm() && !self.faults.processes.is_empty() {
-            let (at, until) = (self.any_host(), self.calm_at.min(self.now() + self.below(4 * SECOND)));
-            self.all().filter(|_| self.below(2) == 0).try_for_each(|at| self.start(at))?;
-            match self.below(6) {
-                0 if self.strikes(at, ProcessFault::Partition) => self.cut_off(at, until),
-                1 if self.strikes(at, ProcessFault::Pause) => self.host(at).paused_until = until,
-                0 | 1 => {}
-                2 => copies[at] = self.disks[at].borrow().copy(),
-                3 if E::SURVIVES_LOSS && !self.strikes(at, ProcessFault::DataLoss) => {}
-                3 if E::SURVIVES_LOSS => {
-                    self.reach(if copies[at].contents().records.is_empty() {
-                        Path::Emptied
-                    } else {
-                        Path::PutBack
-                    });
-                    self.restart_with(at, copies[at].copy())?;
-                }
-                _ if !self.strikes(at, ProcessFault::Crash) => {}
-                _ => {
-                    self.hit(Fault::Crash);
-                    self.host(at).is_off = self.below(2) == 0;
-                    self.stop(at);
-                }
-            }
-            self.tasks.sleep(self.delay(self.faults.interval)).await;
-        }
-        self.all().try_for_each(|at| self.start(at))?;
-        self.tasks.sleep_until(self.calm_at).await;
-        Ok(())
+    /// Returns true if the node of a host has a reason to stop, and so to fail requests.
+    fn may_stop(&self, at: usize) -> bool {
+        let process = &self.host(at).process;
+        process.has_failed || process.is_shutting_down
     }
 
-    fn cut_off(&self, at: usize, until: u64) {
-        self.hit(Fault::Split);
-        for other in self.all() {
-            self.host(at).cut_until[other] = until;
-            self.host(other).cut_until[at] = until;
-        }
-    }
-
-    /// Starts the program of a host, unless it runs.
-    fn start(self: &Rc<Self>, at: usize) -> Check {
-        if self.doors[at].borrow().is_none() {
-            self.trace.borrow_mut().note(at, || Happening::Start);
-            let door = succeeds("a node starts", runtime::start(self, at, E::start(self, at)))?;
-            self.doors[at].replace(Some(door.clone()));
-            let this = Rc::clone(self);
-            self.tasks.spawn(Some(at), async move { this.expect(E::client(&this, at, door).await) });
-        }
-        Ok(())
-    }
-
-    fn stop(&self, at: usize) {
-        self.tasks.abort(|owner| owner == Some(at));
-        let process = std::mem::take(&mut self.host(at).process);
-        drop((process, self.doors[at].take()));
-        self.trace.borrow_mut().note(at, || Happening::Crash { lost: 0 });
-    }
-
-    fn restart_with(self: &Rc<Self>, at: usize, disk: MemoryDisk) -> Check {
+    /// Shuts the node of a host down, and keeps the host down.
+    async fn retire(&self, at: usize) -> Check {
+        let is_clean = self.shut_down(at).await?;
         self.stop(at);
-        self.disks[at].replace(disk);
-        self.start(at)
+        ensure(is_clean, "a node shuts down", || format!("n{}", at + 1))
+    }
+
+    fn copy_disk(&self, at: usize) -> Disk {
+        self.host(at).disk.after_process_death()
+    }
+
+    /// Restarts a host with an empty disk, or with this old copy.
+    fn lose_data(self: &Rc<Self>, at: usize, copy: Option<&Disk>) -> Check {
+        let copy = copy.filter(|_| self.below(3) > 0);
+        self.reach(if copy.is_none() { Path::Emptied } else { Path::PutBack });
+        self.restart_with(at, copy.map(|disk| disk.after_process_death()).unwrap_or_default())
     }
 
     /// Gives a voter an empty disk, or one from before a start that its peers have seen.
@@ -167,20 +144,26 @@ impl<E: Engine> World<E> {
         at: usize,
         request: impl Fn(E::Door) -> Call<Result<T, Error>>,
     ) -> Check {
-        let copy = self.disks[at].borrow().copy();
-        self.restart_with(at, copy.copy())?;
+        let copy = self.copy_disk(at);
+        self.restart_with(at, copy.after_process_death())?;
         self.tasks.sleep(5 * SECOND).await;
-        self.restart_with(at, if self.below(2) == 0 { copy } else { MemoryDisk::default() })?;
+        self.restart_with(at, if self.below(2) == 0 { copy } else { Disk::default() })?;
+        self.host(at).process.has_failed = true;
         let error = request(self.door(at)).await.err();
+        self.stop(at);
         self.reach(Path::ShutOut);
         let has_remedy = error.as_ref().is_some_and(|error| error.to_string().contains("latest directory"));
         ensure(has_remedy, "a voter that has lost data stops", || format!("{error:?}"))
     }
 
     /// The settings of a host that lists all hosts.
-    fn listed<D: 'static>(&self, at: usize, begin: fn(String, &'static str) -> Builder<D>) -> Builder<D> {
+    fn listed<D: 'static>(
+        &self,
+        at: usize,
+        begin: fn(String, &'static str) -> Builder<D>,
+    ) -> Result<Builder<D>, Error> {
         let all = self.all().map(|host| address_of(host).to_string());
-        begin(address_of(at).to_string(), "").cluster(all).storage(self.disks[at].borrow().open())
+        Ok(begin(address_of(at).to_string(), "").cluster(all).storage(self.open_fixed_storage(at)?))
     }
 
     /// Repeats a check until it passes, for some seconds.
@@ -192,24 +175,20 @@ impl<E: Engine> World<E> {
         check().await
     }
 
-    fn all(&self) -> Range<usize> {
-        0..self.doors.len()
-    }
-
     fn door(&self, at: usize) -> E::Door {
-        self.doors[at].borrow().clone().expect("the node runs")
+        self.node(at).expect("the node runs")
     }
 
     fn reach(&self, path: Path) {
-        self.reached.borrow_mut().hit(path as usize);
+        self.paths.borrow_mut().hit(path as usize);
     }
 }
 
 impl<E: Engine> Deref for World<E> {
-    type Target = Rc<Site>;
+    type Target = Nodes<E::Door>;
 
-    fn deref(&self) -> &Rc<Site> {
-        &self.site
+    fn deref(&self) -> &Self::Target {
+        &self.nodes
     }
 }
 

@@ -87,6 +87,7 @@ pub const MACHINES: &[SimulatedMachine] = &[
         .without(replica::NOT_OF_REPLICAS),
     #[cfg(not(target_family = "wasm"))]
     SimulatedMachine::new("doors", "Whole nodes of registers, a mutex, a fleet or a counter", doors::run)
+        .prepared(Simulation::for_replicas)
         .only_with(&[Fault::Dropped, Fault::Split, Fault::Crash]),
     SimulatedMachine::new("commit", "Two-phase commit between nodes", |run| {
         run.workload(two_phase::Transfers::new)

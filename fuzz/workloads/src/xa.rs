@@ -11,32 +11,23 @@ mod trials;
 
 use callers::Order;
 use database::{Connection, Database, Fate};
-use futures_util::future::BoxFuture;
+use quorate::TxId;
 use quorate::cluster::{NodeState, Rejection};
-use quorate::xa::Coordinator;
-use quorate::{TxId, WallTime};
-use quorate_disk::Options;
-use quorate_driver::replica::{Error, StateService};
+use quorate_driver::StopReason;
+use quorate_driver::replica::Error;
 use quorate_driver::transactions::Transactions;
-use quorate_driver::{Clock, DiskStorage, Driver, Limits, StopReason};
-use quorate_sim::internals::runtime::{self, Simulated, SimulatedIo};
-use quorate_sim::internals::{Listener, SECOND, Scratch, Site, SkewedClock, address_of, panics};
-use quorate_sim::{Check, Coverage, Fault, Happening, NodeView, Outcome, Simulation, ensure};
+use quorate_sim::nodes::{self, Nodes, Program, SECOND, Setup, Simulated, address_of};
+use quorate_sim::{Check, NodeView, Outcome, ProcessFault, Simulation, ensure};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::future::poll_fn;
 use std::ops::Deref;
-use std::pin::pin;
 use std::rc::Rc;
-use std::sync::Arc;
-use std::task::{Poll, ready};
 use std::time::Duration;
 
 /// Some runs keep so few outcomes that they forget most.
 const FEW_OUTCOMES: u32 = 24;
 
 type Node = Transactions<Connection, Simulated>;
-type NodeDriver = Driver<quorate_driver::RawNode<StateService<Coordinator>>, SimulatedIo>;
 
 quorate_sim::paths! {
     /// The rare paths that the seeds should reach.
@@ -59,142 +50,42 @@ quorate_sim::paths! {
 
 /// The nodes and the databases on a site, and all that callers have asked of them.
 struct Bank {
-    site: Rc<Site>,
+    nodes: Nodes<Node>,
     timeout_micros: u64,
     max_transactions: u32,
     outcomes: u32,
     snapshot_entries: usize,
-    /// `None` while a host has no process.
-    nodes: Vec<RefCell<Option<Node>>>,
     databases: Vec<RefCell<Database>>,
     orders: RefCell<Vec<Order>>,
     fates: RefCell<BTreeMap<TxId, Fate>>,
-    /// The host whose driver takes a turn.
-    running: Cell<usize>,
     /// One node at a time loses its data, moves or is removed.
     is_changing: Cell<bool>,
-    paths: RefCell<Coverage>,
-}
-
-thread_local!(static BANK: RefCell<Option<Rc<Bank>>> = const { RefCell::new(None) });
-
-/// The bank of this run, for code that has to be `Send`.
-fn bank() -> Rc<Bank> {
-    BANK.with_borrow(Clone::clone).expect("a run is in progress")
-}
-
-fn spawn_call(call: BoxFuture<'static, ()>) {
-    let bank = bank();
-    if bank.now() >= bank.host(bank.running.get()).short_until {
-        bank.tasks.spawn(Some(bank.running.get()), call);
-    }
 }
 
 /// A third of the runs for three nodes have two.
 pub(crate) fn run(mut simulation: Simulation) -> Outcome {
     let (nodes, rng) = (simulation.nodes(), simulation.rng());
-    let (scratch, nodes) = (Scratch::new(), if nodes == 3 { rng.choose(&[2, 3, 3]) } else { nodes });
-    let bank = Rc::new(Bank {
+    let nodes = if nodes == 3 { rng.choose(&[2, 3, 3]) } else { nodes };
+    nodes::run(Bank {
         timeout_micros: rng.choose(&[SECOND / 2, SECOND]),
         max_transactions: rng.choose(&[4, 100]),
         outcomes: rng.choose(&[FEW_OUTCOMES, 1 << 16, 1 << 16]),
         snapshot_entries: rng.choose(&[48, 400]),
-        site: Site::new(simulation.with_nodes(nodes), &scratch),
-        nodes: (0..nodes).map(|_| RefCell::default()).collect(),
+        nodes: Nodes::new(simulation.with_nodes(nodes), Setup { paths: Path::NAMES, ..Setup::default() }),
         databases: (0..nodes).map(|_| RefCell::default()).collect(),
         orders: RefCell::default(),
         fates: RefCell::default(),
-        running: Cell::new(0),
         is_changing: Cell::new(false),
-        paths: Coverage::of(Path::NAMES).into(),
-    });
-    runtime::SPAWN_CALL.set(spawn_call);
-    BANK.set(Some(Rc::clone(&bank)));
-    bank.all().for_each(|at| bank.spawn(Rc::clone(&bank).supervise(at)));
-    bank.spawn(Rc::clone(&bank).send_orders());
-    bank.spawn(Rc::clone(&bank).cause_faults());
-    bank.spawn(Rc::clone(&bank).try_calm_cluster());
-    let result = panics::catch(|| bank.run());
-    // Tasks and sockets refer to the site.
-    let _ = panics::catch(|| {
-        bank.tasks.abort(|_| true);
-        bank.nodes.iter().for_each(|node| drop(node.take()));
-        Ok(())
-    });
-    BANK.take();
-    bank.site.paths.swap(&bank.paths);
-    bank.outcome(result)
+    })
 }
 
-impl Bank {
-    /// Starts the program again whenever it has ended.
-    async fn supervise(self: Rc<Self>, at: usize) -> Check {
-        // Bounded by the run.
-        loop {
-            let waker = poll_fn(|context| Poll::Ready(context.waker().clone())).await;
-            self.host(at).process.waker = Some(waker);
-            self.host(at).is_off = false;
-            self.trace.borrow_mut().note(at, || Happening::Start);
-            let seed = self.rng.borrow_mut().next_u64();
-            let (node, launch) = match runtime::start(self.clock(), seed, pin!(self.build(at))) {
-                (Poll::Ready(Ok(node)), Some(launch)) => (node, launch),
-                (failed, _) => return ensure(false, "a node starts", || format!("n{}: {failed:?}", at + 1)),
-            };
-            self.nodes[at].replace(Some(node.clone()));
-            self.spawn(Rc::clone(&self).wait_until_ready(node.clone()));
-            self.host(at).process.listener = Some(Listener::default());
-            let (site, cluster, bytes) =
-                (Rc::clone(&self.site), Rc::new(()), Limits::default().outgoing_bytes);
-            let io = SimulatedIo {
-                site,
-                cluster,
-                window_bytes: bytes,
-                outgoing_bytes: bytes,
-                at,
-                is_client: false,
-                timer: (0, 0),
-            };
-            if self.drive(at, launch.driver(io)).await {
-                let (reason, host) = (node.replica().node().stopped().await, self.host(at));
-                let is_removed = matches!(reason, StopReason::Rejected(Rejection::Removed));
-                let has_reason = is_removed || host.process.has_failed || host.process.is_shutting_down;
-                ensure(has_reason, "a node stops only for a reason", || format!("n{}: {reason}", at + 1))?;
-            }
-            drop(node);
-            self.tasks.sleep_until(self.clean_up(at, &self.nodes[at])).await;
-        }
-    }
+impl Program for Bank {
+    type Node = Node;
 
-    /// A program ends if this fails.
-    async fn wait_until_ready(self: Rc<Self>, node: Node) -> Check {
-        let Err(error) = node.ready().await else { return Ok(()) };
-        let has_stopped = self.tasks.within(1, node.stopped()).await.is_some();
-        ensure(has_stopped, "a wait until ready fails only with its node", || error.to_string())
-    }
-
-    fn clock(&self) -> Clock {
-        let drift = self.below(u64::from(self.faults.max_drift_ppm) + 1) as i32;
-        if drift != 0 {
-            self.hit(Fault::ClockDrifted);
-        }
-        let (time, date, skew) =
-            (self.tasks.clock(), self.tasks.clock(), SkewedClock::new(self.now(), 0, drift));
-        Clock::new(move || skew.read(time()))
-            .with_wall_time(move || WallTime::from_unix(Duration::from_micros(date())))
-    }
-
-    /// As a program does it, but with small segments.
     async fn build(&self, at: usize) -> Result<Node, Error> {
-        let options = Options {
-            first_segment_bytes: 32 << 10,
-            reserve_bytes: 16 << 10,
-            max_record_bytes: 496 << 10,
-            segment_bytes: 512 << 10,
-            ..Options::default()
-        };
         let directory = self.host(at).directory.clone();
         let builder = Node::at(self.address(at), directory, Connection(at))
-            .storage(DiskStorage::open_managed_in(Arc::clone(&self.host(at).disk), options)?)
+            .storage(self.open_storage(at)?)
             .rejoin()
             .timeout(Duration::from_micros(self.timeout_micros))
             .snapshot_entries(self.snapshot_entries)
@@ -206,39 +97,56 @@ impl Bank {
         }
     }
 
-    /// Polls a driver until its process ends. Returns false after a crash.
-    async fn drive(&self, at: usize, mut driver: NodeDriver) -> bool {
-        let (mut next_turn, mut armed) = (0, 0);
-        let has_stopped = poll_fn(|context| {
-            let (now, paused_until) = (self.now(), self.host(at).paused_until);
-            if self.host(at).process.crash.is_some() {
-                return Poll::Ready(false);
-            }
-            ready!(self.tasks.poll_time(next_turn.max(paused_until), &mut armed, context));
-            let batch = if self.is_calm() { 0 } else { self.below(self.faults.max_batch_micros) };
-            next_turn = now + 1 + batch + self.host(at).slow.at(now);
-            self.running.set(at);
-            self.trace.borrow_mut().record(|recorder| {
-                let view = NodeView::labelled(if self.leader() == Some(at) { "Leader" } else { "Follower" });
-                recorder.state(at as u8 + 1, view.field("prepared", &self.database(at).prepared.len()));
-            });
-            driver.poll(context).map(|()| true)
-        })
-        .await;
-        self.crash(at, false, None);
-        has_stopped
+    async fn shutdown(node: &Node) -> Result<(), Error> {
+        node.shutdown().await
     }
 
-    fn all(&self) -> std::ops::Range<usize> {
-        0..self.hosts.len()
+    async fn check_stop(&self, at: usize, node: Node, _: bool) -> Check {
+        let reason = node.replica().node().stopped().await;
+        let is_removed = matches!(reason, StopReason::Rejected(Rejection::Removed));
+        // A new log needs space.
+        let is_full = matches!(&reason, StopReason::Storage(error) if error.is_full());
+        let process = &self.host(at).process;
+        let has_reason = is_removed || is_full || process.has_failed || process.is_shutting_down;
+        ensure(has_reason, "a node stops only for a reason", || format!("n{}: {reason}", at + 1))
     }
 
-    fn node(&self, at: usize) -> Option<Node> {
-        self.nodes[at].borrow().clone()
+    async fn run_scenarios(self: &Rc<Self>) -> Check {
+        self.try_calm_cluster().await
+    }
+
+    fn spawn_tasks(self: &Rc<Self>) {
+        self.spawn(Rc::clone(self).send_orders());
+        self.spawn(Rc::clone(self).disturb_databases());
+    }
+
+    fn on_start(self: &Rc<Self>, _: usize, node: Node) {
+        self.spawn(Rc::clone(self).wait_until_ready(node));
+    }
+
+    fn on_turn(&self, at: usize) -> Check {
+        self.trace.borrow_mut().record(|recorder| {
+            let view = NodeView::labelled(if self.leader() == Some(at) { "Leader" } else { "Follower" });
+            recorder.state(at as u8 + 1, view.field("prepared", &self.database(at).prepared.len()));
+        });
+        Ok(())
     }
 
     fn leader(&self) -> Option<usize> {
         self.all().find(|at| self.node(*at).is_some_and(|node| node.status().is_leader))
+    }
+
+    async fn cause(self: &Rc<Self>, kind: ProcessFault, at: usize, until: u64) -> Check {
+        self.cause_fault(kind, at, until).await
+    }
+}
+
+impl Bank {
+    /// A program ends if this fails.
+    async fn wait_until_ready(self: Rc<Self>, node: Node) -> Check {
+        let Err(error) = node.ready().await else { return Ok(()) };
+        let has_stopped = self.tasks.within(1, node.stopped()).await.is_some();
+        ensure(has_stopped, "a wait until ready fails only with its node", || error.to_string())
     }
 
     fn address(&self, at: usize) -> String {
@@ -285,9 +193,9 @@ impl Bank {
 }
 
 impl Deref for Bank {
-    type Target = Rc<Site>;
+    type Target = Nodes<Node>;
 
-    fn deref(&self) -> &Rc<Site> {
-        &self.site
+    fn deref(&self) -> &Self::Target {
+        &self.nodes
     }
 }

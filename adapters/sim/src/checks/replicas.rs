@@ -1,15 +1,7 @@
 //! Simulates the [`Replica`](quorate_driver::replica::Replica) that programs run.
 //!
-//! Its builder, handles, driver, node, handshakes and record log are the real ones. Only the runtime and the
-//! disk are simulated. A state on disk has real files, which a crash puts back to an earlier moment.
-//!
-//! ```text
-//!  clients, nemesis, trials      tasks of one executor, on simulated time
-//!       |
-//!  Replica<Probe<S>>             the probe tells the history about each call of the application
-//!       |
-//!  host: sockets, timer, jobs    slow, hung, failing, or cut off by a crash
-//! ```
+//! It runs on the [harness for whole nodes](crate::nodes). A probe around the application tells the history
+//! about each call, and clients and scenarios compare their answers with that history.
 
 mod aimed;
 mod clients;
@@ -24,11 +16,9 @@ mod trials;
 mod upgrades;
 
 use super::application::{Checkable, Inspect};
-use crate::nodes::directory::Scratch;
-use crate::nodes::{SECOND, Site};
-use crate::world::panics;
+use crate::nodes::{self, Nodes, SECOND, Setup};
 use crate::world::simulation::Leases;
-use crate::{Coverage, Fault, Outcome, Simulation};
+use crate::{Outcome, Simulation};
 use path::Path;
 use probe::{History, Numbered};
 use process::Node;
@@ -41,10 +31,8 @@ use std::rc::Rc;
 
 /// The replicas of an application on a site.
 struct Cluster<S: Checkable> {
-    site: Rc<Site>,
+    nodes: Nodes<Node<S>>,
     settings: Settings,
-    /// `None` while a host has no process.
-    nodes: Vec<RefCell<Option<Node<S>>>>,
     /// The clients of the programs outside the cluster, while they are connected.
     clients: Vec<RefCell<Option<Handle<S>>>>,
     /// The commands with a key, each with the latest entry that was known before it.
@@ -84,7 +72,8 @@ pub(super) fn run<S: Checkable>(
     commands: Rc<[S::Command]>,
     (inspect, earliest_version): (Inspect<S>, u8),
 ) -> Outcome {
-    let (scratch, nodes, leases) = (Scratch::new(), simulation.nodes, simulation.leases());
+    let nodes = simulation.nodes;
+    let leases = simulation.leases();
     let rng = simulation.rng();
     let command_bytes = commands.iter().map(encoded_bytes).max().unwrap_or(0);
     let small_bytes = (1 << 10).max(16 * command_bytes);
@@ -105,62 +94,43 @@ pub(super) fn run<S: Checkable>(
         window_bytes: rng.choose(&[small_bytes, 64 << 20]),
         log_bytes: rng.choose(&[1, small_bytes as u64, 32 * small_bytes as u64, 8 << 30]),
     };
-    let site = Site::new(simulation, &scratch);
-    site.paths.replace(Coverage::of(Path::NAMES));
-    let nodes = (0..nodes).map(|_| RefCell::default()).collect();
-    let (history, clients) =
-        (RefCell::default(), (0..settings.programs).map(|_| RefCell::default()).collect());
-    let cluster = Rc::new(Cluster {
-        site: Rc::clone(&site),
+    let setup = Setup {
+        paths: Path::NAMES,
+        window_bytes: settings.window_bytes,
+        outgoing_bytes: settings.outgoing_bytes,
+        max_record_bytes: (4_000 * (64 + command_bytes)).min(80 << 20) as u32,
+    };
+    let cluster = Cluster {
+        nodes: Nodes::new(simulation, setup),
+        clients: (0..settings.programs).map(|_| RefCell::default()).collect(),
         settings,
-        nodes,
-        clients,
         keyed: RefCell::default(),
         commands,
         inspect,
-        history,
-    });
+        history: RefCell::default(),
+    };
+    for at in cluster.all() {
+        cluster.host(at).release = cluster.settings.first_version;
+    }
+    cluster.history.borrow_mut().allowed_version = cluster.settings.first_version;
 
-    cluster.begin();
-    let result = panics::catch(|| site.run());
-    // Tasks and sockets refer to the site.
-    let _ = panics::catch(|| {
-        site.tasks.abort(|_| true);
-        cluster.nodes.iter().for_each(|node| drop(node.take()));
-        cluster.clients.iter().for_each(|client| drop(client.take()));
-        Ok(())
-    });
-    site.paths.borrow_mut().append(&site.host_paths.borrow());
-    site.outcome(result)
+    let site = Rc::clone(&cluster.site);
+    let mut outcome = nodes::run(cluster);
+    // Only this workload reaches all paths of the hosts.
+    outcome.report.paths.append(&site.host_paths.borrow());
+    outcome
 }
 
 impl<S: Checkable> Cluster<S> {
-    fn begin(self: &Rc<Self>) {
-        (0..self.hosts.len()).for_each(|at| self.host(at).release = self.settings.first_version);
-        self.history.borrow_mut().allowed_version = self.settings.first_version;
-        (0..self.hosts.len()).for_each(|at| self.spawn(Rc::clone(self).supervise(at)));
-        self.spawn(Rc::clone(self).send_requests());
-        (0..self.settings.programs).for_each(|at| self.spawn(Rc::clone(self).run_program(at)));
-        self.spawn(Rc::clone(self).cause_faults());
-        self.spawn(Rc::clone(self).change_releases());
-        let this = Rc::clone(self);
-        self.spawn(async move {
-            this.tasks.sleep_until(this.calm_at).await;
-            this.try_calm_cluster().await?;
-            this.end.borrow_mut().get_or_insert(Ok(()));
-            Ok(())
-        });
-    }
-
     fn reach(&self, path: Path) {
         self.paths.borrow_mut().hit(path as usize);
     }
 }
 
 impl<S: Checkable> Deref for Cluster<S> {
-    type Target = Rc<Site>;
+    type Target = Nodes<Node<S>>;
 
-    fn deref(&self) -> &Rc<Site> {
-        &self.site
+    fn deref(&self) -> &Self::Target {
+        &self.nodes
     }
 }

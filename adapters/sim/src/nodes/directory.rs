@@ -9,17 +9,11 @@ const WORKS: &str = "the temporary directory can be used";
 
 /// A temporary directory. Unless `TMPDIR` is set, it is in memory if the system has a place for that: syncs
 /// cost nothing there.
-pub struct Scratch(TempDir);
-
-impl Default for Scratch {
-    fn default() -> Self {
-        Self::new()
-    }
-}
+pub(crate) struct Scratch(TempDir);
 
 impl Scratch {
     /// Creates an empty directory, which is deleted when the value is dropped. Panics if that fails.
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let in_memory = std::env::var_os("TMPDIR")
             .is_none()
             .then(|| TempDir::with_prefix_in("quorate-", "/dev/shm").ok());

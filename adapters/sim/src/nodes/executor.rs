@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker, ready};
 
+/// Runs futures on one thread and on simulated time, in microseconds.
 #[derive(Default)]
 pub struct Executor {
     now: Arc<AtomicU64>,
@@ -52,15 +53,17 @@ impl Executor {
         move || now.load(Ordering::Relaxed)
     }
 
-    pub fn spawn(&self, owner: Option<usize>, future: impl Future<Output = ()> + 'static) {
+    pub(crate) fn spawn(&self, owner: Option<usize>, future: impl Future<Output = ()> + 'static) -> Waker {
         let (task, woken) = (self.number(), Arc::clone(&self.woken));
         let signal = Arc::new(Signal { task, is_queued: false.into(), woken });
-        signal.wake_by_ref();
+        let waker = Waker::from(Arc::clone(&signal));
+        waker.wake_by_ref();
         self.tasks.borrow_mut().insert(task, Task { owner, future: Box::pin(future), signal });
+        waker
     }
 
     /// Drops the tasks of some owners, but for the one that is running.
-    pub fn abort(&self, is_owner: impl Fn(Option<usize>) -> bool) {
+    pub(crate) fn abort(&self, is_owner: impl Fn(Option<usize>) -> bool) {
         let (aborted, others): (BTreeMap<_, _>, _) =
             self.tasks.take().into_iter().partition(|(_, task)| is_owner(task.owner));
         self.tasks.replace(others);
@@ -97,7 +100,7 @@ impl Executor {
     }
 
     /// Returns `Ready` from a time on. `armed` remembers for which time the task is woken.
-    pub fn poll_time(&self, at: u64, armed: &mut u64, context: &Context<'_>) -> Poll<()> {
+    pub(crate) fn poll_time(&self, at: u64, armed: &mut u64, context: &Context<'_>) -> Poll<()> {
         if at <= self.now() {
             return Poll::Ready(());
         } else if std::mem::replace(armed, at) != at {
@@ -106,11 +109,13 @@ impl Executor {
         Poll::Pending
     }
 
+    /// Waits until a time.
     pub async fn sleep_until(&self, at: u64) {
         let mut armed = 0;
         poll_fn(|context| self.poll_time(at, &mut armed, context)).await;
     }
 
+    /// Waits for a duration.
     pub async fn sleep(&self, micros: u64) {
         self.sleep_until(self.now() + micros).await;
     }

@@ -12,22 +12,27 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::task::Waker;
 
+/// A computer. Its faults last until the times in its fields.
 #[derive(Default)]
 pub struct Host {
     /// Has the name of the application, and its state. The log is on `disk`.
     pub directory: PathBuf,
+    /// Has the log. Each end of a process replaces it by what survives.
     pub disk: Arc<MemoryDisk>,
     pub(crate) state: StateFiles,
+    /// Reset at each end of the program.
     pub process: Process,
     /// The version with which the program starts next.
     pub(crate) release: u8,
+    /// The number of open sockets.
     pub sockets: usize,
     /// Its program listens so many ports above the first one.
     pub moves: u16,
     /// It answers nothing, not even with a reset.
-    pub is_off: bool,
+    pub(crate) is_off: bool,
     /// The time until which nothing arrives at each other host.
     pub cut_until: Vec<u64>,
+    /// The time until which neither its driver nor its jobs run.
     pub paused_until: u64,
     /// The start of a pause after which its driver has not taken a turn.
     pub(crate) paused_at: Option<u64>,
@@ -36,11 +41,13 @@ pub struct Host {
     /// The process gets no descriptors and no threads before this time.
     pub short_until: u64,
     pub(crate) full_until: u64,
-    /// Further delays: of each segment, of each turn of the driver, of each job of the disk, and of each call
-    /// of the application.
+    /// Delays each segment from or to this host.
     pub far: Delay,
+    /// Delays each turn of the driver.
     pub slow: Delay,
+    /// Delays each job of the disk.
     pub(crate) slow_disk: Delay,
+    /// Delays each call of the application.
     pub(crate) slow_application: Delay,
     /// The last identity that its node has shown.
     pub(crate) member: Option<(ClusterId, NodeId)>,
@@ -51,7 +58,9 @@ pub struct Host {
 /// A delay that lasts for a while.
 #[derive(Clone, Copy, Default)]
 pub struct Delay {
+    /// The length of the delay.
     pub micros: u64,
+    /// The time at which the delays end.
     pub until: u64,
 }
 
@@ -77,12 +86,12 @@ pub(crate) struct StateFiles {
 /// One run of the program.
 #[derive(Default)]
 pub struct Process {
-    pub listener: Option<Listener>,
+    pub(crate) listener: Option<Listener>,
     /// Wakes the task that polls the driver.
-    pub waker: Option<Waker>,
+    pub(crate) waker: Option<Waker>,
     pub(crate) storage: Arc<Watch>,
     pub(crate) jobs: BTreeSet<Queue>,
-    pub crash: Option<Crash>,
+    pub(crate) crash: Option<Crash>,
     /// It loses power once its disk has done this many operations.
     pub(crate) last_operation: Option<usize>,
     pub(crate) fuse: Option<Fuse>,
@@ -92,6 +101,7 @@ pub struct Process {
     pub(crate) skew: Option<Skew>,
     /// Its disk or its application was made to fail.
     pub has_failed: bool,
+    /// It was asked to shut down.
     pub is_shutting_down: bool,
     /// Lives as long as the state is open.
     pub(crate) open_state: Weak<()>,
@@ -121,7 +131,7 @@ pub(crate) enum Fuse {
 }
 
 /// What the disks had at the moment of a crash. Whatever the process writes while it is dropped is lost.
-pub struct Crash {
+pub(crate) struct Crash {
     pub(crate) disk: Arc<MemoryDisk>,
     pub(crate) state: Option<Image>,
     /// The time of the next start, unless that comes soon.
@@ -135,13 +145,14 @@ impl Host {
 }
 
 impl Delay {
-    pub const fn at(self, now: u64) -> u64 {
+    pub(crate) const fn at(self, now: u64) -> u64 {
         if now < self.until { self.micros } else { 0 }
     }
 }
 
 impl Site {
-    /// Ends the process of a host, if it has one. Its task cleans up.
+    /// Ends the process of a host, if it has one. Its task cleans up, and starts it again at
+    /// `restart_at`, or else soon.
     pub fn crash(&self, at: usize, loses_power: bool, restart_at: Option<u64>) {
         let mut host = self.host(at);
         let Some(waker) = host.process.waker.take() else { return };

@@ -1,50 +1,18 @@
-//! The jobs of a process, and its end.
+//! The jobs that a driver hands to other threads.
 
-use super::host::Crash;
 use super::{Fault, HostPath, Site};
-use crate::{Happening, MicrosRange, ensure};
+use crate::{MicrosRange, ensure};
 use quorate_disk::memory::InjectedFault;
 use quorate_driver::{Queue, Task};
-use std::any::Any;
-use std::cell::RefCell;
 use std::io::ErrorKind;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-thread_local!(static HOST: RefCell<Option<(Rc<dyn Any>, usize)>> = const { RefCell::new(None) });
-
-/// Runs a job of a host.
-fn with_host<T>(cluster: Rc<dyn Any>, at: usize, job: impl FnOnce() -> T) -> T {
-    HOST.set(Some((cluster, at)));
-    let result = job();
-    HOST.take();
-    result
-}
-
-pub(crate) fn running_host() -> (Rc<dyn Any>, usize) {
-    HOST.with_borrow(Clone::clone).expect("only jobs call the application")
-}
-
 impl Site {
-    /// Drops all that the process had, and leaves the disks as they were at its end. Returns the time of the
-    /// next start.
-    pub fn clean_up<N>(&self, at: usize, node: &RefCell<Option<N>>) -> u64 {
-        self.tasks.abort(|owner| owner == Some(at));
-        drop(node.take());
-        let process = std::mem::take(&mut self.host(at).process);
-        let Crash { disk, state, restart_at } = process.crash.expect("each end counts as a crash");
-        drop(process.listener);
-        self.trace.borrow_mut().note(at, || Happening::Crash { lost: 0 });
-        let mut host = self.host(at);
-        host.disk = disk;
-        state.iter().zip(&host.state.directory).for_each(|(image, directory)| image.put_back(directory));
-        restart_at.unwrap_or_else(|| self.now() + self.delay(MicrosRange::new(1_000, 400_000)))
-    }
-
     /// Runs a job as a thread would: some time after it was handed over, and with its result some time later.
-    pub(crate) fn begin_job(self: &Rc<Self>, cluster: Rc<dyn Any>, at: usize, task: Task) {
+    pub(crate) fn begin_job(self: &Rc<Self>, at: usize, task: Task) {
         let (this, queue) = (Rc::clone(self), task.queue);
         let is_alone = self.host(at).process.jobs.insert(queue);
         self.expect(ensure(is_alone, "a node has one job of a class at a time", || format!("{queue:?}")));
@@ -55,7 +23,7 @@ impl Site {
             this.tasks.sleep(this.delay(usual) + slow).await;
             this.until_free(at, queue).await;
             let calls = this.host(at).process.calls;
-            let Some(pass_on) = this.run_job(cluster, at, task) else { return };
+            let Some(pass_on) = this.run_job(at, task) else { return };
             let calls = this.host(at).process.calls - calls;
             let late = match is_of_disk {
                 true => this.delay(this.faults.disk.receipt_delay),
@@ -78,7 +46,7 @@ impl Site {
     }
 
     /// Returns `None` if the process has crashed.
-    fn run_job(&self, cluster: Rc<dyn Any>, at: usize, task: Task) -> Option<Box<dyn FnOnce()>> {
+    fn run_job(&self, at: usize, task: Task) -> Option<Box<dyn FnOnce()>> {
         let (queue, now, mut host) = (task.queue, self.now(), self.host(at));
         host.process.waker.as_ref()?;
         host.process.lacked_state = host.process.open_state.strong_count() == 0;
@@ -103,7 +71,8 @@ impl Site {
         *storage.room.lock().expect("no panic holds it") = is_full.then(|| self.choose(&[0, 0, 1, 2]));
         storage.has_started.store(true, Ordering::Relaxed);
         drop(host);
-        let pass_on = with_host(cluster, at, || task.run_and_hold());
+        self.running.set(at);
+        let pass_on = task.run_and_hold();
         let is_synced = !storage.has_unsynced.load(Ordering::Relaxed);
         self.expect(ensure(is_synced, "a job syncs what it has written", || format!("n{}", at + 1)));
         if storage.has_read_entries.swap(false, Ordering::Relaxed) {
@@ -128,8 +97,8 @@ impl Site {
         host.process.last_operation = Some(after_operation);
     }
 
-    /// Crashes a host whose disk has reached the operation of `cut_power_after`. Returns whether it has.
-    pub(crate) fn check_power(&self, at: usize, path: HostPath) -> bool {
+    /// Crashes a host whose disk has reached the operation of `cut_power_after`.
+    pub(crate) fn check_power(&self, at: usize, path: HostPath) {
         let host = self.host(at);
         let is_cut_off = host.process.last_operation.is_some_and(|last| host.disk.operations() > last);
         drop(host);
@@ -137,6 +106,5 @@ impl Site {
             self.reach(path);
             self.crash(at, true, None);
         }
-        is_cut_off
     }
 }

@@ -1,96 +1,158 @@
 //! The faults of hosts, of their jobs and of their network. All of them end at one time.
 
 use super::host::{Delay, Fuse};
-use super::{Fault, SECOND, Site};
+use super::{Fault, Program, SECOND, Site};
 use crate::world::nemesis::partition;
-use crate::{Check, ProcessFault};
+use crate::{BrokenInvariant, Check, ProcessFault, ensure};
 use quorate_driver::Queue;
 use std::rc::Rc;
 
+/// A shutdown waits for releases, for answers, and four times for the disk.
+pub const SHUTDOWN_MICROS: u64 = 31 * SECOND;
+
+/// Draws faults, each with its host and its end, and lets the program cause them.
+pub(super) async fn schedule<P: Program>(program: Rc<P>) -> Check {
+    let faults = &program.faults;
+    let mut outage = Some(faults.outage.as_micros() as u64).filter(|micros| *micros > 0);
+    // Bounded by the time of the faults.
+    loop {
+        program.tasks.sleep(program.delay(faults.interval)).await;
+        if program.is_calm() || faults.processes.is_empty() {
+            return Ok(());
+        }
+
+        let span = program.draw_span(&mut outage);
+        let until = program.calm_at.min(program.now() + span);
+        let at = program.leader().filter(|_| program.below(2) == 0).unwrap_or_else(|| program.any_host());
+        let kind = program.choose(&faults.processes);
+        if program.strikes(at, kind) {
+            let this = Rc::clone(&program);
+            program.spawn(async move { this.cause(kind, at, until).await });
+        }
+    }
+}
+
+pub(super) async fn cause<P: Program>(program: &P, kind: ProcessFault, at: usize, until: u64) -> Check {
+    use ProcessFault::*;
+    let site: &Site = program;
+    let delay = |most| Delay { micros: site.below(most), until };
+    match kind {
+        Crash => site.crash_soon(at, until),
+        RestartStorm => {
+            site.hit(Fault::RestartStorm);
+            while site.now() < until && site.below(8) > 0 {
+                site.crash_soon(site.any_host(), 0);
+                site.tasks.sleep(site.below(200_000)).await;
+            }
+        }
+        RestartAll => {
+            site.hit(Fault::RestartAll);
+            for at in site.all() {
+                site.crash(at, true, None);
+            }
+        }
+        Shutdown => _ = shut_down(program, at).await?,
+        Pause => {
+            site.hit(Fault::Paused);
+            let mut host = site.host(at);
+            host.paused_until = host.paused_until.max(until);
+            host.paused_at.get_or_insert(site.now());
+        }
+        Slow => {
+            site.hit(Fault::Slowed);
+            site.host(at).slow = delay(20_000);
+        }
+        DiskStall | DiskHang => {
+            site.hit(Fault::Stalled);
+            site.hang(at, Queue::Log, until);
+        }
+        DiskCrawl => site.host(at).slow_disk = delay(SECOND / 2),
+        SlowDisks => {
+            for at in site.all() {
+                site.host(at).slow_disk = delay(SECOND / 4);
+            }
+        }
+        FullDisk => site.fill_disk(at, until).await,
+        FarNode => site.host(at).far = delay(450_000),
+        Partition | OneWayPartition | BridgePartition | FlappingPartition | QuorumLoss
+        | MinorityPartition => site.partition(kind, at, until).await,
+        LinkClog => {
+            site.hit(Fault::Clogged);
+            let other = site.any_host();
+            site.cut(&|from, to| (from, to) == (at, other), until);
+        }
+        ApplicationHang => site.hang(at, Queue::Application, until),
+        SlowApplication => site.host(at).slow_application = delay(30_000),
+        ApplicationFailure => site.host(at).process.fuse = Some(Fuse::Failure(site.below(30))),
+        SnapshotHang => site.hang(at, Queue::Snapshot, until),
+        Shortage => site.host(at).short_until = until,
+        // A connection loses no single messages, and the clock of a runtime never goes back.
+        SelectiveLoss | LargeFrameLoss | ClockJump => {}
+        // See `Program::cause`.
+        DataLoss | Removal => {}
+    }
+    Ok(())
+}
+
+pub(super) async fn shut_down<P: Program>(program: &P, at: usize) -> Result<bool, BrokenInvariant> {
+    let Some(node) = program.node(at) else { return Ok(false) };
+    let began = program.now();
+    program.host(at).process.is_shutting_down = true;
+
+    let result = program.tasks.within(SHUTDOWN_MICROS, P::shutdown(&node)).await;
+    let was_paused = program.host(at).paused_until > began;
+    ensure(result.is_some() || was_paused, "a shutdown ends in time", || format!("n{}", at + 1))?;
+    Ok(matches!(result, Some(Ok(()))))
+}
+
 impl Site {
-    /// Draws faults, each with its host and its end, and runs `cause` for them.
-    pub async fn schedule_faults<F: Future<Output = Check> + 'static>(
-        self: &Rc<Self>,
-        leader: impl Fn() -> Option<usize>,
-        cause: impl Fn(ProcessFault, usize, u64) -> F,
-    ) -> Check {
-        let mut outage = Some(self.faults.outage.as_micros() as u64).filter(|micros| *micros > 0);
-        // Bounded by the time of the faults.
-        loop {
-            self.tasks.sleep(self.delay(self.faults.interval)).await;
-            if self.is_calm() || self.faults.processes.is_empty() {
-                return Ok(());
-            }
-            let outage = outage.take_if(|_| self.below(4) == 0).inspect(|_| self.hit(Fault::Outage));
-            let span = outage.or(self.faults.span.map(|span| self.delay(span)));
-            let span =
-                span.unwrap_or_else(|| 20_000 + self.below(self.choose(&[300_000, SECOND, 4 * SECOND])));
-            let at = leader().filter(|_| self.below(2) == 0).unwrap_or_else(|| self.any_host());
-            let (kind, until) = (self.choose(&self.faults.processes), self.calm_at.min(self.now() + span));
-            if self.strikes(at, kind) {
-                self.spawn(cause(kind, at, until));
-            }
+    /// The duration of the next fault. One fault of a run may be its long outage.
+    fn draw_span(&self, outage: &mut Option<u64>) -> u64 {
+        if let Some(micros) = outage.take_if(|_| self.below(4) == 0) {
+            self.hit(Fault::Outage);
+            return micros;
+        }
+        match self.faults.span {
+            Some(span) => self.delay(span),
+            None => 20_000 + self.below(self.choose(&[300_000, SECOND, 4 * SECOND])),
         }
     }
 
-    /// Causes a fault that needs no knowledge of the program.
-    pub async fn cause_on_host(&self, kind: ProcessFault, at: usize, until: u64) {
-        use ProcessFault::*;
-        let (all, delay) = (0..self.hosts.len(), |most| Delay { micros: self.below(most), until });
-        match kind {
-            Crash => self.crash_soon(at, until),
-            RestartStorm => {
-                self.hit(Fault::RestartStorm);
-                while self.now() < until && self.below(8) > 0 {
-                    self.crash_soon(self.any_host(), 0);
-                    self.tasks.sleep(self.below(200_000)).await;
-                }
-            }
-            RestartAll => {
-                self.hit(Fault::RestartAll);
-                all.for_each(|at| self.crash(at, true, None));
-            }
-            Pause => {
-                self.hit(Fault::Paused);
-                let mut host = self.host(at);
-                host.paused_until = host.paused_until.max(until);
-                host.paused_at.get_or_insert(self.now());
-            }
-            Slow => {
-                self.hit(Fault::Slowed);
-                self.host(at).slow = delay(20_000);
-            }
-            DiskStall | DiskHang => {
-                self.hit(Fault::Stalled);
-                self.hang(at, Queue::Log, until);
-            }
-            DiskCrawl => self.host(at).slow_disk = delay(SECOND / 2),
-            SlowDisks => all.for_each(|at| self.host(at).slow_disk = delay(SECOND / 4)),
-            FarNode => self.host(at).far = delay(450_000),
-            Partition | OneWayPartition | BridgePartition | FlappingPartition | QuorumLoss
-            | MinorityPartition => {
-                let (fault, is_cut) = partition(kind, at, all.len(), self.rng.borrow_mut().next_u64());
-                self.hit(fault);
-                let on_micros = if kind == FlappingPartition { 20_000 + self.below(150_000) } else { until };
-                while self.now() < until {
-                    self.cut(&is_cut, until.min(self.now() + on_micros));
-                    self.tasks.sleep(2 * on_micros).await;
-                }
-            }
-            LinkClog => {
-                self.hit(Fault::Clogged);
-                let other = self.any_host();
-                self.cut(&|from, to| (from, to) == (at, other), until);
-            }
-            // A connection loses no single messages, and the clock of a runtime never goes back.
-            SelectiveLoss | LargeFrameLoss | ClockJump => {}
-            ApplicationHang => self.hang(at, Queue::Application, until),
-            SlowApplication => self.host(at).slow_application = delay(30_000),
-            ApplicationFailure => self.host(at).process.fuse = Some(Fuse::Failure(self.below(30))),
-            SnapshotHang => self.hang(at, Queue::Snapshot, until),
-            Shortage => self.host(at).short_until = until,
-            FullDisk | Shutdown | DataLoss | Removal => {}
+    /// Cancels the faults that wait for a later operation of a disk or call of an application.
+    pub(super) fn disarm_faults(&self) {
+        for at in self.all() {
+            let mut host = self.host(at);
+            host.process.fuse = None;
+            host.process.last_operation = None;
+            host.disk.inject_fault(None);
         }
+    }
+
+    async fn partition(&self, kind: ProcessFault, at: usize, until: u64) {
+        let (fault, is_cut) = partition(kind, at, self.hosts.len(), self.rng.borrow_mut().next_u64());
+        self.hit(fault);
+
+        let is_flapping = kind == ProcessFault::FlappingPartition;
+        let on_micros = if is_flapping { 20_000 + self.below(150_000) } else { until };
+        while self.now() < until {
+            self.cut(&is_cut, until.min(self.now() + on_micros));
+            self.tasks.sleep(2 * on_micros).await;
+        }
+    }
+
+    async fn fill_disk(&self, at: usize, until: u64) {
+        if self.now() < self.host(at).full_until {
+            return;
+        }
+        let capacity = self.host(at).disk.used_bytes() + self.below(64 << 10);
+        self.host(at).disk.set_capacity(Some(capacity));
+        self.host(at).full_until = until + 1;
+        self.tasks.sleep_until(until).await;
+
+        if self.below(2) == 0 && !self.is_calm() {
+            self.crash(at, false, None);
+        }
+        self.host(at).disk.set_capacity(None);
     }
 
     /// Crashes a host at once, or in the midst of one of its next jobs.
@@ -118,6 +180,7 @@ impl Site {
         }
     }
 
+    /// Cuts all links from and to a host until a time.
     pub fn isolate(&self, at: usize, until: u64) {
         self.cut(&|from, to| (from == at) != (to == at), until);
     }

@@ -16,13 +16,13 @@ const RETRANSMISSION_MICROS: u64 = 200_000;
 
 /// The connections that wait to be accepted, each with the time of its arrival.
 #[derive(Default)]
-pub struct Listener(pub Vec<(u64, Socket)>);
+pub(crate) struct Listener(pub(crate) Vec<(u64, Socket)>);
 
 /// One end of a connection.
-pub struct Socket {
+pub(crate) struct Socket {
     site: Rc<Site>,
     here: usize,
-    pub there: usize,
+    pub(crate) there: usize,
     incoming: Rc<RefCell<Pipe>>,
     outgoing: Rc<RefCell<Pipe>>,
     window_bytes: usize,
@@ -54,6 +54,7 @@ struct Segment {
     bytes: Vec<u8>,
 }
 
+/// The address at which the program of a host listens, unless it has moved.
 pub fn address_of(host: usize) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, host as u8 + 1], 7000))
 }
@@ -70,7 +71,7 @@ impl Site {
 }
 
 impl Socket {
-    pub fn connect(site: &Rc<Site>, here: usize, address: SocketAddr, window_bytes: usize) -> Self {
+    pub(crate) fn connect(site: &Rc<Site>, here: usize, address: SocketAddr, window_bytes: usize) -> Self {
         let IpAddr::V4(ip) = address.ip() else { unreachable!("hosts have IPv4 addresses") };
         let there = usize::from(ip.octets()[3] - 1);
         let arrives_at = site.arrival(site.now(), here, there);
@@ -109,7 +110,7 @@ impl Socket {
         socket
     }
 
-    pub fn poll_read(&mut self, context: &Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>> {
+    pub(crate) fn poll_read(&mut self, context: &Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>> {
         ready!(self.poll_open(context))?;
         let pipe = &mut *self.incoming.borrow_mut();
         let Some(Segment { arrives_at, number, bytes }) = pipe.segments.front_mut() else {
@@ -128,7 +129,7 @@ impl Socket {
         Poll::Ready(Ok(len))
     }
 
-    pub fn poll_write(&mut self, context: &Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    pub(crate) fn poll_write(&mut self, context: &Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         self.unsent_bytes = bytes.len();
         ready!(self.poll_open(context))?;
         let (site, now) = (Rc::clone(&self.site), self.site.now());

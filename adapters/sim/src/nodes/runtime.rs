@@ -1,15 +1,16 @@
 //! The simulated world as a runtime: what `quorate-tokio` is for a real one.
 
 use super::network::{Listener, Socket, address_of};
+use super::program::current_site;
 use super::{Fault, HostPath, Site};
 use crate::ensure;
 use futures_util::future::BoxFuture;
 use quorate_disk::memory::out_of_descriptors;
 use quorate_driver::replica::{self, ReplicaRuntime, StateMachine};
 use quorate_driver::transactions::Spawn;
-use quorate_driver::{Clock, Drivable, Handle, Io, Launch, Runtime, Service, Task};
-use std::any::Any;
-use std::cell::{Cell, RefCell};
+use quorate_driver::{Clock, Drivable, Driver, Handle, Io, Launch, Runtime, Service, Task};
+use std::cell::RefCell;
+use std::fmt::Debug;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::pin::Pin;
@@ -17,27 +18,42 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
+/// The runtime for the builders of nodes and clients in a simulation.
 pub enum Simulated {}
+
+/// The driver of any node or client. The types of some nodes are private to their services.
+pub(crate) trait AnyDriver: Debug {
+    fn poll(&mut self, context: &mut Context<'_>) -> Poll<()>;
+}
+
+impl<N: Drivable> AnyDriver for Driver<N, SimulatedIo> {
+    fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        Self::poll(self, context)
+    }
+}
+
+/// A node or a client that waits for its sockets and its timer.
+pub(crate) type Launched = Box<dyn FnOnce(SimulatedIo) -> Box<dyn AnyDriver>>;
 
 /// What a node gets while it starts, and what it leaves.
 struct Start {
     clock: Clock,
     seed: u64,
-    launch: Option<Box<dyn Any>>,
+    launched: Option<Launched>,
 }
 
 thread_local!(static START: RefCell<Option<Start>> = const { RefCell::new(None) });
 
 /// Polls the start of a node or a client once, and returns what it has launched. A node waits for nothing
 /// here.
-pub fn start<N: Drivable, T>(
+pub(crate) fn start<T>(
     clock: Clock,
     seed: u64,
     start: Pin<&mut impl Future<Output = T>>,
-) -> (Poll<T>, Option<Box<Launch<N>>>) {
-    START.set(Some(Start { clock, seed, launch: None }));
+) -> (Poll<T>, Option<Launched>) {
+    START.set(Some(Start { clock, seed, launched: None }));
     let started = start.poll(&mut Context::from_waker(Waker::noop()));
-    (started, START.take().and_then(|start| start.launch?.downcast().ok()))
+    (started, START.take().and_then(|start| start.launched))
 }
 
 fn with_start<T>(call: impl FnOnce(&mut Start) -> T) -> T {
@@ -69,7 +85,7 @@ impl Runtime for Simulated {
     }
 
     fn spawn<N: Drivable>(launch: Launch<N>) -> io::Result<()> {
-        with_start(|start| start.launch = Some(Box::new(launch)));
+        with_start(|start| start.launched = Some(Box::new(|io| Box::new(launch.driver(io)))));
         Ok(())
     }
 }
@@ -79,32 +95,35 @@ impl ReplicaRuntime for Simulated {
     type ClientHandle<S: StateMachine> = replica::ClientHandle<S>;
 }
 
-thread_local! {
-    /// Runs the calls that transactions make to their databases. A workload that has databases sets it.
-    pub static SPAWN_CALL: Cell<fn(BoxFuture<'static, ()>)> = const { Cell::new(drop) };
-}
-
 impl Spawn for Simulated {
+    /// A process that lacks threads drops the call.
     fn spawn_call(call: BoxFuture<'static, ()>) {
-        SPAWN_CALL.get()(call);
+        let site = current_site();
+        let at = site.running.get();
+        if site.now() >= site.host(at).short_until {
+            site.tasks.spawn(Some(at), call);
+        }
     }
 }
 
-pub struct SimulatedIo {
-    pub site: Rc<Site>,
-    /// The cluster, for a probe that a job calls.
-    pub cluster: Rc<dyn Any>,
-    /// The bytes that a connection holds, and those that the node may buffer for it.
-    pub window_bytes: usize,
-    pub outgoing_bytes: usize,
-    pub at: usize,
+pub(crate) struct SimulatedIo {
+    site: Rc<Site>,
+    at: usize,
     /// It shares only the network of its host.
-    pub is_client: bool,
+    is_client: bool,
     /// The time of the timer, and the one for which the task is woken.
-    pub timer: (u64, u64),
+    timer: (u64, u64),
 }
 
 impl SimulatedIo {
+    pub(crate) fn of_node(site: &Rc<Site>, at: usize) -> Self {
+        Self { site: Rc::clone(site), at, is_client: false, timer: (0, 0) }
+    }
+
+    pub(crate) fn of_client(site: &Rc<Site>, at: usize) -> Self {
+        Self { is_client: true, ..Self::of_node(site, at) }
+    }
+
     fn check_descriptors(&self) -> io::Result<()> {
         let is_short = self.site.now() < self.site.host(self.at).short_until;
         if is_short { Err(out_of_descriptors()) } else { Ok(()) }
@@ -130,7 +149,7 @@ impl Io for SimulatedIo {
 
     fn connect(&mut self, address: SocketAddr) -> io::Result<Socket> {
         self.check_descriptors()?;
-        Ok(Socket::connect(&self.site, self.at, address, self.window_bytes))
+        Ok(Socket::connect(&self.site, self.at, address, self.site.setup.window_bytes))
     }
 
     fn poll_read(
@@ -155,7 +174,7 @@ impl Io for SimulatedIo {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let is_to_peer = !self.is_client && socket.opens_at > 0;
-        if is_to_peer && socket.unsent_bytes >= self.outgoing_bytes {
+        if is_to_peer && socket.unsent_bytes >= self.site.setup.outgoing_bytes {
             self.site.expect(ensure(
                 bytes.len() <= socket.unsent_bytes,
                 "a full buffer does not grow",
@@ -184,7 +203,7 @@ impl Io for SimulatedIo {
             self.site.reach(HostPath::ThreadRefused);
             return Err(task);
         }
-        self.site.begin_job(Rc::clone(&self.cluster), self.at, task);
+        self.site.begin_job(self.at, task);
         Ok(())
     }
 }

@@ -1,13 +1,50 @@
 //! Stands between a node and its storage: it refuses records for a while, and sees what is left unsynced.
 
+use super::Site;
 use quorate::cluster::{DiskSpace, IdentityFile};
-use quorate::{GroupId, Index, Position, Retained, SnapshotId};
+use quorate::{ClusterId, GroupId, Index, NodeId, Position, Retained, SnapshotId};
+use quorate_disk::Options;
 use quorate_driver::{Contents, DiskStorage, SnapshotReader, SnapshotWriter, Storage, StorageError};
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
-pub(crate) struct WatchedStorage(pub(crate) DiskStorage, pub(crate) Arc<Watch>);
+impl Site {
+    /// Opens the real log on the disk of a host, for a node with managed members.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn open_storage(&self, at: usize) -> Result<impl Storage + use<>, StorageError> {
+        let host = self.host(at);
+        let storage = DiskStorage::open_managed_in(Arc::clone(&host.disk), self.log_options())?;
+        Ok(WatchedStorage(storage, Arc::clone(&host.process.storage)))
+    }
+
+    /// The same for a node with fixed members. All these logs have one owner, so only the node itself can
+    /// notice records of another node or cluster.
+    ///
+    /// # Errors
+    /// The disk fails.
+    pub fn open_fixed_storage(&self, at: usize) -> Result<impl Storage + use<>, StorageError> {
+        let host = self.host(at);
+        let disk = Arc::clone(&host.disk);
+        let storage = DiskStorage::open_in(disk, ClusterId::new(1), NodeId::new(1), self.log_options())?;
+        Ok(WatchedStorage(storage, Arc::clone(&host.process.storage)))
+    }
+
+    /// Small segments, so that a short run fills several.
+    fn log_options(&self) -> Options {
+        Options {
+            first_segment_bytes: 32 << 10,
+            reserve_bytes: 16 << 10,
+            max_record_bytes: self.setup.max_record_bytes,
+            segment_bytes: u64::from(self.setup.max_record_bytes) + (16 << 10),
+            ..Options::default()
+        }
+    }
+}
+
+struct WatchedStorage(DiskStorage, Arc<Watch>);
 
 #[derive(Default)]
 pub(crate) struct Watch {

@@ -1,24 +1,17 @@
 //! A counter and a quota through crashes, and then through empty disks and old copies.
 
-use super::{Call, Engine, Path, SECOND, Simulated, World, address_of, succeeds};
-use quorate_driver::MemoryDisk;
+use super::{Call, Engine, SECOND, Simulated, World, address_of, succeeds};
 use quorate_driver::doors::{Quota, SharedCounter};
 use quorate_driver::replica::Error;
+use quorate_sim::nodes::{Disk, Harness};
 use quorate_sim::{BrokenInvariant, Check, ensure};
 use std::cell::Cell;
 use std::rc::Rc;
 
 impl<E: Engine> World<E> {
     /// A copy of each disk.
-    fn back_up(&self) -> Vec<MemoryDisk> {
-        self.disks.iter().map(|disk| disk.borrow().copy()).collect()
-    }
-
-    /// Restarts a host with less data.
-    fn lose_data(self: &Rc<Self>, at: usize, copy: Option<&MemoryDisk>) -> Check {
-        let copy = copy.filter(|_| self.below(3) > 0);
-        self.reach(if copy.is_none() { Path::Emptied } else { Path::PutBack });
-        self.restart_with(at, copy.map(MemoryDisk::copy).unwrap_or_default())
+    fn back_up(&self) -> Vec<Disk> {
+        self.all().map(|at| self.copy_disk(at)).collect()
     }
 }
 
@@ -76,8 +69,12 @@ impl Engine for Counting {
     type Door = SharedCounter<Simulated>;
     const SURVIVES_LOSS: bool = false;
 
-    fn start(world: &World<Self>, at: usize) -> Call<Result<Self::Door, Error>> {
-        world.listed(at, Self::Door::at).start()
+    async fn start(world: &World<Self>, at: usize) -> Result<Self::Door, Error> {
+        world.listed(at, Self::Door::at)?.start().await
+    }
+
+    fn shutdown(door: &Self::Door) -> Call<Result<(), Error>> {
+        door.shutdown()
     }
 
     async fn client(world: &World<Self>, _: usize, door: Self::Door) -> Check {
@@ -107,7 +104,7 @@ impl Engine for Counting {
             // An old copy needs the keeper before it stops waiting.
             let away = world.choose(&[keeper, world.any_host()]);
             let longest = if has_copies && away == keeper { SECOND / 4 } else { 3 * SECOND };
-            world.cut_off(away, world.now() + world.below(longest));
+            world.isolate(away, world.now() + world.below(longest));
             if world.below(2) == 0 {
                 world.stop(keeper);
                 world.start(keeper)?;
@@ -151,17 +148,17 @@ impl World<Spending> {
         let (witness, unaware) = (1, 2);
         succeeds("a quota grows", self.add(&self.door(0), 4).await)?;
         self.tasks.sleep(2 * SECOND).await;
-        self.restart_with(0, MemoryDisk::default())?;
+        self.restart_with(0, Disk::default())?;
         self.tasks.sleep(10 * SECOND).await;
         let until = self.now() + 3 * SECOND;
-        self.cut_off(unaware, until);
+        self.isolate(unaware, until);
         succeeds("a node reclaims", self.door(0).reclaim().await)?;
         self.has_part(0, 4).await?;
         self.spend_all(&self.door(0)).await?;
         self.tasks.sleep(2 * SECOND).await;
         [0, witness].into_iter().for_each(|at| self.stop(at));
         self.tasks.sleep_until(until + self.below(10 * SECOND)).await;
-        self.restart_with(0, MemoryDisk::default())?;
+        self.restart_with(0, Disk::default())?;
         self.tasks.sleep(3 * SECOND).await;
         let added = self.door(0).add(0).await;
         drop(self.door(0).reclaim().await);
@@ -182,8 +179,12 @@ impl Engine for Spending {
     type Door = Quota<Simulated>;
     const SURVIVES_LOSS: bool = false;
 
-    fn start(world: &World<Self>, at: usize) -> Call<Result<Self::Door, Error>> {
-        world.listed(at, Self::Door::at).start()
+    async fn start(world: &World<Self>, at: usize) -> Result<Self::Door, Error> {
+        world.listed(at, Self::Door::at)?.start().await
+    }
+
+    fn shutdown(door: &Self::Door) -> Call<Result<(), Error>> {
+        door.shutdown()
     }
 
     async fn client(world: &World<Self>, _: usize, door: Self::Door) -> Check {
@@ -213,8 +214,8 @@ impl Engine for Spending {
             world.eventually(10, async || world.has_part(last, 5).await).await?;
             let copies = world.back_up();
             world.spend_all(&world.door(last)).await?;
-            succeeds("a node shuts down", world.door(last).shutdown().await)?;
-            world.cut_off(world.any_host(), world.now() + world.choose(&[0, SECOND / 2, 2 * SECOND]));
+            world.retire(last).await?;
+            world.isolate(world.any_host(), world.now() + world.choose(&[0, SECOND / 2, 2 * SECOND]));
             world.lose_data(last, Some(&copies[last]))?;
             world.spend_all(&world.door(last)).await?;
             world.tasks.sleep(7 * SECOND).await;

@@ -1,10 +1,10 @@
 //! A fleet that grows from one contact. Members leave, and their hosts go to others.
 
-use super::{Call, Engine, SECOND, Simulated, World, address_of, runtime, succeeds};
+use super::{Call, Engine, SECOND, Simulated, World, address_of, succeeds};
 use quorate::swim::Status;
-use quorate_driver::MemoryDisk;
 use quorate_driver::doors::{Builder, Fleet, FleetMember};
 use quorate_driver::replica::Error;
+use quorate_sim::nodes::Harness;
 use quorate_sim::{Check, ensure};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,11 +28,11 @@ fn other_address(host: usize) -> String {
 }
 
 impl World<Observers> {
-    fn member(&self, address: String) -> Builder<Door> {
+    fn member(&self, at: usize, address: String) -> Result<Builder<Door>, Error> {
         let is_first = address == address_of(0).to_string();
         let contact =
             if is_first || self.below(2) == 0 { address_of(0).to_string() } else { other_address(0) };
-        Door::at(address, "").cluster([contact]).storage(MemoryDisk::default().open())
+        Ok(Door::at(address, "").cluster([contact]).storage(self.open_fixed_storage(at)?))
     }
 
     /// The first `hosts` list each other, and `further`.
@@ -59,8 +59,12 @@ impl Engine for Observers {
     type Door = Door;
     const SURVIVES_LOSS: bool = true;
 
-    fn start(world: &World<Self>, at: usize) -> Call<Result<Door, Error>> {
-        world.member(address_of(at).to_string()).storage(world.disks[at].borrow().open()).start()
+    async fn start(world: &World<Self>, at: usize) -> Result<Door, Error> {
+        world.member(at, address_of(at).to_string())?.start().await
+    }
+
+    fn shutdown(door: &Door) -> Call<Result<(), Error>> {
+        door.shutdown()
     }
 
     async fn client(world: &World<Self>, at: usize, door: Door) -> Check {
@@ -84,22 +88,20 @@ impl Engine for Observers {
             format!("{sockets} sockets")
         })?;
         if world.below(2) == 0 {
-            world.stop(last);
-            let successor = succeeds(
-                "a node starts",
-                runtime::start(world, last, world.member(other_address(last)).start()),
-            )?;
+            world.wipe(last);
+            let start = async { world.member(last, other_address(last))?.start().await };
+            let successor = succeeds("a node starts", world.start_with(last, start))?;
             succeeds("a new member joins", successor.joined().await)?;
             let is_replaced =
                 async || world.agree("no member answers for another", last, Some(other_address(last)));
             return world.eventually(60, is_replaced).await;
         }
-        succeeds("a member shuts down", world.door(last).shutdown().await)?;
+        world.retire(last).await?;
         // A suspicion alone lasts for four seconds.
         world.eventually(3, async || world.agree("a member that leaves is dead at once", last, None)).await?;
-        world.stop(last);
-        let stranger = world.member(address_of(last).to_string()).name("other").start();
-        let stranger = succeeds("a node starts", runtime::start(world, last, stranger))?;
+        world.wipe(last);
+        let start = async { world.member(last, address_of(last).to_string())?.name("other").start().await };
+        let stranger = succeeds("a node starts", world.start_with(last, start))?;
         let error = stranger.joined().await.err().filter(|error| error.to_string().contains("belongs to"));
         ensure(error.is_some(), "a member of another fleet learns the cause", String::new)?;
         world.agree("fleets stay apart", last, None)

@@ -4,6 +4,7 @@ use super::{Call, Engine, Path, SECOND, Simulated, World, succeeds};
 use futures_util::future::try_join_all;
 use quorate_driver::doors::Mutex;
 use quorate_driver::replica::Error;
+use quorate_sim::nodes::Harness;
 use quorate_sim::{Check, ensure};
 use std::cell::Cell;
 use std::rc::Rc;
@@ -17,8 +18,11 @@ pub(super) struct Clients {
 
 impl World<Clients> {
     async fn take_turn(&self, door: &Mutex<Simulated>) -> Check {
-        let (_guard, resource) =
-            (succeeds("a caller gets the mutex", door.lock().await)?, Rc::clone(&self.engine.resource));
+        self.hold(succeeds("a caller gets the mutex", door.lock().await)?).await
+    }
+
+    async fn hold<G>(&self, _guard: G) -> Check {
+        let resource = Rc::clone(&self.engine.resource);
         ensure(Rc::strong_count(&resource) == 2, "one guard holds the mutex", String::new)?;
         self.tasks.sleep(self.below(SECOND / 50)).await;
         Ok(())
@@ -29,16 +33,22 @@ impl Engine for Clients {
     type Door = Mutex<Simulated>;
     const SURVIVES_LOSS: bool = false;
 
-    fn start(world: &World<Self>, at: usize) -> Call<Result<Self::Door, Error>> {
-        world.listed(at, Self::Door::at).start()
+    async fn start(world: &World<Self>, at: usize) -> Result<Self::Door, Error> {
+        world.listed(at, Self::Door::at)?.start().await
     }
 
-    async fn client(world: &World<Self>, _: usize, door: Self::Door) -> Check {
+    fn shutdown(door: &Self::Door) -> Call<Result<(), Error>> {
+        door.shutdown()
+    }
+
+    async fn client(world: &World<Self>, at: usize, door: Self::Door) -> Check {
         let caller = async || {
             while !world.is_calm() {
                 let wait = world.below(world.choose(&[SECOND / 100, SECOND]));
-                if world.tasks.within(wait, world.take_turn(&door)).await.transpose()?.is_none() {
-                    world.reach(Path::Cancelled);
+                match world.tasks.within(wait, door.lock()).await {
+                    None => world.reach(Path::Cancelled),
+                    Some(Err(_)) if world.may_stop(at) => {}
+                    Some(guard) => world.hold(succeeds("a caller gets the mutex", guard)?).await?,
                 }
                 world.tasks.sleep(1 + world.below(SECOND / 4)).await;
             }
@@ -70,7 +80,7 @@ impl Engine for Clients {
         world.take_turn(&door).await?;
         let guard =
             Some(succeeds("a caller gets the mutex", door.lock().await)?).filter(|_| world.below(2) == 0);
-        let result = door.shutdown().await;
-        ensure(result.is_err() == guard.is_some(), "a shutdown fails under a guard", || format!("{result:?}"))
+        let is_clean = world.shut_down(0).await?;
+        ensure(is_clean == guard.is_none(), "a shutdown fails under a guard", String::new)
     }
 }

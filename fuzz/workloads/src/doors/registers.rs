@@ -3,7 +3,7 @@
 use super::{Call, Engine, Path, SECOND, Simulated, World, succeeds};
 use quorate_driver::doors::{RegisterGuard, Registers};
 use quorate_driver::replica::Error;
-use quorate_sim::internals::Delay;
+use quorate_sim::nodes::{Delay, Harness};
 use quorate_sim::{Check, ensure};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -101,14 +101,13 @@ impl World<Clients> {
             }
             1 => {
                 drop(succeeds("a free lock is granted", lock.await)?);
-                succeeds("a node shuts down", holder.shutdown().await)?;
-                self.stop(0);
+                self.retire(0).await?;
                 "a shutdown releases the locks of dropped guards"
             }
             _ => {
                 let guard =
                     self.tasks.within(self.below(self.choose(&[SECOND / 500, SECOND / 50])), &mut lock).await;
-                self.cut_off(0, self.now() + 12 * SECOND);
+                self.isolate(0, self.now() + 12 * SECOND);
                 drop((guard, lock));
                 "a lock without a guard is released after an outage"
             }
@@ -125,13 +124,13 @@ impl World<Clients> {
     }
 
     /// The last host lists one more address than the others.
-    fn try_other_list(&self, last: usize) -> Check {
-        self.stop(last);
+    fn try_other_list(self: &Rc<Self>, last: usize) -> Check {
         let list = self
             .all()
             .map(|at| super::address_of(at).to_string())
             .chain([format!("10.0.0.{}:7001", last + 1)]);
-        let started = super::runtime::start(self, last, self.listed(last, Door::at).cluster(list).start());
+        let started =
+            self.start_with(last, async { self.listed(last, Door::at)?.cluster(list).start().await });
         ensure(started.is_err(), "a voter does not start with another list", String::new)
     }
 }
@@ -140,11 +139,16 @@ impl Engine for Clients {
     type Door = Door;
     const SURVIVES_LOSS: bool = false;
 
-    fn start(world: &World<Self>, at: usize) -> Call<Result<Door, Error>> {
+    async fn start(world: &World<Self>, at: usize) -> Result<Door, Error> {
         world
-            .listed(at, Door::at)
+            .listed(at, Door::at)?
             .timeout(Duration::from_millis(if world.is_calm() { 5_000 } else { 1_000 }))
             .start()
+            .await
+    }
+
+    fn shutdown(door: &Door) -> Call<Result<(), Error>> {
+        door.shutdown()
     }
 
     async fn client(world: &World<Self>, _: usize, door: Door) -> Check {

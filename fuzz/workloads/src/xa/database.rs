@@ -1,10 +1,11 @@
 //! A database that outlives its node, and the invariants about its calls.
 
-use super::{Bank, Path, bank};
+use super::{Bank, Path};
 use quorate::TxId;
 use quorate::xa::Decision;
 use quorate_driver::sync::Monitor;
 use quorate_driver::transactions::{Refusal, Resource, ResourceError};
+use quorate_sim::nodes::current;
 use quorate_sim::{Check, MicrosRange, ensure};
 use std::cell::RefMut;
 use std::collections::{BTreeMap, BTreeSet};
@@ -80,9 +81,14 @@ impl Resource for Connection {
 impl Connection {
     async fn call(&self, call: Call) -> Result<Vec<TxId>, ResourceError> {
         let answer = Arc::<Answer>::default();
-        bank().expect(bank().check_call(self.0, call, Arc::downgrade(&answer)));
-        bank().spawn(bank().serve(self.0, call, Arc::downgrade(&answer)));
+        self.send(call, Arc::downgrade(&answer));
         answer.until(Option::take).await
+    }
+
+    fn send(&self, call: Call, answer: Weak<Answer>) {
+        let bank = current::<Bank>();
+        bank.expect(bank.check_call(self.0, call, Weak::clone(&answer)));
+        bank.spawn(Rc::clone(&bank).serve(self.0, call, answer));
     }
 }
 

@@ -5,8 +5,8 @@ use super::{Bank, FEW_OUTCOMES, Node, Path, SECOND};
 use futures_util::future::{join, try_join_all};
 use quorate::TxId;
 use quorate::xa::{Decision, Outcome, Status};
-use quorate_disk::memory::MemoryDisk;
 use quorate_driver::replica::{Change, Error, ErrorKind};
+use quorate_sim::nodes::{Disk, Harness};
 use quorate_sim::{BrokenInvariant, Check, ensure};
 use std::fmt::Debug;
 use std::rc::Rc;
@@ -19,12 +19,11 @@ const FOR_EVER: u64 = u64::MAX;
 type Trial<T> = Result<T, BrokenInvariant>;
 
 impl Bank {
-    pub(super) async fn try_calm_cluster(self: Rc<Self>) -> Check {
-        self.tasks.sleep_until(self.calm_at).await;
+    pub(super) async fn try_calm_cluster(self: &Rc<Self>) -> Check {
         while self.is_changing.get() {
             self.tasks.sleep(SECOND / 10).await;
         }
-        // A fault of a disk may be armed, and a process may have adapted its timeouts to the faults.
+        // A process may have adapted its timeouts to the faults.
         self.settle().await?;
         let member = self.running(0).replica().node().status().member;
         self.all().for_each(|at| self.crash(at, true, None));
@@ -53,7 +52,6 @@ impl Bank {
             }
             self.settle().await?;
         }
-        self.end.borrow_mut().get_or_insert(Ok(()));
         Ok(())
     }
 
@@ -196,15 +194,15 @@ impl Bank {
     }
 
     /// One database has not applied a commit when all logs are emptied, or put back to before its beginning.
-    async fn try_lost_logs(&self, at: usize) -> Check {
+    async fn try_lost_logs(self: &Rc<Self>, at: usize) -> Check {
         let is_empty = self.below(2) == 0;
         let disks = self
             .all()
-            .map(|at| if is_empty { MemoryDisk::new() } else { self.host(at).disk.after_process_death() });
+            .map(|at| if is_empty { Disk::default() } else { self.host(at).disk.after_process_death() });
         let (disks, tx) = (Vec::from_iter(disks), self.commit_without(at).await?);
         self.soon(SECOND, "the other databases commit", async || self.prepared() == 1).await?;
         for (at, disk) in disks.into_iter().enumerate() {
-            self.replace_disk(at, disk).await;
+            self.restart_with(at, disk)?;
         }
         self.reach(Path::AllLogsLost);
         self.repair_databases();
@@ -250,7 +248,7 @@ impl Bank {
         });
         let stop = async {
             self.tasks.sleep(self.below(4_000)).await;
-            self.shut_down(at).await;
+            self.request_shutdown(at).await?;
             let took = self.now() - began;
             expect(self.database(at).prepared.len(), "a shutdown leaves nothing prepared", |count| {
                 *count == 0
@@ -333,7 +331,7 @@ impl Bank {
         .await
     }
 
-    async fn try_changed_node(&self, at: usize) -> Check {
+    async fn try_changed_node(self: &Rc<Self>, at: usize) -> Check {
         let order = self.new_order(self.all(), true);
         expect(self.transact(&self.any_node(), order).await?, "a healthy cluster commits", Result::is_ok)?;
         let tx = self.commit_without(self.any_host()).await?;
@@ -348,13 +346,13 @@ impl Bank {
     }
 
     /// One of two nodes returns to a time at which the other one had its former ID.
-    async fn try_copy_from_before_a_loss(&self, at: usize) -> Check {
+    async fn try_copy_from_before_a_loss(self: &Rc<Self>, at: usize) -> Check {
         let copy = self.host(at).disk.after_process_death();
-        self.replace_disk(1 - at, MemoryDisk::new()).await;
+        self.restart_with(1 - at, Disk::default())?;
         self.settle().await?;
         let tx = self.commit_without(at).await?;
         self.crash(1 - at, false, None);
-        self.replace_disk(at, copy).await;
+        self.restart_with(at, copy)?;
         self.settle().await?;
         expect(self.any_node().applied(tx).await, "a commit outlives a machine", Result::is_ok)
     }

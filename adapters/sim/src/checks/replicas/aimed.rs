@@ -3,7 +3,7 @@
 use super::trials::RESIGNATION_MICROS;
 use super::{Cluster, SECOND};
 use crate::checks::application::Checkable;
-use crate::nodes::host::Delay;
+use crate::nodes::{Delay, Program};
 use crate::{Check, ensure};
 use futures_util::future::{join, join_all};
 use quorate_driver::replica::ErrorKind;

@@ -3,7 +3,7 @@
 use super::trials::{RESIGNATION_MICROS, none_in_doubt};
 use super::{Cluster, SECOND};
 use crate::checks::application::Checkable;
-use crate::nodes::host::Delay;
+use crate::nodes::{Delay, Program};
 use crate::{Check, ensure};
 use std::rc::Rc;
 

@@ -1,74 +1,30 @@
 //! The faults that need knowledge of replicas.
 
-use super::{Cluster, SECOND};
+use super::Cluster;
 use crate::checks::application::Checkable;
 use crate::nodes::host::{Loss, StateFiles};
-use crate::nodes::network::address_of;
-use crate::{Check, ProcessFault, ensure};
+use crate::nodes::{Harness, Program, address_of};
+use crate::{Check, ProcessFault};
 use quorate::cluster::{Fact, NodeState};
 use quorate_disk::memory::MemoryDisk;
 use std::rc::Rc;
 
-/// A shutdown waits for releases, for answers, and four times for the disk.
-pub(super) const SHUTDOWN_MICROS: u64 = 31 * SECOND;
-
 impl<S: Checkable> Cluster<S> {
-    pub(super) async fn cause_faults(self: Rc<Self>) -> Check {
-        self.schedule_faults(|| self.leader(), |kind, at, until| Rc::clone(&self).cause(kind, at, until))
-            .await
-    }
-
-    pub(super) fn leader(&self) -> Option<usize> {
-        (0..self.hosts.len()).find(|at| self.node(*at).is_some_and(|node| node.status().is_leader))
-    }
-
-    async fn cause(self: Rc<Self>, kind: ProcessFault, at: usize, until: u64) -> Check {
+    pub(super) async fn cause_fault(self: &Rc<Self>, kind: ProcessFault, at: usize, until: u64) -> Check {
         use ProcessFault::*;
         let has_lease = self.settings.leases.drift_percent.is_some() && self.leader() == Some(at);
         if has_lease && matches!(kind, Pause | MinorityPartition) {
             // Only its clock can tell this leader that it has a successor.
             self.isolate(at, self.calm_at.min(until + 50_000));
-            self.spawn(Rc::clone(&self).read_after_successor(at));
+            self.spawn(Rc::clone(self).read_after_successor(at));
         }
         match kind {
-            FullDisk => self.fill_disk(at, until).await,
-            Shutdown => drop(self.shut_down(at).await?),
             DataLoss | Removal if !self.may_lose_data() => {}
             DataLoss => self.lose_data(at, until).await,
             Removal => self.remove(at).await,
-            _ => self.cause_on_host(kind, at, until).await,
+            _ => self.cause_on_host(kind, at, until).await?,
         }
         Ok(())
-    }
-
-    async fn fill_disk(&self, at: usize, until: u64) {
-        let (used, full_until) =
-            (self.hosts[at].borrow().disk.used_bytes(), self.hosts[at].borrow().full_until);
-        if full_until <= self.now() {
-            self.host(at).full_until = until + 1;
-            self.host(at).disk.set_capacity(Some(used + self.below(64 << 10)));
-            self.tasks.sleep_until(until).await;
-            if self.below(2) == 0 && !self.is_calm() {
-                self.crash(at, false, None);
-            }
-            let host = self.host(at);
-            host.process
-                .crash
-                .iter()
-                .map(|crash| &crash.disk)
-                .chain([&host.disk])
-                .for_each(|disk| disk.set_capacity(None));
-        }
-    }
-
-    /// Returns whether the node has stopped without a problem.
-    pub(super) async fn shut_down(&self, at: usize) -> Result<bool, crate::BrokenInvariant> {
-        let (Some(node), began) = (self.node(at), self.now()) else { return Ok(false) };
-        self.host(at).process.is_shutting_down = true;
-        let result = self.tasks.within(SHUTDOWN_MICROS, node.shutdown()).await;
-        let was_paused = self.host(at).paused_until > began;
-        ensure(result.is_some() || was_paused, "a shutdown ends in time", || format!("n{}", at + 1))?;
-        Ok(matches!(result, Some(Ok(()))))
     }
 
     /// One of three or more voters may lose its data at a time.

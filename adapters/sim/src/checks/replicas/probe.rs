@@ -4,9 +4,9 @@
 use super::locks::Grant;
 use super::{Cluster, Path};
 use crate::checks::application::{Checkable, failed};
+use crate::nodes::current;
 use crate::nodes::directory::Image;
 use crate::nodes::host::{Fuse, Loss, Skew, StateFiles};
-use crate::nodes::jobs::running_host;
 use crate::trace::Value;
 use crate::world::panics;
 use crate::{BrokenInvariant, Check, ProcessFault, ensure};
@@ -75,8 +75,9 @@ pub(super) struct Probe<S> {
 }
 
 fn host<S: Checkable>() -> (Rc<Cluster<S>>, usize) {
-    let (cluster, at) = running_host();
-    (cluster.downcast().unwrap_or_else(|_| unreachable!("a run has one application")), at)
+    let cluster = current::<Cluster<S>>();
+    let at = cluster.site.running.get();
+    (cluster, at)
 }
 
 /// Makes a call, unless a fault comes before. Its error is a violation.

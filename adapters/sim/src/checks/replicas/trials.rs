@@ -2,11 +2,10 @@
 //! thing goes wrong at a time here.
 
 use super::clients::Answer;
-use super::nemesis::SHUTDOWN_MICROS;
 use super::process::Node;
 use super::{Cluster, Path, SECOND};
 use crate::checks::application::Checkable;
-use crate::nodes::host::Delay;
+use crate::nodes::{Delay, Harness, Program, SHUTDOWN_MICROS};
 use crate::{BrokenInvariant, Check, ensure};
 use futures_util::future::{Either, select};
 use quorate::cluster::Problem;
@@ -29,11 +28,6 @@ type Answers = Rc<RefCell<Vec<Result<(), Error>>>>;
 
 impl<S: Checkable> Cluster<S> {
     pub(super) async fn try_calm_cluster(self: &Rc<Self>) -> Check {
-        for host in &self.hosts {
-            let host = &mut *host.borrow_mut();
-            (host.process.fuse, host.process.last_operation) = (None, None);
-            host.disk.inject_fault(None);
-        }
         self.upgrade_all();
         self.heal().await?;
         // Replicas of a new release compare their states while an old version is in force.

@@ -2,6 +2,7 @@
 
 use super::{Cluster, Path, SECOND};
 use crate::checks::application::Checkable;
+use crate::nodes::Program;
 use crate::nodes::host::{Loss, Skew};
 use crate::{Check, ensure};
 use quorate::Index;
