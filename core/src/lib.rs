@@ -177,7 +177,7 @@ pub use durable::{Pending, Receipt, Write};
 pub use durable_machine::{DurableMachine, Membership, Unrestored};
 pub use id::{ClusterId, GroupId, Index, NodeId, Position, Term, TxId, TxTimestamp};
 #[cfg(feature = "alloc")]
-pub use machine::event::Event;
+pub use machine::event::{Event, EventError};
 #[cfg(feature = "alloc")]
 pub use machine::snapshot::FrozenSnapshot;
 pub use machine::snapshot::{Snapshot, SnapshotId, SnapshotRequest, SnapshotResult};

@@ -11,12 +11,16 @@
 //! The transport delimits frames: with a length prefix on TCP, COBS on a serial line, one packet each on a
 //! radio.
 
+mod checked;
 mod digest;
 mod probe;
-mod round_trip;
 
+pub use checked::{
+    EncodingError, InvalidValue, check_readable, check_type, decode_checked, encoded_bytes, round_trip,
+};
+#[cfg(feature = "alloc")]
+pub use checked::{encode_checked, encode_one_way};
 pub use digest::digest;
-pub use round_trip::{EncodingError, check_readable, encoded_bytes, round_trip};
 
 use crate::{Batch, ClusterId, NodeId};
 use core::fmt;

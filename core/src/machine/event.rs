@@ -1,9 +1,9 @@
 //! Events of an application, for those who watch it.
 
-use crate::codec::{self, Malformed};
-use alloc::string::String;
-use alloc::vec::Vec;
+use crate::codec::{self, EncodingError, InvalidValue};
+use alloc::string::{String, ToString};
 use bytes::Bytes;
+use core::fmt;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 /// A value under a key, which an entry has caused. A `Replica` passes it to the watchers of that key.
@@ -15,16 +15,28 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
     key: String,
-    value: Bytes,
+    /// The encoding of the value, or the reason why it has none.
+    value: Result<Bytes, String>,
+}
+
+/// Why the value of an [`Event`] cannot be read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum EventError {
+    /// The application has emitted a value that cannot be encoded. The text names its type and the cause.
+    Unencodable(String),
+    /// The value does not decode as the type that the reader has named.
+    Undecodable(InvalidValue),
 }
 
 impl Event {
     /// An event with the encoding of a value. Slashes divide a key into levels, and a watch may cover all
-    /// keys below a level. A value that cannot be [encoded](codec::round_trip) fails in its watchers.
+    /// keys below a level.
+    ///
+    /// If the value [cannot be encoded](codec::encode_one_way), the event keeps its place, and its watchers
+    /// get the reason as an error.
     pub fn new(key: impl Into<String>, value: &impl Serialize) -> Self {
-        let mut bytes = Vec::new();
-        let encoded = codec::encode(value, &mut bytes);
-        Self { key: key.into(), value: encoded.map(|()| bytes.into()).unwrap_or_default() }
+        let value = codec::encode_one_way(value).map(Bytes::from).map_err(|error| error.to_string());
+        Self { key: key.into(), value }
     }
 
     /// The whole key, with all its levels.
@@ -35,13 +47,34 @@ impl Event {
     /// Decodes the value.
     ///
     /// # Errors
-    /// It has another type.
-    pub fn value<T: DeserializeOwned>(&self) -> Result<T, Malformed> {
-        codec::decode_exact(&self.value)
+    /// The value could not be encoded, or has another type, or `T` needs a self-describing format.
+    pub fn value<T: DeserializeOwned>(&self) -> Result<T, EventError> {
+        let bytes = self.value.as_ref().map_err(|reason| EventError::Unencodable(reason.clone()))?;
+        codec::decode_checked(bytes).map_err(|cause| EventError::Undecodable(InvalidValue::of::<T>(cause)))
     }
 
     /// The size of the key and of the encoded value.
     pub const fn size_bytes(&self) -> usize {
-        self.key.len() + self.value.len()
+        let value_bytes = match &self.value {
+            Ok(bytes) => bytes.len(),
+            Err(reason) => reason.len(),
+        };
+        self.key.len() + value_bytes
     }
 }
+
+impl fmt::Display for EventError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unencodable(reason) => f.write_str(reason),
+            Self::Undecodable(InvalidValue { type_name, cause: EncodingError::Undecodable }) => write!(
+                f,
+                "its value is no `{type_name}`: name the type that the application emits, and check that its \
+                 `Deserialize` mirrors its `Serialize`"
+            ),
+            Self::Undecodable(invalid) => invalid.fmt(f),
+        }
+    }
+}
+
+impl core::error::Error for EventError {}

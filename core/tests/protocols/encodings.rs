@@ -132,6 +132,29 @@ fn round_trip_names_the_likely_cause() {
 }
 
 #[test]
+fn value_whose_fields_change_places_is_refused() {
+    #[derive(Debug, Serialize, Deserialize)]
+    #[serde(from = "(u8, u8)")]
+    struct Swapped(u8, u8);
+    impl From<(u8, u8)> for Swapped {
+        fn from((first, second): (u8, u8)) -> Self {
+            Self(second, first)
+        }
+    }
+
+    let error = codec::encode_checked(&Swapped(1, 9)).unwrap_err();
+    assert_eq!(error.cause, EncodingError::Altered);
+    assert!(error.to_string().contains("Swapped"), "{error}");
+}
+
+#[test]
+fn event_that_lacks_a_field_is_an_error_for_its_reader() {
+    let shifted = (Order { note: "\u{7}".into(), ..Order::default() }, "next");
+    let error = quorate::Event::new("orders", &shifted).value::<Order>().unwrap_err().to_string();
+    assert!(error.contains("Order") && error.contains("`discount`"), "{error}");
+}
+
+#[test]
 fn skipped_field_is_found_although_the_bytes_decode() {
     let shifted = (Order { note: "\u{7}".into(), ..Order::default() }, "next".to_string());
     let mut bytes = Vec::new();

@@ -9,7 +9,8 @@ use serde::ser::{self, Serializer};
 /// resist an attacker.
 ///
 /// The order of the items in a map or a sequence does not count, because serde cannot tell a hash set from a
-/// vector. All NaNs are equal. The hash covers what precedes an error of `Serialize`.
+/// vector. The order of the bytes in a string or a `Vec<u8>` does count. All NaNs are equal. The hash covers
+/// what precedes an error of `Serialize`.
 ///
 /// ```
 /// use quorate::codec::digest;
@@ -125,6 +126,22 @@ impl<'h> Serializer for &'h mut Hasher {
     fn serialize_seq(self, _: Option<usize>) -> Result<Unordered<'h>, fmt::Error> {
         Ok(Unordered { outer: self, sum: 0, key: 0 })
     }
+    #[cfg(feature = "alloc")]
+    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Done {
+        use core::any::type_name;
+
+        // Serde passes a vector of bytes like any other sequence, so only the name of its type shows it.
+        if type_name::<I>() == type_name::<&alloc::vec::Vec<u8>>() {
+            items.into_iter().try_for_each(|byte| byte.serialize(&mut *self))?;
+            return self.add(u64::MAX);
+        }
+
+        let mut unordered = self.serialize_seq(None)?;
+        for item in items {
+            ser::SerializeSeq::serialize_element(&mut unordered, &item)?;
+        }
+        ser::SerializeSeq::end(unordered)
+    }
     fn serialize_map(self, len: Option<usize>) -> Result<Unordered<'h>, fmt::Error> {
         self.serialize_seq(len)
     }
@@ -232,6 +249,13 @@ mod tests {
             digest(&Err::<u8, u8>(7)),
         ];
         assert_eq!(BTreeSet::from(digests).len(), digests.len());
+    }
+
+    #[test]
+    #[cfg(feature = "alloc")]
+    fn order_of_bytes_counts() {
+        assert_ne!(digest("pay 19"), digest("pay 91"));
+        assert_ne!(digest(&b"pay 19".to_vec()), digest(&b"pay 91".to_vec()));
     }
 
     #[test]

@@ -1,13 +1,16 @@
-//! The check that a value can be decoded after it was encoded.
+//! The checked encoder: a value decodes as it was encoded, or there is an error.
 //!
 //! Postcard stores no names of fields and no types. Some attributes of serde depend on them, so that a value
-//! encodes without an error and never decodes. In a log, such a value would keep its node from starting.
+//! encodes without an error and never decodes, or decodes to another value. In a log, such a value would keep
+//! its node from starting.
 
-use super::{BufferFull, ByteCounter, Sink, encode, probe};
+use super::{BufferFull, ByteCounter, Sink, digest, encode, probe};
+#[cfg(feature = "alloc")]
+use alloc::vec::Vec;
 use core::fmt;
 use serde::{Serialize, de::DeserializeOwned};
 
-/// Why a command or a state cannot be stored. The type has to change; a retry fails again.
+/// Why a value cannot be stored or sent. The type has to change; a retry fails again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum EncodingError {
@@ -46,7 +49,8 @@ impl fmt::Display for EncodingError {
             }
             Self::Undecodable => {
                 "its encoding cannot be decoded: look for `#[serde(skip_serializing_if)]`, \
-                 `#[serde(untagged)]`, `#[serde(tag)]`, or a field that is only written or only read"
+                 `#[serde(untagged)]`, `#[serde(tag)]`, a type like `serde_json::Value`, or a field that is \
+                 only written or only read"
             }
             Self::Altered => {
                 "it decodes to another value: look for `#[serde(skip_serializing_if)]`, \
@@ -65,6 +69,32 @@ impl fmt::Display for EncodingError {
 }
 
 impl core::error::Error for EncodingError {}
+
+/// A value that the checked encoder has refused, with the name of its type.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct InvalidValue {
+    /// The result of [`type_name`](core::any::type_name) for the value.
+    pub type_name: &'static str,
+    /// What is wrong with the type, or with one of its parts.
+    pub cause: EncodingError,
+}
+
+impl InvalidValue {
+    /// The error for a value of the type `T`.
+    pub fn of<T: ?Sized>(cause: EncodingError) -> Self {
+        Self { type_name: core::any::type_name::<T>(), cause }
+    }
+}
+
+impl fmt::Display for InvalidValue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { type_name, cause } = self;
+        write!(f, "a `{type_name}` does not survive its encoding, because {cause}")?;
+        f.write_str("; a type that is written for JSON works as `Json<T>`")
+    }
+}
+
+impl core::error::Error for InvalidValue {}
 
 /// Size of the encoding of an item, or 0 if it has none. Stores no bytes.
 pub fn encoded_bytes<T: Serialize + ?Sized>(item: &T) -> usize {
@@ -95,27 +125,111 @@ pub fn encoded_bytes<T: Serialize + ?Sized>(item: &T) -> usize {
 /// assert_eq!(round_trip(&Order { discount: None }), Err(EncodingError::SkippedField("discount")));
 /// ```
 pub fn round_trip<T: Serialize + DeserializeOwned>(item: &T) -> Result<T, EncodingError> {
-    // Rule encoding.skipped: A value that lacks a field is refused, even if the later fields fill its place.
-    let unnamed_fields = probe::count_unnamed_fields(item)?;
     let mut copy = None;
     with_buffer(encoded_bytes(item), &mut |buffer| {
-        let original = encode_exact(item, buffer).ok_or(EncodingError::Unencodable)?;
-        let decoded = match postcard::take_from_bytes(buffer) {
-            Ok((decoded, [])) => decoded,
-            Err(postcard::Error::WontImplement) => return Err(EncodingError::NeedsSelfDescription),
-            Ok(_) | Err(_) => return Err(EncodingError::Undecodable),
-        };
-        // Rule encoding.unnamed: The same holds for a field without a name.
-        if probe::count_unnamed_fields::<T>(&decoded) != Ok(unnamed_fields) {
-            return Err(EncodingError::Altered);
-        }
-        // Rule encoding.altered: A value that decodes to another one is refused.
-        if encode_exact::<T>(copy.insert(decoded), buffer) != Some(original) {
-            return Err(EncodingError::Altered);
-        }
+        copy = Some(round_trip_in(buffer, item)?);
         Ok(())
     })?;
     copy.ok_or(EncodingError::Undecodable)
+}
+
+/// Encodes an item, and checks as [`round_trip`] does that the bytes decode to it.
+///
+/// # Errors
+/// They do not. The error names the type and the likely cause.
+///
+/// ```
+/// use quorate::codec::encode_checked;
+///
+/// #[derive(serde::Serialize, serde::Deserialize)]
+/// #[serde(untagged)]
+/// enum Amount {
+///     Cents(u8),
+/// }
+///
+/// assert_eq!(encode_checked(&Some(5_u8)), Ok(vec![1, 5]));
+/// assert!(encode_checked(&Amount::Cents(5)).is_err_and(|error| error.type_name.ends_with("Amount")));
+/// ```
+#[cfg(feature = "alloc")]
+pub fn encode_checked<T: Serialize + DeserializeOwned>(item: &T) -> Result<Vec<u8>, InvalidValue> {
+    let mut bytes = alloc::vec![0; encoded_bytes(item)];
+    round_trip_in(&mut bytes, item).map_err(InvalidValue::of::<T>)?;
+    Ok(bytes)
+}
+
+/// The sender's half of [`encode_checked`], for an item that only its receiver can decode, such as a `&str`.
+/// The receiver calls [`decode_checked`]. A skipped field is noticed only if it has a name.
+///
+/// # Errors
+/// The item cannot be encoded, or lacks a field.
+#[cfg(feature = "alloc")]
+pub fn encode_one_way<T: Serialize + ?Sized>(item: &T) -> Result<Vec<u8>, InvalidValue> {
+    let mut bytes = alloc::vec![0; encoded_bytes(item)];
+    encode_all_fields(&mut bytes, item).map_err(InvalidValue::of::<T>)?;
+    Ok(bytes)
+}
+
+/// Decodes an item from all of `bytes`.
+///
+/// # Errors
+/// The bytes do not encode such an item, or the type needs a self-describing format.
+pub fn decode_checked<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, EncodingError> {
+    match postcard::take_from_bytes(bytes) {
+        Ok((item, [])) => Ok(item),
+        Err(postcard::Error::WontImplement) => Err(EncodingError::NeedsSelfDescription),
+        Ok(_) | Err(_) => Err(EncodingError::Undecodable),
+    }
+}
+
+/// Checks a type without a value. A type that passes may still have values that [`round_trip`] refuses.
+///
+/// # Errors
+/// No value of the type can be decoded, because it needs a self-describing format from its first byte on.
+pub fn check_type<T: DeserializeOwned>() -> Result<(), InvalidValue> {
+    match decode_checked::<T>(&[]) {
+        Err(cause @ EncodingError::NeedsSelfDescription) => Err(InvalidValue::of::<T>(cause)),
+        Ok(_) | Err(_) => Ok(()),
+    }
+}
+
+/// Fills `buffer` with the encoding of an item, and returns the copy that is decoded from it.
+fn round_trip_in<T: Serialize + DeserializeOwned>(buffer: &mut [u8], item: &T) -> Result<T, EncodingError> {
+    let unnamed_fields = encode_all_fields(buffer, item)?;
+    let copy = decode_checked::<T>(buffer)?;
+
+    // Rule encoding.unnamed: A value that lacks a field without a name is refused too.
+    if probe::count_unnamed_fields(&copy) != Ok(unnamed_fields) {
+        return Err(EncodingError::Altered);
+    }
+
+    // Equal hash maps differ in the order of their bytes, which the digest ignores.
+    let is_same = encodes_as(&copy, buffer) || digest(&copy) == digest(item);
+    // Rule encoding.altered: A value that decodes to another one is refused.
+    if !is_same {
+        return Err(EncodingError::Altered);
+    }
+    Ok(copy)
+}
+
+/// Fills `buffer` with the encoding of an item, and returns the number of its unnamed fields.
+fn encode_all_fields<T: Serialize + ?Sized>(buffer: &mut [u8], item: &T) -> Result<usize, EncodingError> {
+    // Rule encoding.skipped: A value that lacks a field is refused, even if the later fields fill its place.
+    let unnamed_fields = probe::count_unnamed_fields(item)?;
+
+    // As in `encoded_bytes`.
+    let is_filled = if cfg!(feature = "alloc") {
+        let len = buffer.len();
+        postcard::to_slice(item, buffer).is_ok_and(|filled| filled.len() == len)
+    } else {
+        let mut unfilled = Unfilled(buffer);
+        encode(item, &mut unfilled).is_ok() && unfilled.0.is_empty()
+    };
+    if is_filled { Ok(unnamed_fields) } else { Err(EncodingError::Unencodable) }
+}
+
+/// Returns true if `bytes` are the encoding of an item.
+fn encodes_as<T: Serialize>(item: &T, bytes: &[u8]) -> bool {
+    postcard::serialize_with_flavor(item, Expected(bytes)).unwrap_or(false)
 }
 
 /// Checks that `read` accepts the bytes that `write` produces.
@@ -138,17 +252,27 @@ pub fn check_readable(
     })
 }
 
-/// Encodes an item that fills `buffer`, and returns the sum of its bytes. The sum ignores their order, which
-/// differs between equal hash maps.
-fn encode_exact<T: Serialize>(item: &T, buffer: &mut [u8]) -> Option<u32> {
-    // As in `encoded_bytes`.
-    let is_filled = if cfg!(feature = "alloc") {
-        postcard::to_slice(item, buffer).ok()?.len() == buffer.len()
-    } else {
-        let mut unfilled = Unfilled(buffer);
-        encode(item, &mut unfilled).is_ok() && unfilled.0.is_empty()
-    };
-    is_filled.then(|| buffer.iter().fold(0_u32, |sum, &byte| sum.wrapping_add(byte.into())))
+/// The bytes that an encoder has yet to produce. Any other byte is an error.
+struct Expected<'b>(&'b [u8]);
+
+impl postcard::ser_flavors::Flavor for Expected<'_> {
+    /// True if no bytes are left.
+    type Output = bool;
+
+    #[inline]
+    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+        self.try_extend(&[byte])
+    }
+
+    #[inline]
+    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+        self.0 = self.0.strip_prefix(bytes).ok_or(postcard::Error::SerializeBufferFull)?;
+        Ok(())
+    }
+
+    fn finalize(self) -> postcard::Result<bool> {
+        Ok(self.0.is_empty())
+    }
 }
 
 /// Counts the bytes of a state, and lets [`encode`] search its parts for skipped fields.
