@@ -15,8 +15,9 @@ mod requests;
 mod resource;
 mod worker;
 
+pub use crate::replica::Refusal;
 pub use check::check_resource;
-pub use resource::{Refusal, Resource, ResourceError};
+pub use resource::{Resource, ResourceError};
 
 use std::borrow::Borrow;
 use std::fmt;

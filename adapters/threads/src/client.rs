@@ -35,7 +35,7 @@ impl<S: StateMachine> ClientHandle<S> {
     }
 
     /// Runs a [query](replica::ClientHandle::query). This is linearizable.
-    pub fn query<Q: Query<S, Reply: DeserializeOwned> + Serialize>(
+    pub fn query<Q: Query<S, Reply: DeserializeOwned> + Serialize + DeserializeOwned>(
         &self,
         query: Q,
     ) -> Result<Q::Reply, Error> {
@@ -43,7 +43,7 @@ impl<S: StateMachine> ClientHandle<S> {
     }
 
     /// As [`query`](Self::query), and also returns the index of the last entry that it has seen.
-    pub fn query_with_index<Q: Query<S, Reply: DeserializeOwned> + Serialize>(
+    pub fn query_with_index<Q: Query<S, Reply: DeserializeOwned> + Serialize + DeserializeOwned>(
         &self,
         query: Q,
     ) -> Result<(Q::Reply, Index), Error> {

@@ -87,8 +87,8 @@ pub use quorate_driver::doors::{self, sagas};
 #[cfg(feature = "redb")]
 pub use quorate_driver::replica::redb;
 pub use quorate_driver::replica::{
-    Change, ClientBuilder, Error, ErrorKind, Locks, Member, Query, ReplicaBuilder, StateError, StateMachine,
-    StateWriter, Status, Watched,
+    Change, ClientBuilder, DamagedState, Error, ErrorKind, Json, Locks, Member, Query, ReplicaBuilder,
+    StateError, StateMachine, StateWriter, Status, Watched,
 };
 #[cfg(feature = "tls")]
 pub use quorate_driver::tls;

@@ -86,8 +86,9 @@ pub use quorate_driver::doors::{self, sagas};
 #[cfg(feature = "redb")]
 pub use quorate_driver::replica::redb;
 pub use quorate_driver::replica::{
-    Change, ClientBuilder, ClientHandle, Error, ErrorKind, LockGuard, Locks, Member, Query, ReplicaBuilder,
-    ReplicaHandle, StateError, StateMachine, StateWriter, Status, Updates, Watch, Watched,
+    Change, ClientBuilder, ClientHandle, DamagedState, Error, ErrorKind, Json, LockGuard, Locks, Member,
+    Query, ReplicaBuilder, ReplicaHandle, StateError, StateMachine, StateWriter, Status, Updates, Watch,
+    Watched,
 };
 #[cfg(feature = "tls")]
 pub use quorate_driver::tls;

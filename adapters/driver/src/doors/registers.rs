@@ -107,7 +107,9 @@ impl<V: RegisterValue> Port<Service<V>> {
             Outcome::Current(contents) => Ok(Err(contents)),
             Outcome::TimedOut => Err(self.unavailable(NO_MAJORITY)),
             Outcome::Unknown => Err(self.unavailable(NO_MAJORITY).in_doubt()),
-            Outcome::Refused(error) => Err(refused(error)),
+            Outcome::Refused(cause) => {
+                Err(Error::encoding("the new value", quorate::codec::InvalidValue::of::<V>(cause)))
+            }
         }
     }
 }

@@ -328,7 +328,7 @@ fn finder(name: &str) -> impl Fn(&Table) -> Option<Progress> + Clone + use<> {
 }
 
 fn encode(value: &impl Value) -> Result<Bytes, Error> {
-    limited(crate::replica::encode(&codec::round_trip(value).map_err(refused)?)?.into())
+    limited(crate::replica::encode("the payload or result of the step", value)?.into())
 }
 
 fn decode<T: Value>(bytes: &[u8]) -> Result<T, Error> {

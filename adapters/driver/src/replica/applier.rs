@@ -14,7 +14,7 @@ use tracing::info;
 use super::journal::Journal;
 use super::log::{Comparison, Entry};
 use super::state_directory::{OpenState, set_aside_others};
-use super::{Error, ErrorKind, StateError, StateMachine};
+use super::{DamagedState, Error, ErrorKind, StateError, StateMachine, find_cause};
 use crate::node::reason::panic_message;
 use crate::node::{Reply, Work};
 use crate::storage::{Body, StorageError, StoredBody};
@@ -105,12 +105,15 @@ pub(super) struct Effects<S: StateMachine> {
     pub(super) has_hashed_state: bool,
     /// The events up to this entry are unknown, because the state was opened or restored.
     pub(super) gap: Option<Index>,
+    /// The job has lacked the state, because that is damaged.
+    pub(super) damage: Option<DamagedState>,
 }
 
 pub(super) struct Applied<S: StateMachine> {
     pub(super) entry: EntryMeta,
     pub(super) command: S::Command,
-    pub(super) reply: S::Reply,
+    /// An error if the state has refused the command.
+    pub(super) reply: Result<S::Reply, Error>,
     /// About the memory that these two take.
     pub(super) size_bytes: usize,
 }
@@ -136,6 +139,8 @@ pub(super) struct Applier<S> {
     directory: Option<PathBuf>,
     /// Also `None` while the state is lost.
     open: Option<OpenState<S>>,
+    /// The reason why the state was closed, until another one is opened or restored.
+    damage: Option<DamagedState>,
     /// The node has had a state before, maybe under another ID.
     has_opened: bool,
     /// The entry that is being applied, and whether it raises the version.
@@ -157,6 +162,7 @@ impl<S: StateMachine> Work for Job<S> {
             digests: Vec::new(),
             has_hashed_state: false,
             gap: None,
+            damage: None,
         };
         let run = || {
             let outcome = applier.run(task, &mut effects, &|| is_cancelled.load(Ordering::Relaxed));
@@ -183,6 +189,7 @@ impl<S: StateMachine> Applier<S> {
         Self {
             directory: None,
             open: None,
+            damage: None,
             has_opened: false,
             applying: None,
             replies_hash: None,
@@ -200,6 +207,14 @@ impl<S: StateMachine> Applier<S> {
         self.open.as_ref()?.show(time)
     }
 
+    /// What is wrong with the state: it is damaged, or has a [mistake](OpenState::mistake).
+    pub(super) fn defect(&self) -> Option<Error> {
+        match &self.open {
+            Some(open) => open.mistake(),
+            None => self.damage.is_some().then(|| self.missing()),
+        }
+    }
+
     pub(super) fn is_committed(&self) -> bool {
         self.open.as_ref().is_none_or(OpenState::is_committed)
     }
@@ -210,6 +225,7 @@ impl<S: StateMachine> Applier<S> {
         effects: &mut Effects<S>,
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<Outcome<S>, StateError> {
+        self.close_if_damaged();
         let opened = match task {
             Task::Open(ref directory) => self.open(directory.clone()),
             Task::Restore(last, _) if self.open.as_ref().is_some_and(|open| last <= open.applied) => {
@@ -217,16 +233,23 @@ impl<S: StateMachine> Applier<S> {
             }
             Task::Restore(_, ref body) => self.restore(body, is_cancelled),
             Task::Copy { needs_state, purpose } => {
-                return Ok(Outcome::Copied(purpose, self.copy(needs_state)?));
+                let copied = self.copy(needs_state);
+                let body =
+                    self.unless_damaged(copied)?.unwrap_or_else(|| Err(io::Error::other(self.missing())));
+                effects.damage.clone_from(&self.damage);
+                return Ok(Outcome::Copied(purpose, body));
             }
             Task::Apply { entries, reads, time } => {
                 for entry in entries {
                     if is_cancelled() {
                         return Ok(Outcome::Unchanged);
                     }
-                    self.apply(&entry, effects)?;
+                    let applied = self.apply(&entry, effects);
+                    self.unless_damaged(applied)?;
                 }
-                return reads.map_or(Ok(Outcome::Unchanged), |reads| self.read(reads, time));
+                let outcome = reads.map_or(Ok(Outcome::Unchanged), |reads| self.read(reads, time));
+                effects.damage.clone_from(&self.damage);
+                return outcome;
             }
         };
         effects.gap = Some(self.applied());
@@ -236,7 +259,9 @@ impl<S: StateMachine> Applier<S> {
     }
 
     fn open(&mut self, directory: Option<PathBuf>) -> Result<Outcome<S>, StateError> {
-        self.open.take().as_mut().map(OpenState::commit).transpose()?;
+        self.commit()?;
+        self.open = None;
+        self.damage = None;
         self.directory = directory;
         // Without a directory, the state is only closed. The node may be stopping, so receivers of changes
         // get no `Skipped` yet.
@@ -244,7 +269,9 @@ impl<S: StateMachine> Applier<S> {
         if S::IS_DURABLE {
             set_aside_others(directory)?;
         }
-        self.open = Some(OpenState::open(directory)?);
+        // The snapshot of this node may follow and replace a damaged state, so only a later job reports it.
+        let opened = OpenState::open(directory);
+        self.open = self.unless_damaged(opened)?;
         self.replies_hash = (self.applied() == Index::default()).then_some(0);
         Ok(if std::mem::replace(&mut self.has_opened, true) { Outcome::Replaced } else { Outcome::Unchanged })
     }
@@ -262,6 +289,9 @@ impl<S: StateMachine> Applier<S> {
             Err(_) if is_cancelled() => return Ok(Outcome::Unchanged),
             Err(error) => return Ok(Outcome::Unreadable(error)),
         }
+        if self.open.is_some() {
+            self.damage = None;
+        }
         // Rule replica.state.lost: A state that lacks entries which the log has dropped is not used.
         Ok(self.open.as_ref().map_or(Outcome::Lost, |open| {
             info!(index = open.applied.get(), "restored the state from a snapshot");
@@ -271,7 +301,7 @@ impl<S: StateMachine> Applier<S> {
 
     /// The inner error only fails the copy.
     fn copy(&mut self, needs_state: bool) -> Result<io::Result<Body>, StateError> {
-        let Some(open) = &mut self.open else { return Ok(Err(io::Error::other("this node has no state"))) };
+        let Some(open) = &mut self.open else { return Ok(Err(io::Error::other(self.missing()))) };
         open.commit()?;
         // Rule replica.snapshot.sync: The state is durable before a snapshot replaces its log.
         match open.sync() {
@@ -291,9 +321,11 @@ impl<S: StateMachine> Applier<S> {
         }
         self.applying = Some((index, entry.previous_version < entry.meta.version));
         if let Some((command, reply)) = open.apply(entry)? {
-            self.replies_hash = self.replies_hash.map(|before| codec::digest(&(before, &reply)));
+            // The text of a refusal may differ between builds, as the name of a type does.
+            let accepted = reply.as_ref().ok();
+            self.replies_hash = self.replies_hash.map(|before| codec::digest(&(before, accepted)));
             let size_bytes =
-                entry.command.as_ref().map_or(0, |bytes| bytes.len()) + codec::encoded_bytes(&reply);
+                entry.command.as_ref().map_or(0, |bytes| bytes.len()) + codec::encoded_bytes(&accepted);
             effects.applied.push(Applied { entry: entry.meta, command, reply, size_bytes });
         }
         effects.events.extend(open.take_events().into_iter().map(|event| (index, event)));
@@ -309,17 +341,65 @@ impl<S: StateMachine> Applier<S> {
             };
             effects.digests.extend(hashes.filter_map(digest));
         }
+        // Rule replica.state.encoding: A state that cannot be stored is reported before its first snapshot.
+        if entry.comparison == Some(Comparison::All) && is_new {
+            open.check_encoding();
+        }
         self.applying = None;
         Ok(())
     }
 
     fn read(&mut self, reads: Vec<Reader<S>>, time: Timestamp) -> Result<Outcome<S>, StateError> {
-        self.open.as_mut().map(OpenState::commit).transpose()?;
-        let seen = self.show(time);
-        let missing =
-            || Error::new(ErrorKind::Unavailable, "this node has no state yet: wait until it is ready");
-        let run = |read: Reader<S>| read.call(Seen { ..*seen.as_ref().ok_or_else(missing)? });
-        Ok(Outcome::Read(reads.into_iter().map(run).collect()))
+        self.commit()?;
+        let run = |read: Reader<S>| read.call(self.show(time).ok_or_else(|| self.missing())?);
+        let mut values = Vec::from_iter(reads.into_iter().map(run));
+
+        self.close_if_damaged();
+        // Rule replica.damage.read: A read that has met damage fails, even if it has ignored the error.
+        if self.damage.is_some() {
+            values.fill_with(|| Err(self.missing()));
+        }
+        Ok(Outcome::Read(values))
+    }
+
+    fn commit(&mut self) -> Result<(), StateError> {
+        let committed = self.open.as_mut().map_or(Ok(()), |open| open.commit().map(drop));
+        self.unless_damaged(committed).map(drop)
+    }
+
+    /// Passes a result on, unless its error is damage. Then it closes the state, and returns `None`.
+    fn unless_damaged<T>(&mut self, result: Result<T, StateError>) -> Result<Option<T>, StateError> {
+        let error = match result {
+            Ok(value) => return Ok(Some(value)),
+            Err(error) => error,
+        };
+        // Rule replica.damage.continues: A damaged state costs its node neither its log nor its vote.
+        let damage = find_cause::<DamagedState>(&*error).cloned();
+        self.close_damaged(damage.ok_or(error)?);
+        Ok(None)
+    }
+
+    fn close_if_damaged(&mut self) {
+        if let Some(damage) = self.open.as_ref().and_then(OpenState::damage) {
+            self.close_damaged(damage);
+        }
+    }
+
+    /// The files stay until a copy replaces them.
+    fn close_damaged(&mut self, damage: DamagedState) {
+        self.damage = Some(damage);
+        self.applying = None;
+        // A database may panic when it closes a damaged file.
+        let open = self.open.take();
+        let _ = catch_unwind(AssertUnwindSafe(|| drop(open)));
+    }
+
+    /// The error for a request that finds no state.
+    fn missing(&self) -> Error {
+        match &self.damage {
+            Some(damage) => Error::new(ErrorKind::Unavailable, damage),
+            None => Error::new(ErrorKind::Unavailable, "this node has no state yet: wait until it is ready"),
+        }
     }
 }
 

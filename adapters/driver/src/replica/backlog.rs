@@ -216,6 +216,7 @@ impl<S: StateMachine> Backlog<S> {
         if let Place::Lent(lent) = &self.applier {
             // The digests of an earlier machine could make a later one give up its data.
             effects.digests.retain(|_| !lent.is_cancelled.load(Ordering::Relaxed));
+            effects.damage.take_if(|_| lent.is_cancelled.load(Ordering::Relaxed));
             observe(&mut effects, &applier, now.since(lent.began_at));
         }
         let Effects { applied, .. } = effects;
@@ -262,14 +263,13 @@ impl<S: StateMachine> Backlog<S> {
     }
 
     /// Answers the callers of all commands up to an entry, whose `reply` may be known.
-    fn answer_commands(&mut self, through: Index, mut reply: Option<S::Reply>) {
+    fn answer_commands(&mut self, through: Index, mut reply: Option<Result<S::Reply, Error>>) {
         while self.commands.front().is_some_and(|(index, _)| *index <= through)
             && let Some((index, waiter)) = self.commands.pop_front()
         {
             // Rule replica.reply.own: A caller gets the reply to its own command, or none.
-            waiter.reply.answer(
-                reply.take_if(|_| index == through).map(|reply| (reply, index)).ok_or_else(Error::reply_lost),
-            );
+            let own = reply.take_if(|_| index == through).unwrap_or_else(|| Err(Error::reply_lost()));
+            waiter.reply.answer(own.map(|reply| (reply, index)));
         }
     }
 

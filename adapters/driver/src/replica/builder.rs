@@ -177,7 +177,9 @@ impl<S: StateMachine, R: ReplicaRuntime, E: Send + 'static> ReplicaBuilder<S, R,
     ///
     /// # Panics
     /// Another query has the same [name](Query::name).
-    pub fn serve_query<Q: Query<S, Reply: Serialize> + DeserializeOwned>(mut self) -> Self {
+    pub fn serve_query<Q: Query<S, Reply: Serialize + DeserializeOwned> + DeserializeOwned>(
+        mut self,
+    ) -> Self {
         let is_new = self.queries.insert(Q::name(), query::handle::<S, Q>).is_none();
         assert!(is_new, "two queries have the name {}: implement `Query::name` for one", Q::name());
         self.serve_clients()
@@ -369,6 +371,8 @@ impl<S: StateMachine, R: ReplicaRuntime, E: Send + 'static> ReplicaBuilder<S, R,
     }
 
     fn config(&self) -> Result<Config, Error> {
+        quorate::codec::check_type::<S::Command>()
+            .map_err(|invalid| Error::encoding("a command", invalid))?;
         self.nodes.iter().chain([&self.address]).try_for_each(|address| check_address(address))?;
         if let Some([twice, _]) = self.nodes.windows(2).find(|pair| pair[0] == pair[1]) {
             return Err(Error::setup(format!(

@@ -8,10 +8,11 @@ use bytes::Bytes;
 use quorate::lock_service::lease_holder::Action;
 use quorate::lock_service::{self, Name, Token};
 use quorate::{ClusterId, Event, Index, codec};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::Error;
 use super::log::Encoded;
-use super::{Error, ErrorKind};
 
 pub(super) const MAX_NAME_BYTES: usize = 128;
 
@@ -65,10 +66,13 @@ pub(super) struct Fence {
     pub(super) token: Token,
 }
 
-pub(crate) fn encode(value: &impl Serialize) -> Result<Bytes, Error> {
-    let mut bytes = Vec::new();
-    let encoded = codec::encode(value, &mut bytes);
-    encoded
-        .map(|()| bytes.into())
-        .map_err(|_| Error::new(ErrorKind::Refused, "the value cannot be encoded: correct its `Serialize`"))
+/// Encodes a value of the application. `role` names it in the error, as in "the reply".
+pub(crate) fn encode<T: Serialize + DeserializeOwned>(role: &str, value: &T) -> Result<Bytes, Error> {
+    codec::encode_checked(value).map(Bytes::from).map_err(|invalid| Error::encoding(role, invalid))
+}
+
+/// Encodes the reply to a command that was applied.
+pub(super) fn encode_reply<T: Serialize + DeserializeOwned>(reply: &T) -> Result<Bytes, Error> {
+    // Rule replica.reply.effect: The error for a reply that cannot be encoded does not deny the effect.
+    encode("its reply", reply).map_err(Error::after_effect)
 }

@@ -62,7 +62,8 @@ impl<S: StateMachine> ClientHandle<S> {
     /// # Errors
     /// No majority has answered in time, or the cluster does not use the version of the command. Or the
     /// command has more than [`MAX_COMMAND_BYTES`](super::MAX_COMMAND_BYTES), or [cannot be decoded
-    /// again](codec::round_trip).
+    /// again](codec::round_trip). Or the application has [refused](super::Refusal) it. Or it took effect, and
+    /// its reply [cannot be encoded](ErrorKind::Encoding).
     pub async fn command(&self, command: S::Command) -> Result<S::Reply, Error> {
         Ok(self.command_with_index(command).await?.0)
     }
@@ -107,7 +108,7 @@ impl<S: StateMachine> ClientHandle<S> {
     /// # Errors
     /// No majority has answered in time, the nodes do not [serve](super::ReplicaBuilder::serve_query) the
     /// query, or it has failed. Or it has more than 1 MiB, or its reply more than 8 MiB.
-    pub async fn query<Q: Query<S, Reply: DeserializeOwned> + Serialize>(
+    pub async fn query<Q: Query<S, Reply: DeserializeOwned> + Serialize + DeserializeOwned>(
         &self,
         query: Q,
     ) -> Result<Q::Reply, Error> {
@@ -118,11 +119,11 @@ impl<S: StateMachine> ClientHandle<S> {
     ///
     /// # Errors
     /// As [`query`](Self::query).
-    pub async fn query_with_index<Q: Query<S, Reply: DeserializeOwned> + Serialize>(
+    pub async fn query_with_index<Q: Query<S, Reply: DeserializeOwned> + Serialize + DeserializeOwned>(
         &self,
         query: Q,
     ) -> Result<(Q::Reply, Index), Error> {
-        let call = Call::Query(Q::name().into(), encode(&query)?);
+        let call = Call::Query(Q::name().into(), encode("the query", &query)?);
         decode(&self.access.port.call(call).await?)
     }
 

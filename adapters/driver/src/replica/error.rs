@@ -40,12 +40,12 @@ pub struct Error {
 pub enum ErrorKind {
     /// The cluster has not answered in time, or the node is overloaded. A later attempt may succeed.
     Unavailable,
-    /// The request is not valid, or not allowed. Repeating it does not help.
+    /// The request is not valid or not allowed, or the application has [refused](super::Refusal) it.
     Refused,
     /// The command needs a version that some node does not run yet.
     Outdated,
-    /// The command took effect, but this node has skipped it by loading a snapshot, or has forgotten its
-    /// reply.
+    /// The command was executed, but this node has skipped it by loading a snapshot, or has forgotten its
+    /// reply. It took effect, unless the application has [refused](super::Refusal) it.
     ReplyLost,
     /// A watch begins at an entry whose events are not known any more. Read the state, and watch from its
     /// index.
@@ -60,6 +60,10 @@ pub enum ErrorKind {
     Setup,
     /// A transaction has committed, but a resource has lost its part. The data need a repair.
     Mixed,
+    /// A value would not arrive as it was sent, because postcard cannot encode or decode its type. The
+    /// message names the type. Change it, or wrap it in [`Json`](super::Json). If the value is a reply, its
+    /// command [took effect](Error::may_have_taken_effect).
+    Encoding,
 }
 
 impl Error {
@@ -75,6 +79,17 @@ impl Error {
             return self;
         }
         Self { may_have_taken_effect: true, message: format!("{IN_DOUBT}{}", self.message), ..self }
+    }
+
+    /// The same error, for a command that is known to have taken effect.
+    pub(super) fn after_effect(self) -> Self {
+        let message = format!("the command took effect, but {}", self.message);
+        Self { may_have_taken_effect: true, message, ..self }
+    }
+
+    /// The error for a value that the checked encoder has refused. `role` names it, as in "the reply".
+    pub(crate) fn encoding(role: &str, cause: impl fmt::Display) -> Self {
+        Self::new(ErrorKind::Encoding, format!("{role} cannot be encoded: {cause}"))
     }
 
     /// The same error, for a request that has had no effect.
@@ -102,7 +117,7 @@ impl Error {
 
     pub(super) fn reply_lost() -> Self {
         let message =
-            "the command took effect, but this node has skipped or forgotten its reply: read the state";
+            "the command was executed, but this node has skipped or forgotten its reply: read the state";
         Self { may_have_taken_effect: true, ..Self::new(ErrorKind::ReplyLost, message) }
     }
 

@@ -42,7 +42,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
     /// # Errors
     /// No majority has answered in time, some node does not run the version of the command, or this node has
     /// stopped. Or the command has more than [`MAX_COMMAND_BYTES`](super::MAX_COMMAND_BYTES), or [cannot
-    /// be decoded again](quorate::codec::round_trip).
+    /// be decoded again](quorate::codec::round_trip). Or the application has [refused](super::Refusal) it.
     pub async fn command(&self, command: S::Command) -> Result<S::Reply, Error> {
         Ok(self.port.command(Encoded::new::<S>(&command)?, RequestKind::Command).await?.0)
     }
@@ -203,6 +203,9 @@ impl<S: StateMachine> ReplicaHandle<S> {
     /// # Errors
     /// The node has a problem, such as a full disk, or the read has failed.
     pub async fn health(&self) -> Result<(), Error> {
+        if let Some(defect) = self.port.published.report.read(|(report, _)| report.defect.clone()) {
+            return Err(defect);
+        }
         let problem = self.port.published.report.until(|(report, _)| report.problem.clone());
         match select(pin!(problem), pin!(self.read(|_| ()))).await {
             Either::Left((problem, _)) if self.port.node.stop_reason().is_none() => {

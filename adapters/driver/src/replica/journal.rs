@@ -15,9 +15,11 @@ use bytes::Bytes;
 use quorate::{Index, Position, SnapshotId, codec};
 use serde::{Deserialize, Serialize};
 
+use super::Error;
+
 pub(super) const JOURNAL_FILE: &str = "replies";
 /// The first byte of a journal.
-const FORMAT: u8 = 1;
+const FORMAT: u8 = 2;
 /// The size of all replies. The oldest ones make room.
 const MAX_BYTES: usize = 32 << 20;
 /// What a reply counts besides its bytes.
@@ -25,9 +27,12 @@ const ROW_BYTES: usize = 64;
 /// A file is written anew when it has this much more than twice its content.
 const SLACK_BYTES: usize = 1 << 20;
 
+/// The encoded reply to a command, or the error that its callers get instead.
+pub(super) type CachedReply = Result<Bytes, Error>;
+
 #[derive(Default)]
 pub(super) struct Journal {
-    replies: BTreeMap<Index, Bytes>,
+    replies: BTreeMap<Index, CachedReply>,
     size_bytes: usize,
     versions: BTreeMap<Index, u8>,
     file: Option<JournalFile>,
@@ -45,7 +50,7 @@ struct JournalFile {
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) enum Record {
-    Reply(Index, Bytes),
+    Reply(Index, CachedReply),
     Forgotten(Index),
     Version(Index, u8),
 }
@@ -89,7 +94,7 @@ impl Journal {
         self.sync()
     }
 
-    pub(super) fn reply(&self, index: Index) -> Option<&Bytes> {
+    pub(super) fn reply(&self, index: Index) -> Option<&CachedReply> {
         self.replies.get(&index)
     }
 
@@ -105,7 +110,7 @@ impl Journal {
         match record {
             Record::Reply(index, reply) => {
                 self.forget(index);
-                self.size_bytes += ROW_BYTES + reply.len();
+                self.size_bytes += size_of_row(&reply);
                 self.replies.insert(index, reply);
             }
             Record::Forgotten(index) => self.forget(index),
@@ -153,7 +158,7 @@ impl Journal {
     }
 
     fn forget(&mut self, index: Index) {
-        self.size_bytes -= self.replies.remove(&index).map_or(0, |reply| ROW_BYTES + reply.len());
+        self.size_bytes -= self.replies.remove(&index).map_or(0, |reply| size_of_row(&reply));
     }
 }
 
@@ -171,6 +176,10 @@ fn encode(records: Vec<Record>) -> Vec<u8> {
     bytes
 }
 
+fn size_of_row(reply: &CachedReply) -> usize {
+    ROW_BYTES + reply.as_ref().map_or_else(codec::encoded_bytes, Bytes::len)
+}
+
 fn checksum_of(frame: &[u8]) -> u64 {
     SnapshotId::of(Position::ORIGIN, frame).digest
 }
@@ -180,7 +189,7 @@ mod tests {
     use super::*;
 
     fn reply(index: u64, bytes: usize) -> Record {
-        Record::Reply(Index::new(index), vec![7; bytes].into())
+        Record::Reply(Index::new(index), Ok(vec![7; bytes].into()))
     }
 
     fn indexes(journal: &Journal) -> Vec<u64> {
@@ -191,8 +200,8 @@ mod tests {
     fn records_have_their_golden_bytes() {
         let bytes = encode(vec![reply(5, 1)]);
         assert_eq!(
-            (&bytes[..5], codec::decode_exact(&bytes[5..])),
-            (&[4, 0, 5, 1, 7][..], Ok(checksum_of(&bytes[1..5])))
+            (&bytes[..6], codec::decode_exact(&bytes[6..])),
+            (&[5, 0, 5, 0, 1, 7][..], Ok(checksum_of(&bytes[1..6])))
         );
         assert_eq!(encode(vec![Record::Forgotten(Index::new(5))])[..3], [2, 1, 5]);
         assert_eq!(encode(vec![Record::Version(Index::new(5), 3)])[..4], [3, 2, 5, 3]);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate::client::{CommandId, Executions, Precedent};
-use quorate::codec::{self, BufferFull, Malformed, Sink, decode, encode};
+use quorate::codec::{BufferFull, Malformed, Sink, decode, encode};
 use quorate::lock_service::lease_holder::{Action, Input};
 use quorate::lock_service::{self, Command, LockOptions, LockTable, SessionId, Wait};
 use quorate::replicated::{Request, Settings};
@@ -160,23 +160,21 @@ impl Proposal {
 
 impl Encoded {
     pub(super) fn new<S: StateMachine>(command: &S::Command) -> Result<Self, Error> {
-        let refused = |reason| Error::new(ErrorKind::Refused, reason);
-        let (version, size) = (S::version_of(command), codec::encoded_bytes(command));
-        if size > MAX_COMMAND_BYTES {
-            return Err(refused(format!(
-                "the command has {size} bytes: split it into parts of {MAX_COMMAND_BYTES} at most"
-            )));
-        } else if version > S::VERSION {
-            return Err(refused(format!(
-                "`version_of` is {version} for the command: raise `VERSION` to that"
-            )));
+        let version = S::version_of(command);
+        if version > S::VERSION {
+            let reason = format!("`version_of` is {version} for the command: raise `VERSION` to that");
+            return Err(Error::new(ErrorKind::Refused, reason));
         }
+
         // Rule replica.command.decodes: A command that no node could decode does not enter the log.
-        codec::round_trip(command)
-            .map_err(|error| refused(format!("the command cannot be stored, because {error}")))?;
-        let mut bytes = Vec::with_capacity(size);
-        codec::encode(command, &mut bytes).map_err(|error| refused(error.to_string()))?;
-        Ok(Self { version, bytes: bytes.into(), id: None, fence: None })
+        let bytes = super::encode("the command", command)?;
+        if bytes.len() > MAX_COMMAND_BYTES {
+            let size = bytes.len();
+            let reason =
+                format!("the command has {size} bytes: split it into parts of {MAX_COMMAND_BYTES} at most");
+            return Err(Error::new(ErrorKind::Refused, reason));
+        }
+        Ok(Self { version, bytes, id: None, fence: None })
     }
 }
 

@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 
 use super::applier::Seen;
 use super::call::encode;
-use super::{Error, ErrorKind, StateError};
+use super::{DamagedState, Error, ErrorKind, StateError, find_cause};
 
 /// A read of the state `S` as a value. A client can send it if serde encodes it and its reply, and the nodes
 /// [serve it](super::ReplicaBuilder::serve_query). The queries of the lock table and of the saga table
@@ -74,12 +74,14 @@ where
 pub(super) type Handler<S> = fn(&[u8], Seen<'_, S>) -> Result<Bytes, Error>;
 
 pub(super) fn run<S, Q: Query<S>>(query: Q, seen: &Seen<'_, S>) -> Result<Q::Reply, Error> {
-    query
-        .run(seen.state, seen.time)
-        .map_err(|error| Error::new(ErrorKind::Refused, format!("the query has failed: {error}")))
+    query.run(seen.state, seen.time).map_err(|error| match find_cause::<DamagedState>(&*error) {
+        // Another node can answer.
+        Some(damage) => Error::new(ErrorKind::Unavailable, damage),
+        None => Error::new(ErrorKind::Refused, format!("the query has failed: {error}")),
+    })
 }
 
-pub(super) fn handle<S, Q: Query<S, Reply: Serialize> + DeserializeOwned>(
+pub(super) fn handle<S, Q: Query<S, Reply: Serialize + DeserializeOwned> + DeserializeOwned>(
     bytes: &[u8],
     seen: Seen<'_, S>,
 ) -> Result<Bytes, Error> {
@@ -89,7 +91,8 @@ pub(super) fn handle<S, Q: Query<S, Reply: Serialize> + DeserializeOwned>(
             "the node cannot decode the query: run the same release on client and nodes",
         )
     };
-    encode(&run(codec::decode_exact::<Q>(bytes).map_err(other)?, &seen)?)
+    let query = codec::decode_exact::<Q>(bytes).map_err(other)?;
+    encode("the reply to the query", &run(query, &seen)?)
 }
 
 /// The name of a type without its module and its parameters.

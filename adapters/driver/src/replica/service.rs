@@ -87,6 +87,8 @@ pub struct StateService<S: StateMachine> {
     /// A committed entry that has had no room in the backlog, and the time since which it waits.
     overflow: Option<(Index, Instant)>,
     is_stalled: bool,
+    /// For the next report.
+    defect: Option<Error>,
     /// The node waits for a copy of the state.
     is_lost: bool,
     /// The machine waits for its last write, and has no timers any more.
@@ -117,6 +119,8 @@ pub(super) struct Report {
     pub(super) status: Status,
     /// What is wrong with this node or its cluster, if anything is known.
     pub(super) problem: Option<String>,
+    /// What is wrong with the state itself. The node may serve nevertheless.
+    pub(super) defect: Option<Error>,
     connection_errors: Vec<(String, String)>,
 }
 
@@ -158,6 +162,7 @@ impl<S: StateMachine> StateService<S> {
             full_since: None,
             overflow: None,
             is_stalled: false,
+            defect: None,
             is_lost: false,
             has_ended: false,
             report: Report::default(),
@@ -193,6 +198,11 @@ impl<S: StateMachine> StateService<S> {
             Some(_) => _ = reply.answer(Err(Error::overloaded())),
             None => _ = reply.answer(Err(StopReason::NotMember.into())),
         }
+    }
+
+    fn on_lost(&mut self) {
+        self.is_lost = true;
+        self.facts.push(Fact::LostState);
     }
 
     fn start_job(&mut self, time: Timestamp) {
@@ -322,8 +332,11 @@ impl<S: StateMachine> Service for StateService<S> {
 
     fn on_done(&mut self, now: Instant, done: Done<S>) -> Result<(), StopReason> {
         self.query_bytes.store(0, Ordering::Relaxed);
+        self.note_defect(done.applier.defect());
         let Self { backlog, observer, local, facts, comparisons, history, .. } = self;
+        let mut is_damaged = false;
         let outcome = backlog.on_done(now, done, |effects, applier, took| {
+            is_damaged = effects.damage.is_some();
             observer.on_applied(&effects.applied, applier.applied());
             history.on_applied(applier.applied(), std::mem::take(&mut effects.events), effects.gap);
             local.deadline = applier.deadline;
@@ -338,16 +351,17 @@ impl<S: StateMachine> Service for StateService<S> {
                 deterministic";
             return Err(StopReason::Application(cause.into()));
         }
+        // Rule replica.damage.copy: A node whose state is damaged asks for a copy.
+        if is_damaged && !self.is_lost {
+            self.on_lost();
+        }
         match outcome.map_err(StopReason::Application)? {
             Outcome::Unchanged | Outcome::Postponed(_) | Outcome::Read(_) => {}
             Outcome::Replaced => {
                 (self.is_lost, self.is_report_due) = (false, true);
                 self.observer.on_skipped();
             }
-            Outcome::Lost => {
-                self.is_lost = true;
-                self.facts.push(Fact::LostState);
-            }
+            Outcome::Lost => self.on_lost(),
             Outcome::Unreadable(error) if error.is_damaged() => {
                 warn!(code = "Q401", "this node has lost data: {error}");
                 self.facts.push(Fact::Damage);

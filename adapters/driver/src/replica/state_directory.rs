@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use quorate::codec::decode_exact;
 use quorate::{ClusterId, EntryMeta, Event, Index, NodeId, Timestamp};
@@ -10,10 +11,10 @@ use quorate_disk::sync_directory;
 use tracing::info;
 
 use super::applier::Seen;
-use super::call::encode;
+use super::call::encode_reply;
 use super::journal::{JOURNAL_FILE, Journal, Record};
 use super::log::Entry;
-use super::{StateError, StateMachine};
+use super::{DamagedState, Error, ErrorKind, Refusal, StateError, StateMachine};
 use crate::storage::Body;
 
 /// A body begins with the version of its state and its applied index, or is this number if it has no state.
@@ -22,7 +23,11 @@ const NO_STATE: u8 = 0;
 /// The directory with the state of the node's last identity.
 pub(super) const PREVIOUS_STATE: &str = "state-previous";
 
-type Applied<S> = (<S as StateMachine>::Command, <S as StateMachine>::Reply);
+/// The time after which a tick is repeated that the state has refused.
+const TICK_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// A command with its reply, or with the error for its refusal.
+type Applied<S> = (<S as StateMachine>::Command, Result<<S as StateMachine>::Reply, Error>);
 
 /// The directory for the state of a node with this identity.
 pub(super) fn state_directory(data: &Path, (cluster, id): (ClusterId, NodeId)) -> PathBuf {
@@ -57,9 +62,27 @@ pub(super) struct OpenState<S> {
     pub(super) applied: Index,
     committed: Index,
     pub(super) journal: Journal,
+    /// The events that were taken from the state, and that no refusal can undo any more.
+    events: Vec<Event>,
+    /// The time of the last tick and its error, if the state has refused it.
+    refused_tick: Option<(Timestamp, Error)>,
+    /// The result of the last [check](Self::check_encoding).
+    encoding_error: Option<Error>,
 }
 
 impl<S: StateMachine> OpenState<S> {
+    const fn new(state: S, applied: Index, committed: Index, journal: Journal) -> Self {
+        Self {
+            state,
+            applied,
+            committed,
+            journal,
+            events: Vec::new(),
+            refused_tick: None,
+            encoding_error: None,
+        }
+    }
+
     pub(super) fn open(directory: &Path) -> Result<Self, StateError> {
         // Rule replica.restore.partial: A state that was restored in part is never opened.
         if S::IS_DURABLE && (marker(directory).exists() || !directory.exists()) {
@@ -80,7 +103,7 @@ impl<S: StateMachine> OpenState<S> {
             }
             journal.store(&file)?;
         }
-        Ok(Self { state, applied, committed: applied, journal })
+        Ok(Self::new(state, applied, applied, journal))
     }
 
     /// Replaces what the directory has by the state in a body, if that has one.
@@ -107,7 +130,7 @@ impl<S: StateMachine> OpenState<S> {
         if S::IS_DURABLE {
             journal.store(&directory.with_file_name(JOURNAL_FILE))?;
         }
-        let mut restored = Self { state, applied, committed: Index::default(), journal };
+        let mut restored = Self::new(state, applied, Index::default(), journal);
         restored.sync()?;
         if S::IS_DURABLE {
             unmark(directory)?;
@@ -134,23 +157,56 @@ impl<S: StateMachine> OpenState<S> {
         let undecodable =
             |_| format!("entry {index} has a command that this release cannot decode: upgrade it");
         let command = command.as_deref().map(|bytes| decode_exact(bytes).map_err(undecodable)).transpose()?;
-        let failed = |error| format!("entry {index} cannot be applied: {error}");
         // Rule replica.migrate: The entry that raises the version runs each migration up to it.
         for version in (previous_version..version).map(|before| before + 1) {
             const ADVICE: &str = "if other nodes have passed it, empty the directory of this one";
-            let failed = |error| format!("its migration to version {version} has failed: {error}; {ADVICE}");
+            let failed = Failure::of(format!("its migration to version {version} has failed ({ADVICE})"));
             self.state.migrate(EntryMeta { version, ..entry }).map_err(failed)?;
             info!(version, index, "migrated the state");
         }
-        self.state.tick(entry).map_err(failed)?;
-        let reply =
-            command.as_ref().map(|command| self.state.apply(entry, command)).transpose().map_err(failed)?;
+        self.tick(entry)?;
+        let reply = match &command {
+            Some(command) => Some(self.call(entry, |state| state.apply(entry, command))?),
+            None => None,
+        };
         forgotten.iter().for_each(|index| self.journal.add(Record::Forgotten(*index)));
-        if keeps_reply && let Some(Ok(reply)) = reply.as_ref().map(encode) {
+        if keeps_reply && let Some(reply) = &reply {
+            // Rule replica.refusal.kept: A repeated command gets the error of the first one.
+            let reply = reply.as_ref().map_err(Error::clone).and_then(encode_reply);
             self.journal.add(Record::Reply(entry.index, reply));
         }
         self.applied = entry.index;
         Ok(command.zip(reply))
+    }
+
+    fn tick(&mut self, entry: EntryMeta) -> Result<(), StateError> {
+        let refusal = self.call(entry, |state| state.tick(entry))?.err();
+        self.refused_tick = refusal.map(|error| (entry.time, error));
+        Ok(())
+    }
+
+    /// Makes a call that the state may refuse. The inner error is the same on all replicas.
+    fn call<T>(
+        &mut self,
+        entry: EntryMeta,
+        call: impl FnOnce(&mut S) -> Result<T, StateError>,
+    ) -> Result<Result<T, Error>, StateError> {
+        // Rule replica.refusal.earlier: A refusal keeps the events that came before its call.
+        self.events.append(&mut self.state.take_events());
+        let error = match call(&mut self.state) {
+            Ok(value) => return Ok(Ok(value)),
+            Err(error) => error,
+        };
+
+        // Rule replica.refusal: A refusal fails one call, and stops no node.
+        let refusal = Refusal::find(&*error).map(Refusal::to_error);
+        let Some(refusal) = refusal else {
+            return Err(Failure::of(format!("entry {} cannot be applied", entry.index.get()))(error));
+        };
+
+        // Rule replica.refusal.events: A refused call has no events.
+        drop(self.state.take_events());
+        Ok(Err(refusal))
     }
 
     /// Commits all that is applied, and returns the state. Until then a read may miss it, as one outside the
@@ -160,9 +216,7 @@ impl<S: StateMachine> OpenState<S> {
         if self.committed < self.applied {
             // Rule replica.journal.commit: The replies of an entry are stored before a restart can skip it.
             self.journal.flush().map_err(|error| format!("its replies cannot be stored: {error}"))?;
-            self.state
-                .commit(self.applied)
-                .map_err(|error| format!("its state cannot be stored: {error}"))?;
+            self.state.commit(self.applied).map_err(Failure::of("its state cannot be stored"))?;
             self.committed = self.applied;
         }
         Ok(&self.state)
@@ -180,16 +234,32 @@ impl<S: StateMachine> OpenState<S> {
     }
 
     pub(super) fn take_events(&mut self) -> Vec<Event> {
-        self.state.take_events()
+        self.events.append(&mut self.state.take_events());
+        std::mem::take(&mut self.events)
+    }
+
+    /// Checks that a snapshot of the state could be restored, long before the log needs one.
+    pub(super) fn check_encoding(&mut self) {
+        let invalid = self.state.check_encoding(self.journal.version()).err();
+        self.encoding_error = invalid.map(|invalid| Error::encoding("the state", invalid));
+    }
+
+    /// A mistake of the application that all replicas have alike, and that no caller would notice.
+    pub(super) fn mistake(&self) -> Option<Error> {
+        let stuck = |(_, error): &(Timestamp, Error)| {
+            let message = format!("timers do not run, because the application refuses its `tick`: {error}");
+            Error::new(ErrorKind::Refused, message)
+        };
+        self.encoding_error.clone().or_else(|| self.refused_tick.as_ref().map(stuck))
     }
 
     pub(super) fn show(&self, time: Timestamp) -> Option<Seen<'_, S>> {
-        self.is_committed().then_some(Seen {
-            state: &self.state,
-            journal: &self.journal,
-            index: self.applied,
-            time,
-        })
+        let is_readable = self.is_committed() && self.damage().is_none();
+        is_readable.then_some(Seen { state: &self.state, journal: &self.journal, index: self.applied, time })
+    }
+
+    pub(super) fn damage(&self) -> Option<DamagedState> {
+        self.state.damage()
     }
 
     pub(super) fn is_committed(&self) -> bool {
@@ -197,7 +267,9 @@ impl<S: StateMachine> OpenState<S> {
     }
 
     pub(super) fn deadline(&self) -> Option<Timestamp> {
-        self.state.deadline()
+        // A refused tick leaves the deadline in the past, and the leader would fill the log with ticks.
+        let retry_at = self.refused_tick.as_ref().map(|(at, _)| at.after(TICK_RETRY_DELAY));
+        self.state.deadline().max(retry_at)
     }
 
     pub(super) fn sync(&mut self) -> Result<(), StateError> {
@@ -285,7 +357,7 @@ mod tests {
         // As for a state on disk.
         open.journal.store(&file).expect("there is space");
         let (meta, command, forgotten) =
-            (EntryMeta::new(index, Timestamp::default()), encode(&()).ok(), Vec::new());
+            (EntryMeta::new(index, Timestamp::default()), encode_reply(&()).ok(), Vec::new());
         let entry =
             Entry { meta, previous_version: 1, command, keeps_reply: true, forgotten, comparison: None };
         open.apply(&entry).expect("it is valid");

@@ -3,14 +3,18 @@
 use std::io::{Read, Write};
 use std::path::Path;
 
-use quorate::codec::{EncodingError, check_readable};
+use quorate::codec::{EncodingError, InvalidValue, check_readable};
 use quorate::{Application, EntryMeta, Event, Index, Timestamp};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::DamagedState;
+
 /// A failure of this node's copy of the state, such as an error of its database. The node stops, and its next
-/// start applies the log again. A command that is invalid on all nodes is no such failure: say so in its
-/// reply.
+/// start applies the log again. After a [`DamagedState`] it gets a copy from a peer instead.
+///
+/// A command that is invalid on all nodes is no such failure. Say so in its reply, or return a
+/// [`Refusal`](super::Refusal).
 pub type StateError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Writes a state as it was at an earlier moment. It runs on another thread while commands are applied.
@@ -107,6 +111,9 @@ pub trait StateMachine: Sized + Send + 'static {
     fn applied(&self) -> Index;
 
     /// Executes a command. `entry` has its index, which only rises, and the time of the cluster.
+    ///
+    /// A [`Refusal`](super::Refusal) fails only this command. The method has to undo the changes of that
+    /// command first, and to keep the earlier ones of its batch. The node drops the command's events.
     fn apply(&mut self, entry: EntryMeta, command: &Self::Command) -> Result<Self::Reply, StateError>;
 
     /// Stores all changes since the last call together with `applied`, in one transaction. A crash may undo
@@ -131,12 +138,12 @@ pub trait StateMachine: Sized + Send + 'static {
     }
 
     /// Brings the state to `entry.version`, as [`State::migrate`](quorate::State::migrate). The next commit
-    /// stores it.
+    /// stores it. Any error stops the node, because the version is active whatever this method returns.
     fn migrate(&mut self, _entry: EntryMeta) -> Result<(), StateError> {
         Ok(())
     }
 
-    /// Returns the events that the last entry has caused, for their [watchers](super::ClientHandle::watch).
+    /// Returns the events since the last call, for their [watchers](super::ClientHandle::watch).
     fn take_events(&mut self) -> Vec<Event> {
         Vec::new()
     }
@@ -148,12 +155,27 @@ pub trait StateMachine: Sized + Send + 'static {
         Ok(None)
     }
 
+    /// Checks that a [`snapshot`](Self::snapshot) for `version` could be restored. The node calls it when
+    /// replicas compare their states, and reports an error in [`health`](super::ReplicaHandle::health).
+    fn check_encoding(&self, _version: u8) -> Result<(), InvalidValue> {
+        Ok(())
+    }
+
+    /// Damage that a reader on another thread has found, such as a [`StateWriter`]. The node asks before it
+    /// serves a read, so this has to be fast. Any other method returns such damage as its error.
+    fn damage(&self) -> Option<DamagedState> {
+        None
+    }
+
     /// The time at which [`tick`](Self::tick) has work to do.
     fn deadline(&self) -> Option<Timestamp> {
         None
     }
 
     /// Executes what is due at `entry.time`. Called before each command, and when the deadline has passed.
+    ///
+    /// After a [`Refusal`](super::Refusal), the state has to be unchanged. Commands continue, the node tries
+    /// again each second, and its [`health`](super::ReplicaHandle::health) fails until a tick succeeds.
     fn tick(&mut self, _entry: EntryMeta) -> Result<(), StateError> {
         Ok(())
     }
@@ -191,11 +213,7 @@ impl<A: Application<Command: Send + Sync, Reply: Send + Sync> + Send> StateMachi
 
     fn snapshot(&mut self, version: u8) -> Result<StateWriter, StateError> {
         // Rule replica.snapshot.decodes: A state that cannot be read back does not replace the log.
-        if A::CHECKS_SNAPSHOTS {
-            check_readable(&|sink| self.write_snapshot_for(version, sink), &|bytes| {
-                <A as Application>::restore(bytes).is_ok()
-            })?;
-        }
+        self.check_encoding(version)?;
         let mut bytes = Vec::new();
         self.write_snapshot_for(version, &mut bytes).map_err(|_| EncodingError::Unencodable)?;
         Ok(Box::new(move |to| Ok(to.write_all(&bytes)?)))
@@ -225,6 +243,15 @@ impl<A: Application<Command: Send + Sync, Reply: Send + Sync> + Send> StateMachi
 
     fn digest(&self, version: u8) -> Result<Option<u64>, StateError> {
         Ok(Application::digest(self, version))
+    }
+
+    fn check_encoding(&self, version: u8) -> Result<(), InvalidValue> {
+        if !A::CHECKS_SNAPSHOTS {
+            return Ok(());
+        }
+        let is_restored = |bytes: &[u8]| <A as Application>::restore(bytes).is_ok();
+        check_readable(&|sink| self.write_snapshot_for(version, sink), &is_restored)
+            .map_err(InvalidValue::of::<A>)
     }
 
     fn deadline(&self) -> Option<Timestamp> {

@@ -24,7 +24,7 @@ const MAX_CHANGE_BYTES: usize = 16 << 20;
 /// A change of the state on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change<C, R> {
-    /// A command was applied, whichever node had received it.
+    /// A command was applied, whichever node had received it. A [refused](super::Refusal) one is no change.
     Applied {
         /// Its index and its time.
         entry: EntryMeta,
@@ -150,13 +150,11 @@ impl<C, R> Changes<Change<C, R>> {
 impl<S: StateMachine> Observer<S> for Publisher<S> {
     fn on_applied(&mut self, commands: &[Applied<S>], index: Index) {
         let copy = |Applied { entry, command, reply, size_bytes }: &Applied<S>| {
-            (
-                Arc::new(Change::Applied { entry: *entry, command: command.clone(), reply: reply.clone() }),
-                *size_bytes,
-            )
+            let reply = reply.as_ref().ok()?.clone();
+            Some((Arc::new(Change::Applied { entry: *entry, command: command.clone(), reply }), *size_bytes))
         };
         if !commands.is_empty() {
-            self.0.send(|| commands.iter().map(copy).collect());
+            self.0.send(|| commands.iter().filter_map(copy).collect());
         }
         if self.0.applied.read(|applied| *applied != Some(index)) {
             self.0.applied.update(|applied| *applied = Some(index));

@@ -36,6 +36,19 @@ pub struct Watched<T> {
     pub value: T,
 }
 
+impl<T: DeserializeOwned> Watched<T> {
+    fn decode(index: Index, event: &Event) -> Result<Self, Error> {
+        let key = event.key().to_owned();
+        match event.value() {
+            Ok(value) => Ok(Self { index, key, value }),
+            Err(cause) => {
+                let message = format!("the event {key:?} of entry {} cannot be read: {cause}", index.get());
+                Err(Error::new(ErrorKind::Encoding, message))
+            }
+        }
+    }
+}
+
 impl<S> ClientHandle<S> {
     /// Follows the events of all entries after `after`. A `key` that is empty or ends with a slash covers all
     /// keys that begin with it. Take the index from the read or the command whose state you have, or from
@@ -58,17 +71,13 @@ impl<T: DeserializeOwned> Watch<T> {
     ///
     /// # Errors
     /// [`ErrorKind::TooOld`] if the next events are not known any more. A node has the last 16 MiB of those
-    /// since it has opened or restored its state. Or the node has stopped. Or the value is no `T`: the next
-    /// call goes on after that event.
+    /// since it has opened or restored its state. Or the node has stopped. [`ErrorKind::Encoding`] if the
+    /// value could not be encoded, or is no `T`: the next call continues after that event.
     pub async fn next(&mut self) -> Result<Watched<T>, Error> {
         // Bounded by the life of the node or the client.
         loop {
             if let Some((index, event)) = self.received.pop_front() {
-                return Ok(Watched {
-                    index,
-                    key: event.key().into(),
-                    value: event.value().map_err(|_| undecodable())?,
-                });
+                return Watched::decode(index, &event);
             }
             let call =
                 Call::Events { key: self.key.clone(), after: self.after, patience: self.access.timeout / 2 };

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use quorate::cluster::{NodeState, Role};
 use quorate::xa::{Begin, Command, Coordinator, Decision, Outcome, Participant, Rejection, Status};
-use quorate::{Instant, TxId, WallTime, codec};
+use quorate::{Instant, TxId, WallTime};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tracing::warn;
@@ -35,10 +35,7 @@ impl Draft {
     ) -> Result<Self, Error> {
         let mut encoded = Vec::new();
         for (address, write) in writes {
-            let refused =
-                |error| Error::new(ErrorKind::Refused, format!("the write cannot be sent, because {error}"));
-            codec::round_trip(&write).map_err(refused)?;
-            encoded.push((address.as_ref().to_owned(), crate::replica::encode(&write)?));
+            encoded.push((address.as_ref().to_owned(), crate::replica::encode("the write", &write)?));
         }
         encoded.sort();
         Ok(Self { key, writes: encoded })

@@ -1,12 +1,13 @@
 //! A database that takes part in transactions, and its errors.
 
 use std::error::Error;
-use std::fmt;
 
 use quorate::TxId;
 use quorate::xa::Failure;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+
+use crate::replica::Refusal;
 
 /// Why a call to a [`Resource`] has failed.
 pub type ResourceError = Box<dyn Error + Send + Sync>;
@@ -85,32 +86,11 @@ pub trait Resource: Send + Sync + 'static {
     fn prepared(&self) -> impl Future<Output = Result<Vec<TxId>, ResourceError>> + Send;
 }
 
-/// The error of a resource that works, and will not accept a write. The caller gets its reason as a value
-/// from [`Error::refusal`](crate::replica::Error::refusal), and so can tell it from a database that is down.
-#[derive(Clone, Debug)]
-pub struct Refusal(Failure);
-
-impl Refusal {
-    /// A refusal whose reason has up to 512 bytes when it is encoded. Of a larger one, the caller gets only
-    /// the text.
-    pub fn new(reason: &(impl Serialize + fmt::Display)) -> Self {
-        Self(Failure::new(&reason.to_string(), crate::replica::encode(reason).ok()))
-    }
-}
-
-impl fmt::Display for Refusal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.0.message())
-    }
-}
-
-impl Error for Refusal {}
-
 /// An error with its causes, for other nodes.
 pub(super) fn failure_of(error: &(dyn Error + 'static)) -> Failure {
     let causes = std::iter::successors(Some(error), |error| (*error).source()).take(8);
-    match causes.clone().find_map(|cause| cause.downcast_ref()) {
-        Some(Refusal(failure)) => failure.clone(),
+    match Refusal::find(error) {
+        Some(refusal) => Failure::new(&refusal.message, refusal.value.clone()),
         None => Failure::new(&Vec::from_iter(causes.map(ToString::to_string)).join(": "), None),
     }
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::nodes::{List, Machines, kill, numbers, ready, status_where, within};
 
 #[track_caller]
-fn assert_says<T: std::fmt::Debug>(result: Result<T, Error>, kind: ErrorKind, text: &str) {
+pub fn assert_says<T: std::fmt::Debug>(result: Result<T, Error>, kind: ErrorKind, text: &str) {
     let error = result.expect_err(text);
     assert!(error.kind() == kind && error.to_string().contains(text), "{error:?}");
 }
@@ -144,11 +144,12 @@ impl State for Order {
 async fn command_or_state_that_cannot_be_read_back_is_not_stored() {
     let (machines, order) = (Machines::new(), |bytes| Order { note: Some("x".repeat(bytes)) });
     let node = ready(machines.unlisted::<Order>(0).alone().snapshot_entries(4)).await;
-    assert_says(node.command(Order::default()).await, ErrorKind::Refused, "note");
+    assert_says(node.command(Order::default()).await, ErrorKind::Encoding, "note");
     assert_says(node.command(order(1 << 20)).await, ErrorKind::Refused, "split it");
     node.command(order((1 << 20) - 4)).await.expect("it fits");
     within(async { while node.command(order(1)).await.and(node.health().await).is_ok() {} }).await;
-    assert_says(node.health().await, ErrorKind::Unavailable, "no snapshot can replace the log");
+    let error = node.health().await.expect_err("it cannot be stored").to_string();
+    assert!(error.contains("bad_input::Order") && error.contains("`note`"), "{error}");
     kill(node).await;
     let _restarted = ready(machines.unlisted::<Order>(0)).await;
 }

@@ -13,7 +13,7 @@ use super::StateService;
 use crate::node::reply::map;
 use crate::replica::applier::{Reader, Seen, Value};
 use crate::replica::backlog::{CommandWaiter, Waiter};
-use crate::replica::call::{Answer, Call, LockCall, encode};
+use crate::replica::call::{Answer, Call, LockCall, encode_reply};
 use crate::replica::log::{Encoded, Verdict};
 use crate::replica::submission::Submission;
 use crate::replica::{Error, ErrorKind, MAX_COMMAND_BYTES, StateMachine};
@@ -29,8 +29,7 @@ impl<S: StateMachine> StateService<S> {
         match call {
             Call::Command(command) => match version_of::<S>(&command) {
                 Ok(version) => {
-                    let answer =
-                        |(reply, index)| Ok(Answer::Value(index, encode(&reply).map_err(Error::in_doubt)?));
+                    let answer = |(reply, index)| Ok(Answer::Value(index, encode_reply(&reply)?));
                     self.queue(Submission::Command(Encoded { version, ..command }, waiter.and_then(answer)));
                 }
                 Err(error) => waiter.fail(error),
@@ -70,9 +69,8 @@ impl<S: StateMachine> StateService<S> {
             Verdict::Repeated(first) => {
                 let produced = Arc::clone(&self.query_bytes);
                 let (read, Waiter { arrived_at, reply }) = reading(waiter, move |seen| {
-                    let bytes = within_budget(&produced, || {
-                        seen.journal.reply(first).cloned().ok_or_else(Error::reply_lost)
-                    })?;
+                    let cached = seen.journal.reply(first).ok_or_else(Error::reply_lost)?.clone()?;
+                    let bytes = within_budget(&produced, || Ok(cached)).map_err(Error::in_doubt)?;
                     Ok((codec::decode_exact(&bytes).map_err(|_| Error::reply_lost())?, first))
                 });
                 // Rule replica.repeated.doubt: A command that was executed has had its effect, whatever fails

@@ -259,7 +259,11 @@ fn refusal(error: Error) -> Refusal<Error> {
         // Another node may run another release, or remember more.
         ErrorKind::Outdated | ErrorKind::ReplyLost | ErrorKind::TooOld => Remedy::AnyOther,
         ErrorKind::LockLost => Remedy::Final,
-        ErrorKind::Refused | ErrorKind::Aborted | ErrorKind::Setup | ErrorKind::Mixed => Remedy::None,
+        ErrorKind::Refused
+        | ErrorKind::Aborted
+        | ErrorKind::Setup
+        | ErrorKind::Mixed
+        | ErrorKind::Encoding => Remedy::None,
     };
     Refusal { is_in_doubt: error.may_have_taken_effect(), error, remedy }
 }

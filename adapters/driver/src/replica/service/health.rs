@@ -75,6 +75,14 @@ impl<S: StateMachine> StateService<S> {
         self.overflow = self.overflow.filter(waits).or(latest.filter(waits));
     }
 
+    pub(super) fn note_defect(&mut self, defect: Option<Error>) {
+        if let (None, Some(error)) = (&self.defect, &defect) {
+            warn!("{error}");
+        }
+        self.is_report_due |= self.defect != defect;
+        self.defect = defect;
+    }
+
     pub(super) fn update_report(&mut self, cluster: &cluster::Status, conditions: Conditions<'_>) {
         let stall = Problem::Stalled { group: GroupId::default(), stall: Stall::Application };
         // The cluster learns only with its next tick that the state is back.
@@ -87,7 +95,7 @@ impl<S: StateMachine> StateService<S> {
         let connection_errors = conditions.connection_errors();
         let shown_errors = if problems.is_empty() { Vec::new() } else { connection_errors.clone() };
         let status = Status::new(cluster, self.leader, problems, shown_errors);
-        let report = Report { status, problem, connection_errors };
+        let report = Report { status, problem, defect: self.defect.clone(), connection_errors };
         if report != self.report {
             self.observer.on_report(&report);
             (self.report, self.is_queue_due) = (report, true);

@@ -22,7 +22,7 @@ fn open_backlog() -> Backlog<List> {
 
 fn add_entry(backlog: &mut Backlog<List>, index: u64, number: u32) {
     let meta = EntryMeta::new(Index::new(index), Timestamp::default());
-    let (command, forgotten) = (encode(&number).ok(), Vec::new());
+    let (command, forgotten) = (encode("a number", &number).ok(), Vec::new());
     let entry = Entry { meta, previous_version: 1, command, keeps_reply: false, forgotten, comparison: None };
     backlog.add_entry(NOW, entry);
 }
