@@ -5,7 +5,8 @@
 //! [`View`].
 //!
 //! The library commits batches with their index, syncs, streams snapshots, and keeps a digest that replicas
-//! compare. Memory does not grow with the state, and a start after a crash does not scan it.
+//! compare. Memory does not grow with the state, and a start after a crash does not scan it. Each row has a
+//! checksum, so damage is found when the row is read or copied.
 //!
 //! ```
 //! use quorate::EntryMeta;
@@ -39,6 +40,8 @@
 //! ```
 
 mod key;
+mod row;
+mod store;
 mod tables;
 #[cfg(test)]
 mod tests;
@@ -60,27 +63,28 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::query::short_name;
-use super::{Error, ReplicaHandle, StateError, StateMachine, StateWriter};
-use tables::{Committed, ROWS, Source};
+use super::{DamagedState, Error, Refusal, ReplicaHandle, StateError, StateMachine, StateWriter};
+use row::{Row, TRAILER_BYTES};
+use store::{Batch, Committed, Guard, ROWS, Source, Store, failed};
 
 /// The version of the file and of snapshots.
-const FORMAT: u8 = 1;
+const FORMAT: u8 = 2;
 const FILE: &str = "state.redb";
-/// Has the [`Header`] under the key [`FORMAT`].
+/// Has the [`Header`] under the key [`FORMAT`], sealed as a row.
 const HEADER: TableDefinition<'_, u8, &[u8]> = TableDefinition::new("header");
-/// The least that redb copies for a change.
-const PAGE_BYTES: usize = 4096;
 /// A commit is durable after about this many bytes of pages. Only then does redb reuse those that it has
 /// replaced.
 const MAX_UNSYNCED_BYTES: usize = 64 << 20;
 
-/// The result of a call that may fail on this node alone.
+/// The result of a call that may be [refused](Refusal), or fail on this node alone.
 pub type Result<T, E = StateError> = std::result::Result<T, E>;
 
 /// An application whose whole state is in [tables](Table). [`Redb`] runs it.
 ///
-/// It has to be deterministic, and is upgraded, as [`State`](quorate::State) describes. **An error stops the
-/// node**, so use it only to pass on those of the tables. Refuse an invalid command in its reply.
+/// It has to be deterministic, and is upgraded, as [`State`](quorate::State) describes.
+///
+/// Pass the errors of the tables on with `?`. To fail a command and undo its writes, return a [`Refusal`], as
+/// [`Transaction::insert`] does for a row that cannot be stored. **Any other error stops the node.**
 #[allow(clippy::missing_errors_doc, reason = "each error is a `StateError`")]
 pub trait RedbState: 'static {
     /// The version of this release, from 1 on.
@@ -103,6 +107,7 @@ pub trait RedbState: 'static {
     }
 
     /// Executes what is due at `entry.time`. Called before each command, and when the deadline has passed.
+    /// After a [`Refusal`] its writes are undone, as [`StateMachine::tick`] describes.
     fn tick(_write: &Transaction, _entry: EntryMeta) -> Result<()> {
         Ok(())
     }
@@ -113,7 +118,8 @@ pub trait RedbState: 'static {
     }
 
     /// Brings the tables to `entry.version`, as [`State::migrate`](quorate::State::migrate). Until then, all
-    /// methods and readers use the old types of the tables: [`View::version`] says which.
+    /// methods and readers use the old types of the tables: [`View::version`] says which. Any error stops
+    /// the node, also a [`Refusal`].
     ///
     /// ```
     /// # use quorate_driver::replica::redb::{Result, Table, Transaction, View};
@@ -147,6 +153,7 @@ pub struct Redb<T> {
     open: Option<Transaction>,
     committed: Arc<Committed>,
     database: Database,
+    guard: Guard,
     header: Header,
     unsynced_bytes: usize,
     deadline: Option<Timestamp>,
@@ -167,7 +174,8 @@ impl<T: RedbState> Redb<T> {
     #[must_use]
     pub fn view(&self) -> View {
         let Header { applied: index, version, .. } = self.header;
-        View { source: Source::Committed(Arc::clone(&self.committed)), index, version }
+        let source = Source::Committed(Arc::clone(&self.committed));
+        View { store: Store { guard: self.guard.clone(), source }, index, version }
     }
 
     /// Opens the file without calling the application.
@@ -184,18 +192,21 @@ impl<T: RedbState> Redb<T> {
             fs::rename(new, &file)?;
         }
         quorate_disk::sync_directory(directory)?;
-        let database = Database::builder().set_cache_size(T::CACHE_BYTES).open(file).map_err(failed)?;
-        let read = database.begin_read().map_err(failed)?;
-        let header = read.open_table(HEADER).map_err(failed)?.get_owned(FORMAT).map_err(failed)?;
-        Ok(Self {
-            open: None,
-            committed: Arc::new(read.open_table(ROWS).map_err(failed)?),
-            database,
-            header: decode_exact(header.ok_or("another release of quorate has written it")?.value())?,
-            unsynced_bytes: 0,
-            deadline: None,
-            events: Vec::new(),
-            application: PhantomData,
+
+        let guard = Guard::default();
+        guard.run(|| {
+            let database = Database::builder().set_cache_size(T::CACHE_BYTES).open(file).map_err(failed)?;
+            Ok(Self {
+                open: None,
+                committed: read_rows(&database)?,
+                header: read_header(&database)?,
+                database,
+                guard: guard.clone(),
+                unsynced_bytes: 0,
+                deadline: None,
+                events: Vec::new(),
+                application: PhantomData,
+            })
         })
     }
 
@@ -204,35 +215,65 @@ impl<T: RedbState> Redb<T> {
         if let Some(open) = self.open.take() {
             return Ok(open);
         }
-        let source = Source::Open(Box::new(self.database.begin_write().map_err(failed)?));
-        Ok(Transaction {
-            view: View { source, ..self.view() },
-            digest: self.header.digest.into(),
-            unsynced_bytes: (self.unsynced_bytes + PAGE_BYTES).into(),
-            events: Default::default(),
-        })
+
+        let write = self.guard.run(|| self.database.begin_write().map_err(failed))?;
+        let mut view = self.view();
+        view.store.source =
+            Source::Open(Box::new(Batch::new(write, self.header.digest, self.unsynced_bytes)));
+        Ok(Transaction { view, events: Default::default() })
     }
 
-    fn change<R>(&mut self, entry: EntryMeta, change: impl FnOnce(&Transaction) -> Result<R>) -> Result<R> {
+    fn begin_entry(&mut self, entry: EntryMeta) -> Result<Transaction> {
         let mut write = self.begin()?;
-        (write.view.index, write.view.version) = (entry.index, entry.version);
-        let result = change(&write)?;
+        write.view.index = entry.index;
+        write.view.version = entry.version;
+        Ok(write)
+    }
+
+    /// Calls the application, and undoes the call if it is refused. Any other error drops the whole batch.
+    fn change<R>(&mut self, entry: EntryMeta, change: impl FnOnce(&Transaction) -> Result<R>) -> Result<R> {
+        let write = self.begin_entry(entry)?;
+        write.store.begin_call();
+        let result = change(&write);
+
+        // Rule redb.refusal.local: A failure of this node becomes neither a reply nor a refusal.
+        write.store.check()?;
+        match &result {
+            Ok(_) => write.store.end_call()?,
+            Err(error) if Refusal::find(&**error).is_some() => {
+                // Rule redb.refusal.undo: A refused call leaves no rows.
+                write.store.roll_back()?;
+                write.events.take();
+            }
+            Err(_) => return result,
+        }
+
+        self.keep(write);
+        result
+    }
+
+    fn keep(&mut self, mut write: Transaction) {
         self.events.append(write.events.get_mut());
         self.open = Some(write);
-        Ok(result)
     }
 
     fn store(&mut self, write: Transaction, is_sync: bool) -> Result<()> {
-        let View { source: Source::Open(open), index: applied, version } = write.view else {
+        let View { store: Store { source: Source::Open(batch), .. }, index: applied, version } = write.view
+        else {
             unreachable!("a transaction is open")
         };
-        let header = Header { applied, version, digest: write.digest.get() };
+        let header = Header { applied, version, digest: batch.digest.get() };
+        let unsynced_bytes = batch.unsynced_bytes.get();
+
         // Rule redb.commit.reuse: The file does not grow without a limit between two syncs.
-        let is_due = write.unsynced_bytes.get() >= MAX_UNSYNCED_BYTES;
-        write_commit(*open, header, is_sync || is_due)?;
-        self.unsynced_bytes = if is_sync || is_due { 0 } else { write.unsynced_bytes.get() };
-        let read = self.database.begin_read().map_err(failed)?;
-        (self.header, self.committed) = (header, Arc::new(read.open_table(ROWS).map_err(failed)?));
+        let is_due = unsynced_bytes >= MAX_UNSYNCED_BYTES;
+        let is_durable = is_sync || is_due;
+        self.committed = self.guard.run(|| {
+            write_commit(batch.write, header, is_durable)?;
+            read_rows(&self.database)
+        })?;
+        self.header = header;
+        self.unsynced_bytes = if is_durable { 0 } else { unsynced_bytes };
         Ok(())
     }
 
@@ -280,16 +321,10 @@ impl<T: RedbState> StateMachine for Redb<T> {
 
     /// The rows have the layout of the version in force, which each running release reads.
     fn snapshot(&mut self, _version: u8) -> Result<StateWriter> {
-        let (rows, version) = (Arc::clone(&self.committed), self.header.version);
-        Ok(Box::new(move |to| {
-            to.write_all(&[FORMAT, version])?;
-            for row in rows.iter().map_err(failed)? {
-                let (path, value) = row.map_err(failed)?;
-                write_block(to, path.value())?;
-                write_block(to, value.value())?;
-            }
-            write_block(to, &[])
-        }))
+        let rows = Arc::clone(&self.committed);
+        let guard = self.guard.clone();
+        let header = self.header;
+        Ok(Box::new(move |to| guard.run(|| write_snapshot(&rows, header, to))))
     }
 
     fn restore(directory: &Path, _version: u8, from: &mut dyn Read) -> Result<Self> {
@@ -302,14 +337,18 @@ impl<T: RedbState> StateMachine for Redb<T> {
         let mut write = state.begin()?;
         // Bounded by the snapshot.
         while let path @ [_, ..] = &*read_block(from)? {
-            write.put(path, Some(&read_block(from)?))?;
+            write.store.put(path, Some(&read_block(from)?))?;
             // A larger sync would hold up the logs on the same disk.
-            if write.unsynced_bytes.get() >= MAX_UNSYNCED_BYTES {
+            if write.store.batch().unsynced_bytes.get() >= MAX_UNSYNCED_BYTES {
                 state.store(write, true)?;
                 write = state.begin()?;
             }
         }
         state.store(write, false)?;
+
+        if state.header.digest != u64::from_le_bytes(read_array(from)?) {
+            return Err("its rows do not match its digest".into());
+        }
         state.with_deadline()
     }
 
@@ -318,7 +357,12 @@ impl<T: RedbState> StateMachine for Redb<T> {
     }
 
     fn migrate(&mut self, entry: EntryMeta) -> Result<()> {
-        self.change(entry, |write| T::migrate(write, entry))
+        // A migration cannot be refused, so it needs no undo log.
+        let write = self.begin_entry(entry)?;
+        let result = T::migrate(&write, entry);
+        write.store.check().and(result)?;
+        self.keep(write);
+        Ok(())
     }
 
     fn take_events(&mut self) -> Vec<Event> {
@@ -327,6 +371,10 @@ impl<T: RedbState> StateMachine for Redb<T> {
 
     fn digest(&self, _version: u8) -> Result<Option<u64>> {
         Ok(Some(self.header.digest))
+    }
+
+    fn damage(&self) -> Option<DamagedState> {
+        self.guard.damage().cloned()
     }
 
     fn deadline(&self) -> Option<Timestamp> {
@@ -364,15 +412,48 @@ impl<T: RedbState> ReplicaHandle<Redb<T>> {
     }
 }
 
+fn read_rows(database: &Database) -> Result<Arc<Committed>> {
+    Ok(Arc::new(database.begin_read().map_err(failed)?.open_table(ROWS).map_err(failed)?))
+}
+
+fn read_header(database: &Database) -> Result<Header> {
+    let table = database.begin_read().map_err(failed)?.open_table(HEADER).map_err(failed)?;
+    let stored =
+        table.get_owned(FORMAT).map_err(failed)?.ok_or("another release of quorate has written it")?;
+    let row = Row::verify(&[FORMAT], stored.value());
+    Ok(decode_exact(row.map_err(|_| DamagedState::new("its header does not match its checksum"))?.value)?)
+}
+
 fn write_commit(mut write: redb::WriteTransaction, header: Header, is_durable: bool) -> Result<()> {
     let mut bytes = Vec::new();
     encode(&header, &mut bytes)?;
+    let bytes = Row::seal(&[FORMAT], bytes, 0);
     write.open_table(HEADER).map_err(failed)?.insert(FORMAT, &*bytes).map_err(failed)?;
     write.open_table(ROWS).map_err(failed)?;
     write.set_durability(if is_durable { Durability::Immediate } else { Durability::None })?;
     // Rule redb.commit.repair: A start after a crash does not scan the file.
     write.set_quick_repair(is_durable);
     write.commit().map_err(failed)
+}
+
+/// Checks each row on the way. A snapshot of a damaged state gets no end, so nobody can restore it.
+fn write_snapshot(rows: &Committed, header: Header, to: &mut dyn Write) -> Result<()> {
+    to.write_all(&[FORMAT, header.version])?;
+
+    let mut digest = 0_u64;
+    for row in rows.iter().map_err(failed)? {
+        let (path, stored) = row.map_err(failed)?;
+        digest = digest.wrapping_add(Row::verify(path.value(), stored.value())?.hash);
+        write_block(to, path.value())?;
+        write_block(to, stored.value())?;
+    }
+
+    // Rule redb.snapshot.digest: A state that has lost a row, or has an old one, is not copied.
+    if digest != header.digest {
+        return Err(DamagedState::new("its rows do not match its digest").into());
+    }
+    write_block(to, &[])?;
+    Ok(to.write_all(&digest.to_le_bytes())?)
 }
 
 fn write_block(to: &mut dyn Write, bytes: &[u8]) -> Result<()> {
@@ -382,7 +463,8 @@ fn write_block(to: &mut dyn Write, bytes: &[u8]) -> Result<()> {
 
 fn read_block(from: &mut dyn Read) -> Result<Vec<u8>> {
     let length = u32::from_le_bytes(read_array(from)?) as usize;
-    let mut bytes = (length <= MAX_ROW_BYTES).then(|| vec![0; length]).ok_or("a row is too large")?;
+    let mut bytes =
+        (length <= MAX_ROW_BYTES + TRAILER_BYTES).then(|| vec![0; length]).ok_or("a row is too large")?;
     from.read_exact(&mut bytes)?;
     Ok(bytes)
 }
@@ -391,15 +473,4 @@ fn read_array<const N: usize>(from: &mut dyn Read) -> Result<[u8; N]> {
     let mut bytes = [0; N];
     from.read_exact(&mut bytes)?;
     Ok(bytes)
-}
-
-/// The errors of redb have no `source`, and the node has to see whether it lacks file descriptors.
-fn failed(error: impl Into<redb::Error>) -> StateError {
-    match error.into() {
-        redb::Error::Io(error) => error.into(),
-        redb::Error::DatabaseClosed => {
-            "the node has stopped or has replaced its state since this view was taken: take a new one".into()
-        }
-        error => error.into(),
-    }
 }

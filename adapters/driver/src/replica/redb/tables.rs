@@ -1,28 +1,24 @@
 //! Typed tables. All their rows are in one table of redb, so no copy of the state can miss any.
 
 use std::any::type_name;
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::fmt;
 use std::marker::PhantomData;
 use std::ops::{Bound, Deref, RangeBounds};
-use std::sync::Arc;
 
 use quorate::codec::{self, digest};
 use quorate::{Event, Index};
-use redb::{ReadOnlyTable, ReadableTable, TableDefinition, WriteTransaction};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::Result;
 use super::key::{Key, write_terminated};
-use super::{Result, failed};
+use super::row::Row;
+use super::store::{Bounds, Store};
+use crate::replica::{Error, ErrorKind, Refusal};
 
 /// Maximum size of a row: the name of its table, its key, and the encoding of its value.
 pub const MAX_ROW_BYTES: usize = 16 << 20;
-
-pub(super) const ROWS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
-
-pub(super) type Committed = ReadOnlyTable<&'static [u8], &'static [u8]>;
-type Bounds = [Bound<Vec<u8>>; 2];
 
 /// The name and the types of a map that is sorted by its keys. It is empty until a row is inserted.
 ///
@@ -48,9 +44,40 @@ impl<K: Key, V: DeserializeOwned> Table<K, V> {
         path
     }
 
-    fn decode(self, mut path: &[u8], value: &[u8]) -> Result<(K, V)> {
-        let key = <(Vec<u8>, K)>::read(&mut path).filter(|_| path.is_empty());
-        let row = key.and_then(|(_, key)| Some((key, codec::decode_exact(value).ok()?)));
+    fn key_of(mut path: &[u8]) -> Option<K> {
+        let (_, key) = <(Vec<u8>, K)>::read(&mut path)?;
+        path.is_empty().then_some(key)
+    }
+
+    /// The path and the stored bytes of a row. The error is the same on all replicas.
+    fn encode(self, key: &K, value: &V) -> Result<(Vec<u8>, Vec<u8>), Error>
+    where
+        V: Serialize,
+    {
+        let path = self.path(Some(key));
+        // Rule redb.key.decodes: A key that would be read back as another one is not stored.
+        if Self::key_of(&path).is_none_or(|copy| self.path(Some(&copy)) != path) {
+            let cause = "its `Key::read` does not undo its `Key::write`: correct one of them";
+            return Err(Error::encoding(&format!("a key of {self:?}"), cause));
+        }
+
+        // Rule redb.row.decodes: A value that could not be read back is not stored.
+        let bytes = codec::encode_checked(value);
+        let bytes =
+            bytes.map_err(|invalid| Error::encoding(&format!("a row of {:?}", self.name), invalid))?;
+        if path.len() + bytes.len() > MAX_ROW_BYTES {
+            let message = format!("a row of {self:?} has more than {MAX_ROW_BYTES} bytes: split it");
+            return Err(Error::new(ErrorKind::Refused, message));
+        }
+
+        // The bytes of a hash map differ between nodes, so the hash is that of the typed value.
+        let hash = digest(&(&path, value));
+        let stored = Row::seal(&path, bytes, hash);
+        Ok((path, stored))
+    }
+
+    fn decode(self, path: &[u8], value: &[u8]) -> Result<(K, V)> {
+        let row = Self::key_of(path).zip(codec::decode_exact(value).ok());
         Ok(row.ok_or_else(|| {
             format!(
                 "a row does not decode as one of {self:?}: if these types have changed, raise `VERSION`, use \
@@ -78,16 +105,12 @@ impl<K, V> fmt::Debug for Table<K, V> {
 ///
 /// The file grows with each command while a view exists, so drop it when you have read it. It does not keep
 /// its node running. Its reads fail once the node has stopped, or has replaced its state by a snapshot. They
-/// also fail if the disk does, or if a row does not have the types of its table.
+/// also fail if the disk does, or if a row does not have the types of its table. A row that is not as it was
+/// written gives a [`DamagedState`](crate::replica::DamagedState).
 pub struct View {
-    pub(super) source: Source,
+    pub(super) store: Store,
     pub(super) index: Index,
     pub(super) version: u8,
-}
-
-pub(super) enum Source {
-    Committed(Arc<Committed>),
-    Open(Box<WriteTransaction>),
 }
 
 #[allow(clippy::missing_errors_doc, reason = "the type has them")]
@@ -158,27 +181,11 @@ pub struct Rows<'v, K, V> {
 
 impl<K: Key, V: DeserializeOwned> Rows<'_, K, V> {
     fn step(&mut self, is_backward: bool) -> Result<Option<(K, V)>> {
-        let Some(bounds) = self.bounds.take() else { return Ok(None) };
-        match &self.view.source {
-            Source::Committed(rows) => self.step_in(&**rows, bounds, is_backward),
-            Source::Open(write) => {
-                self.step_in(&write.open_table(ROWS).map_err(failed)?, bounds, is_backward)
-            }
-        }
-    }
+        let Some(mut bounds) = self.bounds.take() else { return Ok(None) };
+        let Some(found) = self.view.store.find(&bounds, is_backward)? else { return Ok(None) };
+        let row = self.table.decode(&found.path, &found.value)?;
 
-    fn step_in(
-        &mut self,
-        rows: &impl ReadableTable<&'static [u8], &'static [u8]>,
-        mut bounds: Bounds,
-        is_backward: bool,
-    ) -> Result<Option<(K, V)>> {
-        let [start, end] = bounds.each_ref().map(|bound| bound.as_ref().map(Vec::as_slice));
-        let mut range = rows.range((start, end)).map_err(failed)?;
-        let found = if is_backward { range.next_back() } else { range.next() };
-        let Some((path, value)) = found.transpose().map_err(failed)? else { return Ok(None) };
-        let row = self.table.decode(path.value(), value.value())?;
-        bounds[usize::from(is_backward)] = Bound::Excluded(path.value().to_vec());
+        bounds[usize::from(is_backward)] = Bound::Excluded(found.path);
         self.bounds = Some(bounds);
         Ok(Some(row))
     }
@@ -200,14 +207,11 @@ impl<K: Key, V: DeserializeOwned> DoubleEndedIterator for Rows<'_, K, V> {
 
 /// The tables while an entry is applied. It is also a [`View`], which sees all writes so far.
 ///
-/// No write is undone, so check a command before the first one.
+/// If [`apply`](super::RedbState::apply) or [`tick`](super::RedbState::tick) returns a [`Refusal`], the
+/// writes and the events of that call are undone.
 #[derive(Debug)]
 pub struct Transaction {
     pub(super) view: View,
-    /// The sum of the hashes of all rows.
-    pub(super) digest: Cell<u64>,
-    /// An estimate of the pages that were written since the last durable commit.
-    pub(super) unsynced_bytes: Cell<usize>,
     pub(super) events: RefCell<Vec<Event>>,
 }
 
@@ -215,20 +219,14 @@ impl Transaction {
     /// Sets the value of a key.
     ///
     /// # Errors
-    /// The disk has failed, the row exceeds [`MAX_ROW_BYTES`], or the value could not be decoded again.
+    /// As a [`View`]. Or a [`Refusal`] if the row exceeds [`MAX_ROW_BYTES`], or if its key or its value could
+    /// not be decoded again. Pass that on with `?` to fail only this command.
     pub fn insert<K: Key, V>(&self, table: Table<K, V>, key: &K, value: &V) -> Result<()>
     where
         V: Serialize + DeserializeOwned,
     {
-        // Rule redb.row.decodes: A value that could not be read back is not stored.
-        codec::round_trip(value)
-            .map_err(|error| format!("{table:?} cannot store a value, because {error}"))?;
-        let (path, mut bytes) = (table.path(Some(key)), Vec::new());
-        codec::encode(value, &mut bytes)?;
-        if path.len() + bytes.len() > MAX_ROW_BYTES {
-            return Err(format!("a row of {table:?} has more than {MAX_ROW_BYTES} bytes: split it").into());
-        }
-        self.put(&path, Some(&bytes))
+        let (path, stored) = table.encode(key, value).map_err(|error| Refusal::of(&error))?;
+        self.view.store.put(&path, Some(&stored))
     }
 
     /// Removes a row, and returns its value.
@@ -237,28 +235,15 @@ impl Transaction {
     /// As a [`View`].
     pub fn remove<K: Key, V: DeserializeOwned>(&self, table: Table<K, V>, key: &K) -> Result<Option<V>> {
         let value = self.get(table, key)?;
-        self.put(&table.path(Some(key)), None).map(|()| value)
+        if value.is_some() {
+            self.view.store.put(&table.path(Some(key)), None)?;
+        }
+        Ok(value)
     }
 
     /// Passes an [`Event`] to the [watchers](crate::replica::ClientHandle::watch) of its key.
     pub fn emit(&self, key: impl Into<String>, value: &impl Serialize) {
         self.events.borrow_mut().push(Event::new(key, value));
-    }
-
-    /// All changes pass through here.
-    pub(super) fn put(&self, path: &[u8], value: Option<&[u8]>) -> Result<()> {
-        let Source::Open(write) = &self.view.source else { unreachable!("a transaction is open") };
-        let mut rows = write.open_table(ROWS).map_err(failed)?;
-        let old = if let Some(value) = value { rows.insert(path, value) } else { rows.remove(path) };
-        let old = old.map_err(failed)?;
-        let values = [old.as_ref().map(|old| old.value()), value];
-        let [old_hash, new_hash] = values.map(|value| value.map_or(0, |value| hash_of_row(path, value)));
-        // Rule redb.digest.rows: The digest depends on the rows, and not on their history.
-        self.digest.update(|sum| sum.wrapping_sub(old_hash));
-        self.digest.update(|sum| sum.wrapping_add(new_hash));
-        let bytes: usize = values.into_iter().flatten().map(<[u8]>::len).sum();
-        self.unsynced_bytes.update(|sum| sum.saturating_add(super::PAGE_BYTES + path.len() + bytes));
-        Ok(())
     }
 }
 
@@ -268,12 +253,4 @@ impl Deref for Transaction {
     fn deref(&self) -> &View {
         &self.view
     }
-}
-
-/// Ignores the order of the bytes in the value, which differs between nodes for a hash map. A hash of the
-/// typed value would do that too, but would differ between releases that store the same bytes from other
-/// types.
-fn hash_of_row(path: &[u8], value: &[u8]) -> u64 {
-    let sum = value.iter().map(digest).fold(0, u64::wrapping_add);
-    path.iter().fold(sum, |hash, byte| digest(&(hash, byte)))
 }

@@ -4,6 +4,7 @@ use std::ops::{Bound, RangeBounds};
 use tempfile::TempDir;
 
 use super::*;
+use crate::replica::{ErrorKind, Json};
 
 const NUMBERS: Table<u8, u32> = Table::new("n");
 const BLOBS: Table<u32, String> = Table::new("blobs");
@@ -121,15 +122,21 @@ fn snapshot_and_header_have_their_golden_bytes() -> Result<()> {
     let (mut state, _directory) = open();
     write(&mut state, |write| write.insert(NUMBERS, &7, &300))?;
     let bytes = snapshot(&mut state)?;
-    assert_eq!(bytes, b"\x01\x01\x04\0\0\0n\0\0\x07\x02\0\0\0\xac\x02\0\0\0\0");
-    let header = state.database.begin_read()?.open_table(HEADER)?.get_owned(1)?.expect("it has one");
-    assert_eq!(header.value(), [1, 1, 170, 175, 198, 196, 241, 133, 155, 234, 115]);
+    let hash: &[u8] = &[190, 65, 97, 81, 151, 186, 119, 109];
+    let checksums = [143, 202, 217, 100, 90, 241, 242, 225];
+    let row = b"\x04\0\0\0n\0\0\x07\x12\0\0\0\xac\x02";
+    assert_eq!(bytes, [&[2, 1][..], row, hash, &checksums, &[0; 4], hash].concat());
+
+    let header = state.database.begin_read()?.open_table(HEADER)?.get_owned(2)?.expect("it has one");
+    let (fields, trailer) = header.value().split_at(11);
+    assert_eq!(fields, [1, 1, 190, 131, 133, 139, 245, 210, 238, 187, 109]);
+    assert_eq!(trailer, [0, 0, 0, 0, 0, 0, 0, 0, 161, 142, 12, 60, 167, 212, 104, 155]);
 
     let restore = |bytes: &[u8]| Redb::<Plain>::restore(TempDir::new()?.path(), 1, &mut &*bytes)?.digest(1);
     assert_eq!(restore(&bytes)?, state.digest(1)?);
     assert!((0..bytes.len()).all(|end| restore(&bytes[..end]).is_err()));
-    assert!(restore(b"\x02\x01\0\0\0\0").is_err());
-    assert!(restore(b"\x01\x01\xff\xff\xff\xff").is_err_and(|error| error.to_string().contains("too large")));
+    assert!(restore(b"\x01\x01\0\0\0\0").is_err());
+    assert!(restore(b"\x02\x01\xff\xff\xff\xff").is_err_and(|error| error.to_string().contains("too large")));
     Ok(())
 }
 
@@ -161,7 +168,7 @@ fn kill_during_the_first_open_leaves_an_empty_state() -> Result<()> {
 fn replaced_pages_are_reused_without_a_sync() -> Result<()> {
     // Each of these counts as many bytes as a commit may leave unsynced.
     let heavy = |write: &Transaction, key| {
-        write.unsynced_bytes.update(|bytes| bytes + MAX_UNSYNCED_BYTES);
+        write.store.batch().unsynced_bytes.update(|bytes| bytes + MAX_UNSYNCED_BYTES);
         write.insert(BLOBS, &key, &"x".repeat(100_000))
     };
     let (mut state, directory) = open();
@@ -213,13 +220,199 @@ fn errors_say_what_to_do() -> Result<()> {
     assert!(other_value.next().is_none());
     assert!(view.first(Table::<(), u32>::new("n")).is_err());
 
-    let json = write(&mut state, |write| write.insert(Table::new("json"), &(), &serde_json::json!(1)));
-    assert!(json.is_err_and(|error| error.to_string().contains("cannot store")));
-    let large = write(&mut state, |write| write.insert(BLOBS, &1, &"x".repeat(MAX_ROW_BYTES)));
-    assert!(large.is_err_and(|error| error.to_string().contains("split it")));
-
     fs::create_dir_all(directory.path().join("other").join(FILE))?;
     let error = Redb::<Plain>::open(&directory.path().join("other")).expect_err("it is no file");
     assert!(error.is::<std::io::Error>(), "{error:?}");
+    Ok(())
+}
+
+#[test]
+fn digest_depends_on_the_order_of_bytes() -> Result<()> {
+    let digest_after = |change: &dyn Fn(&Transaction) -> Result<()>| {
+        let (mut state, _directory) = open();
+        write(&mut state, change)?;
+        state.digest(1)
+    };
+    let of_text = |text: &str| digest_after(&|write| write.insert(BLOBS, &1, &text.into()));
+    let of_bytes = |bytes: &[u8]| digest_after(&|write| write.insert(Table::new("b"), &(), &bytes.to_vec()));
+
+    assert_ne!(of_text("pay 19")?, of_text("pay 91")?);
+    assert_ne!(of_bytes(b"pay 19")?, of_bytes(b"pay 91")?);
+    Ok(())
+}
+
+#[test]
+fn row_that_cannot_be_stored_is_a_refusal() -> Result<()> {
+    /// Reads one byte of the two that it writes.
+    struct Lopsided(u16);
+
+    impl Key for Lopsided {
+        fn write(&self, to: &mut Vec<u8>) {
+            Key::write(&self.0, to);
+        }
+
+        fn read(from: &mut &[u8]) -> Option<Self> {
+            <u8 as Key>::read(from).map(|byte| Self(byte.into()))
+        }
+    }
+
+    let (mut state, _directory) = open();
+    let mut assert_refuses = |kind, text: &str, change: &dyn Fn(&Transaction) -> Result<()>| {
+        let error = write(&mut state, change).expect_err(text);
+        let error = error.downcast_ref::<Refusal>().expect("a refusal").to_error();
+        assert!(error.kind() == kind && error.to_string().contains(text), "{error:?}");
+    };
+    let document = serde_json::json!({ "size": 3 });
+    let long = "x".repeat(MAX_ROW_BYTES);
+
+    assert_refuses(ErrorKind::Encoding, "`serde_json::value::Value`", &|write| {
+        write.insert(Table::new("json"), &(), &document)
+    });
+    assert_refuses(ErrorKind::Encoding, "Lopsided", &|write| {
+        write.insert(Table::new("k"), &Lopsided(1), &())
+    });
+    assert_refuses(ErrorKind::Refused, "split it", &|write| write.insert(BLOBS, &1, &long));
+    write(&mut state, |write| write.insert(Table::new("json"), &(), &Json(document)))
+}
+
+#[test]
+fn refusal_undoes_its_own_call_and_no_other_of_its_batch() -> Result<()> {
+    // The larger rows do not fit into the memory of the undo log.
+    for row_bytes in [1, store::MAX_UNDO_BYTES / 2] {
+        let text = |letter: &str| letter.repeat(row_bytes);
+        let accepted = |write: &Transaction| {
+            write.emit("accepted", &());
+            (1..=3).try_for_each(|key| write.insert(BLOBS, &key, &text("a")))
+        };
+        let refused = |write: &Transaction| -> Result<()> {
+            write.emit("refused", &());
+            for letter in ["b", "c"] {
+                (2..=4).try_for_each(|key| write.insert(BLOBS, &key, &text(letter)))?;
+            }
+            write.remove(BLOBS, &1)?;
+            Err(Refusal::new(&"no").into())
+        };
+        let (mut expected, _directory) = open();
+        write(&mut expected, accepted)?;
+
+        let (mut state, _directory) = open();
+        state.change(EntryMeta::default(), accepted)?;
+        assert!(state.change(EntryMeta::default(), refused).is_err());
+        state.commit(Index::new(1))?;
+
+        assert!(snapshot(&mut state)? == snapshot(&mut expected)?);
+        assert_eq!(state.take_events(), expected.take_events());
+        assert_eq!(state.database.begin_read()?.list_tables()?.count(), 2);
+    }
+    Ok(())
+}
+
+/// Closes a state, replaces some bytes wherever its file has them, and opens it again.
+fn damage(mut state: Redb<Plain>, directory: &TempDir, from: &[u8], to: &[u8]) -> Result<Redb<Plain>> {
+    state.sync()?;
+    drop(state);
+
+    let file = directory.path().join(FILE);
+    let mut bytes = fs::read(&file)?;
+    let places = Vec::from_iter((0..bytes.len()).filter(|at| bytes[*at..].starts_with(from)));
+    assert!(!places.is_empty());
+    for at in places {
+        bytes[at..][..to.len()].copy_from_slice(to);
+    }
+    fs::write(file, bytes)?;
+    Redb::open(directory.path())
+}
+
+fn is_damage<T>(result: Result<T>) -> bool {
+    result.is_err_and(|error| error.is::<DamagedState>())
+}
+
+#[test]
+fn damaged_value_is_neither_served_nor_copied() -> Result<()> {
+    let damaged = || {
+        let (mut state, directory) = open();
+        write(&mut state, |write| write.insert(BLOBS, &1, &"pay 1000".into()))?;
+        Result::<_>::Ok((damage(state, &directory, b"pay 1000", b"pay 9000")?, directory))
+    };
+
+    let (state, _directory) = damaged()?;
+    assert!(is_damage(state.view().get(BLOBS, &1)));
+    assert!(state.damage().is_some());
+
+    let (mut state, _directory) = damaged()?;
+    assert!(is_damage(snapshot(&mut state)));
+
+    // The application cannot turn the error into a reply, which the other replicas would not give.
+    let (mut state, _directory) = damaged()?;
+    assert!(is_damage(state.change(EntryMeta::default(), |write| Ok(write.get(BLOBS, &1).is_ok()))));
+    Ok(())
+}
+
+#[test]
+fn damaged_key_hides_no_row() -> Result<()> {
+    const NAMES: Table<String, ()> = Table::new("names");
+
+    for flipped in [b"Aob", b"Zob"] {
+        let (mut state, directory) = open();
+        for name in ["Ann", "Bob", "Cyd"] {
+            write(&mut state, |write| write.insert(NAMES, &name.into(), &()))?;
+        }
+        let state = damage(state, &directory, b"Bob", flipped)?;
+        assert!(is_damage(state.view().get(NAMES, &"Bob".into())));
+    }
+    Ok(())
+}
+
+#[test]
+fn state_that_has_lost_a_row_is_not_copied() -> Result<()> {
+    let (mut state, _directory) = open();
+    write(&mut state, |write| write.insert(NUMBERS, &7, &1))?;
+    write(&mut state, |write| {
+        write.store.batch().write.open_table(ROWS)?.remove(&b"n\0\0\x07"[..])?;
+        Ok(())
+    })?;
+    assert!(is_damage(snapshot(&mut state)));
+    Ok(())
+}
+
+/// The header of a page of the tree, its offsets, its keys and its values are all hit.
+#[test]
+fn flipped_bit_in_a_page_gives_no_wrong_row() -> Result<()> {
+    const ROW_COUNT: u32 = 120;
+
+    let (mut state, directory) = open();
+    let text = |key: u32| format!("{key:040}");
+    write(&mut state, |write| (0..ROW_COUNT).try_for_each(|key| write.insert(BLOBS, &key, &text(key))))?;
+    state.sync()?;
+    drop(state);
+
+    let file = directory.path().join(FILE);
+    let intact = fs::read(&file)?;
+    let pages = intact.chunks(store::PAGE_BYTES).enumerate();
+    let pages = pages.filter(|(_, page)| page.windows(5).any(|bytes| bytes == b"blobs"));
+    let places = pages.flat_map(|(number, page)| {
+        let used = (0..page.len()).filter(|at| *at < 4 || at % 41 == 0 && page[*at] != 0);
+        used.map(move |at| number * store::PAGE_BYTES + at)
+    });
+
+    let mut noticed = 0;
+    for at in places {
+        let mut bytes = intact.clone();
+        bytes[at] ^= 1 << (at % 7);
+        fs::write(&file, bytes)?;
+
+        let read_all = || {
+            let state = Redb::<Plain>::open(directory.path())?;
+            for key in 0..ROW_COUNT {
+                assert_eq!(state.view().get(BLOBS, &key)?, Some(text(key)), "byte {at}");
+            }
+            Result::<()>::Ok(())
+        };
+        if let Err(error) = read_all() {
+            assert!(error.is::<DamagedState>(), "byte {at}: {error}");
+            noticed += 1;
+        }
+    }
+    assert!(noticed > 50, "{noticed}");
     Ok(())
 }
