@@ -15,3 +15,4 @@ mod resources;
 mod sagas;
 mod transactions;
 mod upgrades;
+mod values;
