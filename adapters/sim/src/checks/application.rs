@@ -1,7 +1,7 @@
 //! The application of a user, as both its copies and its replicas see it.
 
 use crate::BrokenInvariant;
-use quorate_driver::replica::{StateError, StateMachine};
+use quorate_driver::replica::{Refusal, StateError, StateMachine};
 use std::fmt::Debug;
 
 pub(super) const NO_FAILURE: &str = "no call of the application fails";
@@ -17,4 +17,12 @@ pub(super) type Inspect<S> = Box<dyn Fn(&S) -> Result<String, BrokenInvariant>>;
 /// The error of a method of the application, as a violation.
 pub(super) fn failed(method: &'static str) -> impl Fn(StateError) -> BrokenInvariant {
     move |error| BrokenInvariant::new(NO_FAILURE, format!("`{method}`: {error}"))
+}
+
+/// The result of `apply`. A refusal is an answer like any other, and any other error a violation.
+pub(super) fn answer_of<T>(result: Result<T, StateError>) -> Result<Result<T, Refusal>, BrokenInvariant> {
+    match result {
+        Ok(reply) => Ok(Ok(reply)),
+        Err(error) => Refusal::find(&*error).cloned().map(Err).ok_or_else(|| failed("apply")(error)),
+    }
 }

@@ -4,6 +4,7 @@
 //! about each call, and clients and scenarios compare their answers with that history.
 
 mod aimed;
+mod bad_requests;
 mod clients;
 mod laggards;
 mod locks;

@@ -14,7 +14,7 @@ mod timers;
 
 pub use failure::Failure;
 
-use super::application::{Checkable, NO_FAILURE, failed};
+use super::application::{Checkable, NO_FAILURE, answer_of, failed};
 use super::replicas;
 use crate::report::{self, Page};
 use crate::trace::Value;

@@ -1,6 +1,7 @@
 //! The requests of programs to their replicas, and what must hold for the answers.
 
-use super::probe::Probe;
+use super::bad_requests::Seal;
+use super::probe::{Entry, Probe};
 use super::process::Node;
 use super::programs::Handle;
 use super::{Cluster, Path, SECOND};
@@ -117,17 +118,25 @@ impl<S: Checkable> Cluster<S> {
         &self,
         (number, command): &(u64, S::Command),
         seen: Index,
-        result: Result<(Index, S::Reply, bool), Error>,
+        result: Result<(Index, S::Reply, bool, Seal), Error>,
     ) -> Answer {
         let mut history = self.history.borrow_mut();
         let applied = history.indexes.get(number).copied();
         let detail =
             || format!("command {number} gets {result:?}; it was applied at {applied:?}, after {seen}");
         match &result {
-            Ok((index, ..)) => {
+            Ok((index, .., seal)) => {
                 ensure(applied == Some(*index), "a caller gets the reply to its own command", detail)?;
+                ensure(*seal == Seal::of(*number), "a reply arrives as it was sent", detail)?;
                 ensure(*index > seen, "replies are linearizable", detail)?;
                 history.acknowledged = history.acknowledged.max(*index);
+            }
+            Err(error) if history.is_answer(*number, error) => {
+                self.check_failed_answer(&history, *number, error)?;
+                ensure(applied > Some(seen), "replies are linearizable", detail)?;
+                history.acknowledged = history.acknowledged.max(applied.unwrap_or_default());
+                // The cluster has served the command, which is what the scenarios ask.
+                return Ok(Ok(()));
             }
             Err(error) if error.kind() == ErrorKind::ReplyLost => {
                 self.reach(Path::ReplyLost);
@@ -191,7 +200,9 @@ impl<S: Checkable> Cluster<S> {
                 continue;
             };
             let history = self.history.borrow();
-            let before = history.entries.range(..index).rfind(|(_, entry)| entry.command.is_some());
+            let is_change =
+                |entry: &Entry| entry.command.as_ref().is_some_and(|it| history.is_accepted(it.0));
+            let before = history.entries.range(..index).rfind(|(_, entry)| is_change(entry));
             let is_next = last.is_none_or(|last| before.is_some_and(|(before, _)| *before == last));
             let is_real = entry.index == index && history.indexes.get(&number) == Some(&index);
             ensure(is_next && is_real, "a watcher sees each command, or a gap", || {

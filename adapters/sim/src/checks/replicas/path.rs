@@ -16,6 +16,8 @@ crate::paths! {
         Refilled = "a lost state was filled again",
         FilledOnce = "a slow node was filled with one copy under writes",
         Refused = "a command failed without an effect",
+        RefusedByApplication = "the application refused a command",
+        ReplyUnencodable = "a reply could not be encoded",
         InDoubt = "a command failed in doubt",
         ReplyLost = "a reply was lost",
         Dropped = "a request was dropped",

@@ -1,9 +1,10 @@
 //! Stands between a node and its application: it checks each call against the one history of the cluster, and
 //! lets the process fail or crash between any two calls.
 
+use super::bad_requests::{CommandFault, Seal};
 use super::locks::Grant;
 use super::{Cluster, Path};
-use crate::checks::application::{Checkable, failed};
+use crate::checks::application::{Checkable, answer_of, failed};
 use crate::nodes::current;
 use crate::nodes::directory::Image;
 use crate::nodes::host::{Fuse, Loss, Skew, StateFiles};
@@ -12,7 +13,7 @@ use crate::world::panics;
 use crate::{BrokenInvariant, Check, ProcessFault, ensure};
 use quorate::{EntryMeta, Event, Index, Timestamp, WallTime};
 use quorate_disk::memory::out_of_descriptors;
-use quorate_driver::replica::{StateError, StateMachine, StateWriter};
+use quorate_driver::replica::{Refusal, StateError, StateMachine, StateWriter};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 use std::rc::Rc;
@@ -36,6 +37,8 @@ pub(super) struct History {
     pub(super) allowed_version: u8,
     /// The commands whose error has promised that they have no effect.
     pub(super) refused: BTreeSet<u64>,
+    /// The commands that the application has refused, with its reasons.
+    pub(super) refusals: BTreeMap<u64, String>,
     /// The commands whose error has said that they took effect, but that the reply is lost.
     pub(super) unanswered: BTreeSet<u64>,
     /// The fencing token of each command that was sent under a lock, by the number of the command.
@@ -137,7 +140,7 @@ impl<S: Checkable> StateMachine for Probe<S> {
     /// With a number that no other command has.
     type Command = (u64, S::Command);
     /// With the index of its entry, and whether it is made to differ.
-    type Reply = (Index, S::Reply, bool);
+    type Reply = (Index, S::Reply, bool, Seal);
 
     fn open(directory: &std::path::Path) -> Result<Self, StateError> {
         check_descriptors::<S>()?;
@@ -207,12 +210,17 @@ impl<S: Checkable> StateMachine for Probe<S> {
         entry: EntryMeta,
         (number, command): &Self::Command,
     ) -> Result<Self::Reply, StateError> {
-        self.change(|this, cluster, at| {
+        let answer = self.change(|this, cluster, at| {
             ensure(this.applied == Some(entry.index), "time passes before a command", || {
                 format!("{entry:?}")
             })?;
-            let reply = this.state.apply(entry, command).map_err(failed("apply"))?;
-            cluster.history.borrow_mut().on_command(at, entry.index, *number, format!("{reply:?}"))?;
+            let answer = if CommandFault::of(*number) == Some(CommandFault::Refused) {
+                Err(Refusal::new(&format!("command {number} is unwelcome")))
+            } else {
+                answer_of(this.state.apply(entry, command))?
+            };
+            let text = answer.as_ref().map_or_else(|_| "Refused".into(), |reply| format!("{reply:?}"));
+            cluster.history.borrow_mut().on_command(at, entry.index, *number, text)?;
             let (sent_at, stamp) =
                 (cluster.history.borrow().sent_at[*number as usize - 1], entry.wall_time.as_unix());
             let is_right = (sent_at..=cluster.now()).contains(&(stamp.as_micros() as u64 % DAY_MICROS));
@@ -220,8 +228,13 @@ impl<S: Checkable> StateMachine for Probe<S> {
                 format!("{entry:?} was sent at {sent_at} us")
             })?;
             this.events.extend(keys_of(*number).map(|key| Event::new(key, number)));
-            Ok((entry.index, reply, cluster.host(at).process.skew == Some(Skew::Reply(*number))))
-        })
+            if let Err(refusal) = &answer {
+                cluster.history.borrow_mut().refusals.insert(*number, refusal.to_string());
+            }
+            let is_skewed = cluster.host(at).process.skew == Some(Skew::Reply(*number));
+            Ok(answer.map(|reply| (entry.index, reply, is_skewed, Seal::of(*number))))
+        })?;
+        Ok(answer?)
     }
 
     fn commit(&mut self, applied: Index) -> Result<(), StateError> {

@@ -132,7 +132,7 @@ impl<S: Checkable> Cluster<S> {
             history.indexes.get(&command.0).is_some_and(|index| *index <= history.acknowledged)
         };
         match handle.command_with_key(command.0.to_string(), command.clone()).await {
-            Err(error) => {
+            Err(error) if !self.history.borrow().is_answer(command.0, &error) => {
                 ensure(!was_answered || error.kind() != ErrorKind::ReplyLost, "a key keeps its reply", || {
                     format!("command {}", command.0)
                 })
@@ -278,7 +278,8 @@ impl<S: Checkable> Cluster<S> {
             let commands = history
                 .entries
                 .range(start.next()..)
-                .filter_map(|(at, it)| Some((*at, it.command.as_ref()?.0)));
+                .filter_map(|(at, it)| Some((*at, it.command.as_ref()?.0)))
+                .filter(|(_, number)| history.is_accepted(*number));
             let events = commands
                 .flat_map(|(at, number)| keys_of(number).map(move |key| (at, key.to_owned(), number)));
             let is_covered =

@@ -5,7 +5,7 @@ use super::commands::{self, Shrink, Step};
 use super::processes::Route;
 use super::regression::Setting;
 use super::timers::{DUE_TICK, EARLY_TICK, ENDLESS_TICKS, Timers, WallClock};
-use super::{Checkable, Technique, failed, releases};
+use super::{Checkable, Technique, answer_of, failed, releases};
 use crate::nodes::directory::{Image, Scratch};
 use crate::trace::Value;
 use crate::world::{panics, watchdog};
@@ -277,9 +277,11 @@ impl<A: Checkable> Copies<A> {
                 (reply, seen[at].reply) = copy.apply(entries[at], &step.command, mode)?;
                 for claim in claims {
                     copy.commit(entries[at].index)?;
-                    claim.check(&copy.state, entries[at], Some((&step.command, &reply)))?;
+                    claim.check(&copy.state, entries[at], reply.as_ref().map(|it| (&step.command, it)))?;
                 }
-                models.iter_mut().try_for_each(|model| model(entries[at], &step.command, &reply))?;
+                if let Some(reply) = &reply {
+                    models.iter_mut().try_for_each(|model| model(entries[at], &step.command, reply))?;
+                }
             }
             if has_state(at) && mode == Mode::Crashing {
                 copy = copy.crashed()?;
@@ -360,13 +362,13 @@ impl<A: Checkable> Instance<A> {
         (previous_version..entry.version).try_for_each(migrate).map_err(failed("migrate"))
     }
 
-    /// Returns the reply, and its text with the events.
+    /// Returns the reply unless the command is refused, and the text of the answer with the events.
     pub(super) fn apply(
         &mut self,
         entry: EntryMeta,
         command: &A::Command,
         mode: Mode,
-    ) -> Result<(A::Reply, String), BrokenInvariant> {
+    ) -> Result<(Option<A::Reply>, String), BrokenInvariant> {
         let version = A::version_of(command);
         ensure(version <= A::VERSION, KNOWN_VERSION, || {
             format!("`version_of` is {version}: raise `VERSION`")
@@ -380,10 +382,11 @@ impl<A: Checkable> Instance<A> {
         // A new cluster goes through all versions in its first entry.
         self.migrate(if entry.index.get() == 1 { 1 } else { entry.version }, entry)?;
         self.state.tick(entry).map_err(failed("tick"))?;
-        let reply = self.state.apply(entry, decoded.as_ref().unwrap_or(command)).map_err(failed("apply"))?;
+        let answer = answer_of(self.state.apply(entry, decoded.as_ref().unwrap_or(command)))?;
         let events = self.state.take_events();
+        let Ok(reply) = answer else { return Ok((None, "Refused".into())) };
         let text = if events.is_empty() { format!("{reply:?}") } else { format!("{:?}", (&reply, events)) };
-        Ok((reply, text))
+        Ok((Some(reply), text))
     }
 
     pub(super) fn commit(&mut self, applied: Index) -> crate::Check {

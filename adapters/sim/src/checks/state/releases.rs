@@ -3,7 +3,7 @@
 
 use super::commands::Step;
 use super::copies::{Copies, Flaw, Instance, Observation, entry_of, first_difference};
-use super::{Checkable, failed};
+use super::{Checkable, answer_of, failed};
 use crate::nodes::directory::Scratch;
 use crate::world::panics;
 use crate::{BrokenInvariant, ensure};
@@ -153,8 +153,8 @@ fn apply<A: Checkable>(
 ) -> Result<(Option<A::Reply>, Vec<Event>), BrokenInvariant> {
     copy.migrate(last.version, entry)?;
     copy.state.tick(entry).map_err(failed("tick"))?;
-    let reply =
-        command.map(|command| copy.state.apply(entry, command)).transpose().map_err(failed("apply"))?;
+    let answer = command.map(|command| answer_of(copy.state.apply(entry, command))).transpose()?;
+    let reply = answer.and_then(Result::ok);
     let events = copy.state.take_events();
     copy.commit(entry.index).map(|()| (reply, events))
 }
