@@ -18,6 +18,7 @@
 //! All times are microseconds since the beginning of the run. This module follows the needs of the workloads
 //! in this repository, and may change in any release.
 
+mod backups;
 pub(crate) mod directory;
 mod executor;
 pub(crate) mod host;
@@ -29,6 +30,7 @@ mod program;
 pub(crate) mod runtime;
 pub(crate) mod storage;
 
+pub use backups::Origin;
 pub use executor::Executor;
 pub use host::{Delay, Host, Process};
 pub use nemesis::SHUTDOWN_MICROS;

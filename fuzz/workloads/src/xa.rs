@@ -7,6 +7,7 @@
 mod callers;
 mod database;
 mod faults;
+mod recovery;
 mod trials;
 
 use callers::Order;
@@ -15,7 +16,7 @@ use quorate::TxId;
 use quorate::cluster::{NodeState, Rejection};
 use quorate_driver::StopReason;
 use quorate_driver::replica::Error;
-use quorate_driver::transactions::Transactions;
+use quorate_driver::transactions::{Builder, Transactions};
 use quorate_sim::nodes::{self, Nodes, Program, SECOND, Setup, Simulated, address_of};
 use quorate_sim::{Check, NodeView, Outcome, ProcessFault, Simulation, ensure};
 use std::cell::{Cell, RefCell};
@@ -43,6 +44,9 @@ quorate_sim::paths! {
         DiskEmptied = "a disk was emptied",
         DiskPutBack = "an old copy of a disk was put back",
         AllLogsLost = "all logs were lost or put back",
+        Restored = "a new cluster began from a backup",
+        Recovered = "a new cluster began from survivors",
+        InDoubt = "a new cluster listed a transaction in doubt",
         Moved = "a node moved",
         Removed = "a node was removed",
     }
@@ -83,14 +87,7 @@ impl Program for Bank {
     type Node = Node;
 
     async fn build(&self, at: usize) -> Result<Node, Error> {
-        let directory = self.host(at).directory.clone();
-        let builder = Node::at(self.address(at), directory, Connection(at))
-            .storage(self.open_storage(at)?)
-            .rejoin()
-            .timeout(Duration::from_micros(self.timeout_micros))
-            .snapshot_entries(self.snapshot_entries)
-            .max_transactions(self.max_transactions)
-            .keep_outcomes(self.outcomes);
+        let builder = self.builder(at).storage(self.open_storage(at)?);
         match self.hosts.len() {
             1 => builder.alone().start().await,
             _ => builder.cluster(self.all().map(|at| self.address(at))).start().await,
@@ -142,6 +139,17 @@ impl Program for Bank {
 }
 
 impl Bank {
+    /// The settings of a node, without its storage and its cluster.
+    fn builder(&self, at: usize) -> Builder<Connection, Simulated> {
+        let directory = self.host(at).directory.clone();
+        Node::at(self.address(at), directory, Connection(at))
+            .rejoin()
+            .timeout(Duration::from_micros(self.timeout_micros))
+            .snapshot_entries(self.snapshot_entries)
+            .max_transactions(self.max_transactions)
+            .keep_outcomes(self.outcomes)
+    }
+
     /// A program ends if this fails.
     async fn wait_until_ready(self: Rc<Self>, node: Node) -> Check {
         let Err(error) = node.ready().await else { return Ok(()) };

@@ -29,7 +29,7 @@ pub struct Nodes<N> {
     /// `None` while a host has no process.
     handles: Vec<RefCell<Option<N>>>,
     /// Has the directories of all hosts.
-    scratch: Scratch,
+    pub(super) scratch: Scratch,
     /// The number of directories that `wipe` has given to hosts.
     new_directories: Cell<usize>,
 }

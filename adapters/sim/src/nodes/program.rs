@@ -11,6 +11,9 @@ use std::ops::Deref;
 use std::rc::Rc;
 use std::time::Duration;
 
+/// A time of day in 2027, in seconds. A restore refuses a clock that was never set.
+const START_OF_RUN: u64 = 1_800_000_000;
+
 /// The program that each host runs, with its clients and its invariants.
 ///
 /// The harness starts the program on each host, causes faults, and starts it again whenever it has ended.
@@ -56,7 +59,7 @@ pub trait Program: Deref<Target = Nodes<<Self as Program>::Node>> + Sized + 'sta
 
     /// The time of day that a host shows at the simulated time `now`.
     fn wall_time(_at: usize, now: u64) -> WallTime {
-        WallTime::from_unix(Duration::from_micros(now))
+        WallTime::from_unix(Duration::from_secs(START_OF_RUN) + Duration::from_micros(now))
     }
 
     /// The host that gets half of the faults.

@@ -93,6 +93,11 @@ impl Runtime for Simulated {
 impl ReplicaRuntime for Simulated {
     type ReplicaHandle<S: StateMachine> = replica::ReplicaHandle<S>;
     type ClientHandle<S: StateMachine> = replica::ClientHandle<S>;
+
+    fn spawn_thread(_: &str, job: replica::ThreadJob) -> io::Result<()> {
+        current_site().tasks.spawn(None, async move { job() });
+        Ok(())
+    }
 }
 
 impl Spawn for Simulated {

@@ -36,7 +36,7 @@ impl Bank {
         )?;
         for _ in 0..TRIALS {
             let (at, nodes) = (self.any_host(), self.hosts.len());
-            match self.below(11) {
+            match self.below(12) {
                 0 => self.try_keys(at).await?,
                 1 => self.try_hung_prepare(at).await?,
                 2 => self.try_failing_commit(at).await?,
@@ -48,11 +48,16 @@ impl Bank {
                 7 if nodes > 1 => self.try_removal(at).await?,
                 8 if nodes > 1 => self.try_without_majority(at).await?,
                 9 if nodes > 1 => self.try_changed_node(at).await?,
+                11 => self.try_cancelled_prepare(at).await?,
                 _ => self.try_load().await?,
             }
             self.settle().await?;
         }
-        Ok(())
+        match self.below(8) {
+            0 => self.try_recovery_of_a_commit(self.any_host()).await,
+            1..4 => self.try_new_cluster().await,
+            _ => Ok(()),
+        }
     }
 
     /// Ends all faults of the databases, after which all transactions have to finish.
@@ -79,7 +84,7 @@ impl Bank {
         self.check_orders()
     }
 
-    fn repair_databases(&self) {
+    pub(super) fn repair_databases(&self) {
         for mut database in self.all().map(|at| self.database(at)) {
             (database.hangs_until, database.fails_until) = Default::default();
         }
@@ -144,6 +149,24 @@ impl Bank {
         expect(self.now() - began, "a database gets its time", |took| *took > self.timeout_micros * 3 / 4)?;
         // The prepare takes effect after its abort, which no operator has to repeat.
         self.tasks.sleep(PROMPT_MICROS).await;
+        self.repair_databases();
+        self.tasks.sleep(PROMPT_MICROS).await;
+        self.soon(2 * SECOND, "an orphan gets its decision", async || self.prepared() == 0).await
+    }
+
+    /// A transaction is aborted while a prepare waits, as it would for a row lock.
+    async fn try_cancelled_prepare(&self, at: usize) -> Check {
+        self.database(at).hangs_until[PREPARE] = FOR_EVER;
+        let tx = self.begin(&self.any_node()).await?;
+        self.tasks.sleep(self.below(PROMPT_MICROS)).await;
+        expect(self.any_node().resolve(tx, Decision::Abort).await, "an operator aborts", Result::is_ok)?;
+
+        self.tasks.sleep(PROMPT_MICROS).await;
+        expect(
+            self.any_node().outcome(tx).await,
+            "an abort waits for no prepare",
+            |status| matches!(status, Ok(Some(status)) if status.pending.is_empty()),
+        )?;
         self.repair_databases();
         self.tasks.sleep(PROMPT_MICROS).await;
         self.soon(2 * SECOND, "an orphan gets its decision", async || self.prepared() == 0).await
@@ -363,7 +386,7 @@ impl Bank {
             .map_err(|error| BrokenInvariant { invariant: "a transaction begins", detail: error.to_string() })
     }
 
-    async fn commit(&self, hosts: impl Iterator<Item = usize>) -> Check {
+    pub(super) async fn commit(&self, hosts: impl Iterator<Item = usize>) -> Check {
         let order = self.new_order(hosts, false);
         let result = (self.transact(&self.any_node(), order).await?, self.order(order).committed);
         expect(&result, "a healthy cluster commits", |(result, tx)| result.is_ok() && tx.is_some())?;
@@ -371,7 +394,7 @@ impl Bank {
     }
 
     /// Commits a transaction that one database cannot apply.
-    async fn commit_without(&self, at: usize) -> Trial<TxId> {
+    pub(super) async fn commit_without(&self, at: usize) -> Trial<TxId> {
         self.database(at).fails_until[END] = FOR_EVER;
         let tx = self.begin(&self.any_node()).await?;
         expect(self.any_node().decided(tx).await, "a healthy cluster commits", Result::is_ok)?;
@@ -389,11 +412,11 @@ impl Bank {
         self.all().map(|at| self.database(at).prepared.len()).sum()
     }
 
-    fn running(&self, at: usize) -> Node {
+    pub(super) fn running(&self, at: usize) -> Node {
         self.node(at).expect("a healthy node runs")
     }
 
-    fn any_node(&self) -> Node {
+    pub(super) fn any_node(&self) -> Node {
         self.running(self.any_host())
     }
 }

@@ -1,0 +1,179 @@
+//! The cluster is lost amid transactions, and a new one begins from a survivor or a backup. The databases
+//! live on, and remember each decision that the old cluster has passed to them.
+
+use super::database::{END, PREPARE};
+use super::{Bank, Path, SECOND};
+use futures_util::future::{join, join_all};
+use quorate::TxId;
+use quorate::xa::{Command, Decision, Outcome};
+use quorate_sim::nodes::{Harness, Origin, Program};
+use quorate_sim::{Check, ensure};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+/// Callers begin their transactions within this time.
+const BURST_MICROS: u64 = 30_000;
+
+/// How a cluster is lost.
+struct Loss {
+    /// The times at which the leader is isolated, and at which all nodes stop.
+    cut_at: u64,
+    lost_at: u64,
+    /// The host whose database prepares nothing until just after the cut.
+    slow: usize,
+    survivors: Vec<usize>,
+    /// The new cluster begins from a backup instead, if one was written in time.
+    uses_backup: bool,
+}
+
+impl Bank {
+    /// Ends the run, because the new cluster may have forgotten keys and outcomes.
+    pub(super) async fn try_new_cluster(self: &Rc<Self>) -> Check {
+        // The second loss may come before an operator has looked at the first one.
+        for _ in 0..self.choose(&[1, 1, 2]) {
+            let origin = self.lose_cluster().await;
+            self.bootstrap(&origin).await?;
+        }
+        self.check_doubts().await?;
+        self.resolve_doubts().await?;
+        self.check_atomicity()?;
+        self.commit(self.all()).await
+    }
+
+    /// A decision that the survivor knows to be committed needs no operator.
+    pub(super) async fn try_recovery_of_a_commit(self: &Rc<Self>, at: usize) -> Check {
+        let tx = self.commit_without(at).await?;
+        // An idle node saves its commit index.
+        self.tasks.sleep(SECOND).await;
+        let directories = Vec::from_iter(self.all().map(|at| self.retire(at)));
+        self.bootstrap(&Origin::Survivors(vec![directories[self.any_host()].clone()])).await?;
+
+        let is_applied = async || self.fate(tx).committed.len() == self.hosts.len();
+        self.soon(2 * SECOND, "a new cluster applies a committed decision", is_applied).await
+    }
+
+    /// Half of the losses are the worst case: the majority has time to decide, and only its former leader
+    /// survives, with a vote that came just after it was cut off.
+    fn draw_loss(&self, leader: usize) -> Loss {
+        if self.below(2) == 0 {
+            let cut_at = self.now() + 2 * BURST_MICROS;
+            let lost_at = cut_at + 2 * self.timeout_micros + SECOND;
+            return Loss { cut_at, lost_at, slow: leader, survivors: vec![leader], uses_backup: false };
+        }
+        let cut_at = self.now() + self.below(self.choose(&[2 * BURST_MICROS, self.timeout_micros]));
+        let first = self.choose(&[leader, self.any_host()]);
+        Loss {
+            cut_at,
+            lost_at: cut_at + self.below(self.choose(&[BURST_MICROS, 4 * self.timeout_micros])),
+            slow: self.any_host(),
+            survivors: self.all().filter(|at| *at == first || self.below(4) == 0).collect(),
+            uses_backup: self.below(2) == 0,
+        }
+    }
+
+    /// Stops all nodes while transactions are in progress, and returns what is left of them.
+    async fn lose_cluster(&self) -> Origin {
+        let leader = self.leader().unwrap_or(0);
+        let Loss { cut_at, lost_at, slow, survivors, uses_backup } = self.draw_loss(leader);
+        self.database(slow).hangs_until[PREPARE] = cut_at + self.below(BURST_MICROS);
+        self.database(self.any_host()).fails_until[END] = self.choose(&[0, lost_at]);
+
+        let backup = self.backup_file(leader);
+        let mut has_backup = false;
+        let back_up = async {
+            self.tasks.sleep(self.below(cut_at - self.now())).await;
+            has_backup = uses_backup && self.running(leader).replica().backup(&backup, None).await.is_ok();
+        };
+        let callers = join_all((0..6).map(|_| self.send_one_order()));
+        let activity = join(join(callers, back_up), self.cut_off(leader, cut_at, lost_at));
+        self.tasks.within(lost_at - self.now(), activity).await;
+        self.tasks.sleep_until(lost_at).await;
+
+        let directories = Vec::from_iter(self.all().map(|at| self.retire(at)));
+        if has_backup {
+            self.reach(Path::Restored);
+            return Origin::Backup(backup);
+        }
+        self.reach(Path::Recovered);
+        Origin::Survivors(survivors.into_iter().map(|at| directories[at].clone()).collect())
+    }
+
+    async fn send_one_order(&self) {
+        self.tasks.sleep(self.below(BURST_MICROS)).await;
+        let first = self.any_host();
+        let hosts = self.all().filter(|at| *at == first || self.below(3) > 0);
+        let order = self.new_order(hosts, self.below(2) == 0);
+        self.expect(self.transact(&self.any_node(), order).await.map(drop));
+    }
+
+    /// Isolates the leader. An operator may then ask it for aborts, which reach only its own log.
+    async fn cut_off(&self, leader: usize, from: u64, until: u64) {
+        self.tasks.sleep_until(from).await;
+        self.isolate(leader, until);
+        if self.below(2) == 0 {
+            let node = self.running(leader);
+            let abort = |tx| node.replica().command(Command::Resolve(tx, Decision::Abort, vec![]));
+            join_all(self.all_prepared().into_iter().map(abort)).await;
+        }
+    }
+
+    /// Starts a new cluster on the wiped hosts, as the guide says.
+    async fn bootstrap(self: &Rc<Self>, origin: &Origin) -> Check {
+        self.repair_databases();
+        let first = self.any_host();
+        let started = self.start_with(first, async {
+            self.bootstrap_from(first, self.builder(first), origin)?.start().await
+        });
+        ensure(started.is_ok(), "a new cluster starts", || format!("{origin:?}: {started:?}"))?;
+
+        for at in self.all().filter(|at| *at != first) {
+            let started = self.start_with(at, async {
+                self.builder(at).storage(self.open_storage(at)?).cluster([self.address(first)]).start().await
+            });
+            ensure(started.is_ok(), "a node joins a new cluster", || format!("{started:?}"))?;
+        }
+        self.heal().await
+    }
+
+    /// Each transaction that stays prepared is listed, and fails the health of its nodes.
+    async fn check_doubts(&self) -> Check {
+        let is_listed = async || {
+            let listed = self.any_node().in_doubt().await;
+            let in_doubt = listed.iter().filter(|status| status.outcome == Outcome::InDoubt);
+            self.all_prepared() == in_doubt.map(|status| status.id).collect()
+        };
+        self.soon(5 * SECOND, "a new cluster lists what stays prepared", is_listed).await?;
+
+        for at in self.all().filter(|at| !self.database(*at).prepared.is_empty()) {
+            self.reach(Path::InDoubt);
+            let fails = async || self.running(at).health().await.is_err();
+            self.soon(2 * SECOND, "health shows a doubt", fails).await?;
+        }
+        Ok(())
+    }
+
+    /// Acts as an operator who knows what the databases and the callers were told.
+    async fn resolve_doubts(&self) -> Check {
+        let is_resolved = async || {
+            let node = self.any_node();
+            let listed = node.in_doubt().await;
+            for status in &listed {
+                let decision = self.fate(status.id).decision.unwrap_or(Decision::Abort);
+                // A failure leaves it in the list.
+                let _ = node.resolve(status.id, decision).await;
+            }
+            listed.is_empty() && self.all_prepared().is_empty()
+        };
+        self.soon(10 * SECOND, "an operator resolves all doubts", is_resolved).await
+    }
+
+    fn check_atomicity(&self) -> Check {
+        let fates = self.fates.borrow().clone();
+        let mut commits = fates.iter().filter(|(_, fate)| !fate.committed.is_subset(&fate.tampered));
+        commits.try_for_each(|(tx, _)| self.check_applied(*tx))
+    }
+
+    fn all_prepared(&self) -> BTreeSet<TxId> {
+        self.all().flat_map(|at| self.database(at).prepared.clone()).collect()
+    }
+}
