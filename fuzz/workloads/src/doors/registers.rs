@@ -157,7 +157,7 @@ impl Engine for Clients {
             match door.lock_within(0, TTL, Duration::from_micros(world.below(2 * SECOND))).await {
                 Ok(Some(guard)) => world.hold(guard).await?,
                 Ok(None) => world.reach(Path::Cancelled),
-                Err(_) => {}
+                Err(_) => world.tasks.sleep(SECOND / 100).await,
             }
         }
         Ok(())
