@@ -56,6 +56,8 @@ struct FileContents {
     dirty: BTreeSet<usize>,
     /// Physical sectors that were written to since the last successful sync.
     touched: BTreeSet<usize>,
+    /// Each open handle has a clone. A file without a name lives as long as its handles.
+    handles: Arc<()>,
 }
 
 impl FileContents {
@@ -66,10 +68,7 @@ impl FileContents {
     /// Makes one sector durable.
     fn sync_sector(&mut self, sector: usize) {
         let (start, end) = (sector * SECTOR, self.written.len().min((sector + 1) * SECTOR));
-        if self.durable.len() < end {
-            self.durable.resize(end, 0);
-        }
-        self.durable[start..end].copy_from_slice(&self.written[start..end]);
+        write(&mut self.durable, &self.written[start..end], start);
     }
 }
 
@@ -150,7 +149,8 @@ impl MemoryDisk {
         let file = state.names[name];
         let mut bytes = std::mem::take(&mut state.files[file].written);
         change(&mut bytes);
-        state.files[file] = FileContents::durable(bytes);
+        let handles = Arc::clone(&state.files[file].handles);
+        state.files[file] = FileContents { handles, ..FileContents::durable(bytes) };
     }
 
     /// Returns a copy as after the death of the process: it has everything that was written.
@@ -176,6 +176,23 @@ impl MemoryDisk {
         }
         (state.names, state.durable_names) = (names.clone(), names);
         Arc::new(Self { state: Arc::new(state.into()) })
+    }
+
+    /// Returns a copy as after a power failure that has kept all names, and no unsynced sector.
+    pub fn without_unsynced_bytes(&self) -> Arc<Self> {
+        let state = self.lock();
+        let copy = DiskState {
+            files: state.files.iter().map(|file| FileContents::durable(file.durable.clone())).collect(),
+            names: state.names.clone(),
+            durable_names: state.names.clone(),
+            operations: state.operations,
+            ..DiskState::default()
+        };
+        Arc::new(Self { state: Arc::new(copy.into()) })
+    }
+
+    fn handle(&self, state: &DiskState, file: usize) -> Arc<dyn DataFile> {
+        Arc::new(MemoryFile { disk: self.clone(), file, _handle: Arc::clone(&state.files[file].handles) })
     }
 
     fn lock(&self) -> MutexGuard<'_, DiskState> {
@@ -258,6 +275,17 @@ impl DiskState {
         self.unsynced.push(change);
     }
 
+    /// Keeps the memory of a long run bounded. Call it only while all names are durable.
+    fn free_deleted_files(&mut self) {
+        let named = BTreeSet::from_iter(self.names.values().copied());
+        for (number, file) in self.files.iter_mut().enumerate() {
+            if !named.contains(&number) && Arc::strong_count(&file.handles) == 1 {
+                file.written = Vec::new();
+                file.durable = Vec::new();
+            }
+        }
+    }
+
     fn find(&self, name: &str) -> io::Result<usize> {
         self.names.get(name).copied().ok_or(io::ErrorKind::NotFound.into())
     }
@@ -283,13 +311,13 @@ impl Directory for MemoryDisk {
         let file = state.files.len();
         state.files.push(FileContents::default());
         state.rename(DirectoryChange::Link(name.into(), file));
-        Ok(Arc::new(MemoryFile { disk: self.clone(), file }))
+        Ok(self.handle(&state, file))
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn DataFile>> {
-        self.lock().count_open()?;
-        let file = self.lock().find(name)?;
-        Ok(Arc::new(MemoryFile { disk: self.clone(), file }))
+        let mut state = self.lock();
+        state.count_open()?;
+        Ok(self.handle(&state, state.find(name)?))
     }
 
     fn open_direct(&self, name: &str) -> io::Result<Arc<dyn DataFile>> {
@@ -322,6 +350,7 @@ impl Directory for MemoryDisk {
         state.count_operation()?;
         state.durable_names = state.names.clone();
         state.unsynced.clear();
+        state.free_deleted_files();
         Ok(())
     }
 
@@ -400,6 +429,7 @@ impl crate::DataDirectory for Arc<MemoryDisk> {
 struct MemoryFile {
     disk: MemoryDisk,
     file: usize,
+    _handle: Arc<()>,
 }
 
 impl DataFile for MemoryFile {
@@ -421,10 +451,7 @@ impl DataFile for MemoryFile {
         let allowed = state.count_operation();
         // A failed write may still have taken effect.
         let contents = &mut state.files[self.file];
-        if contents.written.len() < end {
-            contents.written.resize(end, 0);
-        }
-        contents.written[offset as usize..end].copy_from_slice(bytes);
+        write(&mut contents.written, bytes, offset as usize);
         contents.dirty.extend(offset as usize / SECTOR..end.div_ceil(SECTOR));
         contents.touched.extend(offset as usize / PHYSICAL_SECTOR..end.div_ceil(PHYSICAL_SECTOR));
         let unsynced_bytes = contents.dirty.len() * SECTOR;
@@ -457,6 +484,15 @@ impl DataFile for MemoryFile {
     fn read_uncached(&self, sectors: &mut [u8], offset: u64) -> io::Result<Option<usize>> {
         Ok(Some(read(&self.disk.lock().files[self.file].durable, sectors, offset)))
     }
+}
+
+fn write(contents: &mut Vec<u8>, bytes: &[u8], offset: usize) {
+    if contents.len() < offset {
+        contents.resize(offset, 0);
+    }
+    let (overwritten, appended) = bytes.split_at(bytes.len().min(contents.len() - offset));
+    contents[offset..][..overwritten.len()].copy_from_slice(overwritten);
+    contents.extend_from_slice(appended);
 }
 
 fn read(contents: &[u8], buffer: &mut [u8], offset: u64) -> usize {

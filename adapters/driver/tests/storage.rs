@@ -63,16 +63,15 @@ impl<S: Storage> Storage for Faulty<S> {
         record: &[u8],
         retained: Retained,
     ) -> Result<(), StorageError> {
-        let entries_from = if self.1 == Mistake::DropsRetainedEntries {
-            retained.entries_until
-        } else {
-            retained.entries_from
-        };
-        self.0.partial_checkpoint(group, record, Retained { entries_from, ..retained })
+        self.0.partial_checkpoint(group, record, retained)
     }
 
     fn read_entries(&mut self, group: GroupId, index: Index) -> Result<Vec<Vec<u8>>, StorageError> {
-        self.0.read_entries(group, index)
+        if self.1 == Mistake::DropsRetainedEntries {
+            Ok(Vec::new())
+        } else {
+            self.0.read_entries(group, index)
+        }
     }
 
     fn checkpoint(

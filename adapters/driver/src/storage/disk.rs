@@ -118,6 +118,10 @@ impl DiskStorage {
         self.directory.path()
     }
 
+    pub(super) const fn has_log(&self) -> bool {
+        matches!(self.state, State::Open { .. })
+    }
+
     fn log(&mut self) -> Result<&mut RecordLog, StorageError> {
         match &mut self.state {
             State::Open { log, .. } => Ok(log),

@@ -1,16 +1,20 @@
-//! Storage in memory, for tests. It outlives its node and loses writes that were not synced.
+//! The real record log on a disk in memory, for tests. It outlives its node.
 
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::fmt;
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
-use quorate::cluster::IdentityFile;
-use quorate::{GroupId, Index, Position, Retained, SnapshotId};
+use quorate::cluster::{DiskSpace, IdentityFile};
+use quorate::{ClusterId, GroupId, Index, NodeId, Position, Retained, SnapshotId};
+use quorate_disk::Options;
+use quorate_disk::memory::MemoryDisk as Files;
 
-use super::{Contents, SnapshotReader, SnapshotWriter, Storage, StorageError};
+use super::{Contents, DiskStorage, SnapshotReader, SnapshotWriter, Storage, StorageError};
 use crate::sync::lock;
 
-const RECORDS_PER_READ: usize = 16;
+/// The largest log in memory that a checkpoint may have, as for a replica.
+const WINDOW_BYTES: u64 = 64 << 20;
 
-/// A simulated disk in memory, which outlives its node.
+/// A simulated disk in memory, which outlives its node. It has the same log as a data directory.
 ///
 /// Each [`open`](Self::open) simulates a restart: writes that were not synced are lost, and storage that was
 /// opened before fails.
@@ -28,52 +32,26 @@ const RECORDS_PER_READ: usize = 16;
 /// assert_eq!(disk.open().load()?.records, [b"synced"]);
 /// # Ok::<(), quorate_driver::StorageError>(())
 /// ```
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 pub struct MemoryDisk(Arc<SharedDisk>);
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct SharedDisk {
     state: Mutex<DiskState>,
     /// Wakes paused operations to check the state again.
     resumed: Condvar,
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct DiskState {
+    /// Each `open` replaces them by a copy of what is durable.
+    files: Arc<Files>,
     incarnation: u64,
-    records: Vec<StoredRecord>,
-    snapshots: Vec<(SnapshotId, Arc<Vec<u8>>)>,
-    unsynced: Vec<UnsyncedWrite>,
-    identity: Option<IdentityFile>,
     is_failing: bool,
     is_full: bool,
     is_paused: bool,
     /// Number of paused operations.
     waiting: usize,
-}
-
-#[derive(Clone, Debug)]
-struct StoredRecord {
-    group: GroupId,
-    /// It replaces the entries from here on.
-    first: Option<Index>,
-    bytes: Vec<u8>,
-    /// It precedes a checkpoint that needs its entries.
-    is_retained: bool,
-}
-
-impl StoredRecord {
-    fn new(group: GroupId, first: Option<Index>, bytes: &[u8]) -> Self {
-        Self { group, first, bytes: bytes.to_vec(), is_retained: false }
-    }
-}
-
-#[derive(Debug)]
-enum UnsyncedWrite {
-    Append(StoredRecord),
-    Checkpoint(StoredRecord, Option<SnapshotId>),
-    PartialCheckpoint(StoredRecord, Retained),
-    SnapshotChunk { of: SnapshotId, offset: u64, bytes: Vec<u8> },
 }
 
 impl MemoryDisk {
@@ -82,17 +60,18 @@ impl MemoryDisk {
     pub fn open(&self) -> impl Storage + use<> {
         let mut state = lock(&self.0.state);
         state.incarnation += 1;
-        state.unsynced.clear();
+        state.files = state.files.without_unsynced_bytes();
         self.0.wake_waiters(&state);
-        MemoryStorage { disk: Arc::clone(&self.0), incarnation: state.incarnation }
+
+        let access = Access { disk: Arc::clone(&self.0), incarnation: state.incarnation };
+        MemoryStorage { access, files: Arc::clone(&state.files), storage: open_files(&state.files) }
     }
 
     /// Copies the durable content to a new disk, like a backup.
     #[must_use]
     pub fn copy(&self) -> Self {
-        let DiskState { records, snapshots, identity, .. } = &*lock(&self.0.state);
-        let (records, snapshots, identity) = (records.clone(), snapshots.clone(), identity.clone());
-        let state = DiskState { records, snapshots, identity, ..DiskState::default() };
+        let state =
+            DiskState { files: lock(&self.0.state).files.without_unsynced_bytes(), ..DiskState::default() };
         Self(Arc::new(SharedDisk { state: Mutex::new(state), resumed: Condvar::default() }))
     }
 
@@ -148,8 +127,24 @@ impl MemoryDisk {
     /// Returns the durable content.
     #[must_use]
     pub fn contents(&self) -> Contents {
-        lock(&self.0.state).contents()
+        let files = lock(&self.0.state).files.without_unsynced_bytes();
+        open_files(&files).load().expect("a copy of the disk has no faults")
     }
+}
+
+impl fmt::Debug for MemoryDisk {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("MemoryDisk")
+    }
+}
+
+/// Segments begin small, because their zeros take memory.
+fn options() -> Options {
+    Options { first_segment_bytes: 64 << 10, reserve_bytes: 0, ..DiskStorage::options_for(WINDOW_BYTES) }
+}
+
+fn open_files(files: &Arc<Files>) -> DiskStorage {
+    DiskStorage::open_managed_in(Arc::clone(files), options()).expect("a copy of the disk has no faults")
 }
 
 impl SharedDisk {
@@ -161,21 +156,19 @@ impl SharedDisk {
     }
 }
 
-/// Storage for one incarnation of a node.
-#[derive(Debug)]
-struct MemoryStorage {
+/// The right of one incarnation of a node to use the disk.
+#[derive(Clone)]
+struct Access {
     disk: Arc<SharedDisk>,
     incarnation: u64,
 }
 
-impl MemoryStorage {
-    fn state(&self) -> Result<MutexGuard<'_, DiskState>, StorageError> {
-        let state = lock(&self.disk.state);
-        self.check_usable(&state)?;
-        Ok(state)
+impl Access {
+    fn check(&self) -> Result<(), StorageError> {
+        self.check_state(&lock(&self.disk.state))
     }
 
-    fn check_usable(&self, state: &DiskState) -> Result<(), StorageError> {
+    fn check_state(&self, state: &DiskState) -> Result<(), StorageError> {
         if state.is_failing {
             return Err(StorageError::new("the memory disk is set to fail"));
         }
@@ -185,73 +178,82 @@ impl MemoryStorage {
         Ok(())
     }
 
-    /// Returns the state if the disk has space.
-    fn state_with_space(&self) -> Result<MutexGuard<'_, DiskState>, StorageError> {
-        let state = self.state()?;
-        if state.is_full { Err(StorageError::full("the memory disk is full")) } else { Ok(state) }
+    fn check_space(&self) -> Result<(), StorageError> {
+        let state = lock(&self.disk.state);
+        self.check_state(&state)?;
+        if state.is_full { Err(StorageError::full("the memory disk is full")) } else { Ok(()) }
     }
 
-    /// Returns the state once the disk is not paused.
-    fn state_when_resumed(&self) -> Result<MutexGuard<'_, DiskState>, StorageError> {
-        let mut state = self.state()?;
+    /// Makes data durable, but not in the midst of an `open`, whose copy would lack them.
+    fn persist(&self, write: impl FnOnce() -> Result<(), StorageError>) -> Result<(), StorageError> {
+        let state = lock(&self.disk.state);
+        self.check_state(&state)?;
+        write()
+    }
+
+    /// The same, once the disk is not paused.
+    fn persist_when_resumed(
+        &self,
+        write: impl FnOnce() -> Result<(), StorageError>,
+    ) -> Result<(), StorageError> {
+        let mut state = lock(&self.disk.state);
+        self.check_state(&state)?;
         // Bounded by `set_paused`, `set_failing` and `open`.
         while state.is_paused {
             state.waiting += 1;
             state = self.disk.resumed.wait(state).unwrap_or_else(PoisonError::into_inner);
             state.waiting -= 1;
-            self.check_usable(&state)?;
+            self.check_state(&state)?;
         }
-        Ok(state)
+        write()
+    }
+}
+
+/// Storage for one incarnation of a node.
+struct MemoryStorage {
+    access: Access,
+    files: Arc<Files>,
+    storage: DiskStorage,
+}
+
+impl MemoryStorage {
+    /// A node with managed members creates its log with `reset`. One with fixed members just writes, and
+    /// never tells the storage its ID, so its log gets an arbitrary owner.
+    fn log(&mut self) -> Result<&mut DiskStorage, StorageError> {
+        self.access.check()?;
+        if !self.storage.has_log() {
+            let files = Arc::clone(&self.files);
+            self.storage = DiskStorage::open_in(files, ClusterId::new(1), NodeId::new(1), options())?;
+        }
+        Ok(&mut self.storage)
+    }
+
+    fn log_with_space(&mut self) -> Result<&mut DiskStorage, StorageError> {
+        self.access.check_space()?;
+        self.log()
     }
 }
 
 impl Storage for MemoryStorage {
     fn store_identity(&mut self, file: &IdentityFile) -> Result<(), StorageError> {
-        self.state()?.identity = Some(file.clone());
-        Ok(())
+        self.access.persist(|| self.storage.store_identity(file))
     }
 
     fn reset(&mut self, file: &IdentityFile) -> Result<(), StorageError> {
-        let DiskState { records, snapshots, unsynced, identity, .. } = &mut *self.state()?;
-        (*records, *snapshots, *unsynced, *identity) =
-            (Vec::new(), Vec::new(), Vec::new(), Some(file.clone()));
-        Ok(())
+        self.access.persist(|| self.storage.reset(file))
     }
 
     fn load(&mut self) -> Result<Contents, StorageError> {
-        Ok(self.state()?.contents())
+        self.access.check()?;
+        self.storage.load()
     }
 
     fn append(&mut self, group: GroupId, record: &[u8]) -> Result<(), StorageError> {
-        self.state_with_space()?.unsynced.push(UnsyncedWrite::Append(StoredRecord::new(group, None, record)));
-        Ok(())
+        self.log_with_space()?.append(group, record)
     }
 
     fn append_entries(&mut self, group: GroupId, first: Index, record: &[u8]) -> Result<(), StorageError> {
-        self.state_with_space()?.unsynced.push(UnsyncedWrite::Append(StoredRecord::new(
-            group,
-            Some(first),
-            record,
-        )));
-        Ok(())
-    }
-
-    fn partial_checkpoint(
-        &mut self,
-        group: GroupId,
-        record: &[u8],
-        retained: Retained,
-    ) -> Result<(), StorageError> {
-        let record = StoredRecord::new(group, Some(retained.entries_until), record);
-        self.state()?.unsynced.push(UnsyncedWrite::PartialCheckpoint(record, retained));
-        Ok(())
-    }
-
-    fn read_entries(&mut self, group: GroupId, index: Index) -> Result<Vec<Vec<u8>>, StorageError> {
-        let state = self.state()?;
-        let records = state.position_of(group, index).map_or(&[][..], |at| &state.records[at..]);
-        let records = records.iter().filter(|record| record.group == group && record.first.is_some());
-        Ok(records.take(RECORDS_PER_READ).map(|record| record.bytes.clone()).collect())
+        self.log_with_space()?.append_entries(group, first, record)
     }
 
     fn checkpoint(
@@ -260,11 +262,24 @@ impl Storage for MemoryStorage {
         record: &[u8],
         keep: Option<SnapshotId>,
     ) -> Result<(), StorageError> {
-        let first = keep.map_or(Index::default(), |of| of.last_included.index).next();
-        self.state()?
-            .unsynced
-            .push(UnsyncedWrite::Checkpoint(StoredRecord::new(group, Some(first), record), keep));
-        Ok(())
+        self.log()?.checkpoint(group, record, keep)
+    }
+
+    fn partial_checkpoint(
+        &mut self,
+        group: GroupId,
+        record: &[u8],
+        retained: Retained,
+    ) -> Result<(), StorageError> {
+        self.log()?.partial_checkpoint(group, record, retained)
+    }
+
+    fn read_entries(&mut self, group: GroupId, index: Index) -> Result<Vec<Vec<u8>>, StorageError> {
+        self.log()?.read_entries(group, index)
+    }
+
+    fn checkpoint_candidates(&mut self) -> Vec<GroupId> {
+        self.storage.checkpoint_candidates()
     }
 
     fn write_snapshot_chunk(
@@ -273,124 +288,46 @@ impl Storage for MemoryStorage {
         offset: u64,
         bytes: &[u8],
     ) -> Result<(), StorageError> {
-        let mut state = self.state_with_space()?;
-        state.unsynced.push(UnsyncedWrite::SnapshotChunk { of, offset, bytes: bytes.to_vec() });
-        Ok(())
+        self.log_with_space()?.write_snapshot_chunk(of, offset, bytes)
     }
 
     fn sync(&mut self) -> Result<(), StorageError> {
-        let mut state = self.state_when_resumed()?;
-        let writes = std::mem::take(&mut state.unsynced);
-        writes.into_iter().try_for_each(|write| state.apply(write))
+        self.log()?;
+        self.access.persist_when_resumed(|| self.storage.sync())
     }
 
     fn open_snapshot(&mut self, of: SnapshotId) -> Result<Option<Box<dyn SnapshotReader>>, StorageError> {
-        let state = self.state()?;
-        Ok(state
-            .snapshots
-            .iter()
-            .find(|(id, _)| *id == of)
-            .map(|(_, bytes)| Box::new(Arc::clone(bytes)) as _))
+        self.log()?.open_snapshot(of)
+    }
+
+    fn space(&mut self) -> Option<DiskSpace> {
+        self.storage.space()
     }
 
     fn begin_snapshot(
         &mut self,
-        _: GroupId,
-        _: Position,
-        _: u64,
+        group: GroupId,
+        last_included: Position,
+        min_bytes: u64,
     ) -> Result<Box<dyn SnapshotWriter>, StorageError> {
-        drop(self.state_with_space()?);
-        let storage = Self { disk: Arc::clone(&self.disk), incarnation: self.incarnation };
-        Ok(Box::new(MemoryWriter { storage, bytes: Vec::new() }))
+        let writer = self.log_with_space()?.begin_snapshot(group, last_included, min_bytes)?;
+        Ok(Box::new(MemoryWriter { access: self.access.clone(), writer }))
     }
 }
 
 struct MemoryWriter {
-    storage: MemoryStorage,
-    bytes: Vec<u8>,
+    access: Access,
+    writer: Box<dyn SnapshotWriter>,
 }
 
 impl SnapshotWriter for MemoryWriter {
     fn write(&mut self, bytes: &[u8]) -> Result<(), StorageError> {
-        self.bytes.extend_from_slice(bytes);
-        Ok(())
+        self.writer.write(bytes)
     }
 
     fn finish(self: Box<Self>, of: SnapshotId) -> Result<(), StorageError> {
-        let Self { storage, bytes } = *self;
-        storage.state_when_resumed()?.apply(UnsyncedWrite::SnapshotChunk { of, offset: 0, bytes })
-    }
-}
-
-impl DiskState {
-    fn contents(&self) -> Contents {
-        let snapshots = self.snapshots.iter().map(|(of, bytes)| (*of, bytes.len() as u64)).collect();
-        let records = self
-            .records
-            .iter()
-            .filter(|record| !record.is_retained)
-            .map(|record| record.bytes.clone())
-            .collect();
-        Contents { identity: self.identity.clone(), damage: None, records, snapshots }
-    }
-
-    /// The record with an entry.
-    fn position_of(&self, group: GroupId, index: Index) -> Option<usize> {
-        self.records
-            .iter()
-            .rposition(|record| record.group == group && record.first.is_some_and(|first| first <= index))
-    }
-
-    fn apply(&mut self, write: UnsyncedWrite) -> Result<(), StorageError> {
-        match write {
-            UnsyncedWrite::Append(record) => self.records.push(record),
-            UnsyncedWrite::PartialCheckpoint(record, Retained { entries_from, snapshots_from, .. }) => {
-                let group = record.group;
-                let mut later = self.records.split_off(self.position_of(group, entries_from).unwrap_or(0));
-                later.iter_mut().for_each(|record| record.is_retained |= record.group == group);
-                self.records.retain(|record| record.group != group);
-                self.records.extend(later.into_iter().chain([record]));
-                self.snapshots
-                    .retain(|(id, _)| id.group != group || id.last_included.index >= snapshots_from);
-            }
-            UnsyncedWrite::Checkpoint(record, keep) => {
-                let group = record.group;
-                self.records.retain(|record| record.group != group);
-                self.records.push(record);
-                self.snapshots.retain(|(id, _)| id.group != group || Some(*id) == keep);
-            }
-            UnsyncedWrite::SnapshotChunk { of, offset, bytes } => {
-                self.write_snapshot_chunk(of, offset, &bytes)?
-            }
-        }
-        Ok(())
-    }
-
-    fn write_snapshot_chunk(
-        &mut self,
-        of: SnapshotId,
-        offset: u64,
-        chunk: &[u8],
-    ) -> Result<(), StorageError> {
-        if self.snapshots.iter().all(|(id, _)| *id != of) {
-            self.snapshots.push((of, Arc::default()));
-        }
-        let snapshot =
-            self.snapshots.iter_mut().find(|(id, _)| *id == of).map(|(_, bytes)| Arc::make_mut(bytes));
-        let gap = || StorageError::new("a snapshot chunk begins after the end of the snapshot");
-        let (Some(snapshot), Ok(offset)) = (snapshot, usize::try_from(offset)) else { return Err(gap()) };
-        if offset == 0 && (snapshot.len() as u64) < of.size_bytes {
-            snapshot.clear();
-        }
-        // Another repeated chunk does not truncate the snapshot.
-        let behind = snapshot.get(offset + chunk.len()..).unwrap_or_default().to_vec();
-        if offset > snapshot.len() {
-            return Err(gap());
-        }
-        snapshot.truncate(offset);
-        snapshot.extend_from_slice(chunk);
-        snapshot.extend_from_slice(&behind);
-        Ok(())
+        let Self { access, writer } = *self;
+        access.persist_when_resumed(|| writer.finish(of))
     }
 }
 
