@@ -308,7 +308,10 @@ impl<S: StateMachine> Applier<S> {
             Err(error) if lacks_descriptors(&error) => return Ok(Err(io::Error::other(error))),
             synced => synced?,
         }
-        Ok(open.body(needs_state).map_err(io::Error::other))
+        match open.body(needs_state) {
+            Err(error) if find_cause::<DamagedState>(&*error).is_some() => Err(error),
+            body => Ok(body.map_err(io::Error::other)),
+        }
     }
 
     fn apply(&mut self, entry: &Entry, effects: &mut Effects<S>) -> Result<(), StateError> {

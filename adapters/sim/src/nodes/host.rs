@@ -66,7 +66,7 @@ pub struct Delay {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Loss {
-    /// The state on disk is deleted. It has healed once it has synced this entry.
+    /// The state on disk is deleted or damaged. It has healed once it has synced this entry.
     State(Index),
     /// The node may give up this identity.
     Identity(Option<(ClusterId, NodeId)>),
@@ -81,6 +81,8 @@ pub(crate) struct StateFiles {
     pub(crate) synced: (Image, Index),
     /// A restore has begun, and has not reached its sync.
     pub(crate) is_partial: bool,
+    /// The next entry finds damage in them, also after a restart.
+    pub(crate) is_damaged: bool,
 }
 
 /// One run of the program.

@@ -47,8 +47,9 @@ impl<S: Checkable> Cluster<S> {
         let is_whole = self.sees_all(at);
         let host = &mut *self.host(at);
         let (member, synced) = (host.member, host.state.synced.1);
+        let is_damaged = host.state.is_damaged;
         host.loss.take_if(|loss| match *loss {
-            Loss::State(last) => synced >= last,
+            Loss::State(last) => synced >= last && !is_damaged,
             Loss::Identity(lost) => is_whole && member != lost,
         });
         is_whole && host.loss.is_none()
@@ -69,6 +70,9 @@ impl<S: Checkable> Cluster<S> {
             for name in disk.file_names().iter().filter(|name| name.ends_with(".snapshot")) {
                 disk.tamper(name, |bytes| bytes.iter_mut().skip(1).step_by(512).for_each(|byte| *byte ^= 1));
             }
+            return;
+        } else if way == 2 {
+            self.host(at).state.is_damaged = true;
             return;
         }
         self.crash(at, false, Some(until.max(self.now() + 2)));

@@ -13,6 +13,7 @@ crate::paths! {
         NewId = "a node got a new ID",
         NewIdWhileRunning = "a node got a new ID without a restart",
         Restored = "a state was restored from a snapshot",
+        DamageFound = "a node found damage in its state",
         Refilled = "a lost state was filled again",
         FilledOnce = "a slow node was filled with one copy under writes",
         Refused = "a command failed without an effect",

@@ -13,7 +13,7 @@ use crate::world::panics;
 use crate::{BrokenInvariant, Check, ProcessFault, ensure};
 use quorate::{EntryMeta, Event, Index, Timestamp, WallTime};
 use quorate_disk::memory::out_of_descriptors;
-use quorate_driver::replica::{Refusal, StateError, StateMachine, StateWriter};
+use quorate_driver::replica::{DamagedState, Refusal, StateError, StateMachine, StateWriter};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 use std::rc::Rc;
@@ -193,6 +193,13 @@ impl<S: Checkable> StateMachine for Probe<S> {
     }
 
     fn tick(&mut self, entry: EntryMeta) -> Result<(), StateError> {
+        let (cluster, at) = host::<S>();
+        if cluster.host(at).state.is_damaged {
+            cluster.reach(Path::DamageFound);
+            self.is_broken = true;
+            return Err(DamagedState::new("a row does not match its checksum").into());
+        }
+
         self.change(|this, cluster, at| {
             cluster.history.borrow_mut().on_entry(at, this.applied.replace(entry.index), entry)?;
             cluster.history.borrow().check_version(entry, &std::mem::take(&mut this.migrations))?;
