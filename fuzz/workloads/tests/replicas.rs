@@ -10,6 +10,14 @@ fn upgrades_run_each_migration() {
     assert_eq!(replica.run(Simulation::random(529, 3)).violation, None);
 }
 
+#[test]
+fn refusals_and_replies_that_cannot_be_encoded_fail_alone() {
+    let replica = SimulatedMachine::by_name("replica").expect("a machine");
+    for seed in [3, 5, 7] {
+        assert_eq!(replica.run(Simulation::random(seed, 3)).violation, None);
+    }
+}
+
 #[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
 struct Last(u8);
 
