@@ -55,8 +55,9 @@ pub use snapshot::StateSnapshot;
 pub use snapshot_check::RefusedSnapshot;
 
 use crate::application::{Application, Timestamp};
+use crate::groups::Trust;
 use crate::raft::{self, Member, Raft, ReadTicket, Status};
-use crate::space::Window;
+use crate::space::{HeapOnly, Window};
 use crate::{Index, Input, Instant, Machine, NodeId, Output, Position, Rng, Space, SplitPoll, Term};
 use clock::ClusterClock;
 use core::time::Duration;
@@ -196,6 +197,7 @@ pub struct Replicated<A: Application, S: Space, const SESSIONS: usize = 16, cons
     /// The snapshot that is being written lacks the state.
     omits_state: bool,
     pace: Pace,
+    trust: S::HeapOnly<Trust>,
     /// The last state that was checked for a snapshot, if it failed.
     refused_snapshot: Option<(Index, RefusedSnapshot)>,
     limits: Limits,
@@ -315,6 +317,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// See [`Settings::is_state_durable`]. A chip has no code for that.
     const fn is_state_durable(&self) -> bool {
         S::IS_ON_HEAP && self.is_state_durable
+    }
+
+    /// Returns true if the state may differ from that of the other replicas. A chip has no code for that.
+    fn is_state_doubted(&self) -> bool {
+        self.trust.get().is_some_and(|trust| *trust != Trust::Full)
     }
 
     fn advance_clock(&mut self, now: Instant) {

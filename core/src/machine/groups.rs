@@ -29,6 +29,12 @@ pub trait Groups {
     /// vote, and applies nothing until a leader has sent it a snapshot. The default ignores the call.
     fn lose_state(&mut self) {}
 
+    /// Reports how far the state of a group can be trusted. Returns false if the machine ignores that, as the
+    /// default does.
+    fn set_trust(&mut self, _now: Instant, _group: GroupId, _trust: Trust) -> bool {
+        false
+    }
+
     /// Reports whether the disk is almost full. Meanwhile a log on it keeps no entries for followers, and no
     /// more unapplied ones than fit into memory. The default ignores that.
     fn set_lacks_space(&mut self, _lacks_space: bool) {}
@@ -40,6 +46,21 @@ pub trait Groups {
     /// Transfers all leaderships to a node. Without one, this node hands over to any other, and refuses to
     /// take over for a while.
     fn hand_over(&mut self, now: Instant, to: Option<NodeId>);
+}
+
+/// How far a node trusts its state in a group, after a comparison with the other replicas. The node keeps its
+/// log and its vote in any case.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Trust {
+    /// No comparison speaks against the state.
+    #[default]
+    Full,
+    /// The state may be wrong. The node applies entries, and gives no snapshot to a peer. It keeps its last
+    /// snapshot and the log after that, unless the log or the disk is full.
+    Doubted,
+    /// The state is wrong. The node applies nothing and does not lead, until a snapshot from a leader has
+    /// replaced the state. If the trust rises before that, the node continues with the state that it has.
+    Revoked,
 }
 
 /// One group, as this node sees it.
@@ -68,7 +89,7 @@ pub struct GroupStatus {
     pub has_successor: bool,
     /// A leader has contradicted an entry that this node knows to be committed.
     pub has_diverged: bool,
-    /// The application has lost its state, and this node waits for a copy.
+    /// The state is lost or wrong, and this node waits for a copy.
     pub lacks_state: bool,
     /// This node leads, and keeps its log on the disk for a follower that gets a copy of the state.
     pub is_filling: bool,

@@ -1,7 +1,7 @@
 //! The contract between a group and its node.
 
 use super::MultiRaft;
-use crate::groups::{GroupStatus, Groups};
+use crate::groups::{GroupStatus, Groups, Trust};
 use crate::raft::output::RaftPlan;
 use crate::raft::{Member, QuiescentState, WantedMember};
 use crate::{Application, Command, GroupId, Instant, NodeId, Raft, Replicated, Space, SplitPoll, replicated};
@@ -78,6 +78,11 @@ pub trait GroupMachine: SplitPoll {
 
     /// Takes the report of [`Groups::set_lacks_space`].
     fn on_disk_state(&mut self, _lacks_space: bool) {}
+
+    /// Takes the report of [`Groups::set_trust`]. Returns false if the machine ignores it.
+    fn on_trust(&mut self, _now: Instant, _trust: Trust) -> bool {
+        false
+    }
 }
 
 impl<C: Command, S: Space> GroupMachine for Raft<C, S> {
@@ -185,6 +190,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Grou
         self.set_lacks_space(lacks_space);
     }
 
+    fn on_trust(&mut self, now: Instant, trust: Trust) -> bool {
+        self.set_trust(now, GroupId::default(), trust)
+    }
+
     fn shrink_to_fit(&mut self) {
         self.shrink_to_fit();
     }
@@ -215,6 +224,12 @@ impl<M: GroupMachine> Groups for MultiRaft<M> {
                 self.wake_and_queue(at);
             }
         }
+    }
+
+    fn set_trust(&mut self, now: Instant, group: GroupId, trust: Trust) -> bool {
+        self.advance_clock(now);
+        let machine = self.index_of(group).and_then(|at| self.wake_and_queue(at));
+        machine.is_some_and(|machine| machine.on_trust(now, trust))
     }
 
     fn set_lacks_space(&mut self, lacks_space: bool) {

@@ -124,7 +124,11 @@ impl<C: Command, S: Space> Raft<C, S> {
                     // Rule quiesce.followers: A leader quiesces once its followers hold all entries and know
                     // the commit index.
                     let is_matched = progress.matched == last && progress.sent_commit == self.commit_index;
-                    is_matched && !progress.heartbeat_due && progress.pending_read.is_none()
+                    // A follower repeats its request for a copy only in answer to a heartbeat.
+                    is_matched
+                        && !progress.lacks_state::<S>()
+                        && !progress.heartbeat_due
+                        && progress.pending_read.is_none()
                 };
                 let mut followers = present.iter().filter_map(|at| leader.progress.get(at));
                 let all_caught_up = followers.all(is_peer_caught_up);

@@ -5,6 +5,8 @@
 //! beside the entries, since a quorum may need this follower. The follower keeps the entries after the
 //! snapshot.
 //!
+//! A state that differs from that of a majority counts as lost.
+//!
 //! A leader without the state has no copy to give, so it hands over. All this exists only on the heap.
 
 use super::Raft;
@@ -94,6 +96,25 @@ impl<C: Command, S: Space> Raft<C, S> {
             Some(PendingLoad::Requested) | None => self.pending_load = Some(PendingLoad::Requested),
         }
         self.assert_invariants();
+    }
+
+    /// Ends the wait for a copy: the application continues with the state that it has.
+    #[cfg(feature = "alloc")]
+    pub(crate) fn keep_state(&mut self) {
+        match &mut self.pending_load {
+            Some(PendingLoad::Stored { lacks_state, .. }) => *lacks_state = false,
+            Some(PendingLoad::Requested) | None => self.pending_load = None,
+        }
+    }
+
+    /// Ends all transfers to followers, and withholds the current snapshot from them.
+    #[cfg(feature = "alloc")]
+    pub(crate) fn withdraw_snapshots(&mut self) {
+        self.withhold_snapshot();
+        let RoleState::Leader(leader) = &mut self.state else { return };
+        for progress in leader.progress.iter_mut() {
+            progress.end_transfer();
+        }
     }
 
     /// Returns true if the application has lost its state, and no copy has arrived yet.

@@ -160,6 +160,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             is_state_durable: settings.is_state_durable,
             omits_state: false,
             pace: Pace::Free,
+            trust: Default::default(),
             refused_snapshot: None,
             limits: settings.limits(),
         }
@@ -187,7 +188,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
         self.advance_clock(now);
         if !self.raft.release_disk(now) {
             // A fill frees the log when it ends.
-            self.is_snapshot_requested |= self.can_compact() && !self.raft.is_filling(false);
+            self.is_snapshot_requested |=
+                self.can_compact() && !self.raft.is_filling(false) && !self.is_state_doubted();
             return;
         }
         // A checkpoint would delete the unfinished snapshot. Completing the snapshot writes a checkpoint as
@@ -343,6 +345,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
                     self.raft.compact(now, snapshot, self.applied.index, trailing_bytes).is_ok();
                 // Rule replicated.state.omitted: A snapshot that was written without the state is withheld.
                 if self.is_state_durable() && self.omits_state && is_compacted {
+                    self.raft.withhold_snapshot();
+                }
+                if self.is_state_doubted() {
                     self.raft.withhold_snapshot();
                 }
             }

@@ -1,13 +1,24 @@
 //! A replicated application as a machine with one group.
 
 use super::Replicated;
-use crate::groups::{GroupStatus, Groups, Stall, WantedMember};
+use crate::groups::{GroupStatus, Groups, Stall, Trust, WantedMember};
+use crate::space::HeapOnly;
 use crate::{Application, GroupId, Index, Instant, NodeId, Space};
 use alloc::vec::Vec;
 
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     Replicated<A, S, SESSIONS, REPLIES>
 {
+    /// Returns true if the state is lost or wrong, and no snapshot from a leader has arrived yet.
+    pub const fn lacks_state(&self) -> bool {
+        self.raft.lacks_state()
+    }
+
+    fn request_copy(&mut self) {
+        self.commit_index = self.applied.index;
+        self.raft.lose_state(self.applied.index);
+    }
+
     pub(crate) fn group_status(&self) -> GroupStatus {
         let status = self.status();
         // One leader after the other may fail before it has waited long enough to report a stall. So a leader
@@ -49,9 +60,25 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Grou
 
     fn lose_state(&mut self) {
         if self.is_state_durable() {
-            self.commit_index = self.applied.index;
-            self.raft.lose_state(self.applied.index);
+            self.request_copy();
         }
+    }
+
+    fn set_trust(&mut self, now: Instant, _: GroupId, trust: Trust) -> bool {
+        self.advance_clock(now);
+        let Some(current) = self.trust.get_mut() else { return false };
+        let previous = core::mem::replace(current, trust);
+
+        // Rule replicated.doubted.withheld: A state that may be wrong is not copied to a peer.
+        if trust != Trust::Full {
+            self.raft.withdraw_snapshots();
+        }
+        if trust == Trust::Revoked {
+            self.request_copy();
+        } else if previous == Trust::Revoked {
+            self.raft.keep_state();
+        }
+        true
     }
 
     fn set_lacks_space(&mut self, lacks_space: bool) {

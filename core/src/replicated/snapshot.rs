@@ -149,6 +149,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         };
         let (entries, bytes) = (self.limits.snapshot_entries, self.limits.snapshot_bytes);
         let is_awaited = self.is_snapshot_requested || self.raft.awaits_snapshot();
+        // Rule replicated.doubted.log: A state that may be wrong replaces the log only for lack of space.
+        if self.is_state_doubted() && !self.is_snapshot_requested && !self.needs_space() {
+            return false;
+        }
         if len < entries && size_bytes < bytes && !is_awaited || self.is_snapshot_postponed(is_awaited) {
             return false;
         }
@@ -182,9 +186,12 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         (self.applied.index > base || is_repeated && self.applied.index == base && base > Index::default())
             // Rule replicated.state.lost: A node without the state writes no snapshot.
             && !self.raft.lacks_state()
-            && (is_awaited || !(keeps_log || frees_too_little)
-            // Entries that can leave memory need no snapshot for that.
-            || self.is_log_nearly_full() && (!is_on_disk || self.raft.exceeds_disk_limit(1)))
+            && (is_awaited || !(keeps_log || frees_too_little) || self.needs_space())
+    }
+
+    /// Returns true if only a snapshot lets the log grow. Entries that can leave memory need none for that.
+    fn needs_space(&self) -> bool {
+        self.is_log_nearly_full() && (!self.raft.is_log_on_disk() || self.raft.exceeds_disk_limit(1))
     }
 
     /// Returns true if the log has no space for the largest command.
