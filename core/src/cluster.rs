@@ -7,7 +7,8 @@
 //! **Guarantees.** A healthy majority serves, whatever the other nodes claim. A cluster begins by an explicit
 //! act, or when three or more nodes with the same list all meet empty. An ID is given to one data directory,
 //! once. No node handles the messages of a peer that has lost data which it remembers. A node gives up its
-//! data only for a new ID that a majority has committed.
+//! data only for a new ID that a majority has committed. A replica that differs from a majority gives up its
+//! state, and keeps its ID, its log and its vote.
 //!
 //! **Assumes** what [`raft`](crate::raft) assumes, except that a minority of the nodes may lose its data.
 //!
@@ -56,6 +57,8 @@ mod admission;
 #[cfg(feature = "alloc")]
 mod bootstrap;
 #[cfg(feature = "alloc")]
+mod comparison;
+#[cfg(feature = "alloc")]
 mod controller;
 #[cfg(feature = "alloc")]
 mod durable_machine;
@@ -88,8 +91,9 @@ mod table;
 
 #[cfg(feature = "alloc")]
 pub use {
+    comparison::Digest,
     durable_machine::{NODE_GROUP, StoredRecord, TABLE_GROUP},
-    health::{Digest, DiskSpace, DiskState},
+    health::{DiskSpace, DiskState},
     machine::Cluster,
     member::NodeRecord,
     message::{Greeting, Message},

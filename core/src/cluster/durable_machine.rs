@@ -36,7 +36,7 @@ const MAX_GREETING_BYTES: usize = 64 << 10;
 /// instead.
 const MACHINE_TAG: u8 = 0xC0;
 const TABLE_TAG: u8 = 0xC1;
-const NODE_TAG: u8 = 0xC3;
+const NODE_TAG: u8 = 0xC4;
 
 /// A record in the log of a node, for programs that read the data of one that does not run.
 #[derive(Debug)]

@@ -1,67 +1,15 @@
-//! Replicas that differ or fall behind, and disks that fill up.
+//! Replicas that fall behind, and disks that fill up.
 
-use crate::groups::{GroupStatus, MemberRole};
-use crate::{GroupId, Index, Instant, NodeId};
-use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
+use crate::groups::GroupStatus;
+use crate::{Index, Instant};
 use alloc::vec::Vec;
 use core::time::Duration;
-use serde::{Deserialize, Serialize};
 
-/// The number of digests that are kept of each node in each group. Replicas reach an entry at different
-/// times.
-const KEPT_DIGESTS: usize = 8;
 /// Limits for the share of a disk that is left to the log: a 32nd.
 const MIN_LOG_BYTES: u64 = 16 << 20;
 const MAX_LOG_BYTES: u64 = 512 << 20;
 /// A node whose state is older than this cannot serve clients. An election takes less time.
 const MAX_STALENESS: Duration = Duration::from_secs(2);
-
-/// A hash of the state of a group. All replicas compute one after the same entries.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Digest {
-    /// The group whose state was hashed.
-    pub group: GroupId,
-    /// The last applied entry.
-    pub index: Index,
-    /// Names the way in which the hash is computed. Only hashes of one scheme are compared.
-    pub scheme: u8,
-    /// Equal on all replicas that have the same state.
-    pub hash: u64,
-}
-
-/// The latest digests of all replicas.
-#[derive(Debug, Default)]
-pub(super) struct Digests {
-    latest: BTreeMap<(GroupId, NodeId), VecDeque<Digest>>,
-    /// Replicas that have differed from this node since its start.
-    pub(super) differing: BTreeSet<(GroupId, NodeId)>,
-}
-
-impl Digests {
-    /// Adds the digest of a member of `group`. Returns whether a majority of the voters agrees on another
-    /// hash than this node, `own`.
-    pub(super) fn add(&mut self, group: &GroupStatus, own: NodeId, from: NodeId, digest: Digest) -> bool {
-        self.latest.retain(|&(of, node), _| of != group.group || group.role_of(node).is_member());
-        let kept = self.latest.entry((group.group, from)).or_default();
-        kept.truncate(KEPT_DIGESTS - 1);
-        kept.push_front(digest);
-        let hash_of = |node| {
-            let mut kept = self.latest.get(&(group.group, node))?.iter();
-            kept.find(|kept| (kept.index, kept.scheme) == (digest.index, digest.scheme)).map(|kept| kept.hash)
-        };
-        let Some(own) = hash_of(own) else { return false };
-        let others = group.members.iter().filter_map(|member| Some((member.id, hash_of(member.id)?)));
-        let others = others.filter(|(_, hash)| *hash != own);
-        self.differing.extend(others.clone().map(|(node, _)| (group.group, node)));
-        let voters = group.members.iter().filter(|member| member.role.is_member());
-        let voters = voters.filter(|member| member.role != MemberRole::Learner);
-        // Rule cluster.digest.majority: A replica gives up its data only if a majority agrees on other ones.
-        others.into_iter().any(|(_, hash)| {
-            voters.clone().filter(|voter| hash_of(voter.id) == Some(hash)).count()
-                > voters.clone().count() / 2
-        })
-    }
-}
 
 /// Measures how far the state of this node is behind its groups, in time. A busy node always lacks some
 /// entries, so their number says little.

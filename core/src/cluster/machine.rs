@@ -1,7 +1,8 @@
 //! The machine that a driver runs: a joiner, or a member with the machine of the application.
 
 use super::admission::{PeerSession, Standing};
-use super::health::{Digest, DiskState};
+use super::comparison::Digest;
+use super::health::DiskState;
 use super::joiner::Joiner;
 use super::member::Member;
 use super::message::{Greeting, Message, Sender};
@@ -13,7 +14,8 @@ use super::table::{Rejection, Table};
 use crate::multi_raft::GroupMachine;
 use crate::replicated::output::ReplicatedPlan;
 use crate::{
-    DurableMachine, Input, Instant, Machine, Membership, NodeId, Output, OutputOf, SplitPoll, Write,
+    DurableMachine, GroupId, Index, Input, Instant, Machine, Membership, NodeId, Output, OutputOf, SplitPoll,
+    Write,
 };
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -127,6 +129,12 @@ impl<M: DurableMachine> Cluster<M> {
         &self.status
     }
 
+    /// The last entry after which a quorum of voters has had the same [`Digest`] as this node, in this run.
+    pub fn confirmed(&self, group: GroupId) -> Index {
+        let State::Member(member, _) = &self.state else { return Index::default() };
+        member.node.comparisons.confirmed(group)
+    }
+
     /// Why this node has stopped, until [`Event::Stopped`] has reported that.
     pub const fn stop(&self) -> Option<&Stop> {
         if let State::Stopped(stop) = &self.state { stop.as_ref() } else { None }
@@ -212,12 +220,24 @@ impl<M: DurableMachine> Cluster<M> {
                     self.free_storage(now);
                 }
             }
-            Fact::Digest(digest) => member.node.on_digest(member.node.id(), digest),
+            Fact::Digest(digest) => {
+                let id = member.node.id();
+                self.on_digest(id, digest);
+            }
             Fact::Damage => member.node.lose(Loss::Damaged),
             Fact::LostState => {
                 machine.as_groups().into_iter().for_each(|groups| groups.lose_state());
+                member.node.condition.has_lost_state = true;
                 self.tick();
             }
+        }
+    }
+
+    fn on_digest(&mut self, from: NodeId, digest: Digest) {
+        let Some((member, _)) = self.running(self.now) else { return };
+        let has_new_verdict = member.node.on_digest(from, digest);
+        if has_new_verdict {
+            self.tick();
         }
     }
 
@@ -247,7 +267,7 @@ impl<M: DurableMachine> Cluster<M> {
             }
             Message::Digest { session, digest } => {
                 if let Some(from) = sender(session) {
-                    member.node.on_digest(from, digest);
+                    self.on_digest(from, digest);
                 }
             }
         }
@@ -290,7 +310,7 @@ impl<M: DurableMachine> Cluster<M> {
                     self.state = State::Stopped(None);
                     return Some(Plan::Stopped(stop));
                 }
-                if let Some((session, digest)) = member.node.plan_digest() {
+                if let Some((session, digest)) = member.node.comparisons.plan_digest() {
                     return Some(Plan::Digest(session, digest));
                 }
             }
@@ -415,6 +435,10 @@ impl<M: DurableMachine> Machine for Cluster<M> {
             // Rule cluster.suspended.requests: A suspended node refuses requests. If its old data name it as
             // the only voter, it would answer them without any peer.
             (request, Some((member, _))) if member.node.condition.standing == Standing::Suspended => {
+                refuse(request, Reason::NotMember)
+            }
+            // Rule cluster.differs.requests: A node whose state a quorum has rejected serves no request.
+            (request @ Request::Machine(_), Some((member, _))) if member.node.is_rejected() => {
                 refuse(request, Reason::NotMember)
             }
             (Request::Machine(request), Some((member, machine))) => match version_of(&request) {

@@ -1,8 +1,9 @@
 //! A node with an ID: what it stores about itself, what it says to its peers, and what it reports.
 
 use super::admission::{AddressHistory, PeerSession, Relation, Standing};
+use super::comparison::{Comparisons, Verdicts};
 use super::controller::Controller;
-use super::health::{Digest, Digests, DiskState, Freshness};
+use super::health::{DiskState, Freshness};
 use super::joiner::REPORT_WAIT_AFTER;
 use super::lineage::Lineage;
 use super::message::{Condition, MemberGreeting};
@@ -14,15 +15,13 @@ use crate::durable::{Gated, Ledger};
 use crate::groups::{GroupStatus, Groups, MemberRole};
 use crate::rng::mix;
 use crate::{Instant, NodeId, Receipt, Write};
-use alloc::collections::{BTreeSet, VecDeque};
+use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use core::time::Duration;
 use serde::{Deserialize, Serialize};
 
 /// The number of its own incarnations that a node lists.
 const LISTED_INCARNATIONS: usize = 256;
-/// Digests that wait to be sent. Further ones are dropped: the next comparison follows.
-const MAX_QUEUED_DIGESTS: usize = 4096;
 /// A stall is reported after this long, which an election does not take.
 const STALL_TIME: Duration = Duration::from_secs(2);
 
@@ -38,6 +37,8 @@ pub struct NodeRecord {
     pub(super) accuser: Option<NodeId>,
     /// Set once the data are known to be unusable.
     pub(super) loss: Option<Loss>,
+    /// The groups in which the replica of this node has differed from others.
+    pub(super) verdicts: Verdicts,
 }
 
 impl NodeRecord {
@@ -48,6 +49,7 @@ impl NodeRecord {
             addresses: AddressHistory::default(),
             accuser: None,
             loss: None,
+            verdicts: Verdicts::new(),
         }
     }
 }
@@ -78,8 +80,7 @@ pub(super) struct LocalNode {
     begun: Gated<()>,
     stop: Option<Gated<Stop>>,
     freshness: Freshness,
-    digests: Digests,
-    digests_due: VecDeque<(PeerSession, Digest)>,
+    pub(super) comparisons: Comparisons,
 }
 
 #[derive(Debug)]
@@ -105,6 +106,7 @@ impl Member {
         }
         ledger.stage();
         let standing = record.accuser.map_or(Standing::Undisputed, |_| Standing::Suspended);
+        let comparisons = Comparisons::restore(&mut record.verdicts);
         let node = LocalNode {
             now,
             elapsed: Duration::ZERO,
@@ -123,8 +125,7 @@ impl Member {
             ledger,
             stop: None,
             freshness: Freshness::default(),
-            digests: Digests::default(),
-            digests_due: VecDeque::new(),
+            comparisons,
         };
         Self { node, controller }
     }
@@ -148,6 +149,9 @@ impl Member {
         // peers.
         node.elapsed = node.now.since(node.ticked_at).min(2 * INTERVAL);
         node.ticked_at = node.now;
+        if let Some(groups) = groups.as_deref_mut() {
+            node.update_trust(groups);
+        }
         node.groups = groups.as_ref().map(|groups| groups.statuses()).unwrap_or_default();
         let is_stalled = node.groups.iter().any(|group| group.stall.is_some());
         node.stalled = if is_stalled { node.stalled + node.elapsed } else { Duration::ZERO };
@@ -158,6 +162,7 @@ impl Member {
             is_ready: all().all(|group| group.role_of(node.id()).is_member()),
             has_diverged: all().any(|group| group.has_diverged),
             is_disk_almost_full: node.disk != DiskState::Ample,
+            has_lost_state: node.condition.has_lost_state && all().any(|group| group.lacks_state),
             ..node.condition
         };
         // Rule cluster.lineage.outdated: A follower that has lost acknowledged entries is shut out.
@@ -176,6 +181,10 @@ impl Member {
         };
         node.update_standing(&members, leader);
         node.update_sessions();
+        node.review_verdicts();
+        if let Some(groups) = groups.as_deref_mut() {
+            node.update_trust(groups);
+        }
         node.condition.can_serve = controller.is_some() && node.keeps_up();
         if let (Some(controller), Some(groups)) = (controller.as_mut(), groups.as_deref_mut()) {
             // Rule cluster.bootstrap.abandon: Only a node without any entry gives up its cluster.
@@ -185,8 +194,8 @@ impl Member {
             }
             controller.tick(node, groups);
         }
-        if node.disk == DiskState::Full {
-            // A leader that cannot write commits nothing.
+        // A leader that cannot write commits nothing, and one in quarantine gives no copies.
+        if node.disk == DiskState::Full || node.is_quarantined() {
             self.resign(groups);
         }
     }
@@ -199,6 +208,7 @@ impl Member {
         let is_quiet = self.controller.is_none() && !is_alarming;
         let settled = if is_quiet { self.node.settled_peers() } else { Vec::new() };
         self.node.peers.greet(|peer| peer.as_member().is_none_or(|theirs| !settled.contains(&theirs.id)));
+        self.node.repeat_digests();
     }
 
     pub(super) fn resign(&mut self, groups: Option<&mut (dyn Groups + '_)>) {
@@ -226,6 +236,7 @@ impl Member {
             version,
             claim: node.claim_for(peer),
             condition: node.condition,
+            verdicts: node.record.verdicts.clone(),
             contacts: contacts.map(|(peer, theirs)| (theirs.id, peer.info().address.clone())).collect(),
             addresses: node.record.addresses.clone(),
             request: controller.as_ref().and_then(|controller| controller.own_request(node, peer)),
@@ -236,10 +247,9 @@ impl Member {
     pub(super) fn status(&self) -> Status {
         let Self { node, controller } = self;
         let (identity, lineage) = (&node.record.identity, &node.record.lineage);
-        let is_member = |id| node.groups.iter().any(|group| group.role_of(id).is_member());
         let mut problems =
             Vec::from_iter(node.condition.has_diverged.then_some(Problem::Diverged(identity.id)));
-        problems.extend(node.groups.iter().any(|group| group.lacks_state).then_some(Problem::LostState));
+        problems.extend(node.condition.has_lost_state.then_some(Problem::LostState));
         if let (Standing::Suspended, Some(known_to)) = (node.condition.standing, node.record.accuser) {
             let awaits_id = Problem::AwaitsId(Loss::Outdated { known_to });
             problems.push(if controller.is_some() { awaits_id } else { Problem::LostData(identity.id) });
@@ -256,8 +266,7 @@ impl Member {
                 Relation::Duplicate | Relation::Moved | Relation::TooOld => None,
             });
         }
-        let differing = node.digests.differing.iter().filter(|(_, other)| is_member(*other));
-        problems.extend(differing.map(|&(group, node)| Problem::Differs { group, node }));
+        problems.extend(node.differences());
         // A node that restarts applies old changes again, so their members may be long gone.
         let members =
             self.all_groups().flat_map(|group| group.members.iter().filter(|member| group.keeps(member.id)));
@@ -315,6 +324,8 @@ impl LocalNode {
             && self.condition.is_ready
             && self.condition.standing != Standing::Suspended
             && self.groups.iter().all(|group| !group.lacks_state)
+            // Rule cluster.serve.differs: A node whose state is not trusted cannot serve.
+            && !self.condition.differs
     }
 
     /// Stores a later version from the table in the identity, or stops the node if it cannot run that
@@ -329,17 +340,6 @@ impl LocalNode {
         }
         self.record.identity.version = version;
         self.save_identity();
-    }
-
-    /// Compares the digest of a member with the others. One of this node is sent to all.
-    pub(super) fn on_digest(&mut self, from: NodeId, digest: Digest) {
-        if from == self.id() && self.digests_due.len() < MAX_QUEUED_DIGESTS {
-            self.digests_due.extend(self.sessions.iter().map(|session| (*session, digest)));
-        }
-        let Some(group) = self.groups.iter().find(|group| group.group == digest.group) else { return };
-        if self.digests.add(group, self.record.identity.id, from, digest) {
-            self.lose(Loss::Differs { group: digest.group, index: digest.index });
-        }
     }
 
     /// Begins a new incarnation without a restart. Earlier copies of this directory do not list it, so the
@@ -387,10 +387,6 @@ impl LocalNode {
 
     pub(super) const fn plan_save(&mut self) -> Option<Write<()>> {
         if self.ledger.has_unsaved() { Some(self.ledger.write((), true)) } else { None }
-    }
-
-    pub(super) fn plan_digest(&mut self) -> Option<(PeerSession, Digest)> {
-        self.digests_due.pop_front()
     }
 
     /// The reason to stop, once it is durable.

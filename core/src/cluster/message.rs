@@ -1,7 +1,7 @@
 //! The messages between the nodes of a cluster.
 
 use super::admission::{AddressHistory, Standing};
-use super::health::Digest;
+use super::comparison::{Digest, Verdicts};
 use super::lineage::Claim;
 use super::settings::{Identity, IdentityFile, Start};
 use super::status::Stop;
@@ -107,6 +107,8 @@ pub(super) struct MemberGreeting {
     /// The ID under which the receiver has greeted, and the claim for it.
     pub(super) claim: Option<(NodeId, Claim)>,
     pub(super) condition: Condition,
+    /// The groups in which the sender's replica has differed from others.
+    pub(super) verdicts: Verdicts,
     /// The members that the sender admits and hears, with their addresses.
     pub(super) contacts: Vec<(NodeId, String)>,
     pub(super) addresses: AddressHistory,
@@ -135,13 +137,21 @@ pub(super) struct Condition {
     /// It keeps up with all groups. Fixed members seldom greet, and do not report that.
     pub(super) can_serve: bool,
     pub(super) standing: Standing,
+    /// Its state is not trusted in some group.
+    pub(super) differs: bool,
+    /// Its application has lost the state that it stores itself, and no copy has arrived yet.
+    pub(super) has_lost_state: bool,
 }
 
 impl Condition {
     /// Returns true if something is wrong. Fixed members then go on greeting, so that they learn when it
     /// ends.
     pub(super) const fn is_alarming(self) -> bool {
-        self.has_diverged || self.is_disk_almost_full || !matches!(self.standing, Standing::Undisputed)
+        self.has_diverged
+            || self.differs
+            || self.has_lost_state
+            || self.is_disk_almost_full
+            || !matches!(self.standing, Standing::Undisputed)
     }
 }
 

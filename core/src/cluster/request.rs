@@ -1,7 +1,8 @@
 //! The requests, records and events of a [`Cluster`](super::Cluster).
 
+use super::comparison::Digest;
 use super::controller::TableEvent;
-use super::health::{Digest, DiskSpace};
+use super::health::DiskSpace;
 use super::member::NodeRecord;
 use super::settings::Identity;
 use super::status::{Problem, Status, Stop};
@@ -54,6 +55,10 @@ pub enum Fact {
     /// The free space. Report it a few times a second while it may run out.
     DiskSpace(DiskSpace),
     /// The state of a group on this node. The node compares it with that of the others.
+    ///
+    /// A node that differs from a majority keeps its log and its vote. It refuses requests, and reports
+    /// [`Problem::Outvoted`], until it has asked the driver to load a snapshot from a leader. That snapshot
+    /// replaces the state, even if the application stores a later one itself.
     Digest(Digest),
     /// The store cannot read a snapshot or a part of its log.
     Damage,
@@ -101,7 +106,7 @@ pub enum Refusal<R, F> {
 /// Why the cluster has refused a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// This node has no ID yet, is suspended, or stops.
+    /// This node has no ID yet, is suspended, has another state than a majority, or stops.
     NotMember,
     /// The request needs this version, which the cluster does not use yet: see [`Operation::Upgrade`].
     Version(u8),

@@ -77,13 +77,6 @@ pub enum Loss {
     },
     /// Its log or a snapshot cannot be read.
     Damaged,
-    /// A majority has another state after the same entries.
-    Differs {
-        /// The group whose replicas differ.
-        group: GroupId,
-        /// The last of these entries.
-        index: Index,
-    },
 }
 
 impl fmt::Display for Loss {
@@ -98,14 +91,6 @@ impl fmt::Display for Loss {
                 known_to.get()
             ),
             Self::Damaged => f.write_str("this node has lost data: its log is damaged or missing"),
-            Self::Differs { group, index } => {
-                let (group, index) = (group.get(), index.get());
-                write!(
-                    f,
-                    "the state of this node differs from that of a majority, in group {group} at entry \
-                     {index}"
-                )
-            }
         }
     }
 }
@@ -166,18 +151,56 @@ pub enum Problem {
     LostData(NodeId),
     /// This member has committed entries that its leader lacks: acknowledged commands were lost.
     Diverged(NodeId),
-    /// A member has another state than this node after the same entries.
+    /// A peer has another state or other replies than this node, or reports that a majority has outvoted it.
+    /// If this node may be the wrong one, it also reports [`Disputed`](Self::Disputed).
     Differs {
         /// The group whose replicas differ.
         group: GroupId,
-        /// The other member. Either of the two may be the wrong one.
+        /// The peer.
         node: NodeId,
     },
+    /// This node differs from a majority. It votes, serves nothing, and waits for a copy of the state.
+    Outvoted {
+        /// The group whose replicas differ.
+        group: GroupId,
+        /// The entry after which they were compared.
+        index: Index,
+    },
+    /// This node differs from a majority again after a copy, or its machine cannot take one. It votes, and
+    /// serves nothing until it restarts.
+    Quarantined {
+        /// The group whose replicas differ.
+        group: GroupId,
+        /// The entry after which they were compared.
+        index: Index,
+    },
+    /// This node differs from a voter, and no majority agrees with either. It keeps its state, its last
+    /// snapshot and the log after that, and gives no copies, until a later comparison decides.
+    Disputed {
+        /// The group whose replicas differ.
+        group: GroupId,
+        /// The entry after which they were compared.
+        index: Index,
+    },
+}
+
+impl Problem {
+    /// Returns true if the problem is that of a peer, and says nothing about the health of this node.
+    pub const fn concerns_peer(&self) -> bool {
+        matches!(self, Self::Differs { .. })
+    }
+
+    /// Returns true if a comparison has shown that the state of this node is wrong, or may be.
+    pub const fn distrusts_state(&self) -> bool {
+        matches!(self, Self::Outvoted { .. } | Self::Quarantined { .. } | Self::Disputed { .. })
+    }
 }
 
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         const MAJORITY: &str = "which needs a majority of the voters";
+        const CAUSES: &str = "look for a command that is not deterministic, a change of the application \
+            without a new `VERSION`, or faulty hardware";
         match self {
             Self::AwaitsNodes(nodes) => {
                 f.write_str("this node is empty, and a cluster begins once all listed nodes have met")?;
@@ -236,10 +259,31 @@ impl fmt::Display for Problem {
             ),
             Self::Differs { group, node } => write!(
                 f,
-                "this node and node {} have different data in group {}: a node that differs from a majority \
-                 replaces its data by itself; only if this lasts, remove the one that you trust less",
+                "node {} has other data than this node in group {}: a node that differs from a majority gets \
+                 a copy by itself; if this lasts, see the status of that node",
                 node.get(),
                 group.get()
+            ),
+            Self::Outvoted { group, index } => write!(
+                f,
+                "the state of this node differs from that of a majority, in group {} at entry {}: it serves \
+                 again once it has a copy; {CAUSES}",
+                group.get(),
+                index.get()
+            ),
+            Self::Quarantined { group, index } => write!(
+                f,
+                "the state of this node differs from that of a majority, in group {} at entry {}, and a copy \
+                 does not help: it only votes until it restarts; {CAUSES}",
+                group.get(),
+                index.get()
+            ),
+            Self::Disputed { group, index } => write!(
+                f,
+                "the replicas of group {} differ at entry {}, and no majority agrees: start all voters; if \
+                 this lasts, {CAUSES}, and restart all nodes with the corrected program",
+                group.get(),
+                index.get()
             ),
         }
     }

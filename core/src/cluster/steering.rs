@@ -69,7 +69,7 @@ impl Controller {
         groups.spread_leaders(&Vec::from_iter(leaders));
 
         let own = table.row(node.id()).map(|row| row.leadership);
-        let is_able = |id| node.condition_of(id).is_some_and(|condition| !condition.is_disk_almost_full);
+        let is_able = |id| node.condition_of(id).is_some_and(|it| !it.is_disk_almost_full && !it.differs);
         let better = voters.filter(|row| Some(row.leadership) > own && is_able(row.id));
         let better = better.max_by_key(|row| row.leadership).map(|row| row.id);
         if better.is_none() || node.led_groups().next().is_none() {
