@@ -6,7 +6,11 @@ use tracing::{error, info, warn};
 pub(crate) fn log_problem(problem: &Problem) {
     match problem {
         Problem::AwaitsId(_) | Problem::LostData(_) | Problem::LostState => warn!(code = "Q401", "{problem}"),
-        Problem::Diverged(_) | Problem::Differs { .. } => error!(code = "Q402", "{problem}"),
+        Problem::Diverged(_)
+        | Problem::Differs { .. }
+        | Problem::Outvoted { .. }
+        | Problem::Quarantined { .. }
+        | Problem::Disputed { .. } => error!(code = "Q402", "{problem}"),
         Problem::OtherCluster { .. } | Problem::OtherHistory { .. } => error!(code = "Q404", "{problem}"),
         Problem::TooOld { .. } => error!(code = "Q409", "{problem}"),
         Problem::Stalled { .. } => warn!(code = "Q101", "{problem}"),

@@ -77,6 +77,8 @@ pub(super) enum Task<S> {
     Open(Option<PathBuf>),
     /// Loads the body of a snapshot, unless the state has the entry with this index.
     Restore(Index, StoredBody),
+    /// Replaces a state that differs from that of a majority by the body of a leader's snapshot.
+    Repair(Index, StoredBody),
     /// Makes the state durable, and copies it as [`OpenState::body`] does.
     Copy { needs_state: bool, purpose: Purpose },
     /// Applies entries. If there are `reads`, even none, it then commits and runs them.
@@ -122,6 +124,8 @@ pub(super) enum Outcome<S> {
     Unchanged,
     /// The state is another one, so commands are skipped.
     Replaced,
+    /// The same, by a [`Task::Repair`].
+    Repaired,
     /// The state lacks entries that the log has dropped, and the snapshot has none.
     Lost,
     /// The snapshot cannot be read.
@@ -231,7 +235,8 @@ impl<S: StateMachine> Applier<S> {
             Task::Restore(last, _) if self.open.as_ref().is_some_and(|open| last <= open.applied) => {
                 return Ok(Outcome::Unchanged);
             }
-            Task::Restore(_, ref body) => self.restore(body, is_cancelled),
+            Task::Restore(_, ref body) => self.restore(body, Outcome::Replaced, is_cancelled),
+            Task::Repair(_, ref body) => self.restore(body, Outcome::Repaired, is_cancelled),
             Task::Copy { needs_state, purpose } => {
                 let copied = self.copy(needs_state);
                 let body =
@@ -279,6 +284,7 @@ impl<S: StateMachine> Applier<S> {
     fn restore(
         &mut self,
         body: &StoredBody,
+        success: Outcome<S>,
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<Outcome<S>, StateError> {
         let Some(directory) = &self.directory else { return Ok(Outcome::Unchanged) };
@@ -295,7 +301,7 @@ impl<S: StateMachine> Applier<S> {
         // Rule replica.state.lost: A state that lacks entries which the log has dropped is not used.
         Ok(self.open.as_ref().map_or(Outcome::Lost, |open| {
             info!(index = open.applied.get(), "restored the state from a snapshot");
-            Outcome::Replaced
+            success
         }))
     }
 
@@ -333,16 +339,17 @@ impl<S: StateMachine> Applier<S> {
         }
         effects.events.extend(open.take_events().into_iter().map(|event| (index, event)));
         if entry.comparison.is_some() && is_new {
-            let state_hash = if entry.comparison == Some(Comparison::All) { open.digest()? } else { None };
-            effects.has_hashed_state |= state_hash.is_some();
-            // Releases may encode equal values differently. So the scheme includes the version, and only
-            // digests of one scheme are compared.
-            let schemes = [0, 1].map(|kind| S::VERSION << 1 | kind);
-            let hashes = schemes.into_iter().zip([self.replies_hash.replace(0), state_hash]);
-            let digest = |(scheme, hash): (_, Option<_>)| {
-                Some(Digest { group: GroupId::default(), index, scheme, hash: hash? })
-            };
-            effects.digests.extend(hashes.filter_map(digest));
+            let state = (entry.comparison == Some(Comparison::All)).then(|| open.digest()).transpose()?;
+            effects.has_hashed_state |= state.flatten().is_some();
+            effects.digests.push(Digest {
+                group: GroupId::default(),
+                index,
+                // Releases may encode equal values differently, so their digests are not compared.
+                scheme: S::VERSION,
+                // The states of an application without a digest count as equal.
+                state: state.map(Option::unwrap_or_default),
+                replies: self.replies_hash.replace(0),
+            });
         }
         // Rule replica.state.encoding: A state that cannot be stored is reported before its first snapshot.
         if entry.comparison == Some(Comparison::All) && is_new {

@@ -47,6 +47,8 @@ pub(super) struct Backlog<S: StateMachine> {
     period: Duration,
     retry_at: Option<Instant>,
     last_comparison: Index,
+    /// Callers get this error while the state is not trusted.
+    refusal: Option<Error>,
 }
 
 /// A caller, with the time at which its request has come.
@@ -96,6 +98,7 @@ impl<S: StateMachine> Backlog<S> {
             period,
             retry_at: None,
             last_comparison: Index::default(),
+            refusal: None,
         }
     }
 
@@ -117,10 +120,16 @@ impl<S: StateMachine> Backlog<S> {
 
     /// A caller waits for the reply to the command with this index.
     pub(super) fn add_command(&mut self, index: Index, waiter: CommandWaiter<S>) {
-        self.commands.push_back((index, waiter));
+        match &self.refusal {
+            Some(error) => waiter.fail(error.clone().in_doubt()),
+            None => self.commands.push_back((index, waiter)),
+        }
     }
 
     pub(super) fn add_read(&mut self, read: Reader<S>, waiter: Waiter<Value>) {
+        if let Some(error) = &self.refusal {
+            return waiter.fail(error.clone());
+        }
         // Rule replica.read.inline: A read passes no entry that waits for the application.
         if let (Place::Here(applier), true) = (&self.applier, read.is_inline && self.steps.is_empty())
             && let Some(seen) = applier.show(Timestamp::default())
@@ -130,6 +139,14 @@ impl<S: StateMachine> Backlog<S> {
         }
         // Rule replica.read.order: A read follows all entries that the machine has applied.
         self.reads.push_back((self.taken + self.steps.len() as u64, read, waiter));
+    }
+
+    /// Fails all present and future callers with this error, or serves them again without one.
+    pub(super) fn set_refusal(&mut self, refusal: Option<Error>) {
+        if let Some(error) = &refusal {
+            self.fail_waiters(Instant::from_micros(u64::MAX), &|| error.clone());
+        }
+        self.refusal = refusal;
     }
 
     /// The next job, unless one is running. `time` is that of the cluster.
@@ -172,7 +189,7 @@ impl<S: StateMachine> Backlog<S> {
     fn take_task(&mut self, lent: &mut Lent) -> Task<S> {
         let Some((_, Step::Task(task))) = self.steps.pop_front() else { unreachable!("a task is next") };
         (self.taken, lent.size_bytes) = (self.taken + 1, self.max_bytes / MAX_TASKS);
-        if let Task::Restore(last, _) = task {
+        if let Task::Restore(last, _) | Task::Repair(last, _) = task {
             lent.through = last;
         }
         task
@@ -214,7 +231,7 @@ impl<S: StateMachine> Backlog<S> {
         observe: impl FnOnce(&mut Effects<S>, &Applier<S>, Duration),
     ) -> Result<Outcome<S>, String> {
         if let Place::Lent(lent) = &self.applier {
-            // The digests of an earlier machine could make a later one give up its data.
+            // The digests of an earlier machine could make a later one give up its state.
             effects.digests.retain(|_| !lent.is_cancelled.load(Ordering::Relaxed));
             effects.damage.take_if(|_| lent.is_cancelled.load(Ordering::Relaxed));
             observe(&mut effects, &applier, now.since(lent.began_at));

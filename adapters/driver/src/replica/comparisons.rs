@@ -22,8 +22,6 @@ pub(super) struct Comparisons {
     opened_at: Option<Instant>,
     /// The state is not hashed before this time, however often other nodes start.
     resting_until: Option<Instant>,
-    /// The times that this node has given up its data for a difference.
-    pub(super) differences: u32,
 }
 
 impl Comparisons {
@@ -34,7 +32,6 @@ impl Comparisons {
             changed_at: None,
             opened_at: None,
             resting_until: None,
-            differences: 0,
         }
     }
 
@@ -60,10 +57,11 @@ impl Comparisons {
         self.interval = took.saturating_mul(PAUSE_FACTOR).min(longest).max(self.timeout.saturating_mul(2));
     }
 
-    pub(super) fn is_due(&self, now: Instant, is_leader: bool) -> bool {
+    /// A node `repeats` comparisons if it leads, or waits for the end of a dispute.
+    pub(super) fn is_due(&self, now: Instant, repeats: bool) -> bool {
         // A node that has just started first meets all its peers.
         self.opened_at.is_some_and(|at| now.since(at) >= self.timeout / 2)
-            || is_leader && self.changed_at.is_some_and(|at| now.since(at) >= self.interval)
+            || repeats && self.changed_at.is_some_and(|at| now.since(at) >= self.interval)
     }
 
     pub(super) fn on_proposed(&mut self, now: Instant) {

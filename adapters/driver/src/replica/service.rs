@@ -5,6 +5,7 @@ mod calls;
 mod clients;
 mod health;
 mod queues;
+mod repair;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
@@ -12,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use quorate::cluster::{self, Cluster, DiskSpace, Fact, Loss};
+use quorate::cluster::{self, Cluster, DiskSpace, Fact};
 use quorate::codec::Malformed;
 use quorate::replicated::{self, Ticket};
 use quorate::{
@@ -35,6 +36,7 @@ use crate::network::{ClientConnections, ConnectionId};
 use crate::node::{Conditions, Event, Order, Reply, Service, StopReason};
 use crate::storage::StoredBody;
 use clients::Clients;
+use repair::Difference;
 
 /// The callers who wait, and the size of the commands that the log has not taken. Further ones are refused.
 pub(super) const MAX_WAITERS: usize = 1 << 16;
@@ -91,6 +93,7 @@ pub struct StateService<S: StateMachine> {
     defect: Option<Error>,
     /// The node waits for a copy of the state.
     is_lost: bool,
+    difference: Option<Difference>,
     /// The machine waits for its last write, and has no timers any more.
     is_stopping: bool,
     is_shutting_down: bool,
@@ -164,6 +167,7 @@ impl<S: StateMachine> StateService<S> {
             is_stalled: false,
             defect: None,
             is_lost: false,
+            difference: None,
             has_ended: false,
             report: Report::default(),
             is_report_due: true,
@@ -188,6 +192,11 @@ impl<S: StateMachine> StateService<S> {
     /// Copies the machine and the state for a backup. The machine has to have no outputs: only then does the
     /// backlog have all that the machine has applied or loaded.
     fn freeze(&mut self, machine: &Cluster<CommandLog>, reply: Reply<Result<Frozen, Error>>) {
+        // A state that may be wrong is not copied to a backup.
+        if let Some(difference) = &self.difference {
+            reply.answer(Err(difference.error()));
+            return;
+        }
         match machine.machine() {
             Some(log) if self.backlog.has_room() => {
                 let (mut head, last) =
@@ -203,6 +212,12 @@ impl<S: StateMachine> StateService<S> {
     fn on_lost(&mut self) {
         self.is_lost = true;
         self.facts.push(Fact::LostState);
+    }
+
+    fn on_replaced(&mut self) {
+        self.is_lost = false;
+        self.is_report_due = true;
+        self.observer.on_skipped();
     }
 
     fn start_job(&mut self, time: Timestamp) {
@@ -251,6 +266,7 @@ impl<S: StateMachine> Service for StateService<S> {
         (self.now, self.is_queue_due) = (now, false);
         self.open_state(machine);
         self.facts.drain(..).for_each(|fact| _ = machine.request(now, cluster::Request::Fact(fact)));
+        self.follow_verdict(machine);
         self.local.version = machine.status().version;
         machine.machine().into_iter().for_each(|log| log.application().local.set(self.local));
         if now >= self.watch_at {
@@ -277,10 +293,9 @@ impl<S: StateMachine> Service for StateService<S> {
                 self.delivered = last;
                 self.comparisons.on_opened(self.now);
                 self.lock_waits.expire(NEVER);
-                self.body
-                    .take()
-                    .into_iter()
-                    .for_each(|body| self.backlog.add_task(self.now, Task::Restore(last.index, body)));
+                if let Some(body) = self.body.take() {
+                    self.load_body(last.index, body);
+                }
             }
             replicated::Event::Notification(Delivery::WaitEnded(session, outcome)) => {
                 self.lock_waits.on_ended(session, outcome)
@@ -333,11 +348,16 @@ impl<S: StateMachine> Service for StateService<S> {
     fn on_done(&mut self, now: Instant, done: Done<S>) -> Result<(), StopReason> {
         self.query_bytes.store(0, Ordering::Relaxed);
         self.note_defect(done.applier.defect());
+        let is_trusted = self.difference.is_none();
         let Self { backlog, observer, local, facts, comparisons, history, .. } = self;
         let mut is_damaged = false;
         let outcome = backlog.on_done(now, done, |effects, applier, took| {
             is_damaged = effects.damage.is_some();
-            observer.on_applied(&effects.applied, applier.applied());
+            let shown = if is_trusted { &effects.applied[..] } else { &[] };
+            if shown.len() < effects.applied.len() {
+                observer.on_skipped();
+            }
+            observer.on_applied(shown, applier.applied());
             history.on_applied(applier.applied(), std::mem::take(&mut effects.events), effects.gap);
             local.deadline = applier.deadline;
             if effects.has_hashed_state {
@@ -345,21 +365,16 @@ impl<S: StateMachine> Service for StateService<S> {
             }
             facts.extend(effects.digests.drain(..).map(Fact::Digest));
         });
-        if self.comparisons.differences > 1 && !self.has_ended {
-            let cause = "it has differed from a majority again, after a copy of their state: look for a \
-                change of the application without a new `VERSION`, or for something that is not \
-                deterministic";
-            return Err(StopReason::Application(cause.into()));
-        }
         // Rule replica.damage.copy: A node whose state is damaged asks for a copy.
         if is_damaged && !self.is_lost {
             self.on_lost();
         }
         match outcome.map_err(StopReason::Application)? {
             Outcome::Unchanged | Outcome::Postponed(_) | Outcome::Read(_) => {}
-            Outcome::Replaced => {
-                (self.is_lost, self.is_report_due) = (false, true);
-                self.observer.on_skipped();
+            Outcome::Replaced => self.on_replaced(),
+            Outcome::Repaired => {
+                self.set_difference(None);
+                self.on_replaced();
             }
             Outcome::Lost => self.on_lost(),
             Outcome::Unreadable(error) if error.is_damaged() => {
@@ -402,8 +417,7 @@ impl<S: StateMachine> Service for StateService<S> {
     }
 
     fn on_stop(&mut self, reason: &StopReason, is_final: bool) {
-        self.comparisons.differences +=
-            u32::from(matches!(reason, StopReason::DataLost(Loss::Differs { .. })));
+        self.set_difference(None);
         let error = Error::from(reason.clone());
         for submission in std::mem::take(&mut self.pending).into_values() {
             let is_read = matches!(submission, Submission::Read(..));

@@ -153,9 +153,33 @@ fn replica_that_differs_gets_the_state_of_the_majority() {
     let lists = |nodes: &mut Nodes| {
         handles.each_ref().map(|node| nodes.complete(node.read(|list| list.0.clone())).expect("it serves"))
     };
+    let id = handles[0].status().id;
     ERROR.set(1);
     assert_eq!(nodes.complete(handles[0].command(7)), Ok(7));
     assert_eq!(lists(&mut nodes), [[8], [7], [7]]);
     nodes.run_for(5 * TIMEOUT);
     assert_eq!(lists(&mut nodes), [[7]; 3]);
+    assert_eq!(handles[0].status().id, id);
+}
+
+#[test]
+fn replica_that_differs_twice_serves_nothing_and_fails_no_peer() {
+    let (mut nodes, [odd, healthy, _]) = Nodes::start();
+    for _ in 0..2 {
+        // The first node to apply the command has the error.
+        nodes.job_times = [Duration::ZERO, Duration::MAX, Duration::MAX];
+        ERROR.set(1);
+        assert_eq!(nodes.complete(odd.command(7)), Ok(7));
+        nodes.job_times = [Duration::ZERO; 3];
+        nodes.run_for(5 * TIMEOUT);
+    }
+
+    assert!(matches!(odd.status().problems[..], [Problem::Quarantined { .. }]));
+    assert_eq!(nodes.complete(odd.read_stale(|_| ())).map_err(|error| error.kind()), Err(ErrorKind::Unavailable));
+    assert!(matches!(healthy.status().problems[..], [Problem::Differs { .. }]));
+    assert_eq!(nodes.complete(healthy.health()), Ok(()));
+
+    nodes.set_cut(2, true);
+    nodes.run_for(2 * TIMEOUT);
+    assert_eq!(nodes.complete(healthy.command(8)), Ok(8));
 }

@@ -156,6 +156,8 @@ fn format_status(
             Problem::Differs { group, node } => {
                 differing.push(Value::map([("group", Value::integer(group.get())), ("node", number(node))]));
             }
+            // The peers of such a node report it, and a dispute has two parties.
+            Problem::Outvoted { .. } | Problem::Quarantined { .. } | Problem::Disputed { .. } => {}
             Problem::Diverged(node) => diverged.push(number(node)),
             Problem::OtherCluster { address, .. } => others.push(Value::text(address)),
             Problem::OtherHistory { address } => histories.push(Value::text(address)),

@@ -112,7 +112,9 @@ impl<S: Service> Monitor<S> {
         for session in node.locks.iter_mut().filter_map(|lock| lock.session.as_mut()) {
             *session = numbering.to_client(*session);
         }
-        let differs = |problem: &&Problem| matches!(problem, Problem::Differs { .. } | Problem::Diverged(_));
+        let differs = |problem: &&Problem| {
+            problem.distrusts_state() || matches!(problem, Problem::Differs { .. } | Problem::Diverged(_))
+        };
         let (disk, counters) = (self.host.disk(), &node.counters);
         let certificate_ends_at = self
             .tls

@@ -121,7 +121,7 @@ fn change_log(directory: &Path, from: &[u8], to: &[u8]) {
 }
 
 #[test]
-fn node_with_other_data_than_a_majority_replaces_itself() {
+fn node_with_other_data_than_a_majority_gets_a_copy() {
     for size in [2, 3] {
         let data = TempDir::new().expect("a directory");
         let (peers, clients): (Vec<_>, Vec<_>) = (0..size).map(|_| (free_address(), free_address())).unzip();
@@ -151,10 +151,10 @@ fn node_with_other_data_than_a_majority_replaces_itself() {
         wait_for_status(&clients[0], size);
         write_for_an_interval(&clients[0]);
         if size == 3 {
-            wait_for_member(&clients[0], 4);
-            assert_eq!(request_until_available(&clients[last], "GET k", 14), "$8\r\noriginal\r\n");
-            // The difference is reported until the old ID has left.
             let started = Instant::now();
+            while request_until_available(&clients[last], "GET k", 14) != "$8\r\noriginal\r\n" {
+                assert!(started.elapsed() < TIMEOUT, "the node keeps its data");
+            }
             while wait_for_status(&clients[0], size)["differing_states"] != json!([]) {
                 assert!(started.elapsed() < TIMEOUT, "the difference stays");
             }
@@ -162,6 +162,7 @@ fn node_with_other_data_than_a_majority_replaces_itself() {
             assert!(replaced.terminate());
             replaced.0.stderr.take().expect("piped").read_to_string(&mut log).expect("text");
             assert!(log.contains("differs from that of a majority"), "{log}");
+            assert!(!directory(last).join("node-3").exists(), "the node has set its log aside");
         } else {
             // Nobody knows which of the two is right.
             let started = Instant::now();

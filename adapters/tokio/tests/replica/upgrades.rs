@@ -212,13 +212,19 @@ async fn node_whose_replay_differs_gives_up_its_state_in_an_idle_cluster() {
     let id = old[2].status().id;
     old[2].shutdown().await.expect("it ran");
     let careless = ready(machines.builder::<Careless>(2).name("Sum").timeout(Duration::from_secs(5))).await;
-    let status = status_where(&careless, |status| status.id != id).await;
-    assert!(status.to_string().contains("differs from that of a majority"), "{status}");
-    within(careless.ready()).await.expect("it has a copy");
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    assert_eq!(careless.read(|state| state.0).await, Ok(10));
+
     old[0].command(OldCommand::Add(10)).await.expect("a majority runs");
-    let stopped =
-        tokio::time::timeout(10 * crate::nodes::TIMEOUT, careless.stopped()).await.expect("it differs again");
-    assert!(stopped.is_err_and(|error| error.to_string().contains("without a new `VERSION`")));
+    tokio::time::sleep(10 * crate::nodes::TIMEOUT).await;
+    let refused = careless.read_stale(|state| state.0).await.expect_err("it differs again");
+    assert!(refused.to_string().contains("without a new `VERSION`"), "{refused}");
+
+    // It still votes.
+    old[1].shutdown().await.expect("it ran");
+    within(old[0].ready()).await.expect("a majority runs");
+    assert_eq!(old[0].command(OldCommand::Add(10)).await, Ok(30));
+    assert_eq!((old[0].health().await, careless.status().id), (Ok(()), id));
 }
 
 #[tokio::test]

@@ -43,7 +43,9 @@ impl<S: StateMachine> StateService<S> {
             Call::Events { key, .. } if key.len() > MAX_WATCHED_BYTES => {
                 waiter.fail(too_long(MAX_WATCHED_BYTES))
             }
-            Call::Events { .. } if self.member.is_none() => waiter.fail(self.unavailable()),
+            Call::Events { .. } if self.member.is_none() || self.difference.is_some() => {
+                waiter.fail(self.unavailable())
+            }
             Call::Events { key, after, patience } => {
                 self.history.watch(key, after, self.now.after(patience.min(self.timeout)), waiter.reply);
             }

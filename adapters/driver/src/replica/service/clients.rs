@@ -208,7 +208,7 @@ impl<S: StateMachine> StateService<S> {
     fn readiness(&self) -> Result<(), Error> {
         if self.is_shutting_down {
             Err(StopReason::Shutdown.into())
-        } else if self.leader.is_none() || self.is_lost || self.is_stalled {
+        } else if self.leader.is_none() || self.is_lost || self.is_stalled || self.difference.is_some() {
             Err(Error::new(
                 ErrorKind::Unavailable,
                 self.report.problem.as_deref().unwrap_or("the node knows no leader"),

@@ -7,7 +7,7 @@ use quorate::cluster::{self, Cluster};
 use quorate::replicated::{self, Failure, Ticket};
 use quorate::{Index, Instant, Machine};
 
-use super::{MAX_QUEUED_BYTES, MAX_WAITERS, PERIODS_PER_TIMEOUT, StateService};
+use super::{Difference, MAX_QUEUED_BYTES, MAX_WAITERS, PERIODS_PER_TIMEOUT, StateService};
 use crate::replica::backlog::Waiter;
 use crate::replica::call::Call;
 use crate::replica::log::{CommandLog, Feed, Operation, Proposal, Verdict};
@@ -66,6 +66,7 @@ impl<S: StateMachine> StateService<S> {
                 _ if !submission.is_wanted() => Err(Some(Error::new(ErrorKind::Refused, "it was dropped"))),
                 _ if submission.arrived_at().after(self.timeout) <= self.now => Err(Some(self.unavailable())),
                 _ if !is_open => Err(None),
+                Submission::Command(..) | Submission::Read(..) if self.difference.is_some() => Err(None),
                 // Rule replica.overload: The log gets no more commands than the application applies in time.
                 Submission::Command(..) if is_paced => Err(None),
                 Submission::Command(command, _) => {
@@ -129,9 +130,14 @@ impl<S: StateMachine> StateService<S> {
         if is_ready && is_leader && self.delivered.version < self.local.version {
             let _ = propose(machine, self.now, Operation::Tick);
         }
+        // Only a later comparison ends a dispute, and no caller gets a command into the log meanwhile.
+        let is_disputed = self.difference.as_ref().is_some_and(Difference::is_disputed);
+        if is_disputed {
+            self.comparisons.on_command(self.now);
+        }
         // Rule replica.compare: Replicas compare their digests now and then.
         if is_ready
-            && self.comparisons.is_due(self.now, is_leader)
+            && self.comparisons.is_due(self.now, is_leader || is_disputed)
             && propose(machine, self.now, Operation::Compare).is_ok()
         {
             self.comparisons.on_proposed(self.now);

@@ -142,7 +142,8 @@ impl Node {
                 self.waits.notify_range(readers, WaitEvent::Changed);
             }
             Notification::Digest(StateDigest { version, index, digest }) => {
-                self.report(Fact::Digest(Digest { group, index, scheme: version, hash: digest }));
+                let digest = Digest { group, index, scheme: version, state: Some(digest), replies: None };
+                self.report(Fact::Digest(digest));
             }
         }
     }

@@ -252,7 +252,7 @@ fn problems(nodes: &[NodeStatus], leaderless: &[String], findings: &Findings) ->
     for DifferingStates { group, nodes: [one, other] } in &findings.differing_states {
         lines.push(format!(
             "\nnodes {one} and {other} have different data in group {group}: the memory of one may have\n\
-             failed. A node that differs from a majority replaces itself: start all nodes.\n\
+             failed. A node that differs from a majority gets a copy: start all nodes.\n\
              If no majority agrees, replace the node that you trust less."
         ));
     }
