@@ -175,7 +175,10 @@ fn replica_that_differs_twice_serves_nothing_and_fails_no_peer() {
     }
 
     assert!(matches!(odd.status().problems[..], [Problem::Quarantined { .. }]));
-    assert_eq!(nodes.complete(odd.read_stale(|_| ())).map_err(|error| error.kind()), Err(ErrorKind::Unavailable));
+    assert_eq!(
+        nodes.complete(odd.read_stale(|_| ())).map_err(|error| error.kind()),
+        Err(ErrorKind::Unavailable)
+    );
     assert!(matches!(healthy.status().problems[..], [Problem::Differs { .. }]));
     assert_eq!(nodes.complete(healthy.health()), Ok(()));
 

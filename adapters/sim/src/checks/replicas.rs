@@ -6,6 +6,7 @@
 mod aimed;
 mod bad_requests;
 mod clients;
+mod differences;
 mod laggards;
 mod locks;
 mod nemesis;

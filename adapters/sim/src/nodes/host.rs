@@ -53,6 +53,8 @@ pub struct Host {
     pub(crate) member: Option<(ClusterId, NodeId)>,
     /// What the nemesis has done to its data, until that has healed.
     pub(crate) loss: Option<Loss>,
+    /// How the state of its application differs from the right one, or 0.
+    pub(crate) alteration: u64,
 }
 
 /// A delay that lasts for a while.
@@ -99,7 +101,7 @@ pub struct Process {
     pub(crate) fuse: Option<Fuse>,
     /// The version that it runs.
     pub(crate) release: u8,
-    /// How its application differs from the others, until the node has another state.
+    /// The mistake of its program. The next process has a corrected one.
     pub(crate) skew: Option<Skew>,
     /// Its disk or its application was made to fail.
     pub has_failed: bool,
@@ -118,11 +120,13 @@ pub struct Process {
     pub(crate) applied: Index,
 }
 
+/// A command that is not deterministic, and what it does on one host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Skew {
-    /// Only the reply to the command with this number.
-    Reply(u64),
-    State,
+pub(crate) struct Skew {
+    /// The number of the command.
+    pub(crate) command: u64,
+    pub(crate) alters_reply: bool,
+    pub(crate) alters_state: bool,
 }
 
 /// Ends a process after some more calls of its application. Each call counts before and after it.

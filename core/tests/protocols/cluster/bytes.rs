@@ -22,7 +22,7 @@ fn greeting_and_node_record_have_these_bytes() {
         [
             "000a686f7374323a373531310001e5c6f3e6a8dee9e0df01\
              01000101cfb5bf94b0d9c2c5ed0100020001000100000000",
-            "c3010701010101010a686f7374313a3735313100000101dfc48aa212000199a6e7c305000000"
+            "c4010701010101010a686f7374313a3735313100000101dfc48aa212000199a6e7c30500000000"
         ]
     );
 }
@@ -30,7 +30,7 @@ fn greeting_and_node_record_have_these_bytes() {
 #[test]
 fn messages_of_a_session_have_these_bytes() {
     // A `FlushReply` of the machine and one of the table, and a digest.
-    for (tag, content) in [(1, &[3, 5, 6][..]), (2, &[3, 5, 6]), (3, &[4, 5, 6, 7])] {
+    for (tag, content) in [(1, &[3, 5, 6][..]), (2, &[3, 5, 6]), (3, &[4, 5, 6, 1, 7, 1, 8])] {
         let bytes = [&[tag, 1, 2, 3, 4, 5, 6, 7, 8], content].concat();
         let (message, mut encoded) = (Node::decode_message(&bytes).expect("a message"), Vec::new());
         let decoded = match message {

@@ -2,12 +2,12 @@
 
 use super::hosts::{Disk, Hosts, NO_LEADER, address, id, joining};
 use crate::driver::Envelope;
+use quorate::GroupId;
 use quorate::cluster::{
-    Config, Digest, DiskSpace, Fact, Identity, IdentityFile, Loss, Operation, Problem, Rejection, Request,
-    Role, Start, Stop,
+    Config, DiskSpace, Fact, Identity, IdentityFile, Loss, Operation, Problem, Rejection, Request, Role,
+    Start, Stop,
 };
 use quorate::raft::Stall;
-use quorate::{GroupId, Index};
 
 #[test]
 fn emptied_node_votes_again_as_often_as_needed() {
@@ -386,24 +386,6 @@ fn message_of_an_earlier_incarnation_is_dropped() {
         hosts.step();
         assert_eq!(hosts.leader(follower), None);
     }
-}
-
-#[test]
-fn replica_gives_way_only_to_a_majority_with_one_digest() {
-    let (mut hosts, group) = (Hosts::three(), GroupId::default());
-    hosts.run_seconds(1);
-    let report = |hosts: &mut Hosts, index, hashes: [u64; 3]| {
-        for (host, hash) in (1..).zip(hashes) {
-            let digest = Digest { group, index: Index::new(index), scheme: 1, hash };
-            hosts.submit(host, Request::Fact(Fact::Digest(digest))).expect("a fact");
-        }
-        hosts.run_seconds(1);
-    };
-    report(&mut hosts, 10, [7, 8, 9]);
-    assert_eq!(hosts.problems(3), [1, 2].map(|node| Problem::Differs { group, node: id(node) }));
-    report(&mut hosts, 20, [7, 7, 9]);
-    assert!(hosts.has_stopped(3, &Stop::Lost(Loss::Differs { group, index: Index::new(20) })));
-    hosts.settle(1, &[1, 2, 4]);
 }
 
 #[test]

@@ -4,6 +4,7 @@ mod addresses;
 mod bootstrap;
 mod bytes;
 mod copies;
+mod differences;
 mod fixed;
 mod healing;
 mod hosts;

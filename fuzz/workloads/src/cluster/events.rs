@@ -6,10 +6,10 @@ use super::operator::LATEST_VERSION;
 use super::path::Path;
 use super::workload::{Context, Site};
 use quorate::cluster::{
-    DiskState, Identity, IdentityFile, Incarnation, Loss, Rejection, Removal, Role, Status, Stop,
+    DiskState, Identity, IdentityFile, Incarnation, Loss, Problem, Rejection, Removal, Role, Status, Stop,
 };
 use quorate::{ClusterId, NodeId};
-use quorate_sim::{At, Check, Disk, node_index};
+use quorate_sim::{At, Check, Disk, ensure, node_index};
 use std::time::Duration;
 
 impl<M: Shape> Site<M> {
@@ -50,6 +50,11 @@ impl<M: Shape> Site<M> {
                 || format!("{old:?}"),
             )?;
         }
+        let own = status.nodes.iter().find(|node| status.member.is_some_and(|(_, id)| id == node.row.id));
+        let differs = status.problems.iter().any(Problem::distrusts_state);
+        ensure(!differs || own.is_none_or(|own| !own.can_serve), "a node that differs cannot serve", || {
+            format!("host {} has {:?}", at.node, status.problems)
+        })?;
         self.limit.on_status(status);
         if status.disk == DiskState::Full {
             self.hit(Path::DiskFull);
@@ -96,7 +101,6 @@ impl<M: Shape> Site<M> {
         let (has_reason, path) = match &stop {
             Stop::Restart(file) => return self.on_restart(at, file.clone(), context),
             Stop::Lost(Loss::Outdated { .. }) => (host.directory.witnesses.is_some(), Some(Path::Outdated)),
-            Stop::Lost(Loss::Differs { .. }) => (host.directory.differs, Some(Path::Differed)),
             Stop::Lost(Loss::Empty | Loss::Damaged) => (false, None),
             Stop::Rejected(rejection) => {
                 host.rejection = Some(rejection.clone());

@@ -1,10 +1,11 @@
 //! Checks that each group has one history of commands, and that its clients see that one.
 
 use super::application::{GroupEvent, Link, Shape};
+use super::host::Skew;
 use super::trial::Trial;
 use super::workload::{Context, Site};
 use quorate::cluster::{Digest, Fact, Request};
-use quorate::{GroupId, replicated};
+use quorate::{GroupId, NodeId, replicated};
 use quorate_sim::{At, Check};
 use std::collections::BTreeMap;
 
@@ -23,6 +24,23 @@ pub(super) struct History {
 }
 
 impl<M: Shape> Site<M> {
+    /// No two wrong hashes are equal, so a majority that agrees is right.
+    fn report_digest(&mut self, node: NodeId, group: GroupId, link: Link, context: &mut Context<M>) {
+        let miscomputes = std::mem::take(&mut self.host(node).process.miscomputes);
+        let skew = if let Trial::WrongStates(_, skews) = &self.trial {
+            skews.get(&node).copied()
+        } else {
+            (miscomputes && self.try_lose(node)).then(|| context.rng.choose(&Skew::ALL))
+        };
+        self.host(node).directory.differs |= skew.is_some();
+
+        let mut hash = |is_wrong| Some(if is_wrong { context.rng.next_u64() } else { link.hash });
+        let state = hash(matches!(skew, Some(Skew::State | Skew::Both)));
+        let replies = hash(matches!(skew, Some(Skew::Replies | Skew::Both)));
+        let digest = Digest { group, index: link.index, scheme: 0, state, replies };
+        context.submit(node, 0, Request::Fact(Fact::Digest(digest)));
+    }
+
     pub(super) fn on_group_event(
         &mut self,
         at: At,
@@ -36,13 +54,7 @@ impl<M: Shape> Site<M> {
                 let (first_number, first) = *history.links.entry(link.count).or_insert((number, link));
                 let count = *history.counts.entry(number).or_insert(link.count);
                 if link.count.is_multiple_of(DIGEST_INTERVAL) {
-                    let is_wrong =
-                        std::mem::take(&mut self.host(at.node).process.miscomputes) && self.try_lose(at.node);
-                    self.host(at.node).directory.differs |= is_wrong;
-                    let is_tried = matches!(self.trial, Trial::WrongState(node, _) if node == at.node);
-                    let hash = if is_wrong || is_tried { context.rng.next_u64() } else { link.hash };
-                    let digest = Digest { group, index: link.index, scheme: 0, hash };
-                    context.submit(at.node, 0, Request::Fact(Fact::Digest(digest)));
+                    self.report_digest(at.node, group, link, context);
                 }
                 let detail = || {
                     format!(

@@ -67,7 +67,7 @@ impl Directory {
 
     /// Returns true if it has all that its node has ever stored, and nothing else.
     pub(super) const fn is_intact(&self) -> bool {
-        !self.lacks_log && !self.differs && !self.is_foreign && self.witnesses.is_none()
+        !self.lacks_log && !self.is_foreign && self.witnesses.is_none()
     }
 }
 
@@ -100,6 +100,18 @@ pub(super) struct Process {
     pub(super) admitted: Vec<NodeId>,
     /// The next digest is wrong.
     pub(super) miscomputes: bool,
+}
+
+/// The hashes of a digest that are wrong.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Skew {
+    State,
+    Replies,
+    Both,
+}
+
+impl Skew {
+    pub(super) const ALL: [Self; 3] = [Self::State, Self::Replies, Self::Both];
 }
 
 #[derive(Debug)]

@@ -97,8 +97,7 @@ impl<M: Shape> Site<M> {
             {
                 return Some(format!("host {node} does not follow a leader that is wanted most"));
             }
-            // A wrong digest that no majority has outvoted stays in the status.
-            if status.problems.iter().any(|problem| !matches!(problem, Problem::Differs { .. })) {
+            if !status.problems.is_empty() {
                 return Some(format!("host {node} has a problem"));
             }
             if host.served.len() < self.chains.len() || status.version > host.config.node.version {
@@ -106,6 +105,19 @@ impl<M: Shape> Site<M> {
             }
         }
         None
+    }
+
+    /// Restarts a node in quarantine, and causes the comparisons that end the other differences.
+    fn end_differences(&mut self, node: NodeId, status: &Status, context: &mut Context<M>) {
+        for problem in &status.problems {
+            match *problem {
+                Problem::Quarantined { .. } => context.restart(node, Duration::ZERO),
+                Problem::Differs { group, .. } | Problem::Disputed { group, .. } => {
+                    self.submit_command(node, group, context);
+                }
+                _ => {}
+            }
+        }
     }
 
     /// Does what only an operator can do: tells an empty host at a new address to join, and removes the
@@ -122,6 +134,8 @@ impl<M: Shape> Site<M> {
                     context.restart(node, Duration::ZERO);
                 }
             }
+            self.end_differences(node, machine.status(), context);
+            let host = self.host(node);
             // An old copy from before a move looks like the original of a copy that runs elsewhere.
             let is_forked =
                 machine.status().problems.iter().any(|it| matches!(it, Problem::OtherHistory { .. }));

@@ -43,8 +43,10 @@ quorate_sim::paths! {
         Joined = "cluster: node joined",
         /// A node learned from a peer that it has lost data.
         Outdated = "cluster: node suspended with outdated data",
-        /// A node gave up its data because of its digest.
-        Differed = "cluster: node stopped with a differing digest",
+        /// A node gave up its state because of its digest.
+        Differed = "cluster: node outvoted with a differing digest",
+        /// Nodes had different digests, and no majority agreed.
+        Disputed = "cluster: digests differ without a majority",
         /// A node learned of its removal.
         Removed = "cluster: node stopped after its removal",
         /// A spare replaced a silent voter.

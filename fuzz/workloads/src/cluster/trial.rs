@@ -2,13 +2,14 @@
 //! to do no harm.
 
 use super::application::Shape;
-use super::host::Host;
+use super::host::{Host, Skew};
 use super::operator::Mishap;
 use super::path::Path;
 use super::workload::{Context, Site};
 use quorate::cluster::{Cluster, DiskSpace, Fact, Loss, Operation, Problem, Removal, Request, Role, Start};
 use quorate::{Instant, NodeId};
 use quorate_sim::{At, BrokenInvariant, ensure, node_index};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The time in which empty nodes would have begun a cluster.
@@ -37,9 +38,9 @@ pub(super) enum Trial {
     Accusation(NodeId),
     /// Links stay cut until the first time, and copies run until the second one.
     Until(Instant, Instant),
-    /// A host computes wrong digests until it has given up this ID. The members without a vote are off
+    /// These hosts compute wrong digests until the first one has noticed. The members without a vote are off
     /// meanwhile.
-    WrongState(NodeId, NodeId),
+    WrongStates(NodeId, BTreeMap<NodeId, Skew>),
     /// Disks are almost full since this time. The nodes have to refuse data, or not.
     FullDisks(Instant, bool),
     /// A host is empty and waits, because only one member runs. Then all others are emptied too.
@@ -125,8 +126,13 @@ impl<M: Shape> Site<M> {
                     &Vec::from_iter(used.into_iter().filter(|node| !voters.contains(node))),
                     context,
                 );
-                self.host(victim).directory.differs = true;
-                Trial::WrongState(victim, self.host(victim).directory.id().unwrap_or_default())
+                let mut skews = BTreeMap::new();
+                for voter in voters {
+                    if voter == victim || context.rng.below(3) == 0 {
+                        skews.insert(voter, context.rng.choose(&Skew::ALL));
+                    }
+                }
+                Trial::WrongStates(victim, skews)
             }
             2 | 3 => {
                 let full: Vec<_> = used.into_iter().filter(|_| context.rng.below(2) == 0).collect();
@@ -190,9 +196,16 @@ impl<M: Shape> Site<M> {
                 self.cut.ended_at = Some(reconnect_at).filter(|at| *at <= now);
                 now >= end
             }
-            Trial::WrongState(node, id) => {
+            Trial::WrongStates(node, _) => {
                 self.submit_command(node, Default::default(), context);
-                self.host(node).directory.id() != Some(id)
+                let own = machines.iter().filter(|(other, _)| *other == node);
+                let has_noticed = own.flat_map(|it| &it.1.status().problems).any(Problem::distrusts_state);
+                if has_noticed && context.rng.below(2) == 0 {
+                    for node in self.used_hosts() {
+                        context.restart(node, Duration::ZERO);
+                    }
+                }
+                has_noticed
             }
             Trial::FullDisks(since, refuses) if now.since(since) > START_TIME + self.handshake_time() => {
                 let wrong = machines.iter().find(|(_, machine)| machine.status().refuses_data != refuses);

@@ -457,6 +457,14 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
             Event::Problem(problem @ Problem::Diverged(_)) => {
                 return self.ensure_within_limit(false, "there is one history", || problem.to_string());
             }
+            Event::Problem(problem @ (Problem::Outvoted { .. } | Problem::Quarantined { .. })) => {
+                self.hit(Path::Differed);
+                let differs = self.host(at.node).directory.differs;
+                return self.ensure_within_limit(differs, "a healthy member keeps its state", || {
+                    format!("host {}: {problem}", at.node)
+                });
+            }
+            Event::Problem(Problem::Disputed { .. }) => self.hit(Path::Disputed),
             Event::Identity(_) | Event::Table(_) | Event::Problem(_) | Event::Completed(..) => {}
         }
         Ok(())

@@ -29,6 +29,7 @@ crate::paths! {
         TooOld = "an earlier release was refused",
         Upgraded = "an upgrade was finished among faults",
         Differed = "a node that differed gave up its state",
+        Disputed = "replicas differed without a majority",
         ClientKilled = "a client was killed",
         Repeated = "a key returned its first reply",
         WatchTooOld = "a watch was too old",

@@ -7,7 +7,7 @@ use super::{Cluster, Path};
 use crate::checks::application::{Checkable, answer_of, failed};
 use crate::nodes::current;
 use crate::nodes::directory::Image;
-use crate::nodes::host::{Fuse, Loss, Skew, StateFiles};
+use crate::nodes::host::{Fuse, Loss, StateFiles};
 use crate::trace::Value;
 use crate::world::panics;
 use crate::{BrokenInvariant, Check, ProcessFault, ensure};
@@ -27,8 +27,8 @@ const DAY_MICROS: u64 = 86_400_000_000;
 #[derive(Default)]
 pub(super) struct History {
     pub(super) entries: BTreeMap<Index, Entry>,
-    /// What the applications have written for snapshots.
-    snapshots: Vec<Vec<u8>>,
+    /// What the applications have written for snapshots, each with the alteration of that state.
+    snapshots: Vec<(Vec<u8>, u64)>,
     /// The entry of each command, by its number.
     pub(super) indexes: BTreeMap<u64, Index>,
     /// The time at which each command was sent. Its number is its position, from 1 on.
@@ -156,6 +156,9 @@ impl<S: Checkable> StateMachine for Probe<S> {
                 format!("n{} has synced {synced}, and opens with {applied}", at + 1)
             })?;
             cluster.check_state(at, applied, &state)?;
+            if applied == Index::default() {
+                cluster.host(at).alteration = 0;
+            }
             Ok(Self {
                 state,
                 applied: Some(applied),
@@ -187,8 +190,8 @@ impl<S: Checkable> StateMachine for Probe<S> {
     fn digest(&self, version: u8) -> Result<Option<u64>, StateError> {
         call(|cluster: &Cluster<S>, at| {
             ensure(self.applied == Some(self.committed), "a digest follows a commit", String::new)?;
-            let skew = u64::from(cluster.host(at).process.skew == Some(Skew::State));
-            Ok(Some(self.state.digest(version).map_err(failed("digest"))?.unwrap_or_default() ^ skew))
+            let digest = self.state.digest(version).map_err(failed("digest"))?.unwrap_or_default();
+            Ok(Some(digest ^ cluster.host(at).alteration))
         })
     }
 
@@ -238,7 +241,11 @@ impl<S: Checkable> StateMachine for Probe<S> {
             if let Err(refusal) = &answer {
                 cluster.history.borrow_mut().refusals.insert(*number, refusal.to_string());
             }
-            let is_skewed = cluster.host(at).process.skew == Some(Skew::Reply(*number));
+            let skew = cluster.host(at).process.skew.take_if(|skew| skew.command == *number);
+            if skew.is_some_and(|skew| skew.alters_state) {
+                cluster.alter_state(at);
+            }
+            let is_skewed = skew.is_some_and(|skew| skew.alters_reply);
             Ok(answer.map(|reply| (entry.index, reply, is_skewed, Seal::of(*number))))
         })?;
         Ok(answer?)
@@ -267,13 +274,13 @@ impl<S: Checkable> StateMachine for Probe<S> {
     }
 
     fn snapshot(&mut self, version: u8) -> Result<StateWriter, StateError> {
-        let write = call(|cluster: &Cluster<S>, _| {
+        let (write, alteration) = call(|cluster: &Cluster<S>, at| {
             let in_force = cluster.history.borrow().version_at(self.committed);
             ensure(S::IS_DURABLE || version == in_force, "a snapshot has the version in force", || {
                 format!("{version}, not {in_force}")
             })?;
             ensure(self.applied == Some(self.committed), "a snapshot follows a commit", String::new)?;
-            self.state.snapshot(version).map_err(failed("snapshot"))
+            Ok((self.state.snapshot(version).map_err(failed("snapshot"))?, cluster.host(at).alteration))
         })?;
         let open = Arc::downgrade(&self.open);
         Ok(Box::new(move |to| {
@@ -289,7 +296,7 @@ impl<S: Checkable> StateMachine for Probe<S> {
             // The node gets only a number. The order of a hash map would change the sizes of messages, and so
             // the whole run.
             let snapshots = &mut cluster.history.borrow_mut().snapshots;
-            snapshots.push(bytes);
+            snapshots.push((bytes, alteration));
             Ok(to.write_all(&(snapshots.len() as u64 - 1).to_le_bytes())?)
         }))
     }
@@ -306,7 +313,9 @@ impl<S: Checkable> StateMachine for Probe<S> {
         cluster.expect(cluster.note_restore(at));
         check_descriptors::<S>()?;
         call(|cluster: &Cluster<S>, at| {
-            let bytes = cluster.history.borrow().snapshots[u64::from_le_bytes(number) as usize].clone();
+            let (bytes, alteration) =
+                cluster.history.borrow().snapshots[u64::from_le_bytes(number) as usize].clone();
+            cluster.host(at).alteration = alteration;
             let state = S::restore(directory, version, &mut &*bytes).map_err(failed("restore"))?;
             Ok(Self {
                 state,
@@ -361,8 +370,7 @@ impl<S: Checkable> Cluster<S> {
 
     fn note_open(&self, at: usize) -> Arc<()> {
         let open = Arc::default();
-        let process = &mut self.host(at).process;
-        (process.open_state, process.skew) = (Arc::downgrade(&open), None);
+        self.host(at).process.open_state = Arc::downgrade(&open);
         open
     }
 

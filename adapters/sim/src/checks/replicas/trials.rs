@@ -45,7 +45,7 @@ impl<S: Checkable> Cluster<S> {
             5 => self.try_snapshots().await?,
             6 => self.try_hung_shutdown().await?,
             7 => self.try_absence().await?,
-            8 => self.try_difference().await?,
+            8 => self.try_differences().await?,
             9 | 10 => self.try_restarts().await?,
             11 => self.try_singleton().await?,
             13 | 14 => self.try_isolation().await?,

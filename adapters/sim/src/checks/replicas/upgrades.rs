@@ -1,9 +1,8 @@
-//! Hosts that change their release, and replicas that differ.
+//! Hosts that change their release.
 
 use super::{Cluster, Path, SECOND};
 use crate::checks::application::Checkable;
 use crate::nodes::Program;
-use crate::nodes::host::{Loss, Skew};
 use crate::{Check, ensure};
 use quorate::Index;
 use std::rc::Rc;
@@ -86,32 +85,6 @@ impl<S: Checkable> Cluster<S> {
         ensure(!is_early, "an upgrade waits for each member", || format!("n{} is down", at + 1))?;
         self.tasks.sleep(back_at.saturating_sub(self.now())).await;
         self.heal().await
-    }
-
-    /// One of three or more replicas differs, and gives up its state.
-    pub(super) async fn try_difference(&self) -> Check {
-        if self.hosts.len() < 3 {
-            return Ok(());
-        }
-        let (at, is_of_state) = (self.any_host(), self.below(2) == 0);
-        let (member, limit) = (self.host(at).member, self.now() + 90 * SECOND);
-        self.host(at).loss = Some(Loss::Identity(member));
-        while self.host(at).member == member && self.now() < limit {
-            let other = (at + 1) % self.hosts.len();
-            let next = self.history.borrow().sent_at.len() as u64 + 1;
-            self.host(at).process.skew = Some(if is_of_state { Skew::State } else { Skew::Reply(next) });
-            let node = self.running(other)?;
-            // The last reply before a comparison is right.
-            let (first, second) =
-                futures_util::future::join(self.command(other, &node), self.command(other, &node)).await;
-            drop(first.and(second)?);
-            self.tasks.sleep(SECOND).await;
-        }
-        let skew = self.host(at).process.skew.take();
-        self.reach(Path::Differed);
-        ensure(self.host(at).member != member, "a replica that differs is noticed", || {
-            format!("{skew:?} of n{}", at + 1)
-        })
     }
 
     fn restart_with(&self, at: usize, release: u8) {
