@@ -95,11 +95,13 @@ fn found<const MISTAKE: u8>() -> (&'static str, usize) {
 const WHOLE_COMMIT: &str = "a crash leaves the state of a commit";
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn correct_state_passes() {
     checker::<NONE>().compare(|sum| sum.numbers);
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn mistakes_are_found_by_the_replies_alone() {
     assert_eq!(found::<OUTSIDE_TRANSACTION>(), (WHOLE_COMMIT, 1));
     assert_eq!(found::<BUFFERED>(), (WHOLE_COMMIT, 2));
@@ -109,6 +111,7 @@ fn mistakes_are_found_by_the_replies_alone() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn replicas_find_these_mistakes_too() {
     fn is_found<const MISTAKE: u8>() -> bool {
         let run = |seed| checker::<MISTAKE>().simulate(Simulation::random(seed, 3).for_replicas());

@@ -57,6 +57,7 @@ fn count(write: &Transaction, change: isize) -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn tables_timers_and_a_migration_pass() {
     let leases = |view: View| view.range(LEASES, ..).collect::<Result<Vec<_>>>().expect("they decode");
     quorate_sim::check::<Redb<Leases>>()

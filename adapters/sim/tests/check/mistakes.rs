@@ -135,11 +135,18 @@ fn found<const MISTAKE: u8>(invariant: &str, commands: usize) -> Failure {
 const DETERMINISTIC: &str = "the application is deterministic";
 
 #[test]
+fn short_check_passes() {
+    checker::<NONE>().seeds(1);
+}
+
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn correct_application_with_a_hash_map_passes() {
     checker::<NONE>().seeds(12);
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn seed_repeats_although_snapshots_have_the_order_of_a_hash_map() {
     for seed in 0..3 {
         let run = || checker::<NONE>().simulate(Simulation::random(seed, 3).for_replicas());
@@ -148,31 +155,37 @@ fn seed_repeats_although_snapshots_have_the_order_of_a_hash_map() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn hash_order_is_found() {
     assert!(found::<HASH_ORDER>(DETERMINISTIC, 3).to_string().contains("is not deterministic"));
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn clock_that_counts_seconds_is_found() {
     assert_eq!(found::<CLOCK>(DETERMINISTIC, 1).commands, ["Close"]);
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn clock_that_needs_many_commands_is_found() {
     found::<LATE_CLOCK>(DETERMINISTIC, 6);
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn random_reply_is_found() {
     found::<CHANCE>(DETERMINISTIC, 1);
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn reply_that_depends_on_the_node_is_found() {
     found::<NODE>(DETERMINISTIC, 1);
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn field_that_the_snapshot_forgets_is_named() {
     let failure = found::<FORGOTTEN_FIELD>("a snapshot contains the whole state", 1);
     assert_eq!(failure.commands, [r#"Reserve { seat: 0, guest: "" }"#]);
@@ -196,6 +209,7 @@ impl State for Note {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn attribute_that_postcard_cannot_read_back_is_named() {
     let text = check::<Note>().find().expect("the mistake is found").to_string();
     assert!(text.contains("`text`: remove `#[serde(skip_serializing_if)]`"), "{text}");
@@ -203,21 +217,25 @@ fn attribute_that_postcard_cannot_read_back_is_named() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn cache_may_differ_if_it_is_not_compared() {
     checker::<CACHE>().compare(|seats| (seats.guests.clone(), seats.tickets)).seeds(2);
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn invariant_that_breaks_in_one_order_of_three_commands_is_found() {
     assert_eq!(found::<ORDER_OF_THREE>("nothing is broken", 3).commands, ["Close", "CancelAny", "Reopen"]);
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn overflow_on_the_hundredth_command_is_found() {
-    assert!(found::<OVERFLOW>("nothing panics", 100).to_string().contains("tests/check.rs:"));
+    assert!(found::<OVERFLOW>("nothing panics", 100).to_string().contains("mistakes.rs:"));
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn mistake_that_only_a_cluster_shows_gets_its_page() {
     let failure = checker::<IDLE>().seeds(1).find().expect("the mistake is found");
     assert!(
@@ -227,6 +245,7 @@ fn mistake_that_only_a_cluster_shows_gets_its_page() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn application_that_does_not_end_is_reported() {
     // A busy machine may stall the check earlier, so only the kind of the failure is certain.
     let failure = checker::<ENDLESS>().patience(Duration::from_millis(500)).find().expect("it is noticed");
@@ -234,12 +253,14 @@ fn application_that_does_not_end_is_reported() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 #[should_panic(expected = "violated: nothing is broken")]
 fn check_runs_at_the_end_of_its_statement() {
     checker::<ORDER_OF_THREE>();
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn random_inputs_find_the_mistakes_that_need_no_waiting() {
     fn is_found(target: fn(&[u8])) -> bool {
         let mut rng = quorate::Rng::new(1);
@@ -263,6 +284,7 @@ fn random_inputs_find_the_mistakes_that_need_no_waiting() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 #[should_panic(expected = "violated: nothing is broken")]
 fn fuzzer_need_not_hit_the_number_of_a_variant_exactly() {
     checker::<ORDER_OF_THREE>().fuzz(&[0, 0x63, 0, 0x42, 0, 0x2C]);

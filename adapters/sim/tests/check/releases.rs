@@ -73,11 +73,13 @@ fn violated<const MISTAKE: u8>() -> Option<&'static str> {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn correct_release_passes() {
     assert_eq!(violated::<NONE>(), None);
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn each_mistake_of_a_release_is_found_and_shrunk() {
     let differing =
         [violated::<FEE_TOO_EARLY>(), violated::<COUNTS_TOO_EARLY>(), violated::<MIGRATES_BY_CHANCE>()];
@@ -87,6 +89,7 @@ fn each_mistake_of_a_release_is_found_and_shrunk() {
 
 /// Each deposit is below 256. But the migration leaves those of version 1 uncounted, on all nodes alike.
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn claims_see_the_state_after_an_upgrade() {
     let check = || quorate_sim::check::<New<NONE>>().compare(|state| state.balance).seeds(1);
     let is_counted = |state: &New<NONE>| state.balance <= 100 + 255 * state.deposits;

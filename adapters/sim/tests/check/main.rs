@@ -1,5 +1,13 @@
-//! Mistakes that all replicas make alike, and correct states that resemble them.
+//! The tests of `check`. They are one program, so that the simulator of whole nodes is compiled once.
+//!
+//! This file has the mistakes that all replicas make alike, and correct states that resemble them. They are
+//! in the root because the tests that reports print name their types by path.
 
+mod mistakes;
+mod on_disk;
+mod redb;
+mod releases;
+#[path = "../support/mod.rs"]
 mod support;
 
 use quickcheck::{Arbitrary, Gen};
@@ -80,6 +88,7 @@ impl<const MISTAKE: u8> State for Alarms<MISTAKE> {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn correct_timers_pass_and_the_report_says_what_was_tried() {
     let (passes, text) = output_of(&[], || drop(check::<Alarms<NONE>>().seeds(3)));
     let (tried, unseen) = text.split_once("not seen:").expect("it has both parts");
@@ -88,12 +97,14 @@ fn correct_timers_pass_and_the_report_says_what_was_tried() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn work_before_the_deadline_is_found() {
     assert_finds(check::<Alarms<LATEST_DEADLINE>>(), "a tick before the deadline changes nothing");
     assert_finds(check::<Alarms<NO_DEADLINE>>(), "a tick before the deadline changes nothing");
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn omitted_techniques_are_reported_as_not_seen() {
     let lazy =
         || check::<Alarms<NO_DEADLINE>>().without(Technique::EarlyTicks).without(Technique::NewProcesses);
@@ -102,18 +113,21 @@ fn omitted_techniques_are_reported_as_not_seen() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn deadline_that_stays_due_is_found() {
     assert_finds(check::<Alarms<RINGS_LATE>>(), "ticks at the deadline move it");
     assert_finds(check::<Alarms<SNOOZES>>(), "ticks at the deadline move it");
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn endless_tick_ends_a_fuzzer_with_a_report() {
     let (passes, text) = output_of(&[("QUORATE_PATIENCE", "1")], || fuzz::<Alarms<LOOPS>>(&[0, 1]));
     assert!(!passes && text.contains("violated: each call ends"));
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn invariant_sees_the_time() {
     let check = check::<Alarms<NONE>>().invariant_at("no alarm is overdue", |state, entry| {
         state.alarms.iter().all(|alarm| alarm.0 >= entry.time)
@@ -122,6 +136,7 @@ fn invariant_sees_the_time() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn each_invariant_sees_a_tick_a_microsecond_before_the_deadline() {
     let report = panic_of(|| {
         check::<Metronome>()
@@ -135,6 +150,7 @@ fn each_invariant_sees_a_tick_a_microsecond_before_the_deadline() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn commands_arrive_exactly_at_a_deadline_and_just_before_it() {
     for micros in [0, 1] {
         let check = check::<Alarms<NONE>>().postcondition("it misses", move |state, entry, &seconds, _| {
@@ -193,6 +209,7 @@ impl<const MISTAKE: u8> State for Totals<MISTAKE> {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn mistakes_of_earlier_versions_are_found_without_their_code() {
     let law = "a snapshot of an earlier version keeps the state";
     assert_finds(check::<Totals<SWAPS_FIELDS>>(), law);
@@ -202,6 +219,7 @@ fn mistakes_of_earlier_versions_are_found_without_their_code() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn versions_from_the_earliest_supported_one_pass() {
     check::<Totals<SWAPS_FIELDS>>().earliest_version(2).compare(|it| (it.sum, it.greatest)).seeds(2);
 }
@@ -239,13 +257,15 @@ impl<const MISTAKE: u8> State for Visitors<MISTAKE> {
 const NO_STATICS: &str = "a new process resumes from a snapshot";
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn statics_that_stop_changing_are_found_by_each_check_of_a_test() {
     assert_finds(check::<Visitors<RANDOM_HASHER>>().seeds(2), NO_STATICS);
     let report = assert_finds(check::<Visitors<FIRST_VISITOR>>().seeds(2), NO_STATICS);
-    assert_has_printed_test(include_str!("check_laws.rs"), &report);
+    assert_has_printed_test(include_str!("main.rs"), &report);
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn thread_local_is_found_without_a_process() {
     assert_finds(
         check::<Visitors<NAMES_OF_THE_THREAD>>().without(Technique::NewProcesses).seeds(2),
@@ -254,6 +274,7 @@ fn thread_local_is_found_without_a_process() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn metrics_and_caches_in_statics_pass() {
     check::<Visitors<NONE>>().seeds(2);
 }
@@ -316,6 +337,7 @@ fn count_keys(keys: &mut Vec<u64>, _: EntryMeta, order: &Order) -> usize {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn model_finds_mistakes_with_keys_that_collide() {
     assert_finds(
         check::<Weights<TRUNCATES_KEYS>>().model(Vec::new(), count_keys),
@@ -325,10 +347,11 @@ fn model_finds_mistakes_with_keys_that_collide() {
         check::<Weights<CARELESS>>().model(Vec::new(), count_keys),
         "replies agree with the model",
     );
-    assert_has_printed_test(include_str!("check_laws.rs"), &report);
+    assert_has_printed_test(include_str!("main.rs"), &report);
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn edited_commands_keep_their_ranges_and_pass() {
     check::<Weights<NONE>>()
         .model(Vec::new(), count_keys)
@@ -343,14 +366,13 @@ fn without_nan<const MISTAKE: u8>() -> Checker<Weights<MISTAKE>> {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn opposite_infinities_meet() {
-    assert_has_printed_test(
-        include_str!("check_laws.rs"),
-        &assert_finds(without_nan::<NONE>(), "no sum is NaN"),
-    );
+    assert_has_printed_test(include_str!("main.rs"), &assert_finds(without_nan::<NONE>(), "no sum is NaN"));
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 #[should_panic(expected = "violated: a weight equals itself")]
 fn check_with_a_local_variable() {
     let name = "a weight equals itself";
@@ -359,13 +381,15 @@ fn check_with_a_local_variable() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn printed_test_calls_a_test_whose_variables_it_needs() {
     let test = std::thread::Builder::new().name("check_with_a_local_variable".into());
     let report = test.spawn(|| panic_of(check_with_a_local_variable)).expect("it starts").join();
-    assert_has_printed_test(include_str!("check_laws.rs"), &report.expect("it fails"));
+    assert_has_printed_test(include_str!("main.rs"), &report.expect("it fails"));
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn random_inputs_have_colliding_keys_and_special_floats() {
     let report = |target: fn(&[u8])| {
         let mut rng = quorate::Rng::new(1);
@@ -377,11 +401,13 @@ fn random_inputs_have_colliding_keys_and_special_floats() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn printed_test_of_a_fuzzer_needs_no_generator() {
-    assert_has_printed_test(include_str!("check_laws.rs"), &panic_of(|| fuzz::<Alarms<RINGS_LATE>>(&[0, 1])));
+    assert_has_printed_test(include_str!("main.rs"), &panic_of(|| fuzz::<Alarms<RINGS_LATE>>(&[0, 1])));
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 #[should_panic(expected = "violated: replies agree with the model")]
 fn printed_test_with_a_model_fails() {
     quorate_sim::check::<Weights<CARELESS>>().model(Vec::new(), count_keys).replay(
@@ -391,6 +417,7 @@ fn printed_test_with_a_model_fails() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 #[should_panic(expected = "violated: no sum is NaN")]
 fn printed_test_with_an_invariant_fails() {
     quorate_sim::check::<crate::Weights<0>>()
@@ -402,22 +429,25 @@ fn printed_test_with_an_invariant_fails() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 #[should_panic(expected = "violated: a weight equals itself")]
 fn printed_test_with_a_local_variable_fails() {
     quorate_sim::replay_in(
         check_with_a_local_variable,
-        "check_laws::Weights<0>",
+        "check::Weights<0>",
         b"\x00\x00\xfc\xb1\x84\xd8\xb2\xfb\xa5\xd5\xcb\x01\x00\x00\x00\x00\x00\x00\xf8\xff\r",
     );
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 #[should_panic(expected = "violated: ticks at the deadline move it")]
 fn printed_test_of_a_fuzzer_fails() {
     quorate_sim::replay::<Alarms<RINGS_LATE>>(b"\x00\x01");
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 #[should_panic(expected = "violated: a new process resumes from a snapshot")]
 fn printed_test_of_a_static_fails() {
     quorate_sim::check::<Visitors<FIRST_VISITOR>>().replay(b"\x00\x00\x00\x01\x00\x00");
@@ -447,6 +477,7 @@ impl State for Metronome {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn timer_that_floods_the_log_is_found() {
     let (every_999_micros, every_milli) = (b"\x00\xe7\x07", b"\x00\xe8\x07");
     let report = panic_of(|| quorate_sim::replay::<Metronome>(every_999_micros));
@@ -455,6 +486,7 @@ fn timer_that_floods_the_log_is_found() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn fuzzer_does_not_compare_two_applications() {
     fuzz::<Totals<SWAPS_FIELDS>>(&[0, 1]);
     // An input is repeated once it is a second old.
@@ -488,6 +520,7 @@ impl State for Buffer {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn timer_that_each_entry_postpones_is_found() {
     assert_finds(check::<Buffer>(), "a tick before the deadline changes nothing");
 }
@@ -518,6 +551,7 @@ impl<const MISTAKE: u8> State for Calendar<MISTAKE> {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn deadline_may_follow_the_time_of_day_but_must_move() {
     check::<Calendar<NONE>>().seeds(1);
     assert_finds(check::<Calendar<RINGS_LATE>>(), "ticks at the deadline move it");
@@ -547,11 +581,13 @@ impl State for Collided {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn keys_of_a_rare_variant_collide() {
     assert_finds(check::<Collided>().invariant("keys differ", |state| !state.0), "keys differ");
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn variable_in_a_format_string_is_local() {
     let wanted = false;
     let found =
@@ -560,6 +596,7 @@ fn variable_in_a_format_string_is_local() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn method_of_an_imported_trait_is_local() {
     use std::ops::Not;
     assert!(
@@ -569,12 +606,14 @@ fn method_of_an_imported_trait_is_local() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 #[should_panic(expected = "the test has no check of `Other`")]
 fn commands_are_not_replayed_in_another_application() {
     quorate_sim::replay_in(|| drop(check::<Buffer>()), "Other", b"\x00");
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn process_that_fails_causes_a_warning() {
     assert!(std::env::var_os("QUORATE_JOB").is_none());
     let (passes, text) = output_of(&[], || check::<Collided>().replay(b"\x00\x00"));
@@ -582,6 +621,7 @@ fn process_that_fails_causes_a_warning() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn new_processes_run_the_destructors_of_the_test() {
     let parent = std::env::var_os("PARENT").map_or_else(std::env::temp_dir, Into::into);
     let directory = tempfile::tempdir_in(parent).expect("a directory");
