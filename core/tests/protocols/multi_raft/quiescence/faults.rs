@@ -328,3 +328,51 @@ fn paused_node_rejoins() {
         }
     }
 }
+
+/// A quiescent group frees the entries before its snapshot. A follower that lacks them then needs a snapshot
+/// with the state, which the leader has to write first.
+#[test]
+fn group_stays_awake_if_freeing_its_log_makes_a_snapshot_due() {
+    let mut cluster = Cluster::quiescent(|id| {
+        let mut settings = group_settings(id);
+        settings.is_state_durable = true;
+        settings.snapshot_entries = 16;
+        settings.raft.trailing_entries = 16;
+        // The leader sends few entries before it waits for a reply.
+        settings.raft.append_bytes = 112;
+        settings.raft.inflight_bytes = 112;
+        // Raft counts on a follower for longer than its node counts as present.
+        settings.raft.election_timeout = SECOND;
+        Settings {
+            heartbeat_interval: Duration::from_millis(20),
+            liveness_timeout: Duration::from_millis(100),
+            ..Settings::new([(group(0), settings)])
+        }
+    });
+    let first_leader = cluster.leader(0);
+    let [leader, laggard] = cluster.followers(0);
+
+    // The laggard gets no entries, and only rejects those that do not follow its log.
+    let last = cluster.status(laggard, 0).last;
+    cluster.lose(move |sent| {
+        let Message::Group { message: replicated::Message::Raft(message), .. } = sent.decoded() else {
+            return false;
+        };
+        let is_append =
+            matches!(message, raft::Message::AppendEntries { prev_log, .. } if prev_log.index <= last);
+        sent.to == laggard && is_append
+    });
+    while cluster.host(leader).written_snapshots.is_empty() {
+        cluster.add(first_leader, 0, 1);
+    }
+    cluster.act(first_leader, |groups, now| groups.transfer_leaderships(now, Some(node(leader))));
+    cluster.run_millis(50);
+    assert_eq!(cluster.leader(0), leader);
+    assert_eq!(cluster.host(leader).written_snapshots.len(), 1);
+
+    cluster.crash(laggard);
+    cluster.advance(SECOND / 2);
+    assert_eq!(cluster.host(leader).written_snapshots.len(), 2, "the leader writes one with the state");
+    cluster.advance(10 * SECOND);
+    assert!(cluster.node(leader).is_quiescent(group(0)));
+}
