@@ -17,6 +17,7 @@ pub mod two_phase;
 pub mod views;
 
 mod checks;
+mod corner;
 #[cfg(not(target_family = "wasm"))]
 mod doors;
 mod machine;
@@ -26,6 +27,7 @@ mod replica;
 mod xa;
 
 pub use checks::replicated::Checked;
+pub use corner::Corner;
 pub use machine::SimulatedMachine;
 
 use quorate_sim::{Fault, Simulation, explore};

@@ -152,7 +152,14 @@ impl Bank {
 
     /// A program ends if this fails.
     async fn wait_until_ready(self: Rc<Self>, node: Node) -> Check {
-        let Err(error) = node.ready().await else { return Ok(()) };
+        let member = || node.replica().node().status().member;
+        let first = member();
+        let Err(error) = node.ready().await else {
+            if first.is_some() && member() != first {
+                crate::Corner::ReadyUnderNewId.reach();
+            }
+            return Ok(());
+        };
         let has_stopped = self.tasks.within(1, node.stopped()).await.is_some();
         ensure(has_stopped, "a wait until ready fails only with its node", || error.to_string())
     }

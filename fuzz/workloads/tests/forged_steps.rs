@@ -1,11 +1,14 @@
 //! Seeds are behaviours of their specifications, and are none with one step out of place.
 
+mod support;
+
 use quorate_sim::Simulation;
 use quorate_specification::lease::Lease;
 use quorate_specification::raft::Raft;
 use quorate_specification::two_phase::TwoPhase;
 use quorate_specification::{Specification, Trace, TraceError, record};
-use quorate_workloads::SimulatedMachine;
+use quorate_workloads::{Corner, SimulatedMachine};
+use support::assert_passes_corner;
 
 fn position(trace: &Trace, action: &str) -> Option<usize> {
     trace.steps.iter().position(|step| step == action || step.get(action).is_some())
@@ -48,18 +51,17 @@ fn early_step_of_a_lease_is_refused_there() {
     assert_refuses_early_steps::<Lease>("lock", &[("Open", "Grant"), ("Grant", "Rely"), ("Waive", "Close")]);
 }
 
-/// In the first seed a leader steps down before it shows its commit index. In the second, a checkpoint shows
-/// a part.
 #[test]
-fn count_that_shows_late_or_in_part_is_a_step() {
-    let bank = SimulatedMachine::by_name("bank").expect("it exists");
-    for seed in [268, 946] {
-        assert_eq!(bank.run(Simulation::random(seed, 5)).violation, None);
-    }
+fn count_that_shows_late_is_a_step() {
+    assert_passes_corner("bank", Corner::CountBeforeNewTerm, [268]);
+}
+
+#[test]
+fn count_that_shows_in_part_is_a_step() {
+    assert_passes_corner("bank", Corner::CountShownInPart, [946]);
 }
 
 #[test]
 fn entry_that_is_written_after_a_later_term_is_a_step() {
-    let saga = SimulatedMachine::by_name("saga").expect("it exists");
-    assert_eq!(saga.run(Simulation::random(171, 5)).violation, None);
+    assert_passes_corner("saga", Corner::EntryAfterLaterTerm, [171]);
 }

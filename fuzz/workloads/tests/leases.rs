@@ -26,6 +26,7 @@ fn stale_seed(machine: &str, first: u64, drift_percent: u32, stale: &str) -> u64
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn raft_reads_are_stale_only_beyond_the_bound() {
     let stale = stale_seed("raft", 1430, 50, "a read sees all entries committed before it");
     for seed in (0..10).chain([stale]) {
@@ -34,12 +35,14 @@ fn raft_reads_are_stale_only_beyond_the_bound() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn replica_reads_are_stale_beyond_the_bound() {
     stale_seed("replica", 3, 90, "reads are linearizable");
 }
 
 /// Most seeds pause a leader just after it has read its clock.
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn replica_reads_are_linearizable_within_the_bound() {
     for seed in 0..4 {
         assert_eq!(violated("replica", seed, 10, 10), None, "seed {seed}");

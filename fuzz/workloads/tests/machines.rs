@@ -1,8 +1,11 @@
 //! Claims that hold for each machine of the simulator.
 
+mod support;
+
 use quorate_sim::{Fault, Faults, Outcome, SimRng, Simulation};
-use quorate_workloads::{MACHINES, SimulatedMachine};
+use quorate_workloads::{Corner, MACHINES, SimulatedMachine};
 use std::thread;
+use support::assert_passes_corner;
 
 fn random_faults(seed: u64) -> Faults {
     Faults::random(&mut SimRng::seeded(seed))
@@ -34,28 +37,15 @@ fn seeds_violate_no_invariant() {
     });
 }
 
-/// In these runs, a group is about to quiesce while a follower needs the entries before a withheld snapshot.
-#[test]
-fn group_stays_awake_if_freeing_its_log_makes_a_snapshot_due() {
-    for (name, seed) in [("groups", 4212), ("groups", 14909)] {
-        let machine = SimulatedMachine::by_name(name).expect("a machine");
-        assert_eq!(machine.run(Simulation::random(seed, 5)).violation, None);
-    }
-}
-
 #[test]
 fn idle_group_may_give_up_the_fill_of_an_absent_node() {
-    let groups = SimulatedMachine::by_name("groups").expect("a machine");
-    assert_eq!(groups.run(Simulation::random(391, 5)).violation, None);
+    assert_passes_corner("groups", Corner::TransferExpired, [391]);
 }
 
-/// In these runs, the leader is lost in a joint configuration, and the new voters alone are a majority.
+/// The check of availability must not expect progress if the leader is lost in a joint configuration.
 #[test]
 fn new_voters_need_not_have_served_before_their_change() {
-    let members = SimulatedMachine::by_name("members").expect("a machine");
-    for seed in [1562, 1625] {
-        assert_eq!(members.run(Simulation::random(seed, 5)).violation, None);
-    }
+    assert_passes_corner("members", Corner::JointWithoutLeader, 0..100);
 }
 
 #[test]

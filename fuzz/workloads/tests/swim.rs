@@ -39,6 +39,7 @@ impl Workload<Member> for Visitors {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn partition_heals_in_ten_seconds_after_a_thousand_members() {
     let nodes: [NodeId; NODES] = std::array::from_fn(|at| NodeId::new(at as u64 + 1));
     let (residents, hosts) = nodes.split_at(RESIDENTS);

@@ -330,6 +330,9 @@ impl ReplicatedClients<Machine> for Operators {
         // A follower may hold a change that its leader has reversed in a later entry.
         if Configuration::of_members(machine.members()).is_joint() {
             timing.on_voters_changing();
+            if status.leader.is_none() {
+                crate::Corner::JointWithoutLeader.reach();
+            }
         }
         timing.on_writes(at.now, machine.application().total);
         timing.after_step(at, Observation::of(machine))?;

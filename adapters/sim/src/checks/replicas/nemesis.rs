@@ -1,12 +1,13 @@
 //! The faults that need knowledge of replicas.
 
-use super::Cluster;
+use super::{Cluster, Path};
 use crate::checks::application::Checkable;
 use crate::nodes::host::{Loss, StateFiles};
 use crate::nodes::{Harness, Program, address_of};
 use crate::{Check, ProcessFault};
 use quorate::cluster::{Fact, NodeState};
 use quorate_disk::memory::MemoryDisk;
+use quorate_driver::Queue;
 use std::rc::Rc;
 
 impl<S: Checkable> Cluster<S> {
@@ -61,6 +62,10 @@ impl<S: Checkable> Cluster<S> {
         let last = self.history.borrow().last();
         self.host(at).loss = Some(if way < 2 { Loss::Identity(member) } else { Loss::State(last) });
         if let Some(node) = self.node(at).filter(|_| way == 0 && self.below(2) == 0) {
+            if self.below(2) == 0 {
+                self.reach(Path::DamagedWhileHung);
+                self.hang(at, Queue::Log, until);
+            }
             drop(self.send_commands(at, 3));
             self.spawn(Rc::clone(self).read_while_state_is_lost(at, node.clone()));
             self.tasks.sleep(self.below(3_000)).await;

@@ -205,6 +205,9 @@ impl<S: Checkable> StateMachine for Probe<S> {
 
         self.change(|this, cluster, at| {
             cluster.history.borrow_mut().on_entry(at, this.applied.replace(entry.index), entry)?;
+            if this.migrations.len() > 1 {
+                cluster.reach(Path::SeveralMigrations);
+            }
             cluster.history.borrow().check_version(entry, &std::mem::take(&mut this.migrations))?;
             let (first, has_date) = (cluster.settings.first_version, entry.wall_time >= wall_time(0, 0));
             ensure(entry.version >= first && has_date, "each entry has a version and a time of day", || {

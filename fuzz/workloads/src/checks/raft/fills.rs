@@ -1,5 +1,6 @@
 //! A leader whose log is on the disk ends each transfer that it has begun, or reports that it gives it up.
 
+use crate::Corner;
 use quorate::raft::AbandonedFill;
 use quorate::{Application, Instant, NodeId, Replicated, SnapshotId, Space, Term};
 use quorate_sim::{At, Check, ensure};
@@ -43,6 +44,9 @@ impl Fills {
                 "a transfer does not begin again within the limit",
                 || format!("{} sent {before:?} to {}, and now {sent:?}", at.node, follower.id),
             )?;
+            if before.is_some_and(|before| sent != Some(before.progress.0)) {
+                Corner::TransferExpired.reach();
+            }
             let Some(progress) = follower.snapshot.filter(|(_, bytes)| *bytes > 0) else { continue };
             let advanced_at = before
                 .filter(|before| before.progress == progress)

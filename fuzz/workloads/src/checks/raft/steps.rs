@@ -6,6 +6,7 @@
 //! ends, a leader counts what it may have counted.
 
 use super::history::History;
+use crate::Corner;
 use crate::checks::refusal;
 use quorate::raft::{Campaign, Content, FollowerStatus, MembershipChange, Message};
 use quorate::{Index, NodeId, Position, Term};
@@ -78,6 +79,8 @@ impl History {
         };
         if t > self.specification.node(n).term {
             self.take_deferred(node)?;
+        } else if self.disks[node_index(node)].deferred > 0 {
+            Corner::EntryAfterLaterTerm.reach();
         }
         if kind == Kind::Placeholder || self.specification.leader(t).is_none() {
             self.take_own_vote(n, t)?;
@@ -112,6 +115,7 @@ impl History {
         let Some(term) = self.disks[node_index(node)].written.term_at(index) else { return Ok(()) };
         let (last, t) = (log(Position { term, index }), self.specification.node(n).term);
         if !self.specification.is_committed(last) {
+            Corner::CountShownInPart.reach();
             self.count_up_to(n, UNSEEN)?;
         }
         if self.specification.is_committed(last) {
@@ -184,7 +188,11 @@ impl History {
         let (t, vote) = (disk.term.get() as usize, disk.vote.map_or(0, NodeId::get) as usize);
         let (before, base, last) = (self.specification.node(n), log(disk.base), log(disk.last()));
         if (t, vote) != (before.term, before.vote) {
+            let shown = self.specification.commit(before.term);
             self.count_up_to(n, UNSEEN)?;
+            if self.specification.commit(before.term) > shown {
+                Corner::CountBeforeNewTerm.reach();
+            }
             self.take(Step::Vote(n, t, vote))?;
         }
         if base.len > before.snapshot {
