@@ -24,6 +24,18 @@ impl Query<List> for Numbers {
     }
 }
 
+/// Asks for a text of this length, which is quick to encode however long it is.
+#[derive(Serialize, Deserialize)]
+struct Padding(usize);
+
+impl Query<List> for Padding {
+    type Reply = String;
+
+    fn run(self, _: &List, _: Timestamp) -> Result<String, StateError> {
+        Ok(" ".repeat(self.0))
+    }
+}
+
 pub async fn client<S: StateMachine>(addresses: &[String]) -> Client<S> {
     Client::of(addresses).timeout(TIMEOUT).connect().await.expect("a node serves")
 }
@@ -95,7 +107,13 @@ async fn client_with_a_certificate_has_queries_and_locks_and_is_no_member() {
     let authority = Authority::open(machines.root.path().join("ca"), "list").expect("a directory");
     let for_node = authority.issue_node("127.0.0.1").expect("a host");
     let node = ready(
-        machines.unlisted::<List>(0).tls(for_node).serve_query::<Numbers>().init().expect("it is empty"),
+        machines
+            .unlisted::<List>(0)
+            .tls(for_node)
+            .serve_query::<Numbers>()
+            .serve_query::<Padding>()
+            .init()
+            .expect("it is empty"),
     )
     .await;
     let of = || Client::<List>::of(&machines.addresses[..1]);
@@ -106,7 +124,7 @@ async fn client_with_a_certificate_has_queries_and_locks_and_is_no_member() {
     assert!(node.try_lock("report").await.expect("it runs").is_none());
     client.command_under(&guard, 7).await.expect("it is held");
     assert_eq!(client.query(Numbers(2)).await, Ok(vec![7, 7]));
-    let error = client.query(Numbers(9 << 20)).await.expect_err("it is too large");
+    let error = client.query(Padding(9 << 20)).await.expect_err("it is too large");
     assert!(error.to_string().contains("8 MiB") && !error.may_have_taken_effect(), "{error}");
     drop((guard, client));
     drop(within(node.lock("report")).await.expect("the client releases it before it ends"));

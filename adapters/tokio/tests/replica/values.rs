@@ -11,7 +11,7 @@ use quorate_tokio::{
 use serde::{Deserialize, Serialize};
 
 use crate::bad_input::assert_says;
-use crate::nodes::{Machines, TIMEOUT, leader, ready, within};
+use crate::nodes::{Machines, TIMEOUT, kill, leader, ready, within};
 
 /// Without a coupon, a stock of 0 and the shelf 0 decode as a stock of 1 and no shelf.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -226,8 +226,8 @@ async fn refused_command_leaves_no_trace_and_stops_no_node() -> Result<()> {
         assert_eq!(node.query(Text(1)).await?.as_deref(), Some("milk"));
     }
 
-    for node in &nodes {
-        node.shutdown().await?;
+    for node in nodes {
+        kill(node).await;
     }
     let recovered = ready(other.unlisted::<Redb<Notes>>(0).recover([machines.directory(0)])?).await;
     assert_eq!(recovered.view().await?.first(TEXTS)?, Some((1, "milk".into())));
