@@ -1,7 +1,6 @@
 //! The file system operations that the log needs.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
-use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
@@ -203,7 +202,7 @@ impl Directory for RealDirectory {
     }
 
     fn random(&self) -> u64 {
-        RandomState::new().hash_one(*locked(&self.usage.bytes))
+        getrandom::u64().expect("the operating system has random numbers")
     }
 
     fn now(&self) -> Duration {

@@ -12,7 +12,6 @@ use postcard::experimental::max_size::MaxSize;
 use quorate::{EntryMeta, Instant, State};
 use quorate_radio::{Config, Error, FRAME_BYTES, Membership, Memory, Phy, Receiver, Request, Response};
 use std::convert::Infallible;
-use std::hash::{BuildHasher, RandomState};
 use std::sync::mpsc;
 use std::time::Duration;
 
@@ -152,7 +151,7 @@ fn main() {
         let (boot, observer) = (std::time::Instant::now(), Some(observer.clone()));
         let chip = Thread { boot, air: air.clone(), antenna, is_pressed: true, observer };
         // On a real radio, add `with_keys`.
-        let config = Config::new(7, id, RandomState::new().hash_one(id));
+        let config = Config::new(7, id, getrandom::u64().expect("the operating system has random numbers"));
         std::thread::spawn(move || {
             let Err(error) = firmware(&config, chip, Ram(vec![0xFF; FLASH_BYTES as usize]));
             eprintln!("board {id} has stopped: {error}");

@@ -1,7 +1,6 @@
 //! Time and random seeds for nodes.
 
 use std::fmt;
-use std::hash::{BuildHasher, Hasher, RandomState};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -86,10 +85,11 @@ impl fmt::Debug for Clock {
     }
 }
 
-/// Random seed, different for each node and each run.
+/// A seed for a node or a client, from which all its IDs follow.
 ///
-/// The standard library takes the keys of its hashers from the random source of the operating system.
+/// Each call asks the operating system. A generator in this process would be copied by `fork`, and two
+/// workers would then be one client.
 #[must_use]
 pub(crate) fn random_seed() -> u64 {
-    RandomState::new().build_hasher().finish()
+    getrandom::u64().expect("the operating system has random numbers")
 }

@@ -17,7 +17,6 @@ use register_lock::RegisterLock;
 use rustix::process::Signal;
 use std::cell::Cell;
 use std::future::poll_fn;
-use std::hash::{BuildHasher, Hasher, RandomState};
 use std::io;
 use std::process::ExitCode;
 use std::task::Poll;
@@ -101,7 +100,8 @@ async fn run_locked(arguments: &LockArgs) -> Result<u8, RunError> {
     } else {
         let stores = on.iter().cloned().map(|store| store.with_certificates(nodes.tls.as_deref()));
         let stores: Vec<Endpoint> = stores.collect::<Result<_, _>>().map_err(RunError::Other)?;
-        let lock = RegisterLock::open(&stores, name, ttl.duration(), random_number());
+        let seed = getrandom::u64().expect("the operating system has random numbers");
+        let lock = RegisterLock::open(&stores, name, ttl.duration(), seed);
         hold(arguments, async { lock.await.map_err(RunError::Other) }, &mut signals).await
     }
 }
@@ -187,11 +187,6 @@ async fn acquire_and_run(
         _ = signals.next() => {}
     }
     Ok(code)
-}
-
-/// A random number, which differs between processes.
-fn random_number() -> u64 {
-    RandomState::new().build_hasher().finish()
 }
 
 /// Signals that are forwarded to the command.

@@ -4,7 +4,6 @@ use clap::Parser;
 use embassy_futures::select::{Either, Either3, select, select3};
 use gateway::{FileFlash, STORE_BYTES, Udp};
 use quorate_embassy::{Board, Config, Lock, Locks, Membership, Region, Voter};
-use std::hash::{BuildHasher, RandomState};
 use std::io::Read;
 use std::net::SocketAddr;
 use std::os::unix::net::UnixStream;
@@ -49,8 +48,8 @@ async fn run(
     let radio = Udp::bind(listen, peers).map_err(|error| format!("cannot listen on {listen}: {error}"))?;
     let flash =
         FileFlash::open(&store).map_err(|error| format!("cannot open {}: {error}", store.display()))?;
-    let config =
-        Config::new(site.cluster, id, RandomState::new().hash_one(id)).with_keys(site.key, site.second_key());
+    let seed = getrandom::u64().map_err(|error| format!("cannot get a random seed: {error}"))?;
+    let config = Config::new(site.cluster, id, seed).with_keys(site.key, site.second_key());
     let board = Board { config, radio, flash, region: Region::<0, STORE_BYTES> };
     let input = input().map_err(|error| error.to_string())?;
     let operate = async {

@@ -8,7 +8,6 @@ use quorate::Instant;
 use quorate::lock_service::lease_holder::{Action, Call, Input, LeaseHolder, Reason, Status};
 use quorate::lock_service::{Reply, SessionId, Token, Ttl};
 use redis::{Value, cmd};
-use std::hash::{BuildHasher, Hasher, RandomState};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -162,7 +161,7 @@ impl Session {
     /// Begins to open a session, and to acquire the lock in it.
     pub(crate) fn start(acquisition: &Arc<Acquisition>) -> Self {
         // Integers of the protocol are signed.
-        let client = RandomState::new().build_hasher().finish() >> 1;
+        let client = getrandom::u64().expect("the operating system has random numbers") >> 1;
         let open_timeout = acquisition.request.wait.clamp(OPEN_TIMEOUT_RANGE.0, OPEN_TIMEOUT_RANGE.1);
         let holder = LeaseHolder::new(now(), client, acquisition.ttl, open_timeout);
         let state = watch::Sender::new(State { holder, error: None });

@@ -12,7 +12,6 @@ use quorate_driver::{IDENTITY_FILE, read_identity};
 use quorate_front::SeedNodes;
 use quorate_server::create_node;
 use serde::de::DeserializeOwned;
-use std::hash::{BuildHasher, RandomState};
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
@@ -128,7 +127,6 @@ fn check_own<T: DeserializeOwned>(data: &Path, name: &str) -> Result<(), quorate
     if is_foreign { Err(quorate_disk::Error::ForeignFile { file }) } else { Ok(()) }
 }
 
-/// A random number. The standard library takes the keys of its hashers from the operating system.
 pub(crate) fn new_cluster_id() -> ClusterId {
-    ClusterId::new(RandomState::new().hash_one(()))
+    ClusterId::new(getrandom::u64().expect("the operating system has random numbers"))
 }
