@@ -19,7 +19,7 @@ use super::{Replicated, StampedOperation};
 use crate::application::{Application, EntryMeta};
 use crate::raft::{Member, MemberRole, Record};
 use crate::space::List;
-use crate::{Batch, Index, NodeId, Position, SnapshotId, Space};
+use crate::{Batch, ClusterId, Index, NodeId, Position, SnapshotId, Space};
 use core::fmt;
 use core::time::Duration;
 
@@ -66,6 +66,48 @@ impl WallClock {
             });
         }
         Ok(index)
+    }
+}
+
+/// Bits of the ID of a successor that hold its first index.
+const INDEX_BITS: u32 = 44;
+/// Bits of that index that the ID lacks. They stand for half a millisecond.
+const DROPPED_BITS: u32 = 53 - INDEX_BITS;
+
+/// A cluster that starts from the data of another one is its *successor*. Their IDs show that:
+///
+/// | bits | a cluster that started empty | a successor |
+/// |---|---|---|
+/// | upper 20, the family | random | those of the old cluster |
+/// | lower 44 | random | its first index, without the last 9 bits |
+///
+/// ```
+/// use quorate::{ClusterId, Index};
+///
+/// let (old, first) = (ClusterId::new(0x1234_5678 << 32), Index::new(1_800_000_000 << 20));
+/// let new = old.successor(first);
+/// assert_eq!((new.family(), new.first_index(first.next())), (old.family(), first));
+/// assert_eq!(old.first_index(Index::new(100)), Index::new(0));
+/// ```
+impl ClusterId {
+    /// The ID of a cluster that starts from the data of this one, and whose logs continue after `first`.
+    #[must_use]
+    pub const fn successor(self, first: Index) -> Self {
+        Self::new(self.family() << INDEX_BITS | first.get() >> DROPPED_BITS)
+    }
+
+    /// The number that a cluster shares with its successors. One pair of unrelated clusters in a million
+    /// shares it too.
+    pub const fn family(self) -> u64 {
+        self.get() >> INDEX_BITS
+    }
+
+    /// The index at which this cluster has started, given any committed index of its log. Lower indexes are
+    /// those of its predecessors. It is zero for a cluster that started empty.
+    pub const fn first_index(self, committed: Index) -> Index {
+        let is_successor = committed.get() >= WallClock::MIN_INDEX.get();
+        let bits = self.get() & ((1 << INDEX_BITS) - 1);
+        Index::new(if is_successor { bits << DROPPED_BITS } else { 0 })
     }
 }
 

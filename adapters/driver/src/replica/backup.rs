@@ -24,7 +24,7 @@ use crate::storage::body;
 /// A recovery may apply gigabytes, which are too many for one transaction.
 const ENTRIES_PER_COMMIT: u64 = 64;
 
-const FORMAT: u32 = 1;
+const FORMAT: u32 = 2;
 /// More than all sessions, keys and locks take.
 const MAX_HEAD_BYTES: u64 = 64 << 20;
 /// The election timeout of machines that are only read.
@@ -34,6 +34,7 @@ const ANY_TIMEOUT: Duration = Duration::from_secs(1);
 struct Header {
     format: u32,
     application: String,
+    cluster: ClusterId,
     /// Unix time in seconds.
     created: u64,
     /// The last entry that the state includes.
@@ -54,6 +55,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
         self.read(|_| ()).await?;
         let ((last, head, body), (done, written)) =
             (self.port.ask(RequestKind::Freeze).await?, oneshot::channel());
+        let (cluster, _) = self.port.node.status().member.ok_or_else(|| self.unavailable())?;
         let failed = format!("cannot write the backup {}", file.display());
         let created = self.port.node.wall_time().as_unix().as_secs();
         let write = move || {
@@ -61,6 +63,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
             backup.blocks.write_block(&serde_json::to_vec(&Header {
                 format: FORMAT,
                 application,
+                cluster,
                 created,
                 last,
             })?)?;
@@ -92,7 +95,7 @@ impl<S: StateMachine, R: ReplicaRuntime, E: Send + 'static> ReplicaBuilder<S, R,
             let mut blocks =
                 File::open(file).and_then(|file| backup::open_blocks(file, key)).map_err(explain)?;
             let header = serde_json::from_slice::<Header>(&blocks.next_block().map_err(explain)?).ok();
-            let Some(Header { last, created, .. }) =
+            let Some(Header { cluster, last, created, .. }) =
                 header.filter(|one| (one.format, &one.application) == (FORMAT, &builder.name))
             else {
                 return Err(
@@ -104,12 +107,13 @@ impl<S: StateMachine, R: ReplicaRuntime, E: Send + 'static> ReplicaBuilder<S, R,
             let log: CommandLog = backup::from_snapshot(&log::settings(ANY_TIMEOUT, false), last, head)?;
             let (old, version) =
                 (log.members().iter().map(|member| member.id), log.application().last.version);
-            let identity =
-                backup::first_identity(old, ClusterId::new(R::seed()), &builder.address, 1, version);
+            let clock = wall_clock::<R>(Duration::from_secs(created));
+            let successor = cluster.successor(clock.index_after(last.index)?);
+            let identity = backup::first_identity(old, successor, &builder.address, 1, version);
             check_version::<S>(version)?;
             let copy = |to: &mut dyn Write| blocks.copy_state(u64::MAX, to).and_then(|()| blocks.finish());
             let copy = |to: &mut dyn Write| copy(to).map_err(|error| io::Error::other(explain(error)));
-            let state = DetachedState::new(log, wall_clock::<R>(Duration::from_secs(created)), drop)?;
+            let state = DetachedState::new(log, clock, drop)?;
             builder.write_node(identity, &state, Box::new(copy))
         })
     }
@@ -129,7 +133,10 @@ impl<S: StateMachine, R: ReplicaRuntime, E: Send + 'static> ReplicaBuilder<S, R,
         let directories: Vec<PathBuf> = survivors.into_iter().map(|one| one.as_ref().into()).collect();
         self.begin_cluster(|builder| {
             let mut survivors = builder.read_survivors(&directories)?;
-            let identity = survivors.first_identity(|_| ClusterId::new(R::seed()), &builder.address);
+            let clock = wall_clock::<R>(Duration::ZERO);
+            let last = survivors.last_entries().map(|(_, last)| last.index).max().unwrap_or_default();
+            let first = clock.index_after(last)?;
+            let identity = survivors.first_identity(|old| old.successor(first), &builder.address);
             check_version::<S>(identity.version)?;
             let committed = survivors.known_commit(GroupId::default());
             let (group, (mut log, node, snapshot)) = survivors.groups.pop_first().ok_or("there is no log")?;
@@ -148,7 +155,7 @@ impl<S: StateMachine, R: ReplicaRuntime, E: Send + 'static> ReplicaBuilder<S, R,
             // Rule replica.recover.tail: A recovered state learns which of its entries may not be committed.
             open.amend(|state| (builder.on_recovery)(state, committed));
             open.sync()?;
-            let state = DetachedState::new(log, wall_clock::<R>(Duration::ZERO), drop)?;
+            let state = DetachedState::new(log, clock, drop)?;
             let version = state.application().last.version;
             let identity = Identity { version: identity.version.max(version), ..identity };
             builder.write_node(identity, &state, open.body(true)?)

@@ -8,7 +8,6 @@ use quorate::multi_raft::{MultiRaft, WithGroup};
 use quorate::replicated::WallClock;
 use quorate::{ClusterId, GroupId, Index, NodeId, Position};
 use quorate_front::{Group, GroupState, LOG_BYTES, group_settings};
-use quorate_kv::numbering::Numbering;
 use quorate_tokio::StorageError;
 use quorate_tokio::backup::{FirstNode, Survivors, first_identity, from_snapshot, wall_clock};
 use std::io::{self, ErrorKind, Read};
@@ -39,7 +38,7 @@ pub fn read_survivors(directories: &[PathBuf]) -> Result<Survivors<Group>, Stora
 pub fn recover(survivors: Survivors<Group>, address: &str, directory: &Path) -> Result<NodeId, StorageError> {
     let clock = wall_clock(Duration::ZERO);
     let index = index_after(clock, survivors.last_entries().map(|(_, last)| last))?;
-    let identity = survivors.first_identity(|old| Numbering::of(old).successor(index), address);
+    let identity = survivors.first_identity(|old| old.successor(index), address);
     let mut first = FirstNode::create(identity, directory, log_options())?;
     survivors
         .into_logs()
@@ -73,7 +72,7 @@ pub fn restore_backup(
     let old = u64::from_str_radix(&header.cluster, 16)
         .map_err(|_| StorageError::new("the backup names no cluster"))?;
     let index = index_after(clock, header.groups.iter().map(|group| group.last))?;
-    let cluster = Numbering::of(ClusterId::new(old)).successor(index);
+    let cluster = ClusterId::new(old).successor(index);
     let identity = first_identity(header.nodes, cluster, address, header.groups.len() as u64, header.version);
     let mut first = FirstNode::create(identity, directory, log_options())?;
     // One group at a time, because each may be large.

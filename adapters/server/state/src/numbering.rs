@@ -6,21 +6,11 @@
 //! except in a restored cluster with more than four groups.
 //!
 //! A cluster that begins with the data of another one keeps its offset, so the sessions in the data keep
-//! their numbers and tokens go on rising. The two differ by their indexes instead. The ID has room for both
-//! facts:
-//!
-//! | bits | a cluster that began empty | one that began with old data |
-//! |---|---|---|
-//! | upper 20 | random, and give the offset | those of the old cluster |
-//! | lower 44 | random | its first index, without the last 9 bits |
+//! their numbers and tokens go on rising. The two differ by their indexes instead. The ID of a
+//! [successor](ClusterId::successor) has both facts.
 
-use quorate::replicated::WallClock;
 use quorate::{ClusterId, Index};
 
-/// Bits of an ID below those that give the offset.
-const INDEX_BITS: u32 = 44;
-/// Bits of a first index that an ID lacks. They stand for half a millisecond.
-const DROPPED_BITS: u32 = 53 - INDEX_BITS;
 /// Offsets are multiples of this.
 const SPACING: u64 = 1 << 26;
 /// Stands for the numbers below the offset. No log reaches it.
@@ -58,12 +48,6 @@ impl Numbering {
         Self(cluster)
     }
 
-    /// The ID of a cluster that begins with the data of this one, and whose logs continue after `first`.
-    #[must_use]
-    pub const fn successor(self, first: Index) -> ClusterId {
-        ClusterId::new(self.0.get() >> INDEX_BITS << INDEX_BITS | first.get() >> DROPPED_BITS)
-    }
-
     /// The number that a client gets.
     #[must_use]
     pub fn to_client(self, number: u64) -> u64 {
@@ -79,10 +63,9 @@ impl Numbering {
     /// The cluster that has given out an index, if the log of this one has reached `last`.
     #[must_use]
     pub fn issuer(self, index: Index, last: Index) -> Issuer {
-        let first = (self.0.get() & ((1 << INDEX_BITS) - 1)) << DROPPED_BITS;
         if index > last {
             Issuer::Other
-        } else if last >= WallClock::MIN_INDEX && (1..first).contains(&index.get()) {
+        } else if (1..self.0.first_index(last).get()).contains(&index.get()) {
             Issuer::Earlier
         } else {
             Issuer::This
@@ -91,7 +74,7 @@ impl Numbering {
 
     fn offset(self) -> u64 {
         // Rule numbering.offset: The same index has another number in another cluster.
-        (self.0.get() >> INDEX_BITS) * SPACING
+        self.0.family() * SPACING
     }
 }
 
@@ -103,8 +86,8 @@ mod tests {
     fn restored_cluster_keeps_numbers_and_knows_their_issuer() {
         let original = Numbering::of(ClusterId::new(u64::MAX));
         let starts = [1_800_000_000 << 20, 1_800_000_001 << 20].map(Index::new);
-        let first = Numbering::of(original.successor(starts[0]));
-        let second = Numbering::of(first.successor(starts[1]));
+        let first = Numbering::of(original.0.successor(starts[0]));
+        let second = Numbering::of(first.0.successor(starts[1]));
         let clusters = [(original, Index::new(0)), (first, starts[0]), (second, starts[1])];
         for (from, (issuing, start)) in clusters.into_iter().enumerate() {
             let number = issuing.to_client(start.get() + 5);
