@@ -19,8 +19,8 @@ use crate::node::reason::panic_message;
 use crate::node::{Reply, Work};
 use crate::storage::{Body, StorageError, StoredBody};
 
-/// The application does not get entries without a proposal, so its indexes have small gaps. A gap beyond this
-/// size means that the cluster was begun anew from old data.
+/// The application does not get all entries, so its indexes have small gaps. A gap beyond this size
+/// means that the cluster was begun anew from old data.
 const MAX_SKIPPED: u64 = 1 << 16;
 
 /// What a read has returned. Its handle knows the type.

@@ -36,6 +36,8 @@ pub(super) struct Backlog<S: StateMachine> {
     /// beyond `max_bytes`.
     size_bytes: usize,
     max_bytes: usize,
+    /// The number of waiting steps that have a command.
+    unapplied_commands: usize,
     /// The number of steps that jobs have taken.
     taken: u64,
     /// In the order of their entries.
@@ -91,6 +93,7 @@ impl<S: StateMachine> Backlog<S> {
             steps: VecDeque::new(),
             size_bytes: 0,
             max_bytes,
+            unapplied_commands: 0,
             taken: 0,
             commands: VecDeque::new(),
             reads: VecDeque::new(),
@@ -106,6 +109,7 @@ impl<S: StateMachine> Backlog<S> {
         if entry.comparison.is_some() {
             self.last_comparison = entry.meta.index;
         }
+        self.unapplied_commands += usize::from(entry.command.is_some());
         self.add(now, Step::Entry(entry));
     }
 
@@ -196,14 +200,13 @@ impl<S: StateMachine> Backlog<S> {
     }
 
     fn take_entries(&mut self, lent: &mut Lent) -> Vec<Entry> {
-        let limit = (self.pace / JOBS_PER_PERIOD).clamp(1, MAX_BATCH);
-        let count =
-            self.steps.iter().take(limit).take_while(|(_, step)| matches!(step, Step::Entry(..))).count();
+        let count = self.batch_len();
         self.taken += count as u64;
         let take = |(_, step): (_, Step<S>)| {
             lent.size_bytes += step.size_bytes(self.max_bytes);
             let Step::Entry(mut entry) = step else { unreachable!("only entries were counted") };
             lent.through = entry.meta.index;
+            self.unapplied_commands -= usize::from(entry.command.is_some());
             // A node that replays its log may find thousands of comparisons. It hashes its state only for the
             // last one.
             if entry.meta.index < self.last_comparison {
@@ -212,6 +215,26 @@ impl<S: StateMachine> Backlog<S> {
             entry
         };
         self.steps.drain(..count).map(take).collect()
+    }
+
+    /// The number of entries for the next job.
+    ///
+    /// Only commands count against the pace, because only commands measure it. Otherwise one slow command
+    /// would give each tick a commit of its own, until the ticks alone overload the application.
+    fn batch_len(&self) -> usize {
+        let mut commands_left = (self.pace / JOBS_PER_PERIOD).max(1);
+        let mut count = 0;
+
+        for (_, step) in self.steps.iter().take(MAX_BATCH) {
+            let Step::Entry(entry) = step else { break };
+            count += 1;
+            // Rule replica.batch.commands: Entries without a command share a job, however low the pace is.
+            commands_left -= usize::from(entry.command.is_some());
+            if commands_left == 0 {
+                break;
+            }
+        }
+        count
     }
 
     fn take_reads(&mut self, lent: &mut Lent) -> Vec<Reader<S>> {
@@ -310,7 +333,9 @@ impl<S: StateMachine> Backlog<S> {
     pub(super) fn close(&mut self, now: Instant) {
         self.size_bytes -=
             self.steps.drain(..).map(|(_, step)| step.size_bytes(self.max_bytes)).sum::<usize>();
-        (self.retry_at, self.last_comparison) = Default::default();
+        self.unapplied_commands = 0;
+        self.retry_at = None;
+        self.last_comparison = Index::default();
         if let Place::Lent(lent) = &self.applier {
             lent.is_cancelled.store(true, Ordering::Relaxed);
         }
@@ -333,9 +358,9 @@ impl<S: StateMachine> Backlog<S> {
         self.size_bytes < self.max_bytes
     }
 
-    /// The number of steps that no job has taken.
-    pub(super) fn len(&self) -> usize {
-        self.steps.len()
+    /// The number of commands that no job has taken.
+    pub(super) const fn unapplied_commands(&self) -> usize {
+        self.unapplied_commands
     }
 
     pub(super) fn waiting_commands(&self) -> usize {

@@ -47,11 +47,13 @@ pub(super) enum Answer {
 /// A call of a lease holder.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct LockCall {
-    /// The random number of the holder. Nobody else can use its session.
+    /// The random number of the holder, which names its [owner](owner_of). Nobody else can use its session.
     pub(super) holder: u64,
     pub(super) action: Action,
     pub(super) name: LockName,
     pub(super) max_holders: NonZeroU32,
+    /// That of the grant, once the holder has one.
+    pub(super) token: Option<Token>,
     /// The time for which the node may withhold the reply while the holder waits. `None` if it does not wait.
     pub(super) patience: Option<Duration>,
     /// The node that receives the call sets this.
@@ -64,6 +66,11 @@ pub(super) struct Fence {
     pub(super) holder: u64,
     pub(super) name: LockName,
     pub(super) token: Token,
+}
+
+/// The client or node that has a holder. The holders of one owner differ in their lower half.
+pub(super) const fn owner_of(holder: u64) -> u32 {
+    (holder >> 32) as u32
 }
 
 /// Encodes a value of the application. `role` names it in the error, as in "the reply".

@@ -2,7 +2,8 @@
 
 use std::fmt;
 use std::marker::PhantomData;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -11,7 +12,7 @@ use quorate::{Index, Rng, codec};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::call::{Answer, Call, encode};
+use super::call::{Answer, Call, encode, owner_of};
 use super::log::Encoded;
 use super::{Error, ErrorKind, LockGuard, Query, StateMachine};
 use crate::driver::handle::Tasks;
@@ -33,7 +34,9 @@ pub(super) struct Access {
     pub(super) port: Arc<dyn Port>,
     pub(super) tasks: Arc<dyn Tasks>,
     pub(super) timeout: Duration,
-    pub(super) rng: Mutex<Rng>,
+    /// The two halves of the number of the next lock holder. Both begin at random.
+    owner: u32,
+    next_holder: AtomicU32,
     /// The number of dropped guards whose locks are being released.
     pub(super) releases: Monitor<usize>,
 }
@@ -51,8 +54,15 @@ pub(super) trait Port: Send + Sync {
 
 impl<S: StateMachine> ClientHandle<S> {
     pub(super) fn new(port: Arc<dyn Port>, tasks: Arc<dyn Tasks>, timeout: Duration, seed: u64) -> Self {
-        let access =
-            Access { port, tasks, timeout, rng: Rng::new(seed).into(), releases: Monitor::default() };
+        let random = Rng::new(seed).next();
+        let access = Access {
+            port,
+            tasks,
+            timeout,
+            owner: owner_of(random),
+            next_holder: AtomicU32::new(random as u32),
+            releases: Monitor::default(),
+        };
         Self { access: Arc::new(access), state: PhantomData }
     }
 
@@ -141,6 +151,12 @@ impl<S: StateMachine> ClientHandle<S> {
 }
 
 impl Access {
+    /// A number that no other lock holder has.
+    pub(super) fn new_holder(&self) -> u64 {
+        let serial = self.next_holder.fetch_add(1, Ordering::Relaxed);
+        u64::from(self.owner) << 32 | u64::from(serial)
+    }
+
     /// Waits until the locks of all dropped guards are released. One whose release fails ends with its lease.
     pub(super) async fn finish_releases(&self) {
         let finished = self.releases.until(|count| (*count == 0).then_some(()));

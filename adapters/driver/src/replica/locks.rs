@@ -20,9 +20,8 @@ use tracing::info;
 
 use super::call::{Answer, Call, Fence, LockCall};
 use super::client::{Access, RETRY_DELAY};
-use super::log::MAX_LOCK_SESSIONS;
 use super::{ClientHandle, Error, ErrorKind, StateMachine};
-use crate::sync::{Monitor, lock};
+use crate::sync::Monitor;
 
 const DEFAULT_TTL: Duration = Duration::from_secs(10);
 
@@ -170,13 +169,14 @@ impl Access {
     ) -> Result<Option<LockGuard>, Error> {
         let name = Name::new(name).ok_or_else(|| refused("the name of a lock has at most 128 bytes"))?;
         let ttl = Ttl::new(ttl).ok_or_else(|| refused("a lease lasts between a millisecond and a day"))?;
-        let (id, patience) = (lock(&self.rng).next(), waits.then_some(self.timeout / 2));
+        let id = self.new_holder();
         let first = LockCall {
             holder: id,
             action: Action::Open(id, ttl),
             name: name.clone(),
             max_holders,
-            patience,
+            token: None,
+            patience: waits.then_some(self.timeout / 2),
             is_of_client: false,
         };
         let holder = LeaseHolder::new(self.tasks.now(), id, ttl, self.timeout);
@@ -222,7 +222,11 @@ impl Access {
                     }
                     None => {}
                 }
-                calls.extend(std::iter::from_fn(|| holder.poll(now)).map(|call| self.call(call, &first)));
+                while let Some(call) = holder.poll(now) {
+                    let token =
+                        if let Status::Held { token, .. } = holder.status() { Some(token) } else { None };
+                    calls.push(self.call(call, LockCall { action: call.action, token, ..first.clone() }));
+                }
                 *status = Some(holder.status());
             });
             let Some(deadline) = holder.deadline() else { return };
@@ -238,8 +242,8 @@ impl Access {
         }
     }
 
-    async fn call(&self, call: lease_holder::Call, first: &LockCall) -> Input {
-        match self.port.call(Call::Lock(Box::new(LockCall { action: call.action, ..first.clone() }))).await {
+    async fn call(&self, call: lease_holder::Call, request: LockCall) -> Input {
+        match self.port.call(Call::Lock(Box::new(request))).await {
             Ok(Answer::Lock(Reply::Queued { .. })) => Input::NotificationsMissed,
             Ok(Answer::Lock(reply)) => Input::Replied(call, reply),
             Err(error) if !error.may_have_taken_effect() => Input::Refused(call),
@@ -264,9 +268,8 @@ impl LockRequest {
             None => Error::lock_lost(self.access.port.closed().await),
             Some(Reason::Unavailable) => self.access.port.unavailable(),
             Some(Reason::Full(_)) => {
-                let message = format!(
-                    "of {MAX_LOCK_SESSIONS} places for locks, none is left: retry when some are free"
-                );
+                let message =
+                    "the lock table is full, or this client has its share of it: release some locks";
                 Error::new(ErrorKind::Unavailable, message)
             }
             Some(Reason::Lapsed) => Error::lock_lost("no majority has renewed its lease in time"),

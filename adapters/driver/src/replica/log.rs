@@ -7,12 +7,12 @@ use bytes::Bytes;
 use quorate::client::{CommandId, Executions, Precedent};
 use quorate::codec::{BufferFull, Malformed, Sink, decode, encode};
 use quorate::lock_service::lease_holder::{Action, Input};
-use quorate::lock_service::{self, Command, LockOptions, LockTable, SessionId, Wait};
+use quorate::lock_service::{self, Command, LockOptions, LockTable, SessionId, Token, Wait};
 use quorate::replicated::{Request, Settings};
 use quorate::{Application, EntryMeta, Index, NodeId, Replicated, Timestamp, WallTime, raft, space::Heap};
 use serde::{Deserialize, Serialize};
 
-use super::call::{Fence, LockCall, MAX_NAME_BYTES};
+use super::call::{Fence, LockCall, LockName, MAX_NAME_BYTES, owner_of};
 use super::{Error, ErrorKind, MAX_COMMAND_BYTES, StateMachine};
 
 /// Maximum number of members. Each may have a successor at the same time.
@@ -29,7 +29,12 @@ const SESSIONS: usize = 64;
 const IN_FLIGHT: usize = 4096;
 
 /// Guards and waiting requests of all nodes and clients together.
-pub(super) const MAX_LOCK_SESSIONS: usize = 4096;
+const MAX_LOCK_SESSIONS: usize = 4096;
+
+/// The sessions that all clients together may have. The rest is reserved for the nodes.
+const MAX_CLIENT_SESSIONS: usize = MAX_LOCK_SESSIONS / 4 * 3;
+/// The application gets at least one of this many entries, so that a longer gap always means a restore.
+const MAX_WITHHELD_ENTRIES: u64 = 4096;
 
 type Locks = LockTable<
     Heap,
@@ -86,7 +91,8 @@ pub(super) enum Operation {
     /// All replicas compute their digests.
     Compare,
     Command(Encoded),
-    Lock(Box<LockCall>),
+    /// With the deadline of the application, which the leader sets.
+    Lock(Box<LockCall>, Option<Timestamp>),
 }
 
 /// What the log has done with a proposal.
@@ -193,7 +199,7 @@ impl Feed {
             Precedent::Unknown => return Verdict::Unknown,
         }
         // Rule replica.fence: A command under a lock takes effect only while its holder has that grant.
-        if command.fence.as_ref().is_some_and(|fence| !self.is_held(fence)) {
+        if command.fence.as_ref().is_some_and(|it| !self.is_held(it.holder, &it.name, it.token)) {
             return Verdict::LockLost;
         }
         if let Some(id) = &command.id {
@@ -204,32 +210,68 @@ impl Feed {
         Verdict::Accepted
     }
 
-    fn is_held(&self, Fence { holder, name, token }: &Fence) -> bool {
+    fn is_held(&self, holder: u64, name: &LockName, token: Token) -> bool {
         let mut grants = self.locks.holders(name).iter();
-        grants.any(|grant| grant.token == *token && self.locks.client(grant.session) == Some(*holder))
+        grants.any(|grant| grant.token == token && self.locks.client(grant.session) == Some(holder))
     }
 
-    fn lock(&mut self, call: &LockCall) -> lock_service::Reply {
+    fn lock(&mut self, entry: EntryMeta, call: &LockCall) -> lock_service::Reply {
         let is_own = |session| self.locks.client(session) == Some(call.holder);
-        // Clients leave a quarter of the sessions to the nodes.
-        let is_full = call.is_of_client && self.locks.totals().sessions as usize >= MAX_LOCK_SESSIONS / 4 * 3;
+        // Rule replica.renewal.grant: A renewal proves the grant, and not only the session.
+        let has_grant = call.token.is_none_or(|token| self.is_held(call.holder, &call.name, token));
+
         let command = match call.action {
-            Action::Open(..) if is_full && self.locks.session(call.holder).is_none() => {
+            // Rule replica.locks.share: One client cannot take the whole lock table.
+            Action::Open(..) if call.is_of_client && !self.has_share_for(call.holder) => {
                 return lock_service::Reply::Full(lock_service::Limit::Sessions);
             }
             Action::Open(_, ttl) => Command::Open { client: call.holder, ttl },
+            // Rule replica.locks.single: A session has one lock, so that a share of sessions bounds locks.
+            Action::Acquire(session) if self.has_other_lock(session, &call.name) => {
+                return lock_service::Reply::Full(lock_service::Limit::Locks);
+            }
             Action::Acquire(session) if is_own(session) => Command::AcquireWith {
                 options: Box::new(LockOptions { max_holders: call.max_holders, ..LockOptions::default() }),
                 session,
                 name: call.name.clone(),
                 wait: call.patience.map_or(Wait::No, |_| Wait::Unlimited),
             },
-            Action::Renew(session) if is_own(session) => Command::Renew { session },
+            Action::Renew(session) if is_own(session) && has_grant => Command::Renew { session },
             Action::Close(session) if is_own(session) => Command::Close { session },
             Action::Close(_) => return lock_service::Reply::Closed,
             Action::Acquire(_) | Action::Renew(_) => return lock_service::Reply::SessionExpired,
         };
-        Application::apply(&mut self.locks, self.last, &command)
+        Application::apply(&mut self.locks, entry, &command)
+    }
+
+    /// A client may open a session while more are free than it has. So it takes half of the free ones at
+    /// most (dynamic thresholds: Choudhury and Hahne, IEEE/ACM Transactions on Networking, 1998).
+    fn has_share_for(&self, holder: u64) -> bool {
+        let open = self.locks.totals().sessions as usize;
+        let free = MAX_CLIENT_SESSIONS.saturating_sub(open);
+        if free > open || self.locks.session(holder).is_some() {
+            return true;
+        }
+
+        let sessions = self.locks.leases(self.last.time).map(|(session, _)| session);
+        let holders = sessions.filter_map(|session| self.locks.client(session));
+        let own = holders.filter(|other| owner_of(*other) == owner_of(holder)).count();
+        free > own
+    }
+
+    fn has_other_lock(&self, session: SessionId, name: &LockName) -> bool {
+        let (holders, waiters) = self.locks.requests();
+        holders.iter().any(|holder| holder.session == session && holder.name != *name)
+            || waiters.iter().any(|waiter| waiter.session == session && waiter.name != *name)
+    }
+
+    /// Returns true if the application gets the entry of a lock call, as one that only lets time pass. Most
+    /// of them would only cost it a commit, and fill its backlog while it is slow.
+    fn is_due(&self, entry: EntryMeta, deadline: Option<Timestamp>) -> bool {
+        // Rule replica.locks.deadline: The leader adds no tick for a deadline that an entry has passed.
+        let passes_deadline = deadline.is_some_and(|due| self.last.time < due && due <= entry.time);
+        let ends_gap = entry.index.get().saturating_sub(self.last.index.get()) >= MAX_WITHHELD_ENTRIES;
+        passes_deadline || ends_gap
     }
 }
 
@@ -247,8 +289,12 @@ impl Application for Feed {
     type Notification = Delivery;
 
     fn stamp(&self, proposal: &mut Proposal) {
-        let Local { wall_time, version, .. } = self.local.get();
-        (proposal.wall_time, proposal.version) = (wall_time, proposal.version.max(version));
+        let local = self.local.get();
+        proposal.wall_time = local.wall_time;
+        proposal.version = proposal.version.max(local.version);
+        if let Operation::Lock(_, deadline) = &mut proposal.operation {
+            *deadline = local.deadline;
+        }
     }
 
     fn tick_command(&self) -> Option<Proposal> {
@@ -262,6 +308,13 @@ impl Application for Feed {
     }
 
     fn apply(&mut self, entry: EntryMeta, proposal: &Proposal) -> Verdict {
+        // Rule replica.locks.apart: Locks do not pass through the application.
+        if let Operation::Lock(call, deadline) = &proposal.operation
+            && !self.is_due(entry, *deadline)
+        {
+            return Verdict::Lock(self.lock(entry, call));
+        }
+
         let previous_version = self.last.version;
         // Rule replica.version.rises: The version in force never falls, although a leader may lag.
         let version = previous_version.max(proposal.version);
@@ -278,7 +331,7 @@ impl Application for Feed {
         let verdict = match &proposal.operation {
             Operation::Tick | Operation::Compare => Verdict::Accepted,
             Operation::Command(command) => self.admit(command, &mut entry),
-            Operation::Lock(call) => Verdict::Lock(self.lock(call)),
+            Operation::Lock(call, _) => Verdict::Lock(self.lock(self.last, call)),
         };
         self.next = Some(Delivery::Entry(entry));
         verdict

@@ -15,7 +15,7 @@ use quorate::codec::{self, Malformed};
 use super::StateService;
 use crate::network::{ClientConnections, ConnectionId};
 use crate::node::{Caller, StopReason};
-use crate::replica::call::{Answer, Call, Response};
+use crate::replica::call::{Answer, Call, Response, owner_of};
 use crate::replica::submission::{Request, RequestKind};
 use crate::replica::{Error, ErrorKind, StateMachine};
 use crate::sync::lock;
@@ -51,6 +51,8 @@ struct Client {
     is_welcome: bool,
     requests: usize,
     request_bytes: usize,
+    /// The [owner](owner_of) of its lock holders, from its first call for a lock on.
+    owner: Option<u32>,
 }
 
 #[derive(Clone, Copy)]
@@ -87,8 +89,12 @@ impl Caller<Result<Answer, Error>> for RemoteCaller {
 impl<S: StateMachine> StateService<S> {
     pub(super) fn read_from_client(&mut self, id: ConnectionId, message: &[u8]) -> Result<(), Malformed> {
         let client::Request { number, id: command_id, mut call } = codec::decode_exact(message)?;
-        let client =
-            self.clients.connected.get(&id).filter(|client| client.is_welcome).ok_or(Malformed::Content)?;
+        let client = self
+            .clients
+            .connected
+            .get_mut(&id)
+            .filter(|client| client.is_welcome)
+            .ok_or(Malformed::Content)?;
         // A node may still have as many requests as the client has given up.
         // Rule replica.client.flood: A client has a limited number of requests, and of bytes.
         if number == WELCOME
@@ -99,7 +105,14 @@ impl<S: StateMachine> StateService<S> {
         }
         match &mut call {
             Call::Command(command) => command.id = command_id.map(Box::new),
-            Call::Lock(call) => call.is_of_client = true,
+            Call::Lock(call) => {
+                let owner = *client.owner.get_or_insert(owner_of(call.holder));
+                // Rule replica.locks.owner: A connection has one share of the lock table.
+                if owner != owner_of(call.holder) {
+                    return Err(Malformed::Content);
+                }
+                call.is_of_client = true;
+            }
             Call::Query(..) | Call::Index | Call::Events { .. } => {}
         }
         self.call_for(Ticket { client: id, number, size_bytes: message.len() }, call);

@@ -62,7 +62,12 @@ impl<S: StateMachine> StateService<S> {
 
     /// Returns true if the log has a leader, and the application keeps up with it.
     pub(super) fn is_open(&self) -> bool {
-        self.leader.is_some() && !self.is_lost && self.lag() < self.timeout && self.backlog.has_room()
+        self.applies_log() && self.lag() < self.timeout
+    }
+
+    /// Returns true if the log has a leader, and this node applies its entries to the lock table.
+    pub(super) fn applies_log(&self) -> bool {
+        self.leader.is_some() && !self.is_lost && self.backlog.has_room()
     }
 
     /// Notes the entries that wait in the log, where they may take gigabytes.

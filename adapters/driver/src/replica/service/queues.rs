@@ -57,14 +57,19 @@ impl<S: StateMachine> StateService<S> {
         let in_log =
             overflowing.map_or(0, |log| log.status().commit.get().saturating_sub(log.applied().get()));
         // Rule replica.overload.others: The entries of other nodes take the time of the application too.
-        let is_behind =
-            (self.backlog.len() as u64 + in_log) / u64::from(PERIODS_PER_TIMEOUT) >= self.backlog.pace as u64;
+        let is_behind = (self.backlog.unapplied_commands() as u64 + in_log) / u64::from(PERIODS_PER_TIMEOUT)
+            >= self.backlog.pace as u64;
         while let Some(submission) = self.queued[queue].pop_front() {
             let is_paced =
                 is_behind || self.pending_commands + self.backlog.waiting_commands() >= self.backlog.pace;
             let submitted = match &submission {
                 _ if !submission.is_wanted() => Err(Some(Error::new(ErrorKind::Refused, "it was dropped"))),
                 _ if submission.arrived_at().after(self.timeout) <= self.now => Err(Some(self.unavailable())),
+                // Rule replica.locks.stall: Locks do not wait for the application.
+                Submission::Lock(call, _) if self.applies_log() => {
+                    propose(machine, self.now, Operation::Lock(call.clone(), None))
+                }
+                Submission::Lock(..) => Err(None),
                 _ if !is_open => Err(None),
                 Submission::Command(..) | Submission::Read(..) if self.difference.is_some() => Err(None),
                 // Rule replica.overload: The log gets no more commands than the application applies in time.
@@ -72,7 +77,6 @@ impl<S: StateMachine> StateService<S> {
                 Submission::Command(command, _) => {
                     propose(machine, self.now, Operation::Command(command.clone()))
                 }
-                Submission::Lock(call, _) => propose(machine, self.now, Operation::Lock(call.clone())),
                 // A new cluster runs its migrations in its first entry.
                 Submission::Read(..)
                     if self.delivered.index == Index::default() && self.local.version > 1 =>
