@@ -30,6 +30,7 @@ mod log;
 #[cfg(feature = "prometheus")]
 mod metrics;
 mod node_port;
+mod parcel;
 mod query;
 #[cfg(feature = "redb")]
 pub mod redb;

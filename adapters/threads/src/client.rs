@@ -35,7 +35,7 @@ impl<S: StateMachine> ClientHandle<S> {
     }
 
     /// Runs a [query](replica::ClientHandle::query). This is linearizable.
-    pub fn query<Q: Query<S, Reply: DeserializeOwned> + Serialize + DeserializeOwned>(
+    pub fn query<Q: Query<S, Reply: Serialize + DeserializeOwned> + Serialize + DeserializeOwned>(
         &self,
         query: Q,
     ) -> Result<Q::Reply, Error> {
@@ -43,7 +43,9 @@ impl<S: StateMachine> ClientHandle<S> {
     }
 
     /// As [`query`](Self::query), and also returns the index of the last entry that it has seen.
-    pub fn query_with_index<Q: Query<S, Reply: DeserializeOwned> + Serialize + DeserializeOwned>(
+    pub fn query_with_index<
+        Q: Query<S, Reply: Serialize + DeserializeOwned> + Serialize + DeserializeOwned,
+    >(
         &self,
         query: Q,
     ) -> Result<(Q::Reply, Index), Error> {
@@ -56,7 +58,7 @@ impl<S: StateMachine> ClientHandle<S> {
     }
 
     /// Follows the [events](replica::ClientHandle::watch) under a key. The iterator never ends.
-    pub fn watch<T: DeserializeOwned>(
+    pub fn watch<T: Serialize + DeserializeOwned>(
         &self,
         key: &str,
         after: Index,

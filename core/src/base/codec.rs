@@ -20,7 +20,7 @@ pub use checked::{
 };
 #[cfg(feature = "alloc")]
 pub use checked::{encode_checked, encode_one_way};
-pub use digest::digest;
+pub use digest::{digest, fingerprint};
 
 use crate::{Batch, ClusterId, NodeId};
 use core::fmt;

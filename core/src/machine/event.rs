@@ -17,6 +17,7 @@ pub struct Event {
     key: String,
     /// The encoding of the value, or the reason why it has none.
     value: Result<Bytes, String>,
+    fingerprint: u64,
 }
 
 /// Why the value of an [`Event`] cannot be read.
@@ -35,8 +36,9 @@ impl Event {
     /// If the value [cannot be encoded](codec::encode_one_way), the event keeps its place, and its watchers
     /// get the reason as an error.
     pub fn new(key: impl Into<String>, value: &impl Serialize) -> Self {
+        let fingerprint = codec::fingerprint(value);
         let value = codec::encode_one_way(value).map(Bytes::from).map_err(|error| error.to_string());
-        Self { key: key.into(), value }
+        Self { key: key.into(), value, fingerprint }
     }
 
     /// The whole key, with all its levels.
@@ -51,6 +53,11 @@ impl Event {
     pub fn value<T: DeserializeOwned>(&self) -> Result<T, EventError> {
         let bytes = self.value.as_ref().map_err(|reason| EventError::Unencodable(reason.clone()))?;
         codec::decode_checked(bytes).map_err(|cause| EventError::Undecodable(InvalidValue::of::<T>(cause)))
+    }
+
+    /// The [fingerprint](codec::fingerprint) of the value, for a reader whose type may be another one.
+    pub const fn fingerprint(&self) -> u64 {
+        self.fingerprint
     }
 
     /// The size of the key and of the encoded value.

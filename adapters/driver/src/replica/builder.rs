@@ -177,7 +177,7 @@ impl<S: StateMachine, R: ReplicaRuntime, E: Send + 'static> ReplicaBuilder<S, R,
     ///
     /// # Panics
     /// Another query has the same [name](Query::name).
-    pub fn serve_query<Q: Query<S, Reply: Serialize + DeserializeOwned> + DeserializeOwned>(
+    pub fn serve_query<Q: Query<S, Reply: Serialize + DeserializeOwned> + Serialize + DeserializeOwned>(
         mut self,
     ) -> Self {
         let is_new = self.queries.insert(Q::name(), query::handle::<S, Q>).is_none();

@@ -7,12 +7,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate::lock_service::lease_holder::Action;
 use quorate::lock_service::{self, Name, Token};
-use quorate::{ClusterId, Event, Index, codec};
+use quorate::{Event, Index, codec};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::Error;
 use super::log::Encoded;
+use super::parcel::Parcel;
 
 pub(super) const MAX_NAME_BYTES: usize = 128;
 
@@ -24,8 +25,8 @@ pub(super) enum Call {
     Command(Encoded),
     Lock(Box<LockCall>),
     /// A query with its name.
-    Query(String, Bytes),
-    /// Has an empty value, with an index that includes all commands that were answered before.
+    Query(String, Parcel),
+    /// Asks for an index that includes all commands that were answered before.
     Index,
     /// The events under a key after an entry. The node may wait for some.
     Events {
@@ -38,10 +39,15 @@ pub(super) enum Call {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Answer {
     /// A reply, and the entry that it is from.
-    Value(Index, Bytes),
+    Value(Index, Parcel),
     Lock(lock_service::Reply),
-    /// All events up to an entry of a cluster.
-    Events(ClusterId, Index, Vec<(Index, Event)>),
+    /// All events up to an entry, as a node of this release has encoded them.
+    Events {
+        release: u8,
+        through: Index,
+        events: Vec<(Index, Event)>,
+    },
+    Index(Index),
 }
 
 /// A call of a lease holder.
@@ -76,10 +82,4 @@ pub(super) const fn owner_of(holder: u64) -> u32 {
 /// Encodes a value of the application. `role` names it in the error, as in "the reply".
 pub(crate) fn encode<T: Serialize + DeserializeOwned>(role: &str, value: &T) -> Result<Bytes, Error> {
     codec::encode_checked(value).map(Bytes::from).map_err(|invalid| Error::encoding(role, invalid))
-}
-
-/// Encodes the reply to a command that was applied.
-pub(super) fn encode_reply<T: Serialize + DeserializeOwned>(reply: &T) -> Result<Bytes, Error> {
-    // Rule replica.reply.effect: The error for a reply that cannot be encoded does not deny the effect.
-    encode("its reply", reply).map_err(Error::after_effect)
 }

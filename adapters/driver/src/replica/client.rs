@@ -8,12 +8,13 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use quorate::client::{CommandId, CommandName};
-use quorate::{Index, Rng, codec};
+use quorate::{Index, Rng};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::call::{Answer, Call, encode, owner_of};
+use super::call::{Answer, Call, owner_of};
 use super::log::Encoded;
+use super::parcel::Parcel;
 use super::{Error, ErrorKind, LockGuard, Query, StateMachine};
 use crate::driver::handle::Tasks;
 use crate::sync::Monitor;
@@ -34,6 +35,8 @@ pub(super) struct Access {
     pub(super) port: Arc<dyn Port>,
     pub(super) tasks: Arc<dyn Tasks>,
     pub(super) timeout: Duration,
+    /// The [`VERSION`](StateMachine::VERSION) of this program.
+    pub(super) release: u8,
     /// The two halves of the number of the next lock holder. Both begin at random.
     owner: u32,
     next_holder: AtomicU32,
@@ -59,6 +62,7 @@ impl<S: StateMachine> ClientHandle<S> {
             port,
             tasks,
             timeout,
+            release: S::VERSION,
             owner: owner_of(random),
             next_holder: AtomicU32::new(random as u32),
             releases: Monitor::default(),
@@ -72,8 +76,8 @@ impl<S: StateMachine> ClientHandle<S> {
     /// # Errors
     /// No majority has answered in time, or the cluster does not use the version of the command. Or the
     /// command has more than [`MAX_COMMAND_BYTES`](super::MAX_COMMAND_BYTES), or [cannot be decoded
-    /// again](codec::round_trip). Or the application has [refused](super::Refusal) it. Or it took effect, and
-    /// its reply [cannot be encoded](ErrorKind::Encoding).
+    /// again](quorate::codec::round_trip). Or the application has [refused](super::Refusal) it. Or it took
+    /// effect, and its reply [cannot be encoded](ErrorKind::Encoding).
     pub async fn command(&self, command: S::Command) -> Result<S::Reply, Error> {
         Ok(self.command_with_index(command).await?.0)
     }
@@ -118,7 +122,7 @@ impl<S: StateMachine> ClientHandle<S> {
     /// # Errors
     /// No majority has answered in time, the nodes do not [serve](super::ReplicaBuilder::serve_query) the
     /// query, or it has failed. Or it has more than 1 MiB, or its reply more than 8 MiB.
-    pub async fn query<Q: Query<S, Reply: DeserializeOwned> + Serialize + DeserializeOwned>(
+    pub async fn query<Q: Query<S, Reply: Serialize + DeserializeOwned> + Serialize + DeserializeOwned>(
         &self,
         query: Q,
     ) -> Result<Q::Reply, Error> {
@@ -129,12 +133,14 @@ impl<S: StateMachine> ClientHandle<S> {
     ///
     /// # Errors
     /// As [`query`](Self::query).
-    pub async fn query_with_index<Q: Query<S, Reply: DeserializeOwned> + Serialize + DeserializeOwned>(
+    pub async fn query_with_index<
+        Q: Query<S, Reply: Serialize + DeserializeOwned> + Serialize + DeserializeOwned,
+    >(
         &self,
         query: Q,
     ) -> Result<(Q::Reply, Index), Error> {
-        let call = Call::Query(Q::name().into(), encode("the query", &query)?);
-        decode(&self.access.port.call(call).await?)
+        let call = Call::Query(Q::name().into(), Parcel::pack::<S, _>("the query", &query)?);
+        decode::<S, _>("the reply to the query", &self.access.port.call(call).await?)
     }
 
     /// The index of an entry that includes all commands that any node has answered before.
@@ -142,11 +148,15 @@ impl<S: StateMachine> ClientHandle<S> {
     /// # Errors
     /// No majority has answered in time.
     pub async fn index(&self) -> Result<Index, Error> {
-        decode(&self.access.port.call(Call::Index).await?).map(|((), index)| index)
+        let Answer::Index(index) = self.access.port.call(Call::Index).await? else {
+            return Err(unexpected_answer());
+        };
+        Ok(index)
     }
 
     async fn execute(&self, command: Encoded) -> Result<(S::Reply, Index), Error> {
-        decode(&self.access.port.call(Call::Command(command)).await?).map_err(Error::in_doubt)
+        let answer = self.access.port.call(Call::Command(command)).await?;
+        decode::<S, _>("its reply", &answer).map_err(Error::after_effect)
     }
 }
 
@@ -164,13 +174,20 @@ impl Access {
     }
 }
 
-fn decode<T: DeserializeOwned>(answer: &Answer) -> Result<(T, Index), Error> {
-    let Answer::Value(index, bytes) = answer else { return Err(undecodable()) };
-    Ok((codec::decode_exact(bytes).map_err(|_| undecodable())?, *index))
+fn decode<S, T>(role: &str, answer: &Answer) -> Result<(T, Index), Error>
+where
+    S: StateMachine,
+    T: Serialize + DeserializeOwned,
+{
+    let Answer::Value(index, parcel) = answer else { return Err(unexpected_answer()) };
+    Ok((parcel.unpack::<S, _>(role)?, *index))
 }
 
-pub(super) fn undecodable() -> Error {
-    Error::new(ErrorKind::Outdated, "the answer has another type than this program expects: upgrade it")
+pub(super) fn unexpected_answer() -> Error {
+    Error::new(
+        ErrorKind::Outdated,
+        "the answer does not fit the request: run the same release on clients and nodes",
+    )
 }
 
 impl<S> Clone for ClientHandle<S> {

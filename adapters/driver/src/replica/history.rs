@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use quorate::{ClusterId, Event, Index, Instant};
+use quorate::{Event, Index, Instant};
 
 use super::call::Answer;
 use super::{Error, ErrorKind};
@@ -29,8 +29,8 @@ pub(super) struct History {
     watcher_count: usize,
     /// The events that this step has looked at.
     pub(super) scanned: usize,
-    /// Indexes mean nothing in another cluster.
-    pub(super) cluster: ClusterId,
+    /// The release of this node, which has encoded the events.
+    release: u8,
 }
 
 struct Watcher {
@@ -41,7 +41,7 @@ struct Watcher {
 }
 
 impl History {
-    pub(super) fn new(max_bytes: usize) -> Self {
+    pub(super) fn new(max_bytes: usize, release: u8) -> Self {
         let (events, watchers, (floor, applied)) = (VecDeque::new(), BTreeMap::new(), Default::default());
         Self {
             events,
@@ -52,7 +52,7 @@ impl History {
             watchers,
             watcher_count: 0,
             scanned: 0,
-            cluster: ClusterId::new(0),
+            release,
         }
     }
 
@@ -82,7 +82,7 @@ impl History {
             self.watchers.entry(key).or_default().push(Watcher { after, until, reply });
             self.watcher_count += 1;
         } else {
-            reply.answer(Ok(Answer::Events(self.cluster, through, events)));
+            reply.answer(Ok(Answer::Events { release: self.release, through, events }));
         }
     }
 
@@ -111,15 +111,14 @@ impl History {
         }
     }
 
-    /// Answers the watchers whose time has come up to `now`, and forgets those who have left.
-    pub(super) fn expire(&mut self, now: Instant) {
+    /// Answers the watchers whose time has come up to `now`, and forgets those who have left. They learn how
+    /// far the node is, or get the `error` of a node that makes no progress.
+    pub(super) fn expire(&mut self, now: Instant, error: Option<&Error>) {
         self.watchers.retain(|_, watchers| {
             for watcher in watchers.extract_if(.., |it| it.until <= now || !it.reply.is_waiting()) {
-                watcher.reply.answer(Ok(Answer::Events(
-                    self.cluster,
-                    watcher.after.max(self.applied),
-                    Vec::new(),
-                )));
+                let through = watcher.after.max(self.applied);
+                let progress = Answer::Events { release: self.release, through, events: Vec::new() };
+                watcher.reply.answer(error.cloned().map_or(Ok(progress), Err));
                 self.watcher_count -= 1;
             }
             !watchers.is_empty()

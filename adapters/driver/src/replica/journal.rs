@@ -11,11 +11,11 @@ use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
-use bytes::Bytes;
 use quorate::{Index, Position, SnapshotId, codec};
 use serde::{Deserialize, Serialize};
 
 use super::Error;
+use super::parcel::Parcel;
 
 pub(super) const JOURNAL_FILE: &str = "replies";
 /// The first byte of a journal.
@@ -28,7 +28,7 @@ const ROW_BYTES: usize = 64;
 const SLACK_BYTES: usize = 1 << 20;
 
 /// The encoded reply to a command, or the error that its callers get instead.
-pub(super) type CachedReply = Result<Bytes, Error>;
+pub(super) type CachedReply = Result<Parcel, Error>;
 
 #[derive(Default)]
 pub(super) struct Journal {
@@ -177,7 +177,7 @@ fn encode(records: Vec<Record>) -> Vec<u8> {
 }
 
 fn size_of_row(reply: &CachedReply) -> usize {
-    ROW_BYTES + reply.as_ref().map_or_else(codec::encoded_bytes, Bytes::len)
+    ROW_BYTES + reply.as_ref().map_or_else(codec::encoded_bytes, |parcel| parcel.bytes.len())
 }
 
 fn checksum_of(frame: &[u8]) -> u64 {
@@ -187,9 +187,11 @@ fn checksum_of(frame: &[u8]) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::replica::parcel::Label;
 
     fn reply(index: u64, bytes: usize) -> Record {
-        Record::Reply(Index::new(index), Ok(vec![7; bytes].into()))
+        let label = Label { release: 2, fingerprint: 9 };
+        Record::Reply(Index::new(index), Ok(Parcel { label, bytes: vec![7; bytes].into() }))
     }
 
     fn indexes(journal: &Journal) -> Vec<u64> {
@@ -200,8 +202,8 @@ mod tests {
     fn records_have_their_golden_bytes() {
         let bytes = encode(vec![reply(5, 1)]);
         assert_eq!(
-            (&bytes[..6], codec::decode_exact(&bytes[6..])),
-            (&[5, 0, 5, 0, 1, 7][..], Ok(checksum_of(&bytes[1..6])))
+            (&bytes[..8], codec::decode_exact(&bytes[8..])),
+            (&[7, 0, 5, 0, 2, 9, 1, 7][..], Ok(checksum_of(&bytes[1..8])))
         );
         assert_eq!(encode(vec![Record::Forgotten(Index::new(5))])[..3], [2, 1, 5]);
         assert_eq!(encode(vec![Record::Version(Index::new(5), 3)])[..4], [3, 2, 5, 3]);

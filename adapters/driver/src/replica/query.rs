@@ -1,13 +1,12 @@
 //! Reads that a client can send.
 
-use bytes::Bytes;
-use quorate::{Application, Timestamp, codec, lock_service, saga};
+use quorate::{Application, Timestamp, lock_service, saga};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::applier::Seen;
-use super::call::encode;
-use super::{DamagedState, Error, ErrorKind, StateError, find_cause};
+use super::parcel::Parcel;
+use super::{DamagedState, Error, ErrorKind, StateError, StateMachine, find_cause};
 
 /// A read of the state `S` as a value. A client can send it if serde encodes it and its reply, and the nodes
 /// [serve it](super::ReplicaBuilder::serve_query). The queries of the lock table and of the saga table
@@ -71,7 +70,7 @@ where
 }
 
 /// Runs a query from its encoding.
-pub(super) type Handler<S> = fn(&[u8], Seen<'_, S>) -> Result<Bytes, Error>;
+pub(super) type Handler<S> = fn(&Parcel, Seen<'_, S>) -> Result<Parcel, Error>;
 
 pub(super) fn run<S, Q: Query<S>>(query: Q, seen: &Seen<'_, S>) -> Result<Q::Reply, Error> {
     query.run(seen.state, seen.time).map_err(|error| match find_cause::<DamagedState>(&*error) {
@@ -81,18 +80,13 @@ pub(super) fn run<S, Q: Query<S>>(query: Q, seen: &Seen<'_, S>) -> Result<Q::Rep
     })
 }
 
-pub(super) fn handle<S, Q: Query<S, Reply: Serialize + DeserializeOwned> + DeserializeOwned>(
-    bytes: &[u8],
-    seen: Seen<'_, S>,
-) -> Result<Bytes, Error> {
-    let other = |_| {
-        Error::new(
-            ErrorKind::Outdated,
-            "the node cannot decode the query: run the same release on client and nodes",
-        )
-    };
-    let query = codec::decode_exact::<Q>(bytes).map_err(other)?;
-    encode("the reply to the query", &run(query, &seen)?)
+pub(super) fn handle<S, Q>(parcel: &Parcel, seen: Seen<'_, S>) -> Result<Parcel, Error>
+where
+    S: StateMachine,
+    Q: Query<S, Reply: Serialize + DeserializeOwned> + Serialize + DeserializeOwned,
+{
+    let query: Q = parcel.unpack::<S, _>("the query")?;
+    Parcel::pack::<S, _>("the reply to the query", &run(query, &seen)?)
 }
 
 /// The name of a type without its module and its parameters.

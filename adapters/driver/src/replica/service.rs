@@ -148,7 +148,7 @@ impl<S: StateMachine> StateService<S> {
             query_bytes: Arc::default(),
             is_stopping: false,
             is_shutting_down: false,
-            history: History::new(limits.event_bytes),
+            history: History::new(limits.event_bytes, S::VERSION),
             queued_bytes: 0,
             is_queue_due: false,
             pending: BTreeMap::new(),
@@ -179,7 +179,7 @@ impl<S: StateMachine> StateService<S> {
         // The status of a machine that has stopped may still name its identity.
         if let Some(member) = machine.machine().and(machine.status().member).filter(|_| self.member.is_none())
         {
-            (self.member, self.history.cluster) = (Some(member), member.0);
+            self.member = Some(member);
             self.comparisons.on_opened(self.now);
             self.backlog.add_task(self.now, Task::Open(Some(state_directory(&self.directory, member))));
         }
@@ -424,7 +424,7 @@ impl<S: StateMachine> Service for StateService<S> {
             submission.fail(if is_read { error.clone() } else { error.clone().in_doubt() });
         }
         self.lock_waits.expire(NEVER);
-        self.history.expire(NEVER);
+        self.history.expire(NEVER, None);
         self.backlog.fail_waiters(NEVER, &|| error.clone());
         self.freezes.drain(..).for_each(|reply| _ = reply.answer(Err(error.clone())));
         self.backlog.close(self.now);

@@ -11,9 +11,9 @@ use quorate_disk::sync_directory;
 use tracing::info;
 
 use super::applier::Seen;
-use super::call::encode_reply;
 use super::journal::{JOURNAL_FILE, Journal, Record};
 use super::log::Entry;
+use super::parcel::Parcel;
 use super::{DamagedState, Error, ErrorKind, Refusal, StateError, StateMachine};
 use crate::storage::Body;
 
@@ -172,7 +172,7 @@ impl<S: StateMachine> OpenState<S> {
         forgotten.iter().for_each(|index| self.journal.add(Record::Forgotten(*index)));
         if keeps_reply && let Some(reply) = &reply {
             // Rule replica.refusal.kept: A repeated command gets the error of the first one.
-            let reply = reply.as_ref().map_err(Error::clone).and_then(encode_reply);
+            let reply = reply.as_ref().map_err(Error::clone).and_then(Parcel::of_reply::<S>);
             self.journal.add(Record::Reply(entry.index, reply));
         }
         self.applied = entry.index;
@@ -357,7 +357,7 @@ mod tests {
         // As for a state on disk.
         open.journal.store(&file).expect("there is space");
         let (meta, command, forgotten) =
-            (EntryMeta::new(index, Timestamp::default()), encode_reply(&()).ok(), Vec::new());
+            (EntryMeta::new(index, Timestamp::default()), Some(bytes::Bytes::new()), Vec::new());
         let entry =
             Entry { meta, previous_version: 1, command, keeps_reply: true, forgotten, comparison: None };
         open.apply(&entry).expect("it is valid");

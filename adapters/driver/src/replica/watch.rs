@@ -2,26 +2,35 @@
 
 use std::collections::VecDeque;
 use std::fmt;
+use std::future::poll_fn;
 use std::marker::PhantomData;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
-use quorate::{ClusterId, Event, Index};
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use quorate::{Event, Index};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::call::{Answer, Call};
-use super::client::{Access, RETRY_DELAY, undecodable};
+use super::client::{Access, RETRY_DELAY, unexpected_answer};
+use super::parcel::Label;
 use super::{ClientHandle, Error, ErrorKind};
+use crate::sync::lock;
 
 /// The [events](quorate::Event) under a key, with values of the type `T`, in the order of the log. It misses
 /// none and repeats none, also when its client moves to another node. While it is not polled, it costs its
-/// node nothing.
+/// node one request at most.
 pub struct Watch<T> {
     access: Arc<Access>,
     key: String,
     /// `received` has the rest of the events up to this entry.
     after: Index,
-    cluster: Option<ClusterId>,
     received: VecDeque<(Index, Event)>,
+    /// The release of the node that has encoded them.
+    release: u8,
+    /// The request for further events. The mutex only makes the watch `Sync`.
+    request: Option<Mutex<BoxFuture<'static, Result<Answer, Error>>>>,
     value: PhantomData<fn() -> T>,
 }
 
@@ -36,67 +45,73 @@ pub struct Watched<T> {
     pub value: T,
 }
 
-impl<T: DeserializeOwned> Watched<T> {
-    fn decode(index: Index, event: &Event) -> Result<Self, Error> {
-        let key = event.key().to_owned();
-        match event.value() {
-            Ok(value) => Ok(Self { index, key, value }),
-            Err(cause) => {
-                let message = format!("the event {key:?} of entry {} cannot be read: {cause}", index.get());
-                Err(Error::new(ErrorKind::Encoding, message))
-            }
-        }
-    }
-}
-
 impl<S> ClientHandle<S> {
     /// Follows the events of all entries after `after`. A `key` that is empty or ends with a slash covers all
     /// keys that begin with it. Take the index from the read or the command whose state you have, or from
     /// [`index`](Self::index). A watch from an index that the node has not reached waits for it.
-    pub fn watch<T: DeserializeOwned>(&self, key: impl Into<String>, after: Index) -> Watch<T> {
+    pub fn watch<T: Serialize + DeserializeOwned>(&self, key: impl Into<String>, after: Index) -> Watch<T> {
         Watch {
             access: Arc::clone(&self.access),
             key: key.into(),
             after,
-            cluster: None,
             received: VecDeque::new(),
+            release: self.access.release,
+            request: None,
             value: PhantomData,
         }
     }
 }
 
-impl<T: DeserializeOwned> Watch<T> {
-    /// Waits for the next event, also through an outage. The future may be dropped at any time, and no event
-    /// is lost then.
+impl<T: Serialize + DeserializeOwned> Watch<T> {
+    /// Waits for the next event. The future may be dropped at any time, as in a `select!` loop: no event is
+    /// lost, and the next call continues with the same request.
     ///
     /// # Errors
-    /// [`ErrorKind::TooOld`] if the next events are not known any more. A node has the last 16 MiB of those
-    /// since it has opened or restored its state. Or the node has stopped. [`ErrorKind::Encoding`] if the
-    /// value could not be encoded, or is no `T`: the next call continues after that event.
+    /// - [`ErrorKind::Unavailable`]: no node has served the watch for a timeout. Call again to keep waiting.
+    /// - [`ErrorKind::TooOld`]: the next events are not known any more, or the cluster was restored. A node
+    ///   has the last 16 MiB of those since it has opened or restored its state.
+    /// - [`ErrorKind::Encoding`]: the value could not be encoded, or is no `T`. The kind is
+    ///   [`Outdated`](ErrorKind::Outdated) if another release has emitted it. The next call continues after
+    ///   that event.
+    /// - Any error that ends all requests, as when the node has stopped.
     pub async fn next(&mut self) -> Result<Watched<T>, Error> {
         // Bounded by the life of the node or the client.
         loop {
             if let Some((index, event)) = self.received.pop_front() {
-                return Watched::decode(index, &event);
+                return self.decode(index, &event);
             }
-            let call =
-                Call::Events { key: self.key.clone(), after: self.after, patience: self.access.timeout / 2 };
-            match self.access.port.call(call).await {
-                Ok(Answer::Events(cluster, ..)) if *self.cluster.get_or_insert(cluster) != cluster => {
-                    return Err(Error::new(
-                        ErrorKind::TooOld,
-                        "the cluster was begun anew: read the state, and watch from its index",
-                    ));
-                }
-                Ok(Answer::Events(_, through, events)) => {
-                    (self.after, self.received) = (through, events.into())
-                }
-                Ok(Answer::Value(..) | Answer::Lock(_)) => return Err(undecodable()),
-                Err(error) if error.kind() == ErrorKind::Unavailable => {
-                    self.access.tasks.sleep(RETRY_DELAY).await
-                }
-                Err(error) => return Err(error),
+            self.receive().await?;
+        }
+    }
+
+    async fn receive(&mut self) -> Result<(), Error> {
+        // Rule replica.watch.dropped: A request outlives the future that has made it.
+        let request = self.request.get_or_insert_with(|| {
+            Mutex::new(Arc::clone(&self.access).events(self.key.clone(), self.after).boxed())
+        });
+        let answer = poll_fn(|context| lock(request).poll_unpin(context)).await;
+        self.request = None;
+
+        let Answer::Events { release, through, events } = answer? else { return Err(unexpected_answer()) };
+        self.release = release;
+        self.after = through;
+        self.received = events.into();
+        Ok(())
+    }
+
+    fn decode(&self, index: Index, event: &Event) -> Result<Watched<T>, Error> {
+        let label = Label { release: self.release, fingerprint: event.fingerprint() };
+        let release = self.access.release;
+        let role = || format!("the event {:?} of entry {}", event.key(), index.get());
+
+        match event.value() {
+            Ok(value) if label.matches(release, &value) => {
+                Ok(Watched { index, key: event.key().into(), value })
             }
+            Err(cause) if label.release == release => {
+                Err(Error::new(ErrorKind::Encoding, format!("{} cannot be read: {cause}", role())))
+            }
+            Ok(_) | Err(_) => Err(label.mismatch::<T>(release, &role())),
         }
     }
 
@@ -104,6 +119,20 @@ impl<T: DeserializeOwned> Watch<T> {
     #[must_use]
     pub fn index(&self) -> Index {
         self.received.front().map_or(self.after, |(next, _)| Index::new(next.get().saturating_sub(1)))
+    }
+}
+
+impl Access {
+    /// Asks for the events under a key after an entry.
+    async fn events(self: Arc<Self>, key: String, after: Index) -> Result<Answer, Error> {
+        let call = Call::Events { key, after, patience: self.timeout / 2 };
+        // Bounded by the caller.
+        loop {
+            match self.port.call(call.clone()).await {
+                Err(error) if error.is_overload() => self.tasks.sleep(RETRY_DELAY).await,
+                result => return result,
+            }
+        }
     }
 }
 

@@ -21,12 +21,34 @@ use serde::ser::{self, Serializer};
 /// assert_ne!(digest(&(1, 2)), digest(&(2, 1)));
 /// ```
 pub fn digest<T: Serialize + ?Sized>(value: &T) -> u64 {
-    let mut hasher = Hasher(0);
-    let _ = value.serialize(&mut hasher);
-    hasher.0
+    Hasher { hash: 0, has_names: false }.finish(value)
 }
 
-struct Hasher(u64);
+/// As [`digest`], but also covers the names of fields and variants.
+///
+/// Postcard has no types, so bytes may decode as another type with another meaning. A reader notices that by
+/// comparing the fingerprint of its value with that of the writer.
+///
+/// ```
+/// use quorate::codec::fingerprint;
+///
+/// #[derive(serde::Serialize)]
+/// enum First { Paid }
+/// #[derive(serde::Serialize)]
+/// enum Second { Refunded, Paid }
+///
+/// assert_ne!(fingerprint(&First::Paid), fingerprint(&Second::Refunded));
+/// assert_eq!(fingerprint(&100_u32), fingerprint(&100_u64));
+/// ```
+pub fn fingerprint<T: Serialize + ?Sized>(value: &T) -> u64 {
+    Hasher { hash: 0, has_names: true }.finish(value)
+}
+
+#[derive(Clone, Copy)]
+struct Hasher {
+    hash: u64,
+    has_names: bool,
+}
 
 /// The items of a sequence or a map, whose hashes are summed.
 struct Unordered<'h> {
@@ -39,12 +61,25 @@ type Done = Result<(), fmt::Error>;
 
 impl Hasher {
     const fn add(&mut self, number: u64) -> Done {
-        self.0 = mix(self.0.wrapping_add(0x9E37_79B9_7F4A_7C15) ^ number);
+        self.hash = mix(self.hash.wrapping_add(0x9E37_79B9_7F4A_7C15) ^ number);
         Ok(())
     }
 
-    fn variant(&mut self, index: u32) -> Result<&mut Self, fmt::Error> {
-        self.add(index.into()).map(|()| self)
+    fn name(&mut self, name: &str) -> Result<&mut Self, fmt::Error> {
+        if self.has_names {
+            self.serialize_str(name)?;
+        }
+        Ok(self)
+    }
+
+    fn variant(&mut self, index: u32, name: &str) -> Result<&mut Self, fmt::Error> {
+        self.add(index.into())?;
+        self.name(name)
+    }
+
+    fn finish<T: Serialize + ?Sized>(mut self, value: &T) -> u64 {
+        let _ = value.serialize(&mut self);
+        self.hash
     }
 }
 
@@ -106,7 +141,8 @@ impl<'h> Serializer for &'h mut Hasher {
         self.add(0)
     }
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Done {
-        value.serialize(self.variant(1)?)
+        self.add(1)?;
+        value.serialize(self)
     }
     fn serialize_unit(self) -> Done {
         self.add(0)
@@ -114,14 +150,20 @@ impl<'h> Serializer for &'h mut Hasher {
     fn serialize_unit_struct(self, _: &str) -> Done {
         self.add(0)
     }
-    fn serialize_unit_variant(self, _: &str, index: u32, _: &str) -> Done {
-        self.add(index.into())
+    fn serialize_unit_variant(self, _: &str, index: u32, name: &str) -> Done {
+        self.variant(index, name).map(drop)
     }
     fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &str, value: &T) -> Done {
         value.serialize(self)
     }
-    fn serialize_newtype_variant<T: Serialize + ?Sized>(self, _: &str, at: u32, _: &str, value: &T) -> Done {
-        value.serialize(self.variant(at)?)
+    fn serialize_newtype_variant<T: Serialize + ?Sized>(
+        self,
+        _: &str,
+        at: u32,
+        name: &str,
+        value: &T,
+    ) -> Done {
+        value.serialize(self.variant(at, name)?)
     }
     fn serialize_seq(self, _: Option<usize>) -> Result<Unordered<'h>, fmt::Error> {
         Ok(Unordered { outer: self, sum: 0, key: 0 })
@@ -151,14 +193,14 @@ impl<'h> Serializer for &'h mut Hasher {
     fn serialize_tuple_struct(self, _: &str, _: usize) -> Result<Self, fmt::Error> {
         Ok(self)
     }
-    fn serialize_tuple_variant(self, _: &str, index: u32, _: &str, _: usize) -> Result<Self, fmt::Error> {
-        self.variant(index)
+    fn serialize_tuple_variant(self, _: &str, index: u32, name: &str, _: usize) -> Result<Self, fmt::Error> {
+        self.variant(index, name)
     }
     fn serialize_struct(self, _: &str, _: usize) -> Result<Self, fmt::Error> {
         Ok(self)
     }
-    fn serialize_struct_variant(self, _: &str, index: u32, _: &str, _: usize) -> Result<Self, fmt::Error> {
-        self.variant(index)
+    fn serialize_struct_variant(self, _: &str, index: u32, name: &str, _: usize) -> Result<Self, fmt::Error> {
+        self.variant(index, name)
     }
     fn is_human_readable(&self) -> bool {
         false
@@ -166,12 +208,13 @@ impl<'h> Serializer for &'h mut Hasher {
 }
 
 macro_rules! fields {
-    ($($trait:ident::$method:ident($($name:ty)?)),*) => {$(
+    ($($trait:ident::$method:ident($($name:ident)?)),*) => {$(
         impl ser::$trait for &mut Hasher {
             type Ok = ();
             type Error = fmt::Error;
 
-            fn $method<T: Serialize + ?Sized>(&mut self, $(_: $name,)? value: &T) -> Done {
+            fn $method<T: Serialize + ?Sized>(&mut self, $($name: &'static str,)? value: &T) -> Done {
+                $(self.name($name)?;)?
                 value.serialize(&mut **self)
             }
             fn end(self) -> Done {
@@ -185,8 +228,8 @@ fields! {
     SerializeTuple::serialize_element(),
     SerializeTupleStruct::serialize_field(),
     SerializeTupleVariant::serialize_field(),
-    SerializeStruct::serialize_field(&'static str),
-    SerializeStructVariant::serialize_field(&'static str)
+    SerializeStruct::serialize_field(name),
+    SerializeStructVariant::serialize_field(name)
 }
 
 impl ser::SerializeSeq for Unordered<'_> {
@@ -194,10 +237,10 @@ impl ser::SerializeSeq for Unordered<'_> {
     type Error = fmt::Error;
 
     fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Done {
-        let mut item = Hasher(self.key);
+        let mut item = Hasher { hash: self.key, ..*self.outer };
         value.serialize(&mut item)?;
         // Rule digest.unordered: Equal maps and sets have equal digests, whatever their order.
-        self.sum = self.sum.wrapping_add(item.0);
+        self.sum = self.sum.wrapping_add(item.hash);
         Ok(())
     }
     fn end(self) -> Done {
@@ -210,7 +253,7 @@ impl ser::SerializeMap for Unordered<'_> {
     type Error = fmt::Error;
 
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Done {
-        self.key = digest(key);
+        self.key = Hasher { hash: 0, ..*self.outer }.finish(key);
         Ok(())
     }
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Done {

@@ -4,7 +4,6 @@ use std::panic::catch_unwind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use bytes::Bytes;
 use quorate::client::{CommandName, MAX_KEY_BYTES};
 use quorate::lock_service::{self, lease_holder::Action};
 use quorate::{Index, codec};
@@ -13,8 +12,9 @@ use super::StateService;
 use crate::node::reply::map;
 use crate::replica::applier::{Reader, Seen, Value};
 use crate::replica::backlog::{CommandWaiter, Waiter};
-use crate::replica::call::{Answer, Call, LockCall, encode_reply};
+use crate::replica::call::{Answer, Call, LockCall};
 use crate::replica::log::{Encoded, Verdict};
+use crate::replica::parcel::Parcel;
 use crate::replica::submission::Submission;
 use crate::replica::{Error, ErrorKind, MAX_COMMAND_BYTES, StateMachine};
 
@@ -29,37 +29,35 @@ impl<S: StateMachine> StateService<S> {
         match call {
             Call::Command(command) => match version_of::<S>(&command) {
                 Ok(version) => {
-                    let answer = |(reply, index)| Ok(Answer::Value(index, encode_reply(&reply)?));
+                    let answer = |(reply, index)| Ok(Answer::Value(index, Parcel::of_reply::<S>(&reply)?));
                     self.queue(Submission::Command(Encoded { version, ..command }, waiter.and_then(answer)));
                 }
                 Err(error) => waiter.fail(error),
             },
             Call::Lock(call) => self.queue(Submission::Lock(call, waiter)),
-            Call::Query(name, bytes) => self.on_query(&name, bytes, waiter),
+            Call::Query(name, query) => self.on_query(&name, query, waiter),
             Call::Index => {
-                let (read, waiter) = reading(waiter, |seen| Ok(Answer::Value(seen.index, Bytes::new())));
+                let (read, waiter) = reading(waiter, |seen| Ok(Answer::Index(seen.index)));
                 self.queue(Submission::Read(read, waiter));
             }
             Call::Events { key, .. } if key.len() > MAX_WATCHED_BYTES => {
                 waiter.fail(too_long(MAX_WATCHED_BYTES))
             }
-            Call::Events { .. } if self.member.is_none() || self.difference.is_some() => {
-                waiter.fail(self.unavailable())
-            }
+            Call::Events { .. } if self.difference.is_some() => waiter.fail(self.unavailable()),
             Call::Events { key, after, patience } => {
                 self.history.watch(key, after, self.now.after(patience.min(self.timeout)), waiter.reply);
             }
         }
     }
 
-    fn on_query(&mut self, name: &str, bytes: Bytes, waiter: Waiter<Answer>) {
+    fn on_query(&mut self, name: &str, query: Parcel, waiter: Waiter<Answer>) {
         let Some(&handler) = self.queries.get(name) else {
             let message = format!("the node does not know the query {name:.64}: start it with `serve_query`");
             return waiter.fail(Error::new(ErrorKind::Outdated, message));
         };
         let produced = Arc::clone(&self.query_bytes);
         let (read, waiter) = reading(waiter, move |seen| {
-            Ok(Answer::Value(seen.index, within_budget(&produced, || handler(&bytes, seen))?))
+            Ok(Answer::Value(seen.index, within_budget(&produced, || handler(&query, seen))?))
         });
         self.queue(Submission::Read(read, waiter));
     }
@@ -72,8 +70,9 @@ impl<S: StateMachine> StateService<S> {
                 let produced = Arc::clone(&self.query_bytes);
                 let (read, Waiter { arrived_at, reply }) = reading(waiter, move |seen| {
                     let cached = seen.journal.reply(first).ok_or_else(Error::reply_lost)?.clone()?;
-                    let bytes = within_budget(&produced, || Ok(cached)).map_err(Error::in_doubt)?;
-                    Ok((codec::decode_exact(&bytes).map_err(|_| Error::reply_lost())?, first))
+                    let cached = within_budget(&produced, || Ok(cached)).map_err(Error::in_doubt)?;
+                    let reply = cached.unpack::<S, _>("its reply").map_err(Error::after_effect)?;
+                    Ok((reply, first))
                 });
                 // Rule replica.repeated.doubt: A command that was executed has had its effect, whatever fails
                 // now.
@@ -129,12 +128,12 @@ fn reading<S, T: Send + 'static>(
 /// Produces a reply, unless the present job has produced too many bytes.
 fn within_budget(
     produced: &AtomicUsize,
-    produce: impl FnOnce() -> Result<Bytes, Error>,
-) -> Result<Bytes, Error> {
+    produce: impl FnOnce() -> Result<Parcel, Error>,
+) -> Result<Parcel, Error> {
     if produced.load(Ordering::Relaxed) >= MAX_QUERY_BYTES {
         return Err(Error::overloaded());
     }
-    produce().inspect(|reply| _ = produced.fetch_add(reply.len(), Ordering::Relaxed))
+    produce().inspect(|reply| _ = produced.fetch_add(reply.bytes.len(), Ordering::Relaxed))
 }
 
 fn too_long(limit: usize) -> Error {

@@ -196,7 +196,7 @@ impl<S: StateMachine> StateService<S> {
         let is_behind = connections.unsent_bytes(id) >= MAX_UNSENT_BYTES;
         let result = result
             .and_then(|answer| if is_behind { Err(Error::overloaded().in_doubt()) } else { Ok(answer) });
-        let is_watch = matches!(result, Ok(Answer::Events(..)));
+        let is_watch = matches!(result, Ok(Answer::Events { .. }));
         if !connections.send(id, &Response::Reply { number, result: result.map_err(refusal) }) {
             let error = match is_watch {
                 true => Error::new(

@@ -50,7 +50,7 @@ impl<S: StateMachine> StateService<S> {
             }
         }
         self.lock_waits.expire(self.now);
-        self.history.expire(self.now);
+        self.history.expire(self.now, None);
         let limit = self.timeout.saturating_mul(2);
         if let Some(micros) =
             self.now.as_micros().checked_sub(limit.as_micros().try_into().unwrap_or(u64::MAX))
