@@ -1,7 +1,8 @@
 //! A client outside a cluster: it finds a node, and repeats its requests on others until one answers.
 //!
 //! **Guarantees.** A command takes effect at most once, however often it is repeated. Each request has one
-//! outcome within the timeout. A failure says whether the request may have had an effect.
+//! outcome within the timeout. A failure says whether the request may have had an effect. All
+//! requests go to one cluster, until that is restored from its data: the caller then learns it by a failure.
 //!
 //! **Assumes.** Clients choose random IDs. A connection keeps its messages in order.
 //!
@@ -22,10 +23,11 @@
 //! **Leaves out** the order of commands that are in flight together, and the replies: the node that runs the
 //! application stores them by the index of their entries.
 
+mod affiliation;
 mod executions;
 mod message;
 mod session;
 
 pub use executions::{Executions, MAX_KEY_BYTES, MAX_KEYS, Precedent};
-pub use message::{CommandId, CommandName, Refusal, Remedy, Request, Response};
-pub use session::{Action, Failure, Input, Kind, MAX_REQUESTS, Session, WINDOW_BYTES};
+pub use message::{CommandId, CommandName, Heartbeat, Refusal, Remedy, Request, Response};
+pub use session::{Action, Cause, Failure, Input, Kind, MAX_REQUESTS, Session, WINDOW_BYTES};

@@ -1,6 +1,6 @@
 //! The messages between a client and a node. `C` is a call, `A` its answer, and `E` an error.
 
-use crate::Index;
+use crate::{ClusterId, Index};
 use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
@@ -44,22 +44,37 @@ pub enum CommandName {
 /// A message from a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response<A, E> {
-    /// The node can serve. It repeats this, or the next message, at least twice a second.
-    Ready {
-        /// An entry that is committed.
-        index: Index,
-        /// The addresses of the members.
-        nodes: Vec<String>,
-    },
+    /// The node can serve, and these are the addresses of the members. It repeats this, or one of the next
+    /// two messages, at least twice a second.
+    Ready(Heartbeat, Vec<String>),
     /// The node cannot serve at the moment.
     NotReady(E),
     /// The end of an attempt.
     Reply {
         /// The number of the request.
         number: u64,
+        /// The active version of the application, which the answer may depend on.
+        version: u8,
         /// A refusal says whether to try again, and where.
         result: Result<A, Refusal<E>>,
     },
+    /// The application of the node is stalled, so the node serves only [urgent](super::Kind::Urgent)
+    /// requests.
+    Stalled(Heartbeat, E),
+    /// The request with this number keeps the application busy. It would do the same on another node.
+    Slow(u64),
+}
+
+/// What a node says about its cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Heartbeat {
+    /// A client stays with the first cluster that has served it, or with its
+    /// [successors](ClusterId::successor).
+    pub cluster: ClusterId,
+    /// The active version of the application.
+    pub version: u8,
+    /// An entry that is committed.
+    pub index: Index,
 }
 
 /// An attempt that has no answer.

@@ -1,7 +1,8 @@
 //! The client's side: which node it uses, and what it sends again.
 
-use super::{CommandId, CommandName, Refusal, Remedy, Request, Response};
-use crate::{Index, Instant, Rng};
+use super::affiliation::{Affiliation, Verdict};
+use super::{CommandId, CommandName, Heartbeat, Refusal, Remedy, Request, Response};
+use crate::{ClusterId, Index, Instant, Rng};
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -27,22 +28,26 @@ const MIN_PAUSE_MICROS: u64 = 16_000;
 ///
 /// ```text
 ///  Paused --> Connecting --Ready--> Open --silent, or a request needs another node--> Closing
-///    ^            +------------------------------------------------------------------^  |
-///    +----------------------------------------------------------------------------------+
+///    ^           |   |               ^ |                                               ^ ^ |
+///    |           |   |               | v                                               | | |
+///    |           |   +--Stalled--> Stalled --has no urgent request left----------------+ | |
+///    |           +--not ready, or in another cluster-------------------------------------+ |
+///    +-------------------------------------------------------------------------------------+
 /// ```
 ///
 /// ```
 /// use core::time::Duration;
-/// use quorate::client::{Action, Input, Kind, Response, Session};
-/// use quorate::{Index, Instant};
+/// use quorate::client::{Action, Heartbeat, Input, Kind, Response, Session};
+/// use quorate::{ClusterId, Index, Instant};
 ///
 /// let (now, nodes) = (Instant::default(), vec![String::from("10.0.0.1:7501")]);
-/// let mut session = Session::<&str, u32, ()>::new(now, 7, nodes.clone(), Duration::from_secs(30));
+/// let mut session = Session::<&str, u32, ()>::new(now, 7, 1, nodes.clone(), Duration::from_secs(30));
 /// let number = session.request(now, "add 5", 5, Kind::Command).expect("there is room");
 /// assert_eq!(session.poll(now), Some(Action::Connect(nodes[0].clone())));
-/// session.handle(now, Input::Response(Response::Ready { index: Index::new(1), nodes }));
+/// let heartbeat = Heartbeat { cluster: ClusterId::new(9), version: 1, index: Index::new(1) };
+/// session.handle(now, Input::Response(Response::Ready(heartbeat, nodes)));
 /// assert!(matches!(session.poll(now), Some(Action::Send(request)) if request.call == "add 5"));
-/// session.handle(now, Input::Response(Response::Reply { number, result: Ok(5) }));
+/// session.handle(now, Input::Response(Response::Reply { number, version: 1, result: Ok(5) }));
 /// assert_eq!(session.poll(now), Some(Action::Complete(number, Ok(5))));
 /// ```
 #[derive(Debug)]
@@ -50,6 +55,11 @@ pub struct Session<C, A, E> {
     client: u64,
     rng: Rng,
     timeout: Duration,
+    /// The latest version of the application that the caller knows.
+    release: u8,
+    affiliation: Affiliation,
+    /// The session has followed a successor, and no request has failed for that reason yet.
+    is_restore_unreported: bool,
     /// The addresses that the session was given, then those of the other members.
     nodes: Vec<String>,
     seed_count: usize,
@@ -88,6 +98,10 @@ enum Link {
         index: Option<Index>,
         send_at: Option<Instant>,
     },
+    /// The node serves only urgent requests.
+    Stalled {
+        until: Instant,
+    },
     Closing,
 }
 
@@ -103,13 +117,17 @@ struct Pending<C, E> {
     since: Option<Index>,
     /// The nodes that have refused it with [`Remedy::AnyOther`].
     refusals: usize,
-    failure: Failure<E>,
+    /// The last refusal.
+    error: Option<E>,
+    is_in_doubt: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Unsent,
     Sent,
+    /// It is sent, and keeps the application of its node busy.
+    Slow,
     /// It waits for another node.
     Held,
 }
@@ -156,21 +174,43 @@ pub enum Action<C, A, E> {
 pub struct Failure<E> {
     /// The error of the last node that has refused it.
     pub error: Option<E>,
-    /// The timeout has ended it, and not that error.
-    pub is_late: bool,
+    /// What has ended the request.
+    pub cause: Cause,
     /// An attempt has taken effect, or still may.
     pub is_in_doubt: bool,
 }
 
+/// What has ended a request without an answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// The error of a node.
+    Refused,
+    /// No node has answered it in time.
+    TimedOut,
+    /// As `TimedOut`, while the session has met only nodes of an unrelated cluster.
+    OtherCluster,
+    /// It has kept its node busy until the session had to leave. No other node gets it.
+    Slow,
+    /// The cluster was restored from its data, and may lack commands that were answered. Later requests go to
+    /// the new cluster.
+    Restored,
+    /// The cluster uses this version of the application, which the caller does not know.
+    Outdated(u8),
+}
+
 impl<C: Clone, A, E> Session<C, A, E> {
     /// A session that begins with any one of `nodes`. `seed` is a random number that no other session has.
-    pub fn new(now: Instant, seed: u64, nodes: Vec<String>, timeout: Duration) -> Self {
+    /// `release` is the latest version of the application that the caller knows.
+    pub fn new(now: Instant, seed: u64, release: u8, nodes: Vec<String>, timeout: Duration) -> Self {
         let mut rng = Rng::new(seed);
         Self {
             client: rng.next(),
             node: usize::try_from(rng.below(nodes.len() as u64)).unwrap_or_default(),
             rng,
             timeout,
+            release,
+            affiliation: Affiliation::default(),
+            is_restore_unreported: false,
             seed_count: nodes.len(),
             nodes,
             link: Link::Paused { until: now },
@@ -211,25 +251,35 @@ impl<C: Clone, A, E> Session<C, A, E> {
                 })
             }
         };
-        let (ends_at, failure) =
-            (now.after(self.timeout), Failure { error: None, is_late: true, is_in_doubt: false });
-        (self.last_number, self.queued_bytes) = (self.last_number + 1, self.queued_bytes + size_bytes);
-        self.requests.insert(
-            self.last_number,
-            Pending {
-                call,
-                stage: Stage::Unsent,
-                is_urgent,
-                size_bytes,
-                ends_at,
-                name,
-                since: None,
-                refusals: 0,
-                failure,
-            },
-        );
+        let request = Pending {
+            call,
+            stage: Stage::Unsent,
+            is_urgent,
+            size_bytes,
+            ends_at: now.after(self.timeout),
+            name,
+            since: None,
+            refusals: 0,
+            error: None,
+            is_in_doubt: false,
+        };
+
+        self.last_number += 1;
+        self.queued_bytes += size_bytes;
+        self.requests.insert(self.last_number, request);
         self.unsent.insert((!is_urgent, self.last_number));
+
+        // Rule client.restore.reported: A caller that was idle during a restore learns of it too.
+        if self.is_restore_unreported && !is_urgent {
+            self.is_restore_unreported = false;
+            self.fail(self.last_number, Cause::Restored);
+        }
         Ok(self.last_number)
+    }
+
+    /// The cluster that the session belongs to, once a node has served it.
+    pub fn cluster(&self) -> Option<ClusterId> {
+        self.affiliation.own().map(|own| own.cluster)
     }
 
     /// Ends a request without an outcome. A command may still take effect, unless it was never sent.
@@ -242,23 +292,20 @@ impl<C: Clone, A, E> Session<C, A, E> {
         if let Link::Open { until, index: Some(_), .. } = &mut self.link {
             *until = now.after(SILENCE_TIMEOUT);
         }
-        match (input, &mut self.link) {
-            (_, Link::Paused { .. }) | (Input::Progress, _) => {}
-            (Input::Response(Response::Reply { number, result }), _) => self.on_reply(now, number, result),
-            (Input::Response(Response::Ready { index, nodes }), _) => self.on_ready(now, index, nodes),
-            // The node may only wait for an election, and still answer what it has.
-            (Input::Response(Response::NotReady(_)), Link::Open { index, .. }) => *index = None,
-            (Input::Response(Response::NotReady(_)) | Input::Disconnected, link) => *link = Link::Closing,
+        if matches!(self.link, Link::Paused { .. } | Link::Closing) {
+            return;
+        }
+
+        match input {
+            Input::Response(response) => self.on_response(now, response),
+            Input::Progress => {}
+            Input::Disconnected => self.link = Link::Closing,
         }
     }
 
     /// The next action. Call it until it has none.
     pub fn poll(&mut self, now: Instant) -> Option<Action<C, A, E>> {
-        while let Some((&number, _)) =
-            self.requests.first_key_value().filter(|(_, first)| first.ends_at <= now)
-        {
-            self.fail(number);
-        }
+        self.fail_hopeless(now);
         if let Some((number, result)) = self.completed.pop_front() {
             return Some(Action::Complete(number, result));
         }
@@ -273,6 +320,11 @@ impl<C: Clone, A, E> Session<C, A, E> {
                 Some(self.become_paused(now))
             }
             Link::Closing => Some(self.become_paused(now)),
+            Link::Stalled { until } if until <= now || !self.needs_stalled_node() => {
+                Some(self.become_paused(now))
+            }
+            // Rule client.stalled: A node whose application is stalled still gets the urgent requests.
+            Link::Stalled { .. } => self.poll_request(None).map(Action::Send),
             // Rule client.held: A request that only this node refuses does not take the connection from the
             // others.
             Link::Open { .. }
@@ -282,7 +334,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
             }
             Link::Open { until, index, send_at } if send_at.is_none_or(|at| at <= now) => {
                 self.link = Link::Open { until, index, send_at: None };
-                self.poll_request(index?).map(Action::Send)
+                self.poll_request(Some(index?)).map(Action::Send)
             }
             Link::Paused { .. } | Link::Connecting { .. } | Link::Open { .. } => None,
         }
@@ -291,7 +343,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
     /// The time of the next [`poll`](Self::poll), if no input comes before.
     pub fn deadline(&self) -> Instant {
         let link = match self.link {
-            Link::Paused { until } | Link::Connecting { until } => until,
+            Link::Paused { until } | Link::Connecting { until } | Link::Stalled { until } => until,
             Link::Open { until, send_at, .. } => send_at.map_or(until, |at| at.min(until)),
             Link::Closing => Instant::default(),
         };
@@ -299,29 +351,72 @@ impl<C: Clone, A, E> Session<C, A, E> {
         self.requests.first_key_value().map_or(link, |(_, first)| first.ends_at.min(link))
     }
 
-    fn on_ready(&mut self, now: Instant, index: Index, members: Vec<String>) {
-        let send_at = match self.link {
-            Link::Open { send_at, .. } => send_at,
-            Link::Connecting { .. } => None,
-            Link::Paused { .. } | Link::Closing => return,
-        };
-        (self.link, self.silences) =
-            (Link::Open { until: now.after(SILENCE_TIMEOUT), index: Some(index), send_at }, 0);
-        // The seeds stay: they may be names that always lead to some member.
-        let present = self.nodes.get(self.node).cloned();
-        self.nodes.truncate(self.seed_count);
-        for member in members.into_iter().take(MAX_NODES) {
-            if !self.nodes.contains(&member) {
-                self.nodes.push(member);
+    fn on_response(&mut self, now: Instant, response: Response<A, E>) {
+        match response {
+            Response::Ready(heartbeat, members) => {
+                if self.admit(now, heartbeat) {
+                    self.on_ready(now, heartbeat.index, members);
+                }
+            }
+            Response::Stalled(heartbeat, _) => {
+                if self.admit(now, heartbeat) && !matches!(self.link, Link::Stalled { .. }) {
+                    self.link = Link::Stalled { until: now.after(SILENCE_TIMEOUT) };
+                }
+            }
+            Response::NotReady(_) => match &mut self.link {
+                // Keep the connection: the node may be waiting for an election, and can still answer.
+                Link::Open { index, .. } => *index = None,
+                link => *link = Link::Closing,
+            },
+            Response::Reply { number, version, result } => {
+                self.affiliation.on_version(version);
+                // Rule client.version.reply: A caller gets no answer from a version that it does not know.
+                if version <= self.release {
+                    self.on_reply(now, number, result);
+                }
+            }
+            Response::Slow(number) => {
+                if let Some(request) = self.requests.get_mut(&number).filter(|it| it.stage == Stage::Sent) {
+                    request.stage = Stage::Slow;
+                }
             }
         }
-        self.node =
-            self.nodes.iter().position(|node| Some(node) == present.as_ref()).unwrap_or(self.nodes.len());
+    }
+
+    /// Returns true if the session may use the node with this heartbeat. Otherwise it leaves.
+    fn admit(&mut self, now: Instant, heartbeat: Heartbeat) -> bool {
+        self.silences = 0;
+        let verdict = self.affiliation.on_heartbeat(now, heartbeat, self.nodes.len());
+        match verdict {
+            Verdict::Use => {}
+            Verdict::Leave => self.link = Link::Closing,
+            Verdict::Follow => {
+                self.is_restore_unreported = self.requests.values().all(|request| request.is_urgent);
+                // Rule client.restore.requests: No request for a cluster is repeated in its successor.
+                self.fail_all(Cause::Restored);
+            }
+        }
+        verdict != Verdict::Leave
+    }
+
+    fn on_ready(&mut self, now: Instant, index: Index, members: Vec<String>) {
+        let send_at = if let Link::Open { send_at, .. } = self.link { send_at } else { None };
+        self.link = Link::Open { until: now.after(SILENCE_TIMEOUT), index: Some(index), send_at };
+
+        // The seeds stay, because they may be names that always lead to some member. So does the present
+        // address: a node that has just started may not list itself, and the seeds may be long gone.
+        let present = self.nodes.get(self.node).cloned();
+        self.nodes.truncate(self.seed_count);
+        for address in members.into_iter().take(MAX_NODES).chain(present.clone()) {
+            if !self.nodes.contains(&address) {
+                self.nodes.push(address);
+            }
+        }
+        self.node = self.nodes.iter().position(|node| Some(node) == present.as_ref()).unwrap_or_default();
     }
 
     fn on_reply(&mut self, now: Instant, number: u64, result: Result<A, Refusal<E>>) {
-        let Some(request) = self.requests.get_mut(&number).filter(|request| request.stage == Stage::Sent)
-        else {
+        let Some(request) = self.requests.get_mut(&number).filter(|request| request.is_sent()) else {
             return;
         };
         let Refusal { error, is_in_doubt, remedy } = match result {
@@ -332,9 +427,10 @@ impl<C: Clone, A, E> Session<C, A, E> {
             }
             Err(refusal) => refusal,
         };
-        request.failure.error = Some(error);
+
+        request.error = Some(error);
         // Rule client.doubt: A refusal says nothing about earlier attempts, unless it is that of the log.
-        request.failure.is_in_doubt = is_in_doubt || request.failure.is_in_doubt && remedy != Remedy::Final;
+        request.is_in_doubt = is_in_doubt || request.is_in_doubt && remedy != Remedy::Final;
         request.refusals += usize::from(remedy == Remedy::AnyOther);
         let is_hopeless = match remedy {
             Remedy::Final | Remedy::None => true,
@@ -342,12 +438,14 @@ impl<C: Clone, A, E> Session<C, A, E> {
             // One node is asked twice: it may have skipped the first attempt in a snapshot.
             Remedy::AnyOther => request.refusals > self.nodes.len().min(MAX_OTHERS),
             // Rule client.since: A command keeps its ID once an attempt may have taken effect.
-            Remedy::NewId => request.failure.is_in_doubt,
+            Remedy::NewId => request.is_in_doubt,
         };
         if is_hopeless {
-            request.failure.is_late = false;
-            return self.fail(number);
+            return self.fail(number, Cause::Refused);
+        } else if request.stage == Stage::Slow {
+            return self.fail(number, Cause::Slow);
         }
+
         request.since.take_if(|_| remedy == Remedy::NewId);
         self.sent_bytes -= request.size_bytes;
         if remedy == Remedy::AnyOther {
@@ -359,7 +457,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
         request.stage = Stage::Unsent;
         self.unsent.insert((!request.is_urgent, number));
         match (remedy, self.link) {
-            (Remedy::Elsewhere, _) => self.link = Link::Closing,
+            (Remedy::Elsewhere, _) | (_, Link::Stalled { .. }) => self.link = Link::Closing,
             (_, Link::Open { until, index, send_at: None }) => {
                 self.link = Link::Open { until, index, send_at: Some(self.end_of_pause(now)) };
             }
@@ -368,14 +466,24 @@ impl<C: Clone, A, E> Session<C, A, E> {
     }
 
     fn become_paused(&mut self, now: Instant) -> Action<C, A, E> {
+        let slow = self.requests.iter().filter(|(_, request)| request.stage == Stage::Slow);
+        // Rule client.slow: A request that has kept one node busy is not carried to the next.
+        for number in Vec::from_iter(slow.map(|(number, _)| *number)) {
+            self.fail(number, Cause::Slow);
+        }
+
         for (number, request) in &mut self.requests {
             // Rule client.unanswered: An attempt without a reply may have taken effect.
-            request.failure.is_in_doubt |= request.stage == Stage::Sent;
+            request.is_in_doubt |= request.is_sent();
             request.stage = Stage::Unsent;
             self.unsent.insert((!request.is_urgent, *number));
         }
+
+        self.affiliation.on_next_address();
         self.node = if self.node + 1 < self.nodes.len() { self.node + 1 } else { 0 };
-        (self.link, self.sent_bytes, self.held.0) = (Link::Paused { until: self.end_of_pause(now) }, 0, 0);
+        self.link = Link::Paused { until: self.end_of_pause(now) };
+        self.sent_bytes = 0;
+        self.held.0 = 0;
         Action::Disconnect
     }
 
@@ -386,9 +494,16 @@ impl<C: Clone, A, E> Session<C, A, E> {
         now.after_micros(longest / 2 + self.rng.below(longest / 2))
     }
 
-    fn poll_request(&mut self, index: Index) -> Option<Request<C>> {
-        let (may_wait, number) =
-            *self.unsent.first().filter(|(may_wait, _)| !may_wait || self.sent_bytes < WINDOW_BYTES)?;
+    /// Returns true if a stalled node has a request that no other node may serve better.
+    fn needs_stalled_node(&self) -> bool {
+        let is_served = |request: &Pending<C, E>| request.is_urgent || request.stage == Stage::Slow;
+        self.requests.values().any(|request| request.stage != Stage::Held && is_served(request))
+    }
+
+    /// The next request for a node that has committed `index`. Without one, only an urgent request.
+    fn poll_request(&mut self, index: Option<Index>) -> Option<Request<C>> {
+        let has_room = index.is_some() && self.sent_bytes < WINDOW_BYTES;
+        let (may_wait, number) = *self.unsent.first().filter(|(may_wait, _)| !may_wait || has_room)?;
         let request = self.requests.get_mut(&number)?;
         if let Some(CommandName::Numbered { sequence, acknowledged, .. }) = &mut request.name {
             // Rule client.acknowledge: A session acknowledges only the commands that have ended.
@@ -400,30 +515,56 @@ impl<C: Clone, A, E> Session<C, A, E> {
         self.unsent.remove(&(may_wait, number));
         request.stage = Stage::Sent;
         self.sent_bytes += request.size_bytes;
-        let since = *request.since.get_or_insert(index);
-        let id = request.name.clone().map(|name| CommandId { since, name });
+        request.since = request.since.or(index);
+        let id = request.name.clone().zip(request.since).map(|(name, since)| CommandId { since, name });
         Some(Request { number, id, call: request.call.clone() })
     }
 
-    fn fail(&mut self, number: u64) {
-        let is_sent = self.requests.get(&number).is_some_and(|request| request.stage == Stage::Sent);
-        if let Some(mut failure) = self.remove(number) {
-            failure.is_in_doubt |= is_sent && failure.is_late;
-            self.completed.push_back((number, Err(failure)));
+    /// Ends the requests that are late, or that the cluster cannot serve.
+    fn fail_hopeless(&mut self, now: Instant) {
+        // Rule client.version: A client sends nothing to a cluster whose version it does not know.
+        if let Some(own) = self.affiliation.own().filter(|own| own.version > self.release) {
+            self.fail_all(Cause::Outdated(own.version));
+        }
+
+        let is_astray = self.affiliation.strangers >= self.nodes.len().max(1);
+        while let Some((&number, first)) = self.requests.first_key_value()
+            && first.ends_at <= now
+        {
+            self.fail(number, if is_astray { Cause::OtherCluster } else { Cause::TimedOut });
         }
     }
 
-    fn remove(&mut self, number: u64) -> Option<Failure<E>> {
+    fn fail_all(&mut self, cause: Cause) {
+        while let Some(&number) = self.requests.keys().next() {
+            self.fail(number, cause);
+        }
+    }
+
+    fn fail(&mut self, number: u64, cause: Cause) {
+        let Some(request) = self.remove(number) else { return };
+        let is_unanswered = request.is_sent() && cause != Cause::Refused;
+        let is_in_doubt = request.is_in_doubt || is_unanswered;
+        self.completed.push_back((number, Err(Failure { error: request.error, cause, is_in_doubt })));
+    }
+
+    fn remove(&mut self, number: u64) -> Option<Pending<C, E>> {
         let request = self.requests.remove(&number)?;
         self.queued_bytes -= request.size_bytes;
         match request.stage {
             Stage::Unsent => _ = self.unsent.remove(&(!request.is_urgent, number)),
-            Stage::Sent => self.sent_bytes -= request.size_bytes,
+            Stage::Sent | Stage::Slow => self.sent_bytes -= request.size_bytes,
             Stage::Held => self.held.0 -= 1,
         }
         if let Some(CommandName::Numbered { sequence, .. }) = request.name {
             self.sequences.remove(&sequence);
         }
-        Some(request.failure)
+        Some(request)
+    }
+}
+
+impl<C, E> Pending<C, E> {
+    const fn is_sent(&self) -> bool {
+        matches!(self.stage, Stage::Sent | Stage::Slow)
     }
 }

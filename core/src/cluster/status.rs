@@ -32,6 +32,15 @@ pub struct Status {
     pub problems: Vec<Problem>,
 }
 
+impl Status {
+    /// Returns true if clients may use this node: see [`NodeStatus::can_serve`]. Probes for readiness, the
+    /// routing of clients and watches all rest on it.
+    pub fn can_serve(&self) -> bool {
+        let own = self.member.map(|(_, id)| id);
+        self.nodes.iter().any(|node| node.can_serve && Some(node.row.id) == own)
+    }
+}
+
 /// A row of the table, and how far the groups have followed it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeStatus {

@@ -1,10 +1,10 @@
 //! A client's session against the table of executions, over connections that fail at any point.
 
 use quorate::client::{
-    Action, CommandId, CommandName, Executions, Failure, Input, Kind, MAX_REQUESTS, Precedent, Refusal,
-    Remedy, Request, Response, Session, WINDOW_BYTES,
+    Action, Cause, CommandId, CommandName, Executions, Failure, Heartbeat, Input, Kind, MAX_REQUESTS,
+    Precedent, Refusal, Remedy, Request, Response, Session, WINDOW_BYTES,
 };
-use quorate::{Index, Instant, Rng, codec};
+use quorate::{ClusterId, Index, Instant, Rng, codec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -12,14 +12,21 @@ type Client = Session<u64, Index, ()>;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
+const CLUSTER: ClusterId = ClusterId::new(9);
+
+const fn heartbeat(index: u64) -> Heartbeat {
+    Heartbeat { cluster: CLUSTER, version: 1, index: Index::new(index) }
+}
+
 fn ready(index: u64, nodes: &[&str]) -> Input<Index, ()> {
     let nodes = nodes.iter().map(ToString::to_string).collect();
-    Input::Response(Response::Ready { index: Index::new(index), nodes })
+    Input::Response(Response::Ready(heartbeat(index), nodes))
 }
 
 fn refusal(number: u64, remedy: Remedy) -> Input<Index, ()> {
     Input::Response(Response::Reply {
         number,
+        version: 1,
         result: Err(Refusal { error: (), is_in_doubt: false, remedy }),
     })
 }
@@ -29,16 +36,25 @@ struct Script(Client, Instant, Vec<String>);
 
 impl Script {
     fn new() -> Self {
-        Self(Client::new(Instant::default(), 1, vec!["seed".into()], TIMEOUT), Instant::default(), Vec::new())
+        Self(
+            Client::new(Instant::default(), 1, 1, vec!["seed".into()], TIMEOUT),
+            Instant::default(),
+            Vec::new(),
+        )
     }
 
     /// Waits for the next request or outcome.
     fn next(&mut self) -> Action<u64, Index, ()> {
+        self.next_with(|_, index| ready(index, &["a", "b"]))
+    }
+
+    /// The same, among nodes that greet the session as this function says, given their address and an index.
+    fn next_with(&mut self, greet: impl Fn(&str, u64) -> Input<Index, ()>) -> Action<u64, Index, ()> {
         loop {
             match self.0.poll(self.1) {
                 Some(Action::Connect(address)) => {
+                    self.0.handle(self.1, greet(&address, self.2.len() as u64 + 1));
                     self.2.push(address);
-                    self.0.handle(self.1, ready(self.2.len() as u64, &["a", "b"]));
                 }
                 Some(Action::Disconnect) => {}
                 Some(action) => return action,
@@ -66,7 +82,10 @@ fn request_for_another_node_lets_the_others_finish() {
     let _sent = (script.next(), script.next());
     script.0.handle(script.1, refusal(bad, Remedy::AnyOther));
     assert_eq!(script.0.poll(script.1), None);
-    script.0.handle(script.1, Input::Response(Response::Reply { number: good, result: Ok(Index::new(7)) }));
+    script.0.handle(
+        script.1,
+        Input::Response(Response::Reply { number: good, version: 1, result: Ok(Index::new(7)) }),
+    );
     assert_eq!(script.next(), Action::Complete(good, Ok(Index::new(7))));
     assert!(matches!(script.next(), Action::Send(Request { call: 1, .. })) && script.2.len() == 2);
 }
@@ -89,7 +108,7 @@ fn refusal_of_the_log_ends_the_doubt_and_no_other_does() {
         // The first node is silent.
         assert_eq!(script.next(), script.next());
         script.0.handle(script.1, refusal(number, remedy));
-        let failure = Failure { error: Some(()), is_late: false, is_in_doubt };
+        let failure = Failure { error: Some(()), cause: Cause::Refused, is_in_doubt };
         assert_eq!(script.next(), Action::Complete(number, Err(failure)));
     }
 }
@@ -119,7 +138,9 @@ fn messages_and_table_have_their_golden_bytes() {
         Input::Response(response) => bytes(&response),
         other => panic!("{other:?}"),
     });
-    assert_eq!(responses, [[0, 2, 1, 1, b'a'], [2, 5, 1, 0, 5]]);
+    assert_eq!(responses, [&[0, 9, 1, 2, 1, 1, b'a'][..], &[2, 5, 1, 1, 0, 5]]);
+    let others = [Response::<(), ()>::Stalled(heartbeat(2), ()), Response::Slow(5)];
+    assert_eq!(bytes(&others), [3, 9, 1, 2, 4, 5]);
     let mut table = <Executions>::default();
     table.record(&id, b"", Index::new(6));
     assert_eq!(bytes(&table), [1, 9, 0, 6, 3, 1, 6, 9, 1, 9, 4, 6, 0, 0, 0, 0]);
@@ -170,7 +191,7 @@ fn commands_take_effect_once_whatever_the_table_forgets() {
     let mut outcomes = [0; 3];
     for seed in 0..1000 {
         let (mut rng, mut now, mut world) = (Rng::new(seed), Instant::default(), World::default());
-        let new = |seed| (Client::new(now, seed, vec!["a".into()], TIMEOUT), 0, BTreeMap::new());
+        let new = |seed| (Client::new(now, seed, 1, vec!["a".into()], TIMEOUT), 0, BTreeMap::new());
         let mut clients = [(); 4].map(|()| new(rng.next()));
         for call in 0..600 {
             now = now.after(Duration::from_millis(rng.below(seed % 5 * 60 + 2)));
@@ -186,7 +207,11 @@ fn commands_take_effect_once_whatever_the_table_forgets() {
                 _ if !world.in_flight.is_empty() => {
                     let (at, connection, request) =
                         world.in_flight.remove(rng.below(world.in_flight.len() as u64) as usize);
-                    let reply = Response::Reply { number: request.number, result: world.execute(&request) };
+                    let reply = Response::Reply {
+                        number: request.number,
+                        version: 1,
+                        result: world.execute(&request),
+                    };
                     if clients[at].1 == connection {
                         clients[at].0.handle(now, Input::Response(reply));
                     }

@@ -32,11 +32,13 @@ pub(super) struct Reader<S> {
     call: Read<S>,
     /// It is so short that the node may call it without a job.
     pub(super) is_inline: bool,
+    /// It is the query of a client, and gets the blame if its job hangs after it has begun.
+    pub(super) is_tracked: bool,
 }
 
 impl<S> Reader<S> {
     pub(super) fn new<T: Send + 'static>(read: impl FnOnce(Seen<'_, S>) -> T + Send + 'static) -> Self {
-        Self { call: Box::new(|seen| Box::new(read(seen))), is_inline: false }
+        Self { call: Box::new(|seen| Box::new(read(seen))), is_inline: false, is_tracked: false }
     }
 
     pub(super) fn inline(self) -> Self {

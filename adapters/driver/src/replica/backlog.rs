@@ -239,6 +239,8 @@ impl<S: StateMachine> Backlog<S> {
 
     fn take_reads(&mut self, lent: &mut Lent) -> Vec<Reader<S>> {
         let count = self.reads.partition_point(|(after, ..)| *after <= self.taken).min(MAX_BATCH);
+        // All reads of a job see one state, in any order. No other read follows a tracked one.
+        self.reads.make_contiguous()[..count].sort_by_key(|(_, read, _)| read.is_tracked);
         let wanted = self.reads.drain(..count).filter(|(.., waiter)| waiter.reply.is_waiting());
         let reads;
         (reads, lent.readers) = wanted.map(|(_, read, waiter)| (read, Some(waiter))).unzip();

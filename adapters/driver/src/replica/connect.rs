@@ -106,7 +106,7 @@ impl<S: StateMachine, R: ReplicaRuntime> ClientBuilder<S, R> {
         if self.nodes.is_empty() {
             return Err(Error::setup("a client needs the address of at least one node"));
         }
-        let remote = Remote::new(now, seed, self.nodes, application_id(&self.name), self.timeout);
+        let remote = Remote::new(now, seed, S::VERSION, self.nodes, application_id(&self.name), self.timeout);
         #[cfg(feature = "tls")]
         if let Some(directory) = &self.certificates {
             return Ok(remote.with_security(Tls::open_for(directory, Purpose::Client).map_err(Error::setup)?));

@@ -42,7 +42,8 @@ pub enum ErrorKind {
     Unavailable,
     /// The request is not valid or not allowed, or the application has [refused](super::Refusal) it.
     Refused,
-    /// The command needs a version that some node does not run yet.
+    /// The command needs a version that some node does not run yet, or this program runs another release
+    /// than the one that has produced a value.
     Outdated,
     /// The command was executed, but this node has skipped it by loading a snapshot, or has forgotten its
     /// reply. It took effect, unless the application has [refused](super::Refusal) it.
@@ -64,6 +65,11 @@ pub enum ErrorKind {
     /// message names the type. Change it, or wrap it in [`Json`](super::Json). If the value is a reply, its
     /// command [took effect](Error::may_have_taken_effect).
     Encoding,
+    /// The cluster of a client was restored or recovered, and may lack commands that it has answered. The
+    /// client has lost its guards. It continues in the new cluster, so read the state again.
+    Restored,
+    /// The addresses of a client lead to an unrelated cluster, which it never uses.
+    OtherCluster,
 }
 
 impl Error {

@@ -27,7 +27,8 @@ const UPGRADE_DELAY: Duration = Duration::from_secs(3);
 ///
 /// A request waits up to the [timeout](super::ReplicaBuilder::timeout) for a leader and for its turn, and
 /// surely has no effect if it ends then. It has its answer after about twice that time at most, even if the
-/// application hangs. Its future may be dropped at any time, and a command may still take effect then.
+/// application hangs. Its future may be dropped at any time. Its answer is then lost, a command or a change
+/// of members may still take effect, and a new call starts from the beginning.
 pub struct ReplicaHandle<S: StateMachine> {
     pub(super) port: Arc<NodePort<S>>,
     pub(super) client: ClientHandle<S>,
@@ -190,6 +191,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
         // Bounded by the life of the node. An old copy may look active first, and then join under a new ID.
         loop {
             self.port.status_where(is_active).await?;
+            self.port.until_serving().await?;
             match self.read(|_| ()).await {
                 Err(_) if self.port.node.stop_reason().is_none() => self.port.pause().await,
                 result => return result,
@@ -197,17 +199,21 @@ impl<S: StateMachine> ReplicaHandle<S> {
         }
     }
 
-    /// Checks that this node can serve a read, and that nothing needs the attention of a person. For a
-    /// readiness probe.
+    /// Checks that this node can serve, and that it needs no attention of a person. For a readiness probe.
+    /// The problems of other nodes do not count: [`status`](Self::status) has them.
     ///
     /// # Errors
-    /// The node has a problem, such as a full disk, or the read has failed.
+    /// The node has a problem, such as a full disk. Or it has not caught up and served a read in time.
     pub async fn health(&self) -> Result<(), Error> {
         if let Some(defect) = self.port.published.report.read(|(report, _)| report.defect.clone()) {
             return Err(defect);
         }
         let problem = self.port.published.report.until(|(report, _)| report.problem.clone());
-        match select(pin!(problem), pin!(self.read(|_| ()))).await {
+        let read = async {
+            self.port.within_timeout(self.port.until_serving()).await?;
+            self.read(|_| ()).await
+        };
+        match select(pin!(problem), pin!(read)).await {
             Either::Left((problem, _)) if self.port.node.stop_reason().is_none() => {
                 Err(Error::new(ErrorKind::Unavailable, problem))
             }

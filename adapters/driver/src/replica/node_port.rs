@@ -9,7 +9,7 @@ use quorate::cluster::Operation;
 use super::call::{Answer, Call};
 use super::client::Port;
 use super::log::Encoded;
-use super::service::StateService;
+use super::service::{Report, StateService};
 use super::submission::{Request, RequestKind};
 use super::updates::Published;
 use super::{Error, ErrorKind, StateMachine, Status};
@@ -117,6 +117,16 @@ impl<S: StateMachine> NodePort<S> {
             }
         }
         Err(self.stopped().await)
+    }
+
+    /// Waits until the node can serve, or has stopped.
+    pub(super) async fn until_serving(&self) -> Result<(), Error> {
+        let outcome = |(report, has_ended): &mut (Report, bool)| match (report.can_serve, has_ended) {
+            (_, true) => Some(false),
+            (true, false) => Some(true),
+            (false, false) => None,
+        };
+        if self.published.report.until(outcome).await { Ok(()) } else { Err(self.stopped().await) }
     }
 
     pub(super) async fn within_timeout<T>(

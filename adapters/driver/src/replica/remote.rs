@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
-use quorate::client::{self, CommandName, Failure, Input, Kind, Session};
+use quorate::client::{self, Cause, CommandName, Failure, Input, Kind, Session};
 use quorate::{Instant, WallTime, codec};
 use tracing::debug;
 
@@ -66,12 +66,13 @@ impl Remote {
     pub(super) fn new(
         now: Instant,
         seed: u64,
+        release: u8,
         nodes: Vec<String>,
         application: u64,
         timeout: Duration,
     ) -> Self {
         Self {
-            session: Session::new(now, seed, nodes.clone(), timeout),
+            session: Session::new(now, seed, release, nodes.clone(), timeout),
             security: None,
             application,
             timeout,
@@ -165,20 +166,46 @@ impl Remote {
 
     fn complete(&mut self, number: u64, result: Result<Answer, Failure<Error>>) {
         let Some((caller, changes)) = self.callers.remove(&number) else { return };
-        caller.answer(result.map_err(|Failure { error, is_late, is_in_doubt }| {
-            let error = match error {
-                Some(error) if !is_late => error,
-                last => {
-                    let last = last
-                        .map_or_else(|| "no node has answered".into(), |error| error.certain().to_string());
-                    Error::new(
-                        ErrorKind::Unavailable,
-                        format!("timed out after {:?}; {last}{}", self.timeout, self.causes()),
-                    )
-                }
-            };
-            if is_in_doubt && changes { error.in_doubt() } else { error.certain() }
+        caller.answer(result.map_err(|failure| {
+            let error = self.explain(failure.cause, failure.error);
+            if failure.is_in_doubt && changes { error.in_doubt() } else { error.certain() }
         }));
+    }
+
+    /// The error for a request that has failed, and had this last `refusal`.
+    fn explain(&self, cause: Cause, refusal: Option<Error>) -> Error {
+        let refusal = refusal.unwrap_or_else(|| Error::new(ErrorKind::Unavailable, "no node has answered"));
+        match cause {
+            Cause::Refused => refusal,
+            Cause::TimedOut => {
+                let message =
+                    format!("timed out after {:?}; {}{}", self.timeout, refusal.certain(), self.causes());
+                Error::new(ErrorKind::Unavailable, message)
+            }
+            Cause::OtherCluster => {
+                let message = format!(
+                    "no address leads to the cluster of this client: start that cluster, or connect a new \
+                     client to use the other one{}",
+                    self.causes()
+                );
+                Error::new(ErrorKind::OtherCluster, message)
+            }
+            Cause::Slow => Error::new(
+                ErrorKind::Unavailable,
+                "the query was still running when its node stopped serving, so no other node gets it: ask \
+                 for less at once",
+            ),
+            Cause::Restored => Error::new(
+                ErrorKind::Restored,
+                "the cluster was restored, and may lack commands that it had answered: read the state again; \
+                 this client continues in the new cluster, without its locks",
+            ),
+            Cause::Outdated(version) => {
+                let message =
+                    format!("the cluster uses version {version} of the application: upgrade this client");
+                Error::new(ErrorKind::Outdated, message)
+            }
+        }
     }
 
     fn fail_all(&mut self, error: &Error) {
@@ -271,12 +298,23 @@ impl Drivable for Remote {
         session.handle(*now, Input::Progress);
         let received = connection.receive(bytes, |message| {
             let response = codec::decode_exact(message)?;
-            match &response {
-                Response::Ready { .. } => _ = (errors.remove(node), untried.drain(..)),
-                Response::NotReady(error) => _ = errors.insert(node.clone(), error.to_string()),
-                Response::Reply { .. } => {}
-            }
+            let (heartbeat, problem) = match &response {
+                Response::Ready(heartbeat, _) => (Some(*heartbeat), None),
+                Response::Stalled(heartbeat, error) => (Some(*heartbeat), Some(error.to_string())),
+                Response::NotReady(error) => (None, Some(error.to_string())),
+                Response::Reply { .. } | Response::Slow(_) => (None, None),
+            };
             session.handle(*now, Input::Response(response));
+
+            let foreign = heartbeat.map(|it| it.cluster).filter(|theirs| Some(*theirs) != session.cluster());
+            let foreign =
+                foreign.map(|theirs| format!("it belongs to another cluster ({:016x})", theirs.get()));
+            if let Some(problem) = foreign.or(problem) {
+                errors.insert(node.clone(), problem);
+            } else if heartbeat.is_some() {
+                errors.remove(node);
+                untried.clear();
+            }
             Ok(())
         });
         received.unwrap_or_else(|error| self.on_error(&error));

@@ -78,8 +78,12 @@ pub struct StateService<S: StateMachine> {
     facts: Vec<Fact>,
     /// The identity whose state is open.
     member: Option<(ClusterId, NodeId)>,
+    /// The cluster of that identity, or of the one before.
+    cluster: Option<ClusterId>,
     /// The body of the snapshot that the machine loads.
     body: Option<StoredBody>,
+    /// The last entry that this node knows to be committed.
+    committed: Index,
     /// The last entry for the application.
     delivered: EntryMeta,
     local: Local,
@@ -89,6 +93,10 @@ pub struct StateService<S: StateMachine> {
     /// A committed entry that has had no room in the backlog, and the time since which it waits.
     overflow: Option<(Index, Instant)>,
     is_stalled: bool,
+    /// As far as the cluster can tell, this node [can serve](cluster::Status::can_serve).
+    is_current: bool,
+    /// The last time at which it could.
+    served_at: Instant,
     /// For the next report.
     defect: Option<Error>,
     /// The node waits for a copy of the state.
@@ -120,6 +128,7 @@ pub(super) trait Observer<S: StateMachine>: Send {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Report {
     pub(super) status: Status,
+    pub(super) can_serve: bool,
     /// What is wrong with this node or its cluster, if anything is known.
     pub(super) problem: Option<String>,
     /// What is wrong with the state itself. The node may serve nevertheless.
@@ -158,6 +167,8 @@ impl<S: StateMachine> StateService<S> {
             orders: VecDeque::new(),
             facts: Vec::new(),
             member: None,
+            cluster: None,
+            committed: Index::default(),
             body: None,
             delivered: EntryMeta::default(),
             local: Local::default(),
@@ -165,6 +176,8 @@ impl<S: StateMachine> StateService<S> {
             full_since: None,
             overflow: None,
             is_stalled: false,
+            is_current: false,
+            served_at: Instant::default(),
             defect: None,
             is_lost: false,
             difference: None,
@@ -179,6 +192,10 @@ impl<S: StateMachine> StateService<S> {
         // The status of a machine that has stopped may still name its identity.
         if let Some(member) = machine.machine().and(machine.status().member).filter(|_| self.member.is_none())
         {
+            if self.cluster.is_some_and(|before| before != member.0) {
+                self.fail_queued(&Error::new(ErrorKind::Unavailable, "this node has joined another cluster"));
+            }
+            self.cluster = Some(member.0);
             self.member = Some(member);
             self.comparisons.on_opened(self.now);
             self.backlog.add_task(self.now, Task::Open(Some(state_directory(&self.directory, member))));
@@ -280,8 +297,8 @@ impl<S: StateMachine> Service for StateService<S> {
         let cluster::Event::Machine(event) = event else { return };
         match event {
             replicated::Event::Notification(Delivery::Entry(mut entry)) => {
-                self.is_queue_due |=
-                    std::mem::replace(&mut self.delivered, entry.meta).index == Index::default();
+                self.is_queue_due |= self.awaits_first_entry();
+                self.delivered = entry.meta;
                 if entry.command.is_some() {
                     self.comparisons.on_command(self.now);
                 } else if entry.comparison.is_some() {
@@ -317,6 +334,7 @@ impl<S: StateMachine> Service for StateService<S> {
         (self.history.scanned, self.is_stopping) = (0, machine.is_stopping());
         let raft = machine.machine().map(CommandLog::status);
         let leader = raft.and_then(|raft| raft.leader);
+        self.committed = raft.map(|raft| raft.commit).unwrap_or_default();
         self.observer.on_progress(raft, self.delivered.index);
         if std::mem::take(&mut self.is_report_due) | (std::mem::replace(&mut self.leader, leader) != leader) {
             self.update_report(machine.status(), conditions);
@@ -347,6 +365,7 @@ impl<S: StateMachine> Service for StateService<S> {
 
     fn on_done(&mut self, now: Instant, done: Done<S>) -> Result<(), StopReason> {
         self.query_bytes.store(0, Ordering::Relaxed);
+        self.clients.on_job_done();
         self.note_defect(done.applier.defect());
         let is_trusted = self.difference.is_none();
         let Self { backlog, observer, local, facts, comparisons, history, .. } = self;

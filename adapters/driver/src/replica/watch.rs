@@ -130,6 +130,9 @@ impl Access {
         loop {
             match self.port.call(call.clone()).await {
                 Err(error) if error.is_overload() => self.tasks.sleep(RETRY_DELAY).await,
+                Err(error) if error.kind() == ErrorKind::Restored => {
+                    return Err(Error::new(ErrorKind::TooOld, error));
+                }
                 result => return result,
             }
         }

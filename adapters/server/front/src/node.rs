@@ -182,7 +182,7 @@ impl Node {
     /// Returns true if clients may be sent to this node.
     pub(crate) fn can_serve(&self) -> bool {
         let view = self.view.lock();
-        view.status.nodes.iter().any(|node| node.can_serve && Ok(node.row.id) == view.id())
+        view.id().is_ok() && view.status.can_serve()
     }
 
     pub(crate) fn id(&self) -> Result<NodeId, Unavailable> {

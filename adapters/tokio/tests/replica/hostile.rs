@@ -6,6 +6,7 @@ use std::io::ErrorKind;
 use quorate::codec::{self, FrameHeader};
 use quorate::{ClusterId, NodeId, Position, Rng, SnapshotId};
 use quorate_tokio::Replica;
+use serde::Serialize;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -62,9 +63,17 @@ impl Raw {
     }
 }
 
-fn request(call: impl serde::Serialize) -> Vec<u8> {
-    let mut bytes = vec![1, 0];
-    codec::encode(&call, &mut bytes).map(|()| bytes).expect("it is a vector")
+fn bytes(value: &impl Serialize) -> Vec<u8> {
+    codec::encode_one_way(value).expect("it is valid")
+}
+
+fn request(call: impl Serialize) -> Vec<u8> {
+    bytes(&(1_u8, 0_u8, call))
+}
+
+/// A value as release 1 sends it.
+fn parcel(value: &impl Serialize) -> Vec<u8> {
+    bytes(&(1_u8, codec::fingerprint(value), bytes(value)))
 }
 
 async fn start(machines: &Machines) -> Replica<List> {
@@ -74,19 +83,21 @@ async fn start(machines: &Machines) -> Replica<List> {
 #[tokio::test]
 async fn calls_and_answers_have_their_golden_bytes() {
     let machines = Machines::new();
-    let (_node, mut raw) = (start(&machines).await, Raw::connect(&machines).await);
+    let _node = start(&machines).await;
+    let mut raw = Raw::connect(&machines).await;
     let mut call = async |call: &[u8]| {
         raw.send([[&[1, 0], call].concat()].into_iter()).await.expect("it reads");
         raw.reply().await.expect("it answers")
     };
     let reply = call(&[0, 1, 1, 7, 0, 0]).await;
-    let index = reply[4];
-    assert_eq!(reply, [2, 1, 0, 0, index, 1, index]);
-    assert_eq!(call(b"\x02\x07Numbers\x01\x01").await[5..], [2, 1, 7]);
-    assert_eq!(call(&[3]).await[5..], [0]);
+    let index = reply[5];
+    assert_eq!(reply, [&[2, 1, 1, 0, 0, index][..], &parcel(&u64::from(index))].concat());
+    let query = [&b"\x02\x07Numbers"[..], &parcel(&Numbers(1))].concat();
+    assert_eq!(call(&query).await[6..], parcel(&vec![7_u32]));
+    assert_eq!(call(&[3]).await[..5], [2, 1, 1, 0, 3]);
     // The holder 9 closes the session 5, with the name "a".
-    assert_eq!(call(&[1, 9, 3, 5, 1, b'a', 1, 0, 0]).await, [2, 1, 0, 1, 2]);
-    assert_eq!(call(&[4, 1, b'a', 0, 0, 0]).await[..4], [2, 1, 0, 2]);
+    assert_eq!(call(&[1, 9, 3, 5, 1, b'a', 1, 0, 0, 0]).await, [2, 1, 1, 0, 1, 2]);
+    assert_eq!(call(&[4, 1, b'a', 0, 0, 0]).await[..6], [2, 1, 1, 0, 2, 1]);
 }
 
 #[tokio::test]
@@ -96,8 +107,8 @@ async fn no_message_of_a_client_stops_its_node() {
     let valid: [&[u8]; 4] = [
         &[1, 1, 0, 0, 9, 1, 0, 0, 1, 1, 7, 0, 1, 9, 1, b'a', 5],
         &[1, 1, 0, 1, 1, b'k', 0, 1, 2, 0x80, 1, 0, 0],
-        &[1, 0, 1, 9, 0, 9, 0xE8, 0x07, 1, b'a', 1, 0, 0],
-        b"\x01\x00\x02\x07Numbers\x01\x01",
+        &[1, 0, 1, 9, 0, 9, 0xE8, 0x07, 1, b'a', 1, 0, 0, 0],
+        b"\x01\x00\x02\x07Numbers\x01\x00\x01\x01",
     ];
     for turn in 0..600 {
         let mut message = valid[turn % valid.len()].to_vec();
@@ -136,7 +147,7 @@ async fn client_that_never_reads_is_disconnected() {
     let node = ready(patient.alone().serve_query::<Numbers>()).await;
     let mut raw = Raw::connect(&machines).await;
     // The answers are refusals of less than 200 bytes, so they stay below the limit for all clients together.
-    let unknown = request((2_u8, "x".repeat(64), 0_u8));
+    let unknown = request((2_u8, "x".repeat(64), [0_u8; 3]));
     let error = within(async {
         for _ in 0..600 {
             raw.send(std::iter::repeat_n(unknown.clone(), 1000)).await?;

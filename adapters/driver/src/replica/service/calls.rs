@@ -9,6 +9,7 @@ use quorate::lock_service::{self, lease_holder::Action};
 use quorate::{Index, codec};
 
 use super::StateService;
+use super::clients::Tracker;
 use crate::node::reply::map;
 use crate::replica::applier::{Reader, Seen, Value};
 use crate::replica::backlog::{CommandWaiter, Waiter};
@@ -35,7 +36,7 @@ impl<S: StateMachine> StateService<S> {
                 Err(error) => waiter.fail(error),
             },
             Call::Lock(call) => self.queue(Submission::Lock(call, waiter)),
-            Call::Query(name, query) => self.on_query(&name, query, waiter),
+            Call::Query(name, query) => self.on_query(&name, query, waiter, None),
             Call::Index => {
                 let (read, waiter) = reading(waiter, |seen| Ok(Answer::Index(seen.index)));
                 self.queue(Submission::Read(read, waiter));
@@ -50,15 +51,26 @@ impl<S: StateMachine> StateService<S> {
         }
     }
 
-    fn on_query(&mut self, name: &str, query: Parcel, waiter: Waiter<Answer>) {
+    /// The query of a client has a `tracker`.
+    pub(super) fn on_query(
+        &mut self,
+        name: &str,
+        query: Parcel,
+        waiter: Waiter<Answer>,
+        tracker: Option<Tracker>,
+    ) {
         let Some(&handler) = self.queries.get(name) else {
             let message = format!("the node does not know the query {name:.64}: start it with `serve_query`");
             return waiter.fail(Error::new(ErrorKind::Outdated, message));
         };
         let produced = Arc::clone(&self.query_bytes);
-        let (read, waiter) = reading(waiter, move |seen| {
+        let is_tracked = tracker.is_some();
+        let (mut read, waiter) = reading(waiter, move |seen| {
+            tracker.as_ref().map_or(Ok(()), Tracker::begin)?;
             Ok(Answer::Value(seen.index, within_budget(&produced, || handler(&query, seen))?))
         });
+
+        read.is_tracked = is_tracked;
         self.queue(Submission::Read(read, waiter));
     }
 
@@ -81,7 +93,7 @@ impl<S: StateMachine> StateService<S> {
             }
             Verdict::Conflict => waiter.fail(Error::new(
                 ErrorKind::Refused,
-                "the key was used for another command: give each command its own",
+                "the key or the number was used for another command: give each command its own key",
             )),
             Verdict::Unknown => waiter.fail(Error::forgotten()),
             Verdict::LockLost | Verdict::Lock(_) => {
@@ -99,7 +111,8 @@ impl<S: StateMachine> StateService<S> {
         if let (lock_service::Reply::Queued { .. }, Action::Acquire(session), Some(patience)) =
             (&reply, call.action, call.patience)
         {
-            self.lock_waits.add(session, self.now.after(patience.min(self.timeout)), waiter.reply);
+            let until = self.now.after(patience.min(self.timeout));
+            self.lock_waits.add(session, until, waiter.reply);
         } else {
             waiter.reply.answer(Ok(Answer::Lock(reply)));
         }

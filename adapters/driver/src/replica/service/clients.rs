@@ -8,13 +8,14 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use quorate::Instant;
-use quorate::client::{self, MAX_REQUESTS, Refusal, Remedy, WINDOW_BYTES};
+use quorate::client::{self, Heartbeat, MAX_REQUESTS, Refusal, Remedy, WINDOW_BYTES};
 use quorate::cluster::NodeState;
 use quorate::codec::{self, Malformed};
 
 use super::StateService;
 use crate::network::{ClientConnections, ConnectionId};
 use crate::node::{Caller, StopReason};
+use crate::replica::backlog::Waiter;
 use crate::replica::call::{Answer, Call, Response, owner_of};
 use crate::replica::submission::{Request, RequestKind};
 use crate::replica::{Error, ErrorKind, StateMachine};
@@ -27,9 +28,6 @@ const MAX_REQUEST_BYTES: usize = 64 << 20;
 const MAX_UNSENT_BYTES: usize = 8 << 20;
 /// Beyond this much for all clients, those with the most are disconnected.
 const MAX_TOTAL_UNSENT_BYTES: usize = 128 << 20;
-/// The number of the read that a node makes before it welcomes a client. A node that is far behind loses its
-/// clients to the others in this way.
-const WELCOME: u64 = 0;
 
 type Outbox = Arc<Mutex<Vec<(Ticket, Result<Answer, Error>)>>>;
 
@@ -42,20 +40,22 @@ pub(super) struct Clients {
     request_bytes: Arc<AtomicUsize>,
     heartbeat_at: Instant,
     was_ready: bool,
+    /// The last query that the present job has begun, and that at the last heartbeat.
+    running: Arc<Mutex<Option<Ticket>>>,
+    ran: Option<Ticket>,
 }
 
 #[derive(Default)]
 struct Client {
     /// Each of its calls has a weak reference to this, and so notices when the client has left.
     life: Arc<()>,
-    is_welcome: bool,
     requests: usize,
     request_bytes: usize,
     /// The [owner](owner_of) of its lock holders, from its first call for a lock on.
     owner: Option<u32>,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 struct Ticket {
     client: ConnectionId,
     number: u64,
@@ -67,6 +67,24 @@ struct RemoteCaller {
     life: Weak<()>,
     outbox: Outbox,
     request_bytes: Arc<AtomicUsize>,
+}
+
+/// Shows the node which query of a client its application is running.
+pub(super) struct Tracker {
+    ticket: Ticket,
+    life: Weak<()>,
+    running: Arc<Mutex<Option<Ticket>>>,
+}
+
+impl Tracker {
+    /// Fails if the client has left, because it has then sent the query to another node.
+    pub(super) fn begin(&self) -> Result<(), Error> {
+        if self.life.strong_count() == 0 {
+            return Err(Error::new(ErrorKind::Unavailable, "the client has left"));
+        }
+        *lock(&self.running) = Some(self.ticket);
+        Ok(())
+    }
 }
 
 impl Drop for RemoteCaller {
@@ -89,18 +107,10 @@ impl Caller<Result<Answer, Error>> for RemoteCaller {
 impl<S: StateMachine> StateService<S> {
     pub(super) fn read_from_client(&mut self, id: ConnectionId, message: &[u8]) -> Result<(), Malformed> {
         let client::Request { number, id: command_id, mut call } = codec::decode_exact(message)?;
-        let client = self
-            .clients
-            .connected
-            .get_mut(&id)
-            .filter(|client| client.is_welcome)
-            .ok_or(Malformed::Content)?;
+        let client = self.clients.connected.get_mut(&id).ok_or(Malformed::Content)?;
         // A node may still have as many requests as the client has given up.
         // Rule replica.client.flood: A client has a limited number of requests, and of bytes.
-        if number == WELCOME
-            || client.requests >= 2 * MAX_REQUESTS
-            || client.request_bytes >= 4 * WINDOW_BYTES
-        {
+        if client.requests >= 2 * MAX_REQUESTS || client.request_bytes >= 4 * WINDOW_BYTES {
             return Err(Malformed::Content);
         }
         match &mut call {
@@ -120,57 +130,66 @@ impl<S: StateMachine> StateService<S> {
     }
 
     fn call_for(&mut self, ticket: Ticket, call: Call) {
-        let Clients { connected, outbox, request_bytes, .. } = &mut self.clients;
+        let Clients { connected, outbox, request_bytes, running, .. } = &mut self.clients;
         let Some(client) = connected.get_mut(&ticket.client) else { return };
         (client.requests, client.request_bytes) =
             (client.requests + 1, client.request_bytes + ticket.size_bytes);
         let is_full = request_bytes.fetch_add(ticket.size_bytes, Ordering::Relaxed) >= MAX_REQUEST_BYTES;
         // A lease would end if its renewals were refused, so calls for locks pass during overload.
-        let is_exempt = matches!(call, Call::Lock(_)) || ticket.number == WELCOME;
+        let is_exempt = matches!(call, Call::Lock(_));
         let caller = RemoteCaller {
             ticket,
             life: Arc::downgrade(&client.life),
             outbox: Arc::clone(outbox),
             request_bytes: Arc::clone(request_bytes),
         };
-        let request = Request(RequestKind::Call(call, Box::new(caller)));
+        let tracker = Tracker { ticket, life: Arc::downgrade(&client.life), running: Arc::clone(running) };
+        let waiter = Waiter { arrived_at: self.now, reply: Box::new(caller) };
+
         if self.is_shutting_down {
-            request.fail(StopReason::Shutdown.into());
+            waiter.fail(StopReason::Shutdown.into());
         } else if is_full && !is_exempt || !self.has_room_for_clients(is_exempt) {
-            request.fail(Error::overloaded());
+            waiter.fail(Error::overloaded());
+        } else if let Call::Query(name, query) = call {
+            self.on_query(&name, query, waiter, Some(tracker));
         } else {
-            self.take_request(request);
+            self.take_request(Request(RequestKind::Call(call, waiter.reply)));
         }
     }
 
     pub(super) fn flush_clients(&mut self, connections: &mut ClientConnections<'_>) {
-        let status = self.readiness();
         for (id, has_come) in connections.take_changes() {
-            if !has_come {
+            if has_come {
+                self.clients.connected.insert(id, Client::default());
+                connections.send(id, &self.heartbeat());
+            } else {
                 self.clients.connected.remove(&id);
-                continue;
             }
-            self.clients.connected.insert(id, Client::default());
-            match &status {
-                Ok(()) => self.call_for(Ticket { client: id, number: WELCOME, size_bytes: 0 }, Call::Index),
-                Err(error) => turn_away(id, error.clone(), connections),
-            }
-            self.is_queue_due = true;
         }
-        let ended = std::mem::take(&mut *lock(&self.clients.outbox));
-        let has_written = !ended.is_empty();
-        ended.into_iter().for_each(|(ticket, result)| self.answer_client(ticket, result, connections));
 
-        let Clients { heartbeat_at, was_ready, .. } = &mut self.clients;
-        let is_due =
-            (std::mem::replace(was_ready, status.is_ok()) != status.is_ok()) | (self.now >= *heartbeat_at);
-        if is_due {
-            *heartbeat_at = self.now.after(HEARTBEAT_INTERVAL);
-            let heartbeat = status.map_or_else(Response::NotReady, |()| self.ready());
-            let welcome = self.clients.connected.iter().filter(|(_, client)| client.is_welcome);
-            welcome.for_each(|(id, _)| _ = connections.send(*id, &heartbeat));
+        let is_periodic = self.now >= self.clients.heartbeat_at;
+        if is_periodic {
+            self.clients.heartbeat_at = self.now.after(HEARTBEAT_INTERVAL);
+            self.clients.report_slow_query(connections);
         }
-        if is_due || has_written {
+
+        let ended = std::mem::take(&mut *lock(&self.clients.outbox));
+        let has_answers = !ended.is_empty();
+        for (ticket, result) in ended {
+            self.answer_client(ticket, result, connections);
+        }
+
+        let is_ready = self.can_serve();
+        let is_heartbeat_due = is_periodic || is_ready != self.clients.was_ready;
+        self.clients.was_ready = is_ready;
+        if is_heartbeat_due && !self.clients.connected.is_empty() {
+            let heartbeat = self.heartbeat();
+            for id in self.clients.connected.keys() {
+                connections.send(*id, &heartbeat);
+            }
+        }
+
+        if is_heartbeat_due || has_answers {
             self.clients.limit_unsent(connections);
         }
     }
@@ -184,20 +203,15 @@ impl<S: StateMachine> StateService<S> {
         let Ticket { client: id, number, size_bytes } = ticket;
         let Some(client) = self.clients.connected.get_mut(&id) else { return };
         (client.requests, client.request_bytes) = (client.requests - 1, client.request_bytes - size_bytes);
-        if number == WELCOME {
-            client.is_welcome = result.is_ok();
-            return match result {
-                Ok(_) => _ = connections.send(id, &self.ready()),
-                Err(error) => turn_away(id, error, connections),
-            };
-        }
+        let version = self.delivered.version;
+
         // A client that does not read gets a short refusal in the place of an answer. It can safely repeat
         // the call, even if that has had its effect.
         let is_behind = connections.unsent_bytes(id) >= MAX_UNSENT_BYTES;
         let result = result
             .and_then(|answer| if is_behind { Err(Error::overloaded().in_doubt()) } else { Ok(answer) });
         let is_watch = matches!(result, Ok(Answer::Events { .. }));
-        if !connections.send(id, &Response::Reply { number, result: result.map_err(refusal) }) {
+        if !connections.send(id, &Response::Reply { number, version, result: result.map_err(refusal) }) {
             let error = match is_watch {
                 true => Error::new(
                     ErrorKind::TooOld,
@@ -211,31 +225,25 @@ impl<S: StateMachine> StateService<S> {
                 id,
                 &Response::Reply {
                     number,
+                    version,
                     result: Err(Refusal { error, is_in_doubt: true, remedy: Remedy::None }),
                 },
             );
         }
     }
 
-    /// Fails with the reason why clients should use another node.
-    fn readiness(&self) -> Result<(), Error> {
-        if self.is_shutting_down {
-            Err(StopReason::Shutdown.into())
-        } else if self.leader.is_none() || self.is_lost || self.is_stalled || self.difference.is_some() {
-            Err(Error::new(
-                ErrorKind::Unavailable,
-                self.report.problem.as_deref().unwrap_or("the node knows no leader"),
-            ))
-        } else {
-            Ok(())
-        }
-    }
+    fn heartbeat(&self) -> Response {
+        let Some(cluster) = self.cluster else { return Response::NotReady(self.obstacle()) };
+        let heartbeat = Heartbeat { cluster, version: self.delivered.version, index: self.committed };
 
-    fn ready(&self) -> Response {
-        let active = self.report.status.members.iter().filter(|member| member.state == NodeState::Active);
-        Response::Ready {
-            index: self.delivered.index,
-            nodes: active.map(|member| member.address.clone()).collect(),
+        if self.can_serve() {
+            let members = self.report.status.members.iter();
+            let active = members.filter(|member| member.state == NodeState::Active);
+            Response::Ready(heartbeat, active.map(|member| member.address.clone()).collect())
+        } else if self.can_serve_locks() {
+            Response::Stalled(heartbeat, self.obstacle())
+        } else {
+            Response::NotReady(self.obstacle())
         }
     }
 }
@@ -243,6 +251,20 @@ impl<S: StateMachine> StateService<S> {
 impl Clients {
     pub(super) fn deadline(&self) -> Option<Instant> {
         (!self.connected.is_empty()).then_some(self.heartbeat_at)
+    }
+
+    pub(super) fn on_job_done(&self) {
+        *lock(&self.running) = None;
+    }
+
+    /// Tells a client that its query has run for a whole interval.
+    fn report_slow_query(&mut self, connections: &mut ClientConnections<'_>) {
+        let running = *lock(&self.running);
+        // Rule replica.query.slow: A client learns which of its queries keeps the node busy.
+        if let Some(ticket) = running.filter(|ticket| self.ran == Some(*ticket)) {
+            connections.send(ticket.client, &Response::Slow(ticket.number));
+        }
+        self.ran = running;
     }
 
     fn limit_unsent(&self, connections: &mut ClientConnections<'_>) {
@@ -258,12 +280,6 @@ impl Clients {
     }
 }
 
-/// A client that is not welcome gets no heartbeats, so nothing else would notice that its host is gone.
-fn turn_away(id: ConnectionId, error: Error, connections: &mut ClientConnections<'_>) {
-    connections.send(id, &Response::NotReady(error));
-    connections.close(id);
-}
-
 fn refusal(error: Error) -> Refusal<Error> {
     let remedy = match error.kind() {
         _ if error.is(&Error::overloaded()) => Remedy::Later,
@@ -276,7 +292,9 @@ fn refusal(error: Error) -> Refusal<Error> {
         | ErrorKind::Aborted
         | ErrorKind::Setup
         | ErrorKind::Mixed
-        | ErrorKind::Encoding => Remedy::None,
+        | ErrorKind::Encoding
+        | ErrorKind::Restored
+        | ErrorKind::OtherCluster => Remedy::None,
     };
     Refusal { is_in_doubt: error.may_have_taken_effect(), error, remedy }
 }

@@ -9,8 +9,8 @@ use quorate::{GroupId, Index, Instant, Machine};
 use tracing::{info, warn};
 
 use super::{PERIODS_PER_TIMEOUT, Report, StateService};
-use crate::node::Conditions;
-use crate::replica::{CommandLog, Error, StateMachine, Status};
+use crate::node::{Conditions, StopReason};
+use crate::replica::{CommandLog, Error, ErrorKind, StateMachine, Status};
 
 /// Time between two looks at the deadlines of the callers, and at the application. The cluster wakes an idle
 /// node as often.
@@ -50,7 +50,7 @@ impl<S: StateMachine> StateService<S> {
             }
         }
         self.lock_waits.expire(self.now);
-        self.history.expire(self.now, None);
+        self.expire_watches();
         let limit = self.timeout.saturating_mul(2);
         if let Some(micros) =
             self.now.as_micros().checked_sub(limit.as_micros().try_into().unwrap_or(u64::MAX))
@@ -68,6 +68,42 @@ impl<S: StateMachine> StateService<S> {
     /// Returns true if the log has a leader, and this node applies its entries to the lock table.
     pub(super) fn applies_log(&self) -> bool {
         self.leader.is_some() && !self.is_lost && self.backlog.has_room()
+    }
+
+    /// Returns true if this node serves all requests. `ready`, `health`, clients and watches go by this.
+    pub(super) fn can_serve(&self) -> bool {
+        self.can_serve_locks() && !self.is_stalled
+    }
+
+    /// As [`can_serve`](Self::can_serve), but the application may be stalled.
+    pub(super) fn can_serve_locks(&self) -> bool {
+        let is_running = self.leader.is_some() && !self.is_lost && !self.is_shutting_down;
+        // Rule replica.serve.current: A node that is behind its cluster serves no client and no watch.
+        is_running && self.difference.is_none() && self.is_current
+    }
+
+    /// The reason why this node cannot serve.
+    pub(super) fn obstacle(&self) -> Error {
+        if self.is_shutting_down {
+            return StopReason::Shutdown.into();
+        }
+        let cause = match (&self.report.problem, self.leader) {
+            (Some(problem), _) => problem,
+            (None, None) => "this node knows no leader: check that a majority of the voters runs",
+            (None, Some(_)) => "this node joins, leaves or is behind the others: use another one",
+        };
+        Error::new(ErrorKind::Unavailable, cause)
+    }
+
+    /// Ends the polls of watches that are due. They fail if this node has not served for a timeout.
+    fn expire_watches(&mut self) {
+        if self.can_serve() {
+            self.served_at = self.now;
+        }
+        // Rule replica.watch.progress: A watch on a node that makes no progress fails.
+        let is_stuck = self.now.since(self.served_at) >= self.timeout;
+        let error = is_stuck.then(|| self.obstacle());
+        self.history.expire(self.now, error.as_ref());
     }
 
     /// Notes the entries that wait in the log, where they may take gigabytes.
@@ -102,7 +138,14 @@ impl<S: StateMachine> StateService<S> {
         let connection_errors = conditions.connection_errors();
         let shown_errors = if problems.is_empty() { Vec::new() } else { connection_errors.clone() };
         let status = Status::new(cluster, self.leader, problems, shown_errors);
-        let report = Report { status, problem, defect: self.defect.clone(), connection_errors };
+        self.is_current = cluster.can_serve();
+        let report = Report {
+            status,
+            can_serve: self.can_serve(),
+            problem,
+            defect: self.defect.clone(),
+            connection_errors,
+        };
         if report != self.report {
             self.observer.on_report(&report);
             (self.report, self.is_queue_due) = (report, true);

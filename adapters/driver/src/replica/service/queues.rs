@@ -77,12 +77,7 @@ impl<S: StateMachine> StateService<S> {
                 Submission::Command(command, _) => {
                     propose(machine, self.now, Operation::Command(command.clone()))
                 }
-                // A new cluster runs its migrations in its first entry.
-                Submission::Read(..)
-                    if self.delivered.index == Index::default() && self.local.version > 1 =>
-                {
-                    Err(None)
-                }
+                Submission::Read(..) if self.awaits_first_entry() => Err(None),
                 Submission::Read(..) => request(machine, self.now, replicated::Request::Query(())),
             };
             let submitted = match submitted {
@@ -127,11 +122,21 @@ impl<S: StateMachine> StateService<S> {
         }
     }
 
+    /// Returns true while reads have to wait for the first entry of a cluster. A new cluster runs its
+    /// migrations in it. Before it, a restored cluster shows an old index, from which no watch can start.
+    pub(super) fn awaits_first_entry(&self) -> bool {
+        let first = self.cluster.map(|cluster| cluster.first_index(self.committed)).unwrap_or_default();
+        let awaits_migrations = self.delivered.index == Index::default() && self.local.version > 1;
+        // Rule replica.restore.index: A restored cluster serves no read before its own first entry.
+        awaits_migrations || self.delivered.index < first
+    }
+
     /// Proposes the entries that no caller asks for.
     pub(super) fn propose_own(&mut self, machine: &mut Cluster<CommandLog>) {
         let (is_leader, is_ready) = (self.report.status.is_leader, self.is_open());
+        let lacks_entry = self.delivered.version < self.local.version || self.awaits_first_entry();
         // Rule replica.upgrade.entry: An upgrade takes effect without a command.
-        if is_ready && is_leader && self.delivered.version < self.local.version {
+        if is_ready && is_leader && lacks_entry {
             let _ = propose(machine, self.now, Operation::Tick);
         }
         // Only a later comparison ends a dispute, and no caller gets a command into the log meanwhile.

@@ -1,0 +1,92 @@
+//! The cluster that a client belongs to.
+//!
+//! An address says nothing about that: it may pass to another cluster of the same program. So a client stays
+//! with the first cluster that has served it, and leaves that only for a successor, which was restored from
+//! its data. A successor may also be a copy for tests, beside which the original runs. So the client first
+//! tries all its addresses, for longer than an election takes.
+
+use super::Heartbeat;
+use crate::{Index, Instant};
+use core::time::Duration;
+
+/// The time for which a client looks for its own cluster after it has met a successor.
+const SEARCH_TIME: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Default)]
+pub(super) struct Affiliation {
+    /// The own cluster, with the greatest version and index that it has shown.
+    own: Option<Heartbeat>,
+    search: Option<Search>,
+    /// The nodes in a row that have belonged to an unrelated cluster.
+    pub(super) strangers: usize,
+}
+
+/// A search for the own cluster, which began with the first heartbeat of a successor.
+#[derive(Debug)]
+struct Search {
+    ends_at: Instant,
+    addresses_left: usize,
+}
+
+/// What a client does with a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Use,
+    /// The cluster of the node has replaced that of the client.
+    Follow,
+    Leave,
+}
+
+impl Affiliation {
+    pub(super) const fn own(&self) -> Option<Heartbeat> {
+        self.own
+    }
+
+    /// Judges a node by its heartbeat. The client knows this number of `addresses`.
+    pub(super) fn on_heartbeat(&mut self, now: Instant, theirs: Heartbeat, addresses: usize) -> Verdict {
+        let own = self.own.get_or_insert(theirs);
+        if own.cluster == theirs.cluster {
+            own.version = own.version.max(theirs.version);
+            own.index = own.index.max(theirs.index);
+            self.search = None;
+            self.strangers = 0;
+            return Verdict::Use;
+        }
+
+        // Rule client.cluster.unrelated: A client never continues in an unrelated cluster, or an earlier one.
+        if !is_successor(theirs, *own) {
+            self.strangers = self.strangers.saturating_add(1);
+            return Verdict::Leave;
+        }
+
+        let new = Search { ends_at: now.after(SEARCH_TIME), addresses_left: addresses };
+        let search = self.search.get_or_insert(new);
+        // Rule client.cluster.search: A client follows a successor only if its own cluster does not serve it.
+        if now < search.ends_at || search.addresses_left > 0 {
+            return Verdict::Leave;
+        }
+
+        *self = Self { own: Some(theirs), ..Self::default() };
+        Verdict::Follow
+    }
+
+    /// A node of the own cluster has named the active version.
+    pub(super) fn on_version(&mut self, version: u8) {
+        if let Some(own) = &mut self.own {
+            own.version = own.version.max(version);
+        }
+    }
+
+    /// The client turns to its next address.
+    pub(super) const fn on_next_address(&mut self) {
+        if let Some(search) = &mut self.search {
+            search.addresses_left = search.addresses_left.saturating_sub(1);
+        }
+    }
+}
+
+/// A successor starts beyond all indexes of the clusters before it.
+fn is_successor(theirs: Heartbeat, own: Heartbeat) -> bool {
+    let is_restored = theirs.cluster.first_index(theirs.index) > Index::default();
+    is_restored && theirs.cluster.family() == own.cluster.family() && theirs.index > own.index
+}
