@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate::lock_service::lease_holder::Action;
 use quorate::lock_service::{self, Name, Token};
-use quorate::{Event, Index, codec};
+use quorate::{ClusterId, Event, Index, codec};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -40,7 +40,8 @@ pub(super) enum Call {
 pub(super) enum Answer {
     /// A reply, and the entry that it is from.
     Value(Index, Parcel),
-    Lock(lock_service::Reply),
+    /// The reply of the lock table of a cluster.
+    Lock(ClusterId, lock_service::Reply),
     /// All events up to an entry, as a node of this release has encoded them.
     Events {
         release: u8,
@@ -58,6 +59,8 @@ pub(super) struct LockCall {
     pub(super) action: Action,
     pub(super) name: LockName,
     pub(super) max_holders: NonZeroU32,
+    /// The cluster that has opened the session, once the holder knows it.
+    pub(super) cluster: Option<ClusterId>,
     /// That of the grant, once the holder has one.
     pub(super) token: Option<Token>,
     /// The time for which the node may withhold the reply while the holder waits. `None` if it does not wait.
@@ -69,9 +72,21 @@ pub(super) struct LockCall {
 /// A grant that has to last until a command is applied.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Fence {
+    pub(super) cluster: ClusterId,
     pub(super) holder: u64,
     pub(super) name: LockName,
     pub(super) token: Token,
+}
+
+impl Call {
+    /// The cluster whose lock the call relies on. Any cluster may close a session that it has inherited.
+    pub(super) fn granting_cluster(&self) -> Option<ClusterId> {
+        match self {
+            Self::Command(command) => command.fence.as_ref().map(|fence| fence.cluster),
+            Self::Lock(call) if !matches!(call.action, Action::Close(_)) => call.cluster,
+            Self::Lock(_) | Self::Query(..) | Self::Index | Self::Events { .. } => None,
+        }
+    }
 }
 
 /// The client or node that has a holder. The holders of one owner differ in their lower half.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use quorate::client::{CommandId, CommandName};
-use quorate::{Index, Rng};
+use quorate::{ClusterId, Index, Rng};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -23,8 +23,10 @@ use crate::sync::Monitor;
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// The requests of a [`Client`](super::Client). Each [`ReplicaHandle`](super::ReplicaHandle) of a replica has
-/// them too, and sends them to its own node. They work on any runtime, and their futures may be dropped at
-/// any time. Clones share a connection.
+/// them too, and sends them to its own node. They work on any runtime. Clones share a connection.
+///
+/// A future may be dropped at any time. Its answer is then lost, and a command may still take effect. A new
+/// call starts from the beginning, so keep the future outside of a `select!` loop.
 pub struct ClientHandle<S> {
     pub(super) access: Arc<Access>,
     state: PhantomData<fn() -> S>,
@@ -47,6 +49,9 @@ pub(super) struct Access {
 /// Sends calls to a cluster: to the node in this process, or over the connection of a client.
 pub(super) trait Port: Send + Sync {
     fn call(&self, call: Call) -> BoxFuture<'_, Result<Answer, Error>>;
+
+    /// Waits until calls go to a successor of this cluster.
+    fn replaced(&self, cluster: ClusterId) -> BoxFuture<'_, ()>;
 
     /// Waits until no call can succeed any more, and returns why.
     fn closed(&self) -> BoxFuture<'_, Error>;

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use quorate::Rng;
 use quorate::client::MAX_REQUESTS;
+use quorate::{ClusterId, Rng};
 
 use super::builder::{application_id, check_address};
 use super::call::{Answer, Call};
@@ -23,6 +23,7 @@ use crate::limits::Limits;
 #[cfg(feature = "tls")]
 use crate::network::tls::{Purpose, Tls};
 use crate::node::{StartError, View};
+use crate::sync::Monitor;
 
 /// A client of the cluster that replicates `S`, on the runtime `R`. It is no member and stores nothing. It
 /// finds the members, and moves to another one when its node fails.
@@ -30,6 +31,9 @@ use crate::node::{StartError, View};
 /// Its requests are those of a [`ClientHandle`]. Each is repeated on other nodes until the
 /// [timeout](ClientBuilder::timeout), and a command still takes effect only once. Clones share one
 /// connection, which ends with the last clone, guard and watch.
+///
+/// It belongs to the first cluster that serves it, and never uses an unrelated one. If that cluster is
+/// restored or recovered, the client follows it, and reports [`ErrorKind::Restored`] once.
 pub struct Client<S: StateMachine, R: ReplicaRuntime>(R::ClientHandle<S>);
 
 /// The settings of a client. [`Client::of`] begins them.
@@ -43,7 +47,10 @@ pub struct ClientBuilder<S, R> {
     types: PhantomData<fn() -> (S, R)>,
 }
 
-struct RemotePort(Arc<Shared<Remote>>);
+struct RemotePort {
+    driver: Arc<Shared<Remote>>,
+    cluster: Arc<Monitor<Option<ClusterId>>>,
+}
 
 impl<S: StateMachine, R: ReplicaRuntime> Client<S, R> {
     /// Configures a client of the cluster that has any of these nodes, as `host:port`. They have to
@@ -82,7 +89,7 @@ impl<S: StateMachine, R: ReplicaRuntime> ClientBuilder<S, R> {
         self
     }
 
-    /// Starts the client, and waits until a node serves it.
+    /// Starts the client, and waits until a node serves it. Dropping the future stops the client.
     ///
     /// # Errors
     /// No node has served it within the timeout, all refuse it, or a certificate or an address is not valid.
@@ -93,7 +100,8 @@ impl<S: StateMachine, R: ReplicaRuntime> ClientBuilder<S, R> {
             let node = Box::new(R::unblock(move || self.prepare(now, seed)).await?);
             let limits = Limits { queued_requests: MAX_REQUESTS, ..Limits::default() };
             let shared = Shared::new(View::default(), &limits, clock, Arc::default(), None);
-            let port = Arc::new(RemotePort(Arc::clone(&shared)));
+            let port =
+                Arc::new(RemotePort { driver: Arc::clone(&shared), cluster: Arc::clone(&node.cluster) });
             let handle = ClientHandle::new(port, Arc::clone(&shared) as _, timeout, seeds.next());
             R::spawn(Launch { listener: None, limits, node, shared }).map_err(StartError::Thread)?;
             handle.index().await?;
@@ -119,9 +127,17 @@ impl Port for RemotePort {
     fn call(&self, call: Call) -> BoxFuture<'_, Result<Answer, Error>> {
         Box::pin(async {
             let (reply, result) = reply();
-            self.0.inbox.request(RemoteRequest(call, reply)).await.map_err(|_| Error::client_stopped())?;
+            self.driver
+                .inbox
+                .request(RemoteRequest(call, reply))
+                .await
+                .map_err(|_| Error::client_stopped())?;
             result.await.unwrap_or_else(|_| Err(Error::client_stopped().in_doubt()))
         })
+    }
+
+    fn replaced(&self, cluster: ClusterId) -> BoxFuture<'_, ()> {
+        Box::pin(self.cluster.until(move |own| (*own != Some(cluster)).then_some(())))
     }
 
     fn closed(&self) -> BoxFuture<'_, Error> {
@@ -135,7 +151,7 @@ impl Port for RemotePort {
 
 impl Drop for RemotePort {
     fn drop(&mut self) {
-        drop(self.0.inbox.send(Input::Control(())));
+        drop(self.driver.inbox.send(Input::Control(())));
     }
 }
 

@@ -2,37 +2,50 @@
 
 use std::collections::BTreeMap;
 
-use quorate::Instant;
 use quorate::lock_service::{self, SessionId};
+use quorate::{ClusterId, Instant};
 
 use super::Error;
 use super::call::Answer;
 use crate::node::Reply;
 
-/// The withheld reply to the request of each session, with the time at which it is due anyway. The lock table
-/// bounds the sessions.
-#[derive(Default)]
-pub(super) struct LockWaits(BTreeMap<SessionId, (Instant, Reply<Result<Answer, Error>>)>);
-
 /// Makes a holder ask again.
-const QUEUED: Answer = Answer::Lock(lock_service::Reply::Queued { ahead: 0 });
+const QUEUED: lock_service::Reply = lock_service::Reply::Queued { ahead: 0 };
+
+/// The withheld reply to the request of each session. The lock table bounds the sessions.
+#[derive(Default)]
+pub(super) struct LockWaits(BTreeMap<SessionId, LockWait>);
+
+pub(super) struct LockWait {
+    pub(super) cluster: ClusterId,
+    /// The time at which the reply is due anyway.
+    pub(super) until: Instant,
+    pub(super) reply: Reply<Result<Answer, Error>>,
+}
 
 impl LockWaits {
-    pub(super) fn add(&mut self, session: SessionId, until: Instant, reply: Reply<Result<Answer, Error>>) {
-        self.0.insert(session, (until, reply)).map(|(_, earlier)| earlier.answer(Ok(QUEUED)));
+    pub(super) fn add(&mut self, session: SessionId, wait: LockWait) {
+        if let Some(earlier) = self.0.insert(session, wait) {
+            earlier.answer(QUEUED);
+        }
     }
 
     pub(super) fn on_ended(&mut self, session: SessionId, outcome: lock_service::Reply) {
-        self.0.remove(&session).map(|(_, reply)| reply.answer(Ok(Answer::Lock(outcome))));
+        if let Some(wait) = self.0.remove(&session) {
+            wait.answer(outcome);
+        }
     }
 
     /// Answers those whose time has come up to `now`.
     pub(super) fn expire(&mut self, now: Instant) {
-        let due = Vec::from_iter(
-            self.0.iter().filter(|(_, (until, _))| *until <= now).map(|(session, _)| *session),
-        );
-        due.iter()
-            .filter_map(|session| self.0.remove(session))
-            .for_each(|(_, reply)| _ = reply.answer(Ok(QUEUED)));
+        for (_, wait) in self.0.extract_if(.., |_, wait| wait.until <= now) {
+            wait.answer(QUEUED);
+        }
+    }
+}
+
+impl LockWait {
+    fn answer(self, outcome: lock_service::Reply) {
+        self.reply.answer(Ok(Answer::Lock(self.cluster, outcome)));
     }
 }

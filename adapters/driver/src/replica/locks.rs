@@ -4,7 +4,7 @@ use std::fmt;
 use std::future::{pending, poll_fn};
 use std::num::NonZeroU32;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use quorate::lock_service::lease_holder::{self, Action, Input, LeaseHolder, Reason, Status};
 use quorate::lock_service::{Name, Reply, Ttl};
-use quorate::{EntryMeta, State};
+use quorate::{ClusterId, EntryMeta, State};
 use serde::{Deserialize, Serialize};
 use tracing::info;
 
@@ -52,7 +52,17 @@ struct LockRequest {
     access: Arc<Access>,
     /// `None` once the node has stopped before the holder has finished.
     status: Arc<Monitor<Option<Status>>>,
+    origin: Arc<Origin>,
     release: Option<oneshot::Sender<Releasing>>,
+}
+
+/// What a holder has learned about its cluster.
+#[derive(Default)]
+struct Origin {
+    /// The cluster that has opened its session.
+    cluster: OnceLock<ClusterId>,
+    /// The reason why that cluster does not serve it any more.
+    end: OnceLock<Error>,
 }
 
 /// The holder's end.
@@ -65,9 +75,9 @@ impl<S: StateMachine> ClientHandle<S> {
     /// Waits for a lock. Requests get it in their order. If this process fails, the next one gets it after 10
     /// s.
     ///
-    /// Dropping the future ends the wait and leaves nothing behind, so any timeout can wrap it. A cluster has
-    /// up to 4,096 guards and waiting requests, and a name has up to 128 bytes. [`quorate::lock_service`] has
-    /// the guarantees.
+    /// Dropping the future ends the wait and leaves nothing behind, so any timeout can wrap it. A new call
+    /// joins the end of the queue. A cluster has up to 4,096 guards and waiting requests, one client up to
+    /// 1,536, and a name has up to 128 bytes. [`quorate::lock_service`] has the guarantees.
     ///
     /// # Errors
     /// This node has been without a majority for too long or has stopped, the name is too long, or there are
@@ -113,7 +123,7 @@ impl<S: StateMachine> ClientHandle<S> {
 
     /// Runs a task in one process at a time, of all that call this with the name. The task is dropped when
     /// its lock may be lost, and begins anew wherever the lock is granted next: 10 s after a crash. Returns
-    /// once the task has.
+    /// once the task has. Dropping the future drops the task, and releases the lock.
     ///
     /// The task is not polled after the end of its lease. A process can still be paused within one poll, so
     /// change the state with [`command_under`](Self::command_under), and give others the
@@ -175,6 +185,7 @@ impl Access {
             action: Action::Open(id, ttl),
             name: name.clone(),
             max_holders,
+            cluster: None,
             token: None,
             patience: waits.then_some(self.timeout / 2),
             is_of_client: false,
@@ -182,16 +193,19 @@ impl Access {
         let holder = LeaseHolder::new(self.tasks.now(), id, ttl, self.timeout);
         let (status, (release, released)) =
             (Arc::new(Monitor::new(Some(holder.status()))), oneshot::channel());
+        let origin = Arc::<Origin>::default();
         self.tasks.spawn(Box::pin(Arc::clone(self).hold(
             holder,
             first,
+            Arc::clone(&origin),
             Publisher(Arc::clone(&status)),
             released,
         )));
-        let request = LockRequest { access: Arc::clone(self), status, release: Some(release) };
+        let request = LockRequest { access: Arc::clone(self), status, origin, release: Some(release) };
         match request.until(|status| status != Status::Pending).await {
             Some(Status::Held { token, .. }) if !request.remaining().is_zero() => {
-                Ok(Some(LockGuard { request, fence: Fence { holder: id, name, token } }))
+                let cluster = *request.origin.cluster.get().expect("a cluster has opened the session");
+                Ok(Some(LockGuard { request, fence: Fence { cluster, holder: id, name, token } }))
             }
             Some(status) if status.reason() == Some(Reason::Denied) => Ok(None),
             Some(_) => Err(request.lost().await),
@@ -204,6 +218,7 @@ impl Access {
         self: Arc<Self>,
         mut holder: LeaseHolder,
         first: LockCall,
+        origin: Arc<Origin>,
         status: Publisher,
         released: oneshot::Receiver<Releasing>,
     ) {
@@ -225,13 +240,16 @@ impl Access {
                 while let Some(call) = holder.poll(now) {
                     let token =
                         if let Status::Held { token, .. } = holder.status() { Some(token) } else { None };
-                    calls.push(self.call(call, LockCall { action: call.action, token, ..first.clone() }));
+                    let cluster = origin.cluster.get().copied();
+                    let request = LockCall { action: call.action, cluster, token, ..first.clone() };
+                    calls.push(self.call(call, request, &origin));
                 }
                 *status = Some(holder.status());
             });
             let Some(deadline) = holder.deadline() else { return };
+            let reply = async { if let Some(input) = calls.next().await { input } else { pending().await } };
             let outcome =
-                async { if let Some(input) = calls.next().await { input } else { pending().await } };
+                async { select(pin!(self.until_replaced(&origin)), pin!(reply)).await.factor_first().0 };
             news =
                 self.tasks.until(deadline, select(pin!(outcome), &mut released)).await.map(
                     |news| match news {
@@ -242,13 +260,41 @@ impl Access {
         }
     }
 
-    async fn call(&self, call: lease_holder::Call, request: LockCall) -> Input {
+    async fn call(&self, call: lease_holder::Call, request: LockCall, origin: &Origin) -> Input {
         match self.port.call(Call::Lock(Box::new(request))).await {
-            Ok(Answer::Lock(Reply::Queued { .. })) => Input::NotificationsMissed,
-            Ok(Answer::Lock(reply)) => Input::Replied(call, reply),
+            Ok(Answer::Lock(_, Reply::Queued { .. })) => Input::NotificationsMissed,
+            Ok(Answer::Lock(cluster, reply)) => {
+                origin.cluster.get_or_init(|| cluster);
+                Input::Replied(call, reply)
+            }
+            Err(error) if is_final(&error, call.action) => origin.end_with(error),
             Err(error) if !error.may_have_taken_effect() => Input::Refused(call),
             Ok(_) | Err(_) => Input::InDoubt(call),
         }
+    }
+
+    /// Ends the session of a holder when its client follows a restored cluster. Its next renewal may be hours
+    /// away.
+    async fn until_replaced(&self, origin: &Origin) -> Input {
+        let Some(&cluster) = origin.cluster.get().filter(|_| origin.end.get().is_none()) else {
+            return pending().await;
+        };
+        self.port.replaced(cluster).await;
+        origin.end_with(Error::new(ErrorKind::Restored, "its cluster was restored: take the lock again"))
+    }
+}
+
+/// Returns true if no repetition of a call can succeed. A `Close` is repeated until its lease has ended.
+fn is_final(error: &Error, action: Action) -> bool {
+    let is_foreign = matches!(error.kind(), ErrorKind::LockLost | ErrorKind::Outdated);
+    is_foreign && !matches!(action, Action::Close(_))
+}
+
+impl Origin {
+    /// Notes why the holder has to give up, and returns the input that makes it.
+    fn end_with(&self, error: Error) -> Input {
+        self.end.get_or_init(|| error.certain());
+        Input::Notified(Reply::SessionExpired)
     }
 }
 
@@ -273,7 +319,11 @@ impl LockRequest {
                 Error::new(ErrorKind::Unavailable, message)
             }
             Some(Reason::Lapsed) => Error::lock_lost("no majority has renewed its lease in time"),
-            Some(Reason::SessionEnded) => Error::lock_lost("its lease has ended"),
+            Some(Reason::SessionEnded) => match self.origin.end.get() {
+                Some(error) if error.kind() == ErrorKind::Restored => Error::lock_lost(error),
+                Some(error) => error.clone(),
+                None => Error::lock_lost("its lease has ended"),
+            },
             Some(Reason::Released | Reason::Denied) => Error::lock_lost("its request has ended"),
         }
     }
@@ -302,7 +352,7 @@ impl LockGuard {
     }
 
     /// Waits until the lock may be lost, and returns why. That is before any other guard gets it, unless this
-    /// process is paused.
+    /// process is paused or the cluster was restored. The future may be dropped at any time.
     pub async fn lost(&self) -> Error {
         self.request.lost().await
     }
@@ -321,7 +371,7 @@ impl LockGuard {
         .await
     }
 
-    /// Releases the lock, and waits for that.
+    /// Releases the lock, and waits for that. If the future is dropped, the release continues.
     ///
     /// # Errors
     /// It was lost before, or no majority has answered. It then ends with its lease.

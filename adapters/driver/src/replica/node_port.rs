@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use quorate::ClusterId;
 use quorate::cluster::Operation;
 
 use super::call::{Answer, Call};
@@ -160,6 +161,10 @@ impl<S: StateMachine> Port for NodePort<S> {
                 call => self.ask(|reply| RequestKind::Call(call, reply)).await,
             }
         })
+    }
+
+    fn replaced(&self, _: ClusterId) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::pending())
     }
 
     fn closed(&self) -> BoxFuture<'_, Error> {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use quorate::client::{self, Cause, CommandName, Failure, Input, Kind, Session};
-use quorate::{Instant, WallTime, codec};
+use quorate::{ClusterId, Instant, WallTime, codec};
 use tracing::debug;
 
 use super::call::{Answer, Call, Response};
@@ -18,6 +18,7 @@ use crate::network::clients::NodeConnection;
 use crate::network::error::ConnectionError;
 use crate::network::{ConnectionId, Security};
 use crate::node::{Action, Queue, Reply, StopReason, Work};
+use crate::sync::Monitor;
 
 /// Time between two looks for callers who have left.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
@@ -27,6 +28,8 @@ const MAX_ADDRESSES: usize = 16;
 /// What a [`Driver`](crate::Driver) runs for a client.
 pub struct Remote {
     session: Session<Call, Answer, Error>,
+    /// The cluster of the session, for its guards.
+    pub(super) cluster: Arc<Monitor<Option<ClusterId>>>,
     security: Option<Arc<dyn Security>>,
     application: u64,
     timeout: Duration,
@@ -73,6 +76,7 @@ impl Remote {
     ) -> Self {
         Self {
             session: Session::new(now, seed, release, nodes.clone(), timeout),
+            cluster: Arc::default(),
             security: None,
             application,
             timeout,
@@ -318,6 +322,11 @@ impl Drivable for Remote {
             Ok(())
         });
         received.unwrap_or_else(|error| self.on_error(&error));
+
+        let cluster = self.session.cluster();
+        if self.cluster.read(|published| *published != cluster) {
+            self.cluster.update(|published| *published = cluster);
+        }
     }
 
     fn on_sent(&mut self, _: ConnectionId, bytes: usize) {

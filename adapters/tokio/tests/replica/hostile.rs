@@ -83,7 +83,7 @@ async fn start(machines: &Machines) -> Replica<List> {
 #[tokio::test]
 async fn calls_and_answers_have_their_golden_bytes() {
     let machines = Machines::new();
-    let _node = start(&machines).await;
+    let node = start(&machines).await;
     let mut raw = Raw::connect(&machines).await;
     let mut call = async |call: &[u8]| {
         raw.send([[&[1, 0], call].concat()].into_iter()).await.expect("it reads");
@@ -96,7 +96,9 @@ async fn calls_and_answers_have_their_golden_bytes() {
     assert_eq!(call(&query).await[6..], parcel(&vec![7_u32]));
     assert_eq!(call(&[3]).await[..5], [2, 1, 1, 0, 3]);
     // The holder 9 closes the session 5, with the name "a".
-    assert_eq!(call(&[1, 9, 3, 5, 1, b'a', 1, 0, 0, 0]).await, [2, 1, 1, 0, 1, 2]);
+    let (cluster, _) = node.node().status().member.expect("it has an ID");
+    let closed = [&[2, 1, 1, 0, 1][..], &bytes(&cluster), &[2]].concat();
+    assert_eq!(call(&[1, 9, 3, 5, 1, b'a', 1, 0, 0, 0, 0]).await, closed);
     assert_eq!(call(&[4, 1, b'a', 0, 0, 0]).await[..6], [2, 1, 1, 0, 2, 1]);
 }
 
@@ -105,9 +107,9 @@ async fn no_message_of_a_client_stops_its_node() {
     let (machines, mut rng, mut answered) = (Machines::new(), Rng::new(1), 0);
     let (node, mut raw) = (start(&machines).await, Raw::connect(&machines).await);
     let valid: [&[u8]; 4] = [
-        &[1, 1, 0, 0, 9, 1, 0, 0, 1, 1, 7, 0, 1, 9, 1, b'a', 5],
+        &[1, 1, 0, 0, 9, 1, 0, 0, 1, 1, 7, 0, 1, 4, 9, 1, b'a', 5],
         &[1, 1, 0, 1, 1, b'k', 0, 1, 2, 0x80, 1, 0, 0],
-        &[1, 0, 1, 9, 0, 9, 0xE8, 0x07, 1, b'a', 1, 0, 0, 0],
+        &[1, 0, 1, 9, 0, 9, 0xE8, 0x07, 1, b'a', 1, 0, 0, 0, 0],
         b"\x01\x00\x02\x07Numbers\x01\x00\x01\x01",
     ];
     for turn in 0..600 {

@@ -14,6 +14,7 @@ use crate::node::reply::map;
 use crate::replica::applier::{Reader, Seen, Value};
 use crate::replica::backlog::{CommandWaiter, Waiter};
 use crate::replica::call::{Answer, Call, LockCall};
+use crate::replica::lock_waits::LockWait;
 use crate::replica::log::{Encoded, Verdict};
 use crate::replica::parcel::Parcel;
 use crate::replica::submission::Submission;
@@ -27,6 +28,16 @@ const MAX_WATCHED_BYTES: usize = 1024;
 
 impl<S: StateMachine> StateService<S> {
     pub(super) fn on_call(&mut self, call: Call, waiter: Waiter<Answer>) {
+        if let Some(granting) = call.granting_cluster() {
+            let Some(cluster) = self.cluster else { return waiter.fail(self.unavailable()) };
+            // Rule replica.grant.cluster: A grant counts only in the cluster that has made it.
+            if granting != cluster {
+                return waiter.fail(Error::lock_lost(
+                    "another cluster has granted it, or this one before its restore",
+                ));
+            }
+        }
+
         match call {
             Call::Command(command) => match version_of::<S>(&command) {
                 Ok(version) => {
@@ -108,13 +119,14 @@ impl<S: StateMachine> StateService<S> {
         reply: lock_service::Reply,
         waiter: Waiter<Answer>,
     ) {
+        let cluster = self.cluster.expect("only the log of a member has outcomes");
         if let (lock_service::Reply::Queued { .. }, Action::Acquire(session), Some(patience)) =
             (&reply, call.action, call.patience)
         {
             let until = self.now.after(patience.min(self.timeout));
-            self.lock_waits.add(session, until, waiter.reply);
+            self.lock_waits.add(session, LockWait { cluster, until, reply: waiter.reply });
         } else {
-            waiter.reply.answer(Ok(Answer::Lock(reply)));
+            waiter.reply.answer(Ok(Answer::Lock(cluster, reply)));
         }
     }
 }
