@@ -2,11 +2,11 @@
 
 use super::{CommandId, CommandName};
 use crate::Index;
-use crate::codec::continue_digest;
+use crate::codec::digest;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::string::String;
 use alloc::vec::Vec;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 
 /// The number of idempotency keys that [`Executions`] remembers by default.
 pub const MAX_KEYS: usize = 1 << 16;
@@ -32,8 +32,8 @@ pub struct Executions<const ROWS: usize = { 1 << 17 }, const KEYS: usize = MAX_K
     sessions: BTreeMap<u64, Row>,
     /// The client of each session, by the last entry that has used it.
     by_use: BTreeMap<Index, u64>,
-    /// By client and sequence number.
-    commands: BTreeMap<(u64, u64), Index>,
+    /// By client and sequence number, with the hash of the command.
+    commands: BTreeMap<(u64, u64), (Index, u64)>,
     /// No session that is forgotten was used after this entry.
     sessions_floor: Index,
     /// With the hash of the command.
@@ -59,7 +59,7 @@ pub enum Precedent {
     None,
     /// It was executed in this entry.
     Executed(Index),
-    /// Another command was executed under its key.
+    /// Another command was executed under its key or its number.
     Conflict,
     /// An execution would be forgotten by now.
     Unknown,
@@ -76,7 +76,9 @@ impl<const ROWS: usize, const KEYS: usize> Executions<ROWS, KEYS> {
             },
             CommandName::Numbered { client, sequence, .. } => {
                 match (self.commands.get(&(client, sequence)), self.sessions.get(&client)) {
-                    (Some(index), _) => return Precedent::Executed(*index),
+                    // Rule client.conflict: A command is no repetition of another one with its number.
+                    (Some((_, hash)), _) if *hash != hash_of(command) => return Precedent::Conflict,
+                    (Some((index, _)), _) => return Precedent::Executed(*index),
                     // Rule client.acknowledged: A late attempt at a command that has ended has no effect.
                     (None, Some(row)) if sequence <= row.acknowledged => return Precedent::Unknown,
                     (None, row) => row.map_or(self.sessions_floor, |row| row.floor),
@@ -109,7 +111,7 @@ impl<const ROWS: usize, const KEYS: usize> Executions<ROWS, KEYS> {
                 self.by_use.insert(index, client);
                 (row.last_used, row.acknowledged) = (index, row.acknowledged.max(acknowledged));
                 self.forget(client, acknowledged, &mut forgotten);
-                self.commands.insert((client, sequence), index);
+                self.commands.insert((client, sequence), (index, hash_of(command)));
                 while self.sessions.len() + self.commands.len() > ROWS
                     && let Some((last_used, oldest)) = self.by_use.pop_first()
                 {
@@ -124,12 +126,20 @@ impl<const ROWS: usize, const KEYS: usize> Executions<ROWS, KEYS> {
 
     fn forget(&mut self, client: u64, through: u64, forgotten: &mut Vec<Index>) {
         while let Some((&name, _)) = self.commands.range((client, 0)..=(client, through)).next() {
-            forgotten.extend(self.commands.remove(&name));
+            forgotten.extend(self.commands.remove(&name).map(|(index, _)| index));
         }
     }
 }
 
 fn hash_of(command: &[u8]) -> u64 {
-    // A checksum that begins at zero ignores leading zeros.
-    continue_digest(u64::MAX, command)
+    /// Serde would pass a slice byte by byte.
+    struct Whole<'b>(&'b [u8]);
+
+    impl Serialize for Whole<'_> {
+        fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+            serializer.serialize_bytes(self.0)
+        }
+    }
+
+    digest(&Whole(command))
 }

@@ -13,9 +13,19 @@ type Client = Session<u64, Index, ()>;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 const CLUSTER: ClusterId = ClusterId::new(9);
+/// The first index of a cluster that was restored in 2027.
+const RESTORED_AT: Index = Index::new(1_800_000_000 << 20);
 
 const fn heartbeat(index: u64) -> Heartbeat {
     Heartbeat { cluster: CLUSTER, version: 1, index: Index::new(index) }
+}
+
+const fn successor() -> Heartbeat {
+    Heartbeat { cluster: CLUSTER.successor(RESTORED_AT), version: 1, index: RESTORED_AT }
+}
+
+fn failure(cause: Cause, is_in_doubt: bool) -> Result<Index, Failure<()>> {
+    Err(Failure { error: None, cause, is_in_doubt })
 }
 
 fn ready(index: u64, nodes: &[&str]) -> Input<Index, ()> {
@@ -35,6 +45,22 @@ fn refusal(number: u64, remedy: Remedy) -> Input<Index, ()> {
 struct Script(Client, Instant, Vec<String>);
 
 impl Script {
+    /// A session with a command in flight, which has the number 1. It knows the nodes "seed", "a" and "b".
+    fn with_command() -> Self {
+        let mut script = Self::new();
+        script.request(Kind::Command);
+        assert!(matches!(script.next(), Action::Send(_)));
+        script
+    }
+
+    fn request(&mut self, kind: Kind) -> u64 {
+        self.0.request(self.1, 7, 1, kind).expect("there is room")
+    }
+
+    fn respond(&mut self, response: Response<Index, ()>) {
+        self.0.handle(self.1, Input::Response(response));
+    }
+
     fn new() -> Self {
         Self(
             Client::new(Instant::default(), 1, 1, vec!["seed".into()], TIMEOUT),
@@ -125,6 +151,95 @@ fn session_limits_its_requests_and_the_bytes_in_flight() {
     assert!(matches!(script.0.poll(now), Some(Action::Send(Request { call: 9999, .. }))));
 }
 
+fn greeting(heartbeat: Heartbeat) -> Input<Index, ()> {
+    Input::Response(Response::Ready(heartbeat, Vec::new()))
+}
+
+#[test]
+fn session_sends_nothing_to_an_unrelated_cluster() {
+    let other = ClusterId::new(u64::MAX);
+    for (cluster, index) in [(other, Index::new(5)), (other.successor(RESTORED_AT), RESTORED_AT)] {
+        let mut script = Script::with_command();
+        let outcome = script.next_with(|_, _| greeting(Heartbeat { cluster, version: 1, index }));
+        assert_eq!(outcome, Action::Complete(1, failure(Cause::OtherCluster, true)));
+    }
+}
+
+#[test]
+fn session_follows_a_successor_and_never_returns() {
+    let mut script = Script::with_command();
+    let outcome = script.next_with(|_, _| greeting(successor()));
+    assert_eq!(outcome, Action::Complete(1, failure(Cause::Restored, true)));
+
+    let number = script.request(Kind::Command);
+    assert!(matches!(script.next(), Action::Send(_)));
+    assert_eq!(script.next(), Action::Complete(number, failure(Cause::OtherCluster, true)));
+}
+
+#[test]
+fn session_prefers_its_cluster_to_a_restored_copy() {
+    let mut script = Script::with_command();
+    let greet = |address: &str, index| if address == "b" { ready(index, &[]) } else { greeting(successor()) };
+    assert!(matches!(script.next_with(greet), Action::Send(_)));
+    assert_eq!((script.0.cluster(), script.2.concat()), (Some(CLUSTER), "seedab".into()));
+}
+
+#[test]
+fn idle_session_reports_a_restore_once() {
+    let mut script = Script::with_command();
+    script.0.cancel(1);
+    let renewal = script.request(Kind::Urgent);
+    let outcome = script.next_with(|_, _| greeting(successor()));
+    assert!(matches!(outcome, Action::Complete(number, Err(_)) if number == renewal));
+
+    let [first, second] = [(); 2].map(|()| script.request(Kind::Command));
+    assert_eq!(script.next(), Action::Complete(first, failure(Cause::Restored, false)));
+    assert!(matches!(script.next(), Action::Send(request) if request.number == second));
+}
+
+#[test]
+fn session_of_an_earlier_release_gets_no_answer_of_a_later_version() {
+    let mut script = Script::with_command();
+    script.respond(Response::Reply { number: 1, version: 2, result: Ok(Index::new(7)) });
+    assert_eq!(script.next(), Action::Complete(1, failure(Cause::Outdated(2), true)));
+
+    let number = script.request(Kind::Command);
+    assert_eq!(script.next(), Action::Complete(number, failure(Cause::Outdated(2), false)));
+}
+
+#[test]
+fn slow_query_stays_with_its_node_and_the_others_move() {
+    let mut script = Script::new();
+    let [slow, waiting] = [(); 2].map(|()| script.request(Kind::Idempotent));
+    let _sent = (script.next(), script.next());
+    script.respond(Response::Slow(slow));
+
+    assert_eq!(script.next(), Action::Complete(slow, failure(Cause::Slow, true)));
+    assert!(matches!(script.next(), Action::Send(request) if request.number == waiting));
+}
+
+#[test]
+fn stalled_node_gets_only_urgent_requests() {
+    let mut script = Script::new();
+    let stalled = |_: &str, index| Input::Response(Response::Stalled(heartbeat(index), ()));
+    let command = script.request(Kind::Command);
+    let renewal = script.request(Kind::Urgent);
+    assert!(matches!(script.next_with(stalled), Action::Send(request) if request.number == renewal));
+
+    script.respond(Response::Reply { number: renewal, version: 1, result: Ok(Index::new(7)) });
+    assert_eq!(script.next_with(stalled), Action::Complete(renewal, Ok(Index::new(7))));
+    assert_eq!(script.next_with(stalled), Action::Complete(command, failure(Cause::TimedOut, false)));
+}
+
+#[test]
+fn other_command_under_the_same_number_is_a_conflict() {
+    let name = CommandName::Numbered { client: 9, sequence: 1, acknowledged: 0 };
+    let id = CommandId { since: Index::new(2), name };
+    let mut table = <Executions>::default();
+    table.record(&id, b"add 1", Index::new(6));
+    assert_eq!(table.find(&id, b"add 100"), Precedent::Conflict);
+}
+
 #[test]
 fn messages_and_table_have_their_golden_bytes() {
     fn bytes(value: &impl serde::Serialize) -> Vec<u8> {
@@ -143,7 +258,8 @@ fn messages_and_table_have_their_golden_bytes() {
     assert_eq!(bytes(&others), [3, 9, 1, 2, 4, 5]);
     let mut table = <Executions>::default();
     table.record(&id, b"", Index::new(6));
-    assert_eq!(bytes(&table), [1, 9, 0, 6, 3, 1, 6, 9, 1, 9, 4, 6, 0, 0, 0, 0]);
+    let hash = bytes(&codec::digest(""));
+    assert_eq!(bytes(&table), [&[1, 9, 0, 6, 3, 1, 6, 9, 1, 9, 4, 6], &*hash, &[0, 0, 0, 0]].concat());
 }
 
 /// Clients and a log with a table so small that it forgets all the time. Requests reach it in any order.

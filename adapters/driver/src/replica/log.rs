@@ -396,6 +396,7 @@ pub(super) fn disk_options() -> quorate_disk::Options {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use quorate::lock_service::{Reply, Ttl};
 
     #[test]
     fn command_and_head_have_their_golden_bytes() {
@@ -413,6 +414,68 @@ mod tests {
         bytes.clear();
         feed.write_snapshot(&mut bytes).expect("a vector is never full");
         assert_eq!(bytes, [0xac, 0x02, 5, 9, 3, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0]);
+    }
+
+    /// Applies a call of a client for the lock "a", as the entry with this index and time.
+    fn call(feed: &mut Feed, at: u64, holder: u64, action: Action, token: Option<Token>) -> Reply {
+        let name = LockName::new("a").expect("it is short");
+        let max_holders = std::num::NonZeroU32::MIN;
+        let call = LockCall {
+            holder,
+            action,
+            name,
+            max_holders,
+            cluster: None,
+            token,
+            patience: None,
+            is_of_client: true,
+        };
+        let mut proposal = Proposal::new(Operation::Lock(Box::new(call), None));
+        feed.stamp(&mut proposal);
+
+        let entry = EntryMeta::new(Index::new(at), Timestamp::from_micros(at));
+        let Verdict::Lock(reply) = Application::apply(feed, entry, &proposal) else {
+            panic!("it is a lock call")
+        };
+        reply
+    }
+
+    fn open(feed: &mut Feed, at: u64, holder: u64) -> Option<SessionId> {
+        let ttl = Ttl::new(Duration::from_secs(10)).expect("it is valid");
+        match call(feed, at, holder, Action::Open(holder, ttl), None) {
+            Reply::Opened { session } => Some(session),
+            _ => None,
+        }
+    }
+
+    #[test]
+    fn session_without_its_grant_is_not_renewed() {
+        let mut feed = Feed::default();
+        let session = open(&mut feed, 1, 9).expect("there is room");
+        let token = Some(Token::new(3));
+        assert_eq!(call(&mut feed, 2, 9, Action::Renew(session), token), Reply::SessionExpired);
+
+        call(&mut feed, 3, 9, Action::Acquire(session), None);
+        assert_eq!(call(&mut feed, 4, 9, Action::Renew(session), token), Reply::Renewed);
+    }
+
+    #[test]
+    fn client_leaves_half_of_the_sessions_to_the_others() {
+        let mut feed = Feed::default();
+        let opened = (1..).take_while(|holder| open(&mut feed, *holder, *holder).is_some()).count();
+        assert_eq!(opened, MAX_CLIENT_SESSIONS / 2);
+        assert!(open(&mut feed, 9999, 1 << 32).is_some());
+    }
+
+    #[test]
+    fn application_gets_only_the_lock_call_that_passes_its_deadline() {
+        let mut feed = Feed::default();
+        feed.local.set(Local { deadline: Some(Timestamp::from_micros(2)), ..Local::default() });
+        let is_delivered = [1, 2, 3].map(|at| {
+            open(&mut feed, at, at);
+            feed.next_notification().is_some()
+        });
+        assert_eq!(is_delivered, [false, true, false]);
     }
 
     #[test]

@@ -4,6 +4,8 @@
 use std::io::ErrorKind;
 
 use quorate::codec::{self, FrameHeader};
+use quorate::lock_service::lease_holder::Action;
+use quorate::lock_service::{Limit, Reply, Ttl};
 use quorate::{ClusterId, NodeId, Position, Rng, SnapshotId};
 use quorate_tokio::Replica;
 use serde::Serialize;
@@ -11,7 +13,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::clients::{Numbers, client};
-use crate::nodes::{List, Machines, numbers, ready, within};
+use crate::nodes::{List, Machines, TIMEOUT, numbers, ready, within};
 
 struct Raw(TcpStream);
 
@@ -49,6 +51,13 @@ impl Raw {
         Some(frame[25..frame.len() - 4].into())
     }
 
+    /// Sends a call for a lock, and returns the reply of the lock table.
+    async fn lock(&mut self, call: Vec<u8>) -> Option<Reply> {
+        self.send([call].into_iter()).await.ok()?;
+        let (_, reply): (ClusterId, Reply) = codec::decode_exact(&self.reply().await?[5..]).ok()?;
+        Some(reply)
+    }
+
     /// The next reply. Other messages are heartbeats.
     async fn reply(&mut self) -> Option<Vec<u8>> {
         within(async {
@@ -74,6 +83,11 @@ fn request(call: impl Serialize) -> Vec<u8> {
 /// A value as release 1 sends it.
 fn parcel(value: &impl Serialize) -> Vec<u8> {
     bytes(&(1_u8, codec::fingerprint(value), bytes(value)))
+}
+
+/// The request of a holder that neither knows its cluster nor has a token, and that does not wait.
+fn lock_call(holder: u64, action: Action, name: &str) -> Vec<u8> {
+    request((1_u8, holder, action, name, 1_u8, [0_u8; 4]))
 }
 
 async fn start(machines: &Machines) -> Replica<List> {
@@ -163,4 +177,18 @@ async fn client_that_never_reads_is_disconnected() {
         "{kind}"
     );
     assert!(numbers(&node).await.is_empty());
+}
+
+#[tokio::test]
+async fn connection_has_one_lock_in_a_session_and_one_share_of_sessions() {
+    let machines = Machines::new();
+    let _node = start(&machines).await;
+    let mut raw = Raw::connect(&machines).await;
+    let open = |holder| lock_call(holder, Action::Open(holder, Ttl::new(TIMEOUT).expect("it is valid")), "");
+    let Some(Reply::Opened { session }) = raw.lock(open(9)).await else { panic!("there is room") };
+
+    let first = raw.lock(lock_call(9, Action::Acquire(session), "a")).await;
+    assert!(matches!(first, Some(Reply::Granted { .. })), "{first:?}");
+    assert_eq!(raw.lock(lock_call(9, Action::Acquire(session), "b")).await, Some(Reply::Full(Limit::Locks)));
+    assert_eq!(raw.lock(open(9 << 32)).await, None);
 }

@@ -20,11 +20,19 @@ fn open_backlog() -> Backlog<List> {
     backlog
 }
 
+fn entry(index: u64, number: Option<u32>) -> Entry {
+    Entry {
+        meta: EntryMeta::new(Index::new(index), Timestamp::default()),
+        previous_version: 1,
+        command: number.and_then(|number| encode("a number", &number).ok()),
+        keeps_reply: false,
+        forgotten: Vec::new(),
+        comparison: None,
+    }
+}
+
 fn add_entry(backlog: &mut Backlog<List>, index: u64, number: u32) {
-    let meta = EntryMeta::new(Index::new(index), Timestamp::default());
-    let (command, forgotten) = (encode("a number", &number).ok(), Vec::new());
-    let entry = Entry { meta, previous_version: 1, command, keeps_reply: false, forgotten, comparison: None };
-    backlog.add_entry(NOW, entry);
+    backlog.add_entry(NOW, entry(index, Some(number)));
 }
 
 fn add_caller(backlog: &mut Backlog<List>, index: u64) -> Receiver<Result<(u32, Index), Error>> {
@@ -93,4 +101,18 @@ fn state_that_has_panicked_is_not_called_again() {
     let failed = run_next(&mut backlog).expect("an entry waits");
     assert!(backlog.on_done(NOW, failed, |_, _, _| {}).is_err());
     assert_eq!(read_length(&mut backlog, false), None);
+}
+
+#[test]
+fn ticks_share_a_job_after_a_slow_command() {
+    let mut backlog = open_backlog();
+    add_entry(&mut backlog, 1, 7);
+    let slow = run_next(&mut backlog).expect("an entry waits");
+    assert!(backlog.on_done(NOW.after(TIMEOUT), slow, |_, _, _| {}).is_ok());
+
+    for index in 2..100 {
+        backlog.add_entry(NOW, entry(index, None));
+    }
+    let ticks = run_next(&mut backlog).expect("entries wait");
+    assert_eq!(ticks.applier.applied(), Index::new(99));
 }
