@@ -72,6 +72,8 @@ pub use world::{Report, Violation, World};
 /// Further items for the workloads and the playground of this repository. They may change in any release.
 #[doc(hidden)]
 pub mod internals {
+    #[cfg(not(target_family = "wasm"))]
+    pub use crate::checks::replicas::no_paths as no_replica_paths;
     pub use crate::explore::fingerprint::fingerprint;
     pub use crate::explore::visited::{MAX_NODES, Numbered};
     pub use crate::report::{page::html, source::as_test};

@@ -19,6 +19,7 @@
 //! in this repository, and may change in any release.
 
 mod backups;
+mod clients;
 pub(crate) mod directory;
 mod executor;
 pub(crate) mod host;

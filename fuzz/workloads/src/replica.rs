@@ -1,5 +1,7 @@
 //! Replicas as programs run them, with a state in memory or on disk.
 
+mod succession;
+
 use quorate::codec::{BufferFull, Malformed, Sink};
 use quorate::{EntryMeta, Index, Rng, State, Timestamp, codec};
 use quorate_driver::replica::{StateError, StateMachine, StateWriter};
@@ -43,9 +45,11 @@ pub(super) const NOT_OF_REPLICAS: &[Fault] = {
     ]
 };
 
-/// Even seeds keep the state in memory, and odd ones on disk.
+/// Even seeds keep the state in memory, and odd ones on disk. One seed in sixteen replaces the whole cluster.
 pub(super) fn run(simulation: Simulation) -> Outcome {
-    if simulation.seed().is_multiple_of(2) {
+    if simulation.seed() % 16 == 14 {
+        succession::run(simulation)
+    } else if simulation.seed().is_multiple_of(2) {
         check::<Digest>()
             .earliest_version(1)
             .compare(|state| (state.hash, state.alarm, state.migrated))

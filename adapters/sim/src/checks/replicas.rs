@@ -136,3 +136,11 @@ impl<S: Checkable> Deref for Cluster<S> {
         &self.nodes
     }
 }
+
+/// The paths of [`run`], none of them reached. The counts of another program can be merged with these.
+#[must_use]
+pub fn no_paths() -> crate::Coverage {
+    let mut paths = crate::Coverage::of(Path::NAMES);
+    paths.append(&crate::Coverage::of(crate::nodes::HostPath::NAMES));
+    paths
+}
