@@ -103,7 +103,7 @@ impl Default for Setup {
 
 /// Hosts and their network, whatever they run.
 pub struct Site {
-    seed: u64,
+    pub(crate) seed: u64,
     forks: Vec<(u64, u64)>,
     max_steps: u64,
     setup: Setup,

@@ -14,6 +14,7 @@ mod path;
 mod probe;
 mod process;
 mod programs;
+mod slow_requests;
 mod trials;
 mod upgrades;
 

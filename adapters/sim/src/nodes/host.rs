@@ -116,6 +116,8 @@ pub struct Process {
     /// The calls of the application so far, and how many of them were restores.
     pub(crate) calls: u64,
     pub(crate) restores: u64,
+    /// The time that slow requests add to the present job of the application.
+    pub(crate) busy_micros: u64,
     /// The last entry that the application has seen.
     pub(crate) applied: Index,
 }

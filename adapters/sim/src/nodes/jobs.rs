@@ -29,7 +29,8 @@ impl Site {
                 true => this.delay(this.faults.disk.receipt_delay),
                 false => calls * this.host(at).slow_application.at(this.now()),
             };
-            this.tasks.sleep(late).await;
+            let busy = std::mem::take(&mut this.host(at).process.busy_micros);
+            this.tasks.sleep(late + busy).await;
             this.host(at).process.jobs.remove(&queue);
             pass_on();
         });

@@ -38,6 +38,9 @@ crate::paths! {
         Granted = "a lock was granted",
         Fenced = "a command was refused for its lock",
         RestartsHidden = "a client worked through restarts of all nodes",
+        SlowQuery = "a slow query held back one node",
+        SlowCommand = "guards outlived a slow command",
+        WatchMoved = "a watch left a node whose disk hung",
         DeadlineServed = "a deadline of the application got its entry",
     }
 }

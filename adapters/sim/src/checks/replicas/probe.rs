@@ -48,6 +48,10 @@ pub(super) struct History {
     pub(super) tokens: BTreeSet<u64>,
     /// The latest entry that a reply or a read has shown.
     pub(super) acknowledged: Index,
+    /// The number of a command that takes long on each node, and that time in microseconds.
+    pub(super) slow_command: Option<(u64, u64)>,
+    /// The runs of slow queries, on all nodes together.
+    pub(super) slow_queries: usize,
     /// The requests and the watchers that have not ended.
     pub(super) open_requests: usize,
 }
@@ -77,7 +81,7 @@ pub(super) struct Probe<S> {
     open: Arc<()>,
 }
 
-fn host<S: Checkable>() -> (Rc<Cluster<S>>, usize) {
+pub(super) fn host<S: Checkable>() -> (Rc<Cluster<S>>, usize) {
     let cluster = current::<Cluster<S>>();
     let at = cluster.site.running.get();
     (cluster, at)
@@ -227,6 +231,9 @@ impl<S: Checkable> StateMachine for Probe<S> {
             ensure(this.applied == Some(entry.index), "time passes before a command", || {
                 format!("{entry:?}")
             })?;
+            if let Some((_, micros)) = cluster.history.borrow().slow_command.filter(|it| it.0 == *number) {
+                cluster.host(at).process.busy_micros += micros;
+            }
             let answer = if CommandFault::of(*number) == Some(CommandFault::Refused) {
                 Err(Refusal::new(&format!("command {number} is unwelcome")))
             } else {

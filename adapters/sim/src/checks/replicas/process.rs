@@ -2,6 +2,7 @@
 
 use super::probe::{self, Probe};
 use super::programs::Look;
+use super::slow_requests::SlowQuery;
 use super::{Cluster, Path, SECOND};
 use crate::checks::application::Checkable;
 use crate::nodes::host::{Loss, Process};
@@ -28,6 +29,7 @@ impl<S: Checkable> Program for Cluster<S> {
             .cluster(listed.map(|host| address_of(host).to_string()))
             .storage(self.open_storage(at)?)
             .serve_query::<Look>()
+            .serve_query::<SlowQuery>()
             .rejoin()
             .max_version(release)
             .timeout(Duration::from_micros(settings.timeout_micros))

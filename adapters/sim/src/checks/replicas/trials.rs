@@ -17,6 +17,9 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 
+/// The remainder of a seed chooses its scenario, so a test keeps its scenario when the schedules change. A
+/// prime lets each scenario meet each other choice that is made in this way.
+const SCENARIOS: u64 = 37;
 const HEALING_MICROS: u64 = 60 * SECOND;
 /// A node that has handed over refuses to lead for a while.
 pub(super) const RESIGNATION_MICROS: u64 = 3 * SECOND;
@@ -36,7 +39,7 @@ impl<S: Checkable> Cluster<S> {
         }
         self.try_upgrade().await?;
         self.trace.borrow_mut().fault(None, || "a trial with a planned fault begins".into());
-        match if self.faults.disk.loses_synced_writes { 0 } else { self.below(29) } {
+        match if self.faults.disk.loses_synced_writes { 0 } else { self.seed % SCENARIOS } {
             0 => (0..self.hosts.len()).for_each(|at| self.crash(at, true, None)),
             1 => self.try_hung_application().await?,
             2 => self.try_slow_jobs().await?,
@@ -56,6 +59,9 @@ impl<S: Checkable> Cluster<S> {
             20 => self.try_steady_reads().await?,
             21 => self.try_long_backlog().await?,
             22..28 => self.try_aimed_fault().await?,
+            28 | 29 => self.try_slow_query().await?,
+            30..34 => self.try_slow_command().await?,
+            34 | 35 => self.try_stuck_watches().await?,
             _ => self.try_deadline().await?,
         }
         self.heal().await?;
