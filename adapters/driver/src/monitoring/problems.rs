@@ -51,9 +51,4 @@ pub(crate) fn log_changes(before: &Status, now: &Status) {
         (false, true) => info!("the disk has enough space again"),
         (true, true) | (false, false) => {}
     }
-    match (before.refuses_data, now.refuses_data) {
-        (false, true) => warn!(code = "Q202", "writes that add data are refused: disks are almost full"),
-        (true, false) => info!("writes that add data are accepted again"),
-        (true, true) | (false, false) => {}
-    }
 }

@@ -173,7 +173,7 @@ impl<S: StateMachine> Work for Job<S> {
         let run = || {
             let outcome = applier.run(task, &mut effects, &|| is_cancelled.load(Ordering::Relaxed));
             applier.deadline = applier.open.as_ref().and_then(OpenState::deadline);
-            outcome.map_err(|error| error.to_string())
+            outcome.map_err(|error| applier.explain(&error))
         };
         let outcome = catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
             let at = applier.applying.map(|(index, migrates)| {
@@ -404,6 +404,18 @@ impl<S: StateMachine> Applier<S> {
         // A database may panic when it closes a damaged file.
         let open = self.open.take();
         let _ = catch_unwind(AssertUnwindSafe(|| drop(open)));
+    }
+
+    /// The text of an error that stops the node. That of a full disk may name neither a file nor a remedy.
+    fn explain(&self, error: &StateError) -> String {
+        let text = error.to_string();
+        let kind = find_cause::<io::Error>(&**error).map(io::Error::kind);
+        match (&self.directory, kind) {
+            (Some(directory), Some(io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)) => {
+                format!("{text}; free space on the disk of {}, and restart the node", directory.display())
+            }
+            (_, _) => text,
+        }
     }
 
     /// The error for a request that finds no state.

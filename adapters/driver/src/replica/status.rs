@@ -20,6 +20,9 @@ pub struct Status {
     pub members: Vec<Member>,
     /// The version of the application that the cluster uses.
     pub version: u8,
+    /// A disk is almost full, and the voters with space are no majority. The replica still takes all
+    /// commands, so the program should refuse those that add data.
+    pub lacks_space: bool,
     /// What needs the attention of a person.
     pub problems: Vec<Problem>,
     /// While there are problems: the addresses to which this node cannot connect, each with the cause.
@@ -73,6 +76,7 @@ impl Status {
             is_leader: leader.is_some() && leader == id,
             members,
             version: cluster.version,
+            lacks_space: cluster.refuses_data,
             problems,
             connection_errors,
         }

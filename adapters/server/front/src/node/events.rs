@@ -107,6 +107,13 @@ impl Node {
             Some(_) => Standing::Ended,
         };
         let mut view = self.view.lock();
+        match (view.status.refuses_data, status.refuses_data) {
+            (false, true) => {
+                tracing::warn!(code = "Q202", "writes that add data are refused: disks are almost full")
+            }
+            (true, false) => tracing::info!("writes that add data are accepted again"),
+            (true, true) | (false, false) => {}
+        }
         view.status = Arc::new(status.clone());
         if view.standing == Standing::WithoutId {
             view.standing = standing;
