@@ -194,9 +194,25 @@ pub enum Problem {
 }
 
 impl Problem {
-    /// Returns true if the problem is that of a peer, and says nothing about the health of this node.
-    pub const fn concerns_peer(&self) -> bool {
-        matches!(self, Self::Differs { .. })
+    /// Returns true if the problem is that of a peer, and says nothing about the health of the node `own`.
+    pub fn concerns_peer(&self, own: NodeId) -> bool {
+        match self {
+            Self::Differs { .. } | Self::OtherCluster { .. } | Self::OtherHistory { .. } => true,
+            Self::LostData(node) | Self::Diverged(node) => *node != own,
+            Self::AwaitsNodes(_)
+            | Self::NoCluster
+            | Self::Unanswered
+            | Self::AwaitsMajority
+            | Self::AwaitsId(_)
+            | Self::ListsDiffer { .. }
+            | Self::Unlisted { .. }
+            | Self::TooOld { .. }
+            | Self::Stalled { .. }
+            | Self::LostState
+            | Self::Outvoted { .. }
+            | Self::Quarantined { .. }
+            | Self::Disputed { .. } => false,
+        }
     }
 
     /// Returns true if a comparison has shown that the state of this node is wrong, or may be.

@@ -2,7 +2,7 @@
 
 use super::hosts::{Hosts, id, joining, listed};
 use quorate::cluster::{Digest, Fact, Problem, Request, Role};
-use quorate::{GroupId, Index};
+use quorate::{GroupId, Index, NodeId};
 
 const GROUP: GroupId = GroupId::new(0);
 
@@ -180,7 +180,7 @@ fn replicas_that_differ_again_keep_voting_and_serve_nothing() {
     }
     assert!(matches!([hosts.verdict(4), hosts.verdict(5)], [Some(Problem::Quarantined { .. }), Some(_)]));
     assert_eq!(hosts.add(4, 1), None);
-    assert!(hosts.can_serve(1) && hosts.problems(1).iter().all(Problem::concerns_peer));
+    assert!(hosts.can_serve(1) && hosts.problems(1).iter().all(|it| it.concerns_peer(NodeId::new(1))));
     assert_eq!(hosts.problems(1).len(), 2);
 
     // The commits need both, for longer than their logs last.

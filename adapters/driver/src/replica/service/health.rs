@@ -132,8 +132,9 @@ impl<S: StateMachine> StateService<S> {
         let problems = Vec::from_iter(self.is_stalled.then_some(stall).into_iter().chain(others));
         let full = (cluster.disk == DiskState::Full).then_some("the disk of this node is full: make space");
         let problem = full.or(conditions.snapshot_error()).map(str::to_owned);
-        // Rule replica.health.peer: A peer that differs does not fail the health of this node.
-        let own = problems.iter().find(|problem| !problem.concerns_peer());
+        let is_of_peer = |problem: &Problem| cluster.member.is_some_and(|(_, id)| problem.concerns_peer(id));
+        // Rule replica.health.peer: The problem of a peer does not fail the health of this node.
+        let own = problems.iter().find(|problem| !is_of_peer(problem));
         let problem = problem.or_else(|| own.map(ToString::to_string));
         let connection_errors = conditions.connection_errors();
         let shown_errors = if problems.is_empty() { Vec::new() } else { connection_errors.clone() };

@@ -103,6 +103,9 @@ impl<S: Checkable> Cluster<S> {
             if let Err(error) = node.ready().await.and(node.health().await) {
                 return Ok(Some(format!("n{}: {error}", at + 1)));
             }
+            if let Some(problem) = node.status().problems.first() {
+                return Ok(Some(format!("n{}: {problem}", at + 1)));
+            }
         }
         for (at, node) in nodes.iter().enumerate() {
             if let Err(error) = self.serves(at, node).await? {
