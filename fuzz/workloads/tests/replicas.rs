@@ -2,7 +2,7 @@
 
 mod support;
 
-use quorate_sim::{Faults, MicrosRange, ProcessFault, Simulation};
+use quorate_sim::{Faults, MicrosRange, Outcome, ProcessFault, Simulation};
 use std::time::Duration;
 use support::{assert_passes_path, machine};
 
@@ -34,5 +34,39 @@ fn refusals_and_replies_that_cannot_be_encoded_fail_alone() {
         // Odd seeds have the state on disk.
         let runs = (3..100).step_by(2).map(|seed| machine("replica").run(Simulation::random(seed, 3)));
         assert_passes_path(path, 3, runs);
+    }
+}
+
+/// The runs of the scenario that a seed has, without other faults.
+fn scenario_of(seed: u64) -> impl Iterator<Item = Outcome> {
+    const SCENARIOS: usize = 37;
+
+    let seeds = (seed..).step_by(SCENARIOS).take(30);
+    seeds.map(|seed| machine("replica").run(Simulation::new(seed, 3, Faults::none())))
+}
+
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
+fn slow_query_holds_back_one_node() {
+    assert_passes_path("a slow query held back one node", 2, scenario_of(28));
+}
+
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
+fn slow_command_costs_no_lock() {
+    assert_passes_path("guards outlived a slow command", 2, scenario_of(31));
+}
+
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
+fn watch_moves_or_fails_when_a_disk_hangs() {
+    assert_passes_path("a watch left a node whose disk hung", 2, scenario_of(34));
+}
+
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
+fn clients_outlive_their_cluster() {
+    for seed in (14..).step_by(16).take(6) {
+        assert_eq!(machine("replica").run(Simulation::new(seed, 3, Faults::none())).violation, None);
     }
 }

@@ -7,6 +7,7 @@ use futures_util::future::join_all;
 use quorate::{EntryMeta, Event, Index, State, Timestamp};
 use quorate_tokio::tls::Authority;
 use quorate_tokio::{Client, ErrorKind, Query, Replica, StateError, StateMachine};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::durable::Sum;
@@ -244,4 +245,76 @@ async fn watch_notices_that_its_cluster_was_restored() {
     new.command(alarm).await.expect("it runs");
     let error = within(new.watch::<String>("", lost).next()).await.expect_err("its last event is undone");
     assert_eq!(error.kind(), ErrorKind::TooOld, "{error}");
+}
+
+#[tokio::test]
+async fn client_continues_in_a_restored_cluster_without_its_guard() {
+    let machines = Machines::new();
+    let file = machines.root.path().join("backup");
+    let old = ready(machines.unlisted::<Alarms>(0).alone().serve_clients()).await;
+    let client = client::<Alarms>(&machines.addresses[..1]).await;
+    let guard = client.lock_with_ttl("job", Duration::from_secs(3600)).await.expect("it is free");
+    old.backup(&file, None).await.expect("there is space");
+    kill(old).await;
+
+    std::fs::remove_dir_all(machines.directory(0)).expect("it is closed");
+    let restored = machines.unlisted::<Alarms>(0).serve_clients().restore(&file, None).expect("it is whole");
+    let new = ready(restored).await;
+    let (_, first) = new.read_with_index(|_| ()).await.expect("it runs");
+    let mut watch = client.watch::<String>("", first);
+
+    assert!(within(guard.lost()).await.to_string().contains("restored"));
+    let alarm = || ("key".to_owned(), 3_600_000);
+    let error = client.command(alarm()).await.expect_err("it reports the restore");
+    assert_eq!((error.kind(), error.may_have_taken_effect()), (ErrorKind::Restored, false));
+    let error = client.command_under(&guard, alarm()).await.expect_err("the old cluster has granted it");
+    assert_eq!(error.kind(), ErrorKind::LockLost);
+
+    client.command(alarm()).await.expect("it continues");
+    assert_eq!(within(watch.next()).await.map(|event| event.value).as_deref(), Ok("set"));
+    assert!(within(client.lock("job")).await.expect("the old session is closed").token() > guard.token());
+}
+
+/// Replies with its command as a `T`, and emits that.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Echo<T, const VERSION: u8> {
+    #[serde(skip)]
+    events: Vec<Event>,
+    last: T,
+}
+
+impl<T, const VERSION: u8> State for Echo<T, VERSION>
+where
+    T: From<u8> + Clone + Default + std::fmt::Debug + Serialize + DeserializeOwned + Send + Sync + 'static,
+{
+    const VERSION: u8 = VERSION;
+    type Command = u8;
+    type Reply = T;
+
+    fn apply(&mut self, _: EntryMeta, number: &u8) -> T {
+        self.last = T::from(*number);
+        self.events.push(Event::new("echo", &self.last));
+        self.last.clone()
+    }
+
+    fn take_events(&mut self) -> Vec<Event> {
+        std::mem::take(&mut self.events)
+    }
+}
+
+#[tokio::test]
+async fn value_of_another_release_is_the_same_or_an_error() {
+    let machines = Machines::new();
+    let _node = ready(machines.unlisted::<Echo<i64, 2>>(0).max_version(1).alone().serve_clients()).await;
+    let unchanged = client::<Echo<i64, 1>>(&machines.addresses[..1]).await;
+    let changed = client::<Echo<u64, 1>>(&machines.addresses[..1]).await;
+    let start = changed.index().await.expect("it runs");
+
+    assert_eq!(unchanged.command(100).await, Ok(100));
+    let error = changed.command(100).await.expect_err("it would be 200");
+    assert_eq!((error.kind(), error.may_have_taken_effect()), (ErrorKind::Outdated, true), "{error}");
+
+    assert_eq!(within(unchanged.watch::<i64>("echo", start).next()).await.map(|event| event.value), Ok(100));
+    let error = within(changed.watch::<u64>("echo", start).next()).await.expect_err("it would be 200");
+    assert_eq!(error.kind(), ErrorKind::Outdated, "{error}");
 }
