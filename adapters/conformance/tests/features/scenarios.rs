@@ -34,8 +34,8 @@ with_each_state!(
     commands_are_seen_by_all_queries,
     lock_excludes_and_fences,
     watch_resumes_after_a_restart,
-    upgrade_keeps_clients_and_locks,
-    restored_cluster_has_the_backup_and_greater_tokens,
+    upgrade_keeps_new_clients_and_stops_old_ones,
+    client_continues_after_a_restore,
 );
 
 fn commands_are_seen_by_all_queries<S: Account>()
@@ -105,7 +105,7 @@ where
     }
 }
 
-fn upgrade_keeps_clients_and_locks<S: Account>()
+fn upgrade_keeps_new_clients_and_stops_old_ones<S: Account>()
 where
     Balance: Query<S, Reply = u64>,
 {
@@ -125,12 +125,15 @@ where
 
     wait(cluster.nodes[0].finish_upgrade()).expect("all nodes run release 2");
     assert_eq!(wait(cluster.client.command_under(&guard, 1)), Ok(400));
+    assert_fails(wait(old_client.query(Balance)), ErrorKind::Outdated);
+    assert_fails(wait(old_client.command(1)), ErrorKind::Outdated);
+    assert_fails(next_value(&mut old_watch), ErrorKind::Outdated);
     for (reader, _) in cluster.pairs() {
         assert_eq!(wait(reader.query(Balance)), Ok(400));
     }
 }
 
-fn restored_cluster_has_the_backup_and_greater_tokens<S: Account>()
+fn client_continues_after_a_restore<S: Account>()
 where
     Balance: Query<S, Reply = u64>,
 {
@@ -141,18 +144,25 @@ where
 
     // The backup lacks this command and this lock.
     let (_, lost_index) = wait(cluster.client.command_with_index(1)).expect("a majority runs");
-    let old_token = wait(cluster.client.lock("audit")).expect("it is free").token();
+    let old_guard = wait(cluster.client.lock("audit")).expect("it is free");
+    let mut old_watch = events(cluster.client.watch::<u64>(KEY, lost_index));
     cluster.restore(backup);
 
-    cluster.client = cluster.hosts.connect();
-    assert_eq!(wait(cluster.client.query(Balance)), Ok(500));
+    let balance = wait(cluster.client.query(Balance)).or_else(|error| {
+        assert_eq!(error.kind(), ErrorKind::Restored, "{error}");
+        wait(cluster.client.query(Balance))
+    });
+    assert_eq!(balance, Ok(500));
+    assert_eq!(old_guard.remaining(), Duration::ZERO);
+    assert!(wait(cluster.client.command_under(&old_guard, 1)).is_err());
+    assert_fails(next_value(&mut old_watch), ErrorKind::TooOld);
     assert_fails(next_value(&mut events(cluster.local().watch::<u64>(KEY, lost_index))), ErrorKind::TooOld);
 
     for ((caller, watcher), balance) in cluster.pairs().into_iter().zip([600, 700]) {
         let index = wait(watcher.index()).expect("a majority runs");
         let mut watch = events(watcher.watch::<u64>(KEY, index));
         let guard = wait(caller.lock("audit")).expect("the old guard has ended");
-        assert!(guard.token() > old_token);
+        assert!(guard.token() > old_guard.token());
         assert_eq!(wait(caller.command_under(&guard, 1)), Ok(balance));
         assert_eq!(next_value(&mut watch), Ok(balance));
         wait(guard.release()).expect("it has the lock");
@@ -204,7 +214,7 @@ where
         self.nodes.insert(at, node);
     }
 
-    /// Replaces all nodes by a new cluster at the same addresses.
+    /// Replaces all nodes by a new cluster at the same addresses. The client keeps running.
     fn restore(&mut self, backup: PathBuf) {
         for node in self.nodes.drain(..) {
             wait(node.shutdown()).expect("it runs");
