@@ -3,6 +3,7 @@
 
 mod calls;
 mod clients;
+mod confirmation;
 mod health;
 mod queues;
 mod repair;
@@ -36,6 +37,7 @@ use crate::network::{ClientConnections, ConnectionId};
 use crate::node::{Conditions, Event, Order, Reply, Service, StopReason};
 use crate::storage::StoredBody;
 use clients::Clients;
+use confirmation::HeldSnapshot;
 use repair::Difference;
 
 /// The callers who wait, and the size of the commands that the log has not taken. Further ones are refused.
@@ -102,6 +104,9 @@ pub struct StateService<S: StateMachine> {
     /// The node waits for a copy of the state.
     is_lost: bool,
     difference: Option<Difference>,
+    held_snapshot: Option<HeldSnapshot>,
+    /// The last entry with a command for the application.
+    last_command: Index,
     /// The machine waits for its last write, and has no timers any more.
     is_stopping: bool,
     is_shutting_down: bool,
@@ -181,6 +186,8 @@ impl<S: StateMachine> StateService<S> {
             defect: None,
             is_lost: false,
             difference: None,
+            held_snapshot: None,
+            last_command: Index::default(),
             has_ended: false,
             report: Report::default(),
             is_report_due: true,
@@ -284,6 +291,7 @@ impl<S: StateMachine> Service for StateService<S> {
         self.open_state(machine);
         self.facts.drain(..).for_each(|fact| _ = machine.request(now, cluster::Request::Fact(fact)));
         self.follow_verdict(machine);
+        self.release_snapshot(machine);
         self.local.version = machine.status().version;
         machine.machine().into_iter().for_each(|log| log.application().local.set(self.local));
         if now >= self.watch_at {
@@ -300,9 +308,11 @@ impl<S: StateMachine> Service for StateService<S> {
                 self.is_queue_due |= self.awaits_first_entry();
                 self.delivered = entry.meta;
                 if entry.command.is_some() {
+                    self.last_command = entry.meta.index;
                     self.comparisons.on_command(self.now);
                 } else if entry.comparison.is_some() {
                     entry.comparison = Some(self.comparisons.on_compared(self.now));
+                    self.await_confirmation();
                 }
                 self.backlog.add_entry(self.now, entry);
             }
@@ -401,7 +411,7 @@ impl<S: StateMachine> Service for StateService<S> {
                 self.facts.push(Fact::Damage);
             }
             Outcome::Unreadable(error) => return Err(StopReason::Storage(error)),
-            Outcome::Copied(Purpose::Snapshot, body) => self.orders.push_back(Order::Body(body)),
+            Outcome::Copied(Purpose::Snapshot, body) => self.on_snapshot_body(body),
             Outcome::Copied(Purpose::Backup(last, head, reply), body) => {
                 let failed = |error| Error::setup(format!("the state cannot be copied, because {error}"));
                 reply.answer(body.map(|body| (last, head, body)).map_err(failed));
@@ -415,6 +425,7 @@ impl<S: StateMachine> Service for StateService<S> {
     }
 
     fn copy_body(&mut self, needs_state: bool) {
+        self.hold_snapshot();
         self.copy_state(needs_state, Purpose::Snapshot);
     }
 
@@ -437,6 +448,8 @@ impl<S: StateMachine> Service for StateService<S> {
 
     fn on_stop(&mut self, reason: &StopReason, is_final: bool) {
         self.set_difference(None);
+        self.held_snapshot = None;
+        self.last_command = Index::default();
         let error = Error::from(reason.clone());
         for submission in std::mem::take(&mut self.pending).into_values() {
             let is_read = matches!(submission, Submission::Read(..));

@@ -216,7 +216,7 @@ async fn node_whose_replay_differs_gives_up_its_state_in_an_idle_cluster() {
     assert_eq!(careless.read(|state| state.0).await, Ok(10));
 
     old[0].command(OldCommand::Add(10)).await.expect("a majority runs");
-    tokio::time::sleep(10 * crate::nodes::TIMEOUT).await;
+    tokio::time::sleep(3 * crate::nodes::TIMEOUT).await;
     let refused = careless.read_stale(|state| state.0).await.expect_err("it differs again");
     assert!(refused.to_string().contains("without a new `VERSION`"), "{refused}");
 
@@ -225,6 +225,49 @@ async fn node_whose_replay_differs_gives_up_its_state_in_an_idle_cluster() {
     within(old[0].ready()).await.expect("a majority runs");
     assert_eq!(old[0].command(OldCommand::Add(10)).await, Ok(30));
     assert_eq!((old[0].health().await, careless.status().id), (Ok(()), id));
+}
+
+/// Has the commands of [`Old`], and an error that no other node has.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Erring<const ERROR: u64>(u64);
+
+impl<const ERROR: u64> State for Erring<ERROR> {
+    type Command = OldCommand;
+    type Reply = u64;
+
+    fn apply(&mut self, _: EntryMeta, OldCommand::Add(number): &OldCommand) -> u64 {
+        self.0 += number + ERROR;
+        self.0
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn corrected_program_replays_the_command_on_which_all_nodes_differ() {
+    let machines = Machines::new();
+    let timeout = Duration::from_secs(10);
+    let (first, second, third) = tokio::join!(
+        ready(machines.builder::<Erring<1>>(0).name("Sum").timeout(timeout)),
+        ready(machines.builder::<Erring<2>>(1).name("Sum").timeout(timeout)),
+        ready(machines.builder::<Erring<3>>(2).name("Sum").timeout(timeout)),
+    );
+    tokio::time::sleep(timeout).await;
+    first.command(OldCommand::Add(10)).await.expect("a majority runs");
+    tokio::time::sleep(Duration::from_millis(500)).await;
+
+    // Snapshots are due before the next regular comparison.
+    first.node().free_storage();
+    second.node().free_storage();
+    third.node().free_storage();
+    tokio::time::sleep(5 * timeout).await;
+    let refused = first.read(|state| state.0).await.expect_err("the state may be wrong");
+    assert!(refused.to_string().contains("no majority agrees"), "{refused}");
+    let _ = tokio::join!(first.shutdown(), second.shutdown(), third.shutdown());
+
+    let corrected = machines.three_with::<Old>(|node| node.name("Sum").timeout(timeout)).await;
+    tokio::time::sleep(5 * timeout).await;
+    for node in &corrected {
+        assert_eq!(node.read(|state| state.0).await, Ok(10));
+    }
 }
 
 #[tokio::test]

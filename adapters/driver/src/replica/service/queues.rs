@@ -144,12 +144,12 @@ impl<S: StateMachine> StateService<S> {
         if is_disputed {
             self.comparisons.on_command(self.now);
         }
+        let is_due =
+            self.comparisons.is_due(self.now, is_leader || is_disputed) || self.needs_confirmation(machine);
         // Rule replica.compare: Replicas compare their digests now and then.
-        if is_ready
-            && self.comparisons.is_due(self.now, is_leader || is_disputed)
-            && propose(machine, self.now, Operation::Compare).is_ok()
-        {
+        if is_ready && is_due && propose(machine, self.now, Operation::Compare).is_ok() {
             self.comparisons.on_proposed(self.now);
+            self.await_confirmation();
         }
     }
 

@@ -87,6 +87,10 @@ impl<S: Checkable> Cluster<S> {
         let before = restores();
 
         self.inject(faults).await?;
+        if !S::IS_DURABLE {
+            // A snapshot is due before the next regular comparison.
+            self.send_commands(self.any_host(), self.settings.snapshot_entries)?;
+        }
         self.wait_until(DETECTION_MICROS, || hosts().all(|at| self.differs(at))).await;
         for at in hosts() {
             let node = self.running(at)?;
