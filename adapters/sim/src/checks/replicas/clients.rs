@@ -118,7 +118,7 @@ impl<S: Checkable> Cluster<S> {
         &self,
         (number, command): &(u64, S::Command),
         seen: Index,
-        result: Result<(Index, S::Reply, bool, Seal), Error>,
+        result: Result<(Index, S::Reply, Option<usize>, Seal), Error>,
     ) -> Answer {
         let mut history = self.history.borrow_mut();
         let applied = history.indexes.get(number).copied();

@@ -42,7 +42,7 @@ impl<S: Checkable> Cluster<S> {
 
         if right_states > count / 2 {
             self.try_outvoted_replica(victim, &faults).await?;
-        } else {
+        } else if S::IS_DURABLE || self.has_long_log() {
             self.try_dispute(&faults).await?;
         }
 
@@ -68,8 +68,8 @@ impl<S: Checkable> Cluster<S> {
 
             let restarts = self.differs(victim) && self.below(2) == 0;
             if restarts {
-                // The verdict is durable by then, unless the disk is slow.
-                self.wait_until(POLL_MICROS, || false).await;
+                // The verdict is durable by then.
+                self.tasks.sleep(SECOND / 10).await;
                 self.crash(victim, false, None);
             }
             self.check_silence(victim).await?;
@@ -155,6 +155,12 @@ impl<S: Checkable> Cluster<S> {
         ensure(altered().is_none(), "a corrected program restores the right state", || {
             format!("{:?}", altered().map(|at| (at + 1, self.node(at).map(|node| node.status()))))
         })
+    }
+
+    /// A full log is replaced by a snapshot even if that may be wrong, and no replay helps afterwards.
+    fn has_long_log(&self) -> bool {
+        let snapshot_bytes = self.settings.snapshot_entries * (self.settings.command_bytes + 64);
+        self.settings.log_bytes >= 16 * snapshot_bytes as u64
     }
 
     fn differs(&self, at: usize) -> bool {

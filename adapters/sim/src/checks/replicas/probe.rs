@@ -143,8 +143,8 @@ impl<S: Checkable> StateMachine for Probe<S> {
     const VERSION: u8 = S::VERSION;
     /// With a number that no other command has.
     type Command = (u64, S::Command);
-    /// With the index of its entry, and whether it is made to differ.
-    type Reply = (Index, S::Reply, bool, Seal);
+    /// With the index of its entry, and the host on which it is made to differ.
+    type Reply = (Index, S::Reply, Option<usize>, Seal);
 
     fn open(directory: &std::path::Path) -> Result<Self, StateError> {
         check_descriptors::<S>()?;
@@ -255,8 +255,8 @@ impl<S: Checkable> StateMachine for Probe<S> {
             if skew.is_some_and(|skew| skew.alters_state) {
                 cluster.alter_state(at);
             }
-            let is_skewed = skew.is_some_and(|skew| skew.alters_reply);
-            Ok(answer.map(|reply| (entry.index, reply, is_skewed, Seal::of(*number))))
+            let skewed_on = skew.is_some_and(|skew| skew.alters_reply).then_some(at);
+            Ok(answer.map(|reply| (entry.index, reply, skewed_on, Seal::of(*number))))
         })?;
         Ok(answer?)
     }
@@ -326,6 +326,7 @@ impl<S: Checkable> StateMachine for Probe<S> {
             let (bytes, alteration) =
                 cluster.history.borrow().snapshots[u64::from_le_bytes(number) as usize].clone();
             cluster.host(at).alteration = alteration;
+            cluster.host(at).process.skew = None;
             let state = S::restore(directory, version, &mut &*bytes).map_err(failed("restore"))?;
             Ok(Self {
                 state,
