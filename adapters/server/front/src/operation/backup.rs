@@ -5,6 +5,7 @@
 
 use crate::node::machine::{Group, Machine};
 use crate::node::{FrozenGroup, Node, Unavailable};
+use quorate::cluster::Problem;
 use quorate::raft::Role;
 use quorate::{Application, GroupId, Position, Replicated, Snapshot, Term};
 use quorate_kv::keyspace::{OperationReply, Query, Stats};
@@ -17,6 +18,10 @@ const FREEZE_INTERVAL: Duration = Duration::from_millis(1);
 /// Copies the state of all groups at one moment, with everything that was acknowledged before the call.
 /// Returns `None` unless this node leads all groups.
 pub(crate) async fn freeze_groups(node: &Node) -> Result<Option<Vec<FrozenGroup>>, Unavailable> {
+    if node.cluster().problems.iter().any(Problem::distrusts_state) {
+        return Err(Unavailable::NotMember);
+    }
+
     let Some(terms) = confirm_leaderships(node).await? else { return Ok(None) };
     for _ in 0..FREEZE_ATTEMPTS {
         if let Some(frozen) = node.inspect(freeze).await? {
