@@ -58,7 +58,12 @@ impl<S: Checkable> Cluster<S> {
     async fn try_outvoted_replica(self: &Rc<Self>, victim: usize, faults: &[Option<Fault>]) -> Check {
         for _ in 0..1 + self.below(2) {
             let (restores, limit) = (self.host(victim).process.restores, self.now() + DETECTION_MICROS);
-            let has_noticed = || self.differs(victim) || self.host(victim).process.restores > restores;
+            // If no majority agrees in a reply, the next comparison may confirm all states before a dispute.
+            let sees_other_reply =
+                || faults[victim] == Some(Fault::Reply) && self.has_problem(victim, is_of_peer);
+            let has_noticed = || {
+                self.differs(victim) || self.host(victim).process.restores > restores || sees_other_reply()
+            };
             while !has_noticed() && self.now() < limit {
                 self.inject(faults).await?;
                 self.wait_until(SECOND, has_noticed).await;
@@ -164,7 +169,11 @@ impl<S: Checkable> Cluster<S> {
     }
 
     fn differs(&self, at: usize) -> bool {
-        self.node(at).is_some_and(|node| node.status().problems.iter().any(Problem::distrusts_state))
+        self.has_problem(at, Problem::distrusts_state)
+    }
+
+    fn has_problem(&self, at: usize, is_match: fn(&Problem) -> bool) -> bool {
+        self.node(at).is_some_and(|node| node.status().problems.iter().any(is_match))
     }
 
     async fn wait_until(&self, micros: u64, holds: impl Fn() -> bool) {
@@ -173,4 +182,8 @@ impl<S: Checkable> Cluster<S> {
             self.tasks.sleep(POLL_MICROS).await;
         }
     }
+}
+
+const fn is_of_peer(problem: &Problem) -> bool {
+    matches!(problem, Problem::Differs { .. })
 }
