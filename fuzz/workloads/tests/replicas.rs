@@ -23,7 +23,9 @@ fn requests_time_out_while_a_damaged_node_waits_for_its_disk() {
         span: Some(MicrosRange::new(8_000_000, 9_000_000)),
         ..Faults::none()
     };
-    let runs = (0..200).map(|seed| machine("replica").run_exactly(Simulation::new(seed, 3, faults.clone())));
+    // Even seeds have the state in memory, so each loss of data concerns the log.
+    let seeds = (0..400).step_by(2);
+    let runs = seeds.map(|seed| machine("replica").run_exactly(Simulation::new(seed, 3, faults.clone())));
     assert_passes_path("a running node found damage while its disk hung", 2, runs);
 }
 
