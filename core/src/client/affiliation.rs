@@ -17,8 +17,9 @@ pub(super) struct Affiliation {
     /// The own cluster, with the greatest version and index that it has shown.
     own: Option<Heartbeat>,
     search: Option<Search>,
-    /// The nodes in a row that have belonged to an unrelated cluster.
-    pub(super) strangers: usize,
+    /// The last addresses in a row that have led to an unrelated cluster, and whether the present one does.
+    strangers: usize,
+    is_at_stranger: bool,
 }
 
 /// A search for the own cluster, which began with the first heartbeat of a successor.
@@ -42,6 +43,10 @@ impl Affiliation {
         self.own
     }
 
+    pub(super) const fn strangers(&self) -> usize {
+        self.strangers
+    }
+
     /// Judges a node by its heartbeat. The client knows this number of `addresses`.
     pub(super) fn on_heartbeat(&mut self, now: Instant, theirs: Heartbeat, addresses: usize) -> Verdict {
         let own = self.own.get_or_insert(theirs);
@@ -55,7 +60,7 @@ impl Affiliation {
 
         // Rule client.cluster.unrelated: A client never continues in an unrelated cluster, or an earlier one.
         if !is_successor(theirs, *own) {
-            self.strangers = self.strangers.saturating_add(1);
+            self.is_at_stranger = true;
             return Verdict::Leave;
         }
 
@@ -79,6 +84,9 @@ impl Affiliation {
 
     /// The client turns to its next address.
     pub(super) const fn on_next_address(&mut self) {
+        self.strangers = if self.is_at_stranger { self.strangers.saturating_add(1) } else { 0 };
+        self.is_at_stranger = false;
+
         if let Some(search) = &mut self.search {
             search.addresses_left = search.addresses_left.saturating_sub(1);
         }

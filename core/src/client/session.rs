@@ -110,6 +110,8 @@ struct Pending<C, E> {
     call: C,
     stage: Stage,
     is_urgent: bool,
+    /// It runs in the background, so the program may never see its failure.
+    is_background: bool,
     size_bytes: usize,
     ends_at: Instant,
     name: Option<CommandName>,
@@ -139,6 +141,9 @@ pub enum Kind {
     Idempotent,
     /// The same, for a small request that must not wait for others, such as the renewal of a lease.
     Urgent,
+    /// The same, for a request that is always in flight, such as that of a watch. Its failure does not count
+    /// as the report of a restore.
+    LongPoll,
     /// The session gives it a number.
     Command,
     /// It has a key, which outlasts the session.
@@ -238,8 +243,10 @@ impl<C: Clone, A, E> Session<C, A, E> {
         if is_full && !is_urgent || count >= MAX_REQUESTS + RESERVED_REQUESTS {
             return Err(call);
         }
+
+        let is_background = matches!(kind, Kind::Urgent | Kind::LongPoll);
         let name = match kind {
-            Kind::Idempotent | Kind::Urgent => None,
+            Kind::Idempotent | Kind::Urgent | Kind::LongPoll => None,
             Kind::Keyed(key) => Some(CommandName::Key(key)),
             Kind::Command => {
                 self.last_sequence += 1;
@@ -255,6 +262,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
             call,
             stage: Stage::Unsent,
             is_urgent,
+            is_background,
             size_bytes,
             ends_at: now.after(self.timeout),
             name,
@@ -270,7 +278,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
         self.unsent.insert((!is_urgent, self.last_number));
 
         // Rule client.restore.reported: A caller that was idle during a restore learns of it too.
-        if self.is_restore_unreported && !is_urgent {
+        if self.is_restore_unreported && !is_background {
             self.is_restore_unreported = false;
             self.fail(self.last_number, Cause::Restored);
         }
@@ -347,7 +355,8 @@ impl<C: Clone, A, E> Session<C, A, E> {
             Link::Open { until, send_at, .. } => send_at.map_or(until, |at| at.min(until)),
             Link::Closing => Instant::default(),
         };
-        let link = if self.held.0 > 0 { link.min(self.held.1) } else { link };
+        let is_holding = self.held.0 > 0 && matches!(self.link, Link::Open { .. });
+        let link = if is_holding { link.min(self.held.1) } else { link };
         self.requests.first_key_value().map_or(link, |(_, first)| first.ends_at.min(link))
     }
 
@@ -391,7 +400,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
             Verdict::Use => {}
             Verdict::Leave => self.link = Link::Closing,
             Verdict::Follow => {
-                self.is_restore_unreported = self.requests.values().all(|request| request.is_urgent);
+                self.is_restore_unreported = self.requests.values().all(|request| request.is_background);
                 // Rule client.restore.requests: No request for a cluster is repeated in its successor.
                 self.fail_all(Cause::Restored);
             }
@@ -527,7 +536,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
             self.fail_all(Cause::Outdated(own.version));
         }
 
-        let is_astray = self.affiliation.strangers >= self.nodes.len().max(1);
+        let is_astray = self.affiliation.strangers() >= self.nodes.len().max(1);
         while let Some((&number, first)) = self.requests.first_key_value()
             && first.ends_at <= now
         {

@@ -166,6 +166,17 @@ fn session_sends_nothing_to_an_unrelated_cluster() {
 }
 
 #[test]
+fn outage_beside_an_unrelated_cluster_is_a_timeout() {
+    let mut script = Script::with_command();
+    let stranger = Heartbeat { cluster: ClusterId::new(u64::MAX), ..heartbeat(5) };
+    let greet = |address: &str, _| match address {
+        "a" => greeting(stranger),
+        _ => Input::Response(Response::NotReady(())),
+    };
+    assert_eq!(script.next_with(greet), Action::Complete(1, failure(Cause::TimedOut, true)));
+}
+
+#[test]
 fn session_follows_a_successor_and_never_returns() {
     let mut script = Script::with_command();
     let outcome = script.next_with(|_, _| greeting(successor()));
@@ -188,9 +199,10 @@ fn session_prefers_its_cluster_to_a_restored_copy() {
 fn idle_session_reports_a_restore_once() {
     let mut script = Script::with_command();
     script.0.cancel(1);
-    let renewal = script.request(Kind::Urgent);
-    let outcome = script.next_with(|_, _| greeting(successor()));
-    assert!(matches!(outcome, Action::Complete(number, Err(_)) if number == renewal));
+    for background in [Kind::Urgent, Kind::LongPoll].map(|kind| script.request(kind)) {
+        let outcome = script.next_with(|_, _| greeting(successor()));
+        assert!(matches!(outcome, Action::Complete(number, Err(_)) if number == background));
+    }
 
     let [first, second] = [(); 2].map(|()| script.request(Kind::Command));
     assert_eq!(script.next(), Action::Complete(first, failure(Cause::Restored, false)));

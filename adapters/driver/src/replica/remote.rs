@@ -247,7 +247,8 @@ impl Drivable for Remote {
                 Some(CommandName::Numbered { .. }) | None => Kind::Command,
             },
             Call::Lock(_) => Kind::Urgent,
-            Call::Query(..) | Call::Index | Call::Events { .. } => Kind::Idempotent,
+            Call::Events { .. } => Kind::LongPoll,
+            Call::Query(..) | Call::Index => Kind::Idempotent,
         };
         match self.session.request(self.now, call, size_bytes, kind) {
             Ok(number) => _ = self.callers.insert(number, (reply, changes)),
