@@ -115,11 +115,6 @@ impl Error {
         self.message.ends_with(&other.message)
     }
 
-    /// Returns true if a node has refused the request for now, because it has too many.
-    pub(super) fn is_overload(&self) -> bool {
-        self.message == Self::overloaded().message
-    }
-
     pub(super) fn overloaded() -> Self {
         let message =
             "this node has more requests than its application serves in time: send fewer, and retry";

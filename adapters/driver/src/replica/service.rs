@@ -97,8 +97,6 @@ pub struct StateService<S: StateMachine> {
     is_stalled: bool,
     /// As far as the cluster can tell, this node [can serve](cluster::Status::can_serve).
     is_current: bool,
-    /// The last time at which it could.
-    served_at: Instant,
     /// For the next report.
     defect: Option<Error>,
     /// The node waits for a copy of the state.
@@ -182,7 +180,6 @@ impl<S: StateMachine> StateService<S> {
             overflow: None,
             is_stalled: false,
             is_current: false,
-            served_at: Instant::default(),
             defect: None,
             is_lost: false,
             difference: None,

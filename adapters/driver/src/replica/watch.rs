@@ -123,18 +123,23 @@ impl<T: Serialize + DeserializeOwned> Watch<T> {
 }
 
 impl Access {
-    /// Asks for the events under a key after an entry.
+    /// Asks for the events under a key after an entry, and waits through an outage for the timeout.
     async fn events(self: Arc<Self>, key: String, after: Index) -> Result<Answer, Error> {
         let call = Call::Events { key, after, patience: self.timeout / 2 };
-        // Bounded by the caller.
+        let deadline = self.tasks.now().after(self.timeout);
+
         loop {
-            match self.port.call(call.clone()).await {
-                Err(error) if error.is_overload() => self.tasks.sleep(RETRY_DELAY).await,
-                Err(error) if error.kind() == ErrorKind::Restored => {
-                    return Err(Error::new(ErrorKind::TooOld, error));
-                }
-                result => return result,
+            let error = match self.port.call(call.clone()).await {
+                Ok(answer) => return Ok(answer),
+                Err(error) => error,
+            };
+            if error.kind() == ErrorKind::Restored {
+                return Err(Error::new(ErrorKind::TooOld, error));
             }
+            if error.kind() != ErrorKind::Unavailable || self.tasks.now() >= deadline {
+                return Err(error);
+            }
+            self.tasks.sleep(RETRY_DELAY).await;
         }
     }
 }

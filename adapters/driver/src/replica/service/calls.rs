@@ -55,7 +55,7 @@ impl<S: StateMachine> StateService<S> {
             Call::Events { key, .. } if key.len() > MAX_WATCHED_BYTES => {
                 waiter.fail(too_long(MAX_WATCHED_BYTES))
             }
-            Call::Events { .. } if self.difference.is_some() => waiter.fail(self.unavailable()),
+            Call::Events { .. } if self.difference.is_some() => waiter.fail(self.obstacle()),
             Call::Events { key, after, patience } => {
                 self.history.watch(key, after, self.now.after(patience.min(self.timeout)), waiter.reply);
             }

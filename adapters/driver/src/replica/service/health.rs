@@ -8,6 +8,7 @@ use quorate::replicated::{self, Failure};
 use quorate::{GroupId, Index, Instant, Machine};
 use tracing::{info, warn};
 
+use super::repair::Difference;
 use super::{PERIODS_PER_TIMEOUT, Report, StateService};
 use crate::node::{Conditions, StopReason};
 use crate::replica::{CommandLog, Error, ErrorKind, StateMachine, Status};
@@ -50,7 +51,7 @@ impl<S: StateMachine> StateService<S> {
             }
         }
         self.lock_waits.expire(self.now);
-        self.expire_watches();
+        self.expire_watches(self.now);
         let limit = self.timeout.saturating_mul(2);
         if let Some(micros) =
             self.now.as_micros().checked_sub(limit.as_micros().try_into().unwrap_or(u64::MAX))
@@ -72,14 +73,16 @@ impl<S: StateMachine> StateService<S> {
 
     /// Returns true if this node serves all requests. `ready`, `health`, clients and watches go by this.
     pub(super) fn can_serve(&self) -> bool {
-        self.can_serve_locks() && !self.is_stalled
+        self.can_serve_locks() && !self.is_stalled && self.difference.is_none()
     }
 
-    /// As [`can_serve`](Self::can_serve), but the application may be stalled.
+    /// As [`can_serve`](Self::can_serve), but the application may be stalled or in dispute. The lock table is
+    /// no part of it.
     pub(super) fn can_serve_locks(&self) -> bool {
         let is_running = self.leader.is_some() && !self.is_lost && !self.is_shutting_down;
         // Rule replica.serve.current: A node that is behind its cluster serves no client and no watch.
-        is_running && self.difference.is_none() && self.is_current
+        let follows_log = self.difference.as_ref().map_or(self.is_current, Difference::is_disputed);
+        is_running && follows_log
     }
 
     /// The reason why this node cannot serve.
@@ -95,15 +98,12 @@ impl<S: StateMachine> StateService<S> {
         Error::new(ErrorKind::Unavailable, cause)
     }
 
-    /// Ends the polls of watches that are due. They fail if this node has not served for a timeout.
-    fn expire_watches(&mut self) {
-        if self.can_serve() {
-            self.served_at = self.now;
-        }
-        // Rule replica.watch.progress: A watch on a node that makes no progress fails.
-        let is_stuck = self.now.since(self.served_at) >= self.timeout;
+    /// Ends the polls of watches that are due at this time.
+    pub(super) fn expire_watches(&mut self, due: Instant) {
+        // Rule replica.watch.progress: A node that makes no progress does not tell a watch that it has.
+        let is_stuck = !self.can_serve();
         let error = is_stuck.then(|| self.obstacle());
-        self.history.expire(self.now, error.as_ref());
+        self.history.expire(due, error.as_ref());
     }
 
     /// Notes the entries that wait in the log, where they may take gigabytes.

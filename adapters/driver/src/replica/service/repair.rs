@@ -4,7 +4,7 @@
 use quorate::Index;
 use quorate::cluster::{Cluster, Problem};
 
-use super::StateService;
+use super::{NEVER, StateService};
 use crate::replica::applier::Task;
 use crate::replica::{CommandLog, Error, ErrorKind, StateMachine};
 use crate::storage::StoredBody;
@@ -51,6 +51,9 @@ impl<S: StateMachine> StateService<S> {
         // Rule replica.differs.serves: A state that may be wrong answers no read and no command.
         self.backlog.set_refusal(self.difference.as_ref().map(Difference::error));
         self.is_queue_due = true;
+        if self.difference.is_some() {
+            self.expire_watches(NEVER);
+        }
 
         if self.difference.as_ref().is_some_and(Difference::is_disputed) {
             self.comparisons.on_opened(self.now);
