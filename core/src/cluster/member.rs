@@ -14,7 +14,7 @@ use super::table::{NodeInfo, Rejection};
 use crate::durable::{Gated, Ledger};
 use crate::groups::{GroupStatus, Groups, MemberRole};
 use crate::rng::mix;
-use crate::{Instant, NodeId, Receipt, Write};
+use crate::{GroupId, Instant, NodeId, Receipt, Write};
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -42,6 +42,11 @@ pub struct NodeRecord {
 }
 
 impl NodeRecord {
+    /// The groups in which the replica of this node has differed, and no quorum has confirmed it since.
+    pub fn doubted_groups(&self) -> impl Iterator<Item = GroupId> {
+        self.verdicts.keys().copied()
+    }
+
     pub(super) fn new(identity: Identity) -> Self {
         Self {
             identity,

@@ -39,6 +39,8 @@ pub(crate) struct Survivor {
     pub(crate) directory: PathBuf,
     pub(crate) reader: DiskReader,
     pub(crate) identity: Identity,
+    /// The groups in which its state has differed from that of other nodes.
+    doubted: Vec<GroupId>,
     unwrap: Unwrap,
 }
 
@@ -46,6 +48,29 @@ pub(crate) struct Survivor {
 type Unwrap = fn(&[u8]) -> Result<&[u8], Malformed>;
 
 impl Survivor {
+    fn is_trusted(&self, group: GroupId) -> bool {
+        !self.doubted.contains(&group)
+    }
+
+    /// Fails if this node would give a new cluster a state that has differed, while there is a better one.
+    fn check_trust(&self, group: GroupId, all: &[Rc<Self>]) -> Result<(), StorageError> {
+        if self.is_trusted(group) {
+            return Ok(());
+        }
+
+        let directory = self.directory.display();
+        // Rule recover.differs: A new cluster does not start from a state that has differed, if it has
+        // another.
+        if all.iter().any(|other| other.is_trusted(group)) {
+            return Err(StorageError::new(format!(
+                "{directory} has the latest entries, but its state has differed from that of other nodes: \
+                 leave it out to lose these entries, or name it alone to accept its state"
+            )));
+        }
+        tracing::warn!(code = "Q402", "the state in {directory} has differed from that of other nodes");
+        Ok(())
+    }
+
     /// Applies the whole log of a group of this node, with the entries that are only on its disk.
     pub(crate) fn apply_log<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>(
         &self,
@@ -83,10 +108,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 {
     /// Reads the directories of nodes that ran the machine `M`, which `split` divides into its groups.
     /// `unwrap` finds the record of a group in one of `M`. For each group, it keeps the most up-to-date log,
-    /// which would win an election.
+    /// which would win an election. Among equal ones, it prefers a node whose state has not differed.
     ///
     /// # Errors
     /// There is no directory, or one is in use or has no intact state, or they belong to different clusters.
+    /// Or the most up-to-date node has a state that has differed, and another one has not.
     pub fn read<M: DurableMachine, I: IntoIterator<Item = (GroupId, Replicated<A, S, SESSIONS, REPLIES>)>>(
         directories: &[PathBuf],
         split: impl Fn(M) -> I,
@@ -105,8 +131,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             for (group, log) in split(machine) {
                 ids.extend(log.members().iter().map(|member| member.id));
                 committed.entry(group).or_default().push(log.last_known_committed());
-                let best = groups.get(&group).map(|(best, _, _)| Replicated::last_entry(best));
-                if best < Some(log.last_entry()) {
+                let rank = |log: &Replicated<A, S, SESSIONS, REPLIES>, node: &Survivor| {
+                    (log.last_entry(), node.is_trusted(group))
+                };
+                let best = groups.get(&group).map(|(log, node, _): &(_, Rc<Survivor>, _)| rank(log, node));
+                if best < Some(rank(&log, &node)) {
                     groups.insert(group, (log, Rc::clone(&node), None));
                 }
             }
@@ -114,6 +143,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             nodes.push(node);
         }
         for (group, (log, node, snapshot)) in &mut groups {
+            node.check_trust(*group, &nodes)?;
             *snapshot = load_snapshot(log, |of| node.reader.read_snapshot(of.in_group(*group)))?;
             // The snapshot may name members that the log does not.
             ids.extend(log.members().iter().map(|member| member.id));
@@ -168,10 +198,14 @@ fn read_node<M: DurableMachine>(
     let mut identity =
         if let Some(IdentityFile::Member(identity)) = identity { Some(identity) } else { None };
     let mut of_machine = Vec::new();
+    let mut doubted = Vec::new();
     for record in &records {
         match StoredRecord::decode(record).map_err(StorageError::new)? {
             StoredRecord::Machine(record) => of_machine.push(record),
-            StoredRecord::Node(record) => identity = Some(record.identity),
+            StoredRecord::Node(record) => {
+                doubted = record.doubted_groups().collect();
+                identity = Some(record.identity);
+            }
             // The new cluster has other members.
             StoredRecord::Table(_) => {}
         }
@@ -181,7 +215,7 @@ fn read_node<M: DurableMachine>(
     let stored = StoredState { records: of_machine.into_iter(), snapshots: &snapshots };
     // The machine sends nothing, so any seed will do.
     let machine = M::restore(&settings(&identity), 1, Instant::default(), stored);
-    let node = Rc::new(Survivor { directory: directory.into(), reader, identity, unwrap });
+    let node = Rc::new(Survivor { directory: directory.into(), reader, identity, doubted, unwrap });
     Ok((node, machine.map_err(StorageError::new)?))
 }
 

@@ -225,6 +225,16 @@ async fn node_whose_replay_differs_gives_up_its_state_in_an_idle_cluster() {
     within(old[0].ready()).await.expect("a majority runs");
     assert_eq!(old[0].command(OldCommand::Add(10)).await, Ok(30));
     assert_eq!((old[0].health().await, careless.status().id), (Ok(()), id));
+
+    // It has a command that the node 1 lacks, so a recovery from these two needs a decision.
+    old[0].shutdown().await.expect("it ran");
+    careless.shutdown().await.expect("it ran");
+    let recover = |survivors: [usize; 2]| {
+        machines.unlisted::<Old>(3).name("Sum").recover(survivors.map(|at| machines.directory(at)))
+    };
+    let error = recover([1, 2]).expect_err("the latest state has differed");
+    assert!(error.to_string().contains("name it alone"), "{error}");
+    drop(recover([2, 0]).expect("the leader has all entries"));
 }
 
 /// Has the commands of [`Old`], and an error that no other node has.
