@@ -9,7 +9,7 @@ use crate::nodes::host::{Loss, Process};
 use crate::nodes::{Program, Simulated, address_of};
 use crate::{Check, NodeView, ProcessFault, ensure};
 use quorate::WallTime;
-use quorate::cluster::Rejection;
+use quorate::cluster::{Problem, Rejection};
 use quorate_driver::StopReason;
 use quorate_driver::replica::{Error, Replica, ReplicaBuilder};
 use std::rc::Rc;
@@ -103,7 +103,12 @@ impl<S: Checkable> Cluster<S> {
             let view = view.field("id", &status.id).field("applied", &applied);
             recorder.state(at as u8 + 1, view.field("problems", &status.problems));
         });
-        let (mut host, id) = (self.host(at), node.node().id());
+        let id = node.node().id();
+        if id.get() == 0 {
+            self.check_majority()?;
+        }
+
+        let mut host = self.host(at);
         if id.get() == 0 || host.member.is_some_and(|(_, known)| known == id) {
             return Ok(());
         }
@@ -113,6 +118,24 @@ impl<S: Checkable> Cluster<S> {
         ensure(matches!(host.loss, Some(Loss::Identity(_))), "a node with its data keeps its ID", || {
             format!("n{} was {before:?}, and is {member:?}", at + 1)
         })
+    }
+
+    /// Fails if nodes have given up their votes by themselves, and the others are no majority. Nobody could
+    /// give them new IDs then.
+    fn check_majority(&self) -> Check {
+        let awaits_id = |at: &usize| {
+            let problems = self.node(*at).map(|node| node.status().problems).unwrap_or_default();
+            problems.iter().any(|problem| matches!(problem, Problem::AwaitsId(_)))
+        };
+        let without_vote = Vec::from_iter(self.all().filter(awaits_id));
+        let is_by_fault = |at: &usize| matches!(self.host(*at).loss, Some(Loss::Identity(_)));
+
+        let has_majority = 2 * without_vote.len() < self.hosts.len();
+        ensure(
+            has_majority || without_vote.iter().all(is_by_fault),
+            "a repair leaves a majority of voters",
+            || format!("the hosts {without_vote:?} wait for new IDs"),
+        )
     }
 
     fn check_stop_reason(&self, at: usize, reason: &StopReason, had_open_files: bool) -> Check {
