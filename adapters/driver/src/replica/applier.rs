@@ -2,7 +2,7 @@
 
 use std::any::Any;
 use std::io;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -251,8 +251,7 @@ impl<S: StateMachine> Applier<S> {
                     if is_cancelled() {
                         return Ok(Outcome::Unchanged);
                     }
-                    let applied = self.apply(&entry, effects);
-                    self.unless_damaged(applied)?;
+                    self.apply_unless_damaged(&entry, effects)?;
                 }
                 let outcome = reads.map_or(Ok(Outcome::Unchanged), |reads| self.read(reads, time));
                 effects.damage.clone_from(&self.damage);
@@ -377,6 +376,21 @@ impl<S: StateMachine> Applier<S> {
     fn commit(&mut self) -> Result<(), StateError> {
         let committed = self.open.as_mut().map_or(Ok(()), |open| open.commit().map(drop));
         self.unless_damaged(committed).map(drop)
+    }
+
+    fn apply_unless_damaged(&mut self, entry: &Entry, effects: &mut Effects<S>) -> Result<(), StateError> {
+        let panic = match catch_unwind(AssertUnwindSafe(|| self.apply(entry, effects))) {
+            Ok(applied) => return self.unless_damaged(applied).map(drop),
+            Err(panic) => panic,
+        };
+
+        // A database that has met damage may panic again when its transaction is dropped. So may an
+        // application that unwraps the error.
+        self.close_if_damaged();
+        if self.damage.is_none() {
+            resume_unwind(panic);
+        }
+        Ok(())
     }
 
     /// Passes a result on, unless its error is damage. Then it closes the state, and returns `None`.

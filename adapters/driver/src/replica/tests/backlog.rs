@@ -1,5 +1,8 @@
 //! The order of entries, reads and replies in a backlog.
 
+use std::io::Read;
+use std::path::Path;
+
 use futures_channel::oneshot::Receiver;
 use quorate::{EntryMeta, Index, Instant, Timestamp};
 
@@ -9,7 +12,7 @@ use crate::node::Work;
 use crate::replica::applier::{Done, Reader, Task};
 use crate::replica::backlog::{Backlog, Waiter};
 use crate::replica::log::Entry;
-use crate::replica::{Error, encode};
+use crate::replica::{DamagedState, Error, StateError, StateMachine, StateWriter, encode};
 
 const NOW: Instant = Instant::from_micros(0);
 
@@ -115,4 +118,60 @@ fn ticks_share_a_job_after_a_slow_command() {
     }
     let ticks = run_next(&mut backlog).expect("entries wait");
     assert_eq!(ticks.applier.applied(), Index::new(99));
+}
+
+/// Finds damage in its first command, and then panics as a database may.
+struct Brittle(Option<DamagedState>);
+
+impl StateMachine for Brittle {
+    const IS_DURABLE: bool = false;
+    type Command = u32;
+    type Reply = ();
+
+    fn open(_: &Path) -> Result<Self, StateError> {
+        Ok(Self(None))
+    }
+
+    fn applied(&self) -> Index {
+        Index::default()
+    }
+
+    fn apply(&mut self, _: EntryMeta, _: &u32) -> Result<(), StateError> {
+        self.0 = Some(DamagedState::new("a page is wrong"));
+        panic!("a lock is poisoned")
+    }
+
+    fn damage(&self) -> Option<DamagedState> {
+        self.0.clone()
+    }
+
+    fn commit(&mut self, _: Index) -> Result<(), StateError> {
+        Ok(())
+    }
+
+    fn sync(&mut self) -> Result<(), StateError> {
+        Ok(())
+    }
+
+    fn snapshot(&mut self, _: u8) -> Result<StateWriter, StateError> {
+        Err("it has no snapshots".into())
+    }
+
+    fn restore(_: &Path, _: u8, _: &mut dyn Read) -> Result<Self, StateError> {
+        Err("it has no snapshots".into())
+    }
+}
+
+#[test]
+fn panic_after_damage_costs_only_the_state() {
+    let mut backlog = Backlog::<Brittle>::new(TIMEOUT, 1 << 20);
+    backlog.add_task(NOW, Task::Open(Some("unused".into())));
+    backlog.add_entry(NOW, entry(1, Some(7)));
+
+    let mut is_damaged = false;
+    while let Some(job) = backlog.poll(NOW, Timestamp::default()) {
+        let outcome = backlog.on_done(NOW, job.run(), |effects, _, _| is_damaged |= effects.damage.is_some());
+        assert_eq!(outcome.err(), None);
+    }
+    assert!(is_damaged);
 }
