@@ -81,7 +81,7 @@ impl<S: StateMachine> ClientHandle<S> {
     ///
     /// # Errors
     /// This node has been without a majority for too long or has stopped, the name is too long, or there are
-    /// too many locks.
+    /// too many locks. [`ErrorKind::LockLost`] if the wait has ended with its lease or its cluster.
     pub async fn lock(&self, name: &str) -> Result<LockGuard, Error> {
         self.lock_with_ttl(name, DEFAULT_TTL).await
     }
@@ -130,7 +130,7 @@ impl<S: StateMachine> ClientHandle<S> {
     /// [token](LockGuard::token).
     ///
     /// # Errors
-    /// This node has stopped, or the name is too long.
+    /// This node has stopped, the name is too long, or this client is [outdated](ErrorKind::Outdated).
     pub async fn singleton<T, F: Future<Output = T>>(
         &self,
         name: &str,

@@ -50,7 +50,7 @@ impl Parcel {
     {
         let value = codec::decode_exact(&self.bytes).ok();
         let value = value.filter(|value| self.label.matches(S::VERSION, value));
-        value.ok_or_else(|| self.label.mismatch::<T>(S::VERSION, role))
+        value.ok_or_else(|| Error::new(ErrorKind::Outdated, self.label.mismatch::<T>(S::VERSION, role)))
     }
 }
 
@@ -61,14 +61,13 @@ impl Label {
         self.release == release || self.fingerprint == codec::fingerprint(decoded)
     }
 
-    /// The error for a reader of this release, for which the value is no `T`.
-    pub(super) fn mismatch<T>(self, release: u8, role: &str) -> Error {
-        let message = format!(
+    /// The message for a reader of this release, for which the value is no `T`.
+    pub(super) fn mismatch<T>(self, release: u8, role: &str) -> String {
+        format!(
             "{role} was written by release {}, and is no `{}` of release {release}: run the same release on \
              clients and nodes",
             self.release,
             std::any::type_name::<T>()
-        );
-        Error::new(ErrorKind::Outdated, message)
+        )
     }
 }

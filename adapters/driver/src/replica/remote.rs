@@ -327,6 +327,8 @@ impl Drivable for Remote {
         let cluster = self.session.cluster();
         if self.cluster.read(|published| *published != cluster) {
             self.cluster.update(|published| *published = cluster);
+            // They are about the addresses of another cluster, which may not be tried again.
+            self.errors.clear();
         }
     }
 

@@ -70,10 +70,9 @@ impl<T: Serialize + DeserializeOwned> Watch<T> {
     /// - [`ErrorKind::Unavailable`]: no node has served the watch for a timeout. Call again to keep waiting.
     /// - [`ErrorKind::TooOld`]: the next events are not known any more, or the cluster was restored. A node
     ///   has the last 16 MiB of those since it has opened or restored its state.
-    /// - [`ErrorKind::Encoding`]: the value could not be encoded, or is no `T`. The kind is
-    ///   [`Outdated`](ErrorKind::Outdated) if another release has emitted it. The next call continues after
-    ///   that event.
-    /// - Any error that ends all requests, as when the node has stopped.
+    /// - [`ErrorKind::Encoding`]: the value could not be encoded, or is no `T`, as when another release has
+    ///   changed its type. The next call continues after that event.
+    /// - Any other error ends all requests, as when the node has stopped or this client is outdated.
     pub async fn next(&mut self) -> Result<Watched<T>, Error> {
         // Bounded by the life of the node or the client.
         loop {
@@ -111,7 +110,7 @@ impl<T: Serialize + DeserializeOwned> Watch<T> {
             Err(cause) if label.release == release => {
                 Err(Error::new(ErrorKind::Encoding, format!("{} cannot be read: {cause}", role())))
             }
-            Ok(_) | Err(_) => Err(label.mismatch::<T>(release, &role())),
+            Ok(_) | Err(_) => Err(Error::new(ErrorKind::Encoding, label.mismatch::<T>(release, &role()))),
         }
     }
 

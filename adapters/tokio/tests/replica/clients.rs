@@ -316,5 +316,5 @@ async fn value_of_another_release_is_the_same_or_an_error() {
 
     assert_eq!(within(unchanged.watch::<i64>("echo", start).next()).await.map(|event| event.value), Ok(100));
     let error = within(changed.watch::<u64>("echo", start).next()).await.expect_err("it would be 200");
-    assert_eq!(error.kind(), ErrorKind::Outdated, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Encoding, "{error}");
 }
