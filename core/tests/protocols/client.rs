@@ -199,6 +199,7 @@ fn session_prefers_its_cluster_to_a_restored_copy() {
 fn idle_session_reports_a_restore_once() {
     let mut script = Script::with_command();
     script.0.cancel(1);
+    script.0.handle(script.1, Input::Disconnected);
     for background in [Kind::Urgent, Kind::LongPoll].map(|kind| script.request(kind)) {
         let outcome = script.next_with(|_, _| greeting(successor()));
         assert!(matches!(outcome, Action::Complete(number, Err(_)) if number == background));
