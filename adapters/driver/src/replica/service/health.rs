@@ -118,7 +118,11 @@ impl<S: StateMachine> StateService<S> {
 
     pub(super) fn note_defect(&mut self, defect: Option<Error>) {
         if let (None, Some(error)) = (&self.defect, &defect) {
-            warn!("{error}");
+            match error.kind() {
+                ErrorKind::Encoding => warn!(code = "Q207", "{error}"),
+                ErrorKind::Refused => warn!(code = "Q101", "{error}"),
+                _ => warn!(code = "Q401", "{error}"),
+            }
         }
         self.is_report_due |= self.defect != defect;
         self.defect = defect;
