@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use quorate::cluster::Leadership;
 use quorate::{EntryMeta, Event, Index, State, Timestamp};
 use quorate_tokio::redb::{MAX_ROW_BYTES, Redb, RedbState, Result, Table, Transaction, View};
 use quorate_tokio::{
@@ -11,7 +12,7 @@ use quorate_tokio::{
 use serde::{Deserialize, Serialize};
 
 use crate::bad_input::assert_says;
-use crate::nodes::{Machines, TIMEOUT, kill, leader, ready, within};
+use crate::nodes::{Machines, TIMEOUT, kill, ready, status_where, within};
 
 /// Without a coupon, a stock of 0 and the shelf 0 decode as a stock of 1 and no shelf.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -332,13 +333,8 @@ async fn leader_with_a_damaged_state_gets_a_copy_from_its_successor() -> Result<
     nodes[0].shutdown().await?;
     flip_bit(&machines.directory(0))?;
     nodes[0] = ready(machines.builder(0)).await;
-    within(async {
-        while let other @ 1.. = leader(&machines, &nodes[0]).await {
-            nodes[other].shutdown().await.expect("it runs");
-            nodes[other] = ready(machines.builder(other)).await;
-        }
-    })
-    .await;
+    nodes[0].set_leadership(&machines.addresses[0], Leadership::Preferred).await?;
+    status_where(&nodes[0], |status| status.is_leader).await;
 
     assert_says(nodes[0].query(Text(1)).await, ErrorKind::Unavailable, "is damaged");
     health_where(&nodes[0], Result::is_ok).await?;
