@@ -94,7 +94,8 @@ impl<S: StateMachine, R: ReplicaRuntime> Replica<S, R> {
     }
 
     /// Releases the locks of dropped guards, refuses further requests, hands the leadership over, answers the
-    /// commands that the log has taken, and closes the files.
+    /// commands that the log has taken, and closes the files. If the future is dropped, the node may or may
+    /// not stop: call it again.
     ///
     /// Fails if the node had stopped before for another reason, or if its disk or its application hangs.
     pub fn shutdown(&self) -> R::Output<Result<(), Error>> {

@@ -84,7 +84,8 @@ type Prepared<S, R, E> =
     (crate::driver::Builder<StateService<S>, R>, Arc<Published<S>>, Shared, ReplicaBuilder<S, R, E>);
 
 impl<S: StateMachine, R: ReplicaRuntime> ReplicaBuilder<S, R> {
-    /// Starts the node. It does not wait for the other nodes: [`ReplicaHandle::ready`] does.
+    /// Starts the node. It does not wait for the other nodes: [`ReplicaHandle::ready`] does. If the future is
+    /// dropped, no node runs, but the port and the directory stay in use until the log is read.
     ///
     /// # Errors
     /// The port or the directory is in use, the directory belongs to another application or a later release,
