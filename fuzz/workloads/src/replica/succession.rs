@@ -18,6 +18,7 @@ use std::time::Duration;
 
 const LEASE_MICROS: u64 = 3 * SECOND;
 const LOCK: &str = "job";
+const HOLDERS: usize = 2;
 /// A healthy cluster needs far less to serve a client again.
 const LIVENESS_MICROS: u64 = 60 * SECOND;
 
@@ -62,6 +63,7 @@ struct Succession {
 }
 
 struct Grant {
+    holder: usize,
     token: u64,
     guard: Weak<LockGuard>,
 }
@@ -113,8 +115,9 @@ impl Program for Succession {
         self.await_members().await?;
         self.spawn(Rc::clone(self).send_commands(self.client().await?));
         self.spawn(Rc::clone(self).watch(self.client().await?));
-        self.spawn(Rc::clone(self).hold_lock(self.client().await?));
-        self.spawn(Rc::clone(self).hold_lock(self.client().await?));
+        for holder in 0..HOLDERS {
+            self.spawn(Rc::clone(self).hold_lock(holder, self.client().await?));
+        }
         self.spawn(Rc::clone(self).check_exclusion());
         self.await_progress().await?;
 
@@ -179,6 +182,13 @@ impl Succession {
         }
         self.await_progress().await?;
         self.soon("a watch of the old cluster fails", || self.has_watch_failed.get()).await?;
+
+        // A client that has not met the successor would rightly stay with the old nodes.
+        for holder in 0..HOLDERS {
+            let is_new = |grant: &Grant| grant.holder == holder && is_of_successor(grant.token);
+            self.soon("a successor grants to each client", || self.grants.borrow().iter().any(is_new))
+                .await?;
+        }
 
         // Against the guide, an operator starts the old nodes again.
         for at in self.all() {
@@ -293,7 +303,7 @@ impl Succession {
         ensure(error.kind() == ErrorKind::TooOld, "a watch fails as too old", || error.to_string())
     }
 
-    async fn hold_lock(self: Rc<Self>, client: Handle) -> Check {
+    async fn hold_lock(self: Rc<Self>, holder: usize, client: Handle) -> Check {
         loop {
             let Ok(guard) = client.lock_with_ttl(LOCK, Duration::from_micros(LEASE_MICROS)).await else {
                 self.tasks.sleep(SECOND / 10).await;
@@ -303,7 +313,7 @@ impl Succession {
             let token = guard.token();
             let latest = self.grants.borrow().last().map_or(0, |grant| grant.token);
             ensure(token > latest, "fencing tokens rise", || format!("{token} after {latest}"))?;
-            self.grants.borrow_mut().push(Grant { token, guard: Rc::downgrade(&guard) });
+            self.grants.borrow_mut().push(Grant { holder, token, guard: Rc::downgrade(&guard) });
 
             let hold_micros = self.choose(&[LEASE_MICROS / 3, 4 * LEASE_MICROS]);
             self.tasks.within(hold_micros, self.work_under(&client, &guard)).await.transpose()?;
