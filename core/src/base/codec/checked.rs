@@ -107,7 +107,8 @@ pub fn encoded_bytes<T: Serialize + ?Sized>(item: &T) -> usize {
 }
 
 /// Encodes an item and decodes it again. Returns the copy, which is what other nodes see: a field with
-/// `#[serde(skip)]` has its default in it.
+/// `#[serde(skip)]` has its default in it. Without the feature `alloc`, the copy must encode to the same
+/// bytes, so a map must keep its order, as those of `heapless` do.
 ///
 /// # Errors
 /// The item does not survive that. The error names the likely cause.
@@ -126,10 +127,7 @@ pub fn encoded_bytes<T: Serialize + ?Sized>(item: &T) -> usize {
 /// ```
 pub fn round_trip<T: Serialize + DeserializeOwned>(item: &T) -> Result<T, EncodingError> {
     let mut copy = None;
-    with_buffer(encoded_bytes(item), &mut |buffer| {
-        copy = Some(round_trip_in(buffer, item)?);
-        Ok(())
-    })?;
+    with_buffer(encoded_bytes(item), &mut |buffer| round_trip_in(buffer, item, &mut copy))?;
     copy.ok_or(EncodingError::Undecodable)
 }
 
@@ -153,7 +151,7 @@ pub fn round_trip<T: Serialize + DeserializeOwned>(item: &T) -> Result<T, Encodi
 #[cfg(feature = "alloc")]
 pub fn encode_checked<T: Serialize + DeserializeOwned>(item: &T) -> Result<Vec<u8>, InvalidValue> {
     let mut bytes = alloc::vec![0; encoded_bytes(item)];
-    round_trip_in(&mut bytes, item).map_err(InvalidValue::of::<T>)?;
+    round_trip_in(&mut bytes, item, &mut None).map_err(InvalidValue::of::<T>)?;
     Ok(bytes)
 }
 
@@ -174,8 +172,18 @@ pub fn encode_one_way<T: Serialize + ?Sized>(item: &T) -> Result<Vec<u8>, Invali
 /// # Errors
 /// The bytes do not encode such an item, or the type needs a self-describing format.
 pub fn decode_checked<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, EncodingError> {
+    let mut item = None;
+    decode_into(bytes, &mut item)?;
+    item.ok_or(EncodingError::Undecodable)
+}
+
+/// As [`decode_checked`], but leaves the item in `slot`: each move of it takes flash.
+fn decode_into<'s, T: DeserializeOwned>(
+    bytes: &[u8],
+    slot: &'s mut Option<T>,
+) -> Result<&'s T, EncodingError> {
     match postcard::take_from_bytes(bytes) {
-        Ok((item, [])) => Ok(item),
+        Ok((item, [])) => Ok(slot.insert(item)),
         Err(postcard::Error::WontImplement) => Err(EncodingError::NeedsSelfDescription),
         Ok(_) | Err(_) => Err(EncodingError::Undecodable),
     }
@@ -192,23 +200,27 @@ pub fn check_type<T: DeserializeOwned>() -> Result<(), InvalidValue> {
     }
 }
 
-/// Fills `buffer` with the encoding of an item, and returns the copy that is decoded from it.
-fn round_trip_in<T: Serialize + DeserializeOwned>(buffer: &mut [u8], item: &T) -> Result<T, EncodingError> {
+/// Fills `buffer` with the encoding of an item, and decodes it into `copy`.
+fn round_trip_in<T: Serialize + DeserializeOwned>(
+    buffer: &mut [u8],
+    item: &T,
+    copy: &mut Option<T>,
+) -> Result<(), EncodingError> {
     let unnamed_fields = encode_all_fields(buffer, item)?;
-    let copy = decode_checked::<T>(buffer)?;
+    let copy = decode_into(buffer, copy)?;
 
     // Rule encoding.unnamed: A value that lacks a field without a name is refused too.
-    if probe::count_unnamed_fields(&copy) != Ok(unnamed_fields) {
+    if probe::count_unnamed_fields(copy) != Ok(unnamed_fields) {
         return Err(EncodingError::Altered);
     }
 
-    // Equal hash maps differ in the order of their bytes, which the digest ignores.
-    let is_same = encodes_as(&copy, buffer) || digest(&copy) == digest(item);
+    // Equal hash maps differ in the order of their bytes, which the digest ignores. They need a heap.
+    let is_same = encodes_as(copy, buffer) || cfg!(feature = "alloc") && digest(copy) == digest(item);
     // Rule encoding.altered: A value that decodes to another one is refused.
     if !is_same {
         return Err(EncodingError::Altered);
     }
-    Ok(copy)
+    Ok(())
 }
 
 /// Fills `buffer` with the encoding of an item, and returns the number of its unnamed fields.
@@ -221,15 +233,27 @@ fn encode_all_fields<T: Serialize + ?Sized>(buffer: &mut [u8], item: &T) -> Resu
         let len = buffer.len();
         postcard::to_slice(item, buffer).is_ok_and(|filled| filled.len() == len)
     } else {
-        let mut unfilled = Unfilled(buffer);
-        encode(item, &mut unfilled).is_ok() && unfilled.0.is_empty()
+        overwrite(buffer, item).is_some()
     };
     if is_filled { Ok(unnamed_fields) } else { Err(EncodingError::Unencodable) }
 }
 
-/// Returns true if `bytes` are the encoding of an item.
-fn encodes_as<T: Serialize>(item: &T, bytes: &[u8]) -> bool {
-    postcard::serialize_with_flavor(item, Expected(bytes)).unwrap_or(false)
+/// Returns true if `bytes` are the encoding of an item. Otherwise they may be overwritten.
+fn encodes_as<T: Serialize>(item: &T, bytes: &mut [u8]) -> bool {
+    // As in `encoded_bytes`.
+    if cfg!(feature = "alloc") {
+        postcard::serialize_with_flavor(item, Expected(bytes)).unwrap_or(false)
+    } else {
+        overwrite(bytes, item) == Some(0)
+    }
+}
+
+/// Encodes an item into all of `buffer`. Returns the bits that have changed in any byte, or `None` if the
+/// encoding has another size.
+fn overwrite<T: Serialize + ?Sized>(buffer: &mut [u8], item: &T) -> Option<u8> {
+    let mut unfilled = Unfilled::new(buffer);
+    encode(item, &mut unfilled).ok()?;
+    unfilled.rest.is_empty().then_some(unfilled.changed_bits)
 }
 
 /// Checks that `read` accepts the bytes that `write` produces.
@@ -247,7 +271,7 @@ pub fn check_readable(
         return Err(error);
     }
     with_buffer(counter.bytes.0, &mut |buffer| {
-        write(&mut Unfilled(buffer)).map_err(|BufferFull| EncodingError::Unencodable)?;
+        write(&mut Unfilled::new(buffer)).map_err(|BufferFull| EncodingError::Unencodable)?;
         if read(buffer) { Ok(()) } else { Err(EncodingError::Undecodable) }
     })
 }
@@ -293,12 +317,24 @@ impl Sink for ProbingCounter {
 }
 
 /// The rest of a buffer.
-struct Unfilled<'b>(&'b mut [u8]);
+struct Unfilled<'b> {
+    rest: &'b mut [u8],
+    changed_bits: u8,
+}
+
+impl<'b> Unfilled<'b> {
+    const fn new(buffer: &'b mut [u8]) -> Self {
+        Self { rest: buffer, changed_bits: 0 }
+    }
+}
 
 impl Sink for Unfilled<'_> {
     fn put(&mut self, bytes: &[u8]) -> Result<(), BufferFull> {
-        let filled = self.0.split_off_mut(..bytes.len()).ok_or(BufferFull)?;
-        filled.iter_mut().zip(bytes).for_each(|(to, from)| *to = *from);
+        let filled = self.rest.split_off_mut(..bytes.len()).ok_or(BufferFull)?;
+        for (to, from) in filled.iter_mut().zip(bytes) {
+            self.changed_bits |= *to ^ *from;
+            *to = *from;
+        }
         Ok(())
     }
 }

@@ -21,7 +21,7 @@ use serde::ser::{self, Serializer};
 /// assert_ne!(digest(&(1, 2)), digest(&(2, 1)));
 /// ```
 pub fn digest<T: Serialize + ?Sized>(value: &T) -> u64 {
-    Hasher { hash: 0, has_names: false }.finish(value)
+    Hasher::<false>(0).finish(value)
 }
 
 /// As [`digest`], but also covers the names of fields and variants.
@@ -41,32 +41,29 @@ pub fn digest<T: Serialize + ?Sized>(value: &T) -> u64 {
 /// assert_eq!(fingerprint(&100_u32), fingerprint(&100_u64));
 /// ```
 pub fn fingerprint<T: Serialize + ?Sized>(value: &T) -> u64 {
-    Hasher { hash: 0, has_names: true }.finish(value)
+    Hasher::<true>(0).finish(value)
 }
 
-#[derive(Clone, Copy)]
-struct Hasher {
-    hash: u64,
-    has_names: bool,
-}
+/// `NAMES` is a constant, so firmware that makes only digests contains no names.
+struct Hasher<const NAMES: bool>(u64);
 
 /// The items of a sequence or a map, whose hashes are summed.
-struct Unordered<'h> {
-    outer: &'h mut Hasher,
+struct Unordered<'h, const NAMES: bool> {
+    outer: &'h mut Hasher<NAMES>,
     sum: u64,
     key: u64,
 }
 
 type Done = Result<(), fmt::Error>;
 
-impl Hasher {
+impl<const NAMES: bool> Hasher<NAMES> {
     const fn add(&mut self, number: u64) -> Done {
-        self.hash = mix(self.hash.wrapping_add(0x9E37_79B9_7F4A_7C15) ^ number);
+        self.0 = mix(self.0.wrapping_add(0x9E37_79B9_7F4A_7C15) ^ number);
         Ok(())
     }
 
     fn name(&mut self, name: &str) -> Result<&mut Self, fmt::Error> {
-        if self.has_names {
+        if NAMES {
             self.serialize_str(name)?;
         }
         Ok(self)
@@ -79,11 +76,11 @@ impl Hasher {
 
     fn finish<T: Serialize + ?Sized>(mut self, value: &T) -> u64 {
         let _ = value.serialize(&mut self);
-        self.hash
+        self.0
     }
 }
 
-impl Write for Hasher {
+impl<const NAMES: bool> Write for Hasher<NAMES> {
     fn write_str(&mut self, text: &str) -> Done {
         text.bytes().try_for_each(|byte| self.add(byte.into()))
     }
@@ -97,11 +94,11 @@ macro_rules! numbers {
     )*};
 }
 
-impl<'h> Serializer for &'h mut Hasher {
+impl<'h, const NAMES: bool> Serializer for &'h mut Hasher<NAMES> {
     type Ok = ();
     type Error = fmt::Error;
-    type SerializeSeq = Unordered<'h>;
-    type SerializeMap = Unordered<'h>;
+    type SerializeSeq = Unordered<'h, NAMES>;
+    type SerializeMap = Unordered<'h, NAMES>;
     type SerializeTuple = Self;
     type SerializeTupleStruct = Self;
     type SerializeTupleVariant = Self;
@@ -165,7 +162,7 @@ impl<'h> Serializer for &'h mut Hasher {
     ) -> Done {
         value.serialize(self.variant(at, name)?)
     }
-    fn serialize_seq(self, _: Option<usize>) -> Result<Unordered<'h>, fmt::Error> {
+    fn serialize_seq(self, _: Option<usize>) -> Result<Unordered<'h, NAMES>, fmt::Error> {
         Ok(Unordered { outer: self, sum: 0, key: 0 })
     }
     #[cfg(feature = "alloc")]
@@ -184,7 +181,7 @@ impl<'h> Serializer for &'h mut Hasher {
         }
         ser::SerializeSeq::end(unordered)
     }
-    fn serialize_map(self, len: Option<usize>) -> Result<Unordered<'h>, fmt::Error> {
+    fn serialize_map(self, len: Option<usize>) -> Result<Unordered<'h, NAMES>, fmt::Error> {
         self.serialize_seq(len)
     }
     fn serialize_tuple(self, _: usize) -> Result<Self, fmt::Error> {
@@ -209,7 +206,7 @@ impl<'h> Serializer for &'h mut Hasher {
 
 macro_rules! fields {
     ($($trait:ident::$method:ident($($name:ident)?)),*) => {$(
-        impl ser::$trait for &mut Hasher {
+        impl<const NAMES: bool> ser::$trait for &mut Hasher<NAMES> {
             type Ok = ();
             type Error = fmt::Error;
 
@@ -232,15 +229,15 @@ fields! {
     SerializeStructVariant::serialize_field(name)
 }
 
-impl ser::SerializeSeq for Unordered<'_> {
+impl<const NAMES: bool> ser::SerializeSeq for Unordered<'_, NAMES> {
     type Ok = ();
     type Error = fmt::Error;
 
     fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Done {
-        let mut item = Hasher { hash: self.key, ..*self.outer };
+        let mut item = Hasher::<NAMES>(self.key);
         value.serialize(&mut item)?;
         // Rule digest.unordered: Equal maps and sets have equal digests, whatever their order.
-        self.sum = self.sum.wrapping_add(item.hash);
+        self.sum = self.sum.wrapping_add(item.0);
         Ok(())
     }
     fn end(self) -> Done {
@@ -248,12 +245,12 @@ impl ser::SerializeSeq for Unordered<'_> {
     }
 }
 
-impl ser::SerializeMap for Unordered<'_> {
+impl<const NAMES: bool> ser::SerializeMap for Unordered<'_, NAMES> {
     type Ok = ();
     type Error = fmt::Error;
 
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Done {
-        self.key = Hasher { hash: 0, ..*self.outer }.finish(key);
+        self.key = Hasher::<NAMES>(0).finish(key);
         Ok(())
     }
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Done {
