@@ -9,7 +9,7 @@
 //! - Its [`Service`] answers the callers: [`Bare`] for any machine, or that of a [`replica`].
 //! - A [`Driver`] moves all that between a node and an [`Io`]. [`Handle`]s reach it from other threads.
 //! - A [`Runtime`] makes an `Io` and polls the driver. A [`Builder`] starts a [`Node`] on one.
-//! - The module [`doors`] has typed nodes for the other engines, such as registers and counters.
+//! - The module [`services`] has typed nodes for the other engines, such as registers and counters.
 //! - [`Storage`] keeps records and snapshots.
 //!
 //! The features `tls`, `prometheus` and `backup` add the modules with these names, and `redb` adds one to
@@ -21,13 +21,13 @@
 #[cfg(feature = "backup")]
 pub mod backup;
 mod bare;
-pub mod doors;
 mod driver;
 mod limits;
 mod monitoring;
 mod network;
 mod node;
 pub mod replica;
+pub mod services;
 mod storage;
 #[doc(hidden)]
 pub mod sync;

@@ -2,7 +2,7 @@
 FROM rust:1-slim-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends g++ make
 COPY . /src
-RUN cargo install --locked --profile dist --root /out --path /src/adapters/server && mkdir /out/data
+RUN cargo install --locked --profile dist --root /out --path /src/adapters/server/program && mkdir /out/data
 
 # glibc and certificates, without a shell. Runs as a user without permissions.
 FROM gcr.io/distroless/cc-debian12:nonroot

@@ -83,13 +83,13 @@ pub use client::{ClientHandle, LockGuard};
 pub use handle::{NodeHandle, PendingOutcome};
 #[cfg(feature = "backup")]
 pub use quorate_driver::backup;
-pub use quorate_driver::doors::{self, sagas};
 #[cfg(feature = "redb")]
 pub use quorate_driver::replica::redb;
 pub use quorate_driver::replica::{
     Change, ClientBuilder, DamagedState, Error, ErrorKind, Json, Locks, Member, Query, ReplicaBuilder,
     StateError, StateMachine, StateWriter, Status, Watched,
 };
+pub use quorate_driver::services::{self, sagas};
 #[cfg(feature = "tls")]
 pub use quorate_driver::tls;
 pub use quorate_driver::transactions::{Refusal, Resource, ResourceError};
@@ -122,20 +122,20 @@ pub type Sagas = sagas::Sagas<Threads>;
 /// [`quorate_driver::replica::Client`] describes its retries.
 pub type Client<S> = quorate_driver::replica::Client<S, Threads>;
 
-/// One node of small linearizable values and their locks, without a leader. See [`doors::Registers`].
-pub type Registers<V> = doors::Registers<V, Threads>;
+/// One node of small linearizable values and their locks, without a leader. See [`services::Registers`].
+pub type Registers<V> = services::Registers<V, Threads>;
 
-/// One of the nodes that take turns with a resource, without a server. See [`doors::Mutex`].
-pub type Mutex = doors::Mutex<Threads>;
+/// One of the nodes that take turns with a resource, without a server. See [`services::Mutex`].
+pub type Mutex = services::Mutex<Threads>;
 
-/// One member of a fleet, which knows the others that are running. See [`doors::Fleet`].
-pub type Fleet = doors::Fleet<Threads>;
+/// One member of a fleet, which knows the others that are running. See [`services::Fleet`].
+pub type Fleet = services::Fleet<Threads>;
 
-/// One node of a counter that needs no agreement. See [`doors::SharedCounter`].
-pub type SharedCounter = doors::SharedCounter<Threads>;
+/// One node of a counter that needs no agreement. See [`services::SharedCounter`].
+pub type SharedCounter = services::SharedCounter<Threads>;
 
-/// One node of a quota, of which each node spends its part alone. See [`doors::Quota`].
-pub type Quota = doors::Quota<Threads>;
+/// One node of a quota, of which each node spends its part alone. See [`services::Quota`].
+pub type Quota = services::Quota<Threads>;
 
 /// A node that runs any machine `M`. [`quorate_driver::Node`] has its methods.
 ///

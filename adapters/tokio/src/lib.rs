@@ -82,7 +82,6 @@ mod runtime;
 pub use cluster::TestCluster;
 #[cfg(feature = "backup")]
 pub use quorate_driver::backup;
-pub use quorate_driver::doors::{self, sagas};
 #[cfg(feature = "redb")]
 pub use quorate_driver::replica::redb;
 pub use quorate_driver::replica::{
@@ -90,6 +89,7 @@ pub use quorate_driver::replica::{
     Query, ReplicaBuilder, ReplicaHandle, StateError, StateMachine, StateWriter, Status, Updates, Watch,
     Watched,
 };
+pub use quorate_driver::services::{self, sagas};
 #[cfg(feature = "tls")]
 pub use quorate_driver::tls;
 pub use quorate_driver::transactions::{Refusal, Resource, ResourceError, check_resource};
@@ -121,20 +121,20 @@ pub type Sagas = sagas::Sagas<Tokio>;
 /// [`quorate_driver::replica::Client`] describes its retries.
 pub type Client<S> = quorate_driver::replica::Client<S, Tokio>;
 
-/// One node of small linearizable values and their locks, without a leader. See [`doors::Registers`].
-pub type Registers<V> = doors::Registers<V, Tokio>;
+/// One node of small linearizable values and their locks, without a leader. See [`services::Registers`].
+pub type Registers<V> = services::Registers<V, Tokio>;
 
-/// One of the nodes that take turns with a resource, without a server. See [`doors::Mutex`].
-pub type Mutex = doors::Mutex<Tokio>;
+/// One of the nodes that take turns with a resource, without a server. See [`services::Mutex`].
+pub type Mutex = services::Mutex<Tokio>;
 
-/// One member of a fleet, which knows the others that are running. See [`doors::Fleet`].
-pub type Fleet = doors::Fleet<Tokio>;
+/// One member of a fleet, which knows the others that are running. See [`services::Fleet`].
+pub type Fleet = services::Fleet<Tokio>;
 
-/// One node of a counter that needs no agreement. See [`doors::SharedCounter`].
-pub type SharedCounter = doors::SharedCounter<Tokio>;
+/// One node of a counter that needs no agreement. See [`services::SharedCounter`].
+pub type SharedCounter = services::SharedCounter<Tokio>;
 
-/// One node of a quota, of which each node spends its part alone. See [`doors::Quota`].
-pub type Quota = doors::Quota<Tokio>;
+/// One node of a quota, of which each node spends its part alone. See [`services::Quota`].
+pub type Quota = services::Quota<Tokio>;
 
 /// A node that runs any machine `M`. [`quorate_driver::Node`] has its methods.
 ///
@@ -175,4 +175,4 @@ pub type Handle<M> = quorate_driver::Handle<quorate_driver::Bare<M>>;
 #[doc = include_str!("../../../docs/protocols/reference/swim.md")]
 #[doc = include_str!("../../../docs/protocols/reference/counters.md")]
 #[doc = include_str!("../../../docs/protocols/reference/sagas.md")]
-struct DoorPages;
+struct ServicePages;

@@ -2,7 +2,7 @@
 //! client requests.
 //!
 //! ```text
-//! cargo run -p quorate-fuzz --example seeds -- DIRECTORY
+//! cargo run -p quorate-fuzz-harness --example seeds -- DIRECTORY
 //! ```
 
 use quorate::codec::{self, FrameHeader};
@@ -165,7 +165,7 @@ fn main() {
         world.workload().write_seeds(&format!("lock-{seed}"), &mut seeds);
     }
     for number in 0..24_u64 {
-        for target in quorate_fuzz::targets().map(|target| target.name()) {
+        for target in quorate_fuzz_harness::targets().map(|target| target.name()) {
             let is_world = quorate_server_sim::machines().any(|machine| machine.name == target);
             let longest = if is_world { 2_000 } else { 300 };
             let mut input = vec![number as u8];

@@ -133,7 +133,7 @@ fn simulate(machine: &SimulatedMachine, bytes: &[u8]) {
     let Some(violation) = machine.run(simulation.clone()).violation else { return };
     // Shrinking would exceed the time limit of a fuzzer, and `tmin` would repeat it for each input.
     if cfg!(fuzzing) {
-        panic!("{violation}\n  for a page: cargo run --release -p quorate-fuzz {machine} FILE");
+        panic!("{violation}\n  for a page: cargo run --release -p quorate-fuzz-harness {machine} FILE");
     }
     panic!("{}", machine.investigate(simulation).announce(&violation, machine.name).1);
 }

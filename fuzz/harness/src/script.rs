@@ -3,7 +3,7 @@
 //! one sees.
 
 use crate::tape::Tape;
-use quorate_front::{ScriptLimits, Value, Worker, dry_run_script};
+use quorate_frontend::{ScriptLimits, Value, Worker, dry_run_script};
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 

@@ -1,6 +1,6 @@
 //! Replays the corpus of each target: inputs that reached new code while fuzzing.
 
-use quorate_fuzz::{Target, replay, targets};
+use quorate_fuzz_harness::{Target, replay, targets};
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
@@ -58,8 +58,9 @@ fn cargo_fuzz_knows_each_target() {
             "fuzz/Cargo.toml lacks {name}"
         );
         assert!(
-            read(&file)
-                .is_ok_and(|code| code.contains(&format!("Target = quorate_fuzz::target(\"{name}\")"))),
+            read(&file).is_ok_and(
+                |code| code.contains(&format!("Target = quorate_fuzz_harness::target(\"{name}\")"))
+            ),
             "{file} does not choose its target in a constant"
         );
     }

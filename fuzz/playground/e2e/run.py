@@ -261,7 +261,7 @@ def tour(scope):
         browser.tap(f"[data-verb={verb}]")
         browser.until(condition)
 
-    leader = "playground.scene.nodes.find(node => node.label == 'Leader t2')?.node"
+    leader = "playground.scenario.nodes.find(node => node.label == 'Leader t2')?.node"
     committed = "document.querySelectorAll('#logs td .solid').length"
     act(2, "crash", leader)
     act(browser.js(leader), "write", f"{committed} == 7")

@@ -18,11 +18,11 @@ pub mod views;
 
 mod checks;
 mod corner;
-#[cfg(not(target_family = "wasm"))]
-mod doors;
 mod machine;
 #[cfg(not(target_family = "wasm"))]
 mod replica;
+#[cfg(not(target_family = "wasm"))]
+mod services;
 #[cfg(not(target_family = "wasm"))]
 mod xa;
 
@@ -88,9 +88,13 @@ pub const MACHINES: &[SimulatedMachine] = &[
         .prepared(Simulation::for_replicas)
         .without(replica::NOT_OF_REPLICAS),
     #[cfg(not(target_family = "wasm"))]
-    SimulatedMachine::new("doors", "Whole nodes of registers, a mutex, a fleet or a counter", doors::run)
-        .prepared(Simulation::for_replicas)
-        .only_with(&[Fault::Dropped, Fault::Split, Fault::Crash]),
+    SimulatedMachine::new(
+        "services",
+        "Whole nodes of registers, a mutex, a fleet or a counter",
+        services::run,
+    )
+    .prepared(Simulation::for_replicas)
+    .only_with(&[Fault::Dropped, Fault::Split, Fault::Crash]),
     SimulatedMachine::new("commit", "Two-phase commit between nodes", |run| {
         run.workload(two_phase::Transfers::new)
     })

@@ -20,7 +20,7 @@ fn log_on_disk_keeps_its_terms_and_members() {
 #[test]
 fn doors_keep_their_lists_and_locks() {
     // Seed 0 runs registers. All their scenarios run in each such seed.
-    passes("doors", 4);
+    passes("services", 4);
 }
 
 #[test]

@@ -97,7 +97,8 @@ def elections(claims, binary, directory):
         programs["Rust"] = [rust]
     else:
         claims.skip(
-            "the Rust client", f"{rust} is not there; `cargo build -p quorate-client --examples` builds it"
+            "the Rust client",
+            f"{rust} is not there; `cargo build -p quorate-server-client --examples` builds it",
         )
     for kind, program in programs.items():
         with Cluster(binary, directory / kind) as cluster:

@@ -8,8 +8,8 @@ use quorate::cluster::{Claim, Lineage};
 use quorate::codec::{self, Sink};
 use quorate::lock_service::LockTable;
 use quorate::{DurableMachine, Instant, NodeId, StoredState};
-use quorate_air::Nor;
 use quorate_radio::{Config, Error, FlashError, Member, Membership, Memory, MessageKind, Phy};
+use quorate_radio_sim::Nor;
 
 const MAX_STEPS: usize = 200;
 const MEMBER: NodeId = NodeId::new(2);
@@ -102,7 +102,7 @@ fn poll(
     member: &mut TestMember<'_>,
     peers: &mut [Peer],
     now: &mut u64,
-) -> Result<(), Error<quorate_air::NorError>> {
+) -> Result<(), Error<quorate_radio_sim::NorError>> {
     while member.poll(Instant::from_micros(*now))? {}
     while let Some(due) = member.link().deadline() {
         *now = due.as_micros().max(*now);

@@ -5,9 +5,9 @@ const [MIN_INDEXES, MAX_INDEXES] = [5, 8];
 const [TERM_COLOURS, MAX_CHIPS] = [5, 5];
 
 /** `labels` are those of the messages that are drawn. */
-function drawPanels(scene, timeline, labels) {
-  const draw = {logs: drawLogs, records: drawRecords}[scene.protocol.panel] ?? drawHistory;
-  return [draw(scene, timeline), drawFields(scene, timeline), drawMeanings(scene, labels)].filter(Boolean);
+function drawPanels(scenario, timeline, labels) {
+  const draw = {logs: drawLogs, records: drawRecords}[scenario.protocol.panel] ?? drawHistory;
+  return [draw(scenario, timeline), drawFields(scenario, timeline), drawMeanings(scenario, labels)].filter(Boolean);
 }
 
 function panel(id, title, rows, ...notes) {

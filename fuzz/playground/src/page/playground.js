@@ -192,7 +192,7 @@ class Playground {
 
   go(step) {
     this.cursor = Math.max(this.timeline.stops[0], Math.min(this.timeline.last, step));
-    this.scene = this.timeline.sceneAt(this.cursor);
+    this.scenario = this.timeline.scenarioAt(this.cursor);
     this.draw();
     const isNearEnd = () => !this.hasEnded && this.cursor + AHEAD / 2 > this.played.steps;
     if (isNearEnd()) this.queue(() => isNearEnd() && this.compute(this.cursor));
@@ -205,10 +205,10 @@ class Playground {
     this.chosen = {};
     this.draw();
     while (this.cursor < Math.min(goal, this.timeline.last)) {
-      const next = this.timeline.sceneAt(this.timeline.after(this.cursor));
+      const next = this.timeline.scenarioAt(this.timeline.after(this.cursor));
       const news = next.messages.filter(({sent}) => sent > this.cursor);
       const calls = news.filter(({isCall}) => isCall).length;
-      const wait = WAIT_MS * Math.min(1, (next.micros - this.scene.micros) / 200e3);
+      const wait = WAIT_MS * Math.min(1, (next.micros - this.scenario.micros) / 200e3);
       const millis = Math.max(wait, HOP_MS * Math.max(1, 2 * calls));
       if (!await this.animate(playing, millis, arrival => ({next, arrival}))) return;
       this.go(next.step);
@@ -222,7 +222,7 @@ class Playground {
   async animate(playing, millis, motion) {
     const [begin, duration] = [performance.now(), millis * playing.pace * $('speed').value];
     for (let share = 0; this.playing == playing;) {
-      if (motion && !reducedMotion.matches) this.stage.draw(this.scene, this.chosen, motion(share));
+      if (motion && !reducedMotion.matches) this.stage.draw(this.scenario, this.chosen, motion(share));
       if (share == 1) return true;
       await new Promise(requestAnimationFrame);
       share = Math.min(1, (performance.now() - begin) / duration);
@@ -231,12 +231,12 @@ class Playground {
   }
 
   draw() {
-    const {scene, timeline, chosen} = this;
-    this.stage.draw(scene, chosen);
-    $('panels').replaceChildren(...drawPanels(scene, timeline, this.stage.labels));
-    $('clock').textContent = formatTime(scene.micros);
-    this.keep('violated', scene.violation, () => !scene.violation ? []
-      : [make('b', {}, `Violated: ${scene.violation.invariant}. `), plain(scene.violation.text)]);
+    const {scenario, timeline, chosen} = this;
+    this.stage.draw(scenario, chosen);
+    $('panels').replaceChildren(...drawPanels(scenario, timeline, this.stage.labels));
+    $('clock').textContent = formatTime(scenario.micros);
+    this.keep('violated', scenario.violation, () => !scenario.violation ? []
+      : [make('b', {}, `Violated: ${scenario.violation.invariant}. `), plain(scenario.violation.text)]);
     this.drawCaption();
     this.drawActions();
     this.trace.follow(timeline.run, this.cursor, chosen.frame ?? null);
@@ -260,14 +260,14 @@ class Playground {
 
   /** A caption is shown only at its own step. Between two captions, the page says what each stop does. */
   drawCaption() {
-    const {scene, story, timeline, cursor, playing} = this;
+    const {scenario, story, timeline, cursor, playing} = this;
     const isOver = this.hasEnded && cursor >= timeline.last;
-    const ending = !isOver || scene.violation ? ''
+    const ending = !isOver || scenario.violation ? ''
       : cursor < MAX_STEPS - AHEAD ? ' Nothing more happens until you act.' : ' The run ends here.';
     const {about} = this.index.machines.find(({name}) => name == this.replay.machine);
-    const text = scene.caption?.text ?? (cursor ? timeline.narrate(scene) : `${about}.`) + ending;
-    $('words').className = scene.caption ? '' : 'narration';
-    $('words').setAttribute('aria-live', playing && !scene.caption ? 'off' : 'polite');
+    const text = scenario.caption?.text ?? (cursor ? timeline.narrate(scenario) : `${about}.`) + ending;
+    $('words').className = scenario.caption ? '' : 'narration';
+    $('words').setAttribute('aria-live', playing && !scenario.caption ? 'off' : 'polite');
     this.keep('words', text, () =>
       text.split(/\b(n\d)\b/).map((part, at) => at % 2 ? make('b', {}, part) : part));
     const reached = story?.captions.filter(({step}) => step <= cursor).length;
@@ -282,17 +282,17 @@ class Playground {
 
   /** The actions for the node or the message that is chosen. */
   drawActions() {
-    const {scene, cursor, chosen: {node, frame}} = this;
+    const {scenario, cursor, chosen: {node, frame}} = this;
     const message = this.timeline.run.messages.get(frame);
     const action = number =>
       ([verb, text]) => button(text, () => this.act(verb, number), {'data-verb': verb});
     const hint = text => make('span', {class: 'hint'}, text);
     const name = send => `${labelOf(send)} to n${send.to}`;
     const key =
-      [node, frame, (node || message) && cursor, scene.cut.length > 0, scene.violation, !this.story];
+      [node, frame, (node || message) && cursor, scenario.cut.length > 0, scenario.violation, !this.story];
     $('actions').className = this.story && !node && !message ? 'idle' : '';
     this.keep('actions', key, () => {
-      if (scene.violation) return [hint('The run has ended. Step back to try something else.')];
+      if (scenario.violation) return [hint('The run has ended. Step back to try something else.')];
       if (message) {
         const {send, ends} = message;
         const isInFlight =
@@ -302,10 +302,10 @@ class Playground {
           ...isInFlight ? verbs.map(action(frame)) : [hint('is not in flight.')],
           make('code', {}, send.text)];
       }
-      const heal = scene.cut.length && (node || !this.story) ? [action(0)(['heal', 'Heal the network'])] : [];
+      const heal = scenario.cut.length && (node || !this.story) ? [action(0)(['heal', 'Heal the network'])] : [];
       if (!node) return [hint('Select a node or a message to interfere.'), ...heal];
       // The keyboard reaches a message through its sender.
-      const sent = scene.messages.filter(({send, ended}) => send?.node == node && ended > cursor);
+      const sent = scenario.messages.filter(({send, ended}) => send?.node == node && ended > cursor);
       const pick = ({send}) => button(`${name(send)}…`, () => {
         this.choose({frame: send.frame});
         $('actions').querySelector('button')?.focus();
@@ -315,7 +315,7 @@ class Playground {
   }
 
   verbsOf(node) {
-    const {label} = this.scene.nodes[node - 1];
+    const {label} = this.scenario.nodes[node - 1];
     if (label == 'down') return [['restart', 'Restart']];
     const isOnDisk = action => parseInt(action) <= this.cursor && action.endsWith(`_syncs:${node}`);
     const isStalled = this.replay.actions.findLast(isOnDisk)?.includes('hold');

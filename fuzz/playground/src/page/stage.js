@@ -74,30 +74,30 @@ class Stage {
   }
 
   /**
-   * A move to the next scene has two halves. While `arrival` goes from 0 to 1, the old scene is drawn, time
-   * passes and messages arrive. While `departure` does, the new scene is drawn and its messages leave.
+   * A move to the next scenario has two halves. While `arrival` goes from 0 to 1, the old scenario is drawn, time
+   * passes and messages arrive. While `departure` does, the new scenario is drawn and its messages leave.
    */
-  draw(scene, chosen, {next, arrival = 0, departure = 1} = {}) {
-    this.arrange(scene);
-    Object.assign(this, {scene, chosen, next, arrival, departure, taken: [], tags: []});
+  draw(scenario, chosen, {next, arrival = 0, departure = 1} = {}) {
+    this.arrange(scenario);
+    Object.assign(this, {scenario, chosen, next, arrival, departure, taken: [], tags: []});
     this.walls = this.findWalls();
-    const members = scene.members.map(member => this.drawMember(member));
-    if (!next) scene.notes.forEach((text, name) => this.drawNote(name, text));
+    const members = scenario.members.map(member => this.drawMember(member));
+    if (!next) scenario.notes.forEach((text, name) => this.drawNote(name, text));
     const messages = this.drawMessages();
     this.picture.replaceChildren(...this.drawNetwork(), ...messages, ...members, ...this.tags);
-    scene.nodes.forEach(({name, node, label}, at) => {
+    scenario.nodes.forEach(({name, node, label}, at) => {
       this.targets.children[at].setAttribute('aria-label', `${name} ${label}`);
       this.targets.children[at].setAttribute('aria-pressed', node == chosen.node);
     });
   }
 
   isCut(a, b) {
-    return this.scene.cut.some(([from, to]) => from == a.node && to == b.node);
+    return this.scenario.cut.some(([from, to]) => from == a.node && to == b.node);
   }
 
   /** Lines between neighbours on different sides. None, unless they explain exactly the cut links. */
   findWalls() {
-    const {nodes, protocol} = this.scene;
+    const {nodes, protocol} = this.scenario;
     const place = ({name}) => this.places.get(name);
     const pairs = nodes.map((node, at) => [node, nodes[(at + 1) % nodes.length]]);
     const middles = pairs.slice(0, protocol.service ? -1 : undefined).filter(pair => this.isCut(...pair))
@@ -110,7 +110,7 @@ class Stage {
   }
 
   drawNetwork() {
-    const {nodes, protocol: {service}} = this.scene;
+    const {nodes, protocol: {service}} = this.scenario;
     const walls = make('path', {d: this.walls.map(wall => lineOf(...wall)).join(''), class: 'wall'});
     if (service) {
       const {fields} = nodes.reduce((a, b) => commitOf(b.fields) > commitOf(a.fields) ? b : a);
@@ -146,7 +146,7 @@ class Stage {
 
   drawRole({name, label}) {
     const {x, y, r, isLabelAbove, isSmall, isBox} = this.places.get(name);
-    const isTight = isSmall || this.scene.nodes.length > 7;
+    const isTight = isSmall || this.scenario.nodes.length > 7;
     // The arrows of a worker say what it does, and they leave no room.
     if (!label || name == 'worker' || isTight && toneOf(label) == 'plain') return [];
     const role = label.replace(/ t\d+$| at b.*|^holds (?=token)/, '');
@@ -169,13 +169,13 @@ class Stage {
   }
 
   drawTimer({name, node, timer}) {
-    const {scene, next, arrival} = this;
+    const {scenario, next, arrival} = this;
     if (timer?.left_micros == null) return [];
     const shareAt = ({micros}) => timeLeft(timer, micros) / timer.ringMicros;
     // A timer that a person lets expire does so without any time passing.
     const expires = next?.events.some(event => event.kind == 'wake' && event.node == node);
-    const hasJustExpired = !next && scene.notes.get(name) == 'timeout';
-    const share = hasJustExpired ? 0 : mix(shareAt(scene), expires ? 0 : shareAt(next ?? scene), arrival);
+    const hasJustExpired = !next && scenario.notes.get(name) == 'timeout';
+    const share = hasJustExpired ? 0 : mix(shareAt(scenario), expires ? 0 : shareAt(next ?? scenario), arrival);
     const {x, y, r} = this.places.get(name);
     const ring = {cx: x, cy: y, r: r + 4.5};
     return [make('circle', {...ring, class: 'track'}), make('circle', {
@@ -205,17 +205,17 @@ class Stage {
 
   /** The messages to draw, each with its `state` and the `share` of its way that is behind it. */
   findFlights() {
-    const {scene, next, arrival, departure} = this;
-    const flying = scene.messages.filter(({ended}) => ended > scene.step);
+    const {scenario, next, arrival, departure} = this;
+    const flying = scenario.messages.filter(({ended}) => ended > scenario.step);
     const flights = flying.map((message, at) => {
       const ahead = flying.slice(0, at).filter(other => isSameWay(other, message)).length;
-      const rest = REST * 0.6 ** ahead * (message.sent > scene.previous ? departure : 1);
+      const rest = REST * 0.6 ** ahead * (message.sent > scenario.previous ? departure : 1);
       const arrives = message.ended <= next?.step && !message.isLost;
       return {message, state: 'flying', share: arrives ? mix(rest, 1, arrival) : rest};
     });
     if (next) {
       // Calls take no simulated time, so those of one stop go one after the other.
-      const calls = next.messages.filter(({isCall, sent}) => isCall && sent > scene.step);
+      const calls = next.messages.filter(({isCall, sent}) => isCall && sent > scenario.step);
       const progress = arrival * calls.length;
       return [...flights, ...calls.slice(0, Math.ceil(progress)).map((message, at) =>
         ({message, state: progress - at < 1 ? 'flying' : 'arrived', share: Math.min(1, progress - at)}))];
@@ -225,7 +225,7 @@ class Stage {
 
   /** Each way keeps the trail of the appends that have changed a log, or else of its last message. */
   findTrails(flying) {
-    const {messages, step, previous, nodes} = this.scene;
+    const {messages, step, previous, nodes} = this.scenario;
     const ended = messages.filter(({ended, isLost}) =>
       ended <= step && (isLost || ended > previous || !flying.length));
     // A larger cluster has room for only one direction of each link.
@@ -266,9 +266,9 @@ class Stage {
     const clear = ({r, isBox}) => r + (isBox ? 4 + 16 * Math.abs(cos) : 9);
     const [start, end] = [shift(from, clear(from), 6), shift(to, -clear(to), 6)];
     if (state == 'missed') {
-      const isDown = this.scene.members.some(({name, label}) => name == message.to && label == 'down');
+      const isDown = this.scenario.members.some(({name, label}) => name == message.to && label == 'down');
       const wall = this.walls.map(wall => crossing(start, end, wall)).find(Boolean);
-      share = (wall ?? (isDown ? 0.95 : REST)) * (message.sent > this.scene.previous ? this.departure : 1);
+      share = (wall ?? (isDown ? 0.95 : REST)) * (message.sent > this.scenario.previous ? this.departure : 1);
     }
     return {start, tip: between(start, end, share), angle, shift};
   }

@@ -1,4 +1,4 @@
-// A run as a learner sees it: the steps at which the picture changes, and the scene after each.
+// A run as a learner sees it: the steps at which the picture changes, and the scenario after each.
 
 /** The last item of a list in the order of steps that is not after `step`. */
 function latest(list, step) {
@@ -111,7 +111,7 @@ class Timeline {
   }
 
   /** All that is drawn after a step. News are what has changed since the previous caption or stop. */
-  sceneAt(step) {
+  scenarioAt(step) {
     const {run} = this;
     const captions = this.story?.captions ?? [];
     const at = captions.findIndex(caption => caption.step == step);

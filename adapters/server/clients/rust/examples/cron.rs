@@ -4,7 +4,7 @@
 //! 0 3 * * *  cron 10.0.0.1:7411,10.0.0.2:7411,10.0.0.3:7411 $(date +\%F)
 //! ```
 
-use quorate_client::{Client, Error, Request};
+use quorate_server_client::{Client, Error, Request};
 use redis::FromRedisValue;
 use std::time::Duration;
 

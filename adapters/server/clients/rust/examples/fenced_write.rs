@@ -5,7 +5,7 @@
 //! fenced_write HOST:PORT,... redis://HOST:PORT TEXT
 //! ```
 
-use quorate_client::blocking::Client;
+use quorate_server_client::blocking::Client;
 
 /// Compares the token with the highest that the key has seen. `docs/server/guides/fencing.md` has the same
 /// for other stores.

@@ -4,7 +4,7 @@
 //! leader HOST:PORT,... NAME [SECONDS]
 //! ```
 
-use quorate_client::{Client, clock};
+use quorate_server_client::{Client, clock};
 use std::time::Duration;
 
 #[tokio::main]

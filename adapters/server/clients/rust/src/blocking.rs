@@ -2,8 +2,8 @@
 //!
 //! ```no_run
 //! # fn report(_token: u64) {}
-//! # fn run() -> Result<(), quorate_client::Error> {
-//! use quorate_client::blocking::Client;
+//! # fn run() -> Result<(), quorate_server_client::Error> {
+//! use quorate_server_client::blocking::Client;
 //!
 //! let client = Client::connect(["10.0.0.1:7411", "10.0.0.2:7411", "10.0.0.3:7411"])?;
 //! let lock = client.lock("report")?;

@@ -2,8 +2,8 @@
 //!
 //! ```no_run
 //! # async fn report(_token: u64) {}
-//! # async fn run() -> Result<(), quorate_client::Error> {
-//! use quorate_client::Client;
+//! # async fn run() -> Result<(), quorate_server_client::Error> {
+//! use quorate_server_client::Client;
 //!
 //! let client = Client::connect(["10.0.0.1:7411", "10.0.0.2:7411", "10.0.0.3:7411"]).await?;
 //! let lock = client.lock("report").await?;
@@ -118,7 +118,7 @@ impl Client {
     /// share a lock.
     ///
     /// ```no_run
-    /// # async fn run(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+    /// # async fn run(client: quorate_server_client::Client) -> Result<(), quorate_server_client::Error> {
     /// let mut leaders = client.observe("reports");
     /// loop {
     ///     match leaders.next().await?.first() {

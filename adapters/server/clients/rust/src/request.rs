@@ -10,7 +10,7 @@ const VALUE_BYTES: usize = 128;
 /// A request for a lock. A name alone requests it exclusively, and waits until it is free.
 ///
 /// ```
-/// use quorate_client::Request;
+/// use quorate_server_client::Request;
 /// use std::time::Duration;
 ///
 /// let reader = Request::shared("catalogue").wait(Duration::from_secs(10));

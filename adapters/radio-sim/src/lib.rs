@@ -1,0 +1,35 @@
+//! Simulated boards that run the unchanged tasks of `quorate-embassy`, in virtual time.
+//!
+//! [`Firmware`] tries a state of your own, under faults and through an update.
+//!
+//! A [`World`] has a radio channel ([`Medium`]), a chip of flash for each board ([`Nor`]), and embassy's
+//! clock. A [`Cluster`] runs voters and clients in it. The same seed gives the same run.
+
+mod antenna;
+mod cluster;
+mod firmware;
+mod flash;
+mod medium;
+mod world;
+
+// The workloads of this repository, for its tests and the program `quorate-radio-sim`. Any release may change
+// them.
+#[doc(hidden)]
+pub mod crowd;
+#[doc(hidden)]
+pub mod faults;
+#[doc(hidden)]
+pub mod figures;
+#[doc(hidden)]
+pub mod updates;
+
+pub use antenna::{Air, Antenna};
+pub use cluster::{Cluster, Ledger, OnChange, SimulatedBoard};
+pub use firmware::{Firmware, Violation};
+pub use flash::{Chip, Nor, NorError};
+pub use medium::{Conditions, Counters, Medium};
+pub use world::World;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/boards/guides/simulated-boards.md")]
+struct Guide;

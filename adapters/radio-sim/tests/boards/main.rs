@@ -1,0 +1,194 @@
+//! The tasks of `quorate-embassy` on simulated boards.
+
+mod clients;
+#[path = "../../../radio/tests/common/mod.rs"]
+mod common;
+mod encoding;
+mod flash;
+mod locks;
+mod membership;
+mod register;
+mod updates;
+
+use embassy_futures::block_on;
+use embassy_futures::select::{Either, select};
+use embassy_time::Timer;
+use quorate::lock_service::{Command, Name, SessionId, Ttl, Wait};
+use quorate::{Application, Bounded, EntryMeta, Index, Timestamp, codec};
+use quorate_embassy::radio::Serial;
+use quorate_embassy::{CommandError, DutyCycle, Error, FlashError, Lock, Locks, Membership, Phy, Radio};
+use quorate_radio::{Config, JoinRefusal, Key, Memory, MessageKind, Request, Response};
+use quorate_radio_sim::{Chip, Cluster, Conditions, Ledger, Nor, World, crowd, faults, figures};
+use std::cell::Cell;
+use std::collections::{BTreeSet, VecDeque};
+use std::rc::Rc;
+use std::time::Duration;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+fn started<A: Bounded, const NODES: usize, const CHANGES: bool>() -> (Cluster<A, NODES, CHANGES>, usize) {
+    let mut cluster = Cluster::new(Conditions::default(), 1, |_| {});
+    cluster.boot_all();
+    let (leader, _) = cluster.wait_for_leader().expect("a leader");
+    (cluster, leader)
+}
+
+fn count<const NODES: usize, const CHANGES: bool>(
+    cluster: &mut Cluster<Ledger, NODES, CHANGES>,
+    at: usize,
+) -> Result<u32, CommandError> {
+    cluster.call(at, async |handle| handle.command((1, 0)).await).expect("a command ends").0
+}
+
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
+fn invariants_hold_under_faults() {
+    for seed in [0, 3, 6, 9, 12, 15] {
+        assert_eq!(faults::run::<4>(0.2, seed).violation, None, "seed {seed}");
+    }
+}
+
+#[test]
+fn run_repeats() {
+    let run = || format!("{:?}", faults::run::<4>(0.3, 1));
+    assert_eq!(run(), run());
+}
+
+#[test]
+fn command_with_seven_voters_takes_less_than_ten_milliseconds_of_air() {
+    let airtime = figures::measure::<7>(0.0, None, 1).expect("a leader").command_airtime;
+    assert!(airtime < Duration::from_millis(10), "{airtime:?}");
+}
+
+#[test]
+fn idle_follower_listens_for_less_than_two_percent_of_the_time() {
+    for loss in [0.0, 0.2] {
+        let receiver = |seed| {
+            let figures =
+                figures::measure::<3>(loss, Some(Duration::from_millis(400)), seed).expect("a leader");
+            assert!(figures.failover < 10 * SECOND, "{figures:?}");
+            figures.receiver
+        };
+        // A single run can be lucky.
+        let mean = (1..=20).map(receiver).sum::<Duration>() / 20;
+        assert!(mean < SECOND / 50, "{mean:?} at a loss of {loss}");
+    }
+}
+
+#[test]
+fn founder_that_meets_the_others_only_while_one_sleeps_takes_part() {
+    let figures = figures::measure::<3>(0.2, Some(Duration::from_millis(400)), 129).expect("a leader");
+    assert!(figures.failover < 10 * SECOND, "{figures:?}");
+}
+
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
+fn flash_lasts_ten_years_with_a_timer_or_a_lock() {
+    assert!(figures::years(64 * 1024, figures::wear_with_timer(240)) > 10.0);
+    assert!(figures::years(256 * 1024, figures::wear_with_lock(90, 60, true)) > 10.0);
+}
+
+#[test]
+fn timer_ends_on_time_across_a_change_of_leader() {
+    let mut cluster = Cluster::<Ledger, 3>::new(Conditions::default(), 1, |config| {
+        config.sleep_interval = Some(SECOND / 5)
+    });
+    let timer = Rc::new(Cell::new(None));
+    let observed = timer.clone();
+    cluster.on_change = Rc::new(move |_, ledger: &Ledger| observed.set(ledger.timer));
+    cluster.boot_all();
+    let (leader, _) = cluster.wait_for_leader().expect("a leader");
+    cluster.call(leader, async |handle| handle.command((1, 100)).await);
+    cluster.world.run_for(90 * SECOND);
+    cluster.power_off(leader);
+    let rest = cluster.world.run_until(100 * SECOND, || timer.get().is_none()).expect("it ends");
+    assert!((10 * SECOND..15 * SECOND).contains(&rest), "{rest:?}");
+}
+
+#[test]
+fn busy_tasks_take_turns_and_let_the_board_sleep() {
+    let (mut cluster, leader) = started::<Ledger, 3, false>();
+    for _ in 0..3 {
+        cluster.spawn(leader, async |handle| {
+            loop {
+                let _ = handle.command((1, 0)).await;
+                select(handle.command((1, 0)), Timer::after_millis(15)).await;
+            }
+        });
+    }
+    cluster.world.run_for(SECOND);
+    let (_, took) =
+        cluster.call(leader, async |handle| handle.command((1, 0)).await).expect("its turn comes");
+    assert!(took < SECOND / 4, "{took:?}");
+}
+
+#[test]
+fn busy_channel_is_counted_and_commands_time_out() {
+    let (mut cluster, leader) = started::<Ledger, 3, false>();
+    cluster.world.set_jammed(leader, true);
+    assert_eq!(count(&mut cluster, leader), Err(CommandError::TimedOut));
+    assert!(cluster.status(leader).expect("it runs").link.channel_busy > 10);
+    cluster.world.set_jammed(leader, false);
+    assert!(count(&mut cluster, leader).is_ok());
+}
+
+#[test]
+fn cancelled_command_does_not_answer_the_next() {
+    let (mut cluster, leader) = started::<Ledger, 3, false>();
+    let client = cluster.add(31, None);
+    cluster.boot(client);
+    cluster.world.run_for(SECOND);
+    for (at, millis) in (1..30).flat_map(|millis| [(leader, millis), (client, millis)]) {
+        let (second, _) = cluster
+            .call(at, async move |handle| {
+                select(handle.command((1, 0)), Timer::after_millis(millis)).await;
+                handle.command((1, 0)).await
+            })
+            .expect("it ends");
+        assert_eq!(count(&mut cluster, at), second.map(|count| count + 1), "after {millis} ms");
+    }
+}
+
+#[test]
+fn cluster_works_within_a_duty_cycle_of_one_percent() {
+    let limit = DutyCycle { permille: 10, period: 60 * SECOND };
+    let mut cluster = Cluster::<Ledger, 3>::new(Conditions::default(), 1, |config| config.duty_cycle = limit);
+    cluster.boot_all();
+    let (leader, _) = cluster.wait_for_leader().expect("a leader");
+    cluster.world.run_for(120 * SECOND);
+    assert_eq!(count(&mut cluster, leader), Ok(1));
+    let status = cluster.status(leader).expect("it runs");
+    assert!(
+        status.raft.term.get() == 1 && status.link.airtime_micros < cluster.world.now().as_micros() / 100
+    );
+}
+
+#[test]
+fn voters_commit_on_a_network_that_is_far_slower_than_its_phy() {
+    const DELAY: Duration = Duration::from_millis(350);
+    let founders = Membership::Founder(&[1, 2, 3]);
+    let mut memories = [1, 2, 3].map(|id| {
+        let config = Config::new(7, id, id);
+        (Memory::<Ledger, 3, false, 2048>::new(&config, Phy::UDP, founders, common::instant(0)), config)
+    });
+    let mut members = memories.each_mut().map(|(memory, config)| {
+        memory.start(config, founders, Chip(Rc::new(Nor::new(8, 1).into())), 0..8 * 4096).expect("it starts")
+    });
+    let mut frames = VecDeque::<(_, Vec<u8>)>::new();
+    for now in (0..35_000_000).step_by(2_000).map(common::instant) {
+        for (_, frame) in frames.drain(..frames.partition_point(|(arrival, _)| *arrival <= now)) {
+            members.iter_mut().for_each(|member| member.receive(now, &mut frame.clone()));
+        }
+        if now == common::instant(30_000_000) {
+            members[0].request(now, Request::Command((1, 0)));
+        }
+        for member in &mut members {
+            while member.poll(now).expect("it runs") {}
+            if let Some(transmission) = member.link().transmit(now, 127) {
+                frames.push_back((now.after(DELAY), transmission.frame().to_vec()));
+                transmission.sent(now);
+            }
+        }
+    }
+    assert!(matches!(members[0].take_response(), Some(Response::Applied(_, 1))));
+}

@@ -1,0 +1,45 @@
+//! The quorate lock server without I/O: it has no socket, clock, file or thread.
+//!
+//! A [`Frontend`] stands before the [`Machine`] of one node, and has a [`Connection`] for each client of the
+//! Redis protocol. Both take the [`Time`] and bytes, and return bytes and a deadline. Scripts and password
+//! hashes are [jobs](Job) for the [`Host`]. The program `quorate` and the simulator drive the same code.
+//!
+//! Keys and locks are spread over groups ([`Placement`]). A request for keys of one group is one command
+//! there; a request for several groups is a transaction.
+//!
+//! # Limits
+//!
+//! A request has at most 32,768 parts and 2 MiB. A larger one is a protocol error, and the connection is
+//! closed. Limits of keys, values and transactions are in [`quorate_kv::keyspace::limits`]; a request beyond
+//! them gets an error that names the limit. A connection buffers one request and one read, 128 requests in
+//! flight, one reply over 64 KiB, and 8 MiB of messages for a subscriber. Each group has the limits of
+//! [`quorate_kv::service`] for sessions, locks, waiters and sagas.
+
+mod acl;
+mod admin;
+mod command;
+mod connection;
+mod frontend;
+mod glob;
+mod node;
+mod operation;
+mod resp;
+mod script;
+mod sync;
+
+pub use acl::Certificate;
+pub use admin::in_doubt;
+pub use admin::members::{NodeMembership, SeedNodes, addresses as client_addresses};
+pub use command::command_table;
+pub use connection::{Connection, End};
+pub use frontend::{Config, Counters, Frontend};
+pub use node::machine::{
+    Group, GroupState, LOG_BYTES, MAX_MEMBERS, MAX_WINDOW_BYTES, Machine, MachineEvent, cluster_settings,
+    group_settings,
+};
+pub use node::{
+    Backup, DiskStatus, FrozenGroup, GROUPS, Host, Job, Placement, Release, RequestKind, Unavailable, Worker,
+};
+pub use resp::{Protocol, Value};
+pub use script::{ScriptLimits, dry_run_script};
+pub use sync::Time;

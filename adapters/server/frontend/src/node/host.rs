@@ -1,0 +1,139 @@
+//! What the frontend needs from the program or the simulator around it.
+
+use crate::resp::Value;
+use futures_util::stream::{self, BoxStream, StreamExt};
+use quorate::codec::BufferFull;
+use quorate::{FrozenSnapshot, NodeId, Position};
+use serde::Serialize;
+use std::any::Any;
+use std::collections::BTreeSet;
+use std::fmt;
+use std::time::Duration;
+
+/// The driver of a [`Frontend`](crate::Frontend). No method blocks, or calls the frontend.
+pub trait Host: Send + Sync + 'static {
+    /// Asks for a step soon.
+    fn wake(&self);
+
+    /// Runs a job soon, where it delays neither the machine nor a connection. The frontend limits the number
+    /// of jobs that run at a time.
+    fn run(&self, job: Job);
+
+    /// The processor time that the calling thread has used. Tenants are charged with its differences.
+    fn processor_time(&self) -> Duration {
+        Duration::ZERO
+    }
+
+    /// Encodes a backup as blocks for a client, as fast as they are taken.
+    fn encode_backup(&self, backup: Backup) -> BoxStream<'static, Result<Vec<u8>, BufferFull>> {
+        let _ = backup;
+        stream::iter([Ok(Vec::new())]).boxed()
+    }
+
+    /// Returns true while this node has a connection to another one.
+    fn is_connected(&self, node: NodeId) -> bool {
+        let _ = node;
+        true
+    }
+
+    /// The disk of this node, if it was measured.
+    fn disk(&self) -> Option<DiskStatus> {
+        None
+    }
+
+    /// Counts a reply, and the time since its request arrived.
+    fn on_reply(&self, kind: RequestKind, time: Duration, reply: &Value) {
+        let _ = (kind, time, reply);
+    }
+
+    /// Counts the time for which a command or a transaction was in flight.
+    fn on_commit(&self, time: Duration) {
+        let _ = time;
+    }
+}
+
+/// Work that may take seconds: a script, or the hash of a password. Its request fails if it is dropped.
+pub struct Job(pub(super) Box<dyn FnOnce(&mut Worker) + Send>);
+
+impl fmt::Debug for Job {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Job")
+    }
+}
+
+/// Runs one job after the other.
+#[derive(Debug)]
+pub struct Worker {
+    pub(crate) stopwatch: fn() -> Duration,
+    /// The interpreter of the last script. Starting one takes longer than most scripts.
+    pub(crate) interpreter: Option<Box<dyn Any>>,
+}
+
+impl Worker {
+    /// `stopwatch` returns the time since any fixed moment. With one that stands still, only
+    /// [steps](crate::ScriptLimits::steps) limit a script, and a seed repeats it.
+    #[must_use]
+    pub fn new(stopwatch: fn() -> Duration) -> Self {
+        Self { stopwatch, interpreter: None }
+    }
+
+    /// Runs a job, and wakes its request.
+    pub fn run(&mut self, job: Job) {
+        (job.0)(self);
+    }
+}
+
+/// The state of all groups at one moment.
+#[derive(Debug)]
+pub struct Backup {
+    /// ID of the cluster, as people see it.
+    pub cluster: String,
+    /// The moment, since 1970.
+    pub created: Duration,
+    /// All nodes that the cluster has had.
+    pub nodes: BTreeSet<NodeId>,
+    /// The groups, in their order.
+    pub groups: Vec<FrozenGroup>,
+}
+
+/// A copy of the state of a group.
+pub struct FrozenGroup {
+    /// Last entry that the state includes.
+    pub last: Position,
+    /// The size of its keyspace.
+    pub stats: quorate_kv::keyspace::Stats,
+    /// Shares memory with the group, and can be encoded on another thread.
+    pub state: FrozenSnapshot,
+}
+
+impl fmt::Debug for FrozenGroup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "FrozenGroup({:?})", self.last)
+    }
+}
+
+/// Space on the disk of a data directory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct DiskStatus {
+    /// Size of the disk.
+    pub total_bytes: u64,
+    /// Free space.
+    pub free_bytes: u64,
+    /// The next snapshots may not fit.
+    pub almost_full: bool,
+}
+
+/// Kinds of requests, which take different times.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RequestKind {
+    /// Reads one group.
+    Read,
+    /// Changes one group.
+    Write,
+    /// Uses several groups, or runs a script.
+    Transaction,
+    /// Waits for a lock, an element or a step of a saga.
+    Wait,
+    /// Needs no group.
+    Local,
+}

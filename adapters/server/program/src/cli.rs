@@ -1,0 +1,113 @@
+//! The subcommands.
+
+mod arguments;
+mod certificates;
+mod client;
+mod cluster;
+mod data;
+mod endpoint;
+mod error;
+mod lock;
+mod node;
+mod plan;
+mod scalability;
+mod security;
+mod terminal;
+
+use arguments::{Command, LogFormat, ServeArgs};
+use cluster::{catalog, lock_list, membership, problems, status, transactions};
+use data::{archive, export, recover};
+use error::BoxError;
+use node::{config, dev, prepare, serve};
+use std::error::Error;
+use std::io::{self, ErrorKind, IsTerminal};
+use std::process::ExitCode;
+use std::time::Duration;
+use terminal::{LiveText, LogWriter};
+use tokio::runtime::Runtime;
+use tracing_subscriber::EnvFilter;
+
+/// Time for threads that are busy when the command ends.
+const BLOCKED_TIMEOUT: Duration = Duration::from_secs(1);
+/// Longer than the node's own timeout, so that its error arrives.
+const UPGRADE_TIMEOUT: Duration = Duration::from_secs(15);
+
+pub(crate) fn main() -> ExitCode {
+    let arguments = config::parse_arguments();
+    let screen = if matches!(arguments.command, Command::Dev(_)) { LiveText::open() } else { None };
+    let level = match arguments.command {
+        Command::Serve(_) => "info",
+        // `dev` shows killed nodes and a lost majority already, so nothing has to warn about them.
+        Command::Dev(_) => {
+            "warn,quorate_driver::network=error,quorate_driver::node::reason=off,\
+             quorate_frontend::admin::maintenance=error"
+        }
+        _ => "warn",
+    };
+    let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(level));
+    let (text, colours) = (screen.clone(), std::io::stderr().is_terminal());
+    let logs = move || LogWriter(text.clone());
+    let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(logs).with_ansi(colours);
+    // The report of a failed write would go to the same closed pipe, and panic.
+    let log = log.log_internal_errors(false);
+    match arguments.command {
+        Command::Serve(ServeArgs { log: LogFormat::Json, .. }) => log.json().flatten_event(true).init(),
+        _ => log.init(),
+    }
+    match run_to_end(arguments.command, screen) {
+        Ok(code) => code,
+        // Nobody reads the output any more.
+        Err(error) if is_broken_pipe(&*error) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("quorate: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn is_broken_pipe(error: &(dyn Error + 'static)) -> bool {
+    error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == ErrorKind::BrokenPipe)
+}
+
+fn run_to_end(command: Command, screen: Option<LiveText>) -> Result<ExitCode, BoxError> {
+    let runtime = Runtime::new()?;
+    let ended = runtime.block_on(run(command, screen));
+    // A script may still run on a thread of its own.
+    runtime.shutdown_timeout(BLOCKED_TIMEOUT);
+    ended
+}
+
+async fn run(command: Command, screen: Option<LiveText>) -> Result<ExitCode, BoxError> {
+    match command {
+        Command::Backup(arguments) => archive::run(&arguments).await?,
+        Command::Config(arguments) => config::run(&arguments)?,
+        Command::Certificates(arguments) => return certificates::run(&arguments),
+        Command::Dev(arguments) => dev::run(arguments, screen).await?,
+        Command::Serve(arguments) => return serve::run(arguments).await,
+        Command::Export(arguments) => export::export(&arguments).await?,
+        Command::Import(arguments) => export::import(&arguments).await?,
+        Command::Init(arguments) => prepare::init(&arguments)?,
+        Command::Join(arguments) => prepare::join(arguments).await?,
+        Command::Lock(arguments) => return Ok(lock::run(arguments).await),
+        Command::Elect(arguments) => return Ok(lock::run(arguments.into()).await),
+        Command::Locks(arguments) => lock_list::list(&arguments).await?,
+        Command::Watch(arguments) => lock_list::watch(&arguments).await?,
+        Command::LockGuard(arguments) => return lock::guard::run(arguments).await,
+        Command::Members(arguments) => membership::run(&arguments).await?,
+        Command::Explain(arguments) => problems::explain(&arguments)?,
+        Command::Metrics(arguments) => catalog::list_metrics(&arguments),
+        Command::Plan(arguments) => return plan::run(&arguments),
+        Command::Recover(arguments) => recover::run(&arguments)?,
+        Command::Restore(arguments) => archive::restore(arguments)?,
+        Command::Status(arguments) => return status::run(&arguments).await,
+        Command::Upgrade(contact) => {
+            let node = contact.node()?;
+            client::send_request_within(UPGRADE_TIMEOUT, &node, &["QUORATE.UPGRADE"])
+                .await
+                .map_err(|error| format!("{node}: {error}"))?;
+            println!("the upgrade is finished; earlier releases can no longer read the data of this cluster");
+        }
+        Command::Transactions(arguments) => return transactions::run(&arguments).await,
+    }
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,431 @@
+//! The command line.
+
+mod archive;
+pub(crate) mod certificates;
+mod lock;
+mod node;
+mod plan;
+
+pub(crate) use archive::{BackupArgs, BackupCommand, Encryption, ExportArgs, ImportArgs, RestoreArgs};
+pub(crate) use lock::{ElectArgs, GuardArgs, LockArgs, LocksArgs, OnLost, WatchArgs};
+pub(crate) use node::{
+    ConfigArgs, ConfigCommand, DevArgs, InitArgs, JoinArgs, JoinOptions, LogFormat, NodeArgs, ServeArgs,
+};
+pub(crate) use plan::PlanArgs;
+
+use crate::cli::endpoint::Contact;
+use certificates::CertificatesArgs;
+use clap::{Args, Parser, Subcommand, ValueEnum};
+use quorate::NodeId;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::str::FromStr;
+
+/// Default of `--groups`.
+pub(crate) const DEFAULT_GROUPS: u64 = 1;
+
+/// A replicated lock service that speaks the Redis protocol.
+#[derive(Debug, Parser)]
+#[command(name = "quorate", version, max_term_width = 80)]
+pub(crate) struct Arguments {
+    #[command(subcommand)]
+    pub(crate) command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Command {
+    /// Run a cluster in one process, to try it out.
+    ///
+    /// Listens on 127.0.0.1 only. On a terminal, the keys 1 to 9 kill and restart the node with that number,
+    /// so that an election can be watched.
+    Dev(DevArgs),
+    /// Run a command while holding a lock.
+    ///
+    /// Queues for the lock and renews it while the command runs. If the lock is lost, the command is stopped.
+    ///
+    /// The command gets the lock's name in QUORATE_LOCK and a fencing token in QUORATE_TOKEN. The protected
+    /// resource should reject a token lower than the highest it has seen.
+    ///
+    /// A name is a lock or a Redis key, never both: `quorate lock backup` waits while the key `backup`
+    /// exists, and `SET backup ... NX` fails while it holds the lock. This does not apply with --on.
+    ///
+    /// Exit status: that of the command, or 128 + N if signal N killed it; 3 if the lock was not acquired in
+    /// time; 4 if it was lost; 2 if the command line is wrong; 1 for any other failure.
+    Lock(LockArgs),
+    /// Run a command while this process leads.
+    ///
+    /// Of all processes that use the same name, one leads at a time. `quorate watch` shows the others who
+    /// that is. All else is as for `quorate lock`.
+    Elect(ElectArgs),
+    /// Print who holds a lock or leads, now and after each change.
+    ///
+    /// Each line has the token and the value of each holder, the oldest first, or `free`.
+    Watch(WatchArgs),
+    /// List the held locks, with those who hold them and wait for them.
+    Locks(LocksArgs),
+    /// Run one node of a cluster.
+    ///
+    /// The first start needs --listen, and either --id and --cluster or --join and --peer-address. They are
+    /// stored in the data directory, so later starts need --data only. `quorate init` and `quorate join`
+    /// store them too.
+    ///
+    /// Each option can also be an environment variable, such as QUORATE_LISTEN for --listen, or a line in the
+    /// file that --config names, such as `listen = "127.0.0.1:7411"`. The command line has priority over the
+    /// environment, then come the file and the stored settings.
+    ///
+    /// A node whose data are lost or damaged gets a new ID from the others and copies their data.
+    ///
+    /// Exit status: 0 after SIGINT or SIGTERM; 5 if the node was removed from the cluster; 2 if the command
+    /// line is wrong; 1 for any other failure.
+    Serve(ServeArgs),
+    /// Prepare the first node of a new cluster.
+    ///
+    /// Other nodes join it, so a cluster can also grow from one node.
+    Init(InitArgs),
+    /// Prepare a node that joins a running cluster.
+    ///
+    /// Once it runs, it gets an ID, copies the data, and then it votes. If its --peer-address is that of an
+    /// earlier node, it replaces that node.
+    Join(JoinArgs),
+    /// Make the certificates of nodes and users, and show when they end.
+    ///
+    /// Nodes and clients that have certificates encrypt their connections (`--tls`). Keep the directory on a
+    /// machine of your own: its ca.key can make a certificate for anyone. Copy to each node its subdirectory
+    /// only.
+    ///
+    /// Exit status: 0; 3 if a listed certificate ends within 30 days; 2 if the command line is wrong; 1 for
+    /// any failure.
+    Certificates(CertificatesArgs),
+    /// Check a configuration file for `quorate serve`.
+    Config(ConfigArgs),
+    /// Show the nodes and groups of a cluster.
+    ///
+    /// Each group holds a part of the keys and locks and has a leader of its own. `term` is the number of the
+    /// group's last election, `commit` the last log entry that a majority has stored, `applied` the last one
+    /// that the node has executed.
+    ///
+    /// Exit status: 0 if each group takes writes; 3 if one has no leader or cannot commit, or if disks are
+    /// too full; 1 if no member answers, or if the nodes have met another cluster or another history of their
+    /// own.
+    Status(StatusWatchArgs),
+    /// List the members of a cluster, or change them.
+    ///
+    /// A new node joins with `quorate join`.
+    Members(MembersArgs),
+    /// Explain a code in the log or an alert, and what to do.
+    Explain(ExplainArgs),
+    /// List the metrics that a node serves to Prometheus.
+    ///
+    /// `quorate serve --http` opens the port for them.
+    Metrics(MetricsArgs),
+    /// Estimate the nodes, disks and network that a load needs.
+    ///
+    /// Shows the formulas with their numbers, and what they leave out. The defaults for core and sync times
+    /// were measured on 2 shared cores with a virtual disk; your machines are probably faster.
+    ///
+    /// Exit status: 0 if the load can be served within --p99; 3 if not; 2 if the command line is wrong; 1 for
+    /// any other failure.
+    Plan(PlanArgs),
+    /// Copy all data of a running cluster to a file.
+    ///
+    /// The backup has every write that was acknowledged before the command began. Transactions are in it
+    /// completely or not at all. For a moment, one node leads all groups.
+    Backup(BackupArgs),
+    /// Start a new cluster from a backup.
+    ///
+    /// Locks stay held until they are released or expire. Fencing tokens continue above all that were given
+    /// before, if the clock of this machine is right.
+    Restore(RestoreArgs),
+    /// Start a new cluster from a node, after the loss of a majority.
+    ///
+    /// The cluster lacks what the nodes in --from had not received. Without --accept-data-loss, this command
+    /// only shows up to where their data go. It never changes the directories in --from, which no running
+    /// node may use.
+    Recover(RecoverArgs),
+    /// Print keys and values as lines of JSON.
+    ///
+    /// Keys that change meanwhile may be printed with the old or the new value. `quorate backup` copies all
+    /// data at one moment, and also locks and sagas.
+    Export(ExportArgs),
+    /// Write keys that `quorate export` has printed.
+    ///
+    /// Replaces the values of existing keys. Keys that have expired since are deleted.
+    Import(ImportArgs),
+    /// Finish an upgrade: use what is new in this release.
+    ///
+    /// All nodes must run it. Afterwards, earlier releases cannot read the data, so nodes cannot go back to
+    /// them. The first command that is new in this release does the same.
+    Upgrade(Contact),
+    /// List in-doubt transactions, or force-resolve one.
+    ///
+    /// A transaction over several groups is in doubt between its prepare and its decision, usually for
+    /// milliseconds. It stays in doubt while one of its groups has no majority.
+    ///
+    /// Exit status: 0 if no transaction is in doubt, or the named one was resolved; 3 if there are some; 4 if
+    /// the named one is not in doubt; 2 if the command line is wrong; 1 for any other failure.
+    Transactions(TransactionsArgs),
+    /// The second process of `quorate lock`.
+    #[command(hide = true)]
+    LockGuard(GuardArgs),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ExplainArgs {
+    /// Code or alert, such as Q101 or QuorateNoMajority. Without one, lists all codes.
+    pub(crate) code: Option<String>,
+    /// Output format [default: text].
+    #[arg(short, long, value_name = "FORMAT")]
+    pub(crate) output: Option<Output>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct MetricsArgs {
+    /// Output format [default: table].
+    #[arg(short, long, value_name = "FORMAT")]
+    pub(crate) output: Option<Output>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct RecoverArgs {
+    /// Data directories of nodes that are left. Of several, the one with the latest log counts, for each
+    /// group.
+    #[arg(long, required = true, value_name = "DIR,...", value_delimiter = ',')]
+    pub(crate) from: Vec<PathBuf>,
+    /// New data directory, for the first node of the new cluster.
+    #[arg(long, value_name = "DIR")]
+    pub(crate) data: PathBuf,
+    /// Start the new cluster, although acknowledged writes may be missing.
+    #[arg(long)]
+    pub(crate) accept_data_loss: bool,
+    /// Address at which the new node accepts its peers [default: that of the first node in --from].
+    #[arg(long, value_parser = host_port, value_name = "HOST:PORT")]
+    pub(crate) peer_address: Option<String>,
+    /// Address for clients [default: that of the first node in --from].
+    #[arg(long, value_name = "HOST:PORT")]
+    pub(crate) listen: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct StatusWatchArgs {
+    #[command(flatten)]
+    pub(crate) status: StatusArgs,
+    /// Show the status every second, until Ctrl-C.
+    #[arg(short, long)]
+    pub(crate) watch: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct StatusArgs {
+    #[command(flatten)]
+    pub(crate) contact: Contact,
+    /// Output format [default: table].
+    #[arg(short, long, value_name = "FORMAT")]
+    pub(crate) output: Option<Output>,
+}
+
+#[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true)]
+pub(crate) struct MembersArgs {
+    #[command(subcommand)]
+    pub(crate) command: Option<MembersCommand>,
+    #[command(flatten)]
+    pub(crate) list: StatusArgs,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum MembersCommand {
+    /// Remove a node. Its ID is not used again.
+    ///
+    /// The other nodes need a majority without it. The node stops when it learns of its removal.
+    Remove {
+        /// ID of the node.
+        #[arg(value_parser = id, value_name = "N")]
+        node: NodeId,
+        #[command(flatten)]
+        contact: Contact,
+    },
+    /// Replace a node by a spare.
+    Replace {
+        /// ID of the node.
+        #[arg(value_parser = id, value_name = "N")]
+        node: NodeId,
+        /// ID of the spare.
+        #[arg(value_parser = id, value_name = "SPARE")]
+        spare: NodeId,
+        #[command(flatten)]
+        contact: Contact,
+    },
+    /// Make a spare or a learner a voter.
+    Promote {
+        /// ID of the node.
+        #[arg(value_parser = id, value_name = "N")]
+        node: NodeId,
+        #[command(flatten)]
+        contact: Contact,
+    },
+    /// Make a node a learner, which has the data and serves clients, but does not vote.
+    Demote {
+        /// ID of the node.
+        #[arg(value_parser = id, value_name = "N")]
+        node: NodeId,
+        #[command(flatten)]
+        contact: Contact,
+    },
+    /// Set how much a node is wanted as leader.
+    ///
+    /// The groups are spread over the running voters that are wanted most. So an avoided node leads only if
+    /// no other can.
+    Leadership {
+        /// ID of the node.
+        #[arg(value_parser = id, value_name = "N")]
+        node: NodeId,
+        /// How much it is wanted.
+        #[arg(value_parser = ["preferred", "normal", "avoided"])]
+        leadership: String,
+        #[command(flatten)]
+        contact: Contact,
+    },
+    /// Make a node the leader of all groups.
+    ///
+    /// After some seconds, the groups return to their preferred leaders, which are spread over the nodes. A
+    /// node that stops hands over its groups by itself.
+    Transfer {
+        /// ID of the node.
+        #[arg(value_parser = id, value_name = "N")]
+        node: NodeId,
+        #[command(flatten)]
+        contact: Contact,
+    },
+}
+
+#[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true)]
+pub(crate) struct TransactionsArgs {
+    #[command(subcommand)]
+    pub(crate) command: Option<TransactionsCommand>,
+    #[command(flatten)]
+    pub(crate) list: StatusArgs,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum TransactionsCommand {
+    /// Force-resolve an in-doubt transaction.
+    ///
+    /// Commits or aborts it in each group where it is in doubt, without its commit group. If that group
+    /// decided otherwise, the transaction takes effect in part, and this cannot be repaired. Use it only if
+    /// the commit group is lost for good.
+    Force {
+        /// Transaction ID as listed, such as n1.17.
+        #[arg(value_parser = transaction, value_name = "TRANSACTION")]
+        transaction: String,
+        /// Outcome to force.
+        outcome: Decision,
+        #[command(flatten)]
+        contact: Contact,
+    },
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(crate) enum Decision {
+    /// Apply its writes.
+    Commit,
+    /// Discard its writes.
+    Abort,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub(crate) enum Output {
+    /// A JSON object.
+    Json,
+}
+
+/// The nodes of a cluster, each with its peer address.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ClusterMembers(pub(crate) BTreeMap<NodeId, String>);
+
+impl FromStr for ClusterMembers {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let mut nodes = BTreeMap::new();
+        for entry in text.split(',') {
+            let (number, address) =
+                entry.split_once('=').ok_or_else(|| format!("'{entry}' is not of the form 1=HOST:PORT"))?;
+            let address = peer_address(address)?;
+            if nodes.insert(id(number)?, address).is_some() {
+                return Err(format!("node {number} is listed twice"));
+            }
+        }
+        let most = quorate_frontend::MAX_MEMBERS;
+        if nodes.len() > most {
+            return Err(format!("{} nodes are too many; a cluster has at most {most}", nodes.len()));
+        }
+        Ok(Self(nodes))
+    }
+}
+
+fn id(number: &str) -> Result<NodeId, String> {
+    match number.parse() {
+        Ok(number @ 1..) => Ok(NodeId::new(number)),
+        Ok(0) | Err(_) => Err(format!("'{number}' is not a node ID; IDs are integers from 1")),
+    }
+}
+
+fn host_port(address: &str) -> Result<String, String> {
+    match address.rsplit_once(':').map(|(_, port)| port.parse::<u16>()) {
+        Some(Ok(1..)) => Ok(address.to_owned()),
+        Some(Ok(0) | Err(_)) | None => Err(format!("'{address}' is not of the form HOST:PORT")),
+    }
+}
+
+/// An address that other nodes can use.
+fn peer_address(address: &str) -> Result<String, String> {
+    let is_unspecified = address.parse().is_ok_and(|address: SocketAddr| address.ip().is_unspecified());
+    if is_unspecified {
+        return Err(format!(
+            "other nodes cannot reach '{address}'; name this host, and use --peer-listen for '{address}'"
+        ));
+    }
+    host_port(address)
+}
+
+fn transaction(name: &str) -> Result<String, String> {
+    let numbers = name.strip_prefix('n').and_then(|numbers| numbers.split_once('.'));
+    match numbers.map(|(node, number)| (node.parse::<u64>(), number.parse::<u64>())) {
+        Some((Ok(_), Ok(_))) => Ok(name.to_owned()),
+        Some(_) | None => Err(format!("'{name}' is not of the form n1.17")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::CommandFactory;
+
+    #[test]
+    fn command_line_definition_is_valid() {
+        Arguments::command().debug_assert();
+    }
+
+    #[test]
+    fn cluster_list_rejects_malformed_and_duplicate_nodes() {
+        let cluster = "1=a:1,2=[::1]:2".parse::<ClusterMembers>().expect("a list");
+        assert_eq!(cluster.0.get(&NodeId::new(2)).map(String::as_str), Some("[::1]:2"));
+        for (text, error) in [
+            ("", "'' is not of the form 1=HOST:PORT"),
+            ("1", "'1' is not of the form 1=HOST:PORT"),
+            ("1=a", "'a' is not of the form HOST:PORT"),
+            ("1=a:0", "'a:0' is not of the form HOST:PORT"),
+            (
+                "1=0.0.0.0:1",
+                "other nodes cannot reach '0.0.0.0:1'; name this host, and use --peer-listen for '0.0.0.0:1'",
+            ),
+            ("0=a:1", "'0' is not a node ID; IDs are integers from 1"),
+            ("x=a:1", "'x' is not a node ID; IDs are integers from 1"),
+            ("1=a:1,1=b:1", "node 1 is listed twice"),
+        ] {
+            assert_eq!(text.parse::<ClusterMembers>(), Err(error.to_owned()));
+        }
+    }
+}

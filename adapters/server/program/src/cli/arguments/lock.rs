@@ -1,0 +1,174 @@
+//! Arguments of the commands that take, list and watch locks.
+
+use super::{Arguments, Output, StatusArgs};
+use crate::cli::endpoint::{Endpoint, Nodes, UrlParser};
+use clap::error::ErrorKind;
+use clap::{Args, CommandFactory, ValueEnum};
+use quorate::lock_service::{Name, Ttl};
+use quorate_server_client::Request;
+use std::ffi::OsString;
+use std::time::Duration;
+
+/// Default of `quorate lock --wait`. With `--on`, a long lease raises it.
+const DEFAULT_WAIT: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Args)]
+pub(crate) struct LockArgs {
+    /// Name of the lock, 1 to 64 bytes.
+    #[arg(value_parser = lock_name)]
+    pub(crate) name: String,
+    #[command(flatten)]
+    pub(crate) nodes: Nodes,
+    /// Keep the lock on these stores instead, while a majority of them runs: Redis, Valkey or quorate nodes.
+    ///
+    /// They must be independent servers that write each change to disk before they acknowledge it. There is
+    /// no queue. All programs that share the lock name the same stores. rediss:// uses TLS, and needs --tls.
+    #[arg(long, value_name = "redis[s]://HOST:PORT,...", value_delimiter = ',')]
+    #[arg(value_parser = UrlParser, conflicts_with = "connect")]
+    pub(crate) on: Vec<Endpoint>,
+    /// Share the lock with others that use --shared.
+    #[arg(long, conflicts_with_all = ["on", "semaphore"])]
+    shared: bool,
+    /// Share the lock with up to N - 1 others that use the same --semaphore.
+    #[arg(long, conflicts_with = "on", value_parser = clap::value_parser!(u32).range(1..), value_name = "N")]
+    semaphore: Option<u32>,
+    /// What others see while this process holds the lock.
+    #[arg(skip)]
+    value: Option<String>,
+    /// Lease duration: the lock expires this long after the last renewal.
+    #[arg(long, default_value = "15s", value_parser = ttl, value_name = "DURATION")]
+    pub(crate) ttl: Ttl,
+    /// Maximum time to wait for the lock; 0s tries once [default: 10s; with --on, at least 1.25 times --ttl].
+    ///
+    /// With --on, a client takes the lock from one that has died after it has waited for the lease of that
+    /// client.
+    #[arg(long, value_parser = humantime::parse_duration, value_name = "DURATION")]
+    wait: Option<Duration>,
+    /// Keep the lock for this long after it was acquired, also if the command ends earlier.
+    ///
+    /// For a short job that cron starts on several hosts: with --wait 0s it runs once, although their clocks
+    /// differ.
+    #[arg(long, default_value = "0s", value_parser = humantime::parse_duration, value_name = "DURATION")]
+    pub(crate) hold_at_least: Duration,
+    /// What happens to the command when the lock cannot be renewed.
+    #[arg(long, value_enum, default_value_t = OnLost::Stop, value_name = "ACTION")]
+    pub(crate) on_lost: OnLost,
+    /// Time between SIGTERM and SIGKILL when the command is stopped, up to half of --ttl [default: a third].
+    ///
+    /// SIGKILL comes with the end of the lease, before another client can get the lock.
+    #[arg(long, value_parser = humantime::parse_duration, value_name = "DURATION")]
+    grace: Option<Duration>,
+    /// Command to run, in its own process group and without input from the terminal.
+    #[arg(last = true, required = true, value_name = "COMMAND")]
+    pub(crate) command: Vec<OsString>,
+}
+
+impl LockArgs {
+    /// Maximum time to wait for the lock.
+    pub(crate) fn wait(&self) -> Duration {
+        let lease = if self.on.is_empty() { Duration::ZERO } else { self.ttl.duration() };
+        self.wait.unwrap_or(DEFAULT_WAIT.max(lease + lease / 4))
+    }
+
+    /// The request for the lock of a cluster.
+    pub(crate) fn request(&self) -> Request {
+        let request = match self.semaphore {
+            Some(limit) => Request::semaphore(&self.name, limit),
+            None if self.shared => Request::shared(&self.name),
+            None => Request::exclusive(&self.name),
+        };
+        match &self.value {
+            Some(value) => request.value(value),
+            // The arguments of the command may hold secrets.
+            None => request.program(self.command.first().cloned().unwrap_or_default()),
+        }
+    }
+
+    /// How long before the end of the lease the command is stopped. Ends the program if `--grace` is too
+    /// long.
+    pub(crate) fn grace(&self) -> Duration {
+        let (ttl, grace) = (self.ttl.duration(), self.grace.unwrap_or(self.ttl.duration() / 3));
+        if grace > ttl / 2 {
+            let (grace, ttl) = (humantime::format_duration(grace), humantime::format_duration(2 * grace));
+            let message =
+                format!("--grace {grace} leaves too little time for renewals; use --ttl {ttl} or more\n");
+            clap::Error::raw(ErrorKind::ValueValidation, message).with_cmd(&Arguments::command()).exit();
+        }
+        match self.on_lost {
+            OnLost::Stop => grace,
+            OnLost::Continue => Duration::ZERO,
+        }
+    }
+}
+
+#[derive(Debug, Args)]
+#[command(mut_args(|argument| match argument.get_id().as_str() {
+    "on" | "shared" | "semaphore" => argument.hide(true),
+    "wait" => argument.help("Maximum time to wait [default: no limit]").long_help(None::<&str>),
+    _ => argument,
+}))]
+pub(crate) struct ElectArgs {
+    /// What others see while this process leads, such as its address: up to 128 bytes.
+    #[arg(long, conflicts_with_all = ["on", "shared", "semaphore"])]
+    value: String,
+    #[command(flatten)]
+    lock: LockArgs,
+}
+
+impl From<ElectArgs> for LockArgs {
+    fn from(ElectArgs { value, lock }: ElectArgs) -> Self {
+        Self { value: Some(value), wait: lock.wait.or(Some(Duration::MAX)), ..lock }
+    }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct GuardArgs {
+    /// End of the lease, in milliseconds since the start of the machine.
+    pub(crate) deadline: u64,
+    #[arg(last = true)]
+    pub(crate) command: Vec<OsString>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct LocksArgs {
+    /// Only locks whose names begin with this.
+    #[arg(default_value = "")]
+    pub(crate) prefix: String,
+    #[command(flatten)]
+    pub(crate) list: StatusArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct WatchArgs {
+    /// Name of the lock or election, 1 to 64 bytes.
+    #[arg(value_parser = lock_name)]
+    pub(crate) name: String,
+    #[command(flatten)]
+    pub(crate) nodes: Nodes,
+    /// Output format [default: text].
+    #[arg(short, long, value_name = "FORMAT")]
+    pub(crate) output: Option<Output>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum OnLost {
+    /// It gets SIGTERM, and SIGKILL after --grace.
+    Stop,
+    /// It continues. What it writes to must check the token.
+    Continue,
+}
+
+fn lock_name(name: &str) -> Result<String, String> {
+    match name.len() {
+        1..=<Name>::LONGEST => Ok(name.to_owned()),
+        bytes => Err(format!("the name has {bytes} bytes; it must have 1 to {}", <Name>::LONGEST)),
+    }
+}
+
+fn ttl(duration: &str) -> Result<Ttl, String> {
+    let duration = humantime::parse_duration(duration).map_err(|error| error.to_string())?;
+    // `LOCK.OPEN` takes milliseconds: a longer lease here would outlive the one in the cluster.
+    let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    Ttl::new(Duration::from_millis(millis))
+        .ok_or_else(|| "a lease duration must be between 1ms and 1day".to_owned())
+}

@@ -1,0 +1,208 @@
+//! Arguments of the commands that prepare and run nodes.
+
+use super::{ClusterMembers, DEFAULT_GROUPS, host_port, id, peer_address, plan};
+use crate::cli::endpoint::DEFAULT_ENDPOINT;
+use crate::cli::security::Security;
+use clap::{Args, Subcommand, ValueEnum};
+use quorate::NodeId;
+use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
+use std::time::Duration;
+
+#[derive(Debug, Args)]
+pub(crate) struct ConfigArgs {
+    #[command(subcommand)]
+    pub(crate) command: ConfigCommand,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ConfigCommand {
+    /// Check the names and values in a configuration file.
+    Check {
+        /// File to check.
+        #[arg(value_name = "FILE")]
+        file: PathBuf,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct DevArgs {
+    /// Number of nodes.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
+    pub(crate) nodes: u16,
+    /// Number of groups that share the keys and locks. Cannot be changed later.
+    #[arg(long, default_value_t = DEFAULT_GROUPS)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=quorate_frontend::GROUPS))]
+    pub(crate) groups: u64,
+    /// Data directory of the cluster.
+    #[arg(long, default_value = "quorate-data", value_name = "DIR")]
+    pub(crate) data: PathBuf,
+    /// Client port of the first node; the other nodes use the next ports.
+    #[arg(long, default_value_t = 7411, value_parser = clap::value_parser!(u16).range(1..=65_000))]
+    pub(crate) port: u16,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ServeArgs {
+    /// TOML file with other options of this command, such as `data = "/var/lib/quorate"`.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) config: Option<PathBuf>,
+    /// ID of this node; one of those in --cluster.
+    #[arg(long, value_parser = id, value_name = "N")]
+    pub(crate) id: Option<NodeId>,
+    /// The nodes that start a new cluster, with the address at which each accepts its peers.
+    ///
+    /// The cluster begins when three or more listed nodes all meet without data. A smaller one begins with
+    /// `quorate init`.
+    #[arg(long, value_name = "1=HOST:PORT,2=HOST:PORT,...")]
+    pub(crate) cluster: Option<ClusterMembers>,
+    /// Client addresses of a running cluster that this new node joins.
+    ///
+    /// The node gets an ID, copies the data, and then becomes a voter. If its --peer-address is that of an
+    /// earlier node, it replaces that node.
+    #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
+    #[arg(value_parser = host_port, conflicts_with_all = ["cluster", "id"])]
+    pub(crate) join: Option<Vec<String>>,
+    #[command(flatten)]
+    pub(crate) joining: JoinOptions,
+    /// Address at which the other nodes reach this one. Needed with --join, and later if it has changed.
+    #[arg(long, value_parser = peer_address, value_name = "HOST:PORT", conflicts_with = "cluster")]
+    pub(crate) peer_address: Option<String>,
+    /// Address on which this node listens for its peers, if it is not the one that they use: in a container,
+    /// or behind a router.
+    #[arg(long, value_parser = host_port, value_name = "HOST:PORT")]
+    pub(crate) peer_listen: Option<String>,
+    /// Address for clients.
+    #[arg(long, value_parser = host_port, value_name = "HOST:PORT")]
+    pub(crate) listen: Option<String>,
+    /// Address at which clients reach this node, if it is not --listen: in a container, or behind a router.
+    #[arg(long, value_parser = host_port, value_name = "HOST:PORT")]
+    pub(crate) advertise: Option<String>,
+    /// Format of the log on standard error. With RUST_LOG=warn, it has only lines that need an operator.
+    #[arg(long, default_value = "text", value_name = "FORMAT")]
+    pub(crate) log: LogFormat,
+    /// Address for a status page, health checks and metrics, such as 7611 for port 7611 of loopback.
+    ///
+    /// Plain HTTP: /, /livez, /readyz and /metrics. They contain no keys or values. Names of locks are shown
+    /// on the machine of the node only.
+    #[arg(long, value_parser = http_address, value_name = "[HOST:]PORT")]
+    pub(crate) http: Option<String>,
+    /// Data directory of this node.
+    #[arg(long, value_name = "DIR")]
+    pub(crate) data: PathBuf,
+    /// Time after which a spare replaces a silent node [default: 10m].
+    #[arg(long, value_parser = humantime::parse_duration, value_name = "DURATION")]
+    pub(crate) replace_after: Option<Duration>,
+    /// If this node was removed, join as a new member and replace its old data.
+    ///
+    /// For pods that are scaled down and up with their volumes. A node that is removed while it runs still
+    /// stops.
+    #[arg(long)]
+    pub(crate) rejoin: bool,
+    /// Shortest time without a leader after which a node begins an election [default: 300ms].
+    ///
+    /// The timeout grows by itself with round trips and syncs, up to 5 s. Set it for pauses that a node
+    /// cannot measure. Use the same value on all nodes.
+    #[arg(long, value_parser = election_timeout, value_name = "DURATION")]
+    pub(crate) election_timeout: Option<Duration>,
+    /// Size of the log that a leader keeps on disk for a node that it fills with a copy of the data.
+    ///
+    /// A node that lacks more gets another copy. Each group gets an equal share. The log takes up to a
+    /// quarter more, plus up to 4 KiB for each sync, and less if the disk is almost full.
+    #[arg(long, default_value_t = quorate_frontend::LOG_BYTES >> 20)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..1 << 30), value_name = "MIB")]
+    pub(crate) log_on_disk: u64,
+    /// Number of groups that share the keys and locks. The same on all nodes; cannot be changed later
+    /// [default: 1].
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=quorate_frontend::GROUPS))]
+    pub(crate) groups: Option<u64>,
+    /// Allow addresses other than loopback without certificates and a password, now and at later starts, up
+    /// to one with --insecure=false. Anyone who can connect has full access.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    pub(crate) insecure: Option<bool>,
+    #[command(flatten)]
+    pub(crate) security: Security,
+    /// Maximum number of client connections; lower if the limit of open files (`ulimit -n`) requires it.
+    #[arg(long, default_value_t = quorate_server::MAX_CONNECTIONS, value_name = "NUMBER")]
+    pub(crate) connections: usize,
+    /// Disconnect clients that have sent nothing for this long, unless they wait for a lock [default: never].
+    #[arg(long, value_parser = plan::positive_duration, value_name = "DURATION")]
+    pub(crate) idle_timeout: Option<Duration>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct InitArgs {
+    #[command(flatten)]
+    pub(crate) node: NodeArgs,
+    /// Number of groups that share the keys and locks. Cannot be changed later.
+    #[arg(long, default_value_t = DEFAULT_GROUPS)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=quorate_frontend::GROUPS))]
+    pub(crate) groups: u64,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct JoinArgs {
+    /// Client addresses of the cluster's nodes. If one does not answer, the next is used.
+    #[arg(id = "join", required = true, value_name = "HOST:PORT,...", value_delimiter = ',')]
+    #[arg(value_parser = host_port)]
+    pub(crate) contacts: Vec<String>,
+    #[command(flatten)]
+    pub(crate) options: JoinOptions,
+    #[command(flatten)]
+    pub(crate) node: NodeArgs,
+}
+
+/// The role of a node that joins a running cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Args, Serialize, Deserialize)]
+pub(crate) struct JoinOptions {
+    /// The node to remove once this one has its data.
+    #[arg(long, value_parser = id, value_name = "N", requires = "join")]
+    pub(crate) replace: Option<NodeId>,
+    /// Copy the data but do not vote, until this node replaces one that is silent for long.
+    #[arg(long, requires = "join", conflicts_with = "replace")]
+    pub(crate) spare: bool,
+}
+
+/// The data directory of a new node, and its addresses.
+#[derive(Debug, Args)]
+pub(crate) struct NodeArgs {
+    /// Data directory of the node.
+    #[arg(long, value_name = "DIR")]
+    pub(crate) data: PathBuf,
+    /// Address for clients.
+    #[arg(long, default_value = DEFAULT_ENDPOINT, value_parser = host_port, value_name = "HOST:PORT")]
+    pub(crate) listen: String,
+    /// Address at which the other nodes reach this one.
+    #[arg(long, default_value = "127.0.0.1:7511", value_parser = peer_address, value_name = "HOST:PORT")]
+    pub(crate) peer_address: String,
+    /// Address at which clients reach the node, if it is not --listen: in a container, or behind a router.
+    #[arg(long, value_parser = host_port, value_name = "HOST:PORT")]
+    pub(crate) advertise: Option<String>,
+    #[command(flatten)]
+    pub(crate) security: Security,
+}
+
+/// Format of the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum LogFormat {
+    /// Lines for people.
+    Text,
+    /// One JSON object a line.
+    Json,
+}
+
+fn election_timeout(text: &str) -> Result<Duration, String> {
+    let allowed = Duration::from_millis(20)..=Duration::from_secs(60);
+    let timeout = humantime::parse_duration(text).map_err(|error| error.to_string())?;
+    if allowed.contains(&timeout) {
+        Ok(timeout)
+    } else {
+        Err("the timeout is between 20ms and 1m".to_owned())
+    }
+}
+
+/// An address, or a port of loopback.
+fn http_address(address: &str) -> Result<String, String> {
+    let is_port = address.parse::<u16>().is_ok();
+    host_port(&if is_port { format!("127.0.0.1:{address}") } else { address.to_owned() })
+}

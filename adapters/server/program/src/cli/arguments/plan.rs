@@ -1,0 +1,82 @@
+//! Arguments of `quorate plan`.
+
+use super::Output;
+use crate::cli::scalability::{Scalability, fit_measurements};
+use clap::Args;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// Failures that the largest cluster survives.
+const MAX_SURVIVED: i64 = (quorate_frontend::MAX_MEMBERS as i64 - 1) / 2;
+
+#[derive(Debug, Args)]
+pub(crate) struct PlanArgs {
+    /// Requests a second.
+    #[arg(long, value_parser = rate, allow_hyphen_values = true, value_name = "NUMBER")]
+    pub(crate) rate: f64,
+    /// Part of the requests that write, from 0 to 1.
+    #[arg(long, value_parser = part, allow_hyphen_values = true, value_name = "PART")]
+    pub(crate) writes: f64,
+    /// Time within which 99 % of the requests should be complete.
+    #[arg(long, value_parser = positive_duration, allow_hyphen_values = true, value_name = "DURATION")]
+    pub(crate) p99: Duration,
+    /// Number of nodes that may fail at the same time.
+    #[arg(long, default_value_t = 1)]
+    #[arg(value_parser = clap::value_parser!(u16).range(0..=MAX_SURVIVED), allow_hyphen_values = true)]
+    pub(crate) survive: u16,
+    /// Mean size of a value.
+    #[arg(long, default_value_t = 256)]
+    #[arg(value_parser = clap::value_parser!(u32).range(0..=512 << 10), value_name = "BYTES")]
+    pub(crate) value_bytes: u32,
+    /// Round trip between two nodes. `ping` shows it.
+    #[arg(long, default_value = "500us", value_parser = positive_duration, value_name = "DURATION")]
+    pub(crate) round_trip: Duration,
+    /// Time that a disk takes to sync, in 99 of 100 cases.
+    #[arg(long, default_value = "320us", value_parser = positive_duration, value_name = "DURATION")]
+    pub(crate) sync_time: Duration,
+    /// Measure the sync time of the disk with this directory.
+    #[arg(long, value_name = "DIR", conflicts_with = "sync_time")]
+    pub(crate) measure: Option<PathBuf>,
+    /// Core time of a write on the node that serves it and leads its group.
+    #[arg(long, default_value = "65us", value_parser = core_time, value_name = "DURATION")]
+    pub(crate) write_time: Duration,
+    /// Core time of a read on such a node.
+    #[arg(long, default_value = "35us", value_parser = core_time, value_name = "DURATION")]
+    pub(crate) read_time: Duration,
+    /// Rates that your cluster reached with different numbers of clients, at least six: a CSV file, or a
+    /// list.
+    ///
+    /// The universal scalability law is fitted to them, which shows the highest rate.
+    #[arg(long, value_parser = fit_measurements, value_name = "FILE|CLIENTS=RATE,...")]
+    pub(crate) measured: Option<Scalability>,
+    /// Output format [default: table].
+    #[arg(short, long, value_name = "FORMAT")]
+    pub(crate) output: Option<Output>,
+}
+
+fn rate(number: &str) -> Result<f64, String> {
+    match number.parse() {
+        Ok(rate) if rate > 0.0 && rate <= 1e7 => Ok(rate),
+        Ok(_) | Err(_) => Err("give requests a second, above 0 and up to 10000000, such as 20000".to_owned()),
+    }
+}
+
+fn part(number: &str) -> Result<f64, String> {
+    match number.parse() {
+        Ok(part @ 0.0..=1.0) => Ok(part),
+        Ok(_) | Err(_) => Err("give a part from 0 (reads only) to 1 (writes only), such as 0.3".to_owned()),
+    }
+}
+
+pub(super) fn positive_duration(duration: &str) -> Result<Duration, String> {
+    match humantime::parse_duration(duration) {
+        Ok(duration) if duration > Duration::ZERO && duration <= Duration::from_secs(3600) => Ok(duration),
+        Ok(_) | Err(_) => Err("give a duration above 0 and up to 1h, such as 5ms or 300us".to_owned()),
+    }
+}
+
+fn core_time(duration: &str) -> Result<Duration, String> {
+    let duration = positive_duration(duration)?;
+    let is_plausible = duration <= Duration::from_millis(10);
+    is_plausible.then_some(duration).ok_or_else(|| "a request takes less than 10ms of a core".to_owned())
+}

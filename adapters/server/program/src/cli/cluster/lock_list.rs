@@ -1,0 +1,127 @@
+//! `quorate locks` and `quorate watch`: who holds locks, and who waits for them.
+
+use crate::cli::arguments::{LocksArgs, Output, WatchArgs};
+use crate::cli::error::BoxError;
+use quorate_server_client::{Client, HeldLock, Participant};
+use serde_json::{Value, json};
+use std::io::{self, Write};
+use std::time::Duration;
+
+/// Maximum number of locks in a list.
+const MAX_LISTED: usize = 1000;
+
+/// Lists the held locks.
+pub(crate) async fn list(arguments: &LocksArgs) -> Result<(), BoxError> {
+    let locks = Client::connect_with(vec![arguments.list.contact.node()?.client()?])
+        .await?
+        .locks(&arguments.prefix)
+        .await?;
+    match arguments.list.output {
+        Some(Output::Json) => println!("{}", Value::from_iter(locks.iter().map(lock_json))),
+        None => {
+            println!("{}", format_row(["state", "mode", "token", "session", "since", "lock  value"]));
+            locks.iter().flat_map(rows).for_each(|row| println!("{row}"));
+        }
+    }
+    if locks.len() == MAX_LISTED {
+        eprintln!("quorate: there may be more locks; list those with a prefix: `quorate locks PREFIX`");
+    }
+    Ok(())
+}
+
+/// Prints the holders of a lock after each change.
+pub(crate) async fn watch(arguments: &WatchArgs) -> Result<(), BoxError> {
+    let mut observer = Client::connect_with(arguments.nodes.clients()?).await?.observe(&arguments.name);
+    loop {
+        let holders = observer.next().await?;
+        let line = match arguments.output {
+            Some(Output::Json) => Value::from_iter(holders.iter().map(participant_json)).to_string(),
+            None if holders.is_empty() => "free".to_owned(),
+            None => {
+                let holder = |holder: &Participant| {
+                    format!("{} {}", number(holder.token), holder.value).trim_end().to_owned()
+                };
+                holders.iter().map(holder).collect::<Vec<_>>().join(", ")
+            }
+        };
+        writeln!(io::stdout(), "{line}")?;
+    }
+}
+
+fn lock_json(lock: &HeldLock) -> Value {
+    json!({
+        "name": lock.name,
+        "holder_count": lock.holder_count,
+        "holders": Value::from_iter(lock.holders.iter().map(participant_json)),
+        "waiter_count": lock.waiter_count,
+        "waiters": Value::from_iter(lock.waiters.iter().map(participant_json)),
+    })
+}
+
+fn participant_json(participant: &Participant) -> Value {
+    let Participant { session, token, limit, value, age, .. } = participant;
+    let age_ms = age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
+    json!({ "session": session, "token": token, "limit": limit, "value": value, "age_ms": age_ms })
+}
+
+/// One row for each holder and waiter.
+fn rows(lock: &HeldLock) -> Vec<String> {
+    let row = |participant: &Participant| {
+        let state = if participant.token.is_some() { "holds" } else { "waits" };
+        let mode = match participant.limit {
+            None => "shared".to_owned(),
+            Some(1) => "exclusive".to_owned(),
+            Some(limit) => format!("1 of {limit}"),
+        };
+        let [token, session] = [participant.token, participant.session].map(number);
+        let name = format!("{}  {}", lock.name, participant.value);
+        format_row([state, &mode, &token, &session, &short_duration(participant.age), name.trim_end()])
+    };
+    let more = |count: u64, listed: &[Participant], what| {
+        let hidden = count.saturating_sub(listed.len() as u64);
+        (hidden > 0).then(|| format!("and {hidden} more that {what} {}", lock.name))
+    };
+    let holders = lock.holders.iter().map(row).chain(more(lock.holder_count, &lock.holders, "hold"));
+    holders
+        .chain(lock.waiters.iter().map(row))
+        .chain(more(lock.waiter_count, &lock.waiters, "wait for"))
+        .collect()
+}
+
+/// A row fits 80 columns with a name and a value of 29 bytes together.
+fn format_row([state, mode, token, session, since, lock]: [&str; 6]) -> String {
+    format!("{state}  {mode:<9} {token:>11} {session:>14} {since:>5}  {lock}")
+}
+
+fn number(number: Option<u64>) -> String {
+    number.map_or_else(|| "-".to_owned(), |number| number.to_string())
+}
+
+/// A duration in its largest unit that has at least two of it.
+fn short_duration(duration: Option<Duration>) -> String {
+    let Some(seconds) = duration.map(|duration| duration.as_secs()) else { return "-".to_owned() };
+    match [(86_400, 'd'), (3_600, 'h'), (60, 'm')].into_iter().find(|(unit, _)| seconds >= 2 * unit) {
+        Some((unit, name)) => format!("{}{name}", seconds / unit),
+        None => format!("{seconds}s"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_are_short() {
+        for (seconds, text) in [(0, "0s"), (119, "119s"), (120, "2m"), (7_200, "2h"), (172_800, "2d")] {
+            assert_eq!(short_duration(Some(Duration::from_secs(seconds))), text);
+        }
+        assert_eq!(short_duration(None), "-");
+    }
+
+    #[test]
+    fn rows_fit_80_columns() {
+        let row =
+            format_row(["holds", "exclusive", "99999999999", &"9".repeat(14), "9999d", &"x".repeat(29)]);
+        assert_eq!(row.len(), 80);
+    }
+}

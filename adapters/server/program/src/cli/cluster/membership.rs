@@ -1,0 +1,155 @@
+//! `quorate members`: lists the members of a cluster and changes them.
+
+use crate::cli::arguments::{MembersArgs, MembersCommand, Output, StatusArgs};
+use crate::cli::client::{field, items, send_request, send_request_within, text, transfer_leaderships};
+use crate::cli::endpoint::Endpoint;
+use crate::cli::error::BoxError;
+use quorate::NodeId;
+use quorate_frontend::NodeMembership;
+use std::time::{Duration, Instant};
+
+/// Time limit for a change of the list; longer than the node's own timeout, so that its error arrives.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time that a command waits until all groups have made a change.
+const COMPLETION_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time that `transfer` waits for the elections.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// States after a complete change.
+const MEMBER: &str = "member";
+const LEARNER: &str = "learner";
+const REMOVED: &str = "removed";
+
+/// Lists the members, or changes them.
+pub(crate) async fn run(arguments: &MembersArgs) -> Result<(), BoxError> {
+    match &arguments.command {
+        None => list(&arguments.list).await,
+        Some(MembersCommand::Remove { node, contact }) => {
+            change(&contact.node()?, &["QUORATE.REMOVE", &node.get().to_string()], *node, REMOVED).await
+        }
+        Some(MembersCommand::Replace { node, spare, contact }) => {
+            let [replaced, spare_id] = [node, spare].map(|id| id.get().to_string());
+            change(&contact.node()?, &["QUORATE.PROMOTE", &spare_id, &replaced], *node, REMOVED).await
+        }
+        Some(MembersCommand::Promote { node, contact }) => {
+            change(&contact.node()?, &["QUORATE.PROMOTE", &node.get().to_string()], *node, MEMBER).await
+        }
+        Some(MembersCommand::Demote { node, contact }) => {
+            change(&contact.node()?, &["QUORATE.DEMOTE", &node.get().to_string()], *node, LEARNER).await
+        }
+        Some(MembersCommand::Leadership { node, leadership, contact }) => {
+            request_change(&contact.node()?, &["QUORATE.LEADERSHIP", &node.get().to_string(), leadership])
+                .await?;
+            println!("node {}: {leadership} as leader", node.get());
+            Ok(())
+        }
+        Some(MembersCommand::Transfer { node, contact }) => transfer(*node, &contact.node()?).await,
+    }
+}
+
+async fn list(arguments: &StatusArgs) -> Result<(), BoxError> {
+    let nodes = fetch(&arguments.contact.node()?).await?;
+    match arguments.output {
+        Some(Output::Json) => println!("{}", serde_json::to_string(&nodes)?),
+        None => {
+            println!("{}", format_row(["node", "state", "clients", "peers", "as leader"]));
+            for node in &nodes {
+                let client = node.address.as_deref().unwrap_or("-");
+                let leadership = if node.removed { "-" } else { &node.leadership };
+                println!(
+                    "{}",
+                    format_row([&node.id.to_string(), &node.state, client, &node.peer_address, leadership])
+                );
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Sends a request that changes a node, and waits until the node has the state `goal` in all groups. Prints
+/// the progress.
+async fn change(connect: &Endpoint, request: &[&str], changed: NodeId, goal: &str) -> Result<(), BoxError> {
+    let staying = |nodes: &[NodeMembership]| -> Vec<Endpoint> {
+        let staying = nodes.iter().filter(|node| node.id != changed.get() && !node.removed);
+        staying.filter_map(|node| Some(connect.at(node.address.as_ref()?))).collect()
+    };
+    let mut others = staying(&fetch(connect).await?);
+    request_change(connect, request).await?;
+    let (mut contact, started, mut printed) = (connect.clone(), Instant::now(), String::new());
+    loop {
+        let nodes = match fetch(&contact).await {
+            Ok(nodes) => nodes,
+            // A node that was removed stops, and this may be the one.
+            Err(error) => {
+                let unseen =
+                    || format!("the change goes on, and `quorate members` shows how far it is: {error}");
+                contact = others.pop().ok_or_else(unseen)?;
+                continue;
+            }
+        };
+        // A node that has just started lists the members of its snapshot, until it has applied its log.
+        others = staying(&nodes);
+        // A removed node is no longer listed after a while.
+        let node = nodes.iter().find(|node| node.id == changed.get());
+        let state = node.map_or_else(|| REMOVED.to_owned(), |node| node.state.clone());
+        if state != printed {
+            println!("node {}: {state}", changed.get());
+            printed = state;
+        }
+        if printed == goal {
+            return Ok(());
+        }
+        if started.elapsed() > COMPLETION_TIMEOUT {
+            return Err(
+                "not all groups have made the change: they have no majority for it, or a new node is still \
+                        copying its data; they go on with it, and `quorate members` shows the progress"
+                    .into(),
+            );
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn request_change(connect: &Endpoint, request: &[&str]) -> Result<(), String> {
+    let changed = send_request_within(CHANGE_TIMEOUT, connect, request).await;
+    changed.map(drop).map_err(|error| format!("{connect}: {error}"))
+}
+
+/// Asks all nodes to transfer the leadership of their groups to one node.
+async fn transfer(to: NodeId, connect: &Endpoint) -> Result<(), BoxError> {
+    let nodes = fetch(connect).await?;
+    let number = to.get().to_string();
+    let target = nodes.iter().find(|node| node.id == to.get() && node.state == MEMBER);
+    let target =
+        target.ok_or_else(|| format!("node {number} does not vote; `quorate members` lists the members"))?;
+    let address = target.address.as_deref();
+    let target = connect.at(address.ok_or_else(|| format!("the address of node {number} is unknown"))?);
+    let started = Instant::now();
+    loop {
+        let status =
+            send_request(&target, &["QUORATE.STATUS"]).await.map_err(|error| format!("{target}: {error}"))?;
+        let groups = field(&status, "groups").and_then(items).unwrap_or_default();
+        let leads = |group: &&_| field(group, "role").and_then(text).as_deref() == Some("leader");
+        let led = groups.iter().filter(leads).count();
+        if led == groups.len() || started.elapsed() > TRANSFER_TIMEOUT {
+            println!("node {number} leads {led} of {} groups", groups.len());
+            return Ok(());
+        }
+        transfer_leaderships(connect, to.get()).await?;
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+pub(crate) async fn fetch(connect: &Endpoint) -> Result<Vec<NodeMembership>, BoxError> {
+    let reply = send_request_within(CHANGE_TIMEOUT, connect, &["QUORATE.NODES"])
+        .await
+        .map_err(|error| format!("{connect}: {error}"))?;
+    let nodes = text(&reply).and_then(|text| serde_json::from_str(&text).ok());
+    nodes.ok_or_else(|| format!("{connect}: unexpected reply; is this a quorate node?").into())
+}
+
+/// A row fits 80 columns with any IPv4 addresses.
+fn format_row([node, state, clients, peers, leadership]: [&str; 5]) -> String {
+    format!("{node:>4}  {state:<15}  {clients:<21}  {peers:<21}  {leadership}")
+}

@@ -1,0 +1,105 @@
+//! Nodes and their groups, as rows of a table and as JSON.
+
+use quorate::raft::Status;
+use quorate::{GroupId, NodeId};
+use quorate_frontend::DiskStatus;
+use quorate_server::GroupStatus;
+use serde::Serialize;
+
+/// A node, as `status` and `dev` show it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub(crate) struct NodeStatus {
+    pub(crate) id: u64,
+    /// Address for clients, if known.
+    pub(crate) address: Option<String>,
+    pub(crate) reachable: bool,
+    /// The node restarted without data that its peers remember. It neither votes nor counts.
+    pub(crate) data_lost: bool,
+    /// The disk, if known.
+    pub(crate) disk: Option<DiskStatus>,
+    /// Empty if the node cannot be reached.
+    pub(crate) groups: Vec<GroupStatus>,
+}
+
+impl NodeStatus {
+    /// A node that does not answer.
+    pub(crate) const fn unreachable(id: u64, address: Option<String>) -> Self {
+        Self { id, address, reachable: false, data_lost: false, disk: None, groups: Vec::new() }
+    }
+
+    /// A node of this process that does not run, with the status it had before.
+    pub(crate) fn stopped(id: NodeId, role: &str, groups: &[(GroupId, Status)], address: &str) -> Self {
+        let mut node = Self::of(id, groups, address);
+        for group in &mut node.groups {
+            (group.role, group.leader) = (role.to_owned(), None);
+        }
+        node
+    }
+
+    /// A node of this process.
+    pub(crate) fn of(id: NodeId, groups: &[(GroupId, Status)], address: &str) -> Self {
+        let (id, address) = (id.get(), Some(address.to_owned()));
+        Self {
+            id,
+            address,
+            reachable: true,
+            data_lost: false,
+            disk: None,
+            groups: groups.iter().map(|(group, status)| GroupStatus::new(*group, status)).collect(),
+        }
+    }
+}
+
+/// Column names of [`status_rows`].
+pub(crate) fn table_heading() -> String {
+    format_row(["group", "node", "role", "term", "leader", "commit", "applied", "address"])
+}
+
+/// One row for each group of each node, by group; then one for each node that cannot be reached.
+pub(crate) fn status_rows(nodes: &[NodeStatus]) -> Vec<String> {
+    let mut rows: Vec<_> =
+        nodes.iter().flat_map(|node| node.groups.iter().map(move |group| (group, node))).collect();
+    rows.sort_by_key(|(group, node)| (group.group, node.id));
+    let address = |node: &NodeStatus| node.address.clone().unwrap_or("-".to_owned());
+    let reachable = rows.into_iter().map(|(group, node)| {
+        let leader = group.leader.map_or("-".to_owned(), |leader| leader.to_string());
+        let numbers = [group.group, node.id, group.term, group.commit, group.applied];
+        let [number, id, term, commit, applied] = numbers.map(|number| number.to_string());
+        format_row([&number, &id, &group.role, &term, &leader, &commit, &applied, &address(node)])
+    });
+    let unreachable = nodes.iter().filter(|node| !node.reachable).map(|node| {
+        let role = if node.data_lost { "data lost" } else { "unreachable" };
+        format_row(["-", &node.id.to_string(), role, "-", "-", "-", "-", &address(node)])
+    });
+    reachable.chain(unreachable).collect()
+}
+
+/// A row fits 80 columns with any IPv4 address.
+fn format_row([group, node, role, term, leader, commit, applied, address]: [&str; 8]) -> String {
+    format!("{group:>5} {node:>4}  {role:<13} {term:>4} {leader:>6} {commit:>9} {applied:>9}  {address}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn status_rows_fit_80_columns() {
+        let group = GroupStatus {
+            group: 63,
+            role: "pre-candidate".to_owned(),
+            term: 9_999,
+            leader: Some(9),
+            commit: 999_999_999,
+            applied: 999_999_999,
+        };
+        let address = Some("192.168.100.200:65535".to_owned());
+        let reachable = NodeStatus { groups: vec![group], ..NodeStatus::unreachable(1, address.clone()) };
+        let nodes = [NodeStatus { reachable: true, ..reachable }, NodeStatus::unreachable(2, address)];
+        let rows = status_rows(&nodes);
+        assert_eq!(rows.len(), 2);
+        for row in rows.iter().chain([&table_heading()]) {
+            assert!(row.len() <= 80, "{} columns: {row}", row.len());
+        }
+    }
+}

@@ -1,0 +1,347 @@
+//! `quorate status`: requests the status of each node and prints it.
+
+use crate::cli::arguments::{Output, StatusArgs, StatusWatchArgs};
+use crate::cli::client::{fetch_members, field, items, no_member_answers, number, send_request, text};
+use crate::cli::cluster::show::{NodeStatus, status_rows, table_heading};
+use crate::cli::endpoint::Endpoint;
+use crate::cli::error::BoxError;
+use crate::cli::terminal::LiveText;
+use futures_util::future::join_all;
+use quorate::raft;
+use quorate_frontend::DiskStatus;
+use quorate_server::GroupStatus;
+use redis_protocol::resp2::types::OwnedFrame;
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Write};
+use std::process::ExitCode;
+use std::time::Duration;
+
+/// Exit status if writes fail.
+const NO_WRITES_STATUS: u8 = 3;
+/// Pause between two looks at the nodes.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Output of `quorate status -o json`.
+#[derive(Debug, Serialize)]
+struct ClusterStatus {
+    groups: Vec<GroupLeader>,
+    nodes: Vec<NodeStatus>,
+    redundancy: Option<Redundancy>,
+    #[serde(flatten)]
+    findings: Findings,
+}
+
+/// What the nodes report about each other.
+#[derive(Debug, Default, Serialize)]
+struct Findings {
+    #[serde(skip)]
+    lost: BTreeSet<u64>,
+    #[serde(skip)]
+    voters: BTreeSet<u64>,
+    differing_states: BTreeSet<DifferingStates>,
+    /// Nodes that have committed entries that their leader lacks.
+    diverged_nodes: BTreeSet<u64>,
+    /// Peer addresses at which nodes of other clusters run.
+    other_clusters: BTreeSet<String>,
+    /// Peer addresses at which nodes run that descend from other copies of the directories.
+    other_histories: BTreeSet<String>,
+    stalls: Vec<Stall>,
+    /// Writes that add data are refused, because disks are almost full.
+    refuses_data: bool,
+}
+
+/// A node that cannot commit in a group.
+#[derive(Debug, Serialize)]
+struct Stall {
+    node: u64,
+    group: u64,
+    cause: String,
+}
+
+/// How many voters run.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub(crate) struct Redundancy {
+    voters: usize,
+    running: usize,
+    /// Further voters that can fail without stopping the cluster. `None` without a majority.
+    pub(crate) tolerated_failures: Option<usize>,
+}
+
+impl Redundancy {
+    /// A voter that answers does not count if it has lost its data, or stores no entries.
+    fn of(findings: &Findings, nodes: &[NodeStatus]) -> Option<Self> {
+        let Findings { voters, lost, stalls, .. } = findings;
+        let causes = [raft::Stall::Disk, raft::Stall::NoEntries].map(|stall| stall.to_string());
+        let is_stuck = |id| stalls.iter().any(|stall| stall.node == id && causes.contains(&stall.cause));
+        let answering = nodes.iter().filter(|node| node.reachable).map(|node| node.id);
+        let running =
+            answering.filter(|id| voters.contains(id) && !lost.contains(id) && !is_stuck(*id)).count();
+        (!voters.is_empty()).then(|| Self::new(voters.len(), running))
+    }
+
+    pub(crate) const fn new(voters: usize, running: usize) -> Self {
+        Self { voters, running, tolerated_failures: running.checked_sub(voters / 2 + 1) }
+    }
+
+    /// `None` if all voters run.
+    pub(crate) fn summary(self) -> Option<String> {
+        let Self { voters, running, tolerated_failures } = self;
+        let consequence = match tolerated_failures {
+            None => "no majority".to_owned(),
+            Some(0) => "the next failure stops the cluster".to_owned(),
+            Some(count) => format!("{count} more can fail"),
+        };
+        (running < voters).then(|| format!("{running} of {voters} voters run: {consequence}"))
+    }
+
+    fn warning(self) -> Option<String> {
+        Some(format!("\n{}.\nSee `quorate explain Q102`.", self.summary()?))
+    }
+}
+
+/// Two nodes with different states after the same entry of a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+struct DifferingStates {
+    group: u64,
+    nodes: [u64; 2],
+}
+
+#[derive(Debug, Serialize)]
+struct GroupLeader {
+    group: u64,
+    /// Leader of the latest term.
+    leader: Option<u64>,
+}
+
+/// The status as it is printed.
+struct Report {
+    text: String,
+    /// The cluster works, but some voters are down. For standard error, so that scripts get the table alone.
+    warning: Option<String>,
+    /// Success if all groups can be used.
+    exit_code: ExitCode,
+}
+
+/// Prints the status of all nodes that the connected one lists, once or until the command is stopped.
+pub(crate) async fn run(arguments: &StatusWatchArgs) -> Result<ExitCode, BoxError> {
+    if !arguments.watch {
+        let Report { text, warning, exit_code } = report(&arguments.status).await?;
+        println!("{text}");
+        warning.iter().for_each(|warning| eprintln!("{warning}"));
+        return Ok(exit_code);
+    }
+    let screen = LiveText::open();
+    loop {
+        let text = match report(&arguments.status).await {
+            Ok(Report { text, warning, .. }) => Vec::from_iter([text].into_iter().chain(warning)).join("\n"),
+            Err(error) => error.to_string(),
+        };
+        match &screen {
+            Some(screen) => screen.show(&[text]),
+            None => writeln!(io::stdout(), "{text}")?,
+        }
+        tokio::time::sleep(WATCH_INTERVAL).await;
+    }
+}
+
+async fn report(arguments: &StatusArgs) -> Result<Report, BoxError> {
+    let StatusArgs { contact, output } = arguments;
+    let node = contact.node()?;
+    let members = fetch_members(&node).await?;
+    let fetch = async |node: &Endpoint| send_request(node, &["QUORATE.STATUS"]).await.ok();
+    let cluster = fetch(&node).await.and_then(|reply| text(field(&reply, "cluster")?));
+    let replies = members.iter().map(async |(_, address)| fetch(&node.at(address.as_ref()?)).await);
+    let (mut nodes, mut findings) = (Vec::new(), Findings::default());
+    for ((id, address), reply) in members.iter().zip(join_all(replies).await) {
+        // Another node may listen at this address by now.
+        let is_member = |reply: &OwnedFrame| {
+            field(reply, "id").and_then(number) == Some(*id)
+                && field(reply, "cluster").and_then(text) == cluster
+        };
+        let silent = NodeStatus::unreachable(*id, address.clone());
+        let answered =
+            reply.filter(is_member).and_then(|reply| parse_node_status(&reply, &silent, &mut findings));
+        nodes.push(answered.unwrap_or(silent));
+    }
+    if !nodes.iter().any(|node| node.reachable) {
+        return Err(no_member_answers(&node, &members).into());
+    }
+    for node in &mut nodes {
+        node.data_lost = findings.lost.contains(&node.id);
+    }
+    let (groups, redundancy) = (group_leaders(&nodes), Redundancy::of(&findings, &nodes));
+    let leaderless: Vec<_> =
+        groups.iter().filter(|group| group.leader.is_none()).map(|group| group.group.to_string()).collect();
+    let has_two_histories = !findings.diverged_nodes.is_empty()
+        || !findings.other_clusters.is_empty()
+        || !findings.other_histories.is_empty();
+    let leads =
+        |stall: &Stall| groups.iter().any(|it| (it.group, it.leader) == (stall.group, Some(stall.node)));
+    let takes_writes = leaderless.is_empty() && !findings.refuses_data && !findings.stalls.iter().any(leads);
+    let exit_code = match takes_writes {
+        false => ExitCode::from(NO_WRITES_STATUS),
+        true if has_two_histories => ExitCode::FAILURE,
+        true => ExitCode::SUCCESS,
+    };
+    let warning =
+        redundancy.filter(|_| output.is_none() && leaderless.is_empty()).and_then(Redundancy::warning);
+    let lines = match output {
+        Some(Output::Json) => {
+            vec![serde_json::to_string(&ClusterStatus { groups, nodes, redundancy, findings })?]
+        }
+        None => {
+            let problems = problems(&nodes, &leaderless, &findings);
+            [table_heading()].into_iter().chain(status_rows(&nodes)).chain(problems).collect()
+        }
+    };
+    Ok(Report { text: lines.join("\n"), warning, exit_code })
+}
+
+/// What an operator should know, and what to do about it.
+fn problems(nodes: &[NodeStatus], leaderless: &[String], findings: &Findings) -> Vec<String> {
+    let mut lines = Vec::new();
+    if !leaderless.is_empty() {
+        lines.push(format!(
+            "\nno leader in group {}: {} of {} nodes answer. A leader needs a majority of the voters.\n\
+             Until there is one, the keys and locks of the group cannot be used.",
+            leaderless.join(", "),
+            nodes.iter().filter(|node| node.reachable).count(),
+            nodes.len()
+        ));
+    }
+    // One line for each node is enough, and the lack of a leader was named above.
+    let lacks_leader = raft::Stall::NoLeader.to_string();
+    let led = findings.stalls.iter().filter(|stall| stall.cause != lacks_leader);
+    for (node, Stall { group, cause, .. }) in BTreeMap::from_iter(led.rev().map(|stall| (stall.node, stall)))
+    {
+        lines.push(format!("\nnode {node} cannot commit in group {group}:\n{}.", cause.replace(": ", ":\n")));
+    }
+    for node in nodes.iter().filter(|node| node.data_lost) {
+        lines.push(format!(
+            "\nnode {} restarted without its data: its data directory is empty or an old copy.\n\
+             It copies those of the others as soon as they are a majority without it. If its\n\
+             latest directory exists, start it with that (is the volume mounted?).",
+            node.id
+        ));
+    }
+    if !leaderless.is_empty() && nodes.iter().any(|node| node.data_lost) {
+        lines.push("\nIf a majority has lost its data for good, see `quorate recover --help`.".to_owned());
+    }
+    for node in &findings.diverged_nodes {
+        lines.push(format!(
+            "\nnode {node} has acknowledged data that the others have lost. To keep these,\n\
+             stop all nodes and run `quorate recover --from` with its directory. To keep\n\
+             what the others have done since, run `quorate members remove {node}`."
+        ));
+    }
+    for address in &findings.other_clusters {
+        lines.push(format!(
+            "\nthe node at {address} belongs to another cluster, with other data and\n\
+             locks. Stop the nodes of the cluster that should not exist, and empty their\n\
+             directories. If both should exist, correct their peer addresses."
+        ));
+    }
+    for address in &findings.other_histories {
+        lines.push(format!(
+            "\nthe node at {address} has another history: copies of data directories\n\
+             have run. Stop the nodes whose data should not count, and empty their\n\
+             directories or keep them off this network."
+        ));
+    }
+    for DifferingStates { group, nodes: [one, other] } in &findings.differing_states {
+        lines.push(format!(
+            "\nnodes {one} and {other} have different data in group {group}: the memory of one may have\n\
+             failed. A node that differs from a majority gets a copy: start all nodes.\n\
+             If no majority agrees, replace the node that you trust less."
+        ));
+    }
+    for (id, disk) in nodes.iter().filter_map(|node| Some((node.id, node.disk.as_ref()?))) {
+        if disk.almost_full {
+            lines.push(format!(
+                "\nnode {id} has {} of {} MiB left on its disk. Writes that add data are refused\n\
+                 while half of the voters or more have too little: delete keys, or free space.",
+                disk.free_bytes >> 20,
+                disk.total_bytes >> 20
+            ));
+        }
+    }
+    lines
+}
+
+fn group_leaders(nodes: &[NodeStatus]) -> Vec<GroupLeader> {
+    let mut leaders = BTreeMap::<u64, Option<(u64, u64)>>::new();
+    for (node, group) in nodes.iter().flat_map(|node| node.groups.iter().map(move |group| (node, group))) {
+        let leader = leaders.entry(group.group).or_default();
+        let leads = (group.role == "leader").then_some((group.term, node.id));
+        *leader = (*leader).max(leads);
+    }
+    let led = leaders.into_iter();
+    led.map(|(group, leader)| GroupLeader { group, leader: leader.map(|(_, node)| node) }).collect()
+}
+
+/// Completes what is known of a node by its reply, and adds what it says about others to `findings`.
+fn parse_node_status(reply: &OwnedFrame, node: &NodeStatus, findings: &mut Findings) -> Option<NodeStatus> {
+    let list = |name| field(reply, name).and_then(items).unwrap_or_default().iter();
+    let groups = list("groups").map(parse_group_status).collect::<Option<_>>()?;
+    findings.voters.extend(list("voters").filter_map(number));
+    findings.lost.extend(list("data-lost").filter_map(number));
+    findings.diverged_nodes.extend(list("diverged").filter_map(number));
+    findings.other_clusters.extend(list("other-clusters").filter_map(text));
+    findings.other_histories.extend(list("other-histories").filter_map(text));
+    findings.stalls.extend(list("stalls").filter_map(|stall| {
+        Some(Stall {
+            node: node.id,
+            group: number(field(stall, "group")?)?,
+            cause: text(field(stall, "cause")?)?,
+        })
+    }));
+    findings.refuses_data |= field(reply, "refuses-data").and_then(number) == Some(1);
+    findings.differing_states.extend(list("state-differs").filter_map(|differing| {
+        let [group, other] = ["group", "node"].map(|name| field(differing, name).and_then(number));
+        Some(DifferingStates { group: group?, nodes: [node.id.min(other?), node.id.max(other?)] })
+    }));
+    let disk = field(reply, "disk").and_then(parse_disk_status);
+    Some(NodeStatus { reachable: true, disk, groups, ..node.clone() })
+}
+
+/// `None` if the node has no disk or has not measured it yet.
+fn parse_disk_status(reply: &OwnedFrame) -> Option<DiskStatus> {
+    let number_of = |name| number(field(reply, name)?);
+    Some(DiskStatus {
+        total_bytes: number_of("total-bytes")?,
+        free_bytes: number_of("free-bytes")?,
+        almost_full: number_of("almost-full")? != 0,
+    })
+}
+
+fn parse_group_status(reply: &OwnedFrame) -> Option<GroupStatus> {
+    let number_of = |name| number(field(reply, name)?);
+    Some(GroupStatus {
+        group: number_of("group")?,
+        role: text(field(reply, "role")?)?,
+        term: number_of("term")?,
+        leader: number_of("leader"),
+        commit: number_of("commit")?,
+        applied: number_of("applied")?,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn voter_that_answers_and_cannot_store_is_no_redundancy() {
+        let nodes =
+            [1, 2, 3, 4, 5].map(|id| NodeStatus { reachable: true, ..NodeStatus::unreachable(id, None) });
+        let stall = |node, cause: raft::Stall| Stall { node, group: 0, cause: cause.to_string() };
+        let findings = Findings {
+            voters: (1..=5).collect(),
+            lost: [1].into(),
+            stalls: vec![stall(2, raft::Stall::Disk), stall(3, raft::Stall::NoLeader)],
+            ..Findings::default()
+        };
+        assert_eq!(Redundancy::of(&findings, &nodes).and_then(|it| it.tolerated_failures), Some(0));
+    }
+}

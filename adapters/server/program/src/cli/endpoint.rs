@@ -1,0 +1,397 @@
+//! The address of a server, with the login and the certificates that it needs.
+
+use clap::builder::TypedValueParser;
+use clap::error::ErrorKind;
+use clap::{Arg, Args};
+use quorate_server_client::Resolver;
+use quorate_tokio::tls::{AUTHORITY_FILE, CERTIFICATE_FILE, KEY_FILE};
+use redis::{ClientTlsConfig, TlsCertificates};
+use std::ffi::OsStr;
+use std::fmt;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use tokio_rustls::TlsConnector;
+
+/// Client address of the first node of `quorate dev`.
+pub(crate) const DEFAULT_ENDPOINT: &str = "127.0.0.1:7411";
+
+/// The form of a URL, for help and errors.
+pub(crate) const FORM: &str = "redis[s]://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]";
+const DEFAULT_PORT: u16 = 6379;
+/// Password for addresses without one. The list of processes does not show it.
+pub(crate) const PASSWORD_VARIABLE: &str = "QUORATE_PASSWORD";
+/// The user of clients that name none.
+const DEFAULT_USER: &str = "default";
+
+/// A server of the Redis protocol. It is printed without the login.
+#[derive(Clone)]
+pub(crate) struct Endpoint {
+    /// `HOST:PORT`.
+    pub(crate) address: String,
+    /// Arguments of `AUTH`: none, a password, or a user and a password.
+    pub(crate) login: Vec<String>,
+    pub(crate) database: u16,
+    encryption: Encryption,
+    resolver: Resolver,
+}
+
+#[derive(Clone)]
+enum Encryption {
+    /// `redis://`
+    Never,
+    /// `HOST:PORT`, until the certificates are known.
+    IfPossible,
+    /// `rediss://`, until the certificates are known.
+    Needed,
+    Tls(TlsConnector, TlsCertificates),
+}
+
+impl Endpoint {
+    /// Parses a URL.
+    pub(crate) fn parse(url: &str) -> Option<Self> {
+        let (encryption, rest) = match url.strip_prefix("rediss://") {
+            Some(rest) => (Encryption::Needed, rest),
+            None => (Encryption::Never, url.strip_prefix("redis://")?),
+        };
+        let (login, rest) = rest.rsplit_once('@').map_or((None, rest), |(login, rest)| (Some(login), rest));
+        let (address, database) = rest.split_once('/').unwrap_or((rest, ""));
+        let login = match login.map(|login| login.split_once(':').unwrap_or((login, ""))) {
+            None => Vec::new(),
+            Some(("", password)) => vec![decode_percent(password)?],
+            Some((user, "")) => vec![decode_percent(user)?, password_from_environment()?],
+            Some((user, password)) => vec![decode_percent(user)?, decode_percent(password)?],
+        };
+        // The colons of an IPv6 address are in brackets.
+        let (host, port) = match address.rsplit_once(':') {
+            Some((host, port)) if !address.ends_with(']') => (host, port.parse().ok()?),
+            _ => (address, DEFAULT_PORT),
+        };
+        let database = if database.is_empty() { 0 } else { database.parse().ok()? };
+        let (address, resolver) = (format!("{host}:{port}"), Resolver::default());
+        (!host.is_empty() && port > 0).then_some(Self { address, login, database, encryption, resolver })
+    }
+
+    /// A node of a cluster, as `HOST:PORT`.
+    pub(crate) fn node(address: &str, password: Option<String>) -> Self {
+        let (address, login, resolver) = (address.to_owned(), Vec::new(), Resolver::default());
+        Self { address, login, database: 0, encryption: Encryption::IfPossible, resolver }
+            .with_login(password)
+    }
+
+    /// Logs in as the default user, if there is a password.
+    fn with_login(self, password: Option<String>) -> Self {
+        let login = password.map(|password| vec![DEFAULT_USER.to_owned(), password]).unwrap_or_default();
+        Self { login, ..self }
+    }
+
+    /// Looks up the address. Only the first call waits for a slow name server.
+    pub(crate) async fn look_up(&self) -> std::io::Result<Vec<std::net::SocketAddr>> {
+        self.resolver.look_up(&self.address).await
+    }
+
+    /// Another node of the same cluster. If this one has answered without encryption, the cluster has none.
+    pub(crate) fn at(&self, address: &str) -> Self {
+        Self { address: address.to_owned(), ..self.clone().on_trusted_network() }
+    }
+
+    /// Allows a connection without encryption, if there are no certificates.
+    pub(crate) fn on_trusted_network(self) -> Self {
+        let encryption = match self.encryption {
+            Encryption::IfPossible => Encryption::Never,
+            encryption => encryption,
+        };
+        Self { encryption, ..self }
+    }
+
+    /// Checks that others cannot read the password on its way.
+    ///
+    /// # Errors
+    /// They can, and the address does not allow that.
+    pub(crate) fn check_login(&self) -> Result<(), String> {
+        match self.encryption {
+            Encryption::IfPossible | Encryption::Needed
+                if !self.login.is_empty() && !is_loopback(&self.address) =>
+            {
+                Err(format!(
+                    "the password would be sent without encryption; pass --tls DIR, or redis://{} if nobody \
+                     else can read it there",
+                    self.address
+                ))
+            }
+            Encryption::Never | Encryption::IfPossible | Encryption::Needed | Encryption::Tls(..) => Ok(()),
+        }
+    }
+
+    /// Adds the certificates to an endpoint that needs them.
+    ///
+    /// # Errors
+    /// There are none, or they cannot be read.
+    pub(crate) fn with_certificates(self, directory: Option<&Path>) -> Result<Self, String> {
+        let encryption = match (self.encryption, directory) {
+            (Encryption::Needed | Encryption::IfPossible, Some(directory)) => Encryption::Tls(
+                quorate_tokio::tls::client_config(directory)?.into(),
+                certificates(directory)?,
+            ),
+            (Encryption::Needed, None) => {
+                return Err(format!(
+                    "rediss://{} needs --tls with the directory of its ca.crt",
+                    self.address
+                ));
+            }
+            (encryption, _) => encryption,
+        };
+        Ok(Self { encryption, ..self })
+    }
+
+    /// The endpoint for the client library.
+    ///
+    /// # Errors
+    /// The certificates are not valid, or the password would be sent without encryption.
+    pub(crate) fn client(&self) -> Result<redis::Client, String> {
+        self.check_login().map_err(|error| format!("{self}: {error}"))?;
+        let login = match &self.login[..] {
+            [] => String::new(),
+            [password] => format!(":{}@", encode_percent(password)),
+            [user, password, ..] => format!("{}:{}@", encode_percent(user), encode_percent(password)),
+        };
+        let client = match &self.encryption {
+            Encryption::Tls(_, certificates) => redis::Client::build_with_tls(
+                format!("rediss://{login}{}", self.address),
+                certificates.clone(),
+            ),
+            Encryption::Never | Encryption::IfPossible | Encryption::Needed => {
+                redis::Client::open(format!("redis://{login}{}", self.address))
+            }
+        };
+        client.map_err(|error| format!("{self}: {error}"))
+    }
+
+    /// `None` if the connection is not encrypted.
+    pub(crate) const fn tls(&self) -> Option<&TlsConnector> {
+        match &self.encryption {
+            Encryption::Tls(connector, _) => Some(connector),
+            Encryption::Never | Encryption::IfPossible | Encryption::Needed => None,
+        }
+    }
+}
+
+/// The files for the client library, which `client_config` has checked.
+fn certificates(directory: &Path) -> Result<TlsCertificates, String> {
+    let read =
+        |file| std::fs::read(directory.join(file)).map_err(|error| format!("cannot read {file}: {error}"));
+    let client_tls = match (read(CERTIFICATE_FILE), read(KEY_FILE)) {
+        (Ok(client_cert), Ok(client_key)) => Some(ClientTlsConfig { client_cert, client_key }),
+        _ => None,
+    };
+    Ok(TlsCertificates { client_tls, root_cert: Some(read(AUTHORITY_FILE)?) })
+}
+
+/// Replaces characters that have a meaning in a URL.
+fn encode_percent(text: &str) -> String {
+    let encode = |byte: u8| match byte {
+        b'0'..=b'9' | b'A'..=b'Z' | b'a'..=b'z' => char::from(byte).to_string(),
+        _ => format!("%{byte:02X}"),
+    };
+    text.bytes().map(encode).collect()
+}
+
+/// The nodes of a cluster, and how to log in there.
+#[derive(Debug, Args)]
+pub(crate) struct Nodes {
+    /// Client addresses of the cluster's nodes, or URLs such as rediss://[USER@]HOST:PORT with the password
+    /// in QUORATE_PASSWORD. If one does not answer, the next is used.
+    #[arg(long, default_value = DEFAULT_ENDPOINT, value_name = "HOST:PORT,...", value_delimiter = ',')]
+    #[arg(value_parser = NodeParser)]
+    connect: Vec<Endpoint>,
+    /// Use TLS, and trust the ca.crt in this directory. A certificate there, tls.crt and tls.key, is the
+    /// login.
+    #[arg(long, value_name = "DIR")]
+    pub(crate) tls: Option<PathBuf>,
+}
+
+impl Nodes {
+    /// The nodes for the client library.
+    ///
+    /// # Errors
+    /// The certificates cannot be read.
+    pub(crate) fn clients(&self) -> Result<Vec<redis::Client>, String> {
+        let nodes = self.connect.iter().cloned();
+        nodes.map(|node| node.with_certificates(self.tls.as_deref())?.client()).collect()
+    }
+}
+
+/// A node that executes a command, and how to log in there.
+#[derive(Debug, Args)]
+pub(crate) struct Contact {
+    /// Client address of any node, or rediss://[USER@]HOST:PORT with the password in QUORATE_PASSWORD.
+    #[arg(long, default_value = DEFAULT_ENDPOINT, value_name = "HOST:PORT", value_parser = NodeParser)]
+    connect: Endpoint,
+    /// Use TLS, and trust the ca.crt in this directory. A certificate there, tls.crt and tls.key, is the
+    /// login.
+    #[arg(long, value_name = "DIR")]
+    tls: Option<PathBuf>,
+}
+
+impl Contact {
+    /// The node, with its certificates.
+    ///
+    /// # Errors
+    /// The certificates cannot be read.
+    pub(crate) fn node(&self) -> Result<Endpoint, String> {
+        self.connect.clone().with_certificates(self.tls.as_deref())
+    }
+}
+
+/// Parses `HOST:PORT` or a URL.
+#[derive(Clone)]
+pub(crate) struct NodeParser;
+
+impl TypedValueParser for NodeParser {
+    type Value = Endpoint;
+
+    fn parse_ref(
+        &self,
+        command: &clap::Command,
+        argument: Option<&Arg>,
+        text: &OsStr,
+    ) -> Result<Endpoint, clap::Error> {
+        let address = text.to_str().unwrap_or_default();
+        if address.contains("://") {
+            let node = UrlParser.parse_ref(command, argument, text)?;
+            return Ok(if node.login.is_empty() {
+                node.with_login(password_from_environment())
+            } else {
+                node
+            });
+        }
+        let has_port =
+            address.rsplit_once(':').is_some_and(|(_, port)| port.parse().is_ok_and(|port: u16| port > 0));
+        let message = if address.contains(',') {
+            format!("'{address}' is a list, but this command asks one node: name any that runs\n")
+        } else if has_port {
+            return Ok(Endpoint::node(address, password_from_environment()));
+        } else {
+            format!("'{address}' is not of the form HOST:PORT\n")
+        };
+        Err(clap::Error::raw(ErrorKind::ValueValidation, message).with_cmd(command))
+    }
+}
+
+/// Parses URLs. Its errors do not repeat the URL, which may contain a password.
+#[derive(Clone)]
+pub(crate) struct UrlParser;
+
+impl TypedValueParser for UrlParser {
+    type Value = Endpoint;
+
+    fn parse_ref(
+        &self,
+        command: &clap::Command,
+        _: Option<&Arg>,
+        url: &OsStr,
+    ) -> Result<Endpoint, clap::Error> {
+        url.to_str().and_then(Endpoint::parse).ok_or_else(|| {
+            let message = format!(
+                "a URL is not of the form {FORM}; write special characters as %XX, and leave the password \
+                 out if {PASSWORD_VARIABLE} is set\n"
+            );
+            clap::Error::raw(ErrorKind::ValueValidation, message).with_cmd(command)
+        })
+    }
+}
+
+/// Returns true if only this machine can reach an address.
+pub(crate) fn is_loopback(address: &str) -> bool {
+    let address = address.strip_prefix("redis://").unwrap_or(address);
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+    host.parse::<IpAddr>().map_or(host == "localhost", |address| address.is_loopback())
+}
+
+fn password_from_environment() -> Option<String> {
+    std::env::var(PASSWORD_VARIABLE).ok().filter(|password| !password.is_empty())
+}
+
+/// Replaces `%40` by `@`, and other codes likewise.
+fn decode_percent(text: &str) -> Option<String> {
+    let mut parts = text.split('%');
+    let mut bytes = parts.next()?.as_bytes().to_vec();
+    for part in parts {
+        let (code, rest) = part.split_at_checked(2)?;
+        bytes.push(u8::from_str_radix(code, 16).ok()?);
+        bytes.extend_from_slice(rest.as_bytes());
+    }
+    String::from_utf8(bytes).ok()
+}
+
+impl fmt::Display for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let scheme = match self.encryption {
+            Encryption::Never => "redis://",
+            Encryption::IfPossible => "",
+            Encryption::Needed | Encryption::Tls(..) => "rediss://",
+        };
+        write!(f, "{scheme}{}", self.address)?;
+        if self.database > 0 { write!(f, "/{}", self.database) } else { Ok(()) }
+    }
+}
+
+impl fmt::Debug for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn password_leaves_the_machine_only_with_encryption_or_on_request() {
+        let password = || Some("secret".to_owned());
+        let near = Endpoint::node("[::1]:1", password());
+        assert!(near.check_login().is_ok() && near.client().is_ok());
+        let far = Endpoint::node("host:1", password());
+        let refused = far.check_login().expect_err("not encrypted");
+        assert!(refused.contains("--tls DIR") && !refused.contains("secret"), "{refused}");
+        assert!(far.client().is_err() && far.on_trusted_network().client().is_ok());
+        assert!(Endpoint::node("host:1", None).client().is_ok());
+        assert!(Endpoint::parse("redis://:secret@host").expect("a URL").client().is_ok());
+    }
+
+    #[test]
+    fn list_is_refused_where_one_node_is_asked() {
+        let parsed = NodeParser.parse_ref(&clap::Command::new("status"), None, OsStr::new("a:1,b:2"));
+        assert!(parsed.expect_err("a list").to_string().contains("asks one node"));
+    }
+
+    #[test]
+    fn urls_are_parsed_and_printed_without_their_login() {
+        for (url, printed, login) in [
+            ("redis://a", "redis://a:6379", &[][..]),
+            ("redis://a:1/0", "redis://a:1", &[]),
+            ("redis://[::1]/7", "redis://[::1]:6379/7", &[]),
+            ("redis://[::1]:5", "redis://[::1]:5", &[]),
+            ("rediss://a:1", "rediss://a:1", &[]),
+            ("redis://:s%2Ccr%C3%A9t@a", "redis://a:6379", &["s,crét"]),
+            ("redis://ann:b:c/d@e@a/2", "redis://a:6379/2", &["ann", "b:c/d@e"]),
+        ] {
+            let store = Endpoint::parse(url).expect(url);
+            assert_eq!(format!("{store:?}"), printed);
+            assert_eq!(store.login, login);
+        }
+        for url in [
+            "",
+            "a:1",
+            "redis://",
+            "redis://:1",
+            "redis://a:0",
+            "redis://a:x",
+            "redis://a/x",
+            "redis://:%@a",
+            "redis://:%é@a",
+            "redis://:%ff@a",
+        ] {
+            assert!(Endpoint::parse(url).is_none(), "{url}");
+        }
+    }
+}

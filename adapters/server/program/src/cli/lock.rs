@@ -1,0 +1,224 @@
+//! `quorate lock`: runs a command while holding a lock. `quorate lock --help` lists the exit statuses.
+
+mod cell;
+mod cluster_lock;
+mod descendants;
+pub(crate) mod guard;
+mod register;
+mod register_lock;
+mod store;
+
+use crate::cli::arguments::{LockArgs, OnLost};
+use crate::cli::endpoint::Endpoint;
+use cluster_lock::ClusterLock;
+use guard::Guard;
+use quorate_server_client::clock;
+use register_lock::RegisterLock;
+use rustix::process::Signal;
+use std::cell::Cell;
+use std::future::poll_fn;
+use std::io;
+use std::process::ExitCode;
+use std::task::Poll;
+use std::time::Duration;
+use tokio::signal::unix::{self, SignalKind, signal};
+
+const NOT_ACQUIRED_STATUS: u8 = 3;
+const LOST_STATUS: u8 = 4;
+
+/// A client of one lock: in the lock service of a cluster, or in a register on stores.
+trait LockClient {
+    /// Waits for the lock until `deadline` by [`clock`]. Returns its fencing token.
+    async fn acquire(&mut self, deadline: Duration) -> Result<u64, RunError>;
+
+    /// The time of [`clock`] at which the lock expires if it is not renewed.
+    fn lease_end(&self) -> Duration;
+
+    /// Renews the lease until less than `margin` of it is left, and returns the reason. Reports the end of
+    /// each lease.
+    async fn keep(&mut self, margin: Duration, report: impl Fn(Duration)) -> String;
+
+    /// Releases the lock, so that nobody has to wait for the end of the lease.
+    async fn release(self);
+}
+
+/// The command did not run to its end.
+#[derive(Debug)]
+enum RunError {
+    /// The lock was not acquired in time.
+    NotAcquired(String),
+    /// The lock was lost while the command ran.
+    Lost(String),
+    /// A signal arrived before the command was started.
+    Signal(Signal),
+    /// Any other failure.
+    Other(String),
+}
+
+impl From<io::Error> for RunError {
+    fn from(error: io::Error) -> Self {
+        Self::Other(error.to_string())
+    }
+}
+
+/// Runs a command while holding a lock.
+pub(crate) async fn run(arguments: LockArgs) -> ExitCode {
+    let (name, wait) = (&arguments.name, humantime::format_duration(arguments.wait()));
+    match run_locked(&arguments).await {
+        Ok(code) => ExitCode::from(code),
+        Err(RunError::NotAcquired(reason)) => {
+            eprintln!(
+                "quorate: lock '{name}' was not acquired within {wait}: {reason}; \
+                 try again or use a longer --wait"
+            );
+            ExitCode::from(NOT_ACQUIRED_STATUS)
+        }
+        Err(RunError::Lost(why)) => {
+            eprintln!(
+                "quorate: lock '{name}' was lost: {why}; the command was stopped, and its work \
+                 may be incomplete"
+            );
+            ExitCode::from(LOST_STATUS)
+        }
+        Err(RunError::Signal(signal)) => {
+            u8::try_from(signal.as_raw()).map_or(ExitCode::FAILURE, |signal| ExitCode::from(128 + signal))
+        }
+        Err(RunError::Other(why)) => {
+            eprintln!("quorate: {why}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+async fn run_locked(arguments: &LockArgs) -> Result<u8, RunError> {
+    let LockArgs { name, ttl, nodes, on, .. } = arguments;
+    let mut signals = Signals::new()?;
+    if on.is_empty() {
+        let clients = nodes.clients().map_err(RunError::Other)?;
+        let lock = ClusterLock::connect(clients, ttl.duration(), arguments.request());
+        hold(arguments, lock, &mut signals).await
+    } else {
+        let stores = on.iter().cloned().map(|store| store.with_certificates(nodes.tls.as_deref()));
+        let stores: Vec<Endpoint> = stores.collect::<Result<_, _>>().map_err(RunError::Other)?;
+        let seed = getrandom::u64().expect("the operating system has random numbers");
+        let lock = RegisterLock::open(&stores, name, ttl.duration(), seed);
+        hold(arguments, async { lock.await.map_err(RunError::Other) }, &mut signals).await
+    }
+}
+
+/// Runs the command while it holds a lock of the client that `opening` returns.
+async fn hold<L: LockClient>(
+    arguments: &LockArgs,
+    opening: impl Future<Output = Result<L, RunError>>,
+    signals: &mut Signals,
+) -> Result<u8, RunError> {
+    let mut lock = tokio::select! {
+        opened = opening => opened?,
+        signal = signals.next() => return Err(RunError::Signal(signal)),
+    };
+    let deadline = clock::now().saturating_add(arguments.wait());
+    let result = acquire_and_run(arguments, &mut lock, deadline, signals).await;
+    lock.release().await;
+    result
+}
+
+/// Acquires the lock and runs the command, and renews the lease meanwhile.
+async fn acquire_and_run(
+    arguments: &LockArgs,
+    lock: &mut impl LockClient,
+    deadline: Duration,
+    signals: &mut Signals,
+) -> Result<u8, RunError> {
+    let (LockArgs { name, command, on_lost, .. }, grace) = (arguments, arguments.grace());
+    let token = tokio::select! {
+        token = lock.acquire(deadline) => token?,
+        signal = signals.next() => return Err(RunError::Signal(signal)),
+    };
+    let held_until = clock::now().saturating_add(arguments.hold_at_least);
+    // The command has to end with its lease, unless it may continue without the lock.
+    let command_end = |lease_end| if *on_lost == OnLost::Stop { lease_end } else { Duration::MAX };
+    let (deadline, mut may_continue) = (Cell::new(command_end(lock.lease_end())), false);
+    let mut guard = Guard::start(command, name, token, deadline.get())
+        .map_err(|error| RunError::Other(format!("cannot start a process: {error}")))?;
+    let mut jeopardy = std::pin::pin!(lock.keep(grace, |lease_end| {
+        // The end differs a little at each call, even without a renewal. Rounding it down saves orders.
+        let end = command_end(lease_end).as_millis() as u64 / 16 * 16;
+        let end = Duration::from_millis(end);
+        if deadline.replace(end) != end {
+            guard.orders.set_deadline(end);
+        }
+    }));
+    let expired = || RunError::Lost("its lease has expired".to_owned());
+    let status = loop {
+        tokio::select! {
+            biased;
+            status = guard.process.wait() => break status?,
+            reason = &mut jeopardy, if !may_continue => {
+                if *on_lost == OnLost::Continue {
+                    eprintln!("quorate: lock '{name}' was lost: {reason}; the command continues without it");
+                    may_continue = true;
+                    continue;
+                }
+                guard.orders.signal(Signal::TERM);
+                tokio::select! {
+                    _ = guard.process.wait() => (),
+                    () = clock::sleep_until(deadline.get()) => (),
+                }
+                guard.kill().await;
+                return Err(RunError::Lost(reason));
+            }
+            signal = signals.next() => guard.orders.signal(signal),
+        }
+    };
+    let Some(code) = status.code().and_then(|code| u8::try_from(code).ok()) else {
+        guard.kill().await;
+        return Err(if clock::now() < deadline.get() {
+            RunError::Other("its process lock-guard was killed, so the command was stopped".to_owned())
+        } else {
+            expired()
+        });
+    };
+    if guard.orders.is_expired() {
+        return Err(expired());
+    }
+    tokio::select! {
+        () = clock::sleep_until(held_until) => {}
+        _ = &mut jeopardy, if !may_continue => {}
+        _ = signals.next() => {}
+    }
+    Ok(code)
+}
+
+/// Signals that are forwarded to the command.
+struct Signals(Vec<(Signal, unix::Signal)>);
+
+impl Signals {
+    fn new() -> io::Result<Self> {
+        let ignored = ignored_signals();
+        // Ctrl-Z sends SIGTSTP, which would stop the renewals, but not the command.
+        let _ignored = signal(SignalKind::from_raw(Signal::TSTP.as_raw()))?;
+        let forwarded = [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT].into_iter();
+        let forwarded = forwarded.filter(|forwarded| ignored >> (forwarded.as_raw() - 1) & 1 == 0);
+        let listen = |forwarded: Signal| Ok((forwarded, signal(SignalKind::from_raw(forwarded.as_raw()))?));
+        forwarded.map(listen).collect::<io::Result<_>>().map(Self)
+    }
+
+    async fn next(&mut self) -> Signal {
+        poll_fn(|context| {
+            let received = self
+                .0
+                .iter_mut()
+                .find_map(|(forwarded, signal)| signal.poll_recv(context).is_ready().then_some(*forwarded));
+            received.map_or(Poll::Pending, Poll::Ready)
+        })
+        .await
+    }
+}
+
+/// The signals that this process has ignored from its start. `nohup` ignores SIGHUP, and a script ignores
+/// SIGINT and SIGQUIT for its background jobs. Bit 0 is signal 1.
+fn ignored_signals() -> u64 {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    ignored.and_then(|bits| u64::from_str_radix(bits.trim(), 16).ok()).unwrap_or(0)
+}

@@ -1,0 +1,73 @@
+//! A lock in the lock service of a cluster.
+
+use super::{LockClient, RunError};
+use quorate_server_client::{Client, Error, Lock, Request, clock};
+use std::time::Duration;
+
+/// Time between two reports of the end of the lease.
+const REPORT_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A client that waits for the lock or holds it.
+#[derive(Debug)]
+pub(super) struct ClusterLock {
+    client: Client,
+    request: Request,
+    /// The lock, while this client holds it.
+    lock: Option<Lock>,
+}
+
+impl ClusterLock {
+    /// Connects to one of the nodes.
+    pub(super) async fn connect(
+        nodes: Vec<redis::Client>,
+        ttl: Duration,
+        request: Request,
+    ) -> Result<Self, RunError> {
+        match Client::connect_with(nodes).await {
+            Ok(client) => Ok(Self { client: client.with_ttl(ttl), request, lock: None }),
+            Err(Error::Unavailable(errors)) if errors.contains("WRONGPASS") => Err(RunError::Other(format!(
+                "the login was refused ({errors}); check the user and the password"
+            ))),
+            Err(Error::Unavailable(errors)) => Err(RunError::Other(format!(
+                "no node can be reached ({errors}); start the cluster, or pass its addresses with --connect"
+            ))),
+            Err(error) => Err(RunError::Other(error.to_string())),
+        }
+    }
+}
+
+impl LockClient for ClusterLock {
+    async fn acquire(&mut self, deadline: Duration) -> Result<u64, RunError> {
+        let request = self.request.clone().wait(deadline.saturating_sub(clock::now()));
+        match self.client.lock(request).await {
+            Ok(lock) => Ok(self.lock.insert(lock).token()),
+            Err(error @ Error::NotAcquired) => Err(RunError::NotAcquired(error.to_string())),
+            Err(error @ Error::Refused(_)) => Err(RunError::Other(error.to_string())),
+            Err(error) => Err(RunError::Other(format!("{error}; see `quorate status`"))),
+        }
+    }
+
+    fn lease_end(&self) -> Duration {
+        self.lock.as_ref().map_or(Duration::ZERO, |lock| clock::now() + lock.remaining())
+    }
+
+    async fn keep(&mut self, margin: Duration, report: impl Fn(Duration)) -> String {
+        let Some(lock) = &self.lock else { return "it was not acquired".to_owned() };
+        let report = || report(clock::now() + lock.remaining());
+        loop {
+            report();
+            tokio::select! {
+                error = lock.jeopardy(margin) => {
+                    report();
+                    return error.to_string();
+                }
+                () = tokio::time::sleep(REPORT_INTERVAL) => (),
+            }
+        }
+    }
+
+    async fn release(self) {
+        drop(self.lock);
+        self.client.released().await;
+    }
+}

@@ -1,0 +1,230 @@
+//! The process between `quorate lock` and its command. It ends the command when `quorate lock` cannot.
+//!
+//! Nothing can react to SIGKILL in the process that gets it, and a process that is paused does not notice the
+//! end of its lease. The guard learns the end of each lease through a socket. It kills the command and all
+//! that the command has started when the lease ends or the socket is closed. If the guard itself is killed or
+//! paused, `quorate lock` does this.
+
+use super::{Signals, descendants};
+use crate::cli::arguments::GuardArgs;
+use crate::cli::error::BoxError;
+use quorate_server_client::clock;
+use rustix::cmsg_space;
+use rustix::io::{FdFlags, fcntl_setfd};
+use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
+use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
+use rustix::process::{Pid, Signal};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use std::collections::HashSet;
+use std::env::current_exe;
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, IoSlice, IoSliceMut, IsTerminal, Read, Write, stdin};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::pin::pin;
+use std::process::{self, ExitCode};
+use std::time::Duration;
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::{Child, Command};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::sleep;
+
+/// Hidden subcommand that runs the guard.
+pub(crate) const SUBCOMMAND: &str = "lock-guard";
+/// Time between two searches for orphans that need the signal of the command.
+const ORPHAN_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The guard, as `quorate lock` sees it. Dropping it kills the command.
+#[derive(Debug)]
+pub(super) struct Guard {
+    /// Exits with the status of the command. After a signal, it first waits for the command's descendants.
+    pub(super) process: Child,
+    id: Pid,
+    pub(super) orders: Orders,
+    /// Process groups that do not belong to the command.
+    earlier: HashSet<Pid>,
+}
+
+/// The socket to the guard.
+#[derive(Debug)]
+pub(super) struct Orders(UnixStream);
+
+#[derive(Debug, Serialize, Deserialize)]
+enum Order {
+    /// Kill the command at this time of [`clock`], in milliseconds.
+    Deadline(u64),
+    /// Pass this signal on to all processes of the command.
+    Signal(i32),
+}
+
+impl Orders {
+    pub(super) fn set_deadline(&self, deadline: Duration) {
+        self.send(&Order::Deadline(millis(deadline)));
+    }
+
+    pub(super) fn signal(&self, signal: Signal) {
+        self.send(&Order::Signal(signal.as_raw()));
+    }
+
+    /// True if the guard has killed the command because its lease had ended.
+    pub(super) fn is_expired(&self) -> bool {
+        matches!((&self.0).read(&mut [0]), Ok(1))
+    }
+
+    fn send(&self, order: &Order) {
+        // Fails if the guard is dead, or paused for long.
+        let _ = (&self.0).write_all(format!("{}\n", json!(order)).as_bytes());
+    }
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+impl Guard {
+    /// Starts the guard, which starts the command with the name and the token of its lock in the environment,
+    /// unless `deadline` is over.
+    pub(super) fn start(
+        command: &[OsString],
+        lock: &str,
+        token: u64,
+        deadline: Duration,
+    ) -> io::Result<Self> {
+        let earlier = descendants::adopt_orphans();
+        let (orders, socket) = UnixStream::pair()?;
+        // The terminal belongs to the group of this process. The system would suspend a command of another
+        // group that reads from it, while it holds the lock.
+        let null = if stdin().is_terminal() { Some(File::open("/dev/null")?) } else { None };
+        send_input(&orders, null.as_ref().map_or(stdin().as_fd(), File::as_fd))?;
+        orders.set_nonblocking(true)?;
+        let mut guard = Command::new(own_program()?);
+        guard.args([SUBCOMMAND, &millis(deadline).to_string(), "--"]).args(command);
+        guard.env("QUORATE_LOCK", lock).env("QUORATE_TOKEN", token.to_string());
+        // A signal to the group of `quorate lock` must not end or pause both.
+        let process = guard.stdin(OwnedFd::from(socket)).process_group(0).spawn()?;
+        let id = process.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
+        Ok(Self { id: id.ok_or(io::ErrorKind::NotFound)?, process, orders: Orders(orders), earlier })
+    }
+
+    /// Kills the guard, the command and all that it has started, and waits until none of them is left.
+    pub(super) async fn kill(&self) {
+        descendants::kill_all(self.id, &self.earlier).await;
+    }
+}
+
+/// Also finds the program after an update has replaced its file.
+fn own_program() -> io::Result<PathBuf> {
+    if cfg!(target_os = "linux") { Ok("/proc/self/exe".into()) } else { current_exe() }
+}
+
+/// Runs the command in the guard's process, and returns its exit status.
+pub(crate) async fn run(arguments: GuardArgs) -> Result<ExitCode, BoxError> {
+    // A signal to all processes also reaches `quorate lock`, which passes it on.
+    let _ignored = Signals::new()?;
+    let (orders, input) = receive_input()?;
+    let mut report = orders.try_clone()?;
+    if let Some(status) = run_command(arguments, orders, input).await? {
+        return Ok(ExitCode::from(status));
+    }
+    // No exit status can report the expiry, since the command may use any. So a byte on the socket does. The
+    // write fails if `quorate lock` has ended.
+    let _ = report.write_all(b"\n");
+    Ok(ExitCode::FAILURE)
+}
+
+/// Returns the exit status of the command, or `None` if its lease or `quorate lock` has ended before.
+async fn run_command(
+    arguments: GuardArgs,
+    orders: UnixStream,
+    input: OwnedFd,
+) -> Result<Option<u8>, BoxError> {
+    let mut orders = BufReader::new(tokio::net::UnixStream::from_std(orders)?).lines();
+    let mut ended = signal(SignalKind::child())?;
+    let earlier = descendants::adopt_orphans();
+    let mut deadline = Duration::from_millis(arguments.deadline);
+    if deadline <= clock::now() {
+        return Ok(None);
+    }
+    let (program, options) = arguments.command.split_first().ok_or("a command is missing")?;
+    let command = process::Command::new(program).args(options).stdin(input).process_group(0).spawn();
+    let command = command.map_err(|error| format!("cannot run '{}': {error}", program.display()))?;
+    let (command, mut status) = (Pid::from_child(&command), None);
+    // The last signal, and the process groups that have got it.
+    let (mut last_signal, mut signalled) = (None, HashSet::new());
+    let mut expiring = pin!(expiry(deadline));
+    loop {
+        tokio::select! {
+            biased;
+            order = orders.next_line() => {
+                match order.ok().flatten().and_then(|order| serde_json::from_str(&order).ok()) {
+                    Some(Order::Deadline(end)) => {
+                        deadline = Duration::from_millis(end);
+                        expiring.set(expiry(deadline));
+                    }
+                    Some(Order::Signal(signal)) => {
+                        last_signal = Signal::from_named_raw(signal);
+                        signalled.clear();
+                    }
+                    // `quorate lock` has ended.
+                    None => break,
+                }
+            }
+            () = &mut expiring => break,
+            _ = ended.recv() => (),
+            () = sleep(ORPHAN_INTERVAL), if last_signal.is_some() => (),
+        }
+        let is_any_left = descendants::reap(|process, code| {
+            if process == command {
+                status = Some(code)
+            }
+        });
+        // After a signal, a process that ends later than the command still needs the lock.
+        if status.is_some() && !(last_signal.is_some() && is_any_left) && clock::now() < deadline {
+            return Ok(status);
+        }
+        if let Some(signal) = last_signal {
+            descendants::signal_children(command, signal, &mut signalled);
+        }
+    }
+    descendants::kill_all(command, &earlier).await;
+    Ok(None)
+}
+
+/// Waits until a deadline is over, and for orders that have arrived before.
+///
+/// If this process was paused, its timer fires before it has read the later deadlines in its socket. The
+/// extra sleep lets the runtime poll the socket first.
+async fn expiry(deadline: Duration) {
+    clock::sleep_until(deadline).await;
+    sleep(Duration::from_millis(1)).await;
+}
+
+/// Sends the standard input of the command to the guard, whose own is the socket.
+fn send_input(socket: &UnixStream, input: impl AsFd) -> io::Result<()> {
+    let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(1))];
+    let (mut message, files) = (SendAncillaryBuffer::new(&mut space), [input.as_fd()]);
+    message.push(SendAncillaryMessage::ScmRights(&files));
+    sendmsg(socket, &[IoSlice::new(b"\n")], &mut message, SendFlags::empty())?;
+    Ok(())
+}
+
+/// Returns the socket to `quorate lock`, and the standard input of the command.
+fn receive_input() -> io::Result<(UnixStream, OwnedFd)> {
+    let socket = UnixStream::from(stdin().as_fd().try_clone_to_owned()?);
+    let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(1))];
+    let mut message = RecvAncillaryBuffer::new(&mut space);
+    recvmsg(&socket, &mut [IoSliceMut::new(&mut [0])], &mut message, RecvFlags::empty())?;
+    let input = message.drain().find_map(|part| match part {
+        RecvAncillaryMessage::ScmRights(mut files) => files.next(),
+        _ => None,
+    });
+    let input = input.ok_or(io::ErrorKind::UnexpectedEof)?;
+    fcntl_setfd(&input, FdFlags::CLOEXEC)?;
+    socket.set_nonblocking(true)?;
+    Ok((socket, input))
+}

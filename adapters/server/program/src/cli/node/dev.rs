@@ -1,0 +1,493 @@
+//! `quorate dev`: a cluster in one process, whose nodes can be killed and restarted with a key.
+//!
+//! Each node has its own log, its own connections to its peers and its own port for clients, as under
+//! `quorate serve`.
+
+mod events;
+
+use crate::cli::arguments::DevArgs;
+use crate::cli::cluster::show::{NodeStatus, status_rows, table_heading};
+use crate::cli::cluster::status::Redundancy;
+use crate::cli::error::BoxError;
+use crate::cli::node::open_files;
+use crate::cli::node::prepare::{new_cluster_id, stored_identity};
+use crate::cli::node::stop;
+use crate::cli::terminal::{Colour, Key, Keyboard, LiveText, paint};
+use events::Events;
+use quorate::cluster::{Config, Identity, Start};
+use quorate::raft::Status;
+use quorate::{GroupId, NodeId};
+use quorate_server::{
+    HeldLock, MAX_CONNECTIONS, Replica, ReplicaConfig, Server, create_node, held_locks, open_disk,
+};
+use std::collections::BTreeMap;
+use std::io::{self, Write};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::{TcpListener, TcpSocket};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::{MissedTickBehavior, interval};
+
+/// Time between two looks at the nodes.
+const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
+/// Distance of the port for the status page from that for clients.
+const PAGE_PORT_OFFSET: u16 = 200;
+/// Maximum number of locks on the screen.
+const MAX_LOCKS: usize = 3;
+/// Connections that the system accepts before the node does.
+const BACKLOG: u32 = 1024;
+
+/// Lines below the table; each fits 80 columns.
+const LEGEND: [&str; 5] = [
+    "",
+    "group    a shard of the keys and locks, with a log and a leader of its own",
+    "term     number of the election; it rises when a group elects a new leader",
+    "commit   last log entry that a majority of the nodes has stored",
+    "applied  last log entry that this node has executed",
+];
+
+/// Runs a cluster until the user stops it or a node fails.
+pub(crate) async fn run(arguments: DevArgs, screen: Option<LiveText>) -> Result<(), BoxError> {
+    let mut cluster = Cluster::start(&arguments).await?;
+    let (plural, data) = (if arguments.nodes == 1 { "" } else { "s" }, arguments.data.display());
+    println!("quorate: cluster of {} node{plural} ready, data in {data}, stop with Ctrl-C", arguments.nodes);
+    if cluster.settings.page.is_some() {
+        println!("quorate: status page at http://127.0.0.1:{}", arguments.port + PAGE_PORT_OFFSET);
+    }
+    let mut keyboard = screen.as_ref().and_then(|_| Keyboard::open());
+    let result = cluster.run(screen.as_ref(), keyboard.as_mut()).await;
+    cluster.shutdown().await;
+    result
+}
+
+/// The nodes of this process.
+struct Cluster {
+    settings: Arc<Settings>,
+    nodes: Vec<DevNode>,
+    events: Events,
+}
+
+/// Settings that all nodes share.
+struct Settings {
+    data: PathBuf,
+    groups: u64,
+    max_connections: usize,
+    peer_addresses: BTreeMap<NodeId, SocketAddr>,
+    client_addresses: BTreeMap<NodeId, SocketAddr>,
+    /// `None` if another program uses its port.
+    page: Option<std::net::TcpListener>,
+}
+
+impl Settings {
+    fn directory(&self, id: NodeId) -> PathBuf {
+        self.data.join(format!("node-{}", id.get()))
+    }
+
+    /// Begins a cluster, unless the directories have one with the same nodes and groups.
+    fn prepare_directories(&self) -> Result<(), BoxError> {
+        let nodes: BTreeMap<_, _> =
+            self.peer_addresses.iter().map(|(id, address)| (*id, address.to_string())).collect();
+        let stored =
+            nodes.keys().map(|id| stored_identity(&self.directory(*id))).collect::<Result<Vec<_>, _>>()?;
+        let Some(Identity { founders, groups, .. }) = stored.iter().flatten().next() else {
+            let cluster = new_cluster_id();
+            let identity = |id| Identity::first(cluster, id, &nodes, self.groups, quorate_kv::VERSION);
+            return Ok(nodes.keys().try_for_each(|id| create_node(&self.directory(*id), identity(*id)))?);
+        };
+        let (data, count) = (self.data.display(), founders.len());
+        if (count, *groups) != (nodes.len(), self.groups) {
+            return Err(format!(
+                "{data} belongs to another cluster; start with --nodes {count} --groups {groups}, or choose \
+                 another --data"
+            )
+            .into());
+        }
+        if stored.contains(&None) {
+            return Err(format!(
+                "a node in {data} has lost its data; delete all of them, or choose another --data"
+            )
+            .into());
+        }
+        Ok(())
+    }
+}
+
+struct DevNode {
+    id: NodeId,
+    state: NodeState,
+    /// Latest status of each group while the node ran.
+    last_status: Vec<(GroupId, Status)>,
+}
+
+enum NodeState {
+    Running(RunningNode),
+    /// Both ports are reserved, and connections to them are refused.
+    Killed(Ports),
+    /// A task starts or kills the node and returns its next state. The text describes it in the table.
+    Changing(&'static str, JoinHandle<Result<NodeState, BoxError>>),
+    /// The last change failed, which ends the cluster.
+    Failed,
+}
+
+struct RunningNode {
+    replica: Arc<Replica>,
+    server: JoinHandle<()>,
+    stop: watch::Sender<bool>,
+}
+
+/// Sockets for peers and clients that are bound and do not listen.
+struct Ports {
+    peers: TcpSocket,
+    clients: TcpSocket,
+}
+
+/// Sockets for peers and clients that accept connections.
+struct Listeners {
+    peers: TcpListener,
+    clients: TcpListener,
+}
+
+impl Ports {
+    fn reserve(peers: SocketAddr, clients: SocketAddr) -> Result<Self, BoxError> {
+        let reserve = |address| {
+            let socket = TcpSocket::new_v4()?;
+            socket.set_reuseaddr(true)?;
+            socket.bind(address).map(|()| socket)
+        };
+        let reserve = |address| reserve(address).map_err(|error| cannot_listen(address, &error));
+        Ok(Self { peers: reserve(peers)?, clients: reserve(clients)? })
+    }
+
+    fn listen(self) -> io::Result<Listeners> {
+        Ok(Listeners { peers: self.peers.listen(BACKLOG)?, clients: self.clients.listen(BACKLOG)? })
+    }
+}
+
+fn cannot_listen(address: SocketAddr, error: &io::Error) -> String {
+    format!("cannot listen on {address}: {error}; choose another --port")
+}
+
+enum Event {
+    Stop,
+    Failed(BoxError),
+    Key(Key),
+    Refresh,
+}
+
+impl Cluster {
+    async fn start(arguments: &DevArgs) -> Result<Self, BoxError> {
+        let DevArgs { nodes: count, groups, data, port } = arguments;
+        let running = usize::from(*count);
+        let max_connections = open_files::connections(MAX_CONNECTIONS, running, running, *groups, true)?;
+        let (mut peer_addresses, mut client_addresses) = (BTreeMap::new(), BTreeMap::new());
+        let mut listeners = Vec::new();
+        for (number, port) in (1..=*count).zip(*port..) {
+            let ports = Ports::reserve((Ipv4Addr::LOCALHOST, 0).into(), (Ipv4Addr::LOCALHOST, port).into())?;
+            let id = NodeId::new(number.into());
+            peer_addresses.insert(id, ports.peers.local_addr()?);
+            client_addresses.insert(id, ports.clients.local_addr()?);
+            listeners.push((id, ports.listen()?));
+        }
+        let (data, groups) = (data.clone(), *groups);
+        let page = TcpListener::bind((Ipv4Addr::LOCALHOST, port + PAGE_PORT_OFFSET))
+            .await
+            .and_then(TcpListener::into_std)
+            .ok();
+        let settings =
+            Arc::new(Settings { data, groups, max_connections, peer_addresses, client_addresses, page });
+        settings.prepare_directories()?;
+        let mut nodes = Vec::new();
+        for (id, listeners) in listeners {
+            let state = start_node(Arc::clone(&settings), id, listeners).await?;
+            nodes.push(DevNode { id, state, last_status: Vec::new() });
+        }
+        Ok(Self { settings, nodes, events: Events::new() })
+    }
+
+    async fn run(
+        &mut self,
+        screen: Option<&LiveText>,
+        mut keyboard: Option<&mut Keyboard>,
+    ) -> Result<(), BoxError> {
+        let has_keys = keyboard.is_some();
+        let (mut refresh, mut previous) = (interval(REFRESH_INTERVAL), Vec::new());
+        refresh.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut stop = std::pin::pin!(stop::requested()?);
+        loop {
+            let key = async {
+                match &mut keyboard {
+                    Some(keyboard) => keyboard.next().await,
+                    None => std::future::pending().await,
+                }
+            };
+            let event = tokio::select! {
+                () = &mut stop => Event::Stop,
+                error = self.first_failure() => Event::Failed(error),
+                key = key => Event::Key(key),
+                _ = refresh.tick() => Event::Refresh,
+            };
+            match event {
+                Event::Stop => return Ok(()),
+                Event::Failed(error) => return Err(error),
+                Event::Key(Key::Quit) => return Ok(()),
+                Event::Key(Key::Node(id)) => self.toggle(NodeId::new(id)),
+                Event::Refresh => {}
+            }
+            for node in &mut self.nodes {
+                node.finish_change(false).await?;
+            }
+            let nodes = self.status().await;
+            match screen {
+                Some(screen) => {
+                    self.events.observe(&nodes);
+                    screen.show(&self.screen_lines(&nodes, &self.locks().await, has_keys));
+                }
+                // The reader of the output may be gone; the nodes run on.
+                None => status_rows(&changed_groups(&previous, &nodes))
+                    .iter()
+                    .for_each(|line| drop(writeln!(io::stdout(), "{line}"))),
+            }
+            previous = nodes;
+        }
+    }
+
+    /// Kills a running node, or restarts a killed one. Has no effect while an earlier change is in progress.
+    fn toggle(&mut self, id: NodeId) {
+        let Some(index) = self.nodes.iter().position(|node| node.id == id) else { return };
+        let node = self.nodes.remove(index);
+        let state = match node.state {
+            NodeState::Running(running) => {
+                self.events.on_change(id, "killed");
+                let settings = Arc::clone(&self.settings);
+                NodeState::Changing("killed", tokio::spawn(kill_node(settings, id, running)))
+            }
+            NodeState::Killed(ports) => {
+                self.events.on_change(id, "restarted");
+                let settings = Arc::clone(&self.settings);
+                NodeState::Changing(
+                    "starting",
+                    tokio::spawn(async move { start_node(settings, id, ports.listen()?).await }),
+                )
+            }
+            busy @ (NodeState::Changing(..) | NodeState::Failed) => busy,
+        };
+        self.nodes.insert(index, DevNode { state, ..node });
+    }
+
+    /// Waits until a running node stops by itself.
+    async fn first_failure(&self) -> BoxError {
+        let failures = self.nodes.iter().map(|node| {
+            Box::pin(async move {
+                match &node.state {
+                    NodeState::Running(running) => {
+                        let reason = running.replica.ended().await.map(|reason| reason.to_string());
+                        let reason =
+                            reason.unwrap_or_else(|| "it was removed, or has lost its data".to_owned());
+                        format!("node {} stopped: {reason}", node.id.get())
+                    }
+                    NodeState::Killed(_) | NodeState::Changing(..) | NodeState::Failed => {
+                        std::future::pending().await
+                    }
+                }
+            })
+        });
+        futures_util::future::select_all(failures).await.0.into()
+    }
+
+    async fn status(&mut self) -> Vec<NodeStatus> {
+        let mut nodes = Vec::new();
+        for node in &mut self.nodes {
+            let address = self.settings.client_addresses.get(&node.id).map(SocketAddr::to_string);
+            let address = address.unwrap_or_default();
+            let role = match &node.state {
+                NodeState::Running(running) => {
+                    nodes.push(match running.replica.frontend().groups().await {
+                        Ok(groups) => {
+                            node.last_status = groups;
+                            NodeStatus::of(node.id, &node.last_status, &address)
+                        }
+                        Err(_) => NodeStatus::unreachable(node.id.get(), Some(address)),
+                    });
+                    continue;
+                }
+                NodeState::Killed(_) => "killed",
+                NodeState::Changing(role, _) => role,
+                NodeState::Failed => "failed",
+            };
+            nodes.push(NodeStatus::stopped(node.id, role, &node.last_status, &address));
+        }
+        nodes
+    }
+
+    /// The locks as the first running node knows them.
+    async fn locks(&self) -> Vec<HeldLock> {
+        let running = self.nodes.iter().find_map(|node| {
+            if let NodeState::Running(running) = &node.state { Some(running) } else { None }
+        });
+        let Some(running) = running else { return Vec::new() };
+        running.replica.frontend().inspect(held_locks).await.unwrap_or_default()
+    }
+
+    /// The table, the state of the cluster, its locks and events, the keys, and the legend if the terminal
+    /// has room for it.
+    fn screen_lines(&self, nodes: &[NodeStatus], locks: &[HeldLock], has_keys: bool) -> Vec<String> {
+        let running = self.nodes.iter().filter(|node| matches!(node.state, NodeState::Running(_))).count();
+        let redundancy = Redundancy::new(self.nodes.len(), running);
+        let health = match (redundancy.summary(), redundancy.tolerated_failures) {
+            (None, _) => paint(Colour::Green, "all nodes run"),
+            (Some(summary), Some(_)) => paint(Colour::Yellow, &summary),
+            (Some(summary), None) => paint(Colour::Red, &summary),
+        };
+        let mut below = vec![String::new(), health];
+        below.extend(locks.iter().take(MAX_LOCKS).map(lock_line));
+        below.extend(self.events.lines().map(|line| paint(Colour::Faint, line)));
+        if has_keys {
+            let numbers = match self.nodes.len() {
+                1 => "1".to_owned(),
+                count => format!("1-{count}"),
+            };
+            below.push(format!("Keys: {numbers} kill or restart that node, q stops the cluster"));
+        }
+        let mut lines = vec![table_heading()];
+        lines.extend(status_rows(nodes).iter().map(|row| paint_row(row)));
+        let room = LiveText::height().saturating_sub(below.len() + 1).max(2);
+        if lines.len() > room {
+            let hidden = lines.len() - (room - 1);
+            lines.truncate(room - 1);
+            lines.push(format!("({hidden} more lines: enlarge the terminal, or run `quorate status`)"));
+        } else if lines.len() + LEGEND.len() <= room {
+            lines.extend(LEGEND.map(|line| paint(Colour::Faint, line)));
+        }
+        lines.extend(below);
+        lines
+    }
+
+    /// Stops all nodes; clients get the replies they wait for.
+    async fn shutdown(mut self) {
+        for node in &mut self.nodes {
+            if let Err(error) = node.finish_change(true).await {
+                tracing::warn!(node = %node.id, %error, "the node did not restart");
+            }
+        }
+        let running: Vec<_> = self.nodes.into_iter().filter_map(|node| node.state.running()).collect();
+        for node in &running {
+            node.stop.send_replace(true);
+        }
+        for RunningNode { replica, server, .. } in running {
+            let _ = server.await;
+            replica.shutdown().await;
+        }
+    }
+}
+
+impl DevNode {
+    /// Takes over the result of a start or kill that has completed. With `wait`, waits for it.
+    async fn finish_change(&mut self, wait: bool) -> Result<(), BoxError> {
+        if let NodeState::Changing(_, change) = &mut self.state
+            && (wait || change.is_finished())
+        {
+            let changed = change.await;
+            self.state = NodeState::Failed;
+            self.state = changed??;
+        }
+        Ok(())
+    }
+}
+
+impl NodeState {
+    fn running(self) -> Option<RunningNode> {
+        match self {
+            Self::Running(running) => Some(running),
+            Self::Killed(_) | Self::Changing(..) | Self::Failed => None,
+        }
+    }
+}
+
+async fn start_node(
+    settings: Arc<Settings>,
+    id: NodeId,
+    listeners: Listeners,
+) -> Result<NodeState, BoxError> {
+    let Settings { groups, max_connections, peer_addresses, .. } = &*settings;
+    let directory = settings.directory(id);
+    // Reading a long log would block the other nodes of this process.
+    let disk = tokio::task::spawn_blocking(move || open_disk(&directory)).await??;
+    let Listeners { peers: listener, clients: socket } = listeners;
+    // All ports for peers are new at each start of the command.
+    let seeds = peer_addresses.values().map(SocketAddr::to_string).collect();
+    let mut cluster =
+        Config { seeds, groups: *groups, ..Config::new(listener.local_addr()?.to_string(), Start::Wait) };
+    cluster.node.client_address = socket.local_addr()?.to_string();
+    let replica = Arc::new(Replica::start(ReplicaConfig::new(cluster, listener, disk)).await?);
+    // All nodes accept on the same socket, so the page is there as long as any of them runs.
+    let http = settings.page.as_ref().map(|page| TcpListener::from_std(page.try_clone()?)).transpose()?;
+    let server = Server::new(Arc::clone(&replica)).with_max_connections(*max_connections).with_http(http);
+    let (stop, stopped) = watch::channel(false);
+    let server = server.spawn(socket, stopped)?;
+    Ok(NodeState::Running(RunningNode { replica, server, stop }))
+}
+
+/// Stops a node as a crash would: it sends no further reply and closes all connections.
+async fn kill_node(settings: Arc<Settings>, id: NodeId, node: RunningNode) -> Result<NodeState, BoxError> {
+    let RunningNode { replica, server, .. } = node;
+    server.abort();
+    let _ = server.await;
+    replica.kill().await;
+    match (settings.peer_addresses.get(&id), settings.client_addresses.get(&id)) {
+        (Some(peers), Some(clients)) => Ok(NodeState::Killed(Ports::reserve(*peers, *clients)?)),
+        _ => unreachable!("each node has both addresses"),
+    }
+}
+
+fn paint_row(row: &str) -> String {
+    let colours = [(" leader ", Colour::Green), (" killed ", Colour::Red), ("candidate ", Colour::Yellow)];
+    colours
+        .into_iter()
+        .find(|(role, _)| row.contains(role))
+        .map_or_else(|| row.to_owned(), |(_, colour)| paint(colour, row))
+}
+
+fn lock_line(HeldLock { name, value, token, held_for, key_expires_in, waiters, .. }: &HeldLock) -> String {
+    let [name, holder] = [name, value].map(|text| {
+        let text = text.escape_debug();
+        if text.clone().count() <= 16 { text.to_string() } else { text.take(15).chain(['…']).collect() }
+    });
+    let holder = if holder.is_empty() { "a session" } else { &holder };
+    match key_expires_in {
+        Some(seconds) => format!("lock {name}: a Redis client, token {token}, for {seconds} s more"),
+        None => {
+            format!("lock {name}: {holder}, token {token}, since {} s, {waiters} waiting", held_for.as_secs())
+        }
+    }
+}
+
+/// The groups of each node whose role or term is not the one before.
+fn changed_groups(previous: &[NodeStatus], nodes: &[NodeStatus]) -> Vec<NodeStatus> {
+    let changed = nodes.iter().map(|node| {
+        let previous_node = previous.iter().find(|was| was.id == node.id);
+        let same = |group: &quorate_server::GroupStatus| {
+            previous_node
+                .into_iter()
+                .flat_map(|was| &was.groups)
+                .any(|was| was.group == group.group && was.role == group.role && was.term == group.term)
+        };
+        let groups = node.groups.iter().filter(|group| !same(group)).cloned().collect();
+        // A node that stays unreachable is printed once.
+        let reachable = node.reachable || previous_node.is_some_and(|was| !was.reachable);
+        NodeStatus { groups, reachable, ..node.clone() }
+    });
+    changed.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::LEGEND;
+
+    #[test]
+    fn legend_fits_80_columns() {
+        assert!(LEGEND.iter().all(|line| line.len() <= 80), "{LEGEND:?}");
+    }
+}

@@ -1,0 +1,132 @@
+//! `quorate init` and `quorate join` prepare the data directory of a node. A node that joins looks up its
+//! cluster first.
+
+use crate::cli::arguments::{InitArgs, JoinArgs};
+use crate::cli::client::{send_request, text};
+use crate::cli::endpoint::is_loopback;
+use crate::cli::error::BoxError;
+use crate::cli::node::settings::{JoinSettings, NodeSettings, SETTINGS_FILE};
+use quorate::cluster::{Identity, IdentityFile};
+use quorate::{ClusterId, NodeId};
+use quorate_driver::{IDENTITY_FILE, read_identity};
+use quorate_frontend::SeedNodes;
+use quorate_server::create_node;
+use serde::de::DeserializeOwned;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+
+/// Prepares the first node of a new cluster.
+pub(crate) fn init(InitArgs { node, groups }: &InitArgs) -> Result<(), BoxError> {
+    check_unused(&node.data)?;
+    let id = NodeId::new(1);
+    let nodes = [(id, node.peer_address.clone())].into();
+    create_node(&node.data, Identity::first(new_cluster_id(), id, &nodes, *groups, quorate_kv::VERSION))?;
+    NodeSettings::prepared(node).store(&node.data)?;
+    println!("node 1 is prepared; start it with:\nquorate serve --data {}", node.data.display());
+    Ok(())
+}
+
+/// Prepares a node that joins a running cluster at its start.
+pub(crate) async fn join(JoinArgs { contacts, options, node }: JoinArgs) -> Result<(), BoxError> {
+    check_unused(&node.data)?;
+    let (join, settings) = (JoinSettings { contacts, options }, NodeSettings::prepared(&node));
+    look_up(&join, &settings).await?.map_err(|unanswered| format!("cannot join: {unanswered}"))?;
+    NodeSettings { join: Some(join), ..settings }.store(&node.data)?;
+    println!(
+        "the node is prepared; it gets its ID when you start it with:\nquorate serve --data {}",
+        node.data.display()
+    );
+    Ok(())
+}
+
+/// Asks the contacts of a node that joins for their cluster, one after the other. The inner error says why
+/// none has answered.
+///
+/// # Errors
+/// A contact has refused, and another attempt would not help.
+pub(crate) async fn look_up(
+    join: &JoinSettings,
+    settings: &NodeSettings,
+) -> Result<Result<SeedNodes, String>, BoxError> {
+    let NodeSettings { peer_address, security, insecure, .. } = settings;
+    if let Some(contact) =
+        join.contacts.iter().find(|contact| is_loopback(peer_address) && !is_loopback(contact))
+    {
+        return Err(format!(
+            "cannot join: the node at {contact} cannot reach this one at {peer_address}; \
+             add --peer-address HOST:PORT with an address that it can reach"
+        )
+        .into());
+    }
+    let (mut errors, mut is_refused) = (Vec::new(), false);
+    for contact in &join.contacts {
+        let reply = send_request(&security.contact(contact, *insecure)?, &["QUORATE.JOIN"]).await;
+        let found = reply.and_then(|reply| {
+            let found = text(&reply).and_then(|text| serde_json::from_str(&text).ok());
+            found.ok_or_else(|| io::Error::other("unexpected reply; is this a quorate node?"))
+        });
+        match found {
+            Ok(found) => return Ok(Ok(found)),
+            Err(error) => {
+                is_refused |= is_refusal(&error);
+                errors.push(format!("{contact}: {error}"));
+            }
+        }
+    }
+    if is_refused {
+        Err(format!("cannot join: {}", errors.join("; ")).into())
+    } else {
+        Ok(Err(errors.join("; ")))
+    }
+}
+
+/// Returns true for an error reply, or one of TLS, that does not end by itself.
+fn is_refusal(error: &io::Error) -> bool {
+    let is_temporary = ["CLUSTERDOWN", "TRYAGAIN", "ERR max number"]
+        .iter()
+        .any(|start| error.to_string().starts_with(start));
+    matches!(error.kind(), ErrorKind::Other | ErrorKind::InvalidData) && !is_temporary
+}
+
+/// The identity of the node in a data directory, if its file names one.
+pub(crate) fn stored_identity(data: &Path) -> Result<Option<Identity>, BoxError> {
+    Ok(if let Some(IdentityFile::Member(identity)) = read_identity(data)? { Some(identity) } else { None })
+}
+
+/// Refuses a directory with the data of a node.
+pub(crate) fn check_unused(data: &Path) -> Result<(), BoxError> {
+    check_no_foreign_file(data)?;
+    let owner = match stored_identity(data)? {
+        Some(identity) => Some(identity.id.get()),
+        None if data.is_dir() => quorate_disk::owner(data)?.map(|owner| owner.node),
+        None => None,
+    };
+    let Some(owner) = owner else { return Ok(()) };
+    let data = data.display();
+    Err(format!(
+        "{data} has the data of node {owner}; start it with `quorate serve --data {data}`, or choose \
+         another --data"
+    )
+    .into())
+}
+
+/// Refuses a directory in which a node would overwrite a file of another program.
+pub(crate) fn check_no_foreign_file(data: &Path) -> Result<(), quorate_disk::Error> {
+    check_own::<IdentityFile>(data, IDENTITY_FILE)?;
+    check_own::<NodeSettings>(data, SETTINGS_FILE)
+}
+
+/// A file that is no `T` is a damaged one of the node if a log is beside it, or the spare file that
+/// [`quorate_disk::replace_file`] leaves.
+fn check_own<T: DeserializeOwned>(data: &Path, name: &str) -> Result<(), quorate_disk::Error> {
+    let file = data.join(name);
+    let is_other = |bytes: Vec<u8>| !bytes.is_empty() && serde_json::from_slice::<T>(&bytes).is_err();
+    let is_foreign = std::fs::read(&file).is_ok_and(is_other)
+        && !data.join(format!("{name}.new")).exists()
+        && matches!(quorate_disk::owner(data), Ok(None));
+    if is_foreign { Err(quorate_disk::Error::ForeignFile { file }) } else { Ok(()) }
+}
+
+pub(crate) fn new_cluster_id() -> ClusterId {
+    ClusterId::new(getrandom::u64().expect("the operating system has random numbers"))
+}

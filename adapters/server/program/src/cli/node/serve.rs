@@ -1,0 +1,344 @@
+//! `quorate serve`: runs one node.
+
+use crate::cli::arguments::{DEFAULT_GROUPS, ServeArgs};
+use crate::cli::error::BoxError;
+use crate::cli::node::open_files;
+use crate::cli::node::prepare::{check_no_foreign_file, look_up, stored_identity};
+use crate::cli::node::settings::{JoinSettings, NodeSettings};
+use crate::cli::node::stop;
+use crate::cli::security;
+use quorate::cluster::{Config, Identity, Problem, Rejection, Role, Start};
+use quorate_frontend::{Frontend, MAX_MEMBERS};
+use quorate_server::{Replica, ReplicaConfig, Server, open_disk};
+use quorate_tokio::tls::Tls;
+use quorate_tokio::{StartError, StopReason};
+use sd_notify::NotifyState;
+use std::net::SocketAddr;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::{TcpListener, lookup_host};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+/// Time after which a node that no member has greeted asks the contacts of `--join` again.
+const LOOK_UP_PAUSE: Duration = Duration::from_secs(4);
+/// Time for which a member waits for these contacts at its start.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Exit status of a node that was removed from its cluster.
+const REMOVED_STATUS: u8 = 5;
+
+/// The settings and sockets of the process. They stay when the node gets a new ID.
+struct Process {
+    arguments: ServeArgs,
+    settings: NodeSettings,
+    tls: Option<Arc<Tls>>,
+    peers: std::net::TcpListener,
+    clients: std::net::TcpListener,
+    http: Option<std::net::TcpListener>,
+    max_connections: usize,
+    /// Becomes true with SIGINT or SIGTERM.
+    is_stop_requested: watch::Receiver<bool>,
+}
+
+/// Why a node no longer serves clients.
+enum End {
+    /// A signal has asked for it.
+    Requested,
+    /// It has stopped by itself.
+    Stopped(StopReason),
+    /// It has given up its data, and waits for a new ID.
+    Renewed,
+    /// It knows no address of the cluster that it should join.
+    Isolated,
+}
+
+/// Runs a node until a signal stops it or it fails.
+pub(crate) async fn run(arguments: ServeArgs) -> Result<ExitCode, BoxError> {
+    let process = Process::new(arguments).await?;
+    let reason = loop {
+        match process.run_node().await? {
+            End::Requested => return Ok(ExitCode::SUCCESS),
+            End::Stopped(reason) => break reason,
+            End::Renewed | End::Isolated => {}
+        }
+    };
+    match reason {
+        // A node without data does not know that it was removed.
+        StopReason::Rejected(Rejection::Removed | Rejection::UnknownAddress) => {
+            tracing::info!("to take part again, start this node with `--rejoin`, or empty and with `--join`");
+            Ok(ExitCode::from(REMOVED_STATUS))
+        }
+        StopReason::Rejected(Rejection::Alone) => Err(format!(
+            "there is no other node with the data of this one; see what is left with `quorate recover --from \
+             {} --data NEW_DIR`, or restore a backup",
+            process.arguments.data.display()
+        )
+        .into()),
+        StopReason::Rejected(rejection @ Rejection::TooOld(_)) => {
+            tracing::error!(code = "Q409", "{rejection}");
+            Ok(ExitCode::FAILURE)
+        }
+        reason => Err(reason.into()),
+    }
+}
+
+impl Process {
+    async fn new(arguments: ServeArgs) -> Result<Self, BoxError> {
+        check_no_foreign_file(&arguments.data)?;
+        let (settings, identity) = (NodeSettings::of(&arguments)?, stored_identity(&arguments.data)?);
+        identity.iter().try_for_each(|identity| check_identity(&arguments, identity))?;
+        let NodeSettings { security, insecure, .. } = &settings;
+        let groups = identity.map(|identity| identity.groups).or(arguments.groups).unwrap_or(DEFAULT_GROUPS);
+        let refusal =
+            security::refusal(security.tls.as_deref(), security.password()?.is_some()).filter(|_| !insecure);
+        let (signal, (requested, is_stop_requested)) = (stop::requested()?, watch::channel(false));
+        tokio::spawn(async move {
+            signal.await;
+            requested.send_replace(true)
+        });
+        Ok(Self {
+            max_connections: open_files::connections(
+                arguments.connections,
+                1,
+                MAX_MEMBERS,
+                groups,
+                settings.http.is_some(),
+            )?,
+            tls: security.tls.as_deref().map(Tls::open).transpose()?,
+            peers: bind(settings.peer_listen.as_ref().unwrap_or(&settings.peer_address), refusal).await?,
+            clients: bind(&settings.listen, refusal).await?,
+            http: match &settings.http {
+                // The pages reveal no secrets, so any address is allowed.
+                Some(address) => Some(bind(address, None).await?),
+                None => None,
+            },
+            arguments,
+            settings,
+            is_stop_requested,
+        })
+    }
+
+    /// Starts the node, and serves clients under one ID after the other.
+    async fn run_node(&self) -> Result<End, BoxError> {
+        let cluster = tokio::select! {
+            cluster = self.cluster_config() => cluster?,
+            () = self.stop_requested() => return Ok(End::Requested),
+        };
+        let has_no_contact = matches!(cluster.start, Start::Join { cluster: None, .. });
+        let disk = open_disk(&self.arguments.data)?;
+        self.settings.store(&self.arguments.data)?;
+        let config = ReplicaConfig {
+            tls: self.tls.clone(),
+            idle_timeout: self.arguments.idle_timeout,
+            log_bytes: self.arguments.log_on_disk << 20,
+            ..ReplicaConfig::new(cluster, share(&self.peers)?, disk)
+        };
+        let replica = match Replica::start(config).await {
+            Err(StartError::Rejected(rejection)) => return Ok(End::Stopped(StopReason::Rejected(rejection))),
+            started => Arc::new(started?),
+        };
+        // Only a service manager listens. It must not wait for the other nodes.
+        let _ = sd_notify::notify(&[NotifyState::Ready]);
+        loop {
+            match self.serve_clients(&replica, has_no_contact).await? {
+                End::Renewed => replica.renew(),
+                end => {
+                    replica.shutdown().await;
+                    return Ok(end);
+                }
+            }
+        }
+    }
+
+    /// The addresses of the node, and what it does while it has no data.
+    async fn cluster_config(&self) -> Result<Config, BoxError> {
+        let (ServeArgs { id, cluster, data, groups, .. }, settings) = (&self.arguments, &self.settings);
+        let mut config = Config::new(&settings.peer_address, Start::Wait);
+        let reachable = reachable_address(self.clients.local_addr()?, &settings.peer_address);
+        config.node.client_address = settings.advertise.clone().unwrap_or(reachable);
+        config.replace_after = settings.replace_after.unwrap_or(config.replace_after);
+        config.rejoins = self.arguments.rejoin;
+        config.election_timeout = settings.election_timeout.unwrap_or(config.election_timeout);
+        config.lookups = settings.join.iter().flat_map(|join| join.contacts.clone()).collect();
+        let identity = stored_identity(data)?;
+        config.groups =
+            identity.as_ref().map(|identity| identity.groups).or(*groups).unwrap_or(DEFAULT_GROUPS);
+        if let (Some(join), Some(identity)) = (&settings.join, &identity) {
+            config.start = Start::Join { cluster: Some(identity.cluster), role: role(join), replaces: None };
+        }
+        if let (Some(id), Some(cluster)) = (id, cluster) {
+            config.start = Start::Listed { id: *id, nodes: cluster.0.clone() };
+            if cluster.0.len() < 3 && identity.is_none() {
+                tracing::warn!(
+                    code = "Q108",
+                    "fewer than three listed nodes do not begin a cluster, since a lost disk would begin a \
+                     second one; if this is a new cluster, stop this node, run `quorate init --data {}`, and \
+                     let any other node join",
+                    data.display()
+                );
+            }
+        } else if let Some(join) = settings.join.as_ref().filter(|_| identity.is_none()) {
+            // Without an answer, the node still heals if the cluster knows its address and these contacts.
+            let found = look_up(join, settings).await?;
+            let found =
+                found.inspect_err(|error| tracing::warn!(code = "Q108", "cannot join yet: {error}")).ok();
+            let (role, replaces) = (role(join), join.options.replace);
+            config.start = Start::Join { cluster: found.as_ref().map(|found| found.cluster), role, replaces };
+            if let Some(found) = found {
+                (config.seeds, config.groups) =
+                    (found.peers, found.groups.clamp(1, quorate_frontend::GROUPS));
+            }
+        } else if let (Some(join), Some(identity), Some(_)) = (&settings.join, identity, &self.arguments.join)
+        {
+            // A member starts whether or not its first contacts still run.
+            if let Ok(Ok(Ok(found))) = timeout(CHECK_TIMEOUT, look_up(join, settings)).await {
+                if found.cluster != identity.cluster {
+                    return Err(format!(
+                        "cannot join cluster {:016x}: {} belongs to node {} of cluster {:016x}; \
+                         start without --join to keep it there, or choose another --data",
+                        found.cluster.get(),
+                        data.display(),
+                        identity.id.get(),
+                        identity.cluster.get()
+                    )
+                    .into());
+                }
+                config.seeds = found.peers;
+            }
+        }
+        Ok(config)
+    }
+
+    async fn serve_clients(&self, replica: &Arc<Replica>, has_no_contact: bool) -> Result<End, BoxError> {
+        let NodeSettings { security, listen, .. } = &self.settings;
+        let (frontend, password) = (replica.frontend(), security.password()?);
+        if let Some(password) = &password {
+            frontend.set_password(password).await?;
+        }
+        let server = Server::new(Arc::clone(replica))
+            .with_max_connections(self.max_connections)
+            .with_tls(self.tls.clone())
+            .with_http(self.http.as_ref().map(share).transpose()?);
+        let (stop, stopped) = watch::channel(false);
+        let server = server.spawn(share(&self.clients)?, stopped)?;
+        if frontend.groups().await.is_ok_and(|groups| groups.is_empty()) {
+            println!("quorate: node ready, listening on {listen}; waiting for an ID from its cluster");
+        }
+        let announce = async {
+            if let Ok(id) = frontend.joined().await {
+                let groups = frontend.placement().count();
+                let plural = if groups == 1 { "" } else { "s" };
+                println!("quorate: node {} ready, listening on {listen} ({groups} group{plural})", id.get());
+            }
+        };
+        let end = tokio::select! {
+            () = self.stop_requested() => End::Requested,
+            reason = replica.ended() => reason.map_or(End::Renewed, End::Stopped),
+            () = stays_unanswered(&frontend), if has_no_contact => End::Isolated,
+            _ = async { tokio::join!(announce, security.watch(&frontend, password)) } => {
+                unreachable!("the files are watched for ever")
+            }
+        };
+        if matches!(end, End::Requested) {
+            replica.resign().await;
+        }
+        stop.send_replace(true);
+        server.await?;
+        Ok(end)
+    }
+
+    async fn stop_requested(&self) {
+        // The sender ends only after a signal.
+        let _ = self.is_stop_requested.clone().wait_for(|is_requested| *is_requested).await;
+    }
+}
+
+const fn role(join: &JoinSettings) -> Role {
+    if join.options.spare { Role::Spare } else { Role::Voter }
+}
+
+/// Refuses arguments that were meant for another directory.
+fn check_identity(arguments: &ServeArgs, identity: &Identity) -> Result<(), String> {
+    let (data, stored) = (arguments.data.display(), identity.groups);
+    // A node that has healed has another ID than at its first start.
+    if arguments.id.is_some_and(|id| id != identity.id && !identity.founders.is_empty()) {
+        return Err(format!(
+            "{data} belongs to node {0}; start with --id {0} or choose another --data",
+            identity.id.get()
+        ));
+    }
+    match arguments.groups {
+        Some(groups) if groups != stored && arguments.cluster.is_some() => Err(format!(
+            "data directory belongs to a cluster with {stored} group{} but --groups is {groups}; \
+             the number cannot change: start with --groups {stored} or choose another --data",
+            if stored == 1 { "" } else { "s" }
+        )),
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Returns if no member has greeted a node that should join.
+async fn stays_unanswered(frontend: &Frontend) {
+    sleep(LOOK_UP_PAUSE).await;
+    if !frontend.cluster().problems.contains(&Problem::Unanswered) {
+        std::future::pending().await
+    }
+}
+
+/// Another handle of a listening socket.
+fn share(listener: &std::net::TcpListener) -> std::io::Result<TcpListener> {
+    TcpListener::from_std(listener.try_clone()?)
+}
+
+/// The address at which clients reach a socket. One that listens on all interfaces is on the same host as the
+/// node's peer address.
+fn reachable_address(bound: SocketAddr, peer_address: &str) -> String {
+    match peer_address.rsplit_once(':') {
+        Some((host, _)) if bound.ip().is_unspecified() => format!("{host}:{}", bound.port()),
+        Some(_) | None => bound.to_string(),
+    }
+}
+
+/// Listens on a loopback address, or on any if there is no reason to refuse that.
+async fn bind(address: &str, refusal: Option<&str>) -> Result<std::net::TcpListener, BoxError> {
+    let addresses: Vec<_> =
+        lookup_host(address).await.map_err(|error| format!("{address}: {error}"))?.collect();
+    if let Some(refusal) = refusal
+        && addresses.iter().any(|address| !address.ip().is_loopback())
+    {
+        return Err(format!(
+            "cannot listen on {address}: others can reach this node there, and {refusal}; \
+             --insecure gives everyone who can connect full access"
+        )
+        .into());
+    }
+    let listener = TcpListener::bind(&*addresses).await.and_then(TcpListener::into_std);
+    listener.map_err(|error| format!("cannot listen on {address}: {error}").into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_on_all_interfaces_tells_the_host_of_its_peer_address() {
+        let address =
+            |bound: &str| reachable_address(bound.parse().expect("an address"), "host1.example:7501");
+        assert_eq!(address("0.0.0.0:7411"), "host1.example:7411");
+        assert_eq!(address("[::]:7411"), "host1.example:7411");
+        assert_eq!(address("127.0.0.1:7411"), "127.0.0.1:7411");
+    }
+
+    #[tokio::test]
+    async fn node_beyond_loopback_needs_certificates_and_a_password() {
+        let tls = Some(std::path::Path::new("tls"));
+        for (tls, has_password, missing) in [(None, true, "--tls"), (tls, false, "--password-file")] {
+            let refusal = security::refusal(tls, has_password);
+            assert!(bind("127.0.0.1:0", refusal).await.is_ok());
+            let error = bind("0.0.0.0:0", refusal).await.expect_err("not loopback").to_string();
+            assert!(error.contains(missing) && error.contains("--insecure"), "{error}");
+        }
+        assert!(bind("0.0.0.0:0", security::refusal(tls, true)).await.is_ok());
+    }
+}

@@ -1,0 +1,96 @@
+//! How a node protects its connections.
+
+use crate::cli::endpoint::{Endpoint, PASSWORD_VARIABLE};
+use clap::Args;
+use quorate_frontend::Frontend;
+use serde::{Deserialize, Serialize};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// Time between two looks at the password.
+const PASSWORD_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Files with the secrets of a node. The settings contain their paths only.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Args, Serialize, Deserialize)]
+pub(crate) struct Security {
+    /// Encrypt all connections with the ca.crt, tls.crt and tls.key in this directory. `quorate certificates`
+    /// makes them.
+    ///
+    /// Each node needs a certificate then, and each client the ca.crt. New files are used without a restart.
+    #[arg(long, value_name = "DIR")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) tls: Option<PathBuf>,
+    /// Demand the password in this file from the user `default`, as with `requirepass` in Redis.
+    ///
+    /// The variable QUORATE_PASSWORD can contain it instead. Use the same one on all nodes. A new password is
+    /// used without a restart.
+    #[arg(long, value_name = "FILE")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) password_file: Option<PathBuf>,
+}
+
+impl Security {
+    /// These settings, and those of `stored` that are not among them.
+    pub(crate) fn or(&self, stored: &Self) -> Self {
+        // A later start may be in another directory.
+        let absolute = |path: &PathBuf| std::path::absolute(path).unwrap_or_else(|_| path.clone());
+        let either =
+            |new: &Option<PathBuf>, old: &Option<PathBuf>| new.as_ref().map(absolute).or_else(|| old.clone());
+        Self {
+            tls: either(&self.tls, &stored.tls),
+            password_file: either(&self.password_file, &stored.password_file),
+        }
+    }
+
+    /// The password for the user `default`.
+    ///
+    /// # Errors
+    /// The file cannot be read, or has no password.
+    pub(crate) fn password(&self) -> Result<Option<String>, String> {
+        let Some(file) = &self.password_file else {
+            return Ok(std::env::var(PASSWORD_VARIABLE).ok().filter(|password| !password.is_empty()));
+        };
+        let password = std::fs::read_to_string(file);
+        let password = password.map_err(|error| format!("cannot read {}: {error}", file.display()))?;
+        match password.trim_end_matches(['\r', '\n']) {
+            "" => Err(format!("{} has no password", file.display())),
+            password => Ok(Some(password.to_owned())),
+        }
+    }
+
+    /// A node of the cluster that this one asks to join. A certificate is login enough. Without one, others
+    /// can read the password beyond loopback, so the address has to begin with `redis://`, or this node
+    /// `is_insecure`.
+    pub(crate) fn contact(&self, address: &str, is_insecure: bool) -> Result<Endpoint, String> {
+        let password = if self.tls.is_some() { None } else { self.password()? };
+        let plain = address.strip_prefix("redis://");
+        let node =
+            Endpoint::node(plain.unwrap_or(address), password).with_certificates(self.tls.as_deref())?;
+        Ok(if is_insecure || plain.is_some() { node.on_trusted_network() } else { node })
+    }
+
+    /// Follows changes of the file with the password, which was `current`. Never returns.
+    pub(crate) async fn watch(&self, frontend: &Frontend, mut current: Option<String>) {
+        loop {
+            tokio::time::sleep(PASSWORD_INTERVAL).await;
+            // While the file is replaced, the old password counts.
+            if let Ok(Some(new)) = self.password()
+                && current.as_ref() != Some(&new)
+            {
+                match frontend.set_password(&new).await {
+                    Ok(()) => current = Some(new),
+                    Err(error) => tracing::error!(code = "Q305", "cannot use the new password: {error}"),
+                }
+            }
+        }
+    }
+}
+
+/// Returns why a node cannot listen on an address that others can reach.
+pub(crate) fn refusal(tls: Option<&Path>, has_password: bool) -> Option<&'static str> {
+    match (tls, has_password) {
+        (Some(_), true) => None,
+        (None, _) => Some("it has no certificates (--tls DIR)"),
+        (Some(_), false) => Some("it has no password (--password-file FILE)"),
+    }
+}

@@ -1,0 +1,159 @@
+//! Starts a new cluster from the data of an old one: from nodes that have lost their majority for good, or
+//! from a backup.
+
+use super::backup::{BackupReader, GroupHeader};
+use super::disk::log_options;
+use quorate::cluster::Identity;
+use quorate::multi_raft::{MultiRaft, WithGroup};
+use quorate::replicated::WallClock;
+use quorate::{ClusterId, GroupId, Index, NodeId, Position};
+use quorate_frontend::{Group, GroupState, LOG_BYTES, group_settings};
+use quorate_tokio::StorageError;
+use quorate_tokio::backup::{FirstNode, Survivors, first_identity, from_snapshot, wall_clock};
+use std::io::{self, ErrorKind, Read};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// The election timeout of groups that are only read.
+const ANY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Reads the directories of nodes of one cluster.
+///
+/// # Errors
+/// As [`Survivors::read`].
+pub fn read_survivors(directories: &[PathBuf]) -> Result<Survivors<Group>, StorageError> {
+    Survivors::read(
+        directories,
+        MultiRaft::<Group>::into_groups,
+        |record| Ok(quorate::multi_raft::decode_record(record)?.1),
+        |node| group_settings(node, ANY_TIMEOUT, LOG_BYTES),
+    )
+}
+
+/// Writes the data directory of a new node, the only one of a new cluster. `address` is that for its peers.
+/// Returns the ID of the node, which no node in the old data has had.
+///
+/// # Errors
+/// The clock is behind the old data, or the new directory cannot be written.
+pub fn recover(survivors: Survivors<Group>, address: &str, directory: &Path) -> Result<NodeId, StorageError> {
+    let clock = wall_clock(Duration::ZERO);
+    let index = index_after(clock, survivors.last_entries().map(|(_, last)| last))?;
+    let identity = survivors.first_identity(|old| old.successor(index), address);
+    let mut first = FirstNode::create(identity, directory, log_options())?;
+    survivors
+        .into_logs()
+        .try_for_each(|log| log.and_then(|(id, machine)| write_group(&mut first, id, machine, clock)))?;
+    first.finish()
+}
+
+/// Checks that [`restore_backup`] can load all groups.
+///
+/// # Errors
+/// The backup is truncated or damaged, or cannot be read.
+pub fn check_backup(mut backup: BackupReader<impl Read>) -> io::Result<()> {
+    for group in backup.header().groups.clone() {
+        load_next(&mut backup, &group)?;
+    }
+    backup.finish()
+}
+
+/// Writes the data directory of a new node, the only one of a new cluster, from a backup. Otherwise as
+/// [`recover`].
+///
+/// # Errors
+/// The backup is damaged, the clock is behind it, or the new directory cannot be written.
+pub fn restore_backup(
+    mut backup: BackupReader<impl Read>,
+    address: &str,
+    directory: &Path,
+) -> Result<NodeId, StorageError> {
+    let header = backup.header().clone();
+    let clock = wall_clock(Duration::from_secs(header.created));
+    let old = u64::from_str_radix(&header.cluster, 16)
+        .map_err(|_| StorageError::new("the backup names no cluster"))?;
+    let index = index_after(clock, header.groups.iter().map(|group| group.last))?;
+    let cluster = ClusterId::new(old).successor(index);
+    let identity = first_identity(header.nodes, cluster, address, header.groups.len() as u64, header.version);
+    let mut first = FirstNode::create(identity, directory, log_options())?;
+    // One group at a time, because each may be large.
+    for (id, group) in (0..).map(GroupId::new).zip(header.groups) {
+        write_group(&mut first, id, load_next(&mut backup, &group).map_err(StorageError::new)?, clock)?;
+    }
+    backup.finish().map_err(StorageError::new)?;
+    first.finish()
+}
+
+/// The index at which a cluster begins now, if the old logs have these last entries.
+fn index_after(clock: WallClock, entries: impl Iterator<Item = Position>) -> Result<Index, StorageError> {
+    let last = entries.map(|last| last.index).max().unwrap_or_default();
+    clock.index_after(last).map_err(StorageError::new)
+}
+
+/// Loads the next group of a backup.
+fn load_next(backup: &mut BackupReader<impl Read>, group: &GroupHeader) -> io::Result<Group> {
+    let (groups, state) = (backup.header().groups.len() as u64, backup.next_state()?);
+    load(group.last, groups, state).map_err(|error| io::Error::new(ErrorKind::InvalidData, error))
+}
+
+/// A group in a state that a leader had after its entry `last`.
+fn load(last: Position, groups: u64, state: Vec<u8>) -> Result<Group, StorageError> {
+    let settings = group_settings(
+        &Identity::first(ClusterId::new(0), NodeId::new(1), &[].into(), groups, 0),
+        ANY_TIMEOUT,
+        LOG_BYTES,
+    );
+    let (_, settings) = settings.groups.first().ok_or_else(|| StorageError::new("there are no groups"))?;
+    from_snapshot(settings, last, state)
+}
+
+/// Applies the whole log of a group, and writes the result.
+fn write_group(
+    first: &mut FirstNode<MultiRaft<Group>>,
+    group: GroupId,
+    machine: Group,
+    clock: WallClock,
+) -> Result<(), StorageError> {
+    let state = GroupState::new(machine, clock, drop).map_err(StorageError::new)?;
+    first.write_group(group, &state, None, |inner| WithGroup { group, inner })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate::transaction::Command;
+    use quorate_kv::keyspace::{self, WriteOperation};
+    use quorate_kv::service;
+
+    /// A backup of a cluster with keys, locks, sessions and sagas.
+    const BACKUP: &[u8] = include_bytes!("../../../e2e/golden/version-1.backup");
+
+    #[test]
+    fn damaged_state_is_an_error_or_another_state() {
+        let mut backup = crate::open_backup(BACKUP, None).expect("a valid backup");
+        let written_at = Duration::from_secs(backup.header().created);
+        let clock = WallClock { now: written_at + Duration::from_secs(1), written_at };
+        let (mut valid, mut refused) = (0, 0);
+        for GroupHeader { last, .. } in backup.header().groups.clone() {
+            let good = backup.next_state().expect("a valid backup");
+            assert!(load(last, 2, good.clone()).is_ok());
+            for at in 0..good.len() {
+                let mut bad = good.clone();
+                bad[at] ^= 1 << (at % 8);
+                match load(last, 2, bad) {
+                    Ok(machine) => {
+                        let mut state = GroupState::new(machine, clock, drop).expect("the clock is right");
+                        let delete = WriteOperation::Delete { keys: vec!["log:1".into()] };
+                        let command = service::Command::Keyspace(
+                            keyspace::Command::Write(delete),
+                            quorate_kv::Account::ADMIN,
+                        );
+                        state.apply(&Command::Application(command));
+                        valid += 1;
+                    }
+                    Err(_) => refused += 1,
+                }
+            }
+        }
+        assert!(valid > 100 && refused > 100, "{valid} valid, {refused} refused");
+    }
+}

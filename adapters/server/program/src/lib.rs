@@ -1,0 +1,19 @@
+//! The quorate lock server on sockets, files and threads.
+//!
+//! All decisions about requests are made in [`quorate_frontend`]. A [`Replica`] runs a node and its frontend,
+//! and a [`Server`] moves the bytes of at most [`MAX_CONNECTIONS`] clients.
+
+mod data;
+mod monitor;
+mod net;
+
+pub use data::backup::{BackupHeader, BackupReader, GroupHeader, open_backup};
+pub use data::config_file::ConfigFile;
+pub use data::disk::{create_node, open_disk};
+pub use data::exported_key::ExportedKey;
+pub use data::recovery::{check_backup, read_survivors, recover, restore_backup};
+pub use monitor::http::MAX_HTTP_CONNECTIONS;
+pub use monitor::metrics::METRICS;
+pub use monitor::observed_node::{GroupStatus, HeldLock, held_locks};
+pub use net::replica::{Replica, ReplicaConfig};
+pub use net::server::{MAX_CONNECTIONS, Server};

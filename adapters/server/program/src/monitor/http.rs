@@ -1,0 +1,211 @@
+//! The HTTP port of a node, for probes, Prometheus and browsers. It changes nothing, and reveals no keys or
+//! values.
+
+use super::metrics::exposition;
+use super::observation::Monitor;
+use http_body_util::Full;
+use hyper::body::{Bytes, Incoming};
+use hyper::header::{self, HeaderValue};
+use hyper::http::uri::Authority;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Method, Request, Response, StatusCode};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use quorate::cluster::Problem;
+use quorate_driver::Service;
+use std::convert::Infallible;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+/// Maximum number of connections. Further ones wait, also those of health checks.
+pub const MAX_HTTP_CONNECTIONS: usize = 128;
+/// Maximum number of pages that are made at the same time, if they take reads or much memory.
+const MAX_LARGE_PAGES: usize = 16;
+/// Time in which a client has to send its request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time limit of a connection, which has one request.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
+/// Maximum size of a request.
+const MAX_REQUEST_BYTES: usize = 16 << 10;
+/// Time in which a node that works answers, and its disk too.
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(10);
+/// Pause after a failed `accept`.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+const TEXT: &str = "text/plain; charset=utf-8";
+const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const JSON: &str = "application/json";
+const HTML: &str = "text/html; charset=utf-8";
+/// The page at `/` loads nothing from elsewhere.
+const CONTENT_SECURITY_POLICY: &str =
+    "default-src 'none'; connect-src 'self'; script-src 'unsafe-inline'; style-src 'unsafe-inline'";
+const PATHS: &str = "/         status page\n\
+                     /status   its values, as JSON\n\
+                     /livez    does this node work?\n\
+                     /readyz   can it read and commit in all groups?\n\
+                     /metrics  values for Prometheus\n\
+                     With ?verbose, /livez and /readyz list their checks.\n";
+
+type Reply = Response<Full<Bytes>>;
+
+/// A condition, and what is wrong if it does not hold.
+type Check = (String, Option<String>);
+
+/// Answers requests until the future is dropped.
+pub(crate) async fn serve(monitor: &Arc<Monitor<impl Service>>, listener: TcpListener) {
+    let (mut connections, large_pages) = (JoinSet::new(), Arc::new(Semaphore::new(MAX_LARGE_PAGES)));
+    loop {
+        tokio::select! {
+            Some(_) = connections.join_next() => {}
+            accepted = listener.accept(), if connections.len() < MAX_HTTP_CONNECTIONS => {
+                let Ok((socket, from)) = accepted else {
+                    sleep(RETRY_DELAY).await;
+                    continue;
+                };
+                let (monitor, large_pages) = (Arc::clone(monitor), Arc::clone(&large_pages));
+                connections.spawn(async move {
+                    let answer = service_fn(async |request| {
+                        Ok::<_, Infallible>(answer(&monitor, &large_pages, from, &request).await)
+                    });
+                    let mut connection = http1::Builder::new();
+                    connection.timer(TokioTimer::new()).header_read_timeout(REQUEST_TIMEOUT);
+                    connection.keep_alive(false).max_buf_size(MAX_REQUEST_BYTES);
+                    let serving = connection.serve_connection(TokioIo::new(socket), answer);
+                    // A client that fails or is too slow gets no answer.
+                    let _ = timeout(CONNECTION_TIMEOUT, serving).await;
+                });
+            }
+        }
+    }
+}
+
+async fn answer(
+    monitor: &Monitor<impl Service>,
+    large_pages: &Semaphore,
+    from: SocketAddr,
+    request: &Request<Incoming>,
+) -> Reply {
+    if !matches!(*request.method(), Method::GET | Method::HEAD) {
+        let mut refusal = reply(StatusCode::METHOD_NOT_ALLOWED, TEXT, "use GET\n");
+        refusal.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET, HEAD"));
+        return refusal;
+    }
+    let is_verbose = request.uri().query() == Some("verbose");
+    let is_large = ["/status", "/readyz", "/metrics"].contains(&request.uri().path());
+    let _permit = if is_large { large_pages.acquire().await.ok() } else { None };
+    match request.uri().path() {
+        "/" => reply(StatusCode::OK, HTML, include_str!("status.html")),
+        "/status" => match monitor.observe().await {
+            Ok(mut observation) => {
+                if !is_local(from, request) {
+                    observation.node.locks.clear();
+                }
+                let json = serde_json::to_string(&observation).expect("strings and numbers have a JSON form");
+                reply(StatusCode::OK, JSON, json)
+            }
+            Err(error) => reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, error.to_string()),
+        },
+        "/livez" => report(&check_liveness(monitor).await, is_verbose),
+        "/readyz" => report(&check_readiness(monitor).await, is_verbose),
+        "/metrics" => match monitor.observe().await {
+            Ok(observation) => reply(StatusCode::OK, OPEN_METRICS, exposition(observation)),
+            Err(error) => reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{error}\n")),
+        },
+        _ => reply(StatusCode::NOT_FOUND, TEXT, PATHS),
+    }
+}
+
+/// Returns true if the request comes from this machine, and neither through a proxy nor from a web page whose
+/// name leads here.
+fn is_local<B>(from: SocketAddr, request: &Request<B>) -> bool {
+    let host = request.headers().get(header::HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
+    let is_own_name =
+        |host: &str| host == "localhost" || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+    let is_relayed =
+        ["forwarded", "x-forwarded-for"].iter().any(|name| request.headers().contains_key(*name));
+    from.ip().to_canonical().is_loopback() && !is_relayed && host.is_some_and(|host| is_own_name(host.host()))
+}
+
+/// Does not depend on other nodes: a restart would not bring back a majority.
+async fn check_liveness(monitor: &Monitor<impl Service>) -> Vec<Check> {
+    let observed = timeout(LIVENESS_TIMEOUT, monitor.observe_node()).await;
+    let limit = LIVENESS_TIMEOUT.as_secs();
+    let node = match &observed {
+        Ok(Ok(_)) => None,
+        Ok(Err(error)) => Some(error.to_string()),
+        Err(_) => Some(format!("no answer within {limit} s")),
+    };
+    let sync = observed.ok().and_then(Result::ok).unwrap_or_default().counters.sync_running_for;
+    let disk = (sync > LIVENESS_TIMEOUT).then(|| format!("a sync has taken {} s so far", sync.as_secs()));
+    vec![("node".to_owned(), node), ("disk".to_owned(), disk)]
+}
+
+async fn check_readiness(monitor: &Monitor<impl Service>) -> Vec<Check> {
+    let groups = monitor.readable_groups().await.into_iter();
+    // A node whose disk hangs still confirms reads of what it has applied.
+    let problems = monitor.frontend.cluster().problems.clone();
+    let stall = problems.into_iter().find(|problem| matches!(problem, Problem::Stalled { .. }));
+    let failure = |readable: bool| (!readable).then(|| "no majority confirmed a read within 1 s".to_owned());
+    let cause =
+        stall.map_or("this node joins, leaves or is behind the others".to_owned(), |it| it.to_string());
+    let writes = (!monitor.frontend.can_serve()).then(|| ("writes".to_owned(), Some(cause)));
+    groups.map(|(group, readable)| (format!("group {group}"), failure(readable))).chain(writes).collect()
+}
+
+/// Lists the failed checks, or all of them.
+fn report(checks: &[Check], is_verbose: bool) -> Reply {
+    let mut text = String::new();
+    for (name, failure) in checks {
+        match failure {
+            Some(failure) => text += &format!("{name}: {failure}\n"),
+            None if is_verbose => text += &format!("{name}: ok\n"),
+            None => {}
+        }
+    }
+    if checks.iter().any(|(_, failure)| failure.is_some()) {
+        return reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, text);
+    }
+    reply(StatusCode::OK, TEXT, if is_verbose { text } else { "ok\n".to_owned() })
+}
+
+fn reply(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Reply {
+    let mut reply = Response::new(Full::new(body.into()));
+    *reply.status_mut() = status;
+    for (name, value) in
+        [(header::CONTENT_TYPE, content_type), (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY)]
+    {
+        reply.headers_mut().insert(name, HeaderValue::from_static(value));
+    }
+    reply
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_requests_from_this_machine_to_its_own_names_are_local() {
+        let [local, mapped, other] = ["127.0.0.1:9", "[::ffff:127.0.0.1]:9", "10.0.0.1:9"]
+            .map(|from| from.parse().expect("an address"));
+        for (from, host, expected) in [
+            (local, "localhost:7611", true),
+            (local, "[::1]:7611", true),
+            (mapped, "127.0.0.1", true),
+            (other, "localhost:7611", false),
+            (local, "localhost.example:7611", false),
+            (local, "[", false),
+            (local, "", false),
+        ] {
+            let request = Request::builder().header(header::HOST, host).body(()).expect("a request");
+            assert_eq!(is_local(from, &request), expected, "{host} from {from}");
+        }
+        let relayed =
+            Request::builder().header(header::HOST, "127.0.0.1").header("X-Forwarded-For", "10.0.0.1");
+        assert!(!is_local(local, &relayed.body(()).expect("a request")));
+    }
+}

@@ -1,0 +1,159 @@
+//! The state of a node and its clients at one moment, which metrics and the status page show.
+
+use super::metrics::ClientMetrics;
+use super::observed_node::{NodeCounters, ObservedNode, as_seconds};
+use super::round_trips::RoundTrips;
+use super::traffic::Interval;
+use futures_util::future::join_all;
+use quorate::NodeId;
+use quorate::cluster::Problem;
+use quorate_driver::prometheus::NodeFigures;
+use quorate_driver::{Durations, Handle, Histogram, Service};
+use quorate_frontend::{DiskStatus, Frontend, Host, Unavailable, client_addresses, in_doubt};
+use quorate_kv::numbering::Numbering;
+use quorate_tokio::tls::Tls;
+use serde::Serialize;
+use std::collections::VecDeque;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, UNIX_EPOCH};
+use tokio::time::timeout;
+
+/// Time in which a majority has to confirm a read.
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A node at one moment.
+#[derive(Debug, Serialize)]
+pub struct Observation {
+    pub(crate) id: u64,
+    #[serde(flatten)]
+    pub(crate) node: ObservedNode,
+    /// The groups, and whether a majority has confirmed a read in time.
+    pub(crate) readable: Vec<(u64, bool)>,
+    /// Client addresses of all members, if known.
+    pub(crate) addresses: Vec<(u64, Option<String>)>,
+    /// The members to which clients are sent.
+    serving: Vec<u64>,
+    traffic: VecDeque<Interval>,
+    /// Groups and nodes whose data differ.
+    pub(crate) differences: u64,
+    pub(crate) in_doubt: u64,
+    #[serde(serialize_with = "as_seconds")]
+    pub(crate) longest_in_doubt: Duration,
+    pub(crate) disk: Option<DiskStatus>,
+    pub(crate) refuses_data: bool,
+    /// Unix time from which the certificate of the node is not valid any more, in seconds.
+    pub(crate) certificate_ends_at: Option<u64>,
+    pub(crate) connections: u64,
+    pub(crate) max_connections: u64,
+    pub(crate) refused_connections: u64,
+    #[serde(skip)]
+    pub(crate) requests: Vec<(&'static str, Durations)>,
+    #[serde(skip)]
+    pub(crate) errors: Vec<(&'static str, u64)>,
+    #[serde(skip)]
+    figures: NodeFigures,
+}
+
+impl AsRef<NodeFigures> for Observation {
+    fn as_ref(&self) -> &NodeFigures {
+        &self.figures
+    }
+}
+
+/// The sources of observations.
+pub(crate) struct Monitor<S: Service> {
+    pub(crate) frontend: Arc<Frontend>,
+    pub(crate) node: Handle<S>,
+    pub(crate) host: Arc<dyn Host>,
+    pub(crate) metrics: Arc<ClientMetrics>,
+    pub(crate) round_trips: RoundTrips,
+    pub(crate) traffic: Mutex<VecDeque<Interval>>,
+    pub(crate) tls: Option<Arc<Tls>>,
+    pub(crate) max_connections: usize,
+}
+
+impl<S: Service> Monitor<S> {
+    /// The groups, and whether a majority confirms a read in each within a second.
+    pub(crate) async fn readable_groups(&self) -> Vec<(u64, bool)> {
+        join_all(self.frontend.placement().groups().map(async |group| {
+            (
+                group.get(),
+                matches!(timeout(READ_TIMEOUT, self.frontend.confirm_read(group)).await, Ok(Ok(()))),
+            )
+        }))
+        .await
+    }
+
+    /// The groups and peers of this node and its counters, without contacting other nodes.
+    pub(crate) async fn observe_node(&self) -> Result<ObservedNode, Unavailable> {
+        let (metrics, frontend) = (self.node.metrics(), self.frontend.counters());
+        let counters = NodeCounters {
+            driver: metrics.read(),
+            syncs: metrics.sync_timer.finished.read(),
+            sync_running_for: metrics.sync_timer.running_for(),
+            commits: self.metrics.commits.read(),
+            leader_changes: frontend.leader_changes,
+            expired_sessions: frontend.expired_sessions,
+        };
+        let mut observed = self.frontend.inspect(ObservedNode::of).await?;
+        let round_trips = self.round_trips.lock().unwrap_or_else(PoisonError::into_inner);
+        for peer in &mut observed.peers {
+            let id = NodeId::new(peer.node);
+            peer.round_trips = round_trips.get(&id).map(Histogram::read).unwrap_or_default();
+            peer.is_connected = self.node.is_connected(id);
+        }
+        Ok(ObservedNode { longest_wait: frontend.longest_wait, counters, ..observed })
+    }
+
+    pub(crate) async fn observe(&self) -> Result<Observation, Unavailable> {
+        // These reads also measure the round trips to the peers.
+        let readable = self.readable_groups().await;
+        let (mut node, in_doubt) = (self.observe_node().await?, self.frontend.inspect(in_doubt).await?);
+        let cluster = self.frontend.cluster();
+        let numbering = cluster.member.map(|(cluster, _)| Numbering::of(cluster)).unwrap_or_default();
+        for session in node.locks.iter_mut().filter_map(|lock| lock.session.as_mut()) {
+            *session = numbering.to_client(*session);
+        }
+        let differs = |problem: &&Problem| {
+            problem.distrusts_state() || matches!(problem, Problem::Differs { .. } | Problem::Diverged(_))
+        };
+        let (disk, counters) = (self.host.disk(), &node.counters);
+        let certificate_ends_at = self
+            .tls
+            .as_ref()
+            .map(|tls| tls.ends_at().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
+        let groups = node.groups.iter().map(|group| &group.status);
+        let figures = NodeFigures {
+            groups: groups
+                .map(|one| (one.group, one.role == "leader", one.commit.saturating_sub(one.applied)))
+                .collect(),
+            leader_changes: counters.leader_changes,
+            counters: counters.driver,
+            commits: counters.commits,
+            syncs: counters.syncs,
+            disk: disk.as_ref().map(|disk| (disk.total_bytes, disk.free_bytes, disk.almost_full)),
+            certificate_ends_at,
+        };
+        Ok(Observation {
+            figures,
+            id: cluster.member.map_or(0, |(_, id)| id.get()),
+            node,
+            readable,
+            addresses: client_addresses(&cluster).map(|(id, address)| (id.get(), address)).collect(),
+            serving: cluster.nodes.iter().filter(|one| one.can_serve).map(|one| one.row.id.get()).collect(),
+            traffic: self.traffic.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+            differences: cluster.problems.iter().filter(differs).count() as u64,
+            in_doubt: in_doubt.len() as u64,
+            longest_in_doubt: in_doubt.iter().map(|(_, age)| *age).max().unwrap_or_default(),
+            disk,
+            refuses_data: cluster.refuses_data,
+            certificate_ends_at,
+            connections: self.metrics.connections.load(Ordering::Relaxed) as u64,
+            max_connections: self.max_connections as u64,
+            refused_connections: self.metrics.refused_connections.read(),
+            requests: self.metrics.requests(),
+            errors: self.metrics.errors(),
+        })
+    }
+}

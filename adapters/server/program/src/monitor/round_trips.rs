@@ -1,0 +1,51 @@
+//! Measures the round trips from this node to its followers.
+
+use quorate::raft::FollowerStatus;
+use quorate::{GroupId, NodeId};
+use quorate_driver::{Handle, Histogram, Service, StopReason};
+use quorate_frontend::Machine;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// Time between two measurements. Heartbeats and reads make the round trips.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// The round trips to each member since the start of this node.
+pub(crate) type RoundTrips = Arc<Mutex<BTreeMap<NodeId, Histogram>>>;
+
+/// Records the latest round trip to each follower, in each group that this node leads. Ends with the node.
+pub(crate) async fn measure(node: Handle<impl Service<Machine = Machine>>, round_trips: RoundTrips) {
+    let mut before = BTreeMap::<_, FollowerStatus>::new();
+    loop {
+        let (members, followers) = match node.inspect(look).await {
+            Ok(seen) => seen,
+            Err(StopReason::NotMember) => Default::default(),
+            Err(_) => return,
+        };
+        {
+            let mut round_trips = round_trips.lock().unwrap_or_else(PoisonError::into_inner);
+            round_trips.retain(|id, _| members.contains(id));
+            for (key, follower) in &followers {
+                // A group without requests has no heartbeats.
+                let is_new = before.get(key).is_none_or(|before| before.round != follower.round);
+                if let Some(time) = follower.round_trip.filter(|_| is_new) {
+                    round_trips.entry(follower.id).or_default().record(time);
+                }
+            }
+        }
+        before = followers;
+        sleep(INTERVAL).await;
+    }
+}
+
+/// The members of all groups, and the followers in those that this node leads.
+fn look(machine: &Machine) -> (BTreeSet<NodeId>, BTreeMap<(GroupId, NodeId), FollowerStatus>) {
+    let (mut members, mut followers) = (BTreeSet::new(), BTreeMap::new());
+    for (id, group) in machine.groups().iter() {
+        members.extend(group.members().iter().map(|member| member.id));
+        followers.extend(group.followers().map(|follower| ((id, follower.id), follower)));
+    }
+    (members, followers)
+}

@@ -1,0 +1,89 @@
+//! The rate and the latency of requests in the last minutes, for the status page.
+
+use super::metrics::ClientMetrics;
+use quorate_driver::Durations;
+use serde::Serialize;
+use std::collections::VecDeque;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+use tokio::time::sleep;
+
+/// The length of an interval, and the number of those that are kept: five minutes.
+const INTERVAL: Duration = Duration::from_secs(5);
+const MAX_INTERVALS: usize = 60;
+
+/// The replies of this node in some seconds.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub(crate) struct Interval {
+    seconds: f64,
+    requests: u64,
+    /// The mean time of reads, writes and transactions, in seconds. `None` if there were none.
+    mean: Option<f64>,
+    /// The limit of the bucket in which 99 % of these end. `None` also if that is the last one.
+    p99: Option<f64>,
+}
+
+impl Interval {
+    fn between(before: &[(&str, Durations)], after: &[(&str, Durations)], length: Duration) -> Self {
+        let (mut requests, mut timed) = (0, Durations::default());
+        for ((kind, before), (_, after)) in before.iter().zip(after) {
+            let counts = std::array::from_fn(|bucket| after.counts[bucket] - before.counts[bucket]);
+            requests += counts.iter().sum::<u64>();
+            // Neither the wait for a lock nor a `PING` shows how fast the cluster is.
+            if !["wait", "local"].contains(kind) {
+                timed += Durations { counts, sum: after.sum.saturating_sub(before.sum) };
+            }
+        }
+        let (count, mut faster) = (timed.counts.iter().sum::<u64>(), 0);
+        let bucket = timed.counts.iter().position(|in_bucket| {
+            faster += in_bucket;
+            faster > 0 && 100 * faster >= 99 * count
+        });
+        Self {
+            seconds: length.as_secs_f64(),
+            requests,
+            mean: (count > 0).then(|| timed.sum.as_secs_f64() / count as f64),
+            p99: bucket.and_then(Durations::limit).map(|limit| limit.as_secs_f64()),
+        }
+    }
+}
+
+/// Keeps the latest intervals, oldest first, until the future is dropped.
+pub(crate) async fn record(metrics: &ClientMetrics, intervals: &Mutex<VecDeque<Interval>>) {
+    loop {
+        let (before, begun_at) = (metrics.requests(), Instant::now());
+        sleep(INTERVAL).await;
+        let mut intervals = intervals.lock().unwrap_or_else(PoisonError::into_inner);
+        if intervals.len() == MAX_INTERVALS {
+            intervals.pop_front();
+        }
+        intervals.push_back(Interval::between(&before, &metrics.requests(), begun_at.elapsed()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate_frontend::RequestKind::{Local, Read, Wait, Write};
+    use quorate_frontend::Value;
+
+    #[test]
+    fn latency_leaves_out_waits_pings_and_earlier_requests() {
+        let metrics = ClientMetrics::default();
+        let interval = |replies: &[_]| {
+            let before = metrics.requests();
+            for &(count, kind, millis) in replies {
+                (0..count).for_each(|_| metrics.on_reply(kind, Duration::from_millis(millis), &Value::Null));
+            }
+            let Interval { requests, mean, p99, .. } =
+                Interval::between(&before, &metrics.requests(), INTERVAL);
+            (requests, mean, p99)
+        };
+        assert_eq!(interval(&[(2, Write, 9000)]), (2, Some(9.0), None));
+        assert_eq!(interval(&[(5, Wait, 1000), (5, Local, 0)]), (10, None, None));
+        assert_eq!(
+            interval(&[(98, Read, 1), (1, Write, 3), (1, Write, 899)]),
+            (100, Some(0.01), Some(0.0032))
+        );
+    }
+}

@@ -1,0 +1,292 @@
+//! Accepts clients.
+//!
+//! Their connections run on the thread of the node, so a request passes no other thread but that of the log.
+//! They take turns with the machine, so heartbeats do not wait for thousands of clients. Encryption takes
+//! longer, and has other threads.
+
+use super::host::Program;
+use super::replica::{Replica, node_runtime};
+use super::{socket, tls};
+use crate::monitor::observation::Monitor;
+use crate::monitor::{http, traffic};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+use quorate_frontend::{End, Frontend};
+use quorate_tokio::tls::Tls;
+use socket2::{SockRef, TcpKeepalive};
+use std::future::poll_fn;
+use std::io::{self, Write};
+use std::net::SocketAddr;
+use std::panic::AssertUnwindSafe;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::task::{JoinHandle, JoinSet, unconstrained};
+use tokio::time::Instant;
+
+/// Time after which the clients let the machine take a step.
+const TURN_MICROS: u64 = 1_000;
+/// Default limit of client connections.
+pub const MAX_CONNECTIONS: usize = 4096;
+/// Silence after which TCP asks if a client is still there, and the pause before it asks again.
+const KEEPALIVE_TIME: Duration = Duration::from_secs(30);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+/// Unanswered questions after which the connection ends.
+const KEEPALIVE_RETRIES: u32 = 3;
+/// Pause after a failed `accept`.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Minimum time between two log lines about refused clients.
+const LOG_PAUSE: Duration = Duration::from_secs(10);
+/// Time for clients to receive outstanding replies when the server stops.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Serves the present frontend of a node to clients of the Redis protocol.
+#[derive(Debug)]
+pub struct Server {
+    replica: Arc<Replica>,
+    max_connections: usize,
+    http: Vec<TcpListener>,
+    tls: Option<Arc<Tls>>,
+}
+
+impl Server {
+    /// A server with at most [`MAX_CONNECTIONS`] clients.
+    #[must_use]
+    pub const fn new(replica: Arc<Replica>) -> Self {
+        Self { replica, max_connections: MAX_CONNECTIONS, http: Vec::new(), tls: None }
+    }
+
+    /// Sets the limit of client connections.
+    #[must_use]
+    pub fn with_max_connections(self, max_connections: usize) -> Self {
+        Self { max_connections, ..self }
+    }
+
+    /// Encrypts the connections of clients.
+    #[must_use]
+    pub fn with_tls(self, tls: Option<Arc<Tls>>) -> Self {
+        Self { tls, ..self }
+    }
+
+    /// Serves health checks, metrics and the status page on sockets of their own.
+    #[must_use]
+    pub fn with_http(self, listeners: impl IntoIterator<Item = TcpListener>) -> Self {
+        Self { http: listeners.into_iter().collect(), ..self }
+    }
+
+    /// Accepts and serves clients until `stop` becomes true. Clients then receive outstanding replies before
+    /// they are disconnected.
+    ///
+    /// # Errors
+    /// The socket cannot move to the thread of the node.
+    pub fn spawn(mut self, listener: TcpListener, stop: watch::Receiver<bool>) -> io::Result<JoinHandle<()>> {
+        let Replica { program, round_trips, .. } = &*self.replica;
+        let monitor = Arc::new(Monitor {
+            frontend: self.replica.frontend(),
+            node: self.replica.handle().clone(),
+            host: program.clone(),
+            metrics: Arc::clone(&program.metrics),
+            round_trips: Arc::clone(round_trips),
+            traffic: Default::default(),
+            tls: self.tls.clone(),
+            max_connections: self.max_connections,
+        });
+        // These tasks end with the task of the server, also if that is aborted.
+        let mut pages = JoinSet::new();
+        for listener in self.http.drain(..) {
+            let monitor = Arc::clone(&monitor);
+            pages.spawn(async move { http::serve(&monitor, listener).await });
+        }
+        if !pages.is_empty() {
+            pages.spawn(async move { traffic::record(&monitor.metrics, &monitor.traffic).await });
+        }
+        let runtime =
+            if self.tls.is_some() { tokio::runtime::Handle::current() } else { node_runtime().clone() };
+        let _entered = runtime.enter();
+        let listener = TcpListener::from_std(listener.into_std()?)?;
+        Ok(runtime.spawn(unconstrained(async move {
+            let (turn, _pages) = (Turn::new(), pages);
+            let mut serving = pin!(self.serve(listener, stop, &turn));
+            poll_fn(|context| {
+                turn.begin();
+                serving.as_mut().poll(context)
+            })
+            .await;
+        })))
+    }
+
+    async fn serve(&self, listener: TcpListener, mut stop: watch::Receiver<bool>, turn: &Turn) {
+        let (frontend, program) = (self.replica.frontend(), &self.replica.program);
+        frontend.set_max_connections(self.max_connections);
+        let (mut clients, mut refused, mut failed) =
+            (FuturesUnordered::new(), Repeated::default(), Repeated::default());
+        let mut stop = pin!(stop.wait_for(|stop| *stop).map(drop));
+        loop {
+            program.metrics.connections.store(clients.len(), Ordering::Relaxed);
+            let accepted = tokio::select! {
+                biased;
+                () = &mut stop => break,
+                Some(()) = clients.next() => continue,
+                accepted = listener.accept() => accepted,
+            };
+            match accepted {
+                Ok((socket, _)) if clients.len() >= self.max_connections => {
+                    program.metrics.refused_connections.add(1);
+                    if let Some(refused) = refused.log() {
+                        tracing::warn!(
+                            code = "Q501",
+                            refused,
+                            connected = clients.len(),
+                            "refused new clients: the connection limit is reached; close idle connections, \
+                             or raise --connections and the limit of open files (`ulimit -n`)"
+                        );
+                    }
+                    // A client that waits for a TLS handshake could not read the error.
+                    if self.tls.is_none() {
+                        reject_client(socket);
+                    }
+                }
+                Ok((socket, from)) => clients.push(turn.run(serve_client(
+                    Arc::clone(&frontend),
+                    Arc::clone(program),
+                    self.tls.clone(),
+                    socket,
+                    from,
+                ))),
+                // The client closed the connection before it was accepted: no reason to pause.
+                Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
+                Err(error) => {
+                    if let Some(failed) = failed.log() {
+                        tracing::warn!(code = "Q303", %error, failed, "cannot accept clients; retrying");
+                    }
+                    let _ = tokio::time::timeout(
+                        RETRY_DELAY,
+                        clients.next().then(|_| std::future::pending::<()>()),
+                    )
+                    .await;
+                }
+            }
+            if turn.is_over() {
+                tokio::task::yield_now().await;
+            }
+        }
+        frontend.close();
+        if tokio::time::timeout(SHUTDOWN_TIMEOUT, async { while clients.next().await.is_some() {} })
+            .await
+            .is_err()
+        {
+            tracing::info!(clients = clients.len(), "stopped before all clients received their replies");
+        }
+    }
+}
+
+/// The time that all clients have before the other tasks of their thread run.
+struct Turn {
+    origin: Instant,
+    ends_at_micros: AtomicU64,
+}
+
+impl Turn {
+    fn new() -> Self {
+        Self { origin: Instant::now(), ends_at_micros: AtomicU64::new(0) }
+    }
+
+    fn now_micros(&self) -> u64 {
+        self.origin.elapsed().as_micros() as u64
+    }
+
+    fn begin(&self) {
+        self.ends_at_micros.store(self.now_micros() + TURN_MICROS, Ordering::Relaxed);
+    }
+
+    fn is_over(&self) -> bool {
+        self.now_micros() > self.ends_at_micros.load(Ordering::Relaxed)
+    }
+
+    /// Polls a client within turns. Its panic ends only its own connection.
+    async fn run(&self, client: impl Future<Output = io::Result<End>>) {
+        let mut client = pin!(AssertUnwindSafe(client).catch_unwind());
+        let ended = poll_fn(|context| {
+            let polled = client.as_mut().poll(context);
+            // `FuturesUnordered` yields when its clients wake themselves. Those that were not polled keep
+            // their places.
+            if self.is_over() {
+                context.waker().wake_by_ref();
+            }
+            polled
+        });
+        if let Ok(ended @ (Err(_) | Ok(End::Failed | End::TimedOut | End::Overloaded))) = ended.await {
+            tracing::debug!(?ended, "client connection failed");
+        }
+    }
+}
+
+/// Counts a frequent event and limits how often it is logged.
+#[derive(Debug, Default)]
+struct Repeated {
+    count: u64,
+    logged: Option<Instant>,
+}
+
+impl Repeated {
+    /// Counts one event. Returns the number since the last log line if another line is due.
+    fn log(&mut self) -> Option<u64> {
+        self.count += 1;
+        if self.logged.is_some_and(|logged| logged.elapsed() < LOG_PAUSE) {
+            return None;
+        }
+        self.logged = Some(Instant::now());
+        Some(std::mem::take(&mut self.count))
+    }
+}
+
+async fn serve_client(
+    frontend: Arc<Frontend>,
+    program: Arc<Program>,
+    tls: Option<Arc<Tls>>,
+    socket: TcpStream,
+    address: SocketAddr,
+) -> io::Result<End> {
+    socket.set_nodelay(true)?;
+    // Otherwise the connection of a client that lost its power stays open, and counts towards the limit.
+    let keepalive = TcpKeepalive::new()
+        .with_time(KEEPALIVE_TIME)
+        .with_interval(KEEPALIVE_INTERVAL)
+        .with_retries(KEEPALIVE_RETRIES);
+    SockRef::from(&socket).set_tcp_keepalive(&keepalive)?;
+    let Some(tls) = tls else {
+        return Ok(
+            socket::serve(socket, frontend.connect(program.time(), Some(address), None), &program).await
+        );
+    };
+    // A set of one, so that the task ends with this future.
+    let mut task = JoinSet::new();
+    task.spawn(async move {
+        let (stream, certificate) = tls::accept_client(&tls, socket).await?;
+        Ok(socket::serve(stream, frontend.connect(program.time(), Some(address), certificate), &program)
+            .await)
+    });
+    task.join_next().await.unwrap_or(Ok(Ok(End::Closed)))?
+}
+
+/// Sends an error and closes the connection. A new socket has room for it.
+fn reject_client(socket: TcpStream) {
+    let _ =
+        socket.into_std().and_then(|mut socket| socket.write_all(b"-ERR max number of clients reached\r\n"));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{LOG_PAUSE, Repeated};
+
+    #[tokio::test(start_paused = true)]
+    async fn repeated_events_are_counted_between_log_lines() {
+        let mut refused = Repeated::default();
+        assert_eq!([refused.log(), refused.log(), refused.log()], [Some(1), None, None]);
+        tokio::time::advance(LOG_PAUSE).await;
+        assert_eq!([refused.log(), refused.log()], [Some(3), None]);
+    }
+}

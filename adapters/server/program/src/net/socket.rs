@@ -1,0 +1,72 @@
+//! Moves the bytes of one client between its socket and its connection.
+
+use super::host::Program;
+use quorate_frontend::{Connection, End};
+use std::future::poll_fn;
+use std::io;
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll, ready};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
+
+/// Reads and writes in one poll. Then other clients go first.
+const MAX_TRANSFERS: usize = 3;
+
+/// Serves a client until its connection ends.
+pub(super) async fn serve(
+    mut socket: impl AsyncRead + AsyncWrite + Unpin,
+    mut connection: Connection,
+    program: &Program,
+) -> End {
+    let mut is_flushed = true;
+    poll_fn(|context| {
+        let time = program.time();
+        for _ in 0..MAX_TRANSFERS {
+            if let Poll::Ready(end) = connection.poll(time, context) {
+                return Poll::Ready(end);
+            }
+            let mut moved = send(&mut socket, &mut connection, &mut is_flushed, context);
+            if moved.is_pending()
+                && let Some(input) = connection.input()
+            {
+                moved = pin!(socket.read_buf(input)).poll(context).map_ok(|count| match count {
+                    0 => connection.on_end_of_input(),
+                    _ => connection.on_received(time.now),
+                });
+            }
+            if ready!(moved).is_err() {
+                is_flushed = true;
+                connection.on_failure();
+            }
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await
+}
+
+/// Writes the output. Its last byte counts as sent when TLS has written its buffer, too.
+fn send(
+    socket: &mut (impl AsyncWrite + Unpin),
+    connection: &mut Connection,
+    is_flushed: &mut bool,
+    context: &mut Context<'_>,
+) -> Poll<io::Result<()>> {
+    let mut socket = Pin::new(socket);
+    if *is_flushed {
+        let length = connection.output().len();
+        if length == 0 {
+            return Poll::Pending;
+        }
+        let count = ready!(socket.as_mut().poll_write(context, connection.output()))?;
+        if count < length {
+            connection.on_sent(count);
+            return Poll::Ready(if count == 0 { Err(io::ErrorKind::WriteZero.into()) } else { Ok(()) });
+        }
+        connection.on_sent(count - 1);
+        *is_flushed = false;
+    }
+    ready!(socket.poll_flush(context))?;
+    *is_flushed = true;
+    connection.on_sent(connection.output().len().min(1));
+    Poll::Ready(Ok(()))
+}

@@ -1,0 +1,245 @@
+//! Locks and sagas on several nodes.
+
+use crate::support::{TestClient, TestServer, cluster, data_directory};
+use quorate::raft::Role;
+use quorate_server::Replica;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Connects and opens a session with this TTL.
+async fn open_session(served: &TestServer, number: u64, millis: u64) -> (TestClient, String) {
+    let mut client = TestClient::connect(served).await;
+    let session = client.request(&format!("LOCK.OPEN {number} {millis}")).await;
+    assert!(session.parse::<u64>().is_ok(), "{session}");
+    (client, session)
+}
+
+fn parse_token(reply: &str) -> u64 {
+    reply.parse().unwrap_or_else(|_| panic!("not a token: {reply}"))
+}
+
+/// Sends a request on a new connection, while another one waits.
+async fn request_on_new_connection(served: &TestServer, line: &str) -> String {
+    TestClient::connect(served).await.request(line).await
+}
+
+#[tokio::test]
+async fn shutdown_answers_waiters_but_keeps_their_place() {
+    let data = data_directory();
+    let mut nodes = cluster(3, &data).await;
+    let ((_one, one), (_other, other)) = (nodes.remove(0), nodes.remove(0));
+    let (mut ann, holder) = open_session(&other, 1, 3_600_000).await;
+    let (mut bob, session) = open_session(&one, 2, 3_600_000).await;
+    let granted = ann.request(&format!("LOCK.ACQUIRE {holder} x")).await;
+    let acquire = format!("LOCK.ACQUIRE {session} x");
+    bob.send_words(&acquire).await;
+    // The error comes whether the acquire was queued already or not.
+    tokio::task::yield_now().await;
+    one.stop.send_replace(true);
+    let reply = bob.next_reply().await;
+    assert!(reply.starts_with("CLUSTERDOWN this node is stopping") || reply == "closed", "{reply}");
+    let mut bob = TestClient::connect(&other).await;
+    bob.send_words(&acquire).await;
+    ann.assert_replies(&[(&format!("LOCK.RELEASE {holder} x {granted}"), "1")]).await;
+    assert!(parse_token(&bob.next_reply().await) > parse_token(&granted));
+}
+
+#[tokio::test]
+async fn waiters_on_all_nodes_are_granted_in_fifo_order() {
+    let data = data_directory();
+    let nodes = cluster(3, &data).await;
+    let (mut ann, holder) = open_session(&nodes[0].1, 1, 3_600_000).await;
+    let mut last = ann.request(&format!("LOCK.ACQUIRE {holder} x 1000")).await;
+    let (mut releaser, mut owner) = (ann, holder);
+    for (number, (_, served)) in (2..).zip(&nodes) {
+        let (mut next, session) = open_session(served, number, 3_600_000).await;
+        let acquire = format!("LOCK.ACQUIRE {session} x");
+        next.send_words(&acquire).await;
+        // A second request of the session for the same lock waits too, and the session keeps its place in the
+        // queue.
+        let second = format!("LOCK.ACQUIRE {session} x 30000");
+        let second = request_on_new_connection(served, &second);
+        let released = async {
+            releaser.assert_replies(&[(&format!("LOCK.RELEASE {owner} x {last}"), "1")]).await;
+        };
+        let (second, ()) = tokio::join!(second, released);
+        let granted = next.next_reply().await;
+        assert_eq!(granted, second);
+        assert!(parse_token(&granted) > parse_token(&last), "{granted} after {last}");
+        (releaser, owner, last) = (next, session, granted);
+    }
+}
+
+#[tokio::test]
+async fn acquire_returns_nil_after_its_timeout() {
+    let data = data_directory();
+    let nodes = cluster(3, &data).await;
+    let (mut ann, holder) = open_session(&nodes[0].1, 1, 3_600_000).await;
+    let (mut bob, session) = open_session(&nodes[1].1, 2, 3_600_000).await;
+    let granted = ann.request(&format!("LOCK.ACQUIRE {holder} x")).await;
+    let start = Instant::now();
+    bob.assert_replies(&[(&format!("LOCK.ACQUIRE {session} x 300"), "nil")]).await;
+    let took = start.elapsed();
+    assert!((Duration::from_millis(300)..Duration::from_secs(30)).contains(&took), "{took:?}");
+    ann.assert_replies(&[(&format!("LOCK.RELEASE {holder} x {granted}"), "1")]).await;
+    ann.assert_replies(&[(&format!("LOCK.RELEASE {session} x {granted}"), "0")]).await;
+}
+
+#[tokio::test]
+async fn unrenewed_lock_is_granted_to_the_next_after_its_lease() {
+    let data = data_directory();
+    let nodes = cluster(3, &data).await;
+    let (mut bob, session) = open_session(&nodes[2].1, 2, 3_600_000).await;
+    // All groups have leaders by now. An election could outlast a lease.
+    let first = bob.request(&format!("LOCK.ACQUIRE {session} x")).await;
+    bob.assert_replies(&[(&format!("LOCK.RELEASE {session} x {first}"), "1")]).await;
+    // Tries again if the lease expired before the lock was granted.
+    let (start, granted) = loop {
+        let start = Instant::now();
+        let (mut ann, holder) = open_session(&nodes[0].1, 1, 1_000).await;
+        let granted = ann.request(&format!("LOCK.ACQUIRE {holder} x")).await;
+        if !granted.starts_with("NOSESSION") {
+            break (start, granted);
+        }
+    };
+    let next = bob.request(&format!("LOCK.ACQUIRE {session} x")).await;
+    assert!(parse_token(&next) > parse_token(&granted));
+    let took = start.elapsed();
+    assert!((Duration::from_secs(1)..Duration::from_secs(30)).contains(&took), "{took:?}");
+}
+
+async fn wait_for_leader(nodes: &[(Arc<Replica>, TestServer)]) -> usize {
+    for at in (0..nodes.len()).cycle().take(60_000) {
+        if nodes[at].0.frontend().groups().await.is_ok_and(|groups| groups[0].1.role == Role::Leader) {
+            return at;
+        }
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    panic!("no leader in time");
+}
+
+#[tokio::test]
+async fn lock_and_waiter_survive_leader_failure() {
+    let data = data_directory();
+    let mut nodes = cluster(3, &data).await;
+    let leader = wait_for_leader(&nodes).await;
+    let (mut ann, holder) = open_session(&nodes[leader].1, 1, 3_600_000).await;
+    let granted = ann.request(&format!("LOCK.ACQUIRE {holder} x")).await;
+    let (mut bob, session) = open_session(&nodes[(leader + 1) % 3].1, 2, 3_600_000).await;
+    bob.send_words(&format!("LOCK.ACQUIRE {session} x")).await;
+    let mut eve = TestClient::connect(&nodes[(leader + 2) % 3].1).await;
+    let (stopped, _served) = nodes.remove(leader);
+    stopped.shutdown().await;
+    // Ann reconnects to another node.
+    eve.assert_replies(&[("LOCK.OPEN 1 3600000", &holder)]).await;
+    eve.assert_replies(&[(&format!("LOCK.ACQUIRE {holder} x"), &granted)]).await;
+    eve.assert_replies(&[(&format!("LOCK.RELEASE {holder} x {granted}"), "1")]).await;
+    assert!(parse_token(&bob.next_reply().await) > parse_token(&granted));
+}
+
+fn median(mut took: Vec<Duration>) -> Duration {
+    took.sort();
+    took[took.len() / 2]
+}
+
+#[tokio::test]
+async fn released_lock_is_granted_within_about_one_commit() {
+    let data = data_directory();
+    let nodes = cluster(3, &data).await;
+    // The fastest of several attempts counts, since a busy machine delays some.
+    for _ in 0..4 {
+        if handover_takes_about_one_commit(&nodes).await {
+            return;
+        }
+    }
+    panic!("it takes more than that");
+}
+
+async fn handover_takes_about_one_commit(nodes: &[(Arc<Replica>, TestServer)]) -> bool {
+    let leader = wait_for_leader(nodes).await;
+    let (mut ann, one) = open_session(&nodes[leader].1, 1, 3_600_000).await;
+    let (mut bob, other) = open_session(&nodes[(leader + 1) % 3].1, 2, 3_600_000).await;
+    let (mut commits, mut handovers) = (Vec::new(), Vec::new());
+    for _ in 0..41 {
+        let start = Instant::now();
+        ann.assert_replies(&[(&format!("LOCK.RENEW {one}"), "OK")]).await;
+        commits.push(start.elapsed());
+        let granted = ann.request(&format!("LOCK.ACQUIRE {one} x")).await;
+        bob.send_words(&format!("LOCK.ACQUIRE {other} x")).await;
+        // The waiter is queued before the release: a later request on the same node has its reply.
+        request_on_new_connection(&nodes[(leader + 1) % 3].1, &format!("LOCK.RENEW {other}")).await;
+        // Time from the release on the leader to the grant on another node.
+        let start = Instant::now();
+        ann.assert_replies(&[(&format!("LOCK.RELEASE {one} x {granted}"), "1")]).await;
+        let next = bob.next_reply().await;
+        handovers.push(start.elapsed());
+        bob.assert_replies(&[(&format!("LOCK.RELEASE {other} x {next}"), "1")]).await;
+    }
+    let (commit, handover) = (median(commits), median(handovers));
+    println!("a commit takes {commit:?}, handing a lock over {handover:?}");
+    handover < 5 * commit + Duration::from_millis(20)
+}
+
+/// The revision in the reply to an observer.
+fn parse_revision(reply: &str) -> &str {
+    reply.strip_prefix('[').and_then(|reply| reply.split(' ').next()).expect("a revision and holders")
+}
+
+#[tokio::test]
+async fn observer_at_another_node_sees_each_leader() {
+    let data = data_directory();
+    let nodes = cluster(3, &data).await;
+    let mut ann = TestClient::connect(&nodes[0].1).await;
+    let mut eve = TestClient::connect(&nodes[2].1).await;
+    let session = ann.request("LOCK.OPEN 1 3600000").await;
+    assert_eq!(eve.request("LOCK.OBSERVE leader 0").await, "[1 []]");
+    let mut revision = "1".to_owned();
+    for number in 0..3 {
+        eve.send_words(&format!("LOCK.OBSERVE leader {revision}")).await;
+        let token = ann.request(&format!("LOCK.ACQUIRE {session} leader VALUE host{number}")).await;
+        let seen = eve.next_reply().await;
+        assert!(seen.contains(&format!("[[{session} {token} 1 \"host{number}\" ")), "{seen}");
+        let listed = eve.request("LOCK.LIST lead").await;
+        assert!(listed.starts_with(&format!("[[\"leader\" 1 [[{session} {token} ")), "{listed}");
+        ann.assert_replies(&[(&format!("LOCK.RELEASE {session} leader {token}"), "1")]).await;
+        let free = eve.request(&format!("LOCK.OBSERVE leader {}", parse_revision(&seen))).await;
+        assert!(free.ends_with(" []]"), "{free}");
+        parse_revision(&free).clone_into(&mut revision);
+    }
+}
+
+/// Claims a step. Returns its saga, operation and token.
+async fn claim(client: &mut TestClient, request: &str) -> (String, String, String) {
+    let reply = client.request(request).await;
+    let fields: Vec<_> = reply.trim_matches(['[', ']']).split(' ').collect();
+    let [saga, _, operation, token, ..] = fields[..] else { panic!("{request}: {reply}") };
+    (saga.trim_matches('"').to_owned(), operation.trim_matches('"').to_owned(), token.to_owned())
+}
+
+#[tokio::test]
+async fn claims_find_the_steps_of_all_groups() {
+    let data = data_directory();
+    let nodes = cluster(3, &data).await;
+    let mut one = TestClient::connect(&nodes[0].1).await;
+    let mut other = TestClient::connect(&nodes[1].1).await;
+    for number in 0..20 {
+        one.send_words(&format!("SAGA.START task:{number} STEP tasks x")).await;
+    }
+    for _ in 0..20 {
+        assert_eq!(one.next_reply().await, "OK");
+    }
+    let mut claimed = BTreeSet::new();
+    for _ in 0..20 {
+        let (saga, _, token) = claim(&mut other, "SAGA.CLAIM tasks w 60000 30000").await;
+        assert_eq!(other.request(&format!("SAGA.DONE {saga} {token}")).await, "1");
+        claimed.insert(saga);
+    }
+    assert_eq!(claimed.len(), 20);
+    assert_eq!(other.request("SAGA.CLAIM tasks w 60000").await, "nil");
+
+    // A claim that waits gets a step that is started through another node.
+    other.send_words("SAGA.CLAIM tasks w 60000 60000").await;
+    assert_eq!(one.request("SAGA.START late STEP tasks x").await, "OK");
+    assert!(other.next_reply().await.starts_with("[\"late\" 0 \"action\""));
+}

@@ -1,7 +1,0 @@
-//! Runs a node and its front, and moves the bytes of clients.
-
-mod host;
-pub(crate) mod replica;
-pub(crate) mod server;
-mod socket;
-pub(crate) mod tls;

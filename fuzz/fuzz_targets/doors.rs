@@ -1,5 +1,0 @@
-#![no_main]
-
-const TARGET: quorate_fuzz::Target = quorate_fuzz::target("doors");
-
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| TARGET.run(bytes));

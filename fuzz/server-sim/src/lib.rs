@@ -1,0 +1,41 @@
+//! The quorate server in the simulator: the real frontend and the real state, with clients that send bytes.
+//!
+//! [`SERVER`] is `quorate-sim --machine server`. [`Standalone`] is one such node without faults, for tests
+//! and fuzzers.
+
+mod history;
+mod model;
+mod node;
+mod redis;
+mod scenarios;
+mod stage;
+mod standalone;
+mod workload;
+
+pub use standalone::{Socket, Standalone};
+
+use quorate_sim::{Outcome, Simulation};
+use quorate_workloads::{MACHINES, SimulatedMachine};
+
+/// A cluster of servers, and its clients.
+pub const SERVER: SimulatedMachine =
+    SimulatedMachine::new("server", "The lock server, with clients of the Redis protocol", |run| {
+        run.workload(|seed| workload::Clients::new(seed, None))
+    })
+    .defined_as("quorate_server_sim::SERVER");
+
+/// The names of the scenarios of [`SERVER`]. The paths of a run count the scenarios that reach their ends.
+pub fn scenarios() -> impl Iterator<Item = &'static str> {
+    scenarios::SCENARIOS.iter().map(|kind| kind.name)
+}
+
+/// A run of [`SERVER`] in which all clients play one of the [`scenarios()`].
+#[must_use]
+pub fn run_scenario(name: &'static str, run: Simulation) -> Outcome {
+    run.workload(|seed| workload::Clients::new(seed, Some(name)))
+}
+
+/// All machines of this repository: the engines, and the server.
+pub fn machines() -> impl Iterator<Item = &'static SimulatedMachine> {
+    MACHINES.iter().chain([&SERVER])
+}

@@ -1,0 +1,296 @@
+//! Tests of requests and lock sessions that span groups.
+
+use crate::support::{TestClient, name_in_each_group};
+use quorate::Application;
+use quorate::GroupId;
+use quorate::lock_service::{Name, Query, QueryReply};
+use quorate_frontend::Placement;
+use quorate_kv::service::{Command, LockCommand};
+use quorate_server_sim::Standalone;
+use std::time::Duration;
+
+const GROUPS: u64 = 4;
+
+fn start_server_with_four_groups() -> (Standalone, TestClient) {
+    let server = Standalone::new(GROUPS);
+    let client = TestClient::connect(&server);
+    (server, client)
+}
+
+/// Last applied index of each group.
+fn log_ends(server: &Standalone) -> Vec<u64> {
+    let groups = server.block_on(server.frontend().groups()).expect("it runs");
+    groups.iter().map(|(_, status)| status.last.get()).collect()
+}
+
+#[test]
+fn multi_key_commands_span_groups() {
+    let (_server, mut client) = start_server_with_four_groups();
+    let keys = name_in_each_group("k");
+    for (key, value) in keys.iter().zip(1..) {
+        client.assert_replies(&[(&format!("SET {key} {value}"), "OK")]);
+    }
+    let [a, b, c, d] = &keys;
+    let all = keys.join(" ");
+    client.assert_replies(&[
+        (&format!("MGET {d} none {b} {a} {b}"), "[\"4\" nil \"2\" \"1\" \"2\"]"),
+        (&format!("EXISTS {all} {a} none"), "5"),
+        ("DBSIZE", "4"),
+        (&format!("DEL {a} {c} none {a}"), "2"),
+        (&format!("MGET {all}"), "[nil \"2\" nil \"4\"]"),
+    ]);
+}
+
+#[test]
+fn multi_group_transaction_returns_tokens_of_held_locks() {
+    let (_server, mut client) = start_server_with_four_groups();
+    let (keys, mut expected) = (name_in_each_group("k"), Vec::new());
+    for key in &keys {
+        client.assert_replies(&[(&format!("SET {key} mine NX"), "OK")]);
+        expected.extend([client.request(&format!("FENCE {key} mine")), "nil".to_owned()]);
+    }
+    client.assert_replies(&[("MULTI", "OK")]);
+    for key in &keys {
+        client.assert_replies(&[
+            (&format!("FENCE {key} mine"), "QUEUED"),
+            (&format!("FENCE {key} other"), "QUEUED"),
+        ]);
+    }
+    assert_eq!(client.request("EXEC"), format!("[{}]", expected.join(" ")));
+}
+
+#[test]
+fn multi_group_exec_is_atomic_and_replies_in_order() {
+    let (_server, mut client) = start_server_with_four_groups();
+    let keys = name_in_each_group("k");
+    let [a, b, c, d] = &keys;
+    client.assert_replies(&[("MULTI", "OK")]);
+    for step in [
+        format!("SET {a} 1"),
+        "PING".into(),
+        format!("INCR {a}"),
+        format!("INCRBY {b} 7"),
+        format!("MGET {a} {b} {c}"),
+    ] {
+        client.assert_replies(&[(&step, "QUEUED")]);
+    }
+    client.assert_replies(&[("EXEC", "[OK PONG 2 7 [\"2\" \"7\" nil]]")]);
+    client.assert_replies(&[
+        ("MULTI", "OK"),
+        (&format!("SET {c} v"), "QUEUED"),
+        (&format!("INCR {c}"), "QUEUED"),
+        (&format!("INCR {d}"), "QUEUED"),
+        ("EXEC", "[OK ERR value is not an integer or out of range 1]"),
+    ]);
+}
+
+#[test]
+fn changed_watch_in_any_group_aborts_the_transaction() {
+    let (server, mut client) = start_server_with_four_groups();
+    let mut other = TestClient::connect(&server);
+    let keys = name_in_each_group("k");
+    let [a, b, c, _] = &keys;
+    let (watch, set_a, set_b) = (format!("WATCH {a} {c}"), format!("SET {a} 1"), format!("SET {b} 1"));
+    let transaction = [(watch.as_str(), "OK"), ("MULTI", "OK"), (&set_a, "QUEUED"), (&set_b, "QUEUED")];
+    client.assert_replies(&transaction);
+    other.assert_replies(&[(&format!("SET {c} 1"), "OK")]);
+    client.assert_replies(&[("EXEC", "nil"), (&format!("MGET {a} {b}"), "[nil nil]")]);
+    client.assert_replies(&transaction);
+    client.assert_replies(&[("EXEC", "[OK OK]"), (&watch, "OK"), ("MULTI", "OK"), ("EXEC", "[]")]);
+    client.assert_replies(&[(&watch, "OK")]);
+    other.assert_replies(&[(&format!("DEL {c}"), "1")]);
+    client.assert_replies(&[("MULTI", "OK"), ("EXEC", "nil")]);
+}
+
+#[test]
+fn multi_group_lock_script_is_all_or_nothing() {
+    let (_server, mut client) = start_server_with_four_groups();
+    let keys = name_in_each_group("lock");
+    let (create, extend, release) = (
+        "EVALSHA 96da70f7716f27d278a5218544df37fd8b0a5e4c",
+        "EVALSHA aed6f382e410db8ba7926d4e5e9aab410bf2a78a",
+        "EVALSHA e4612211c9f8f51c257e26e056b0a654b3187242",
+    );
+    let (all, some) = (keys.join(" "), keys[..2].join(" "));
+    client.assert_replies(&[
+        (&format!("SET {} other PX 60000", keys[2]), "OK"),
+        (&format!("{create} 4 {all} mine 100000"), "0"),
+        (&format!("EXISTS {some}"), "0"),
+        (&format!("DEL {}", keys[2]), "1"),
+        (&format!("{create} 4 {all} mine 100000"), "4"),
+        (&format!("{extend} 4 {all} mine 50000"), "4"),
+        (&format!("TTL {}", keys[3]), "50"),
+        (&format!("SET {} other KEEPTTL", keys[3]), "OK"),
+        (&format!("{extend} 4 {all} mine 90000"), "0"),
+        (&format!("TTL {}", keys[0]), "50"),
+        (&format!("{release} 4 {all} mine"), "3"),
+    ]);
+}
+
+#[test]
+fn script_spanning_groups_is_refused_inside_multi() {
+    let (_server, mut client) = start_server_with_four_groups();
+    let keys = name_in_each_group("lock");
+    let create = "EVALSHA 96da70f7716f27d278a5218544df37fd8b0a5e4c";
+    let aborted = "EXECABORT Transaction discarded because of previous errors.";
+    client.assert_replies(&[
+        ("MULTI", "OK"),
+        (
+            &format!("{create} 2 {} {} mine 100000", keys[0], keys[1]),
+            "ERR keys of this script are in several groups, which is not supported inside MULTI: \
+             run it by itself, or give its keys the same {tag}",
+        ),
+        ("EXEC", aborted),
+        // Each script has keys of one group, so the transaction may contain both.
+        ("MULTI", "OK"),
+        (&format!("{create} 1 {} mine 100000", keys[0]), "QUEUED"),
+        (&format!("{create} 1 {} mine 100000", keys[1]), "QUEUED"),
+        (&format!("{create} 1 {} other 100000", keys[1]), "QUEUED"),
+        ("EXEC", "[1 1 0]"),
+    ]);
+}
+
+#[test]
+fn single_group_requests_touch_no_other_group() {
+    let (server, mut client) = start_server_with_four_groups();
+    let before = log_ends(&server);
+    let group = Placement::new(GROUPS).group(b"{one}");
+    client.assert_replies(&[
+        ("SET {one}a 1", "OK"),
+        ("MGET {one}a {one}b", "[\"1\" nil]"),
+        ("WATCH {one}b", "OK"),
+        ("MULTI", "OK"),
+        ("INCR {one}a", "QUEUED"),
+        ("EXEC", "[2]"),
+    ]);
+    for ((was, is), number) in before.iter().zip(log_ends(&server)).zip(0..) {
+        assert_eq!(*was != is, GroupId::new(number) == group, "group {number}: {was} and {is}");
+    }
+}
+
+/// Connects and opens a session with this TTL.
+fn open_session(server: &Standalone, number: u64, millis: u64) -> (TestClient, String) {
+    let mut client = TestClient::connect(server);
+    let session = client.request(&format!("LOCK.OPEN {number} {millis}"));
+    (client, session)
+}
+
+#[test]
+fn session_holds_locks_in_all_groups_and_expires_as_a_whole() {
+    let server = Standalone::new(GROUPS);
+    let (mut ann, session) = open_session(&server, 7, 10_000);
+    let (mut bob, other) = open_session(&server, 8, 1_000_000);
+    let mut tokens = Vec::new();
+    for name in name_in_each_group("x") {
+        let token = ann.request(&format!("LOCK.ACQUIRE {session} {name} 0"));
+        assert!(token.parse::<u64>().is_ok(), "{token}");
+        bob.assert_replies(&[(&format!("LOCK.ACQUIRE {session} {name} 0"), &token)]);
+        bob.assert_replies(&[(&format!("LOCK.ACQUIRE {other} {name} 0"), "nil")]);
+        tokens.push((name, token));
+    }
+
+    for _ in 0..3 {
+        server.advance(Duration::from_secs(6));
+        bob.assert_replies(&[(&format!("LOCK.RENEW {session}"), "OK")]);
+    }
+    server.advance(Duration::from_secs(6));
+    bob.assert_replies(&[("LOCK.OPEN 7 10000", &session)]);
+    server.advance(Duration::from_secs(6));
+    for (name, token) in &tokens {
+        ann.assert_replies(&[(&format!("LOCK.ACQUIRE {session} {name} 0"), token)]);
+    }
+    let (name, token) = tokens.pop().expect("four");
+    bob.assert_replies(&[(&format!("LOCK.RELEASE {session} {name} {token}"), "1")]);
+    ann.assert_replies(&[(&format!("LOCK.RELEASE {session} {name} {token}"), "0")]);
+    server.advance(Duration::from_secs(10));
+    let reply = ann.request(&format!("LOCK.RENEW {session}"));
+    assert!(reply.starts_with("NOSESSION"), "{reply}");
+    for (name, token) in &tokens {
+        let next = bob.request(&format!("LOCK.ACQUIRE {other} {name} 0"));
+        assert!(next.parse::<u64>().expect("a token") > token.parse::<u64>().expect("a token"));
+    }
+}
+
+#[test]
+fn reopened_session_gets_the_new_ttl_in_all_groups() {
+    let (server, _) = start_server_with_four_groups();
+    let (mut ann, session) = open_session(&server, 7, 1_000);
+    for name in name_in_each_group("x") {
+        ann.request(&format!("LOCK.ACQUIRE {session} {name} 0"));
+    }
+    ann.assert_replies(&[("LOCK.OPEN 7 60000", &session)]);
+    server.advance(Duration::from_secs(50));
+    ann.assert_replies(&[(&format!("LOCK.RENEW {session}"), "OK"), ("LOCK.OPEN 7 1000", &session)]);
+    server.advance(Duration::from_secs(62));
+    // The number belongs to a new session without locks.
+    let another = ann.request("LOCK.OPEN 7 1000");
+    assert_ne!(another, session);
+    let (mut bob, other) = open_session(&server, 8, 1_000);
+    for name in name_in_each_group("x") {
+        let token = bob.request(&format!("LOCK.ACQUIRE {other} {name} 0"));
+        assert!(token.parse::<u64>().is_ok(), "{token}");
+    }
+}
+
+#[test]
+fn closed_session_releases_locks_in_all_groups() {
+    let server = Standalone::new(GROUPS);
+    let (mut ann, session) = open_session(&server, 7, 1_000_000);
+    let (mut bob, other) = open_session(&server, 8, 1_000_000);
+    for name in name_in_each_group("x") {
+        ann.request(&format!("LOCK.ACQUIRE {session} {name} 0"));
+    }
+    bob.assert_replies(&[(&format!("LOCK.CLOSE {session}"), "OK"), (&format!("LOCK.CLOSE {session}"), "OK")]);
+    for name in name_in_each_group("x") {
+        let token = bob.request(&format!("LOCK.ACQUIRE {other} {name} 0"));
+        assert!(token.parse::<u64>().is_ok(), "{token}");
+        let reply = ann.request(&format!("LOCK.ACQUIRE {session} {name} 0"));
+        assert!(reply.starts_with("NOSESSION"), "{reply}");
+    }
+}
+
+#[test]
+fn session_expired_in_one_group_expires_everywhere() {
+    for ended in 0..GROUPS {
+        let server = Standalone::new(GROUPS);
+        let (mut ann, session) = open_session(&server, 7, 1_000_000);
+        let (mut bob, other) = open_session(&server, 8, 3_000_000);
+        for name in name_in_each_group("x") {
+            ann.request(&format!("LOCK.ACQUIRE {session} {name} 0"));
+        }
+        // Ends the subsession, as if it had not been renewed.
+        let (group, name) = (GroupId::new(ended), &name_in_each_group("x")[ended as usize]);
+        let query = Query::Owner { name: Name::new(name).expect("short enough") };
+        let owner = server.block_on(server.frontend().inspect(move |machine| {
+            let group = machine.groups().get(group)?;
+            let QueryReply::Owner(owner) =
+                group.application().application().locks.query(group.time(), &query)
+            else {
+                return None;
+            };
+            owner.map(|owner| owner.session)
+        }));
+        server.submit(
+            group,
+            Command::Lock(
+                LockCommand::Close { session: owner.expect("it runs").expect("it is held") },
+                quorate_kv::Account::ADMIN,
+            ),
+        );
+        let reply = ann.request(&format!("LOCK.RENEW {session}"));
+        assert!(reply.starts_with("NOSESSION"), "{reply}");
+        server.advance(Duration::from_secs(1_000));
+        for name in name_in_each_group("x") {
+            let token = bob.request(&format!("LOCK.ACQUIRE {other} {name} 0"));
+            assert!(token.parse::<u64>().is_ok(), "{token}");
+        }
+    }
+}
+
+#[test]
+fn reserved_lock_names_are_refused() {
+    let (server, _) = start_server_with_four_groups();
+    let (mut ann, session) = open_session(&server, 7, 10_000);
+    ann.send_parts(&["LOCK.ACQUIRE", &session, "\0quorate:branch:x"]);
+    assert_eq!(ann.next_reply(), "ERR lock names that begin with \\0quorate:branch: are reserved");
+}

@@ -1,0 +1,21 @@
+//! Tests of a frontend with its machine, through the bytes of its clients.
+
+mod channels;
+mod clusters;
+mod collections;
+mod commands;
+mod connections;
+mod groups;
+mod lock_scripts;
+mod locks;
+mod meter;
+mod order;
+mod sagas;
+mod script_limits;
+mod scripts;
+mod shared_locks;
+mod shares;
+mod streams;
+mod support;
+mod transactions;
+mod users;
