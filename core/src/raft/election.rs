@@ -168,7 +168,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     pub(super) fn start_election(&mut self, campaign: Campaign) {
         // Rule raft.width.term: The last term has no successor.
         let has_next_term = self.term < self.term.next() && width::fits::<S>(self.term.next().get());
-        let can_stand = has_next_term && !self.has_diverged && self.has_room_to_lead() && self.may_lead();
+        let can_stand = has_next_term && !self.has_diverged && self.has_space_to_lead() && self.may_lead();
         // Rule raft.lease.stand: A node does not stand during its promise, unless its leader asks it to.
         let is_free = campaign == Campaign::Transfer || !self.has_promised();
         self.blocks_candidate = false;
@@ -236,7 +236,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     fn become_leader(&mut self) {
-        let first_entry = self.make_room_to_lead();
+        let first_entry = self.make_space_to_lead();
         self.timing.on_vote(self.now);
         self.stalls.on_disk_recovered();
         self.update_timeout();
@@ -401,7 +401,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             progress.on_silence();
         }
         if S::IS_ON_HEAP {
-            leader.progress.iter_mut().for_each(|progress| progress.fill.on_timeout());
+            leader.progress.iter_mut().for_each(|progress| progress.catch_up.on_timeout());
         }
         leader.quorum_check_at = self.now.after_micros(self.timing.timeout_micros);
         leader.refusals = NodeSet::EMPTY;

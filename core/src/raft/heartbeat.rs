@@ -35,7 +35,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.peers_due = self.other_peers();
         self.count_waits();
         if S::IS_ON_HEAP {
-            self.check_fills();
+            self.check_catch_ups();
             self.check_refills();
         }
     }

@@ -442,7 +442,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         if !self.quorum.is_joint() {
             // Rule raft.members.removed: A leader that was removed steps down (thesis 4.2.2).
             self.become_follower(self.term, None);
-        } else if self.has_room_for_noop() {
+        } else if self.has_space_for_noop() {
             // Rule raft.members.leave: A joint configuration is left once it is committed.
             self.append_entry(Content::LeaveJoint);
         }

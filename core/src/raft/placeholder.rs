@@ -17,14 +17,14 @@ use crate::{Command, Index, Space};
 
 impl<C: Command, S: Space> Raft<C, S> {
     /// Returns true if the log has space for the empty entry with which a leader begins, or resumes.
-    pub(super) fn has_room_for_noop(&self) -> bool {
-        self.has_room_for_entry(&Entry { term: self.term, content: Content::Noop })
+    pub(super) fn has_space_for_noop(&self) -> bool {
+        self.has_space_for_entry(&Entry { term: self.term, content: Content::Noop })
     }
 
     /// Returns true if this node could append the first entry of a leader. Otherwise its log ends with a
     /// committed placeholder, and it lacks the entry that committed it. Or it was written with a larger
     /// window.
-    pub(super) fn has_room_to_lead(&self) -> bool {
+    pub(super) fn has_space_to_lead(&self) -> bool {
         if self.log.ends_with_placeholder() {
             self.known_commit() < self.log.last().index
         } else {
@@ -34,8 +34,8 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     /// Returns the first entry of a new leader, for which the log has space afterwards.
-    pub(super) fn make_room_to_lead(&mut self) -> Content<C> {
-        if self.has_room_for_noop() {
+    pub(super) fn make_space_to_lead(&mut self) -> Content<C> {
+        if self.has_space_for_noop() {
             return Content::Noop;
         }
         // Rule raft.placeholder.replaced: A new leader with a full log replaces the placeholder at its end.
@@ -59,7 +59,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     pub(super) fn follow_placeholder(&mut self) {
         let is_leader = matches!(self.state, RoleState::Leader(_));
         // Rule raft.placeholder.followed: A leader commits its placeholder with an empty entry.
-        if is_leader && self.log.ends_with_placeholder() && self.has_room_for_noop() {
+        if is_leader && self.log.ends_with_placeholder() && self.has_space_for_noop() {
             self.append_entry(Content::Noop);
         }
     }

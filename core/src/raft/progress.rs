@@ -3,7 +3,7 @@
 use super::Raft;
 use super::message::Round;
 use super::refill::Refill;
-use super::retention::Fill;
+use super::retention::CatchUp;
 use super::role::RoleState;
 use super::stall::Backlog;
 use crate::{Command, Index, NodeId, SnapshotId, Space};
@@ -52,7 +52,7 @@ pub(super) struct Progress {
     pub(super) append_due: bool,
     /// The follower has lost entries that it had acknowledged.
     pub(super) has_lost_entries: bool,
-    pub(super) fill: Fill,
+    pub(super) catch_up: CatchUp,
     /// The read index that the follower requested.
     pub(super) pending_read: Option<FollowerRead>,
     /// The follower has lost the state of its application.
@@ -107,7 +107,7 @@ impl Progress {
             heartbeat_due: true,
             append_due: true,
             has_lost_entries: false,
-            fill: Fill::NONE,
+            catch_up: CatchUp::NONE,
             pending_read: None,
             refill: None,
         }

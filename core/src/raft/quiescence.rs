@@ -100,7 +100,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         if let RoleState::Leader(leader) = &mut self.state {
             // Rule quiesce.fill: A quiescent group counts no timeouts, so it gives up the fill of an absent
             // node.
-            leader.progress.iter_mut().for_each(|progress| progress.fill.give_up());
+            leader.progress.iter_mut().for_each(|progress| progress.catch_up.give_up());
             leader.progress.shrink_to_fit();
         }
     }

@@ -179,7 +179,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     pub(super) fn check_refills(&mut self) {
         let RoleState::Leader(leader) = &mut self.state else { return };
         // Rule raft.refill.silent: During a fill, only an answer without the request ends that.
-        for progress in leader.progress.iter_mut().filter(|progress| !progress.fill.is_active()) {
+        for progress in leader.progress.iter_mut().filter(|progress| !progress.catch_up.is_active()) {
             progress.expire_refill(self.now);
         }
         if !self.lacks_state() {
@@ -193,7 +193,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         let is_caught_up = self.successors().iter().any(has_all);
         // Rule raft.refill.full: Its log never gets the space that a transfer needs, so it steps down
         // instead.
-        if is_caught_up && !self.has_room_for_noop() {
+        if is_caught_up && !self.has_space_for_noop() {
             self.become_follower(self.term, None);
         }
     }

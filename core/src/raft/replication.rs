@@ -4,7 +4,7 @@ use super::config::RESERVE_DIVISOR;
 use super::message::{Content, Entry, Round};
 use super::output::MessagePlan;
 use super::progress::ProgressState;
-use super::retention::Fill;
+use super::retention::CatchUp;
 use super::role::{Follower, RoleState, Transfer};
 use super::{CommitPropagation, Raft, Reason, log};
 use crate::command::{checked_copy, checked_size_bytes};
@@ -73,28 +73,28 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// Returns true if a follower has space for another entry. It leaves half as much free space as a leader
     /// does. A node that compacts later than the leader may be the next one, and needs space for its first
     /// entry.
-    pub(super) fn has_room_for_entry(&self, entry: &Entry<C>) -> bool {
+    pub(super) fn has_space_for_entry(&self, entry: &Entry<C>) -> bool {
         // Rule raft.width.entry: No entry has an index beyond the width.
         if !self.has_indexes(1) {
             return false;
         }
         if S::IS_ON_HEAP {
-            self.fits_behind(self.log.len(), self.log.size_bytes(), entry)
+            self.fits_after(self.log.len(), self.log.size_bytes(), entry)
         } else {
             // The same in less code.
-            self.has_room_after(self.log.last().index, entry)
+            self.has_space_after(self.log.last().index, entry)
         }
     }
 
     /// The same if the log ended at `index`.
     #[inline(never)]
-    fn has_room_after(&self, index: Index, entry: &Entry<C>) -> bool {
+    fn has_space_after(&self, index: Index, entry: &Entry<C>) -> bool {
         let len = index.get() - self.log.base().index.get();
-        self.fits_behind(len as usize, self.log.size_bytes_to(index), entry)
+        self.fits_after(len as usize, self.log.size_bytes_to(index), entry)
     }
 
     #[cfg_attr(target_pointer_width = "64", inline(always))]
-    fn fits_behind(&self, len: usize, size_bytes: u64, entry: &Entry<C>) -> bool {
+    fn fits_after(&self, len: usize, size_bytes: u64, entry: &Entry<C>) -> bool {
         let (used_bytes, bytes) = (size_bytes + log::entry_size_bytes(entry), self.config.window_bytes);
         match entry.content {
             Content::Placeholder => len < S::WINDOW,
@@ -230,7 +230,7 @@ impl<C: Command, S: Space> Raft<C, S> {
                 }
                 // Rule raft.append.replaced: Entries are removed only by the record of the entry that
                 // replaces them.
-                if !self.has_room_after(last_matched.index, &entry) {
+                if !self.has_space_after(last_matched.index, &entry) {
                     return Err(Stop::LogFull);
                 }
                 // Rule raft.append.truncate: A conflicting entry is removed with all entries after it
@@ -243,7 +243,7 @@ impl<C: Command, S: Space> Raft<C, S> {
                 }
             }
             if position.index > self.log.last().index {
-                if !self.has_room_for_entry(&entry) {
+                if !self.has_space_for_entry(&entry) {
                     return Err(Stop::LogFull);
                 }
                 let changes_members = S::MEMBERSHIP_CHANGES && entry.content.changes_members();
@@ -297,9 +297,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         let Some(progress) = leader.progress.get_mut(from) else { return };
         let was_replicating = matches!(progress.state, ProgressState::Replicate);
         let advanced = progress.on_matched(matched, leader.round);
-        if S::IS_ON_HEAP && progress.fill != Fill::NONE && advanced {
+        if S::IS_ON_HEAP && progress.catch_up != CatchUp::NONE && advanced {
             let missing_bytes = self.log.bytes_between(matched, self.log.last().index);
-            progress.fill.on_acknowledged(missing_bytes > self.config.inflight_bytes);
+            progress.catch_up.on_acknowledged(missing_bytes > self.config.inflight_bytes);
         }
         if !was_replicating
             || progress.next <= self.log.last().index

@@ -25,7 +25,7 @@ use crate::{Command, Index, Instant, NodeId, Position, Space};
 use core::fmt;
 
 /// Election timeouts for which a leader fills a follower that makes no progress.
-const FILL_TIMEOUTS: u8 = 200;
+const CATCH_UP_TIMEOUTS: u8 = 200;
 /// Spans that a log has at most, if it keeps trailing ones for no certain follower.
 const TRAILING_SPANS: usize = 1 << 11;
 /// Trailing entries take this part of the limit at most. The log may exceed the limit by as much, while a
@@ -83,13 +83,13 @@ impl fmt::Display for AbandonedFill {
 
 /// The fill of a follower, and the election timeouts that it has left. An enum would cost a chip some code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Fill(u8);
+pub(super) struct CatchUp(u8);
 
-impl Fill {
+impl CatchUp {
     pub(super) const NONE: Self = Self(0);
     /// Only progress begins another fill.
     const GIVEN_UP: Self = Self(1);
-    pub(super) const RENEWED: Self = Self(Self::GIVEN_UP.0 + FILL_TIMEOUTS);
+    pub(super) const RENEWED: Self = Self(Self::GIVEN_UP.0 + CATCH_UP_TIMEOUTS);
 
     pub(super) const fn is_active(self) -> bool {
         self.0 > Self::GIVEN_UP.0
@@ -265,7 +265,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         for (at, (progress, member)) in leader.progress.iter_mut().zip(self.members.iter()).enumerate() {
             let after = progress.needs_log_after();
             let missing_bytes = self.log.bytes_between(after, last);
-            let is_filled = progress.fill.is_active() && after >= self.log.start() && member.role.is_member();
+            let is_filled =
+                progress.catch_up.is_active() && after >= self.log.start() && member.role.is_member();
             // Rule raft.fill.limit: A leader keeps no more than the limit for a follower, and nothing on a
             // full disk.
             let is_within_limit = missing_bytes <= limit_bytes && !retention.lacks_space;
@@ -278,7 +279,7 @@ impl<C: Command, S: Space> Raft<C, S> {
                 // A full list has a report of each peer already.
                 let _ =
                     retention.abandoned.push(AbandonedFill { node: member.id, missing_bytes, limit_bytes });
-                progress.fill.give_up();
+                progress.catch_up.give_up();
             }
             // Rule raft.fill.ended: No transfer goes on with a snapshot that the store deletes.
             if progress.transfer::<S>().is_some_and(|(snapshot, _)| Some(snapshot) != self.snapshot) {
@@ -297,11 +298,11 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     /// On a leader's heartbeat: ends the fills of the followers that have caught up.
-    pub(super) fn check_fills(&mut self) {
+    pub(super) fn check_catch_ups(&mut self) {
         let RoleState::Leader(leader) = &mut self.state else { return };
         for progress in leader.progress.iter_mut() {
             if !progress.awaits_chunks::<S>() && progress.matched >= self.commit_index {
-                progress.fill = Fill::NONE;
+                progress.catch_up = CatchUp::NONE;
             }
         }
     }
@@ -309,7 +310,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// Returns true if this node fills a follower, with a snapshot or also with the entries after it.
     pub(crate) fn is_filling(&self, only_with_snapshot: bool) -> bool {
         let RoleState::Leader(leader) = &self.state else { return false };
-        let mut filled = leader.progress.iter().filter(|progress| progress.fill.is_active());
+        let mut filled = leader.progress.iter().filter(|progress| progress.catch_up.is_active());
         filled.any(|progress| !only_with_snapshot || progress.awaits_chunks::<S>())
     }
 

@@ -14,7 +14,7 @@
 use super::message::{Message, Round};
 use super::output::{EventPlan, MessagePlan};
 use super::progress::{Progress, ProgressState};
-use super::retention::Fill;
+use super::retention::CatchUp;
 use super::role::RoleState;
 use super::{Member, Raft};
 use crate::durable::{Epoch, Ledger};
@@ -290,7 +290,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         if self.retention.get().is_some()
             && progress.transfer::<S>().is_some_and(|sent| sent != (snapshot, offset))
         {
-            progress.fill = Fill::RENEWED;
+            progress.catch_up = CatchUp::RENEWED;
         }
         if let Some((current, received_bytes)) = progress.transfer_mut::<S>()
             && *current == snapshot
@@ -366,8 +366,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         let progress = leader.progress.get_mut(to)?;
         outgoing.is_sent = true;
         let is_current = progress.transfer::<S>().is_some_and(|(snapshot, _)| snapshot == outgoing.snapshot);
-        if self.retention.get().is_some() && is_current && progress.fill == Fill::NONE {
-            progress.fill = Fill::RENEWED;
+        if self.retention.get().is_some() && is_current && progress.catch_up == CatchUp::NONE {
+            progress.catch_up = CatchUp::RENEWED;
         }
         is_current.then_some(MessagePlan::InstallSnapshot { round: leader.round })
     }

@@ -125,7 +125,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         } else if self.stalls.waits_for_disk {
             // Rule raft.stall.compare: The followers get an entry to write, since their disks may be as slow
             // by now.
-            if self.stalls.disk_lag_micros == 0 && self.log.durable() == last && self.has_room_for_noop() {
+            if self.stalls.disk_lag_micros == 0 && self.log.durable() == last && self.has_space_for_noop() {
                 self.append_entry(Content::Noop);
             }
             self.stalls.disk_lag_micros += self.config.heartbeat_interval_micros();

@@ -38,7 +38,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// [`Space::LEADERSHIP_TRANSFER`].
     pub fn transfer_leadership(&mut self, now: Instant, to: NodeId) -> bool {
         self.advance_clock(now);
-        let (Some(to), true) = (self.peer_index(to), self.has_room_for_noop()) else { return false };
+        let (Some(to), true) = (self.peer_index(to), self.has_space_for_noop()) else { return false };
         // Rule raft.transfer.members: Leadership is not transferred during a membership change.
         let is_voter = self.quorum.has_voter(to) && !self.is_changing_members();
         let RoleState::Leader(leader) = &mut self.state else { return false };

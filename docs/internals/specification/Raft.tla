@@ -111,7 +111,7 @@ Begin(c, t, k, kind) ==
                     ![t] = Append(Upto(log[c], k), Entry(log[c], t, kind))]
 
 \* The voters are those of the last entry (raft.members.appended).
-\* Code: `tally_votes`, `become_leader`, `make_room_to_lead`.
+\* Code: `tally_votes`, `become_leader`, `make_space_to_lead`.
 Elect(c, t, k, kind) ==
   /\ term[c] = t /\ IsQuorum(granted[c], log[c])
   /\ Begin(c, t, k, kind)
