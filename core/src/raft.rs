@@ -19,18 +19,40 @@
 //!  Follower ----------> PreCandidate ------> Candidate --------------> Leader
 //!     ^                      |                   |                       |
 //!     +----------------------+-------------------+-----------------------+
-//!         message from the leader of the term,       a later term, or it
-//!         or with a later term                       cannot commit
+//!         message from the leader of the term,       a later term, or the
+//!         or with a later term                       leader cannot commit
 //! ```
 //!
-//! **How it works.** Requests and events change the state. [`poll`](Machine::poll) derives the next action
-//! from it: first records to save, then messages, then events. No output is queued, so none is outdated, and
-//! a slow driver needs no more memory. Each part has a module: `election` (Raft 5.2, 5.4.1), `replication`
-//! (5.3), `commit` (5.3, 5.4.2), `membership` (6), `compaction` and `snapshot` (7), `read` (8), `lease`
-//! (thesis 6.4.1), `transfer` (thesis 3.10), `placeholder` for elections with a full log, `restore` for
-//! restarts, `divergence`, `heartbeat`, `timing` for timeouts, `refill` for a lost state, `retention` for a
-//! log on the disk, `stall` for a leader that cannot commit, and `width` for narrow numbers. Every majority
-//! decision goes through [`Quorum`].
+//! **How it works.** Requests and inputs only change the state. [`poll`](Machine::poll) derives the next
+//! output from that state: first records to save, then messages, then events. Outputs are never queued, so
+//! they are never outdated, and a slow driver costs no memory. Every majority decision goes through
+//! [`Quorum`].
+//!
+//! The source follows the papers:
+//!
+//! | module | subject | section |
+//! |--|--|--|
+//! | `election` | terms, votes and pre-votes | Raft 5.1, 5.2, 5.4.1; thesis 9.6 |
+//! | `replication`, `heartbeat` | log replication | Raft 5.3 |
+//! | `commit` | the commit index | Raft 5.3, 5.4.2 |
+//! | `membership` | membership changes | Raft 6; thesis 4 |
+//! | `compaction`, `snapshot` | log compaction and snapshot transfer | Raft 7 |
+//! | `read`, `lease` | linearizable reads | Raft 8; thesis 6.4 |
+//! | `transfer` | leadership transfer | thesis 3.10 |
+//! | `stall` | a leader that cannot commit | thesis 6.2 |
+//!
+//! These modules go beyond the papers:
+//!
+//! | module | subject |
+//! |--|--|
+//! | `restore` | restart from stored records |
+//! | `timing` | timeouts that adapt to the network and the disk |
+//! | `placeholder` | elections with a full log |
+//! | `retention`, `older` | a log that is larger than memory |
+//! | `refill` | a node that has lost the state of its application |
+//! | `divergence` | a leader that contradicts a committed entry |
+//! | `quiescence` | idle groups that send no heartbeats |
+//! | `width` | IDs, terms and indexes with fewer than 64 bits |
 
 mod commit;
 mod compaction;
@@ -129,12 +151,12 @@ use timing::Timing;
 #[repr(C)]
 pub struct Raft<C: Command, S: Space> {
     config: Config<S>,
-    /// The index of this node among the peers.
+    /// The peer index of this node: its position in `members`.
     me: usize,
     quorum: Quorum,
     /// Peers to which a leader sends the log.
     replicas: NodeSet,
-    /// The last membership change in the log, or the start of the log.
+    /// Index of the last membership change in the log, or the start of the log if there is none.
     last_change: Index,
     rng: Rng,
     now: Instant,
@@ -143,9 +165,10 @@ pub struct Raft<C: Command, S: Space> {
     ledger: Ledger,
     term: Term,
     vote: Option<NodeId>,
-    /// The epoch of the latest term and vote.
+    /// The current term and vote are durable once this epoch is.
     hard_state_epoch: Epoch,
-    /// The epoch of the latest checkpoint. When it is durable, the store deletes all snapshots except one.
+    /// The epoch of the latest checkpoint. Once that checkpoint is durable, the store deletes obsolete
+    /// snapshots.
     checkpoint_epoch: Epoch,
     unsaved: UnsavedRecords,
     snapshot: Option<SnapshotId>,
@@ -158,20 +181,22 @@ pub struct Raft<C: Command, S: Space> {
     election_timer: ElectionTimer,
     timing: Timing,
     stalls: Stalls,
-    /// Since its last leader, this node has postponed its own election for a pre-candidate.
+    /// This node has postponed its own election for a pre-candidate since it last had a leader.
     has_yielded: bool,
-    /// Since its last leader or election timeout, this node has refused a candidate whose log is older.
+    /// This node has refused a candidate with an outdated log, since it last had a leader or timed out.
     blocks_candidate: bool,
     /// A leader has contradicted a committed entry.
     has_diverged: bool,
-    /// `snapshot` lacks the state of the application.
+    /// `snapshot` must not be sent to followers, usually because it omits the state of the application.
     withholds_snapshot: bool,
-    /// Until then, this node refuses to take over from another leader.
+    /// This node refuses leadership transfers until this time.
     resigned_until: Instant,
-    /// Until then, the lease of a leader may rest on this node.
+    /// This node neither votes nor campaigns until this time, because the lease of a leader may depend on
+    /// that.
     promised_until: S::HeapOnly<Instant>,
-    /// The commit index in the latest heartbeat or rejected append. The log may end before it.
+    /// The commit index in the latest heartbeat or rejected append. It may lie beyond the end of the log.
     leader_commit: S::HeapOnly<Index>,
+    /// When a leader sends its next heartbeats. In the other roles, the node repeats its requests then.
     heartbeat_at: Instant,
     reads: Reads<S>,
     pending_load: Option<PendingLoad>,
@@ -183,13 +208,14 @@ pub struct Raft<C: Command, S: Space> {
     peers_due: NodeSet,
     /// Peers whose next message waits for a durable write.
     peers_gated: NodeSet,
+    /// Where the round-robin search for the next recipient starts.
     next_peer: usize,
     /// The role, the term or the leader has changed since the last [`Event::Status`].
     status_due: bool,
     counters: Counters,
 
     // Large fields.
-    /// The nodes that this node knows. Sets of peers contain indexes in this list.
+    /// The nodes that this node knows. A *peer index*, as in a [`NodeSet`], is a position in this list.
     members: S::PeerList<Member>,
     /// The members at the start of the log. Empty until the snapshot is loaded, and without
     /// [`Space::MEMBERSHIP_CHANGES`].
@@ -214,13 +240,13 @@ pub struct Counters {
     pub unknown_senders: u64,
     /// Messages that no correct peer sends.
     pub invalid_messages: u64,
-    /// Rejections of entries that the same peer had acknowledged as durable. A few may be delayed messages.
-    /// Many mean that the peer lost its disk: replace it with a new node.
+    /// Rejections of entries that the same peer had acknowledged as durable. Delayed messages can cause a
+    /// few. Many mean that the peer has lost its disk: replace it with a new node.
     pub match_regressions: u64,
     /// Received snapshots whose bytes did not match their digest. Each was requested again. Many mean that
     /// the storage of the leader or of this node alters bytes.
     pub damaged_snapshots: u64,
-    /// Receipts of other machines, and of earlier runs of this one.
+    /// Receipts that belong to another machine, or to an earlier incarnation of this one.
     pub foreign_receipts: u64,
 }
 
@@ -254,12 +280,13 @@ impl<C: Command, S: Space> Raft<C, S> {
         (index.since(base) as usize, self.log.bytes_between(base, index))
     }
 
-    /// The number of this run of the machine.
+    /// The number that identifies this run of the machine.
     pub(crate) const fn incarnation(&self) -> u64 {
         self.ledger.incarnation()
     }
 
-    /// The settings of this run. Its `voters` are the first ones: see [`members`](Self::members).
+    /// The settings of this node. `voters` lists the initial voters, and [`members`](Self::members) the
+    /// current ones.
     pub const fn config(&self) -> &Config<S> {
         &self.config
     }
@@ -276,14 +303,15 @@ impl<C: Command, S: Space> Raft<C, S> {
         Position { term: term.unwrap_or_default(), index: self.last_applied }
     }
 
-    /// The commands in the window of the log that follow the last applied entry, the latest first.
+    /// The commands in the window that are not applied yet, newest first.
     pub(crate) fn unapplied(&self) -> impl Iterator<Item = &C> {
-        let indexes = core::iter::successors(Some(self.log.last().index), |index| index.prev());
-        let entries =
-            indexes.take_while(|index| *index > self.last_applied).map_while(|index| self.log.entry(index));
-        entries.filter_map(
-            |entry| if let Content::Command(command) = &entry.content { Some(command) } else { None },
-        )
+        core::iter::successors(Some(self.log.last().index), |index| index.prev())
+            .take_while(|index| *index > self.last_applied)
+            .map_while(|index| self.log.entry(index))
+            .filter_map(|entry| match &entry.content {
+                Content::Command(command) => Some(command),
+                Content::Noop | Content::Placeholder | Content::Membership(_) | Content::LeaveJoint => None,
+            })
     }
 
     /// Appends a command to the log, if this node is the leader.
@@ -293,11 +321,10 @@ impl<C: Command, S: Space> Raft<C, S> {
     pub fn propose(&mut self, now: Instant, command: C) -> Result<Position, (C, Reason)> {
         self.advance_clock(now);
         if !matches!(self.state, RoleState::Leader(_)) {
-            return Err((
-                command,
-                Reason::NotLeader(self.leader().and_then(|peer_index| self.peer_id(peer_index))),
-            ));
+            let leader = self.leader().and_then(|peer| self.peer_id(peer));
+            return Err((command, Reason::NotLeader(leader)));
         }
+
         self.append_command(command)
     }
 
@@ -321,8 +348,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.log.contains(entry)
     }
 
-    /// On a leader, the index of the first entry of its term. Once it is applied, so are all entries that
-    /// earlier leaders committed.
+    /// On a leader, the index of the first entry of its term. Once that entry is applied, so are all entries
+    /// that earlier leaders committed.
     pub(crate) const fn leader_first_index(&self) -> Option<Index> {
         match &self.state {
             RoleState::Leader(leader) => Some(leader.first_index),
@@ -355,10 +382,15 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.members.iter().position(|peer| peer.id == node)
     }
 
-    /// The index of the sender of a message.
+    /// The peer index of the sender of a message.
+    ///
+    /// If members can change, an unknown sender becomes a peer. It may be a leader that joined the cluster in
+    /// entries which this node has not received yet.
     fn sender_index(&mut self, node: NodeId) -> Option<usize> {
-        // A new leader may have joined in entries that this node lacks.
-        self.peer_index(node).or_else(|| if S::MEMBERSHIP_CHANGES { self.add_peer(node) } else { None })
+        match self.peer_index(node) {
+            None if S::MEMBERSHIP_CHANGES => self.add_peer(node),
+            known => known,
+        }
     }
 
     /// The other nodes to which a leader sends the log.
@@ -375,7 +407,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         others
     }
 
-    /// Keeps the latest time if the clock goes back.
+    /// Advances `self.now`, which never goes back even if the driver's clock does.
     #[cfg_attr(target_pointer_width = "32", inline(never))]
     fn advance_clock(&mut self, now: Instant) {
         self.now = self.now.max(now);
@@ -388,14 +420,15 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     fn on_message(&mut self, from: usize, message: Message<'_, C>) {
-        // Rule raft.diverged.apart: A node that has met another history takes nothing from it, and gives it
-        // no vote.
+        // Rule raft.diverged.apart: A node that has diverged accepts no entries from the other history, and
+        // grants it no vote.
         if self.has_diverged {
             return;
         }
         if self.reject_by_term(from, &message) {
             return;
         }
+
         match message {
             Message::RequestVote { term, last_log, campaign } => {
                 self.on_request_vote(from, term, last_log, campaign)
@@ -439,6 +472,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             Message::RequestSnapshot { applied, round, .. } if S::IS_ON_HEAP => {
                 self.on_request_snapshot(from, applied, round)
             }
+            // Messages of disabled features are ignored.
             Message::ReadIndex { .. }
             | Message::ReadIndexReply { .. }
             | Message::TimeoutNow { .. }
@@ -446,26 +480,31 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
+    /// Continues whatever was waiting for a write to become durable.
     fn on_saved(&mut self) {
         if S::ADAPTIVE_TIMING {
             self.timing.on_receipt(&self.ledger, self.now);
         }
+
         self.peers_due = self.peers_due.union(self.peers_gated);
         self.peers_gated = NodeSet::EMPTY;
-        let advanced = self.log.advance_durable(&self.ledger);
+        let has_new_durable_entries = self.log.advance_durable(&self.ledger);
         self.on_chunk_durable();
+
         match &self.state {
             RoleState::Follower(Follower { leader: Some(leader), .. }) => self.peers_due.insert(*leader),
             RoleState::Follower(_) => {}
             RoleState::Candidate(_) => self.count_own_vote(),
-            RoleState::Leader(_) if advanced => self.advance_commit(self.log.durable()),
+            RoleState::Leader(_) if has_new_durable_entries => self.advance_commit(self.log.durable()),
             RoleState::Leader(_) => {}
         }
     }
 
     #[cfg_attr(target_pointer_width = "64", inline(always))]
     fn assert_invariants(&self) {
-        let (base, last) = (self.log.base().index, self.log.last().index);
+        let base = self.log.base().index;
+        let last = self.log.last().index;
+
         assert!(
             base <= self.last_applied
                 || self.pending_load.is_some()
@@ -491,10 +530,12 @@ impl<C: Command, S: Space> Machine for Raft<C, S> {
 
     fn request(&mut self, now: Instant, request: Request<C>) -> Result<Ticket, Refusal<C>> {
         let ticket = match request {
-            Request::Propose(command) => Ticket::Proposed(
-                self.propose(now, command)
-                    .map_err(|(command, reason)| Refusal { request: Request::Propose(command), reason })?,
-            ),
+            Request::Propose(command) => {
+                let position = self
+                    .propose(now, command)
+                    .map_err(|(command, reason)| Refusal { request: Request::Propose(command), reason })?;
+                Ticket::Proposed(position)
+            }
             Request::Read if !S::READS => return Err(Refusal { request, reason: Reason::Unsupported }),
             Request::Read => Ticket::Read(self.request_read_index(now)),
             Request::Compact(snapshot) => {
@@ -502,18 +543,23 @@ impl<C: Command, S: Space> Machine for Raft<C, S> {
                     .map_err(|reason| Refusal { request, reason })?;
                 Ticket::Compacted
             }
-            Request::ChangeMembership(change) => Ticket::Proposed(
-                self.change_membership(now, change).map_err(|reason| Refusal { request, reason })?,
-            ),
+            Request::ChangeMembership(change) => {
+                let position =
+                    self.change_membership(now, change).map_err(|reason| Refusal { request, reason })?;
+                Ticket::Proposed(position)
+            }
         };
+
         self.assert_invariants();
         Ok(ticket)
     }
 
     fn handle(&mut self, now: Instant, input: Input<Message<'_, C>>) {
         self.advance_clock(now);
+
         match input {
-            // Rule raft.width.message: A node takes no number from a peer that exceeds its width.
+            // Rule raft.width.message: A node drops a message with an ID, term or index that exceeds its
+            // width.
             Input::Message { from, ref message } if !width::message_fits::<C, S>(from, message) => {
                 self.counters.invalid_messages += 1
             }
@@ -528,6 +574,7 @@ impl<C: Command, S: Space> Machine for Raft<C, S> {
             }
             Input::Wake => self.on_wake(),
         }
+
         self.assert_invariants();
     }
 

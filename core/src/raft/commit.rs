@@ -1,15 +1,15 @@
 //! Commitment: an entry is committed once it is durable on a majority (Raft 5.3, 5.4.2).
 //!
-//! Each append and heartbeat carries the commit index. A *commit notice* is an empty append that has no other
-//! purpose. With [`CommitPropagation::OnDemand`], the leader sends one only to a follower that waits for the
-//! entry, or that has had no append for a moment.
+//! Each append and heartbeat carries the commit index. A *commit notice* is an empty append that is sent only
+//! for that purpose. With [`CommitPropagation::OnDemand`], a follower that waits for an entry gets a notice
+//! at once. Other followers get one only if no append follows within a millisecond.
 
 use super::role::RoleState;
 use super::{CommitPropagation, Raft};
 use crate::quorum::NodeSet;
 use crate::{Command, Index, Instant, NodeId, Space};
 
-/// The longest time for which a commit index waits for an append. A client nearby sends its next command
+/// How long a new commit index waits for an append to carry it. A nearby client sends its next command
 /// sooner.
 const NOTICE_DELAY_MICROS: u64 = 1_000;
 
@@ -23,35 +23,47 @@ impl<C: Command, S: Space> Raft<C, S> {
         if matched <= self.commit_index {
             return;
         }
+
+        // The leader sends entries while it is still writing them. If it counted such an entry and crashed,
+        // a committed entry could be left on a minority.
         // Rule raft.commit.own-disk: The leader counts its own log only as far as it is durable
         // (thesis 10.2.1).
         let durable = self.log.durable();
-        let matched_index = |peer_index: usize| {
-            if peer_index == self.me {
+        let match_index = |peer: usize| {
+            if peer == self.me {
                 Some(durable)
             } else {
-                leader.progress.get(peer_index).map(|progress| progress.matched)
+                leader.progress.get(peer).map(|progress| progress.matched)
             }
         };
-        // A quorum that includes `matched` usually agrees on exactly that index, or not beyond the old commit
-        // index. Both cases need no search.
+
+        // Find the highest index that a quorum has. Usually it is either the old commit index or `matched`,
+        // and neither case needs a search.
         let next = self.commit_index.next();
-        if !self.quorum.is_agreed(next, matched_index) {
+        if !self.quorum.is_agreed(next, match_index) {
             return;
         }
-        let agreed = if matched == next || self.quorum.is_agreed(matched, matched_index) {
+        let agreed = if matched == next || self.quorum.is_agreed(matched, match_index) {
             Some(matched)
         } else {
-            self.quorum.highest_agreed(matched_index)
+            self.quorum.highest_agreed(match_index)
         };
+        let Some(agreed) = agreed else { return };
+
+        // An entry of an earlier term is not safe even on a majority. A node whose log ends in a later term
+        // can still be elected, and overwrite it (Raft, figure 8). Such an entry commits indirectly, together
+        // with the first entry of this term.
         // Rule raft.commit.own-term: Only entries of the current term are committed by counting replicas
         // (Raft 5.4.2).
-        let Some(agreed) = agreed.filter(|&agreed| self.log.term_at(agreed) == Some(self.term)) else {
+        let is_of_this_term = self.log.term_at(agreed) == Some(self.term);
+        if !is_of_this_term {
             return;
-        };
-        let is_first = self.commit_index < leader.first_index;
+        }
+
+        let is_first_commit_of_term = self.commit_index < leader.first_index;
         self.commit_index = self.committed_by(agreed);
-        if is_first {
+
+        if is_first_commit_of_term {
             self.confirm_reads();
         }
         match self.config.commit_propagation {
@@ -62,20 +74,22 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.complete_change();
     }
 
-    /// Makes a notice due for the followers that wait, and starts the delay for the others.
+    /// Schedules commit notices: at once for the followers that wait, and after a delay for the others.
     fn schedule_commit_notices(&mut self) {
-        let others = self.other_peers();
+        let followers = self.other_peers();
         let RoleState::Leader(leader) = &mut self.state else { return };
+
         // Rule raft.notice.delay: Later commits do not postpone the notice of an earlier one.
         leader.commit_notice_at = leader.commit_notice_at.min(self.now.after_micros(NOTICE_DELAY_MICROS));
-        for (at, progress) in leader.progress.iter().enumerate() {
-            if progress.awaits_commit() && others.contains(at) {
-                self.peers_due.insert(at);
+
+        for (peer, progress) in leader.progress.iter().enumerate() {
+            if progress.awaits_commit() && followers.contains(peer) {
+                self.peers_due.insert(peer);
             }
         }
     }
 
-    /// Ends the delay of the commit notices, if it has passed.
+    /// Sends the delayed commit notices once their delay has passed.
     pub(super) fn announce_commit_if_due(&mut self) {
         if S::COMMIT_NOTICES
             && let RoleState::Leader(leader) = &mut self.state
@@ -94,8 +108,8 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// On a leader, notes that a follower waits for the entries that are in the log now.
     pub(crate) fn announce_commit_to(&mut self, follower: NodeId) {
         let mut peers = NodeSet::EMPTY;
-        if let Some(at) = self.peer_index(follower) {
-            peers.insert(at);
+        if let Some(peer) = self.peer_index(follower) {
+            peers.insert(peer);
         }
         self.announce_commit(peers.intersection(self.other_peers()), self.log.last().index);
     }
@@ -106,8 +120,9 @@ impl<C: Command, S: Space> Raft<C, S> {
             return;
         }
         let RoleState::Leader(leader) = &mut self.state else { return };
-        for (at, progress) in leader.progress.iter_mut().enumerate() {
-            if peers.contains(at) {
+
+        for (peer, progress) in leader.progress.iter_mut().enumerate() {
+            if peers.contains(peer) {
                 progress.awaited = progress.awaited.max(index);
             }
         }

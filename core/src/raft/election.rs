@@ -14,12 +14,14 @@ use crate::{Command, Instant, Position, Space, Term};
 #[derive(Debug)]
 pub(super) struct ElectionTimer {
     pub(super) started_at: Instant,
-    /// The timeout runs from this time if it is later. Unlike `started_at`, it is no sign of a leader.
+    /// The timeout runs from this time if it is later than `started_at`. Postponing delays this node's own
+    /// election, but does not count as contact with a leader.
     pub(super) postponed_at: Instant,
     pub(super) timeout_micros: u64,
 }
 
-/// A reply that a peer waits for. A newer one replaces it, which is the same as a lost message.
+/// A reply that has not been sent yet. A newer reply to the same peer replaces it, which the peer cannot tell
+/// from a lost message.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum PendingReply {
     RequestVoteReply { term: Term, granted: bool, pre_vote: bool },
@@ -27,14 +29,16 @@ pub(super) enum PendingReply {
 }
 
 impl<C: Command, S: Space> Raft<C, S> {
-    /// Compares the message's term with the node's own (Raft 5.1). Adopts a later term, and answers outdated
-    /// requests with the current one. Returns whether the message needs no further processing.
+    /// Compares the term of a message with the current term (Raft 5.1). Adopts a later term, and answers a
+    /// stale request with the current term. Returns true if the caller must drop the message.
     pub(super) fn reject_by_term(&mut self, from: usize, message: &Message<'_, C>) -> bool {
         let term = message.term();
         match message {
-            // The term of a pre-vote has not started.
+            // A pre-vote names a term that has not started. Adopting that term would cause the very
+            // disruption that pre-votes exist to prevent.
             Message::RequestVote { campaign: Campaign::PreVote, .. }
             | Message::RequestVoteReply { pre_vote: true, granted: true, .. } => false,
+            // The common case comes early.
             Message::AppendEntries { .. }
             | Message::AppendEntriesReply { .. }
             | Message::AppendEntriesConflict { .. }
@@ -42,12 +46,13 @@ impl<C: Command, S: Space> Raft<C, S> {
             {
                 false
             }
-            // Rule raft.vote.sticky: A node that hears from a leader ignores requests for votes (thesis
-            // 4.2.3).
+            // Leader stickiness. A node that was removed, or that cannot reach the leader, keeps starting
+            // elections. If the others adopted its terms, it would depose a healthy leader again and again.
+            // Rule raft.vote.sticky: A node with a live leader ignores vote requests (thesis 4.2.3).
             Message::RequestVote { campaign, .. }
                 if self.has_live_leader()
-                    // Rule raft.transfer.vote: A node votes for the target of a transfer even if it hears
-                    // from the leader (thesis 4.2.3).
+                    // Rule raft.transfer.vote: A node votes for the target of a leadership transfer even if
+                    // the leader is alive (thesis 4.2.3).
                     && *campaign != Campaign::Transfer =>
             {
                 true
@@ -57,6 +62,7 @@ impl<C: Command, S: Space> Raft<C, S> {
                 self.become_follower(term, None);
                 false
             }
+            // The reply to a stale request makes a deposed leader or candidate step down.
             Message::RequestVote { .. }
             | Message::AppendEntries { .. }
             | Message::Heartbeat { .. }
@@ -80,6 +86,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
+    /// Decides on a vote or a pre-vote (Raft, figure 2). The reply waits until the vote is durable.
     #[cold]
     pub(super) fn on_request_vote(
         &mut self,
@@ -89,20 +96,27 @@ impl<C: Command, S: Space> Raft<C, S> {
         campaign: Campaign,
     ) {
         let pre_vote = campaign == Campaign::PreVote;
+        // The election restriction. A leader that lacked a committed entry would overwrite it. But every
+        // quorum includes a node with that entry, and that node refuses its vote. Positions compare by term
+        // first.
         // Rule raft.vote.up-to-date: A node votes only for a log that is at least as up to date as its own
         // (Raft 5.4.1).
         let up_to_date = last_log >= self.log.last();
         let granted = if pre_vote {
             up_to_date && term > self.term && !self.has_live_leader()
         } else {
+            // A second vote could elect two leaders in one term. The same candidate may ask again, because
+            // the first reply may have been lost.
             // Rule raft.vote.once: A node votes for one candidate per term (Raft 5.2).
             let may_vote = self.vote.is_none() || self.vote == self.peer_id(from);
             up_to_date && may_vote && !matches!(self.state, RoleState::Leader(_))
         };
+
         if granted && !pre_vote {
             if self.vote.is_none() {
                 self.vote = self.peer_id(from);
-                // Rule raft.vote.recorded: A vote is persisted, so a restart cannot undo it.
+                // Rule raft.vote.recorded: A vote is persisted, so the node cannot vote again after a
+                // restart.
                 self.stage_hard_state();
             }
             self.become_follower(self.term, None);
@@ -111,72 +125,95 @@ impl<C: Command, S: Space> Raft<C, S> {
         if granted && pre_vote {
             self.yield_to(from, last_log);
         }
+
         if S::MEMBERSHIP_CHANGES && !up_to_date && !self.has_live_leader() {
-            // Rule raft.members.blocks: Candidates ask only nodes that vote in their configuration. One with
-            // a newer log may be the only node that can win, even if it does not vote in its own.
+            // This node votes in the candidate's configuration, and its longer log keeps the candidate from
+            // winning. If this node is no voter in its own configuration, it would never campaign either, and
+            // the cluster could stay without a leader.
+            // Rule raft.members.blocks: A node that refuses an outdated candidate may campaign itself.
             self.blocks_candidate = true;
         }
         if S::MEMBERSHIP_CHANGES && matches!(self.state, RoleState::Leader(_)) {
-            // The candidate may have missed its own removal. The leader sends it the log until it knows.
+            // The candidate may have missed its own removal. The leader replicates the log to that node until
+            // the node has the entry.
             self.replicas.insert(from);
         }
+
         let term = if granted { term } else { self.term };
         self.queue_reply(from, PendingReply::RequestVoteReply { term, granted, pre_vote });
     }
 
-    /// Postpones the election of this node for a pre-candidate. Of two pre-candidates with equal logs, the
-    /// one with the lower ID goes on. Random timeouts alone would often split the vote if they last only a
-    /// few round trips.
+    /// Postpones this node's own election in favour of a pre-candidate. Of two pre-candidates with equal
+    /// logs, the one with the lower ID continues. Random timeouts alone often split the vote if they last
+    /// only a few round trips.
     fn yield_to(&mut self, from: usize, last_log: Position) {
-        let yields = match self.role() {
+        let should_yield = match self.role() {
             Role::Follower => true,
             Role::PreCandidate => last_log > self.log.last() || self.peer_id(from) < Some(self.config.id),
             Role::Candidate | Role::Leader => false,
         };
-        // A node yields once, since the other one may never receive the answers.
-        if yields && !core::mem::replace(&mut self.has_yielded, true) {
-            if self.role() == Role::PreCandidate {
-                self.become_follower(self.term, None);
-            }
-            self.election_timer.postponed_at = self.now;
+        // A node yields only once. A pre-candidate that can send but not receive would otherwise postpone
+        // every election forever.
+        if !should_yield || self.has_yielded {
+            return;
         }
+
+        self.has_yielded = true;
+        if self.role() == Role::PreCandidate {
+            self.become_follower(self.term, None);
+        }
+        self.election_timer.postponed_at = self.now;
     }
 
     #[cold]
     pub(super) fn on_request_vote_reply(&mut self, from: usize, term: Term, granted: bool, pre_vote: bool) {
         if !granted {
-            return self.on_transfer_refused(from);
-        }
-        let RoleState::Candidate(candidate) = &mut self.state else { return };
-        let is_pre_vote = candidate.campaign == Campaign::PreVote;
-        // Rule raft.timeout.late-vote: A vote that arrives after the end of its election measures the round
-        // trip.
-        if S::ADAPTIVE_TIMING && is_pre_vote && !pre_vote && term == self.term {
-            self.timing.on_vote(self.now);
-            return self.adapt_election_timer();
-        }
-        let election_term = if is_pre_vote { self.term.next() } else { self.term };
-        if pre_vote != is_pre_vote || term != election_term {
+            // A refusal matters only to a leader, whose transfer target declines in this way.
+            self.on_transfer_refused(from);
             return;
         }
+        let RoleState::Candidate(candidate) = &mut self.state else { return };
+        let is_pre_candidate = candidate.campaign == Campaign::PreVote;
+
+        // A pre-candidate receives a real vote of its current term only if its last election timed out too
+        // early. The next election needs a longer timeout.
+        // Rule raft.timeout.late-vote: A vote that arrives after its election has ended measures the round
+        // trip.
+        if S::ADAPTIVE_TIMING && is_pre_candidate && !pre_vote && term == self.term {
+            self.timing.on_vote(self.now);
+            self.adapt_election_timer();
+            return;
+        }
+
+        let election_term = if is_pre_candidate { self.term.next() } else { self.term };
+        let is_for_this_campaign = pre_vote == is_pre_candidate && term == election_term;
+        if !is_for_this_campaign {
+            return;
+        }
+
         candidate.votes.insert(from);
         candidate.vote_requests_due.remove(from);
         self.tally_votes();
     }
 
-    /// Starts an election, unless this node may not lead. Another node has to lead then.
+    /// Starts an election. A node that must not campaign now waits for another election timeout instead.
     pub(super) fn start_election(&mut self, campaign: Campaign) {
-        // Rule raft.width.term: The last term has no successor.
+        // Rule raft.width.term: A node does not campaign if the next term exceeds its width.
         let has_next_term = self.term < self.term.next() && width::fits::<S>(self.term.next().get());
-        let can_stand = has_next_term && !self.has_diverged && self.has_space_to_lead() && self.may_lead();
-        // Rule raft.lease.stand: A node does not stand during its promise, unless its leader asks it to.
+        let is_eligible = has_next_term && !self.has_diverged && self.has_space_to_lead() && self.may_lead();
+        // A new leader could commit writes while the old one still serves reads under its lease.
+        // Rule raft.lease.stand: A node does not campaign during its promise, unless its leader asks it to.
         let is_free = campaign == Campaign::Transfer || !self.has_promised();
+
         self.blocks_candidate = false;
-        if can_stand && is_free && self.stalls.abstentions == 0 {
-            return self.become_candidate(campaign);
+        if is_eligible && is_free && self.stalls.abstentions == 0 {
+            self.become_candidate(campaign);
+            return;
         }
+
         self.stalls.abstentions = self.stalls.abstentions.saturating_sub(1);
-        // Rule raft.vote.silent: A node whose leader is silent votes for others, even if it cannot stand
+        // The node forgets its leader. Leader stickiness would otherwise apply again with the new timer.
+        // Rule raft.vote.silent: A node whose leader is silent votes for others, even if it cannot campaign
         // itself.
         if self.leader().is_some() || matches!(self.state, RoleState::Candidate(_)) {
             self.become_follower(self.term, None);
@@ -184,17 +221,19 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.reset_election_timer();
     }
 
-    /// Starts an election, or a pre-vote in the current term.
+    /// Starts an election in the next term. A pre-vote changes neither the term nor the vote.
     fn become_candidate(&mut self, campaign: Campaign) {
         if campaign != Campaign::PreVote {
             self.term = self.term.next();
             self.vote = self.peer_id(self.me);
             self.stage_hard_state();
         }
+
         self.status_due = true;
         self.clear_replies();
         self.reset_election_timer();
         self.heartbeat_at = self.now.after_micros(self.config.heartbeat_interval_micros());
+
         let gate = self.ledger.gate(());
         self.state = RoleState::Candidate(Candidate {
             campaign,
@@ -204,24 +243,31 @@ impl<C: Command, S: Space> Raft<C, S> {
         });
         self.peers_due = self.other_voters();
         self.reads.abort_batch();
+
         self.count_own_vote();
     }
 
-    /// Counts the node's own vote, once it is durable.
+    /// Counts the candidate's own vote, once that vote is durable.
     pub(super) fn count_own_vote(&mut self) {
         let RoleState::Candidate(candidate) = &mut self.state else { return };
+        // A node could otherwise win with a vote that a crash erases, and vote again in the same term.
         // Rule raft.vote.own: A candidate counts its own vote only after it is durable.
-        if self.ledger.open(&candidate.gate).is_some() && !candidate.votes.contains(self.me) {
-            candidate.votes.insert(self.me);
-            // The requests for votes leave only now.
-            self.election_timer.started_at = self.now;
-            if candidate.campaign != Campaign::PreVote {
-                self.timing.votes_requested_at = self.now;
-            }
-            // A candidate expects the voters to sync as slowly as it just has.
-            self.adapt_election_timer();
-            self.tally_votes();
+        let is_durable = self.ledger.open(&candidate.gate).is_some();
+        if !is_durable || candidate.votes.contains(self.me) {
+            return;
         }
+
+        candidate.votes.insert(self.me);
+
+        // The vote requests have waited for the same write, so the election only begins now.
+        self.election_timer.started_at = self.now;
+        if candidate.campaign != Campaign::PreVote {
+            self.timing.votes_requested_at = self.now;
+        }
+        // The voters will probably need as long for their syncs as this node just did.
+        self.adapt_election_timer();
+
+        self.tally_votes();
     }
 
     fn tally_votes(&mut self) {
@@ -229,6 +275,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         if !self.quorum.is_met(candidate.votes) {
             return;
         }
+
         match candidate.campaign {
             Campaign::PreVote => self.become_candidate(Campaign::Election),
             Campaign::Election | Campaign::Transfer => self.become_leader(),
@@ -240,12 +287,14 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.timing.on_vote(self.now);
         self.stalls.on_disk_recovered();
         self.update_timeout();
+
         let last = self.log.last().index;
         let mut progress = S::PeerList::<Progress>::default();
         for _ in 0..self.members.len() {
             let fits = progress.push(Progress::new(last)).is_ok();
             assert!(fits, "the list has space for all peers");
         }
+
         self.reads.abort_batch();
         self.state = RoleState::Leader(Leader {
             progress,
@@ -266,7 +315,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.status_due = true;
         self.heartbeat_at = self.now.after_micros(self.config.heartbeat_interval_micros());
         self.clear_replies();
-        // Raft 8: the entries of earlier leaders are known to be committed once an entry of this term is.
+
+        // Entries of earlier terms commit only together with an entry of this term (Raft 5.4.2, 8). The
+        // leader appends one at once, instead of waiting for a command.
         self.append_entry(first_entry);
     }
 
@@ -274,37 +325,47 @@ impl<C: Command, S: Space> Raft<C, S> {
     #[cold]
     pub(super) fn become_follower(&mut self, term: Term, leader: Option<usize>) {
         assert!(term >= self.term, "the term never decreases");
+
+        // A node also becomes a follower within its term. If that cleared its vote, it could vote twice.
         // Rule raft.vote.kept: A vote is forgotten only when the term advances.
         if term > self.term {
             self.term = term;
             self.vote = None;
             self.stage_hard_state();
         }
+
         self.status_due = true;
         self.clear_replies();
         self.peers_due = NodeSet::EMPTY;
         self.peers_gated = NodeSet::EMPTY;
-        // Raft 5.2: only a granted vote or a message from a leader restarts the timeout. If a later term
-        // alone did, a candidate that cannot win would keep delaying those who can.
+
+        // Raft 5.2: a later term alone does not restart the election timer. Otherwise a candidate that cannot
+        // win would keep delaying the nodes that can. A former leader has no running timer, and needs one.
         if leader.is_some() || matches!(self.state, RoleState::Leader(_)) {
             self.reset_election_timer();
-            (self.blocks_candidate, self.has_yielded, self.stalls.abstentions) = (false, false, 0);
+            self.blocks_candidate = false;
+            self.has_yielded = false;
+            self.stalls.abstentions = 0;
         }
+
         self.state = RoleState::Follower(Follower::new(leader));
         self.reads.abort_batch();
     }
 
-    /// Returns true if this node leads, or has heard from a leader within the shortest election timeout of
-    /// any node: one without syncs.
+    /// Returns true if this node is the leader, or has heard from one recently (thesis 4.2.3).
+    ///
+    /// "Recently" is the election timeout without its allowance for syncs. That is the shortest timeout that
+    /// any node uses, so a slow disk on this node does not delay the election of another.
     fn has_live_leader(&self) -> bool {
-        // Rule raft.lease.vote: A node does not vote during its promise, whatever has happened to its role or
-        // term.
+        // Rule raft.lease.vote: A node does not vote during its promise, even if its role or term has changed
+        // since.
         if self.has_promised() {
             return true;
         }
         if !self.config.check_quorum {
             return false;
         }
+
         match &self.state {
             RoleState::Follower(follower) => {
                 let micros = self.timeout_micros_for(self.timing.round_trip_micros, 0);
@@ -321,11 +382,12 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.election_timer = ElectionTimer { started_at: self.now, postponed_at: self.now, timeout_micros };
     }
 
-    /// Applies a new election timeout to the timer that runs.
+    /// Recomputes the election timeout, and applies it to the running timer without restarting that timer.
     pub(super) fn adapt_election_timer(&mut self) {
         if !S::ADAPTIVE_TIMING {
             return;
         }
+
         let before_micros = self.timing.timeout_micros;
         self.update_timeout();
         if self.timing.timeout_micros != before_micros {
@@ -333,18 +395,22 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
+    /// A random time between one and two election timeouts.
     fn random_timeout_micros(&mut self) -> u64 {
         let micros = self.timing.timeout_micros.saturating_add(self.rng.below(self.timing.timeout_micros));
-        // A node without the state lets those that have it stand first.
+        // A node that has lost the state of its application waits longer, so that another node campaigns
+        // first.
         if self.lacks_state() { micros.saturating_add(self.timing.timeout_micros) } else { micros }
     }
 
+    /// Runs the timers that have expired.
     pub(super) fn on_wake(&mut self) {
         let is_heartbeat_due = self.now >= self.heartbeat_at;
         if is_heartbeat_due {
             self.heartbeat_at = self.now.after_micros(self.config.heartbeat_interval_micros());
             self.retry_snapshot_load();
         }
+
         let is_election_due = self.now >= self.election_deadline();
         match &mut self.state {
             RoleState::Leader(_) => {
@@ -360,8 +426,8 @@ impl<C: Command, S: Space> Raft<C, S> {
             }
             RoleState::Follower(_) | RoleState::Candidate(_) if is_election_due => self.on_election_timeout(),
             RoleState::Candidate(candidate) if is_heartbeat_due => {
-                candidate.vote_requests_due = self.quorum.all_voters();
-                candidate.votes.iter().for_each(|voter| candidate.vote_requests_due.remove(voter));
+                // Requests and replies may be lost, so the candidate asks the remaining voters again.
+                candidate.vote_requests_due = self.quorum.all_voters().difference(candidate.votes);
                 candidate.vote_requests_due.remove(self.me);
                 self.peers_due = self.peers_due.union(candidate.vote_requests_due);
             }
@@ -374,35 +440,43 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     fn on_election_timeout(&mut self) {
-        // An election does not time out while the vote of this node is being written.
+        // The timer restarts while this node's term and vote are being written. With a slow disk, the node
+        // would otherwise abandon each election before it has sent a single request or vote.
         if self.leader().is_none() && !self.ledger.is_durable(self.hard_state_epoch) {
-            return self.reset_election_timer();
+            self.reset_election_timer();
+            return;
         }
-        // Rule raft.timeout.back-off: An election that fails doubles the timeout. A pre-vote does not, so a
-        // node that was cut off keeps its timeout.
+
+        // A failed pre-vote does not count, so a partition does not lengthen the timeout of an isolated node.
+        // Rule raft.timeout.back-off: A failed election doubles the timeout.
         if self.role() == Role::Candidate {
             self.timing.back_off();
         }
-        self.start_election(if self.config.pre_vote { Campaign::PreVote } else { Campaign::Election });
+
+        let campaign = if self.config.pre_vote { Campaign::PreVote } else { Campaign::Election };
+        self.start_election(campaign);
     }
 
-    /// Once in each election timeout, a leader notes the peers that have not replied in it.
+    /// The leader's quorum check: once per election timeout, it notes which peers have not replied.
     fn note_silent_peers(&mut self) {
         let RoleState::Leader(leader) = &mut self.state else { return };
         if self.now < leader.quorum_check_at {
             return;
         }
+
         let mut active = leader.recently_active;
         active.insert(self.me);
         leader.previously_active = core::mem::take(&mut leader.recently_active);
-        for (_, progress) in
-            leader.progress.iter_mut().enumerate().filter(|(peer, _)| !active.contains(*peer))
-        {
-            progress.on_silence();
+
+        for (peer, progress) in leader.progress.iter_mut().enumerate() {
+            if !active.contains(peer) {
+                progress.on_silence();
+            }
+            if S::IS_ON_HEAP {
+                progress.catch_up.on_timeout();
+            }
         }
-        if S::IS_ON_HEAP {
-            leader.progress.iter_mut().for_each(|progress| progress.catch_up.on_timeout());
-        }
+
         leader.quorum_check_at = self.now.after_micros(self.timing.timeout_micros);
         leader.refusals = NodeSet::EMPTY;
         leader.silent = self.quorum.all_voters().difference(active);
@@ -437,6 +511,8 @@ impl<C: Command, S: Space> Raft<C, S> {
     #[cold]
     pub(super) fn plan_request_vote(&mut self, to: usize) -> Option<MessagePlan> {
         let RoleState::Candidate(candidate) = &mut self.state else { return None };
+        // After a crash, the node could otherwise campaign in the same term again with another log, and count
+        // replies to its earlier requests.
         // Rule raft.candidate.durable: A candidate requests votes only after its new term is durable.
         if self.ledger.open(&candidate.gate).is_none() {
             self.peers_gated.insert(to);
@@ -445,24 +521,26 @@ impl<C: Command, S: Space> Raft<C, S> {
         if !candidate.vote_requests_due.contains(to) {
             return None;
         }
+
         candidate.vote_requests_due.remove(to);
         let campaign = candidate.campaign;
         let term = if campaign == Campaign::PreVote { self.term.next() } else { self.term };
         Some(MessagePlan::RequestVote { term, last_log: self.log.last(), campaign })
     }
 
-    /// The pending reply to a peer, once all that it depends on is durable.
+    /// The pending reply to a peer, once every write that preceded the reply is durable.
     pub(super) fn plan_reply(&mut self, to: usize) -> Option<MessagePlan> {
         let pending = self.pending_replies.get_mut(to)?;
         let Some(&reply) = self.ledger.open(pending.as_ref()?) else {
             self.peers_gated.insert(to);
             return None;
         };
+
         *pending = None;
         Some(match reply {
             PendingReply::RequestVoteReply { term, granted, pre_vote } => {
-                // The vote has waited for a sync, and leaves only now. The candidate gets a whole timeout to
-                // win with it.
+                // The vote has waited for a sync. From now on, the candidate gets a whole timeout to win
+                // before this node campaigns itself.
                 if granted && !pre_vote {
                     self.election_timer.postponed_at = self.now;
                 }
@@ -472,6 +550,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         })
     }
 
+    /// Schedules a reply, which waits until all changes so far are durable.
     pub(super) fn queue_reply(&mut self, to: usize, reply: PendingReply) {
         let gated = self.ledger.gate(reply);
         if let Some(pending) = self.pending_replies.get_mut(to) {
@@ -481,6 +560,8 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     fn clear_replies(&mut self) {
-        self.pending_replies.iter_mut().for_each(|reply| *reply = None);
+        for reply in self.pending_replies.iter_mut() {
+            *reply = None;
+        }
     }
 }

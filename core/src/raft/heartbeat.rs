@@ -1,8 +1,9 @@
 //! Heartbeats: they keep followers from starting elections, confirm reads, and measure the round trip.
 //!
-//! A heartbeat is [urgent](crate::DurableMachine::is_urgent), so it may overtake entries. It therefore names
-//! only an entry that the follower has acknowledged, and says nothing about those in flight. To learn whether
-//! they were lost, the leader sends an empty append behind them, which keeps its place.
+//! Unlike in the paper, a heartbeat is a message of its own. It is
+//! [urgent](crate::DurableMachine::is_urgent), so it may overtake entries. A heartbeat therefore names only
+//! an entry that the follower has acknowledged, and says nothing about entries in flight. To find out whether
+//! those were lost, the leader sends an empty append, which does not overtake them.
 
 use super::message::Round;
 use super::output::MessagePlan;
@@ -13,18 +14,20 @@ use crate::space::HeapOnly;
 use crate::{Command, Index, Position, Space};
 
 impl<C: Command, S: Space> Raft<C, S> {
-    /// The heartbeat interval of a leader has passed.
+    /// Runs on a leader once per heartbeat interval.
     pub(super) fn on_heartbeat_due(&mut self) {
         self.estimate_round_trip();
         self.renew_lease();
+
         let RoleState::Leader(leader) = &mut self.state else { return };
-        let (active, last) = (leader.active_peers(), self.log.last().index);
-        for (at, progress) in leader.progress.iter_mut().enumerate() {
+        let active = leader.active_peers();
+        let last = self.log.last().index;
+        for (peer, progress) in leader.progress.iter_mut().enumerate() {
             progress.heartbeat_due = true;
             let is_caught_up = progress.matched == last && matches!(progress.state, ProgressState::Replicate);
             // Rule raft.append.lost: An empty append follows the messages that a follower has not
             // acknowledged. The follower rejects it if they were lost.
-            progress.append_due |= !is_caught_up && active.contains(at);
+            progress.append_due |= !is_caught_up && active.contains(peer);
             if S::PACING && progress.append_due {
                 progress.assume_loss(self.log.base().index);
             }
@@ -33,6 +36,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             self.retry_chunk_reads();
         }
         self.peers_due = self.other_peers();
+
         self.count_waits();
         if S::IS_ON_HEAP {
             self.check_catch_ups();
@@ -46,19 +50,24 @@ impl<C: Command, S: Space> Raft<C, S> {
         let RoleState::Leader(leader) = &mut self.state else { return None };
         let progress = leader.progress.get_mut(to)?;
         progress.heartbeat_due = false;
+
+        // The follower would reject a heartbeat that names an entry which is still in flight.
         // Rule raft.heartbeat.matched: A heartbeat does not refer to entries that it may overtake.
         let index = progress.matched;
-        // Followers that are behind get equal heartbeats, and so one frame. Their entries bring the commit
-        // index.
+        // A radio sends identical heartbeats as one frame, so heartbeats to lagging followers name no entry.
+        // Those followers learn the commit index from their appends.
         let index = if S::PACING && index < self.log.last().index { Index::default() } else { index };
         let matched = self.log.term_at(index).map_or(Position::ORIGIN, |term| Position { term, index });
         progress.sent_commit = progress.sent_commit.max(self.commit_index.min(matched.index));
-        let (round, own_micros) = (leader.round, progress.round_trip_micros);
+
+        let round = leader.round;
+        let follower_micros = progress.round_trip_micros;
         // Rule raft.timeout.far: A follower that is too far away for the shortest timeout gets its own round
         // trip.
-        let is_far = self.timeout_micros_for(own_micros, 0) > self.timeout_micros_for(0, 0);
-        // The others get equal heartbeats, which a radio sends as one frame.
-        let round_trip_micros = self.timing.round_trip_micros.max(if is_far { own_micros } else { 0 });
+        let is_far = self.timeout_micros_for(follower_micros, 0) > self.timeout_micros_for(0, 0);
+        // The other followers all get the quorum's round trip, which keeps their heartbeats identical.
+        let round_trip_micros = self.timing.round_trip_micros.max(if is_far { follower_micros } else { 0 });
+
         Some(MessagePlan::Heartbeat { matched, round, round_trip_micros })
     }
 
@@ -75,28 +84,35 @@ impl<C: Command, S: Space> Raft<C, S> {
         if !self.accept_leader(from, round) {
             return;
         }
+
         // Rule raft.timeout.follower: A follower takes the round trip from the heartbeats of its leader.
         self.timing.round_trip_micros = round_trip_micros;
         self.reset_election_timer();
+
         self.note_leader_commit(leader_commit);
         if self.log.contains(matched) {
             // A heartbeat commits only entries that agree with the leader's log.
             self.commit_index = self.commit_index.max(leader_commit.min(matched.index));
             self.save_commit_if_idle();
         } else if self.contradicts_commit(matched) {
-            return self.diverge();
+            self.diverge();
+            return;
         } else if matched.index >= self.log.base().index {
             self.reject_append(from, matched, round);
         }
+
         let lacks_state = self.lacks_state();
-        if let RoleState::Follower(follower) = &mut self.state {
-            follower.snapshot_request_due |= lacks_state;
-            (follower.heartbeat_sent_at, follower.wake_due) = (Some(sent_at), false);
-            let earlier = follower.lag.filter(|(commit, _)| *commit == self.commit_index);
-            follower.lag =
-                (leader_commit > self.commit_index).then(|| earlier.unwrap_or((self.commit_index, self.now)));
-            self.peers_due.insert(from);
-        }
+        let RoleState::Follower(follower) = &mut self.state else { return };
+        follower.snapshot_request_due |= lacks_state;
+        follower.heartbeat_sent_at = Some(sent_at);
+        follower.wake_due = false;
+
+        // The lag is timed from the first heartbeat that found the commit index at its current value.
+        let is_lagging = leader_commit > self.commit_index;
+        let ongoing_lag = follower.lag.filter(|(commit, _)| *commit == self.commit_index);
+        follower.lag = is_lagging.then(|| ongoing_lag.unwrap_or((self.commit_index, self.now)));
+
+        self.peers_due.insert(from);
     }
 
     pub(super) fn note_leader_commit(&mut self, leader_commit: Index) {
@@ -105,7 +121,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
-    /// The last committed entry of which this node has heard, also if its log lacks that entry.
+    /// The highest commit index that this node has heard of, even if its log ends before that index.
     #[cfg(feature = "alloc")]
     pub(crate) fn announced_commit(&self) -> Index {
         self.leader_commit.get().map_or(self.commit_index, |noted| self.commit_index.max(*noted))
@@ -116,6 +132,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         let RoleState::Leader(leader) = &mut self.state else { return };
         leader.recently_active.insert(from);
         let Some(progress) = leader.progress.get_mut(from) else { return };
+
         if S::ADAPTIVE_TIMING {
             progress.round_trip_micros = timing::stamp(self.now).wrapping_sub(sent_at).max(1);
             progress.sync_micros = sync_micros;
@@ -123,6 +140,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         if S::IS_ON_HEAP {
             progress.expire_refill(self.now);
         }
+
         self.on_round_reply(from, round);
     }
 }

@@ -1,11 +1,12 @@
-//! Leases: a leader confirms reads without a message, while no other node can be elected (thesis 6.4.1).
+//! Leases: a leader confirms reads without any message, as long as no other node can be elected (thesis
+//! 6.4.1).
 //!
-//! A follower that answers a heartbeat *promises* not to vote or stand for its shortest election timeout. The
-//! leader counts from the start of that heartbeat round. It has a lease while the promises of a quorum last.
-//! Reads without a lease wait for a round of heartbeats, as usual.
+//! A follower that answers a heartbeat *promises* not to vote or campaign for the length of its shortest
+//! election timeout. The leader measures each promise from the start of that heartbeat round, and holds a
+//! lease while the promises of a quorum last. Without a lease, reads wait for a round of heartbeats as usual.
 //!
 //! **Assumes** that the clock of each node keeps its [bound](super::Config::lease_drift_percent), also while
-//! the node is paused or suspended, and that the driver reads the clock after it has taken an input.
+//! the node is paused or suspended, and that the driver reads the clock after it has received an input.
 //! Otherwise a read can be stale. The log never depends on a lease.
 //!
 //! ```text
@@ -14,8 +15,7 @@
 //!  follower                 reply |------------------ promise ------------------|
 //! ```
 //!
-//! A reply names the length of its promise, so nodes may differ in their settings, and in their current
-//! timeouts.
+//! Each reply states the length of its promise, so nodes need not have equal settings or timeouts.
 
 use super::Raft;
 use super::message::Round;
@@ -25,8 +25,8 @@ use crate::space::HeapOnly;
 use crate::{Command, Index, Instant, Space, time};
 use core::time::Duration;
 
-/// The time by which a clock may miss an interval besides its drift, such as a short suspension of its
-/// machine.
+/// The error that a clock may make in measuring an interval, in addition to its drift. It covers, for
+/// example, a short suspension of the machine.
 pub const MAX_CLOCK_ERROR: Duration = Duration::from_millis(20);
 
 /// The lease of a leader.
@@ -48,8 +48,10 @@ struct Renewal {
 }
 
 impl Lease {
-    /// The leader sends `TimeoutNow`, whose election ignores all promises. The message may arrive at any
-    /// time, but its candidate cannot win once the entry after `last` is committed.
+    /// Suspends the lease, because the election that `TimeoutNow` starts ignores all promises.
+    ///
+    /// The message may be delayed for any time, so no timeout makes the lease safe again. But its recipient
+    /// can no longer win once the entry after `last` is committed.
     pub(super) const fn on_timeout_now(&mut self, last: Index) {
         self.awaited = last.next();
     }
@@ -60,45 +62,46 @@ impl<C: Command, S: Space> Raft<C, S> {
     pub(super) fn has_lease(&self) -> bool {
         let RoleState::Leader(leader) = &self.state else { return false };
         leader.lease.get().is_some_and(|lease| {
-            // Rule raft.lease.expiry: A lease ends before the promises for it do.
+            // Rule raft.lease.expiry: A lease expires before the promises that it rests on.
             let is_current = self.now < lease.expires_at;
             is_current && self.commit_index >= lease.awaited.max(leader.first_index)
         })
     }
 
-    /// Starts a round with the next heartbeats, unless the last one still lacks promises.
+    /// Starts a renewal with the next heartbeats, unless the previous renewal still waits for promises.
     pub(super) fn renew_lease(&mut self) {
         let RoleState::Leader(leader) = &mut self.state else { return };
-        let (Some(lease), Some(_)) = (leader.lease.get_mut(), self.config.lease_drift_percent) else {
+        let Some(lease) = leader.lease.get_mut() else { return };
+        if self.config.lease_drift_percent.is_none() || lease.renewal.is_some() {
             return;
-        };
-        if lease.renewal.is_none() {
-            // Rule raft.lease.round: Only a reply to a message that was sent after the start of a renewal
-            // counts.
-            leader.round = Round(leader.round.0 + 1);
-            let mut promised = NodeSet::EMPTY;
-            promised.insert(self.me);
-            lease.renewal = Some(Renewal {
-                round: leader.round,
-                started_at: self.now,
-                promised,
-                shortest_micros: u32::MAX,
-            });
         }
+
+        // The lease is measured from now. A delayed reply carries a promise that started earlier, and that
+        // would expire before the lease does.
+        // Rule raft.lease.round: Only replies to messages that were sent after the start of a renewal count.
+        leader.round = Round(leader.round.0 + 1);
+
+        let mut promised = NodeSet::EMPTY;
+        promised.insert(self.me);
+        lease.renewal =
+            Some(Renewal { round: leader.round, started_at: self.now, promised, shortest_micros: u32::MAX });
     }
 
-    /// A follower has answered a heartbeat.
+    /// Counts the promise in a heartbeat reply, and extends the lease once a quorum has promised.
     #[cold]
     pub(super) fn on_promise(&mut self, from: usize, round: Round, promise_micros: u32) {
         let RoleState::Leader(leader) = &mut self.state else { return };
         let Some(lease) = leader.lease.get_mut() else { return };
         let Some(renewal) = &mut lease.renewal else { return };
-        if promise_micros == 0 || !(renewal.round..=leader.round).contains(&round) {
+        let is_for_renewal = (renewal.round..=leader.round).contains(&round);
+        if promise_micros == 0 || !is_for_renewal {
             return;
         }
+
         renewal.promised.insert(from);
         // Rule raft.lease.shortest: The shortest promise limits the lease.
         renewal.shortest_micros = renewal.shortest_micros.min(promise_micros);
+
         // Rule raft.lease.quorum: A lease needs the promises of a quorum.
         if self.quorum.is_met(renewal.promised) {
             let micros = discount(renewal.shortest_micros.into(), self.config.lease_drift_percent);
@@ -112,30 +115,33 @@ impl<C: Command, S: Space> Raft<C, S> {
         if let RoleState::Leader(leader) = &mut self.state
             && let Some(lease) = leader.lease.get_mut()
         {
-            (lease.expires_at, lease.renewal) = (self.now, None);
+            lease.expires_at = self.now;
+            lease.renewal = None;
         }
     }
 
-    /// Starts a promise. The election timer runs as long, so a promise delays no election.
+    /// Starts a promise. The election timer runs at least as long, so a promise delays no election.
     pub(super) fn promise(&mut self) {
-        if let (Some(until), Some(_)) = (self.promised_until.get_mut(), self.config.lease_drift_percent) {
+        if let Some(until) = self.promised_until.get_mut()
+            && self.config.lease_drift_percent.is_some()
+        {
             *until = self.now.after(self.config.election_timeout);
         }
     }
 
-    /// The true time for which a promise of this node lasts at least. 0 if it makes none.
+    /// The minimum length of this node's promises in real time, or 0 if it makes none.
     pub(super) fn promise_micros(&self) -> u32 {
         let drift_percent = self.config.lease_drift_percent.filter(|_| S::IS_ON_HEAP);
         discount(time::duration_to_micros(self.config.election_timeout), drift_percent)
     }
 
-    /// Returns true if a leader may rely on this node not to vote or stand.
+    /// Returns true if a leader may rely on this node not to vote or campaign.
     pub(super) fn has_promised(&self) -> bool {
         self.promised_until.get().is_some_and(|until| self.now < *until)
     }
 }
 
-/// Converts an interval from a clock to the true time or back, and errs on the short side.
+/// Converts an interval from a node's clock to real time or back, and errs on the short side.
 fn discount(micros: u64, drift_percent: Option<u8>) -> u32 {
     let Some(drift_percent) = drift_percent else { return 0 };
     // Rule raft.lease.drift: Each node allows for the drift of its own clock.

@@ -14,38 +14,39 @@ use core::time::Duration;
 pub struct FollowerStatus {
     /// ID of the follower.
     pub id: NodeId,
-    /// Its log is durable and matches the leader's up to here.
+    /// The follower's log is durable and matches the leader's up to this index.
     pub matched: Index,
-    /// The snapshot that it receives, and the number of bytes that are durable there.
+    /// The snapshot that the follower is receiving, and the number of bytes that it has made durable.
     pub snapshot: Option<(SnapshotId, u64)>,
-    /// The latest heartbeat round that it answered. Reads start such rounds.
+    /// The latest heartbeat round that the follower has answered. Reads start such rounds.
     pub round: Round,
-    /// The time that it took to answer the latest heartbeat.
+    /// The round trip of the latest answered heartbeat.
     pub round_trip: Option<Duration>,
 }
 
 /// The progress of a follower's log.
 #[derive(Debug)]
 pub(super) struct Progress {
-    /// The follower's log is durable and matches the leader's up to here. Never decreases within a term.
+    /// The paper's `matchIndex`: the follower's log is durable and matches the leader's up to here. It never
+    /// decreases within a term.
     pub(super) matched: Index,
     /// The leader's heartbeat round when `matched` last advanced.
     pub(super) matched_round: Round,
-    /// Index of the next entry to send.
+    /// The paper's `nextIndex`: the next entry to send.
     pub(super) next: Index,
     pub(super) state: ProgressState,
     /// The latest heartbeat round that the follower answered.
     pub(super) acknowledged_round: Round,
     /// The round in which the latest probe or snapshot chunk was sent.
     pub(super) probe_round: Round,
-    /// The time that the latest heartbeat took; 0 if it is unknown.
+    /// The round trip of the latest answered heartbeat, or 0 if there is none.
     pub(super) round_trip_micros: u32,
     /// The duration of a sync, as the follower last reported it.
     pub(super) sync_micros: u32,
     pub(super) backlog: Backlog,
     /// The latest commit index that was sent.
     pub(super) sent_commit: Index,
-    /// The follower waits for the entries up to here, so their commit does not wait for the next append.
+    /// The follower waits for the entries up to this index, so it gets a commit notice for them at once.
     pub(super) awaited: Index,
     pub(super) heartbeat_due: bool,
     /// An append is due, even without entries. It requests a reply.
@@ -55,7 +56,7 @@ pub(super) struct Progress {
     pub(super) catch_up: CatchUp,
     /// The read index that the follower requested.
     pub(super) pending_read: Option<FollowerRead>,
-    /// The follower has lost the state of its application.
+    /// Set while the follower asks for a copy of the application's state.
     pub(super) refill: Option<Refill>,
 }
 
@@ -82,9 +83,9 @@ pub(super) enum ProgressState {
 pub(super) struct FollowerRead {
     pub(super) id: u64,
     pub(super) index: Index,
-    /// The heartbeat round that confirms it, once that has started.
+    /// The heartbeat round that confirms the read. `None` until that round starts.
     pub(super) round: Option<Round>,
-    /// A quorum has confirmed it, so the reply can be sent.
+    /// A quorum or the lease has confirmed the read, so the reply can be sent.
     pub(super) confirmed: bool,
 }
 
@@ -101,8 +102,8 @@ impl Progress {
             sync_micros: 0,
             backlog: Backlog::default(),
             sent_commit: Index::default(),
-            // The first entry of a leader commits those of its predecessors, which have waited for an
-            // election.
+            // The first entry of a leader commits the entries of earlier terms. Their clients have already
+            // waited for an election, so the commit notice is not delayed.
             awaited: last.next(),
             heartbeat_due: true,
             append_due: true,
@@ -113,8 +114,8 @@ impl Progress {
         }
     }
 
-    /// Processes an acknowledgement of all entries up to `matched`, which arrives in this round of the
-    /// leader. Returns whether `matched` advanced.
+    /// Processes an acknowledgement of all entries up to `matched`. `round` is the leader's current round.
+    /// Returns whether the match index advanced.
     #[cfg_attr(target_pointer_width = "64", inline(always))]
     pub(super) fn on_matched(&mut self, matched: Index, round: Round) -> bool {
         match self.state {
@@ -127,16 +128,18 @@ impl Progress {
             }
             ProgressState::Replicate | ProgressState::Snapshot { .. } => {}
         }
+
         let advanced = matched > self.matched;
         if advanced {
             self.matched_round = round;
-            // Rule raft.stall.progress: A follower that acknowledges entries counts, however far it is
-            // behind.
+            // Rule raft.stall.progress: A follower that acknowledges new entries counts as working, however
+            // far it is behind.
             self.backlog.heartbeats = 0;
             if matched.next() >= self.next {
                 self.backlog.largest_bytes = 0;
             }
         }
+
         // Rule raft.acknowledge.matched: A late acknowledgement does not move the matched index back.
         self.matched = self.matched.max(matched);
         // Rule raft.acknowledge.next: A late acknowledgement does not make the leader send entries again.
@@ -144,20 +147,25 @@ impl Progress {
         advanced
     }
 
-    /// Sends all unacknowledged entries again (go-back-N), if the log after `base` has them. To ask first
-    /// takes two more messages, which a lossy channel loses as often.
+    /// Sends all unacknowledged entries again (go-back-N), provided that they follow `base`.
+    ///
+    /// Asking the follower first would take two more messages, which a lossy channel drops just as often.
     pub(super) fn assume_loss(&mut self, base: Index) {
         match &mut self.state {
             // The current chunk is sent again anyway.
             ProgressState::Snapshot { .. } => self.append_due = false,
+            // The last matching entry is compacted, or has not been found yet.
             _ if self.matched < base || self.matched == Index::default() => {}
-            ProgressState::Probe { sent } => (*sent, self.next) = (false, self.matched.next()),
+            ProgressState::Probe { sent } => {
+                *sent = false;
+                self.next = self.matched.next();
+            }
             ProgressState::Replicate => self.next = self.matched.next(),
         }
     }
 
-    /// The follower has not replied for an election timeout. Until it answers a heartbeat, it receives
-    /// nothing else.
+    /// Pauses replication to a follower that has not replied for an election timeout. The follower receives
+    /// only heartbeats until it answers one.
     pub(super) fn on_silence(&mut self) {
         self.backlog.heartbeats = 0;
         if matches!(self.state, ProgressState::Replicate) {
@@ -166,13 +174,13 @@ impl Progress {
         }
     }
 
-    /// Returns true if the follower waits for an entry whose commit it has not been sent.
+    /// Returns true if the follower waits for a higher commit index than it has been sent.
     pub(super) fn awaits_commit(&self) -> bool {
         self.sent_commit < self.awaited
     }
 
-    /// Returns true if an append after `prev` may still be in flight. If not, its rejection is a delayed
-    /// message.
+    /// Returns true if an append that follows the entry `prev` may still be in flight. Otherwise a rejection
+    /// of that append is stale.
     pub(super) fn is_in_flight(&self, prev: Index) -> bool {
         self.matched < prev && prev < self.next
     }
@@ -185,6 +193,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             RoleState::Leader(leader) => Some(leader.progress.iter()),
             RoleState::Follower(_) | RoleState::Candidate(_) => None,
         };
+
         let peers = self.members.iter().zip(progress.into_iter().flatten());
         let others = peers.filter(|(member, _)| member.id != self.config.id && member.role.is_member());
         others.map(|(member, progress)| FollowerStatus {

@@ -1,12 +1,12 @@
 //! Linearizable reads on any node, by read index (Raft 8, thesis 6.4).
 //!
-//! The leader records its commit index and starts a round of heartbeats. Once a quorum has answered this
-//! round, the node was still the leader after the read was requested. So its commit index covers all writes
-//! that completed before. A follower requests the read index from its leader. A leader with a lease needs no
-//! round.
+//! The leader notes its commit index as the *read index*, and starts a round of heartbeats. A quorum of
+//! replies proves that no later leader existed when the read was requested. The read index therefore covers
+//! all writes that had completed by then. A follower requests the read index from its leader. A leader with a
+//! lease needs no round.
 //!
-//! Reads are numbered and confirmed in order. While one batch is in flight, new reads join the next one, so
-//! any number of reads needs constant memory.
+//! Reads are numbered, and are confirmed in order. While one batch is in flight, new reads join the next
+//! batch, so any number of reads needs constant memory.
 
 use super::Raft;
 use super::message::Round;
@@ -38,8 +38,8 @@ struct ReadBatch {
 }
 
 impl<S: Space> Reads<S> {
-    /// Creates an empty list. The first number depends on the incarnation, so that a delayed reply from
-    /// before a restart does not confirm a new read.
+    /// Numbers the reads from a start that depends on the incarnation. A delayed reply from before a restart
+    /// then cannot confirm a new read.
     pub(super) const fn new(incarnation: u64) -> Self {
         let last_requested = incarnation >> 1;
         Self {
@@ -62,11 +62,12 @@ impl<S: Space> Reads<S> {
         !self.has_unconfirmed() && self.in_flight.is_none() && self.ready.is_none()
     }
 
-    /// Cancels the batch after a change of role. Its reads join the next one.
+    /// Cancels the batch in flight after a change of role. Its reads join the next batch.
     pub(super) fn abort_batch(&mut self) {
         self.in_flight = None;
     }
 
+    /// Repeats a follower's request for the batch in flight.
     pub(super) fn retry(&mut self) {
         if S::READS
             && let Some(batch) = &mut self.in_flight
@@ -81,6 +82,7 @@ impl<S: Space> Reads<S> {
             self.in_flight =
                 Some(ReadBatch { through: self.last_requested, leader_round: None, request_due: true });
         }
+
         let batch = self.in_flight.as_mut().filter(|batch| S::READS && batch.request_due)?;
         batch.request_due = false;
         Some(MessagePlan::ReadIndex { id: batch.through })
@@ -103,8 +105,9 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// ones. There is no confirmation while the cluster has no leader, and none without [`Space::READS`].
     pub fn request_read_index(&mut self, now: Instant) -> ReadTicket {
         self.advance_clock(now);
-        let is_first = !self.reads.has_unconfirmed();
+        let is_only_read = !self.reads.has_unconfirmed();
         self.reads.last_requested += 1;
+
         let has_lease = self.has_lease();
         match &mut self.state {
             RoleState::Leader(leader) if has_lease => {
@@ -114,7 +117,9 @@ impl<C: Command, S: Space> Raft<C, S> {
             RoleState::Follower(Follower { leader: Some(leader), .. }) => self.peers_due.insert(*leader),
             RoleState::Follower(_) | RoleState::Candidate(_) => {}
         }
-        if is_first && !matches!(self.state, RoleState::Leader(_)) {
+
+        // Start the timer that repeats the request.
+        if is_only_read && !matches!(self.state, RoleState::Leader(_)) {
             self.heartbeat_at = self.now.after_micros(self.config.heartbeat_interval_micros());
         }
         ReadTicket(self.reads.last_requested)
@@ -126,10 +131,11 @@ impl<C: Command, S: Space> Raft<C, S> {
         let RoleState::Leader(leader) = &mut self.state else { return };
         let index = leader.read_index(self.commit_index);
         let Some(progress) = leader.progress.get_mut(from) else { return };
-        // A retry: the reply waits for its heartbeat round.
+        // The follower has repeated a request that still waits for its heartbeat round.
         if progress.pending_read.is_some_and(|read| read.id == id && !read.confirmed) {
             return;
         }
+
         progress.pending_read = Some(FollowerRead { id, index, round: None, confirmed: has_lease });
         if has_lease {
             self.peers_due.insert(from);
@@ -140,15 +146,18 @@ impl<C: Command, S: Space> Raft<C, S> {
         progress.awaited = progress.awaited.max(index);
     }
 
-    /// The leader confirms the batch in flight.
+    /// The leader confirms the follower's batch in flight.
     pub(super) fn on_read_index_reply(&mut self, from: usize, id: u64, index: Index) {
         let is_from_leader =
             matches!(&self.state, RoleState::Follower(follower) if follower.leader == Some(from));
-        if is_from_leader && self.reads.in_flight.as_ref().is_some_and(|batch| batch.through == id) {
-            self.reads.confirm(id, index);
-            if self.reads.has_unconfirmed() {
-                self.peers_due.insert(from);
-            }
+        let is_for_batch = self.reads.in_flight.as_ref().is_some_and(|batch| batch.through == id);
+        if !is_from_leader || !is_for_batch {
+            return;
+        }
+
+        self.reads.confirm(id, index);
+        if self.reads.has_unconfirmed() {
+            self.peers_due.insert(from);
         }
     }
 
@@ -158,10 +167,14 @@ impl<C: Command, S: Space> Raft<C, S> {
         if !leader.round_due {
             return;
         }
+
         leader.round_due = false;
+        // Replies to an earlier round may have been sent before another leader was elected and committed a
+        // write.
         // Rule raft.read.round: A read waits for a round of heartbeats that starts after it (Raft 8).
         leader.round = Round(leader.round.0 + 1);
         let round = leader.round;
+
         if self.reads.in_flight.is_none() && self.reads.has_unconfirmed() {
             let index = leader.read_index(self.commit_index);
             self.reads.in_flight = Some(ReadBatch {
@@ -178,6 +191,7 @@ impl<C: Command, S: Space> Raft<C, S> {
                 read.round = read.round.or(Some(round));
             }
         }
+
         self.peers_due = self.other_peers();
         self.confirm_reads();
     }
@@ -197,33 +211,40 @@ impl<C: Command, S: Space> Raft<C, S> {
         let RoleState::Leader(leader) = &mut self.state else { return };
         let has_follower_reads =
             leader.progress.iter().any(|progress| progress.pending_read.is_some_and(|read| !read.confirmed));
-        if !S::READS || !has_follower_reads && self.reads.in_flight.is_none() {
+        if !S::READS || (!has_follower_reads && self.reads.in_flight.is_none()) {
             return;
         }
-        // Rule raft.read.committed: A read index is committed. The log of the next leader may never reach
-        // another one.
+        // Until the leader's first entry is committed, that entry is the read index. The log of the next
+        // leader might never grow as far, and the read would wait forever.
+        // Rule raft.read.committed: Only a committed entry is confirmed as a read index.
         if self.commit_index < leader.first_index {
             return;
         }
+
+        // A leader that was paused or partitioned may have been replaced without knowing it.
         // Rule raft.read.quorum: A read waits until a quorum confirms the leader (Raft 8).
-        let confirmed = self.quorum.highest_agreed(|peer_index| {
-            if peer_index == self.me {
+        let confirmed_round = self.quorum.highest_agreed(|peer| {
+            if peer == self.me {
                 Some(leader.round)
             } else {
-                leader.progress.get(peer_index).map(|progress| progress.acknowledged_round)
+                leader.progress.get(peer).map(|progress| progress.acknowledged_round)
             }
         });
-        let Some(confirmed) = confirmed else { return };
-        for (slot, progress) in leader.progress.iter_mut().enumerate() {
+        let Some(confirmed_round) = confirmed_round else { return };
+
+        // The reads of followers.
+        for (peer, progress) in leader.progress.iter_mut().enumerate() {
             if let Some(read) = &mut progress.pending_read
-                && read.round.is_some_and(|round| round <= confirmed)
+                && read.round.is_some_and(|round| round <= confirmed_round)
             {
                 read.confirmed = true;
-                self.peers_due.insert(slot);
+                self.peers_due.insert(peer);
             }
         }
+
+        // The leader's own reads.
         if let Some(ReadBatch { through, leader_round: Some((index, round)), .. }) = self.reads.in_flight
-            && round <= confirmed
+            && round <= confirmed_round
         {
             self.reads.confirm(through, index);
             leader.round_due |= self.reads.has_unconfirmed();
