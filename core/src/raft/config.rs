@@ -36,18 +36,20 @@ pub enum CommitPropagation {
 pub struct Config<S: Space> {
     /// ID of this node.
     pub id: NodeId,
-    /// IDs of the first voters of the cluster, including this node. The list must be identical on all of
+    /// IDs of the initial voters of the cluster, including this node. The list must be identical on all of
     /// them.
     pub voters: S::NodeIds,
     /// This node joins a running cluster, and `voters` is empty. It waits until a leader adds it.
     pub joins: bool,
-    /// The shortest election timeout. A follower starts an election after a random time without a leader,
-    /// between one and two [election timeouts](super::Raft::election_timeout). They grow with round trips and
-    /// syncs.
+    /// The shortest election timeout. The [actual timeout](super::Raft::election_timeout) grows with round
+    /// trips and syncs. A follower that does not hear from a leader starts an election after a random time
+    /// between one and two timeouts.
     pub election_timeout: Duration,
-    /// The longest election timeout. If it does not exceed `election_timeout`, that is the fixed timeout.
+    /// The longest election timeout. If it does not exceed `election_timeout`, the timeout is always
+    /// `election_timeout`.
     pub max_election_timeout: Duration,
-    /// Interval of the leader's heartbeats. At most a fifth of `election_timeout` tolerates lost messages.
+    /// Interval of the leader's heartbeats. Choose at most a fifth of `election_timeout`, so that a few lost
+    /// heartbeats cause no election.
     pub heartbeat_interval: Duration,
     /// Maximum size of the entries in a message, and of a single command.
     pub append_bytes: usize,
@@ -57,9 +59,9 @@ pub struct Config<S: Space> {
     pub record_bytes: usize,
     /// Maximum size of the log in memory. A checkpoint writes all of it in a single record.
     pub window_bytes: u64,
-    /// Number of entries that stay in memory although a snapshot covers them, so that a follower which is a
-    /// little behind needs no snapshot. They take at most a quarter of `window_bytes` more, and yield their
-    /// places to new entries. The default is 0.
+    /// Number of compacted entries that stay in memory, so that a follower which is slightly behind needs no
+    /// snapshot. They take at most a quarter of `window_bytes` in addition, and are dropped when new entries
+    /// need their slots. The default is 0.
     pub trailing_entries: u32,
     /// The propagation of a new commit index to followers. The default is `OnDemand`.
     pub commit_propagation: CommitPropagation,
@@ -68,15 +70,15 @@ pub struct Config<S: Space> {
     /// A leader steps down if no quorum answers it, or stores its entries (thesis 6.2). Followers with a live
     /// leader ignore vote requests (thesis 4.2.3).
     pub check_quorum: bool,
-    /// A node saves its commit index when the log has become idle, with one more record. It then
-    /// [notices another history](crate::Raft::has_diverged) also in its last entries. An idle leader that
-    /// misses a voter also writes a record in each election timeout, to notice a disk that hangs. The default
-    /// is true on the heap, and false on `Fixed`, where it would wear flash.
+    /// Saves the commit index in an extra record when the log becomes idle. The node can then [detect
+    /// divergence](crate::Raft::has_diverged) in its last entries too. An idle leader with a silent voter
+    /// also writes one record per election timeout, to detect a hung disk.
+    ///
+    /// The default is true on the heap. It is false on `Fixed`, where the records would wear out flash.
     pub saves_idle_commit: bool,
     /// Lets a leader confirm reads by a lease, without a message (thesis 6.4.1). The clock of this node must
-    /// not run faster or slower than the true time by more than this percentage, and must not miss an
-    /// interval by more than [`MAX_CLOCK_ERROR`](super::MAX_CLOCK_ERROR) besides. **Otherwise reads can be
-    /// stale.**
+    /// not drift from real time by more than this percentage, plus
+    /// [`MAX_CLOCK_ERROR`](super::MAX_CLOCK_ERROR) in any interval. **Otherwise reads can be stale.**
     ///
     /// A leader has a lease only if a quorum has this setting. Before a node restarts without it, or with a
     /// shorter `election_timeout`, it has to be down for the former timeout. The default is `None`. It has no
@@ -121,8 +123,10 @@ impl<S: Space> Config<S> {
     /// The first invalid setting.
     pub fn validate(&self) -> Result<(), RestoreError> {
         let voters: &[NodeId] = &self.voters;
-        let is_duplicate = |at: usize, id: &NodeId| voters.iter().skip(at + 1).any(|other| other == id);
-        let rules = [
+        let is_duplicate = |at: usize, id: &NodeId| voters.iter().skip(at + 1).any(|later| later == id);
+
+        // Each check is a condition that makes the settings invalid, and the error for it.
+        let checks = [
             (
                 if self.joins { !voters.is_empty() } else { !voters.contains(&self.id) },
                 "`voters` does not contain `id`, or has more nodes than `Space::PEERS`",
@@ -146,13 +150,17 @@ impl<S: Space> Config<S> {
             (self.append_bytes as u64 > self.window_bytes, "`append_bytes` exceeds `window_bytes`"),
             (self.append_bytes > self.record_bytes, "`append_bytes` exceeds `record_bytes`"),
         ];
-        rules.iter().find(|rule| rule.0).map_or(Ok(()), |rule| Err(RestoreError::InvalidSettings(rule.1)))
+
+        match checks.iter().find(|(is_invalid, _)| *is_invalid) {
+            Some((_, error)) => Err(RestoreError::InvalidSettings(error)),
+            None => Ok(()),
+        }
     }
 
     /// Maximum number and total size of the entries in the log when a command is proposed.
     pub(crate) const fn proposal_limits(&self) -> (usize, u64) {
         (
-            // Rule raft.log.reserve: Proposals leave room in the log for the first entries of new leaders.
+            // Rule raft.log.reserve: Proposals leave space in the log for the first entries of new leaders.
             S::WINDOW - S::WINDOW.div_ceil(RESERVE_DIVISOR),
             self.window_bytes - self.window_bytes.div_ceil(RESERVE_DIVISOR as u64),
         )

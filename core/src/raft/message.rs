@@ -25,7 +25,8 @@ pub enum Content<C> {
     /// Ends the joint configuration of a membership change (Raft 6).
     LeaveJoint,
     /// The first entry of a new leader whose log is full. It commits the entries before it, but only a later
-    /// entry commits the placeholder itself. So the next leader may replace it while it is the last one.
+    /// entry commits the placeholder itself. The next leader may therefore replace a placeholder at the end
+    /// of its log.
     Placeholder,
 }
 
@@ -67,8 +68,8 @@ pub enum Message<'a, C> {
         /// True for the reply to a pre-vote.
         pre_vote: bool,
     },
-    /// Replicates entries. Without entries, it announces a new commit index, or checks that earlier ones have
-    /// arrived (Raft 5.3).
+    /// Replicates entries (Raft 5.3). An append without entries announces a new commit index, or checks that
+    /// earlier appends have arrived.
     AppendEntries {
         /// The leader's term.
         term: Term,
@@ -98,8 +99,8 @@ pub enum Message<'a, C> {
         term: Term,
         /// Index of the missing entry. It identifies the rejected append.
         prev_index: Index,
-        /// The last entry of the follower that can match: neither its index nor its term exceeds those of the
-        /// missing one.
+        /// The follower's last entry that can match the leader's log. Neither its index nor its term exceeds
+        /// that of the missing entry.
         hint: Position,
         /// The heartbeat round of the rejected message.
         round: Round,
@@ -156,7 +157,7 @@ pub enum Message<'a, C> {
         /// The leader's last entry. The follower ignores the message if its own log ends elsewhere.
         last: Index,
     },
-    /// The leader is alive. This message may overtake entries.
+    /// Shows that the leader is alive. This message may overtake entries.
     Heartbeat {
         /// The leader's term.
         term: Term,
@@ -177,23 +178,23 @@ pub enum Message<'a, C> {
         term: Term,
         /// The latest heartbeat round that the follower received.
         round: Round,
-        /// The same field of the heartbeat.
+        /// The `sent_at` of the heartbeat, from which the leader computes the round trip.
         sent_at: u32,
-        /// The duration of the follower's latest sync, or the age of its pending write if that is more.
+        /// The duration of the follower's latest sync, or the age of its pending write if that is longer.
         sync_micros: u32,
-        /// The follower neither votes nor stands for at least this long, except in a leadership transfer. 0
-        /// without [leases](super::Config::lease_drift_percent).
+        /// The follower neither votes nor campaigns for at least this long, except in a leadership transfer.
+        /// It is 0 without [leases](super::Config::lease_drift_percent).
         promise_micros: u32,
     },
-    /// The follower has lost the state of its application, and needs a snapshot that has it. It repeats this
-    /// with each heartbeat.
+    /// The follower has lost the state of its application, and needs a snapshot that contains the state. The
+    /// follower repeats this request after each heartbeat.
     RequestSnapshot {
         /// The follower's term.
         term: Term,
-        /// The last entry that it has applied. The snapshot has to include it.
+        /// The last entry that the follower has applied. The snapshot has to include this entry.
         applied: Position,
-        /// The round of the latest append that asked it for a reply. Earlier chunks have arrived, or are
-        /// lost.
+        /// The round of the latest append that asked the follower for a reply. Chunks that were sent before
+        /// that append have either arrived or been lost.
         round: Round,
     },
 }

@@ -1,5 +1,7 @@
-//! Outputs of Raft, derived from its state. `plan_output` chooses an action and updates the state;
-//! `build_output` then borrows the contents.
+//! The outputs of Raft, derived from its state.
+//!
+//! `poll` has two halves. `plan_output` chooses the next output and updates the state. `build_output` then
+//! borrows the entries or bytes that the output carries.
 
 use super::message::{Campaign, Content, Entry, Message, Round};
 use super::record::Record;
@@ -29,7 +31,7 @@ pub enum Event<'a, C> {
         /// Minimum applied index for these reads.
         read_index: Index,
     },
-    /// The role, the term or the leader changed, or the members may have.
+    /// The role, the term or the leader has changed. The event also follows a possible change of the members.
     Status(Status),
     /// The application must restore its state from this snapshot, which is complete and durable on this node,
     /// then call [`handle_snapshot_loaded`](Raft::handle_snapshot_loaded). No entries are delivered before
@@ -41,8 +43,8 @@ pub enum Event<'a, C> {
     /// Read a chunk of a snapshot, and pass it to [`handle_snapshot_chunk`](Raft::handle_snapshot_chunk).
     /// Repeated until it is answered.
     ReadSnapshot {
-        /// The peer that receives the chunk, or this node: after a restart, it checks the part of a snapshot
-        /// that it had received.
+        /// The peer that receives the chunk. It is this node itself if, after a restart, the node checks the
+        /// part of a snapshot that it had received.
         to: NodeId,
         /// The snapshot to read.
         snapshot: SnapshotId,
@@ -72,6 +74,7 @@ pub enum RaftPlan {
     Event(EventPlan),
 }
 
+/// A record without its borrowed contents.
 #[derive(Clone, Copy)]
 pub enum RecordPlan {
     HardState,
@@ -98,6 +101,7 @@ pub enum MessagePlan {
     RequestSnapshot,
 }
 
+/// An event without its borrowed contents.
 pub enum EventPlan {
     Committed { after: Index, to: Index },
     Readable { through: ReadTicket, read_index: Index },
@@ -113,12 +117,14 @@ impl<C: Command, S: Space> SplitPoll for Raft<C, S> {
         if self.ledger.has_unsaved() {
             return Some(RaftPlan::Save(self.plan_save()));
         }
+
         self.start_heartbeat_round();
         if !self.peers_due.is_empty()
             && let Some(plan) = self.plan_send()
         {
             return Some(plan);
         }
+
         self.plan_event()
     }
 
@@ -135,10 +141,12 @@ impl<C: Command, S: Space> SplitPoll for Raft<C, S> {
 }
 
 impl<C: Command, S: Space> Raft<C, S> {
-    /// Chooses the next record. The one that leaves nothing unsaved ends the epoch.
+    /// Chooses the next record. The record that leaves nothing unsaved closes the epoch.
     fn plan_save(&mut self) -> Write<RecordPlan> {
         let has_unsaved_chunk = self.incoming.as_ref().is_some_and(|incoming| !incoming.is_chunk_saved);
-        let (saved, last) = (self.log.saved(), self.log.last().index);
+        let saved = self.log.saved();
+        let last = self.log.last().index;
+
         let record = if self.unsaved.checkpoint {
             self.unsaved.checkpoint = false;
             self.unsaved.hard_state = false;
@@ -153,7 +161,8 @@ impl<C: Command, S: Space> Raft<C, S> {
             let to = self.log.batch_end(saved, self.config.record_bytes as u64);
             self.log.set_saved(to);
             self.unsaved.commit = false;
-            (self.stored_commit.saved, self.stored_commit.saved_at) = (self.known_commit().min(to), self.now);
+            self.stored_commit.saved = self.known_commit().min(to);
+            self.stored_commit.saved_at = self.now;
             RecordPlan::Append { after: saved, to }
         } else {
             if let Some(incoming) = &mut self.incoming {
@@ -161,6 +170,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             }
             RecordPlan::SnapshotChunk
         };
+
         let closes_epoch = self.log.saved() == last
             && !self.unsaved.commit
             && (matches!(record, RecordPlan::SnapshotChunk) || !has_unsaved_chunk);
@@ -170,6 +180,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.ledger.write(record, closes_epoch)
     }
 
+    /// Chooses the next message. The peers take turns, so that a long backlog for one does not starve the
+    /// others.
     fn plan_send(&mut self) -> Option<RaftPlan> {
         while let Some(to) = self.peers_due.next_wrapping(self.next_peer) {
             let message = match (self.plan_reply(to), &self.state) {
@@ -181,6 +193,7 @@ impl<C: Command, S: Space> Raft<C, S> {
                 (None, RoleState::Candidate(_)) => self.plan_request_vote(to),
                 (None, RoleState::Leader(_)) => self.plan_append_entries(to),
             };
+
             if let Some(message) = message {
                 self.next_peer = (to + 1) % NodeSet::MAX_NODES;
                 return Some(RaftPlan::Send { to, message });
@@ -201,21 +214,26 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     fn plan_event(&mut self) -> Option<RaftPlan> {
-        if core::mem::take(&mut self.status_due) {
+        if self.status_due {
+            self.status_due = false;
             return Some(RaftPlan::Event(EventPlan::Status));
         }
         if self.pending_load.is_some() {
             return self.plan_load_snapshot().map(RaftPlan::Event);
         }
+
+        let after = self.last_applied;
         // Rule raft.apply.durable: An entry is applied only after it is durable on this node, so a crash
         // cannot undo it.
-        let (after, to) = (self.last_applied, self.commit_index.min(self.log.durable()));
-        // Rule raft.apply.term: An entry is applied only after the term is durable. Its snapshot would
-        // otherwise survive a crash in a term whose leader did not know that the entry is committed.
+        let to = self.commit_index.min(self.log.durable());
+        // A snapshot of these entries could otherwise survive a crash that erases the term. The node would
+        // restart in an earlier term, whose leader does not know that the entries are committed.
+        // Rule raft.apply.term: An entry is applied only after the current term is durable.
         if after < to && self.ledger.is_durable(self.hard_state_epoch) {
             self.last_applied = to;
             return Some(RaftPlan::Event(EventPlan::Committed { after, to }));
         }
+
         if let Some((through, read_index)) = self.reads.take_ready() {
             return Some(RaftPlan::Event(EventPlan::Readable { through, read_index }));
         }
@@ -223,7 +241,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     fn build_record(&self, record: RecordPlan) -> Record<'_, C> {
-        let (term, vote, snapshot) = (self.term, self.vote, self.snapshot);
+        let Self { term, vote, snapshot, .. } = *self;
         match record {
             RecordPlan::HardState => Record::HardState { term, vote },
             RecordPlan::Append { after, to } => Record::Append {
@@ -253,8 +271,8 @@ impl<C: Command, S: Space> Raft<C, S> {
                     offset: incoming.offset,
                     bytes: &incoming.chunk,
                 },
-                // The snapshot of this chunk was dropped after the record was planned. The write still has to
-                // end its epoch.
+                // The incoming snapshot was dropped after its chunk was staged. The epoch still needs a write
+                // to close it, and repeating the term and vote is harmless.
                 None => Record::HardState { term, vote },
             },
         }
@@ -295,10 +313,10 @@ impl<C: Command, S: Space> Raft<C, S> {
             MessagePlan::TimeoutNow { last } if S::LEADERSHIP_TRANSFER => Message::TimeoutNow { term, last },
             MessagePlan::Heartbeat { matched, round, round_trip_micros } => {
                 let leader_commit = self.commit_index;
-                // Without adaptive timing, the estimate only rises. It would lengthen the timeouts of all
-                // followers for good, so it is not passed on.
-                let (sent_at, round_trip_micros) =
-                    if S::ADAPTIVE_TIMING { (timing::stamp(self.now), round_trip_micros) } else { (0, 0) };
+                let sent_at = if S::ADAPTIVE_TIMING { timing::stamp(self.now) } else { 0 };
+                // Without adaptive timing, the estimate never falls. Passing it on would lengthen the
+                // timeouts of all followers permanently.
+                let round_trip_micros = if S::ADAPTIVE_TIMING { round_trip_micros } else { 0 };
                 Message::Heartbeat { term, matched, leader_commit, round, sent_at, round_trip_micros }
             }
             MessagePlan::HeartbeatReply { round, sent_at, sync_micros } => Message::HeartbeatReply {
@@ -313,7 +331,7 @@ impl<C: Command, S: Space> Raft<C, S> {
                 applied: self.applied(),
                 round: self.snapshot_request_round(),
             },
-            // A node never plans the message of a part that it lacks.
+            // Only `HigherTerm` gets here, because messages of disabled features are never scheduled.
             MessagePlan::HigherTerm
             | MessagePlan::ReadIndex { .. }
             | MessagePlan::ReadIndexReply { .. }

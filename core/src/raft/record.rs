@@ -5,7 +5,7 @@ use crate::{Batch, Index, NodeId, SnapshotId, Term};
 
 /// A change to the persistent state (Raft, figure 2). Replaying all records in order restores this state.
 #[derive(Clone, Copy, Debug)]
-// A tag of its own takes less code on a chip than one in a niche.
+// On a chip, an explicit tag takes less code than a tag that is packed into a niche.
 #[repr(u8)]
 pub enum Record<'a, C> {
     /// The term and the vote, always in a single record. With two records, a crash between them would allow a
@@ -16,11 +16,12 @@ pub enum Record<'a, C> {
         /// The candidate that received this node's vote in this term.
         vote: Option<NodeId>,
     },
-    /// Replaces all entries after `after` with these. Without entries, it only saves the commit index.
+    /// Replaces all entries after `after` with `entries`. A record without entries only saves the commit
+    /// index.
     Append {
         /// Index of the entry before the first one.
         after: Index,
-        /// The log is committed up to here, which is not beyond these entries.
+        /// The log is committed up to this index, which does not exceed that of the last of `entries`.
         commit: Index,
         /// The new entries.
         entries: Batch<'a, Entry<C>>,
@@ -45,32 +46,34 @@ pub enum Record<'a, C> {
         /// The contents of this chunk.
         bytes: &'a [u8],
     },
-    /// The complete persistent state, apart from older entries that stay in earlier records. Only a node
-    /// whose log is on the disk writes it.
+    /// The complete persistent state, except for older entries, which stay in earlier records. Only a node
+    /// whose log is on the disk writes this record.
     PartialCheckpoint {
         /// The current term.
         term: Term,
         /// The candidate that received this node's vote in this term.
         vote: Option<NodeId>,
-        /// The latest snapshot, if there is one. It ends within the spans. An `Option` would make all records
-        /// larger, also on a chip.
+        /// The latest snapshot, if there is one. It ends within the spans. This is a batch of at most one
+        /// item because an `Option` would enlarge all records, also on a chip.
         snapshot: Batch<'a, SnapshotId>,
         /// The end of the oldest snapshot that the node still sends.
         snapshots_from: Index,
         /// The older entries, which are committed. The first span only marks the entry before them.
         spans: Batch<'a, Span>,
-        /// All entries after those.
+        /// All entries after the spans.
         entries: Batch<'a, Entry<C>>,
     },
 }
 
 impl<'a, C> Record<'a, C> {
-    /// The index after which this record replaces all entries, and its own ones.
+    /// The entries in this record, and the index that precedes them. They replace all entries after that
+    /// index.
     pub fn entries(&self) -> Option<(Index, Batch<'a, Entry<C>>)> {
         match *self {
             Self::Append { after, entries, .. } => Some((after, entries)),
             Self::Checkpoint { snapshot, entries, .. } => {
-                Some((snapshot.map_or(Index::default(), |snapshot| snapshot.last_included.index), entries))
+                let after = snapshot.map_or(Index::default(), |snapshot| snapshot.last_included.index);
+                Some((after, entries))
             }
             Self::PartialCheckpoint { spans, entries, .. } => {
                 let mut after = Index::default();

@@ -8,9 +8,11 @@ use core::fmt;
 /// A request of the application.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Request<C> {
-    /// Replicates a command. Only the leader accepts it. The command is committed when
-    /// [`Event::Committed`](super::Event::Committed) contains an entry with the index and term of the ticket.
-    /// An entry with this index and another term has replaced it.
+    /// Replicates a command. Only the leader accepts this request.
+    ///
+    /// The command is committed when [`Event::Committed`](super::Event::Committed) contains an entry with the
+    /// index and term of the ticket. If the entry at that index has another term, the command was
+    /// overwritten.
     Propose(C),
     /// Requests a read index, on any node. [`Event::Readable`](super::Event::Readable) returns it.
     Read,
@@ -48,9 +50,9 @@ pub enum Reason {
         /// Maximum size of a command.
         limit_bytes: usize,
     },
-    /// The command could not be read back from the log.
+    /// The command could not be read back from the log, so it was not appended.
     Encoding(EncodingError),
-    /// The log has no applied entry at the end of this snapshot, or it was already compacted up to there.
+    /// The snapshot does not end at an applied entry of the log, or the log is already compacted that far.
     NotCompactable,
     /// The members cannot be changed in this way now.
     Membership(ChangeRefusal),

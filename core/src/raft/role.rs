@@ -38,9 +38,9 @@ impl fmt::Display for Role {
 pub struct Status {
     /// ID of the node.
     pub id: NodeId,
-    /// A leader that is cut off reports this role until it steps down.
+    /// Current role. A partitioned leader reports `Leader` until it steps down.
     pub role: Role,
-    /// Its current term.
+    /// Current term.
     pub term: Term,
     /// The leader of this term, if the node knows it.
     pub leader: Option<NodeId>,
@@ -48,7 +48,7 @@ pub struct Status {
     pub commit: Index,
     /// Index of the last entry that was applied.
     pub applied: Index,
-    /// Index of the last entry in its log.
+    /// Index of the last entry in the log.
     pub last: Index,
 }
 
@@ -63,27 +63,29 @@ pub(super) enum RoleState<S: Space> {
 #[derive(Debug)]
 pub(super) struct Follower {
     pub(super) leader: Option<usize>,
-    /// The log matches the leader's up to here.
+    /// The log matches the leader's up to this index. The entries need not be durable yet.
     pub(super) matched: Index,
     /// The last index that was acknowledged to the leader.
     pub(super) acknowledged: Index,
+    /// The latest heartbeat round that the leader has sent.
     pub(super) round: Round,
     /// A reply is due, even without new durable entries.
     pub(super) reply_due: bool,
-    /// This node has resumed, and no heartbeat has shown that its leader has, too. A reply wakes the leader.
+    /// This node has left quiescence, and its leader may still be quiescent. A reply wakes the leader.
     pub(super) wake_due: bool,
-    /// A report of the durable bytes of a snapshot is due.
+    /// An `InstallSnapshotReply` is due.
     pub(super) snapshot_reply_due: bool,
-    /// This node lacks the state, and a request for a snapshot precedes its next reply to a heartbeat.
+    /// This node has lost the state of its application, so a `RequestSnapshot` precedes its next heartbeat
+    /// reply.
     pub(super) snapshot_request_due: bool,
-    /// The round of the latest append that asked for a reply. Unlike a heartbeat, it overtakes no chunk.
+    /// The round of the latest append that asked for a reply. Unlike a heartbeat, an append never overtakes a
+    /// snapshot chunk.
     pub(super) append_round: Round,
-    /// A rejected append: the index of the missing entry, the hint for the leader, and the round of the
-    /// append.
-    pub(super) conflict: Option<(Index, Position, Round)>,
-    /// The time in a heartbeat that is not answered yet.
+    /// A rejection that has not been sent yet.
+    pub(super) conflict: Option<Conflict>,
+    /// The timestamp of an unanswered heartbeat. The reply echoes it.
     pub(super) heartbeat_sent_at: Option<u32>,
-    /// A commit index of this node, and the time since which heartbeats have shown a greater one.
+    /// Set while the commit index trails the leader's: the index at which it stands, and since when.
     pub(super) lag: Option<(Index, Instant)>,
 }
 
@@ -106,6 +108,17 @@ impl Follower {
     }
 }
 
+/// An append that a follower rejects, because its log lacks the preceding entry.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Conflict {
+    /// Index of the missing entry.
+    pub(super) prev_index: Index,
+    /// The follower's last entry that can still match the leader's log.
+    pub(super) hint: Position,
+    /// The round of the rejected message.
+    pub(super) round: Round,
+}
+
 /// A candidate, or a pre-candidate.
 #[derive(Debug)]
 pub(super) struct Candidate {
@@ -122,9 +135,10 @@ pub(super) struct Candidate {
 #[derive(Debug)]
 pub(super) struct Leader<S: Space> {
     pub(super) progress: S::PeerList<Progress>,
-    /// Index of its first entry. Once this is committed, so are all entries that earlier leaders committed.
+    /// Index of the first entry of this term. Once that entry is committed, the commit index covers all
+    /// entries that earlier leaders committed.
     pub(super) first_index: Index,
-    /// The latest heartbeat round. Replies with this number were sent after it started.
+    /// The latest heartbeat round. A reply with this number was sent after the round started.
     pub(super) round: Round,
     /// A read waits for a new heartbeat round.
     pub(super) round_due: bool,
@@ -137,10 +151,10 @@ pub(super) struct Leader<S: Space> {
     /// Voters that did not reply in that period.
     pub(super) silent: NodeSet,
     pub(super) quorum_check_at: Instant,
-    /// The time at which the commit index goes to the followers that no append has brought it to.
+    /// When the leader sends the commit index to the followers that have not received it with an append.
     pub(super) commit_notice_at: Instant,
     pub(super) transfer: Transfer,
-    /// The time at which the leader gives up its transfer.
+    /// When the leader aborts the leadership transfer.
     pub(super) transfer_expires_at: Instant,
     /// Peers that have refused to take over since the last quorum check.
     pub(super) refusals: NodeSet,
@@ -150,7 +164,7 @@ pub(super) struct Leader<S: Space> {
 /// The progress of a leadership transfer. It ends with the leader's term at the latest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Transfer {
-    /// There is none.
+    /// No transfer is in progress.
     Inactive,
     /// The target does not have the leader's whole log yet.
     CatchingUp { to: usize },
@@ -159,16 +173,17 @@ pub(super) enum Transfer {
 }
 
 impl<S: Space> Leader<S> {
-    /// The read index for reads that are requested now. Before the leader has committed an entry of its own
-    /// term, it does not know which entries are committed (Raft 8).
+    /// The read index for a read that is requested now.
     pub(super) fn read_index(&self, commit: Index) -> Index {
+        // A new leader has all committed entries, but its commit index may trail that of its predecessor. A
+        // read at that index could miss a write that a client has already seen complete.
         // Rule raft.read.own-term: A new leader serves reads only after it commits an entry of its own term
         // (Raft 8).
         commit.max(self.first_index)
     }
 
-    /// Starts a round without heartbeats. A rejection in an earlier round says nothing about what the leader
-    /// sends to this peer from now on.
+    /// Starts a new round without sending heartbeats. The leader then ignores this peer's rejections from
+    /// earlier rounds, which say nothing about the messages that follow.
     pub(super) fn start_probe_round(&mut self, to: usize) {
         self.round = Round(self.round.0 + 1);
         if let Some(progress) = self.progress.get_mut(to) {
