@@ -1,23 +1,25 @@
-//! Two histories: a leader whose log contradicts an entry that this node knows to be committed.
+//! Divergence: a leader's log contradicts an entry that this node knows to be committed.
 //!
 //! Every leader has all entries that were committed before its term (Raft 5.4), unless nodes have lost data.
-//! A node that finds such a contradiction keeps its log and takes no further part, so that an operator can
-//! choose a history. For this it also stores how far its log is committed: in each record with entries, and
-//! once more when the log is idle. `docs/protocols/reference/raft.md` lists what a node can notice, and what
-//! it cannot.
+//! A node that finds a contradiction keeps its log and stops participating, so that an operator can choose
+//! one of the two histories.
+//!
+//! To detect this after a restart too, a node stores its commit index: in each record with entries, and once
+//! more when the log becomes idle. `docs/protocols/reference/raft.md` lists what a node can and cannot
+//! detect.
 
 use super::Raft;
 use crate::{Command, Index, Instant, Position, Space};
 
-/// The commit index in the records of this node. It serves to notice another history, and tells a new cluster
-/// which entries it can trust.
+/// The commit index in the records of this node. It serves to detect divergence, and tells a cluster that is
+/// recovered from this node which entries it can trust.
 #[derive(Debug, Default)]
 pub(super) struct StoredCommit {
-    /// The commit index in the records that this node has replayed.
+    /// The highest commit index in the records that were replayed.
     pub(super) restored: Index,
-    /// The commit index in its last record.
+    /// The commit index in the last record.
     pub(super) saved: Index,
-    /// The time of its last record with entries.
+    /// When the last `Append` record was written.
     pub(super) saved_at: Instant,
 }
 
@@ -46,7 +48,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.log.term_at(index).map_or(self.compacted(), |term| Position { term, index })
     }
 
-    /// Returns true if the log has this entry, and so all that precede it in any log (Raft 5.3).
+    /// Returns true if the log has this entry. By the Log Matching Property, it then also has the entries
+    /// that precede this one in any other log (Raft 5.3).
     pub(crate) fn has_entry(&self, entry: Position) -> bool {
         self.log.contains(entry)
     }
@@ -59,10 +62,15 @@ impl<C: Command, S: Space> Raft<C, S> {
             // Terms never decrease along a log.
             return self.log.term_at(known).is_some_and(|term| entry.term < term);
         }
-        self.log.term_at(entry.index).map_or(entry.term > self.log.base().term, |term| term != entry.term)
+
+        match self.log.term_at(entry.index) {
+            Some(term) => term != entry.term,
+            // The entry at this index is compacted, and its term was at most that of the base.
+            None => entry.term > self.log.base().term,
+        }
     }
 
-    /// Leaves the leader whose log contradicts a committed entry.
+    /// Stops following the leader, whose log contradicts a committed entry.
     #[cold]
     pub(super) fn diverge(&mut self) {
         self.has_diverged = true;
@@ -71,11 +79,12 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.stage_commit();
     }
 
-    /// On a heartbeat: saves the commit index if no entries have carried it for a heartbeat interval.
+    /// Saves the commit index if no record has carried it for a heartbeat interval. Runs with each heartbeat.
     pub(super) fn save_commit_if_idle(&mut self) {
         if !S::COMMIT_NOTICES {
             return;
         }
+
         let idle_at = self.stored_commit.saved_at.after_micros(self.config.heartbeat_interval_micros());
         // Rule raft.diverged.idle: An idle node saves the commit index of its last entries.
         if self.config.saves_idle_commit && self.now >= idle_at && self.commit_index == self.log.last().index

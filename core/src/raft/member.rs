@@ -1,5 +1,5 @@
-//! Members of a cluster, their roles, and the effect of a change on them. [`membership`](super::membership)
-//! has the rules.
+//! The members of a cluster, their roles, and the effect of a change on them.
+//! [`membership`](super::membership) has the rules for when a change is allowed.
 
 use super::Content;
 use crate::groups::{Member, MemberRole};
@@ -23,8 +23,8 @@ pub enum MembershipChange {
     DemoteVoter(NodeId),
 }
 
-/// A [`MembershipChange`] in the log. Small, so that it does not enlarge the entries of a machine with small
-/// commands.
+/// A [`MembershipChange`] as the log stores it. It is compact, so that it does not enlarge the entries of a
+/// machine with small commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoggedChange {
     kind: ChangeKind,
@@ -75,22 +75,22 @@ pub enum ChangeRefusal {
     InProgress,
     /// The node is not a member, or not in a role that allows this change.
     WrongRole(MemberRole),
-    /// Only a greater ID is new.
+    /// The ID is not new: it has to be greater than the ID of any earlier member.
     IdUsed {
         /// The greatest ID of any member so far.
         greatest: NodeId,
     },
-    /// The ID of a member that joins has at most 32 bits, and fits
-    /// [`NUMBER_BITS`](crate::Space::NUMBER_BITS).
+    /// The ID needs more than 32 bits, or more than [`NUMBER_BITS`](crate::Space::NUMBER_BITS).
     IdTooLarge,
-    /// The cluster has [`Space::PEERS`](crate::Space::PEERS) - 1 members, or began with more: each node keeps
-    /// a place for a leader that it does not know yet. Restart the nodes with a larger `PEERS`, one by one.
+    /// The cluster has [`Space::PEERS`](crate::Space::PEERS) - 1 members, or was bootstrapped with more. Each
+    /// node keeps one slot free for a leader that it does not know yet. Restart the nodes with a larger
+    /// `PEERS`, one by one.
     TooManyMembers,
     /// The leader does not remove or demote itself. Transfer the leadership first.
     IsLeader,
     /// The learner has not caught up with the log. Retry when it has.
     LearnerBehind {
-        /// The number of entries that it lacks.
+        /// The number of entries that the learner lacks.
         missing_entries: u64,
     },
     /// The leader is not in contact with a majority of the new voters, so the change could never be
@@ -99,7 +99,7 @@ pub enum ChangeRefusal {
 }
 
 impl MemberRole {
-    /// The role after an entry, for the node that the entry names.
+    /// The role of the node that `change` names, after that change.
     pub(super) const fn after(self, change: MembershipChange) -> Self {
         match (change, self) {
             (MembershipChange::AddLearner(_), Self::Former | Self::Stranger)
@@ -112,6 +112,16 @@ impl MemberRole {
             (MembershipChange::RemoveVoter(_), Self::Voter | Self::Demoting) => Self::Outgoing,
             (MembershipChange::DemoteVoter(_), Self::Voter | Self::Outgoing) => Self::Demoting,
             (_, unchanged) => unchanged,
+        }
+    }
+
+    /// The role after the end of a joint configuration.
+    const fn after_leave_joint(self) -> Self {
+        match self {
+            Self::Incoming => Self::Voter,
+            Self::Outgoing => Self::Former,
+            Self::Demoting => Self::Learner,
+            Self::Learner | Self::Voter | Self::Former | Self::Stranger => self,
         }
     }
 }
@@ -147,18 +157,14 @@ impl<C> Content<C> {
                     members.push(Member { id, role: MemberRole::Learner }).map_err(|_| TooManyMembers)?;
                 }
             }
-            Self::LeaveJoint => members.iter_mut().for_each(|member| {
-                member.role = match member.role {
-                    MemberRole::Incoming => MemberRole::Voter,
-                    MemberRole::Outgoing => MemberRole::Former,
-                    MemberRole::Demoting => MemberRole::Learner,
-                    role @ (MemberRole::Learner
-                    | MemberRole::Voter
-                    | MemberRole::Former
-                    | MemberRole::Stranger) => role,
+            Self::LeaveJoint => {
+                for member in members.iter_mut() {
+                    member.role = member.role.after_leave_joint();
                 }
-            }),
+            }
         }
+
+        // Former members are dropped. The one with the greatest ID stays, to record which IDs are used.
         let greatest = greatest_id(members);
         retain(members, |member| member.role.is_member() || member.id == greatest);
         Ok(())
@@ -186,28 +192,29 @@ pub(super) fn role_in(members: &[Member], id: NodeId) -> MemberRole {
     members.iter().find(|member| member.id == id).map_or(MemberRole::Stranger, |member| member.role)
 }
 
-/// The peers that `selects` selects by role.
-pub(super) fn select(members: &[Member], selects: impl Fn(MemberRole) -> bool) -> NodeSet {
+/// The peer indexes of the members whose role satisfies `has_role`.
+pub(super) fn select(members: &[Member], has_role: impl Fn(MemberRole) -> bool) -> NodeSet {
     let mut selected = NodeSet::EMPTY;
-    let all = members.iter().enumerate().filter(|(_, member)| selects(member.role));
-    all.for_each(|(at, _)| selected.insert(at));
+    for (peer, member) in members.iter().enumerate() {
+        if has_role(member.role) {
+            selected.insert(peer);
+        }
+    }
     selected
 }
 
+/// The quorum system of these members. It is joint while any voter is being added, removed or demoted.
 pub(super) fn quorum_of(members: &[Member]) -> Quorum {
-    let is_changing =
-        |role| matches!(role, MemberRole::Incoming | MemberRole::Outgoing | MemberRole::Demoting);
-    let voters = select(members, |role| matches!(role, MemberRole::Voter | MemberRole::Incoming));
-    if select(members, is_changing).is_empty() {
-        Quorum::new(voters)
-    } else {
-        Quorum::joint(
-            voters,
-            select(members, |role| {
-                matches!(role, MemberRole::Voter | MemberRole::Outgoing | MemberRole::Demoting)
-            }),
-        )
+    use MemberRole::{Demoting, Incoming, Outgoing, Voter};
+
+    let new_voters = select(members, |role| matches!(role, Voter | Incoming));
+    let changing = select(members, |role| matches!(role, Incoming | Outgoing | Demoting));
+    if changing.is_empty() {
+        return Quorum::new(new_voters);
     }
+
+    let old_voters = select(members, |role| matches!(role, Voter | Outgoing | Demoting));
+    Quorum::joint(new_voters, old_voters)
 }
 
 #[cfg(test)]

@@ -42,32 +42,36 @@ impl<C: Command, S: Space> Raft<C, S> {
         snapshots: &[(SnapshotId, u64)],
     ) -> Result<Self, RestoreError> {
         config.validate()?;
+
         let mut raft = Self::unrestored(config, 0, now);
         let mut count = 0;
         for record in records {
             raft.replay(record)?;
             count += 1;
         }
+
         raft.start_incarnation(seed, count, snapshots)?;
         Ok(raft)
     }
 
     /// Creates a node that still lacks its stored state. Its log is on the disk unless `log_bytes` is 0.
-    #[cfg_attr(target_pointer_width = "32", inline(never))] // So that it is built in its place.
+    #[cfg_attr(target_pointer_width = "32", inline(never))] // The node is then built in place.
     pub(crate) fn unrestored(config: Config<S>, log_bytes: u64, now: Instant) -> Self {
         let voter = |&id: &NodeId| Member { id, role: MemberRole::Voter };
         let mut members = S::PeerList::from_items(config.voters.iter().map(voter));
-        let voters = members.len();
-        let me = members.iter().position(|member| member.id == config.id).unwrap_or(voters);
-        if me == voters {
-            // A full list fails the check of the configuration.
+        let voter_count = members.len();
+        let me = members.iter().position(|member| member.id == config.id).unwrap_or(voter_count);
+        if me == voter_count {
+            // This node is joining. If the list is full, `Config::validate` rejects the settings.
             let _ = members.push(Member { id: config.id, role: MemberRole::Stranger });
         }
-        let (log, ledger) = (Log::new(Position::ORIGIN, log_bytes), Ledger::new(0));
+
+        let log = Log::new(Position::ORIGIN, log_bytes);
+        let ledger = Ledger::new(0);
         Self {
             me,
-            quorum: Quorum::new(NodeSet::first(voters)),
-            replicas: NodeSet::first(voters),
+            quorum: Quorum::new(NodeSet::first(voter_count)),
+            replicas: NodeSet::first(voter_count),
             last_change: Index::default(),
             rng: Rng::new(0),
             now,
@@ -134,7 +138,8 @@ impl<C: Command, S: Space> Raft<C, S> {
             {
                 self.replay_hard_state(term, vote)?;
                 self.log.reset_to_spans(spans)?;
-                (self.snapshot, self.stored_commit.saved) = (snapshot.first(), Index::default());
+                self.snapshot = snapshot.first();
+                self.stored_commit.saved = Index::default();
                 if !self.log.contains(self.compacted()) {
                     return Err(Malformed::Content.into());
                 }
@@ -143,7 +148,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             Record::PartialCheckpoint { .. } if S::IS_ON_HEAP => {
                 Err(RestoreError::InvalidSettings("the log is on the disk, and `log_bytes` is 0"))
             }
-            // Snapshots are stored beside the log. A chip decodes no partial checkpoint.
+            // Snapshots are stored beside the log. On a chip, a partial checkpoint already fails to decode.
             Record::SnapshotChunk { .. } | Record::PartialCheckpoint { .. } => Ok(()),
         }
     }
@@ -153,31 +158,38 @@ impl<C: Command, S: Space> Raft<C, S> {
         if term < self.term {
             return Err(RestoreError::TermDecreased { from: self.term, to: term });
         }
-        (self.term, self.vote) = (term, vote);
+
+        self.term = term;
+        self.vote = vote;
         Ok(())
     }
 
     fn replay_entries(&mut self, after: Index, entries: Batch<'_, Entry<C>>) -> Result<(), RestoreError> {
-        let (base, last) = (self.log.base().index, self.log.last().index);
+        let base = self.log.base().index;
+        let last = self.log.last().index;
+        // The entries after a gap would be replayed at the wrong indexes.
         // Rule raft.restore.gap: A gap between the entries of two records is an error.
-        if after > last || after < base {
+        let leaves_gap = after > last;
+        if leaves_gap || after < base {
             return Err(RestoreError::LogGap { last_before: last, first_after: after.next() });
         }
+
         self.log.truncate(after);
-        let taken = entries.try_for_each_owned(|entry| {
-            let before = self.log.last().term;
-            if entry.term < before {
-                return Err(RestoreError::TermDecreased { from: before, to: entry.term });
+        let result = entries.try_for_each_owned(|entry| {
+            let previous_term = self.log.last().term;
+            if entry.term < previous_term {
+                return Err(RestoreError::TermDecreased { from: previous_term, to: entry.term });
             }
             self.log
                 .push(entry, self.ledger.epoch())
                 .ok_or(RestoreError::LogTooLong { window_entries: S::WINDOW })?;
             Ok(())
         });
+
         // Replayed entries are durable.
         self.log.set_saved(self.log.last().index);
         self.log.advance_durable(&self.ledger);
-        taken
+        result
     }
 
     /// Starts a new run of the machine, after all records were replayed.
@@ -198,30 +210,40 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.ledger = Ledger::new(incarnation);
         self.reads = Reads::new(incarnation);
         self.rng = Rng::new(mix(seed) ^ self.config.id.get());
+
         // An entry may have a later term than the last hard state record, if the latter was lost in a crash.
         let log_term = self.log.last().term;
         if self.term < log_term {
-            (self.term, self.vote) = (log_term, None);
+            self.term = log_term;
+            self.vote = None;
         }
+
         self.stored_commit.restored = self.known_commit();
-        (self.commit_index, self.last_applied) = (self.compacted().index, self.compacted().index);
+        let compacted = self.compacted().index;
+        self.commit_index = compacted;
+        self.last_applied = compacted;
+
         self.reset_election_timer();
+        // Promises are not stored. A node that voted right after a quick restart could elect a new leader
+        // during the lease of the old one.
         // Rule raft.lease.restart: A node that restarts keeps any promise that it may have made.
         if self.term > Term::default() {
             self.promise();
         }
+
         self.restore_snapshots(snapshots)?;
         // Rule raft.width.restore: A node does not start from records whose numbers exceed its width.
         if !width::fits::<S>(self.term.get()) || !self.has_indexes(0) {
             return Err(RestoreError::InvalidSettings("the log exceeds `NUMBER_BITS`"));
         }
-        // Rule raft.restore.evicted: Entries that have left memory are committed.
+        // Rule raft.restore.evicted: Entries that were evicted from memory are committed.
         if self.is_log_on_disk() {
             self.commit_index = self.commit_index.max(self.log.base().index);
         }
         if S::MEMBERSHIP_CHANGES {
             self.refresh_members()?;
         }
+
         self.assert_invariants();
         Ok(())
     }
@@ -236,24 +258,26 @@ impl<C: Command, S: Space> Raft<C, S> {
             }
             self.request_snapshot_load(base);
         }
+
         // A snapshot is stored beside the log, so it may survive a crash that lost the record of its term.
+        // Such a snapshot is ignored.
         let candidates = snapshots.iter().filter(|(snapshot, _)| {
             let last_included = snapshot.last_included;
             last_included.term <= self.term && last_included.index > self.commit_index
         });
-        // A complete snapshot comes first, even before a part of a later one: this node may have acknowledged
-        // it.
+        // A complete snapshot is preferred even to a part of a later one, because this node may have
+        // acknowledged the complete one.
         let rank = |(snapshot, stored): &(SnapshotId, u64)| {
             (*stored == snapshot.size_bytes, snapshot.last_included.index, *stored)
         };
         let latest = candidates.reduce(|best, next| if rank(next) < rank(best) { best } else { next });
-        if let Some(&(snapshot, stored_bytes)) = latest {
-            if stored_bytes == snapshot.size_bytes {
-                self.install_snapshot(snapshot);
-            } else {
-                let stored_bytes = stored_bytes.min(snapshot.size_bytes);
-                self.incoming = Some(IncomingSnapshot::new(snapshot, stored_bytes, &self.ledger));
-            }
+        let Some(&(snapshot, stored_bytes)) = latest else { return Ok(()) };
+
+        if stored_bytes == snapshot.size_bytes {
+            self.install_snapshot(snapshot);
+        } else {
+            let stored_bytes = stored_bytes.min(snapshot.size_bytes);
+            self.incoming = Some(IncomingSnapshot::new(snapshot, stored_bytes, &self.ledger));
         }
         Ok(())
     }

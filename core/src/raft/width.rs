@@ -1,8 +1,8 @@
-//! The end of [narrow](Space::NUMBER_BITS) IDs, terms and indexes.
+//! Limits of [narrow](Space::NUMBER_BITS) IDs, terms and indexes.
 //!
-//! A node holds only numbers that have a successor within their width. It checks those that come from its
-//! settings, its records and its peers, and those that it counts itself. Commands end a window before the
-//! last index, so that later leaders can still commit them.
+//! A node holds only numbers that have a successor within their width. It checks the numbers in its settings,
+//! its records and its messages, and those that it increments itself. Commands are refused one window before
+//! the last index, so that later leaders still have indexes for the entries that commit them.
 
 use super::{Message, Raft};
 use crate::id::Word;
@@ -16,8 +16,8 @@ pub(super) const fn fits<S: Space>(number: u64) -> bool {
     S::NUMBER_BITS == u64::BITS || number < u64::MAX >> (u64::BITS - S::NUMBER_BITS)
 }
 
-/// Returns true if the numbers fit that a node would keep of a message. It only compares the others, and
-/// counts the indexes of entries itself.
+/// Returns true if all numbers that a node would store from this message fit. The node only compares the
+/// other numbers, and computes the indexes of entries itself.
 #[inline(always)]
 pub(super) const fn message_fits<C, S: Space>(from: NodeId, message: &Message<'_, C>) -> bool {
     let base = if let Message::InstallSnapshot { snapshot, .. } = message {
@@ -30,7 +30,7 @@ pub(super) const fn message_fits<C, S: Space>(from: NodeId, message: &Message<'_
 
 impl<C: Command, S: Space> Raft<C, S> {
     /// Returns true if the indexes or the terms have reached the end of their [width](Space::NUMBER_BITS).
-    /// The cluster accepts no more commands. Its records stay valid, and nodes with a wider `Space` go on
+    /// The cluster accepts no more commands. Its records stay valid, and nodes with a wider `Space` continue
     /// from them.
     pub const fn is_exhausted(&self) -> bool {
         !self.has_indexes(S::WINDOW) || !fits::<S>(self.term.next().get())
