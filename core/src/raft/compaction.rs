@@ -1,16 +1,19 @@
-//! Compaction (Raft 7): a snapshot of this node replaces the start of its log, and a checkpoint its records.
+//! Log compaction (Raft 7). A snapshot replaces the start of the log, and a checkpoint replaces the stored
+//! records.
 
 use super::progress::{Progress, ProgressState};
 use super::role::RoleState;
 use super::{Raft, Reason};
 use crate::{Command, Index, Instant, SnapshotId, Space};
 
-/// A follower's disk hangs if a sync takes this long.
+/// A follower's disk counts as hung if a sync takes this long.
 const HANGING_SYNC_MICROS: u32 = 2_000_000;
 
 impl<C: Command, S: Space> Raft<C, S> {
-    /// Removes the entries that a durable snapshot covers. A log on the disk keeps up to `trailing_bytes` of
-    /// them, and may evict later ones that the application has `applied`.
+    /// Removes the entries that a durable snapshot covers.
+    ///
+    /// A log on the disk keeps up to `trailing_bytes` of those entries. It may also evict later entries from
+    /// memory, up to the index that the application has `applied`.
     pub(crate) fn compact(
         &mut self,
         now: Instant,
@@ -19,19 +22,24 @@ impl<C: Command, S: Space> Raft<C, S> {
         trailing_bytes: u64,
     ) -> Result<(), Reason> {
         self.advance_clock(now);
+
+        // A snapshot with the state may replace a withheld one that ends at the same entry.
         let is_new = snapshot.last_included.index > self.compacted().index
-            || self.is_snapshot_withheld() && snapshot.last_included == self.compacted();
-        // Rule raft.compact.applied: Only applied entries are compacted.
+            || (self.is_snapshot_withheld() && snapshot.last_included == self.compacted());
         let is_compactable = is_new
+            // Rule raft.compact.applied: Only applied entries are compacted.
             && snapshot.last_included.index <= self.last_applied
             && self.log.contains(snapshot.last_included);
         if !is_compactable || self.pending_load.is_some() {
             return Err(Reason::NotCompactable);
         }
+
         if S::MEMBERSHIP_CHANGES {
             self.base_members = self.members_at(snapshot.last_included.index);
         }
-        (self.snapshot, self.withholds_snapshot) = (Some(snapshot), false);
+        self.snapshot = Some(snapshot);
+        self.withholds_snapshot = false;
+
         if self.is_log_on_disk() {
             self.compact_on_disk(snapshot.last_included, applied, trailing_bytes);
         } else {
@@ -42,13 +50,13 @@ impl<C: Command, S: Space> Raft<C, S> {
         Ok(())
     }
 
-    /// The number and the size of the entries that stay in memory behind the window.
+    /// The maximum number and total size of the compacted entries that stay in memory.
     pub(super) const fn trailing_limits(&self) -> (usize, u64) {
         (self.config.trailing_entries as usize, self.config.window_bytes / 4)
     }
 
-    /// Restarts all transfers with the new snapshot, since a whole checkpoint deletes the others from the
-    /// store.
+    /// Restarts all transfers with the new snapshot, because the coming checkpoint deletes the other
+    /// snapshots from the store.
     fn restart_transfers(&mut self, snapshot: SnapshotId) {
         self.incoming = None;
         if let RoleState::Leader(leader) = &mut self.state {
@@ -56,7 +64,9 @@ impl<C: Command, S: Space> Raft<C, S> {
                 if matches!(progress.state, ProgressState::Snapshot { .. }) {
                     progress.state = ProgressState::Snapshot { snapshot, received_bytes: 0 };
                 }
-                if let Some(refill) = progress.refill.as_mut().filter(|_| S::IS_ON_HEAP) {
+                if S::IS_ON_HEAP
+                    && let Some(refill) = &mut progress.refill
+                {
                     refill.transfer = None;
                 }
             }
@@ -64,25 +74,31 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.retry_chunk_reads();
     }
 
+    /// Runs after compaction or eviction has removed entries from memory.
     pub(super) fn on_window_freed(&mut self) {
-        // Rule raft.notice.compact: Followers need the commit index to free their logs as the leader has.
+        // Followers can compact only entries that they know to be committed. Without the commit index, their
+        // logs would stay full, and reject the leader's next entries.
+        // Rule raft.notice.compact: A leader that frees its log announces its commit index.
         self.announce_commit_to_all();
         self.follow_placeholder();
         self.stage_checkpoint();
     }
 
-    /// Keeps the current snapshot from followers, because it lacks the state: the application stores that
-    /// itself. Call this after such a snapshot has compacted the log, and after a restart. When a follower
-    /// needs the state, [`awaits_snapshot`](Self::awaits_snapshot) asks for a snapshot that has it. Has an
-    /// effect only on the heap.
+    /// Keeps the current snapshot from being sent to followers. This is for an application that stores its
+    /// state itself, and omits that state from its snapshots.
+    ///
+    /// Call this after such a snapshot has compacted the log, and after a restart. When a follower needs the
+    /// state, [`awaits_snapshot`](Self::awaits_snapshot) asks for a complete snapshot. The call has an effect
+    /// only on the heap.
     pub fn withhold_snapshot(&mut self) {
         self.withholds_snapshot = self.snapshot.is_some();
+
         let RoleState::Leader(leader) = &mut self.state else { return };
         for progress in leader.progress.iter_mut() {
-            // Rule raft.snapshot.withheld.transfer: A transfer does not go on with a snapshot that lacks the
-            // state.
-            if matches!(progress.state, ProgressState::Snapshot { snapshot, .. }
-                if Some(snapshot) == self.snapshot)
+            // Rule raft.snapshot.withheld.transfer: A transfer does not continue with a snapshot that lacks
+            // the state.
+            if let ProgressState::Snapshot { snapshot, .. } = progress.state
+                && Some(snapshot) == self.snapshot
             {
                 progress.state = ProgressState::Probe { sent: false };
             }
@@ -93,23 +109,22 @@ impl<C: Command, S: Space> Raft<C, S> {
         S::IS_ON_HEAP && self.withholds_snapshot
     }
 
-    /// Returns true if this node leads, and a member that answers has to start from the next snapshot.
+    /// Returns true if this node is the leader, and a responsive member has to start from the next snapshot.
     pub fn is_snapshot_needed(&self) -> bool {
         let RoleState::Leader(leader) = &self.state else { return false };
-        let is_member = |at: usize| self.members.get(at).is_some_and(|member| member.role.is_member());
-        let is_behind = |at: usize| {
-            leader.progress.get(at).is_some_and(|peer| {
-                // Rule raft.fill.copy: A log on the disk keeps the copy that a follower receives, which needs
-                // no other.
-                let has_copy = self.is_log_on_disk() && peer.transfer::<S>().is_some();
-                !peer.has_lost_entries
-                    && !has_copy
-                    && (self.needs_snapshot(at, peer) || peer.lacks_state::<S>())
-            })
+        let is_member = |peer: usize| self.members.get(peer).is_some_and(|member| member.role.is_member());
+        let needs_next_snapshot = |peer: usize| {
+            let Some(progress) = leader.progress.get(peer) else { return false };
+            // Rule raft.fill.copy: A log on the disk retains the snapshot that a follower is receiving, so
+            // that follower needs no other.
+            let has_snapshot = self.is_log_on_disk() && progress.transfer::<S>().is_some();
+            !progress.has_lost_entries
+                && !has_snapshot
+                && (self.needs_snapshot(peer, progress) || progress.lacks_state::<S>())
         };
-        self.other_peers()
-            .iter()
-            .any(|at| leader.active_peers().contains(at) && is_member(at) && is_behind(at))
+
+        let active = self.other_peers().intersection(leader.active_peers());
+        active.iter().any(|peer| is_member(peer) && needs_next_snapshot(peer))
     }
 
     pub(super) fn stage_checkpoint(&mut self) {
@@ -123,11 +138,13 @@ impl<C: Command, S: Space> Raft<C, S> {
         if self.is_checkpointing() {
             return;
         }
+
         // The store keeps a single snapshot, so the incoming transfer starts again.
         self.incoming = None;
         if self.is_log_on_disk() && self.log.base() == self.compacted() {
             self.log.forget_older();
         }
+
         // Rule raft.checkpoint.written: A checkpoint record replaces all records before it.
         self.stage_checkpoint();
         self.assert_invariants();
@@ -138,28 +155,36 @@ impl<C: Command, S: Space> Raft<C, S> {
         !self.ledger.is_durable(self.checkpoint_epoch)
     }
 
-    /// Returns true if this node leads, and has yet to send entries up to `index` to a follower that answers
-    /// and can store them. If the log is compacted up to there, that follower has to receive a whole
-    /// snapshot, maybe once more.
+    /// Returns true if this node is the leader, and a follower still needs entries up to `index`. Compacting
+    /// that far would force the follower to receive a whole snapshot, perhaps for the second time.
+    ///
+    /// Followers that are silent, or that cannot store entries, do not count.
     pub fn is_log_needed(&self, index: Index) -> bool {
         let RoleState::Leader(leader) = &self.state else { return false };
-        let mut followers = self.other_peers().iter().filter(|&at| leader.active_peers().contains(at));
-        let can_store = |peer: &Progress| !peer.has_lost_entries && peer.sync_micros < HANGING_SYNC_MICROS;
-        let is_behind = |peer: &Progress| peer.next <= index || peer.lacks_state::<S>();
-        followers.any(|at| leader.progress.get(at).is_some_and(|peer| is_behind(peer) && can_store(peer)))
+        let needs_log = |progress: &Progress| {
+            let is_behind = progress.next <= index || progress.lacks_state::<S>();
+            let can_store = !progress.has_lost_entries && progress.sync_micros < HANGING_SYNC_MICROS;
+            is_behind && can_store
+        };
+
+        let active = self.other_peers().intersection(leader.active_peers());
+        active.iter().any(|peer| leader.progress.get(peer).is_some_and(needs_log))
     }
 
-    /// Returns true if a follower receives the snapshot, and the log with `reserved` more entries is a little
-    /// longer than its progress allows. That allowance grows from 3/16 to 11/16 of the window. The remainder
-    /// is for the time in which the follower installs the snapshot.
+    /// Returns true if the log, with `reserved` more entries, has grown slightly faster than a snapshot
+    /// transfer allows. The caller then delays commands, so that the transfer ends before the log is full.
+    ///
+    /// As the transfer advances, the allowed length grows from 3/16 to 11/16 of the window. The rest of the
+    /// window covers the time in which the follower installs the snapshot.
     pub(crate) fn is_log_just_ahead_of_transfer(&self, reserved: usize) -> bool {
         let RoleState::Leader(leader) = &self.state else { return false };
-        leader.progress.iter().enumerate().any(|(at, progress)| {
+        leader.progress.iter().enumerate().any(|(peer, progress)| {
             let ProgressState::Snapshot { snapshot, received_bytes } = progress.state else { return false };
             let bytes_per_entry = snapshot.size_bytes as usize / S::WINDOW.div_ceil(2) + 1;
             let allowed = S::WINDOW * 3 / 16 + received_bytes as usize / bytes_per_entry;
+
             // Rule raft.pace.active: No command waits for a follower that is silent, or has stored nothing.
-            let is_receiving = received_bytes > 0 && leader.active_peers().contains(at);
+            let is_receiving = received_bytes > 0 && leader.active_peers().contains(peer);
             is_receiving
                 && (allowed.saturating_sub(reserved)..allowed + S::WINDOW / 4).contains(&self.log.len())
         })

@@ -9,24 +9,27 @@ use crate::durable::{Epoch, Ledger};
 use crate::space::{List, Window};
 use crate::{Command, Index, Instant, Position, Space, Term};
 
-/// The entries after `base`. A snapshot covers `base` and everything before it, or those are `older` entries.
-/// Some of them may stay in the window as *trailing* entries, for followers that are a little behind.
+/// The entries after `base`.
+///
+/// Everything up to `base` is either covered by a snapshot, or was evicted to the disk as `older` entries.
+/// The last of those entries may stay in the window as *trailing* entries, for followers that are slightly
+/// behind.
 #[derive(Debug)]
 // The window comes last, since it is large: see `Raft`.
 #[repr(C)]
 pub(super) struct Log<C: Command, S: Space> {
     base: Position,
     last: Position,
-    /// Total size of all entries up to `base`, and up to `last`, since the last reset.
+    /// Running totals of the entry sizes since the last reset: up to `base`, and up to `last`.
     base_end_bytes: u64,
     last_end_bytes: u64,
     /// The epoch of the last entry.
     last_epoch: Epoch,
     saved: Index,
     durable: Index,
-    /// The number of entries in the window up to `base`.
+    /// The number of trailing entries: those in the window up to and including `base`.
     trailing: usize,
-    /// Only if the log is on the disk.
+    /// The evicted entries, if the log is on the disk.
     pub(super) older: IfOnDisk<OlderEntries<C, S>, S>,
     window: S::Window<WindowSlot<Entry<C>>>,
 }
@@ -34,16 +37,15 @@ pub(super) struct Log<C: Command, S: Space> {
 impl<C: Command, S: Space> Log<C, S> {
     /// Creates an empty log that starts after `base`.
     pub(super) fn new(base: Position, log_bytes: u64) -> Self {
-        let (window, index) = (S::Window::default(), base.index);
         Self {
-            window,
+            window: S::Window::default(),
             base,
             last: base,
             base_end_bytes: 0,
             last_end_bytes: 0,
             last_epoch: Epoch::default(),
-            saved: index,
-            durable: index,
+            saved: base.index,
+            durable: base.index,
             trailing: 0,
             older: IfOnDisk::new(|| (log_bytes > 0).then(|| OlderEntries::new(log_bytes))),
         }
@@ -52,9 +54,14 @@ impl<C: Command, S: Space> Log<C, S> {
     /// Removes all entries and starts after `base`, which is durable.
     pub(super) fn reset(&mut self, base: Position) {
         self.window.truncate(0);
-        (self.base, self.last, self.trailing) = (base, base, 0);
-        (self.base_end_bytes, self.last_end_bytes, self.last_epoch) = Default::default();
-        (self.saved, self.durable) = (base.index, base.index);
+        self.base = base;
+        self.last = base;
+        self.trailing = 0;
+        self.base_end_bytes = 0;
+        self.last_end_bytes = 0;
+        self.last_epoch = Epoch::default();
+        self.saved = base.index;
+        self.durable = base.index;
         self.forget_older();
     }
 
@@ -69,8 +76,10 @@ impl<C: Command, S: Space> Log<C, S> {
         let mut last = None;
         spans.for_each(|span| last = Some((span.last, span.end_bytes)));
         let (base, end_bytes) = last.ok_or(Malformed::Content)?;
+
         self.reset(base);
-        (self.base_end_bytes, self.last_end_bytes) = (end_bytes, end_bytes);
+        self.base_end_bytes = end_bytes;
+        self.last_end_bytes = end_bytes;
         self.older.get_mut().ok_or(Malformed::Content)?.restore(spans)
     }
 
@@ -79,23 +88,28 @@ impl<C: Command, S: Space> Log<C, S> {
         self.older.get().map_or(&[], |older| &older.spans)
     }
 
-    /// Adds spans for the entries up to `to`, as far as they fit. Returns the end of the last span, which has
-    /// to become the base.
+    /// Summarises the entries up to `to` in spans, as far as the spans fit. Returns the end of the last span,
+    /// which the caller has to make the new base.
     pub(super) fn describe(&mut self, to: Index) -> Position {
-        let (base, from, to) = (self.base, self.trailing, self.offset(to.next()));
+        let base = self.base;
+        let end_offset = self.offset(to.next());
         let Some(older) = self.older.get_mut() else { return base };
         if older.spans.is_empty() {
-            older.spans = List::from_items([Span {
-                last: base,
-                end_bytes: self.base_end_bytes,
-                change: Content::Noop,
-            }]);
+            let marker = Span { last: base, end_bytes: self.base_end_bytes, change: Content::Noop };
+            older.spans = List::from_items([marker]);
         }
-        let ((front, back), mut index) = (self.window.range(from, to), base.index);
-        front.iter().chain(back).all(|slot| {
+
+        let (front, back) = self.window.range(self.trailing, end_offset);
+        let mut index = base.index;
+        for slot in front.iter().chain(back) {
             index = index.next();
-            older.push(index, slot, index == base.index.next())
-        });
+            let begins_span = index == base.index.next();
+            let fits = older.push(index, slot, begins_span);
+            if !fits {
+                break;
+            }
+        }
+
         older.spans.last().map_or(base, |span| span.last)
     }
 
@@ -103,15 +117,18 @@ impl<C: Command, S: Space> Log<C, S> {
     pub(super) fn shrink_to_fit(&mut self) {
         self.trim(0, 0);
         self.window.shrink_to_fit();
-        self.older.get_mut().into_iter().for_each(OlderEntries::drop_pages);
+        if let Some(older) = self.older.get_mut() {
+            older.drop_pages();
+        }
     }
 
-    /// The entry before the window, apart from trailing ones.
+    /// The entry that precedes the window, not counting trailing entries.
     pub(super) const fn base(&self) -> Position {
         self.base
     }
 
-    /// The oldest entry after which the log is complete. A follower that has it needs no snapshot.
+    /// The oldest index after which the log has all entries. A follower that has this entry needs no
+    /// snapshot.
     pub(super) fn start(&self) -> Index {
         let start = Index::new(self.base.index.get() - self.trailing.saturating_sub(1) as u64);
         self.older.get().and_then(OlderEntries::start).map_or(start, |older| older.min(start))
@@ -164,16 +181,17 @@ impl<C: Command, S: Space> Log<C, S> {
         self.term_at(at.index) == Some(at.term)
     }
 
-    /// The last entry whose index is at most `index` and whose term is at most `term`. It is the last one
-    /// that can match a log with such an entry. `None` if that entry was compacted.
+    /// The last entry whose index is at most `index` and whose term is at most `term`. No later entry can
+    /// match a log that has an entry with this index and term. Returns `None` if the entry was compacted.
     pub(super) fn find_conflict_by_term(&self, index: Index, term: Term) -> Option<Position> {
         let count = self.window.partition_point(0, self.offset(index.next()), &|slot| slot.item.term <= term);
-        let at = Index::new(self.before_window() + count as u64);
-        let term_at = self.term_at(at)?;
-        if let Some(older) = self.older.get().filter(|_| at > index || term_at > term) {
-            return older.find_conflict_by_term(index, term);
+        let found_index = Index::new(self.before_window() + count as u64);
+        let found_term = self.term_at(found_index)?;
+        if found_index <= index && found_term <= term {
+            return Some(Position { term: found_term, index: found_index });
         }
-        (at <= index && term_at <= term).then_some(Position { term: term_at, index: at })
+
+        self.older.get()?.find_conflict_by_term(index, term)
     }
 
     pub(super) fn entry(&self, index: Index) -> Option<&Entry<C>> {
@@ -194,41 +212,52 @@ impl<C: Command, S: Space> Log<C, S> {
     /// Appends an entry that belongs to `epoch`. Returns its position, or `None` if the window is full.
     #[cfg_attr(target_pointer_width = "64", inline(always))]
     pub(super) fn push(&mut self, entry: Entry<C>, epoch: Epoch) -> Option<Position> {
-        let at = Position { term: entry.term, index: self.last.index.next() };
+        let position = Position { term: entry.term, index: self.last.index.next() };
         let end_bytes = self.last_end_bytes + entry_size_bytes(&entry);
+
+        // In a full window, the oldest trailing entry gives up its slot.
         if self.trailing > 0 && self.window.len() == S::WINDOW {
             self.trim(self.trailing - 1, u64::MAX);
         }
         self.window.push_back(WindowSlot { item: entry, epoch, end_bytes }).ok()?;
-        (self.last, self.last_end_bytes, self.last_epoch) = (at, end_bytes, epoch);
-        Some(at)
+
+        self.last = position;
+        self.last_end_bytes = end_bytes;
+        self.last_epoch = epoch;
+        Some(position)
     }
 
     /// Removes all entries after `index`.
     #[cold]
     pub(super) fn truncate(&mut self, index: Index) {
         assert!(index >= self.base.index, "entries in a snapshot are never truncated");
+
         self.window.truncate(self.offset(index.next()));
         self.last_end_bytes = self.end_bytes(index);
         let (term, epoch) = match self.slot(index) {
             Some(slot) => (slot.item.term, slot.epoch),
             None => (self.base.term, Epoch::default()),
         };
-        (self.last, self.last_epoch) = (Position { term, index }, epoch);
+        self.last = Position { term, index };
+        self.last_epoch = epoch;
+
         self.saved = self.saved.min(index);
+        // The node would otherwise acknowledge the replacements before they are on its disk.
         // Rule raft.log.overwritten: The receipt for a removed entry says nothing about the entry that
         // replaces it.
         self.durable = self.durable.min(index);
     }
 
-    /// Removes the entries up to `to`, which a snapshot or spans cover. The last ones stay, up to a number
-    /// and a size.
+    /// Removes the entries up to `to`, which a snapshot or spans now cover. The last of them stay as trailing
+    /// entries, up to the given number and total size.
     pub(super) fn compact(&mut self, to: Position, (kept_entries, kept_bytes): (usize, u64)) {
         assert!(self.contains(to) && to.index >= self.base.index, "only entries in the log are compacted");
+
         self.base_end_bytes = self.end_bytes(to.index);
         self.trailing += to.index.since(self.base.index) as usize;
         self.base = to;
         self.trim(kept_entries, kept_bytes);
+
         self.saved = self.saved.max(to.index);
         self.durable = self.durable.max(to.index);
     }
@@ -261,7 +290,9 @@ impl<C: Command, S: Space> Log<C, S> {
             self.durable = self.saved;
             return self.durable > before;
         }
-        let (from, to) = (self.offset(before.next()), self.offset(self.saved.next()));
+
+        let from = self.offset(before.next());
+        let to = self.offset(self.saved.next());
         let count = self.window.partition_point(from, to, &|slot| ledger.is_durable(slot.epoch));
         self.durable = before.forward(count as u64);
         self.durable > before
@@ -270,7 +301,9 @@ impl<C: Command, S: Space> Log<C, S> {
     /// The entries after `after`, up to `to`.
     #[cfg_attr(target_pointer_width = "64", inline(always))]
     pub(super) fn entries(&self, after: Index, to: Index) -> Batch<'_, Entry<C>> {
-        if let Some(older) = self.older.get().filter(|_| self.is_evicted(after.next())) {
+        if let Some(older) = self.older.get()
+            && self.is_evicted(after.next())
+        {
             return Batch::from_window(older.loaded(after, to));
         }
         Batch::from_window(self.window.range(self.offset(after.next()), self.offset(to.next())))
@@ -283,14 +316,17 @@ impl<C: Command, S: Space> Log<C, S> {
         if self.last_end_bytes <= limit_bytes {
             return self.last.index;
         }
+
         let count = self
             .window
             .partition_point(self.offset(after.next()), usize::MAX, &|slot| slot.end_bytes <= limit_bytes);
         after.forward(count.max(1) as u64).min(self.last.index)
     }
 
-    /// The last entry of the next message after `after`. If the next entry is not in memory, the message is
-    /// empty, and the log requests the entry for `reader`.
+    /// The last entry of the message that starts after `after`.
+    ///
+    /// If the next entry is not in memory, the message is empty, and the log requests a page from the disk
+    /// for `reader`.
     #[inline(always)]
     pub(super) fn message_end(
         &mut self,
@@ -308,19 +344,21 @@ impl<C: Command, S: Space> Log<C, S> {
 
     #[cold]
     fn older_message_end(&mut self, reader: usize, after: Index, config: &Config<S>, now: Instant) -> Index {
-        let (Some(older), bytes) = (self.older.get_mut(), config.append_bytes as u64) else { return after };
+        let Some(older) = self.older.get_mut() else { return after };
         let (front, back) = older.loaded(after, self.base.index);
         let Some(first) = front.first().or(back.first()) else {
             older.request(reader, after, now, config.heartbeat_interval_micros());
             return after;
         };
-        let limit_bytes = (first.end_bytes - entry_size_bytes(&first.item)).saturating_add(bytes);
+
+        let start_bytes = first.end_bytes - entry_size_bytes(&first.item);
+        let limit_bytes = start_bytes.saturating_add(config.append_bytes as u64);
         let fits = |slot: &WindowSlot<_>| slot.end_bytes <= limit_bytes;
         let count = front.partition_point(fits) + back.partition_point(fits);
         after.forward(count.max(1) as u64)
     }
 
-    /// Total size of the entries after the base, up to `to`, which is not before it.
+    /// Total size of the entries after the base, up to `to`. `to` does not precede the base.
     #[inline(always)]
     pub(super) fn size_bytes_to(&self, to: Index) -> u64 {
         self.end_bytes(to) - self.base_end_bytes
@@ -347,7 +385,9 @@ impl<C: Command, S: Space> Log<C, S> {
 
     #[cold]
     fn older_end_bytes(&self, older: &OlderEntries<C, S>, index: Index) -> Option<u64> {
-        // Rule raft.older.exact: A message with the first trailing entry is not sized by an estimate.
+        // Spans only estimate sizes. With an estimate, a message that starts at the first trailing entry
+        // could exceed its limit.
+        // Rule raft.older.exact: The size of a trailing entry is exact.
         if index < self.base.index
             && let Some(next) = self.slot(index.next())
         {
@@ -369,6 +409,7 @@ impl<C: Command, S: Space> Log<C, S> {
         index.get().saturating_sub(self.before_window()).saturating_sub(1) as usize
     }
 
+    /// The index that precedes the first slot of the window.
     const fn before_window(&self) -> u64 {
         self.base.index.get() - self.trailing as u64
     }
@@ -401,8 +442,10 @@ mod tests {
                 Epoch::default(),
             );
         }
+
         let end = log.describe(Index::new(4));
         log.compact(end, (1, u64::MAX));
+
         assert_eq!(log.batch_end(Index::new(3), 1_000), Index::new(4));
     }
 }

@@ -13,7 +13,7 @@ use crate::{Command, Index, Instant, Position, Space, Term};
 use core::fmt::Debug;
 use serde::{Deserialize, Serialize};
 
-/// Limits the size of a checkpoint, which has all spans, each in up to 40 bytes.
+/// Limits the size of a checkpoint, which contains all spans. A span takes up to 40 bytes.
 pub(super) const MAX_SPANS: usize = 1 << 16;
 /// A log at its limit has this many spans, and one more for each term, membership change and checkpoint.
 const SPANS_AT_LIMIT: u64 = 1 << 13;
@@ -27,7 +27,8 @@ pub(super) struct IfOnDisk<T: Debug, S: Space>(S::HeapOnly<Option<T>>);
 impl<T: Debug, S: Space> IfOnDisk<T, S> {
     pub(super) fn new(mut create: impl FnMut() -> Option<T>) -> Self {
         let mut state = S::HeapOnly::default();
-        // In a closure, the value takes no stack where it does not exist, also without optimization.
+        // The closure keeps the value out of this stack frame. With `if let`, an unoptimized build would
+        // reserve stack for the value even where it does not exist.
         state.get_mut().into_iter().for_each(|place| *place = create());
         Self(state)
     }
@@ -48,16 +49,17 @@ impl<T: Debug, S: Space> IfOnDisk<T, S> {
 pub struct Span {
     /// The last of the entries.
     pub last: Position,
-    /// Total size of all entries up to that one, counted from any earlier entry.
+    /// Running total of the entry sizes up to `last`. Only differences between spans have a meaning.
     pub end_bytes: u64,
-    /// The contents of that entry if it changes the members, or else `Noop`. No other entry changes them.
+    /// The contents of `last` if that entry changes the members, or else `Noop`. No other entry of a span is
+    /// a membership change.
     pub change: Content<()>,
 }
 
 /// Entries that were read from the disk, or are requested.
 #[derive(Debug)]
 struct Page<C: Command, S: Space> {
-    /// The peer that needs them, or this node.
+    /// The peer index of the follower that needs the entries, or of this node.
     reader: usize,
     after: Index,
     entries: S::Window<WindowSlot<Entry<C>>>,
@@ -68,10 +70,10 @@ struct Page<C: Command, S: Space> {
 
 #[derive(Debug)]
 pub(super) struct OlderEntries<C: Command, S: Space> {
-    /// The size of the entries that a leader keeps for a follower.
+    /// The maximum size of the entries that a leader retains for a follower.
     pub(super) limit_bytes: u64,
-    /// The first one only marks the entry before the others. The last one ends at the base of the log. Empty
-    /// if the latest checkpoint has all entries after its snapshot.
+    /// The first span only marks the entry before the others. The last span ends at the base of the log. The
+    /// list is empty if the latest checkpoint contains all entries after its snapshot.
     pub(super) spans: S::Items<Span, MAX_SPANS>,
     /// At most one for each reader.
     pages: S::PeerList<Page<C, S>>,
@@ -86,7 +88,7 @@ impl<C: Command, S: Space> OlderEntries<C, S> {
         *self = Self::new(self.limit_bytes);
     }
 
-    /// Takes the spans of a checkpoint.
+    /// Restores the spans of a checkpoint, and checks that they ascend.
     pub(super) fn restore(&mut self, spans: Batch<'_, Span>) -> Result<(), Malformed> {
         spans.try_for_each_owned(|span| {
             let follows = self.spans.last().is_none_or(|before| {
@@ -95,11 +97,11 @@ impl<C: Command, S: Space> OlderEntries<C, S> {
                     && before.end_bytes <= span.end_bytes
             });
             let is_valid = follows && span.end_bytes < u64::MAX / 2;
-            if is_valid {
-                self.spans.push(span).map_err(|_| Malformed::Content)
-            } else {
-                Err(Malformed::Content)
+            if !is_valid {
+                return Err(Malformed::Content);
             }
+
+            self.spans.push(span).map_err(|_| Malformed::Content)
         })
     }
 
@@ -111,6 +113,8 @@ impl<C: Command, S: Space> OlderEntries<C, S> {
             Content::Noop | Content::Command(_) | Content::Placeholder => Content::Noop,
         };
         let span = Span { last: Position { term: slot.item.term, index }, end_bytes: slot.end_bytes, change };
+
+        // Extend the last span if possible.
         if let [.., before, open] = &mut *self.spans
             && !begins_span
             // Rule raft.older.term: The entries of a span have one term.
@@ -122,14 +126,17 @@ impl<C: Command, S: Space> OlderEntries<C, S> {
             *open = span;
             return true;
         }
+
         self.spans.push(span).is_ok()
     }
 
-    /// Forgets the spans that end at `index` or before, as far as the later ones exceed a size or a number.
+    /// Forgets the oldest spans, while they fail `is_kept` or exceed `max_spans`. The entries after `index`
+    /// always stay.
     pub(super) fn release(&mut self, index: Index, is_kept: impl Fn(&Span) -> bool, max_spans: usize) {
         let excess = self.spans.len().saturating_sub(max_spans);
         let unwanted = self.spans.partition_point(|span| !is_kept(span)).max(excess);
         let unneeded = self.spans.partition_point(|span| span.last.index <= index).saturating_sub(1);
+
         let Some(start) = self.spans.get(unwanted.min(unneeded)).map(|span| span.last.index) else { return };
         retain(&mut self.spans, |span| span.last.index >= start);
     }
@@ -158,7 +165,9 @@ impl<C: Command, S: Space> OlderEntries<C, S> {
     #[inline(never)]
     pub(super) fn end_bytes(&self, index: Index) -> Option<u64> {
         let at = self.position_of(index);
-        let (before, span) = (self.spans.get(at.saturating_sub(1))?, self.spans.get(at)?);
+        let before = self.spans.get(at.saturating_sub(1))?;
+        let span = self.spans.get(at)?;
+
         let mean_bytes =
             (span.end_bytes - before.end_bytes).checked_div(span.last.index.since(before.last.index));
         Some(span.end_bytes - mean_bytes.unwrap_or(0) * span.last.index.since(index))
@@ -190,9 +199,11 @@ impl<C: Command, S: Space> OlderEntries<C, S> {
         if self.pages.iter().any(is_pending) {
             return;
         }
+
         retain(&mut self.pages, |page| page.reader != reader);
-        let (entries, retry_at) = (Default::default(), now.after_micros(retry_micros));
-        let fits = self.pages.push(Page { reader, after, entries, retry_at, is_due: true }).is_ok();
+        let retry_at = now.after_micros(retry_micros);
+        let page = Page { reader, after, entries: Default::default(), retry_at, is_due: true };
+        let fits = self.pages.push(page).is_ok();
         assert!(fits, "each peer has one page");
     }
 
@@ -203,23 +214,23 @@ impl<C: Command, S: Space> OlderEntries<C, S> {
         Some(page.after.next())
     }
 
-    /// Adds an entry from the disk to the pages that it continues, unless they have `page_bytes`.
+    /// Adds an entry from the disk to each page that it continues, unless the page already exceeds
+    /// `page_bytes`.
     pub(super) fn on_read(&mut self, index: Index, entry: &Entry<C>, page_bytes: u64) {
-        // Rule raft.older.replaced: A record may have an entry that was replaced, which has another term.
+        // An old record may still hold an entry that a later record has overwritten.
+        // Rule raft.older.replaced: An entry from the disk is used only if it has the term of its span.
         if self.term_at(index) != Some(entry.term) {
             return;
         }
+
         for page in self.pages.iter_mut().filter(|page| page.last().next() == index) {
             let last = page.entries.len().checked_sub(1).and_then(|at| page.entries.get(at));
             let size_bytes = last.map_or(0, |slot| slot.end_bytes);
             if size_bytes <= page_bytes {
                 let end_bytes = size_bytes + entry_size_bytes(entry);
-                // The reader requests the rest with its next page.
-                let _ = page.entries.push_back(WindowSlot {
-                    item: entry.clone(),
-                    epoch: Epoch::default(),
-                    end_bytes,
-                });
+                let slot = WindowSlot { item: entry.clone(), epoch: Epoch::default(), end_bytes };
+                // If the page is full, the reader requests the rest with its next page.
+                let _ = page.entries.push_back(slot);
             }
         }
     }

@@ -1,13 +1,15 @@
-//! Refills: a node that has lost the state of its application, and not its log, gets a copy from its leader.
+//! Refills: a node that has lost the state of its application, but not its log, gets a snapshot from its
+//! leader.
 //!
-//! The node stays a full member, and applies nothing. It answers each heartbeat with a `RequestSnapshot` too,
-//! so each leader learns of the loss, and forgets it when the requests end. The leader sends the chunks
-//! beside the entries, since a quorum may need this follower. The follower keeps the entries after the
-//! snapshot.
+//! The node stays a full member, and applies nothing meanwhile. It sends a `RequestSnapshot` with each reply
+//! to a heartbeat. Every new leader thus learns of the loss, and a leader forgets the loss when the requests
+//! stop.
 //!
-//! A state that differs from that of a majority counts as lost.
+//! A quorum may need this follower, so the leader keeps sending entries alongside the chunks. The follower
+//! keeps its entries after the snapshot.
 //!
-//! A leader without the state has no copy to give, so it hands over. All this exists only on the heap.
+//! A state that differs from that of a majority counts as lost. A leader that has lost its own state has no
+//! snapshot to send, so it transfers its leadership. Refills exist only on the heap.
 
 use super::Raft;
 use super::message::Round;
@@ -23,17 +25,19 @@ pub(super) struct Refill {
     pub(super) transfer: Option<(SnapshotId, u64)>,
     /// The round in which the latest chunk was sent.
     chunk_round: Round,
-    /// The request ends at this time, unless the follower repeats it.
+    /// The request expires at this time, unless the follower repeats it.
     expires_at: Instant,
 }
 
 impl Progress {
-    /// Returns true if the follower has lost its state. A chip has no code for that.
+    /// Returns true if the follower has lost its state. It is always false on a chip, which saves the code
+    /// for refills.
     pub(super) const fn lacks_state<S: Space>(&self) -> bool {
         S::IS_ON_HEAP && self.refill.is_some()
     }
 
-    /// The snapshot that the follower receives for either reason, and the number of its durable bytes.
+    /// The snapshot that the follower is receiving, and the number of its durable bytes. The transfer may
+    /// serve a compacted log or a refill.
     pub(super) const fn transfer<S: Space>(&self) -> Option<(SnapshotId, u64)> {
         match (self.state, &self.refill) {
             (ProgressState::Snapshot { snapshot, received_bytes }, _) => Some((snapshot, received_bytes)),
@@ -42,7 +46,8 @@ impl Progress {
         }
     }
 
-    /// Returns true if the follower may be in the midst of a transfer. That of a silent one may have expired.
+    /// Returns true if the follower may be in the middle of a transfer. That includes a follower that is
+    /// being probed, whose refill may have expired while it was silent.
     pub(super) const fn awaits_chunks<S: Space>(&self) -> bool {
         !matches!(self.state, ProgressState::Replicate) || self.lacks_state::<S>()
     }
@@ -57,7 +62,9 @@ impl Progress {
         if matches!(self.state, ProgressState::Snapshot { .. }) {
             self.state = ProgressState::Probe { sent: false };
         }
-        self.refill.iter_mut().for_each(|refill| refill.transfer = None);
+        if let Some(refill) = &mut self.refill {
+            refill.transfer = None;
+        }
     }
 
     /// The [transfer](Self::transfer), to advance it.
@@ -71,7 +78,8 @@ impl Progress {
 }
 
 impl<S: Space> Leader<S> {
-    /// Starts the round of a chunk. During a refill, the rejections of earlier appends stay valid.
+    /// Starts a new round for a chunk. During a refill, entries flow alongside the chunks, so the rejections
+    /// of earlier appends stay valid.
     pub(super) fn start_chunk_round(&mut self, to: usize) {
         match self.progress.get_mut(to) {
             Some(Progress { refill: Some(refill), state, .. })
@@ -98,7 +106,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.assert_invariants();
     }
 
-    /// Ends the wait for a copy: the application continues with the state that it has.
+    /// Cancels the refill: the application continues with the state that it has.
     #[cfg(feature = "alloc")]
     pub(crate) fn keep_state(&mut self) {
         match &mut self.pending_load {
@@ -117,22 +125,23 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
-    /// Returns true if the application has lost its state, and no copy has arrived yet.
+    /// Returns true if the application has lost its state, and no snapshot has replaced it yet.
     pub(crate) const fn lacks_state(&self) -> bool {
         use PendingLoad::{Requested, Stored};
         S::IS_ON_HEAP && matches!(self.pending_load, Some(Requested | Stored { lacks_state: true, .. }))
     }
 
-    /// Returns true if this node needs a snapshot of its leader, even if its log has those entries.
+    /// Returns true if this snapshot can restore a lost state. The node then needs it even if its log has the
+    /// same entries.
     pub(super) fn is_refilled_by(&self, snapshot: SnapshotId) -> bool {
         self.lacks_state()
-            // Rule raft.refill.applied: A copy of the state undoes no entry that the node has applied.
+            // Rule raft.refill.applied: A refill undoes no entry that the node has applied.
             && snapshot.last_included.index >= self.last_applied
             && !self.contradicts_commit(snapshot.last_included)
     }
 
-    /// The round for the next `RequestSnapshot`. The node does not ask for a chunk again while it writes
-    /// that.
+    /// The round for the next `RequestSnapshot`. It is 0 while a chunk is being written, so that the leader
+    /// does not repeat that chunk.
     pub(super) fn snapshot_request_round(&self) -> Round {
         let is_writing = self.incoming.as_ref().is_some_and(|incoming| !incoming.is_durable(&self.ledger));
         match &self.state {
@@ -141,23 +150,29 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
+    /// A follower has lost its state, and asks for a snapshot that includes the entry `applied`.
     #[cold]
     pub(super) fn on_request_snapshot(&mut self, from: usize, applied: Position, round: Round) {
-        let is_in_snapshot = self.members.get(from).is_some_and(|peer| !self.has_joined_in_log(peer));
+        let is_in_snapshot = self.members.get(from).is_some_and(|member| !self.has_joined_in_log(member));
         let RoleState::Leader(leader) = &mut self.state else { return };
         let Some(progress) = leader.progress.get_mut(from) else { return };
-        // Rule raft.refill.commit: An applied entry is committed. The leader may have no other way to learn
-        // that, if the logs of its followers are full.
+
+        // If the logs of its followers are full, the leader has no other way to learn of this commit.
+        // Rule raft.refill.commit: An entry that a follower has applied is committed.
         if self.log.contains(applied) {
             self.commit_index = self.commit_index.max(applied.index);
         }
+
         let refill = progress.refill.get_or_insert_default();
         refill.expires_at = self.now.after_micros(self.timing.timeout_micros);
+
+        // Continue the current transfer, or else start one with the latest snapshot.
         let is_usable = |snapshot: &SnapshotId| snapshot.last_included.index >= applied.index;
         refill.transfer.take_if(|(snapshot, _)| !is_usable(snapshot));
-        let latest = self.snapshot.filter(is_usable).filter(|_| !self.withholds_snapshot);
+        let latest = self.snapshot.filter(|snapshot| is_usable(snapshot) && !self.withholds_snapshot);
         let Some(snapshot) = refill.transfer.map(|(snapshot, _)| snapshot).or(latest) else {
-            // The follower waits for this leader, so a log that runs full meanwhile is no stall.
+            // Withholding the snapshot makes `awaits_snapshot` ask for a new one. The follower is waiting for
+            // this leader, so it does not count as stalled if its log fills up meanwhile.
             progress.backlog.heartbeats = 0;
             self.withholds_snapshot = true;
             return;
@@ -165,8 +180,10 @@ impl<C: Command, S: Space> Raft<C, S> {
         if !is_in_snapshot || matches!(progress.state, ProgressState::Snapshot { .. }) {
             return;
         }
+
         // Rule raft.refill.repeat: A chunk was lost if the follower has received an append that followed it.
-        if refill.transfer.is_none() || round >= refill.chunk_round {
+        let is_chunk_lost = round >= refill.chunk_round;
+        if refill.transfer.is_none() || is_chunk_lost {
             refill.transfer.get_or_insert((snapshot, 0));
             progress.backlog.on_sent(snapshot.size_bytes.min(S::CHUNK as u64));
             leader.chunk_reads_due.insert(from);
@@ -175,25 +192,37 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.peers_due.insert(from);
     }
 
-    /// On a leader's heartbeat: forgets the requests that have ended, and hands over if it lacks the state.
+    /// Forgets expired requests, and hands over if the leader has lost its own state. Runs with each
+    /// heartbeat of a leader.
     pub(super) fn check_refills(&mut self) {
         let RoleState::Leader(leader) = &mut self.state else { return };
-        // Rule raft.refill.silent: During a fill, only an answer without the request ends that.
-        for progress in leader.progress.iter_mut().filter(|progress| !progress.catch_up.is_active()) {
-            progress.expire_refill(self.now);
+        for progress in leader.progress.iter_mut() {
+            // Rule raft.refill.silent: During a catch-up, silence does not end a refill. Only a heartbeat
+            // reply without a request does.
+            let may_expire = !progress.catch_up.is_active();
+            if may_expire {
+                progress.expire_refill(self.now);
+            }
         }
-        if !self.lacks_state() {
-            return;
+
+        if self.lacks_state() {
+            self.hand_over_without_state();
         }
+    }
+
+    fn hand_over_without_state(&mut self) {
         // Rule raft.refill.resign: A leader without the state hands over.
         self.resign(self.now);
+
         let RoleState::Leader(leader) = &self.state else { return };
         let last = self.log.last().index;
-        let has_all = |at: usize| leader.progress.get(at).is_some_and(|peer| peer.matched == last);
-        let is_caught_up = self.successors().iter().any(has_all);
-        // Rule raft.refill.full: Its log never gets the space that a transfer needs, so it steps down
-        // instead.
-        if is_caught_up && !self.has_space_for_noop() {
+        let has_whole_log =
+            |peer: usize| leader.progress.get(peer).is_some_and(|progress| progress.matched == last);
+        let has_ready_successor = self.successors().iter().any(has_whole_log);
+        // A leadership transfer needs space for an empty entry. A leader that applies nothing cannot compact
+        // its log, and would never get that space.
+        // Rule raft.refill.full: A leader without the state steps down if its log is full.
+        if has_ready_successor && !self.has_space_for_noop() {
             self.become_follower(self.term, None);
         }
     }

@@ -6,39 +6,43 @@
 //!    |<------------- spans, pages ---------->|<----- memory ----->|
 //! ```
 //!
-//! A *partial checkpoint* evicts committed entries: it has their spans and the window, and leaves the entries
-//! themselves in their records. So it copies little, and a restart replays only the window.
+//! A *partial checkpoint* evicts committed entries from memory. It contains their spans and the window, and
+//! leaves the evicted entries in their original records. It therefore copies little, and a restart replays
+//! only the window.
 //!
-//! A leader *fills* a follower from the first chunk of a snapshot until the follower has caught up, or makes
-//! no progress. Meanwhile it keeps that snapshot and all entries that the follower lacks, up to the limit.
+//! A follower's *catch-up* starts with the first chunk of a snapshot. It ends when the follower has caught up
+//! with the log, or stops making progress. Meanwhile the leader retains that snapshot and all entries that
+//! the follower lacks, up to a limit.
+//!
 //! `docs/internals/decisions/0013-log-on-disk.md` has the reasons. Only [`Replicated`](crate::Replicated) on
 //! the heap has such a log.
 
+use super::Raft;
 use super::durable_machine::decode_record;
-use super::older::{MAX_SPANS, OlderEntries};
+use super::older::MAX_SPANS;
 use super::progress::{Progress, ProgressState};
 use super::role::RoleState;
-use super::{Raft, Record};
 use crate::codec::Malformed;
 use crate::space::List;
 use crate::{Command, Index, Instant, NodeId, Position, Space};
 use core::fmt;
 
-/// Election timeouts for which a leader fills a follower that makes no progress.
+/// A leader gives up a catch-up after this many election timeouts without progress.
 const CATCH_UP_TIMEOUTS: u8 = 200;
-/// Spans that a log has at most, if it keeps trailing ones for no certain follower.
+/// The log retains at most this many spans, unless it needs more for a catch-up or for the entries after its
+/// snapshot.
 const TRAILING_SPANS: usize = 1 << 11;
-/// Trailing entries take this part of the limit at most. The log may exceed the limit by as much, while a
-/// snapshot is written.
+/// The *margin* is the limit of the log divided by this number. Trailing entries take at most one margin. The
+/// log may also exceed its limit by one margin while a snapshot is being written.
 const MARGIN_DIVISOR: u64 = 8;
 
 /// The state of a log on the disk, besides its entries.
 #[derive(Debug)]
 pub(super) struct Retention<S: Space> {
-    /// The disk is almost full, so the log keeps nothing that it can do without.
+    /// The disk is almost full, so the log retains no optional entries.
     lacks_space: bool,
     evicted_at: Instant,
-    /// Fills that are not reported yet.
+    /// Abandoned catch-ups that are not reported yet.
     abandoned: S::PeerList<AbandonedFill>,
 }
 
@@ -48,14 +52,15 @@ impl<S: Space> Retention<S> {
     }
 }
 
-/// A leader has removed entries that a follower still needed after a snapshot. The follower gets a new one.
+/// A leader has abandoned a follower's catch-up, and removed entries that the follower needed after its
+/// snapshot. The follower gets a new snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AbandonedFill {
     /// The follower whose transfer begins again.
     pub node: NodeId,
-    /// The size of the entries that it lacked.
+    /// The size of the entries that the follower lacked.
     pub missing_bytes: u64,
-    /// The size that the leader keeps for a follower.
+    /// The maximum size of the entries that the leader retains for a follower.
     pub limit_bytes: u64,
 }
 
@@ -67,6 +72,7 @@ impl fmt::Display for AbandonedFill {
             "node {} needs a new copy of the state: it lacks {missing_bytes} bytes of the log, ",
             node.get()
         )?;
+
         if missing_bytes > limit_bytes {
             write!(
                 f,
@@ -81,14 +87,17 @@ impl fmt::Display for AbandonedFill {
     }
 }
 
-/// The fill of a follower, and the election timeouts that it has left. An enum would cost a chip some code.
+/// The state of a follower's catch-up: none, given up, or active with a number of election timeouts left.
+///
+/// It is a single number because an enum would cost flash on a chip.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct CatchUp(u8);
 
 impl CatchUp {
     pub(super) const NONE: Self = Self(0);
-    /// Only progress begins another fill.
+    /// The leader has given up. Sending another chunk does not start a new catch-up, but progress does.
     const GIVEN_UP: Self = Self(1);
+    /// The catch-up is active, and has all its timeouts left.
     pub(super) const RENEWED: Self = Self(Self::GIVEN_UP.0 + CATCH_UP_TIMEOUTS);
 
     pub(super) const fn is_active(self) -> bool {
@@ -100,12 +109,17 @@ impl CatchUp {
     }
 
     pub(super) fn on_timeout(&mut self) {
-        // Rule raft.fill.timeout: A fill ends without progress, also if the follower answers.
-        self.0 -= u8::from(self.is_active());
+        // Rule raft.fill.timeout: A catch-up without progress ends, even if the follower answers heartbeats.
+        if self.is_active() {
+            self.0 -= 1;
+        }
     }
 
-    /// The follower has stored entries. That counts as progress while it `is_far` behind. So a follower that
-    /// is close has the time to restore its state, and its fill ends although entries are always in flight.
+    /// The follower has acknowledged new entries. They renew the catch-up only while the follower `is_far`
+    /// behind.
+    ///
+    /// Once the follower is close, the remaining timeouts give it time to restore its state. The catch-up
+    /// then ends, even under a load that always keeps entries in flight.
     pub(super) const fn on_acknowledged(&mut self, is_far: bool) {
         if !self.is_active() {
             *self = Self::NONE;
@@ -135,7 +149,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         !self.log.spans().is_empty()
     }
 
-    /// The size of the entries in the log, trailing ones included, and the size that it keeps for a follower.
+    /// The size of all entries in the log, including trailing ones, and the limit on the entries that are
+    /// retained for a follower.
     pub(crate) fn disk_usage(&self) -> Option<(u64, u64)> {
         let limit_bytes = self.log.older.get()?.limit_bytes;
         Some((self.log.bytes_between(self.log.start(), self.log.last().index), limit_bytes))
@@ -154,46 +169,56 @@ impl<C: Command, S: Space> Raft<C, S> {
     pub(crate) fn exceeds_disk_limit(&self, margins: u8) -> bool {
         self.log.older.get().is_some_and(|older| {
             let margin_bytes = older.limit_bytes / MARGIN_DIVISOR * u64::from(margins);
-            self.log_usage_to(self.log.base().index).1 > older.limit_bytes.saturating_add(margin_bytes)
+            let (_, evicted_bytes) = self.log_usage_to(self.log.base().index);
+            evicted_bytes > older.limit_bytes.saturating_add(margin_bytes)
                 || older.spans.len() >= MAX_SPANS / 2 * (1 + usize::from(margins))
         })
     }
 
-    /// The entry up to which a checkpoint evicts. Committed entries that are not `applied` go too if the
-    /// window `is_full`, or if they are many: reading them back costs less than copying them.
+    /// The index up to which a checkpoint evicts entries.
+    ///
+    /// That is usually the last `applied` entry. Committed entries that are not applied yet are evicted too
+    /// if the window `is_full`, or if there are many: reading them back costs less than copying them.
     fn eviction_end(&self, applied: Index, is_full: bool) -> Index {
-        let waiting_bytes = self.log.bytes_between(applied.max(self.log.base().index), self.evictable());
+        let unapplied_bytes = self.log.bytes_between(applied.max(self.log.base().index), self.evictable());
         // Rule raft.evict.behind: The checkpoints of a node that catches up do not copy its window.
-        let is_behind = waiting_bytes > self.config.record_bytes as u64;
-        // Rule raft.evict.space: Entries that no snapshot could free do not take the last space on the disk.
+        let is_behind = unapplied_bytes > self.config.record_bytes as u64;
+        // Evicting makes space for more entries, and no snapshot can free those that are not applied.
+        // Rule raft.evict.space: Entries that are not applied do not take the last space on the disk.
         let lacks_space = self.retention.get().is_some_and(|retention| retention.lacks_space);
-        if (is_full || is_behind) && !lacks_space && !self.exceeds_disk_limit(1) {
-            self.evictable()
-        } else {
-            applied
-        }
+
+        let evicts_unapplied = (is_full || is_behind) && !lacks_space && !self.exceeds_disk_limit(1);
+        if evicts_unapplied { self.evictable() } else { applied }
     }
 
     fn evictable(&self) -> Index {
+        // Evicted entries cannot be truncated, and are read back from their records.
         // Rule raft.evict.committed: Only entries that are committed and durable leave memory.
         self.commit_index.min(self.log.durable())
     }
 
-    /// Evicts entries if that is worth a checkpoint. Returns whether one is due.
+    /// Evicts entries if that is worth a checkpoint. Returns whether it did.
     pub(crate) fn evict_if_due(&mut self, applied: Index, is_full: bool) -> bool {
         let Some(retention) = self.retention.get() else { return false };
         let to = self.eviction_end(applied, is_full);
-        let (base, last) = (self.log.base().index, self.log.last().index);
-        // The checkpoint copies the rest. But a full window may hold up the commit of that rest.
-        let is_worthwhile = self.log.bytes_between(base, to) >= self.log.bytes_between(to, last)
-            || is_full
-                && to >= self.evictable()
-                && self.now >= retention.evicted_at.after_micros(self.timing.timeout_micros);
+        let base = self.log.base().index;
+        let last = self.log.last().index;
+
+        // The checkpoint copies the rest of the window, so it should evict at least as much. But a full
+        // window may keep that rest from being committed, so it is evicted once per election timeout anyway.
+        let frees_enough = self.log.bytes_between(base, to) >= self.log.bytes_between(to, last);
+        let is_stuck = is_full
+            && to >= self.evictable()
+            && self.now >= retention.evicted_at.after_micros(self.timing.timeout_micros);
+        let is_worthwhile = frees_enough || is_stuck;
         if to <= base || !is_worthwhile || self.is_checkpointing() || self.exceeds_disk_limit(1) {
             return false;
         }
+
         self.evict(to);
-        self.retention.get_mut().into_iter().for_each(|retention| retention.evicted_at = self.now);
+        if let Some(retention) = self.retention.get_mut() {
+            retention.evicted_at = self.now;
+        }
         self.release_entries(u64::MAX);
         self.on_window_freed();
         true
@@ -204,16 +229,22 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.log.compact(end, self.trailing_limits());
     }
 
-    /// Follows a new snapshot, which ends at `to`. The log keeps up to `trailing_bytes` before it.
+    /// Compacts the log for a new snapshot that ends at `to`. Up to `trailing_bytes` of the entries before
+    /// `to` stay on the disk.
     pub(super) fn compact_on_disk(&mut self, to: Position, applied: Index, trailing_bytes: u64) {
-        if self.log.describe(to.index).index < to.index {
+        // Without spans for all entries up to the snapshot, the older entries would not join the window.
+        let described = self.log.describe(to.index);
+        if described.index < to.index {
             self.log.forget_older();
         }
         self.log.compact(to.max(self.log.base()), self.trailing_limits());
-        // A short rest stays in the checkpoint, so that an idle group can free its records without a
-        // snapshot.
+
+        // A short remainder is copied into the checkpoint instead of being evicted. An idle group can then
+        // free its earlier records without another snapshot.
         let is_long = self.log.size_bytes() > self.config.append_bytes as u64;
-        self.evict(if is_long { self.eviction_end(applied, false) } else { to.index });
+        let evict_to = if is_long { self.eviction_end(applied, false) } else { to.index };
+        self.evict(evict_to);
+
         // Rule raft.compact.incoming: A follower's own snapshot does not end the transfer of a later one.
         self.incoming.take_if(|incoming| incoming.id.last_included.index <= to.index);
         self.release_entries(trailing_bytes);
@@ -221,73 +252,87 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     #[cfg(feature = "alloc")]
     pub(crate) fn set_lacks_space(&mut self, lacks_space: bool) {
-        self.retention.get_mut().into_iter().for_each(|retention| retention.lacks_space = lacks_space);
+        if let Some(retention) = self.retention.get_mut() {
+            retention.lacks_space = lacks_space;
+        }
     }
 
-    /// Gives up the trailing entries, and if the disk lacks space also those for followers. Returns true if
-    /// the store can free all earlier records after a checkpoint that copies no more than a record takes.
+    /// Releases the trailing entries. If the disk lacks space, also releases the entries that are retained
+    /// for followers.
+    ///
+    /// Returns true if a full checkpoint is now possible and cheap: it would fit into an ordinary record, and
+    /// let the store free all earlier records.
     pub(crate) fn release_disk(&mut self, now: Instant) -> bool {
         self.advance_clock(now);
         if !self.is_log_on_disk() {
             return true;
         }
-        let spans = self.log.spans().len();
+
+        let spans_before = self.log.spans().len();
         self.release_entries(0);
-        if self.log.spans().len() < spans {
+        if self.log.spans().len() < spans_before {
             self.stage_checkpoint();
         }
-        let mut sent = self.followers().filter_map(|follower| follower.snapshot);
-        // Rule raft.fill.checkpoint: No whole checkpoint replaces entries or a snapshot that a follower
-        // needs.
-        let is_unneeded = self.log.spans().len() <= 1 && sent.all(|(sent, _)| Some(sent) == self.snapshot);
+
+        let mut transfers = self.followers().filter_map(|follower| follower.snapshot);
+        // Rule raft.fill.checkpoint: No full checkpoint replaces entries or a snapshot that a follower needs.
+        let is_unneeded =
+            self.log.spans().len() <= 1 && transfers.all(|(snapshot, _)| Some(snapshot) == self.snapshot);
         is_unneeded && self.log.size_bytes() <= self.config.record_bytes as u64
     }
 
-    /// Forgets the entries before the snapshot, except `trailing_bytes` and those of followers that it fills.
+    /// Forgets the entries before the snapshot, except for `trailing_bytes` and those that a catch-up needs.
     fn release_entries(&mut self, trailing_bytes: u64) {
         let Some((_, limit_bytes)) = self.disk_usage() else { return };
-        let (needed, compacted) = (self.hold_entries(limit_bytes), self.compacted().index);
+        let needed_after = self.hold_entries(limit_bytes);
+        let compacted = self.compacted().index;
         let trailing_bytes = trailing_bytes.min(limit_bytes / MARGIN_DIVISOR);
         let lacks_space = self.retention.get().is_some_and(|retention| retention.lacks_space);
+
         let Some(older) = self.log.older.get_mut() else { return };
         let from_bytes = older.end_bytes(compacted).unwrap_or(0).saturating_sub(trailing_bytes);
-        older.release(needed, |span| span.end_bytes >= from_bytes && !lacks_space, TRAILING_SPANS);
+        older.release(needed_after, |span| span.end_bytes >= from_bytes && !lacks_space, TRAILING_SPANS);
         older.drop_pages();
     }
 
-    /// Returns the entry after which the log is needed. Gives up the followers that need too much of it.
+    /// Returns the index after which the log is still needed. Abandons the catch-ups that need too much of
+    /// the log.
     fn hold_entries(&mut self, limit_bytes: u64) -> Index {
-        let (compacted, last) = (self.compacted().index, self.log.last().index);
-        let (RoleState::Leader(leader), Some(retention)) = (&mut self.state, self.retention.get_mut()) else {
-            return compacted;
-        };
-        let mut needed = compacted;
-        for (at, (progress, member)) in leader.progress.iter_mut().zip(self.members.iter()).enumerate() {
+        let compacted = self.compacted().index;
+        let last = self.log.last().index;
+        let RoleState::Leader(leader) = &mut self.state else { return compacted };
+        let Some(retention) = self.retention.get_mut() else { return compacted };
+
+        let mut needed_after = compacted;
+        for (peer, (progress, member)) in leader.progress.iter_mut().zip(self.members.iter()).enumerate() {
             let after = progress.needs_log_after();
             let missing_bytes = self.log.bytes_between(after, last);
-            let is_filled =
+            let is_catching_up =
                 progress.catch_up.is_active() && after >= self.log.start() && member.role.is_member();
-            // Rule raft.fill.limit: A leader keeps no more than the limit for a follower, and nothing on a
+            // One slow follower must not fill the leader's disk.
+            // Rule raft.fill.limit: A leader retains no more than the limit for a follower, and nothing on a
             // full disk.
             let is_within_limit = missing_bytes <= limit_bytes && !retention.lacks_space;
-            // Rule raft.fill.kept: A leader keeps the snapshot and the entries of a follower that it fills.
-            if is_filled && is_within_limit {
-                needed = needed.min(after);
+            // A transfer that takes longer than the interval between snapshots would otherwise never end.
+            // Rule raft.fill.kept: A leader retains the snapshot and the entries for a catch-up.
+            if is_catching_up && is_within_limit {
+                needed_after = needed_after.min(after);
                 continue;
             }
-            if is_filled && after < compacted {
-                // A full list has a report of each peer already.
-                let _ =
-                    retention.abandoned.push(AbandonedFill { node: member.id, missing_bytes, limit_bytes });
+
+            if is_catching_up && after < compacted {
+                // The list has space for one report per peer. Further ones are dropped.
+                let report = AbandonedFill { node: member.id, missing_bytes, limit_bytes };
+                let _ = retention.abandoned.push(report);
                 progress.catch_up.give_up();
             }
-            // Rule raft.fill.ended: No transfer goes on with a snapshot that the store deletes.
+            // Rule raft.fill.ended: No transfer continues with a snapshot that the store deletes.
             if progress.transfer::<S>().is_some_and(|(snapshot, _)| Some(snapshot) != self.snapshot) {
                 progress.end_transfer();
-                self.peers_due.insert(at);
+                self.peers_due.insert(peer);
             }
         }
-        needed
+        needed_after
     }
 
     /// The end of the oldest snapshot that this node needs.
@@ -297,7 +342,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         sent.fold(self.compacted().index, |oldest, (snapshot, _)| oldest.min(snapshot.last_included.index))
     }
 
-    /// On a leader's heartbeat: ends the fills of the followers that have caught up.
+    /// Ends the catch-ups that are complete. Runs with each heartbeat of a leader.
     pub(super) fn check_catch_ups(&mut self) {
         let RoleState::Leader(leader) = &mut self.state else { return };
         for progress in leader.progress.iter_mut() {
@@ -307,50 +352,53 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
-    /// Returns true if this node fills a follower, with a snapshot or also with the entries after it.
+    /// Returns true if a follower of this node is catching up. With `only_with_snapshot`, a follower that
+    /// only lacks the entries after its snapshot does not count.
     pub(crate) fn is_filling(&self, only_with_snapshot: bool) -> bool {
         let RoleState::Leader(leader) = &self.state else { return false };
-        let mut filled = leader.progress.iter().filter(|progress| progress.catch_up.is_active());
-        filled.any(|progress| !only_with_snapshot || progress.awaits_chunks::<S>())
+        let mut catching_up = leader.progress.iter().filter(|progress| progress.catch_up.is_active());
+        catching_up.any(|progress| !only_with_snapshot || progress.awaits_chunks::<S>())
     }
 
     pub(crate) fn take_abandoned_fill(&mut self) -> Option<AbandonedFill> {
         self.retention.get_mut()?.abandoned.remove(0)
     }
 
-    /// The next entry to request from the driver, for a follower or for an application that has `applied`
-    /// fewer than it may.
+    /// The next entry to read from the disk. The reader is a follower, or the application if it has `applied`
+    /// fewer entries than Raft has delivered.
     pub(crate) fn plan_read_entries(&mut self, applied: Index) -> Option<Index> {
         // Rule raft.older.loaded: An application gets no entry before it has loaded the snapshot.
         let is_waiting = applied < self.last_applied && self.pending_load.is_none();
         if is_waiting && self.log.is_evicted(applied.next()) {
             self.log.message_end(self.me, applied, &self.config, self.now);
         }
+
         self.log.older.get_mut()?.take_request()
     }
 
-    /// Requests the entries after `applied`, whatever was requested before.
+    /// Requests the entries after `applied`, and drops all earlier requests and pages.
     pub(crate) fn await_entries(&mut self, applied: Index) {
-        self.log.older.get_mut().into_iter().for_each(OlderEntries::drop_pages);
+        if let Some(older) = self.log.older.get_mut() {
+            older.drop_pages();
+        }
         self.log.message_end(self.me, applied, &self.config, self.now);
     }
 
-    /// Takes the requested entries from a record.
-    pub(crate) fn handle_stored_record(&mut self, now: Instant, record: &[u8]) -> Result<(), Malformed> {
+    /// Adds the entries in a record that the driver has read to the pages that wait for them.
+    pub(crate) fn handle_stored_record(&mut self, now: Instant, bytes: &[u8]) -> Result<(), Malformed> {
         self.advance_clock(now);
-        let others = self.other_peers();
+        let followers = self.other_peers();
         let Some(older) = self.log.older.get_mut() else { return Ok(()) };
-        let Some((mut index, entries)) =
-            decode_record::<C, S>(record).map(|record| Record::entries(&record))?
-        else {
-            return Ok(());
-        };
+        let record = decode_record::<C, S>(bytes)?;
+        let Some((mut index, entries)) = record.entries() else { return Ok(()) };
+
         entries.for_each(|entry| {
             index = index.next();
             older.on_read(index, entry, self.config.inflight_bytes);
         });
+
         if matches!(self.state, RoleState::Leader(_)) {
-            self.peers_due = self.peers_due.union(others);
+            self.peers_due = self.peers_due.union(followers);
         }
         Ok(())
     }

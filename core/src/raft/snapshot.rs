@@ -1,15 +1,15 @@
-//! Snapshots (Raft 7). The driver stores their contents; the machine holds one incoming and one outgoing
-//! chunk.
+//! Snapshot transfer (Raft 7). The driver stores the snapshots. The machine holds only one incoming and one
+//! outgoing chunk.
 //!
-//! The leader requests a chunk from its driver and sends it. When the follower reports that it is durable,
-//! the next one follows. The follower always reports how many bytes it has. So a transfer resumes after lost
-//! messages, a restart or a change of leader. The leader repeats a chunk when the follower rejects an empty
-//! append that was sent after it.
+//! The leader reads a chunk through its driver, and sends it. The next chunk follows when the follower
+//! reports that this one is durable. Every report states how many bytes the follower has, so a transfer
+//! resumes after lost messages, a restart or a change of leader. The leader repeats a chunk when the follower
+//! rejects an empty append that was sent after that chunk.
 //!
-//! Equal states need not have equal bytes, so only a transfer with the same digest resumes. The follower
-//! computes the digest of what it receives, and saves the last chunk only if that matches. So a complete
-//! snapshot in a store is a checked one. After a restart, the follower first reads the stored part back to
-//! continue the digest.
+//! Two nodes may serialize the same state differently, so a transfer resumes only if the digests are equal.
+//! The follower computes the digest of the bytes that it receives, and saves the last chunk only if the
+//! result matches. Every complete snapshot in a store has thus been checked. After a restart, the follower
+//! first reads the stored part back, to recompute the digest so far.
 
 use super::message::{Message, Round};
 use super::output::{EventPlan, MessagePlan};
@@ -25,18 +25,22 @@ use crate::{Command, Instant, NodeId, Position, RestoreError, SnapshotId, Space,
 #[derive(Debug)]
 pub(super) struct IncomingSnapshot<S: Space> {
     pub(super) id: SnapshotId,
-    /// The latest chunk and its position. Empty after a restart, when `offset` is the number of stored bytes.
+    /// The latest chunk, which starts at `offset`. After a restart it is empty, and `offset` is the number of
+    /// stored bytes.
     pub(super) chunk: S::Chunk,
     pub(super) offset: u64,
+    /// `poll` has returned the record of the chunk.
     pub(super) is_chunk_saved: bool,
+    /// The chunk is durable once this epoch is.
     epoch: Epoch,
-    /// Size and digest of the first received bytes. It lags only after a restart.
+    /// Size and digest of the bytes that were hashed so far. After a restart, these are fewer than the
+    /// received ones.
     checked: SnapshotId,
-    /// The driver has to read the stored bytes after those.
+    /// The driver has to read back stored bytes that are not hashed yet.
     is_read_due: bool,
     /// The term of the leader that sent the first chunk. Unknown after a restart.
     sender_term: Option<Term>,
-    /// A chunk has arrived since a checkpoint was last put off.
+    /// A chunk has arrived since the last call of `take_transfer_progress`.
     has_advanced: bool,
 }
 
@@ -57,18 +61,22 @@ impl<S: Space> IncomingSnapshot<S> {
         }
     }
 
-    /// Returns true if the chunks of this snapshot from the leader of `term` fit to the received ones.
+    /// Returns true if chunks of `snapshot` from the leader of `term` continue the received ones.
     fn is_continued_by(&self, snapshot: SnapshotId, term: Term) -> bool {
         let is_complete = self.received_bytes() == snapshot.size_bytes;
-        // Rule raft.snapshot.sender: Without a digest, only the chunks of one leader are known to fit
-        // together.
-        self.id == snapshot && (snapshot.has_digest() || is_complete || self.sender_term == Some(term))
+        self.id == snapshot
+            // Two leaders may serialize the same state differently, and a mix of their chunks would be
+            // corrupt.
+            // Rule raft.snapshot.sender: Without a digest, only the chunks of one leader are known to fit
+            // together.
+            && (snapshot.has_digest() || is_complete || self.sender_term == Some(term))
     }
 
-    /// The position and the length of the next stored bytes that the digest lacks.
+    /// The offset and the length of the next stored bytes that are not hashed yet.
     fn unchecked_chunk(&self) -> Option<(u64, usize)> {
-        let (offset, len) = (self.checked.size_bytes, self.received_bytes() - self.checked.size_bytes);
-        (len > 0).then_some((offset, len.min(S::CHUNK as u64) as usize))
+        let offset = self.checked.size_bytes;
+        let unchecked_bytes = self.received_bytes() - offset;
+        (unchecked_bytes > 0).then_some((offset, unchecked_bytes.min(S::CHUNK as u64) as usize))
     }
 
     /// Number of received bytes.
@@ -100,7 +108,8 @@ pub(super) struct OutgoingChunk<S: Space> {
 /// A snapshot that the application must load before it receives more entries.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum PendingLoad {
-    /// The store of this node has it. If it `lacks_state`, the node needs one from a leader afterwards.
+    /// The snapshot is in this node's store. With `lacks_state`, the node afterwards still needs a snapshot
+    /// with the application's state from a leader.
     Stored { snapshot: SnapshotId, is_due: bool, lacks_state: bool },
     /// The application has lost its state, and a leader has to send the snapshot.
     Requested,
@@ -109,83 +118,108 @@ pub(super) enum PendingLoad {
 impl<C: Command, S: Space> Raft<C, S> {
     /// Returns true if a snapshot is being received, and has advanced since the last call.
     pub(crate) fn take_transfer_progress(&mut self) -> bool {
-        S::IS_ON_HEAP && self.incoming.as_mut().is_some_and(|it| core::mem::take(&mut it.has_advanced))
+        match &mut self.incoming {
+            Some(incoming) if S::IS_ON_HEAP => core::mem::take(&mut incoming.has_advanced),
+            Some(_) | None => false,
+        }
     }
 
+    /// The receiver's side of `InstallSnapshot` (Raft, figure 13). The reply to an accepted chunk follows
+    /// when the chunk is durable.
     #[cold]
     pub(super) fn on_install_snapshot(&mut self, snapshot: SnapshotId, offset: u64, bytes: &[u8]) {
         // Rule raft.diverged.snapshot: A node notices a snapshot that contradicts a committed entry.
         if self.contradicts_commit(snapshot.last_included) {
-            return self.diverge();
+            self.diverge();
+            return;
         }
         let is_refill = self.is_refilled_by(snapshot);
         // The store has these bytes already, and must not overwrite them.
         if is_refill && self.snapshot == Some(snapshot) {
-            return self.install_snapshot(snapshot);
+            self.install_snapshot(snapshot);
+            return;
         }
         let RoleState::Follower(follower) = &mut self.state else { return };
-        // Rule raft.snapshot.stale: A snapshot that ends at or before the commit index is ignored.
+
+        // Installing a delayed snapshot would roll back a follower that is already ahead of it.
+        // Rule raft.snapshot.stale: A follower ignores a snapshot whose entries it already has.
         if !is_refill
             && (snapshot.last_included.index <= self.commit_index
                 || self.log.contains(snapshot.last_included))
         {
-            // The follower has these entries already. A snapshot covers only committed ones.
+            // A snapshot covers only committed entries.
             self.commit_index = self.commit_index.max(snapshot.last_included.index);
             follower.matched = follower.matched.max(self.commit_index);
             follower.reply_due = true;
             return;
         }
+
+        // Validate the chunk.
         follower.snapshot_reply_due = true;
         let end = offset.checked_add(bytes.len() as u64);
-        let fits = (!bytes.is_empty() || snapshot.matches(&[]))
+        let is_well_formed = (!bytes.is_empty() || snapshot.matches(&[]))
             && bytes.len() <= S::CHUNK
             && end.is_some_and(|end| end <= snapshot.size_bytes);
-        if !fits || snapshot.last_included.term > self.term {
+        if !is_well_formed || snapshot.last_included.term > self.term {
             self.counters.invalid_messages += 1;
             return;
         }
         if !self.ledger.is_durable(self.checkpoint_epoch) {
-            // The checkpoint would delete this chunk together with obsolete snapshots. The leader sends it
-            // again.
+            // The pending checkpoint would delete this chunk together with obsolete snapshots. The leader
+            // will send the chunk again.
             follower.snapshot_reply_due = false;
             return;
         }
-        // Rule raft.snapshot.newer: A leader's snapshots only advance, so a chunk of an earlier one is late.
-        let is_newer = |at: Position| at.term == self.term && at.index > snapshot.last_included.index;
+
+        // Continue the current transfer, or replace it with a new one. A leader's snapshots only advance, so
+        // a chunk of an earlier snapshot is a delayed message.
+        // Rule raft.snapshot.newer: A delayed chunk does not abort the transfer of a later snapshot.
+        let is_newer = |end: Position| end.term == self.term && end.index > snapshot.last_included.index;
         self.incoming.take_if(|incoming| {
             !incoming.is_continued_by(snapshot, self.term) && !is_newer(incoming.id.last_included)
         });
         let incoming = self.incoming.get_or_insert_with(|| IncomingSnapshot::new(snapshot, 0, &self.ledger));
         if incoming.id == snapshot && incoming.unchecked_chunk().is_some() {
-            // The reply follows when the stored bytes are read. The leader repeats its chunk until then.
-            (incoming.is_read_due, follower.snapshot_reply_due) = (true, false);
+            // The node has restarted, and replies once it has read back the stored bytes. Until then, the
+            // leader repeats its chunk.
+            incoming.is_read_due = true;
+            follower.snapshot_reply_due = false;
             return;
         }
-        // Rule raft.snapshot.order: The chunks of a snapshot are accepted in order.
-        if incoming.id != snapshot || incoming.received_bytes() != offset || !incoming.is_chunk_saved {
-            // The chunk is out of order, or the previous one is not saved yet. Report the durable bytes, so
-            // that the leader continues from there. If a chunk is still being written, the report follows
-            // when it is durable: reporting twice would request the next chunk twice.
+
+        let is_next_chunk = incoming.id == snapshot
+            // Rule raft.snapshot.order: The chunks of a snapshot are accepted in order.
+            && incoming.received_bytes() == offset;
+        if !is_next_chunk || !incoming.is_chunk_saved {
+            // Report the durable bytes, so that the leader continues from there. If a chunk is still being
+            // written, its receipt triggers the report. Two reports would request the next chunk twice.
             follower.snapshot_reply_due = incoming.is_durable(&self.ledger);
             return;
         }
+
         let checked = incoming.checked.followed_by(bytes);
-        let is_last = checked.size_bytes == snapshot.size_bytes;
-        // Rule raft.snapshot.digest: A snapshot that does not match its digest is never completed, but
-        // received again.
-        if is_last && snapshot.has_digest() && checked.digest != snapshot.digest {
+        let is_last_chunk = checked.size_bytes == snapshot.size_bytes;
+        // Rule raft.snapshot.digest: A snapshot that does not match its digest is never completed. Its
+        // transfer starts again.
+        if is_last_chunk && snapshot.has_digest() && checked.digest != snapshot.digest {
             self.counters.damaged_snapshots += 1;
             *incoming = IncomingSnapshot::new(snapshot, 0, &self.ledger);
             return;
         }
-        (incoming.offset, incoming.checked, incoming.sender_term) = (offset, checked, Some(self.term));
+
+        // Accept the chunk, and schedule its record.
+        incoming.offset = offset;
+        incoming.checked = checked;
+        incoming.sender_term = Some(self.term);
         incoming.chunk = S::Chunk::from_items(bytes.iter().copied());
-        (incoming.is_chunk_saved, incoming.has_advanced) = (false, S::IS_ON_HEAP);
+        incoming.is_chunk_saved = false;
+        incoming.has_advanced = S::IS_ON_HEAP;
         incoming.epoch = self.ledger.stage();
         follower.snapshot_reply_due = false;
     }
 
-    /// After a receipt: reports the durable bytes, and installs a complete snapshot.
+    /// Runs after each receipt. Reports the progress of the incoming snapshot, or installs it if it is
+    /// complete.
     pub(super) fn on_chunk_durable(&mut self) {
         if self.incoming.as_ref().is_some_and(|incoming| self.is_obsolete(incoming.id)) {
             self.incoming = None;
@@ -194,6 +228,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         else {
             return;
         };
+
         let snapshot = incoming.id;
         if incoming.received_bytes() == snapshot.size_bytes {
             self.install_snapshot(snapshot);
@@ -202,7 +237,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
-    /// Returns true if the log has caught up with a snapshot, and the state does not need it.
+    /// Returns true if the commit index has reached the end of a snapshot, and no refill needs that snapshot.
     fn is_obsolete(&self, snapshot: SnapshotId) -> bool {
         snapshot.last_included.index <= self.commit_index && !self.is_refilled_by(snapshot)
     }
@@ -214,6 +249,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         if self.is_obsolete(snapshot) {
             return;
         }
+
+        // If the log has the snapshot's last entry, the entries after it stay. Otherwise the whole log is
+        // discarded.
         if !self.log.contains(snapshot.last_included) {
             self.log.reset(snapshot.last_included);
         // Rule raft.snapshot.evicted: The entries on the disk stay if they follow the snapshot.
@@ -221,16 +259,19 @@ impl<C: Command, S: Space> Raft<C, S> {
             self.log.compact(snapshot.last_included, (0, 0));
             self.log.forget_older();
         }
-        (self.snapshot, self.withholds_snapshot) = (Some(snapshot), false);
-        // Rule raft.refill.kept: The commit index does not go back to the end of a copy of the state.
+        self.snapshot = Some(snapshot);
+        self.withholds_snapshot = false;
+
+        // Rule raft.refill.kept: A refill does not move the commit index back to the end of its snapshot.
         if !self.lacks_state() || snapshot.last_included.index > self.commit_index {
             self.commit_index = snapshot.last_included.index;
         }
         self.last_applied = snapshot.last_included.index;
         self.request_snapshot_load(snapshot);
         self.stage_checkpoint();
-        // Rule raft.members.installed: A candidate that installs a snapshot gives up, since it does not know
-        // the voters.
+
+        // The snapshot may name other voters, which the node learns only when the application has loaded it.
+        // Rule raft.members.installed: A candidate that installs a snapshot abandons its election.
         if matches!(self.state, RoleState::Candidate(_)) {
             self.become_follower(self.term, None);
         }
@@ -242,8 +283,10 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     pub(super) fn request_snapshot_load(&mut self, snapshot: SnapshotId) {
         self.pending_load = Some(PendingLoad::Stored { snapshot, is_due: true, lacks_state: false });
-        // Rule raft.members.base: Changes apply only to the members that precede them, which the snapshot
-        // contains.
+        // The changes in the log now apply to the members in the new snapshot. Applied to the old base, they
+        // would yield a configuration that never existed.
+        // Rule raft.members.base: A node forgets the members at the start of its log until it has loaded the
+        // snapshot.
         self.base_members.clear();
         self.heartbeat_at = self.now.after_micros(self.config.heartbeat_interval_micros());
     }
@@ -269,8 +312,10 @@ impl<C: Command, S: Space> Raft<C, S> {
         if !self.awaits_snapshot_load(snapshot) {
             return Ok(false);
         }
+
         self.on_members_loaded(members)?;
-        (self.pending_load, self.status_due) = (self.lacks_state().then_some(PendingLoad::Requested), true);
+        self.pending_load = self.lacks_state().then_some(PendingLoad::Requested);
+        self.status_due = true;
         Ok(true)
     }
 
@@ -286,23 +331,27 @@ impl<C: Command, S: Space> Raft<C, S> {
         let RoleState::Leader(leader) = &mut self.state else { return };
         leader.recently_active.insert(from);
         let Some(progress) = leader.progress.get_mut(from) else { return };
-        // The chunk of an earlier snapshot counts too, or a slow follower could miss each later one.
+
+        // A report for an earlier snapshot counts as progress too. Otherwise a slow follower could miss one
+        // snapshot after another.
         if self.retention.get().is_some()
             && progress.transfer::<S>().is_some_and(|sent| sent != (snapshot, offset))
         {
             progress.catch_up = CatchUp::RENEWED;
         }
+
         if let Some((current, received_bytes)) = progress.transfer_mut::<S>()
             && *current == snapshot
             && offset < snapshot.size_bytes
-            // The answer to a duplicate does not request the next chunk a second time.
+            // The reply to a duplicate chunk must not request the next chunk a second time.
             && offset != *received_bytes
         {
             *received_bytes = offset;
-            // A follower that stores the chunks of a snapshot makes progress.
+            // A follower that stores chunks is not stalled, although it acknowledges no entries.
             progress.backlog.heartbeats = 0;
             leader.chunk_reads_due.insert(from);
         }
+
         self.on_round_reply(from, round);
     }
 
@@ -318,12 +367,16 @@ impl<C: Command, S: Space> Raft<C, S> {
     ) {
         self.advance_clock(now);
         if to == self.config.id {
-            return self.on_stored_chunk(snapshot, offset, bytes);
+            self.on_stored_chunk(snapshot, offset, bytes);
+            return;
         }
+
         let Some(to) = self.peer_index(to) else { return };
         let RoleState::Leader(leader) = &mut self.state else { return };
         let Some(progress) = leader.progress.get(to) else { return };
         let is_wanted = progress.transfer::<S>() == Some((snapshot, offset));
+
+        // All followers share one outgoing chunk. If it is in use, this chunk is read again later.
         let is_slot_free = self.outgoing.as_ref().is_none_or(|outgoing| {
             outgoing.is_sent
                 || outgoing.to == to
@@ -337,34 +390,40 @@ impl<C: Command, S: Space> Raft<C, S> {
             leader.chunk_reads_due.insert(to);
             return;
         }
+
         let bytes = S::Chunk::from_items(bytes.iter().copied());
         self.outgoing = Some(OutgoingChunk { to, snapshot, offset, bytes, is_sent: false });
         self.peers_due.insert(to);
     }
 
-    /// Continues the digest with bytes that were received before a restart. After the last ones, the transfer
-    /// resumes.
+    /// Hashes bytes that were received before a restart. The transfer resumes after the last of them.
     fn on_stored_chunk(&mut self, snapshot: SnapshotId, offset: u64, bytes: &[u8]) {
         let Some(incoming) = &mut self.incoming else { return };
         if incoming.id != snapshot || incoming.unchecked_chunk() != Some((offset, bytes.len())) {
             return;
         }
+
         incoming.checked = incoming.checked.followed_by(bytes);
         incoming.is_read_due = incoming.unchecked_chunk().is_some();
+
         if let RoleState::Follower(follower) = &mut self.state
-            && let Some(leader) = follower.leader.filter(|_| !incoming.is_read_due)
+            && let Some(leader) = follower.leader
+            && !incoming.is_read_due
         {
             follower.snapshot_reply_due = true;
             self.peers_due.insert(leader);
         }
     }
 
+    /// The message with the outgoing chunk, if that chunk is for this follower and its transfer still runs.
     pub(super) fn plan_install_snapshot(&mut self, to: usize) -> Option<MessagePlan> {
         let outgoing = self.outgoing.as_mut().filter(|outgoing| outgoing.to == to && !outgoing.is_sent)?;
         let RoleState::Leader(leader) = &mut self.state else { return None };
+
         leader.start_chunk_round(to);
         let progress = leader.progress.get_mut(to)?;
         outgoing.is_sent = true;
+
         let is_current = progress.transfer::<S>().is_some_and(|(snapshot, _)| snapshot == outgoing.snapshot);
         if self.retention.get().is_some() && is_current && progress.catch_up == CatchUp::NONE {
             progress.catch_up = CatchUp::RENEWED;
@@ -398,27 +457,32 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     /// The next chunk to request from the driver.
     pub(super) fn plan_read_snapshot(&mut self) -> Option<EventPlan> {
+        // A follower reads back what it had received before a restart.
         if let Some(incoming) = &mut self.incoming
-            && core::mem::take(&mut incoming.is_read_due)
-            && let Some((offset, len)) = incoming.unchecked_chunk()
+            && incoming.is_read_due
         {
-            return Some(EventPlan::ReadSnapshot { to: self.config.id, snapshot: incoming.id, offset, len });
+            incoming.is_read_due = false;
+            if let Some((offset, len)) = incoming.unchecked_chunk() {
+                let snapshot = incoming.id;
+                return Some(EventPlan::ReadSnapshot { to: self.config.id, snapshot, offset, len });
+            }
         }
+
+        // A leader reads the next chunk for a follower.
         let RoleState::Leader(leader) = &mut self.state else { return None };
-        while let Some(to) = leader.chunk_reads_due.next_wrapping(self.next_peer) {
-            leader.chunk_reads_due.remove(to);
-            if let Some((snapshot, received_bytes)) =
-                leader.progress.get(to).and_then(Progress::transfer::<S>)
-                && let Some(node) = self.members.get(to).map(|peer| peer.id)
+        while let Some(peer) = leader.chunk_reads_due.next_wrapping(self.next_peer) {
+            leader.chunk_reads_due.remove(peer);
+            if let Some((snapshot, offset)) = leader.progress.get(peer).and_then(Progress::transfer::<S>)
+                && let Some(member) = self.members.get(peer)
             {
-                let len = (snapshot.size_bytes - received_bytes).min(S::CHUNK as u64) as usize;
-                return Some(EventPlan::ReadSnapshot { to: node, snapshot, offset: received_bytes, len });
+                let len = (snapshot.size_bytes - offset).min(S::CHUNK as u64) as usize;
+                return Some(EventPlan::ReadSnapshot { to: member.id, snapshot, offset, len });
             }
         }
         None
     }
 
-    /// Repeats the requests for the chunks that followers still miss, unless a follower is silent.
+    /// Requests the current chunk of each transfer again, except for silent followers.
     pub(super) fn retry_chunk_reads(&mut self) {
         let RoleState::Leader(leader) = &mut self.state else { return };
         let active = leader.active_peers();
@@ -439,9 +503,10 @@ impl<C: Command, S: Space> Raft<C, S> {
     pub(super) fn plan_load_snapshot(&mut self) -> Option<EventPlan> {
         match self.pending_load.as_mut()? {
             PendingLoad::Stored { snapshot, is_due, .. } => {
-                core::mem::take(is_due).then_some(EventPlan::LoadSnapshot { snapshot: *snapshot })
+                let was_due = core::mem::take(is_due);
+                was_due.then_some(EventPlan::LoadSnapshot { snapshot: *snapshot })
             }
-            // After a restart, the node reads back the part of the copy that it has.
+            // After a restart during a refill, the node reads back the part that it has received.
             PendingLoad::Requested if S::IS_ON_HEAP => self.plan_read_snapshot(),
             PendingLoad::Requested => None,
         }
