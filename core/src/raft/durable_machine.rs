@@ -32,12 +32,14 @@ impl<C: Command, S: Space> DurableMachine for Raft<C, S> {
         seed: u64,
         stored: StoredState<'_, impl Records>,
     ) -> Result<(), RestoreError> {
-        let mut count = 0;
         self.config.validate()?;
+
+        let mut count = 0;
         stored.records.try_for_each_record(|bytes| {
             count += 1;
             self.replay(decode_record::<C, S>(bytes)?)
         })?;
+
         self.start_incarnation(seed, count, stored.snapshots)
     }
 
@@ -54,8 +56,8 @@ impl<C: Command, S: Space> DurableMachine for Raft<C, S> {
     }
 
     fn is_urgent(message: &Message<'_, C>) -> bool {
-        // Rule raft.urgent: Entries, chunks and the empty appends behind them keep their order. Nothing else
-        // waits for them.
+        // Rule raft.urgent: Appends and snapshot chunks keep their order. All other messages may overtake
+        // them.
         !matches!(message, Message::AppendEntries { .. } | Message::InstallSnapshot { .. })
     }
 
@@ -108,19 +110,19 @@ impl<C: Command, S: Space> DurableMachine for Raft<C, S> {
         result: SnapshotResult<'_>,
     ) -> Result<(), RestoreError> {
         match result {
-            // This driver could not load the snapshot, so it does not replace the log.
+            // A snapshot without members could not be loaded again, so it must not replace the log.
             SnapshotResult::Written(_) if S::MEMBERSHIP_CHANGES => return Err(MEMBERS_MISSING),
             SnapshotResult::Written(snapshot) => {
                 // A refused compaction means that a later snapshot exists.
                 let _ = crate::Machine::request(self, now, super::Request::Compact(snapshot));
             }
-            // Raft alone never requests a snapshot: the application decides when to write one. Its
-            // log is in memory.
+            // Neither occurs with bare Raft: it never requests a snapshot, and its log is in memory.
             SnapshotResult::Abandoned(_) | SnapshotResult::Entries { .. } => {}
             SnapshotResult::Read { to, snapshot, offset, bytes } => {
                 self.handle_snapshot_chunk(now, to, snapshot, offset, bytes)
             }
-            // The bytes are the application's, so this fails if the members can change.
+            // Raft cannot find the members in the application's bytes, so this fails if the members can
+            // change.
             SnapshotResult::Loaded { snapshot, .. } => {
                 self.handle_snapshot_loaded(now, snapshot, &[])?;
             }
@@ -142,8 +144,10 @@ fn encode_message<C: Serialize, S: Space>(
             encode_numbers(&[1, term, granted.into(), pre_vote.into()], sink)
         }
         Message::AppendEntries { prev_log, entries, leader_commit, round, reply_now, .. } => {
-            let (prev, commit) = ([prev_log.term.get(), prev_log.index.get()], leader_commit.get());
-            encode_numbers(&[2, term, prev[0], prev[1], commit, round.0, reply_now.into()], sink)?;
+            let prev_term = prev_log.term.get();
+            let prev_index = prev_log.index.get();
+            let commit = leader_commit.get();
+            encode_numbers(&[2, term, prev_term, prev_index, commit, round.0, reply_now.into()], sink)?;
             encode_batch(&entries, sink)
         }
         Message::AppendEntriesReply { matched, round, .. } => {
@@ -182,7 +186,7 @@ fn encode_message<C: Serialize, S: Space>(
         Message::RequestSnapshot { applied, round, .. } => {
             encode_numbers(&[13, term, applied.term.get(), applied.index.get(), round.0], sink)
         }
-        // A node never sends the message of a part that it lacks.
+        // Messages of disabled features are never sent.
         Message::ReadIndex { .. } | Message::ReadIndexReply { .. } | Message::TimeoutNow { .. } => {
             Err(BufferFull)
         }
@@ -195,12 +199,15 @@ const NUMERIC_FIELDS: [u8; 14] = [4, 3, 6, 3, 5, 1, 2, 2, 2, 3, 2, 7, 5, 4];
 fn decode_message<C: DeserializeOwned, S: Space>(mut bytes: &[u8]) -> Result<Message<'_, C>, Malformed> {
     let input = &mut bytes;
     let tag = decode::<u8>(input)?;
+
+    // A single decoder reads the leading numbers of all messages. The tag determines what they mean.
     let mut fields = [0; 7];
     let count = NUMERIC_FIELDS.get(usize::from(tag)).ok_or(Malformed::Content)?;
     decode_into(fields.get_mut(..usize::from(*count)).unwrap_or_default(), input)?;
     let [term, a, b, c, d, e, f] = fields;
     let micros = |number| u32::try_from(number).map_err(|_| Malformed::Content);
     let term = Term::new(term);
+
     let message = match tag {
         0 => {
             let campaign = match c {
@@ -227,11 +234,13 @@ fn decode_message<C: DeserializeOwned, S: Space>(mut bytes: &[u8]) -> Result<Mes
         }
         5 => Message::HigherTerm { term },
         6 => {
-            let (snapshot, offset) = (decode_snapshot_id(input)?, decode(input)?);
+            let snapshot = decode_snapshot_id(input)?;
+            let offset = decode(input)?;
             Message::InstallSnapshot { term, round: Round(a), snapshot, offset, bytes: decode(input)? }
         }
         7 => {
-            let (snapshot, offset) = (decode_snapshot_id(input)?, decode(input)?);
+            let snapshot = decode_snapshot_id(input)?;
+            let offset = decode(input)?;
             Message::InstallSnapshotReply { term, round: Round(a), snapshot, offset }
         }
         8 if S::READS => Message::ReadIndex { term, id: a },
@@ -255,6 +264,7 @@ fn decode_message<C: DeserializeOwned, S: Space>(mut bytes: &[u8]) -> Result<Mes
         13 => Message::RequestSnapshot { term, applied: position(a, b), round: Round(c) },
         _ => return Err(Malformed::Content),
     };
+
     if bytes.is_empty() { Ok(message) } else { Err(Malformed::Trailing) }
 }
 
@@ -285,7 +295,9 @@ fn encode_record<C: Serialize, S: Space>(
         }
         Record::Checkpoint { term, vote, snapshot, entries } => {
             encode(&(2_u8, term, vote, snapshot.is_some()), sink)?;
-            snapshot.map_or(Ok(()), |snapshot| encode_snapshot_id(snapshot, sink))?;
+            if let Some(snapshot) = snapshot {
+                encode_snapshot_id(*snapshot, sink)?;
+            }
             encode_batch(entries, sink)
         }
         Record::SnapshotChunk { snapshot, offset, bytes } => {
@@ -303,7 +315,7 @@ fn encode_record<C: Serialize, S: Space>(
             encode_batch(spans, sink)?;
             encode_batch(entries, sink)
         }
-        // A chip has no code for it.
+        // Only a node on the heap writes partial checkpoints.
         Record::PartialCheckpoint { .. } => Err(BufferFull),
     }
 }
@@ -317,6 +329,7 @@ pub(super) fn decode_record<C: DeserializeOwned, S: Space>(
     if version != VERSION {
         return Err(Malformed::Version(version));
     }
+
     let record = match decode::<u8>(input)? {
         0 => {
             let (term, vote) = decode(input)?;
@@ -325,20 +338,24 @@ pub(super) fn decode_record<C: DeserializeOwned, S: Space>(
         1 => Record::Append { after: decode(input)?, commit: decode(input)?, entries: decode_batch(input)? },
         2 => {
             let (term, vote, has_snapshot): (_, _, bool) = decode(input)?;
-            let snapshot = has_snapshot.then(|| decode_snapshot_id(input)).transpose()?;
+            let snapshot = if has_snapshot { Some(decode_snapshot_id(input)?) } else { None };
             Record::Checkpoint { term, vote, snapshot, entries: decode_batch(input)? }
         }
         3 => {
-            let (snapshot, [offset]) = (decode_snapshot_id(input)?, decode_numbers(input)?);
+            let snapshot = decode_snapshot_id(input)?;
+            let [offset] = decode_numbers(input)?;
             Record::SnapshotChunk { snapshot, offset, bytes: decode(input)? }
         }
         4 if S::IS_ON_HEAP => {
-            let ((term, vote), snapshot, snapshots_from) =
-                (decode(input)?, decode_batch(input)?, decode(input)?);
-            let (spans, entries) = (decode_batch(input)?, decode_batch(input)?);
+            let (term, vote) = decode(input)?;
+            let snapshot = decode_batch(input)?;
+            let snapshots_from = decode(input)?;
+            let spans = decode_batch(input)?;
+            let entries = decode_batch(input)?;
             Record::PartialCheckpoint { term, vote, snapshot, snapshots_from, spans, entries }
         }
         _ => return Err(Malformed::Content),
     };
+
     if bytes.is_empty() { Ok(record) } else { Err(Malformed::Trailing) }
 }

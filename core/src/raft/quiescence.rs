@@ -1,7 +1,8 @@
 //! Quiescence: when a Raft group has nothing to do, and how it resumes.
 
 use super::output::RaftPlan;
-use super::role::{Follower, RoleState, Transfer};
+use super::progress::Progress;
+use super::role::{Follower, Leader, RoleState, Transfer};
 use super::{Message, Raft};
 use crate::quorum::NodeSet;
 use crate::space::List;
@@ -10,7 +11,7 @@ use crate::{Command, Instant, NodeId, Position, Space, Term};
 /// The state in which a group is quiescent. Nodes with equal states have equal logs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QuiescentState {
-    /// The leader.
+    /// ID of the group's leader.
     pub leader: NodeId,
     /// The leader's term.
     pub term: Term,
@@ -26,31 +27,44 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
+    /// The state in which this node could quiesce, or `None` if it has work left. A leader does not wait for
+    /// `absent` nodes.
     pub(crate) fn quiescent_state(&self, absent: &dyn Fn(NodeId) -> bool) -> Option<QuiescentState> {
         let last = self.log.last();
         // Rule quiesce.applied: A node quiesces only after it applies all entries.
-        let is_idle = self.last_applied == last.index
+        let has_applied_all = self.last_applied == last.index;
+        let is_idle = has_applied_all
             && !self.is_changing_members()
             && self.peers_due.is_empty()
             && self.peers_gated.is_empty()
             && !self.status_due
             && self.pending_load.is_none()
-            // The log has passed an older partial snapshot, so the rest of it is not needed.
+            // A partial snapshot does not count once the commit index has passed it.
             && self.incoming.as_ref().is_none_or(|part| part.id.last_included.index <= self.commit_index)
             // Rule quiesce.reads: A node with pending reads does not quiesce.
             && self.reads.is_idle();
-        let leader = self.leader().filter(|_| is_idle && self.is_caught_up(absent))?;
+
+        let leader = self.leader()?;
+        if !is_idle || !self.is_caught_up(absent) {
+            return None;
+        }
         Some(QuiescentState { leader: self.peer_id(leader)?, term: self.term, last })
     }
 
+    /// Returns true if a quiescent group has to wake up for this message. A late heartbeat reply is the only
+    /// exception.
     pub(crate) fn wakes(&self, message: &Message<'_, C>) -> bool {
         !matches!(*message, Message::HeartbeatReply { term, .. } if term <= self.term)
     }
 
+    /// Restarts the timers after quiescence. `leader_heard_at` is the last sign of life from the leader's
+    /// node.
     pub(crate) fn resume(&mut self, now: Instant, leader_heard_at: Instant) {
         self.advance_clock(now);
         self.heartbeat_at = self.now.after_micros(self.config.heartbeat_interval_micros());
+
         let is_round_trip_old = self.has_aged(self.election_timer.started_at);
+        // The election timer has long expired, so every wake-up would otherwise start an election.
         // Rule quiesce.resume.follower: A follower that wakes up gives its leader time to send a heartbeat.
         self.election_timer.started_at = self.election_timer.started_at.max(leader_heard_at);
         // Rule quiesce.resume.timeout: A node that wakes up does not count samples that have aged meanwhile.
@@ -60,10 +74,12 @@ impl<C: Command, S: Space> Raft<C, S> {
         if is_round_trip_old && leader_heard_at < self.now {
             self.shorten_election_timer();
         }
-        let farthest = self.other_voters().iter().map(|at| self.timeout_micros_with(at)).max();
+
+        let farthest = self.other_voters().iter().map(|peer| self.timeout_micros_with(peer)).max();
         // Rule quiesce.resume.far: A leader that wakes up waits for its farthest voter, since nearer ones may
-        // be gone.
+        // have failed.
         let timeout_micros = self.timing.timeout_micros.max(farthest.unwrap_or(0));
+
         // Rule quiesce.resume.reply: A follower that wakes up wakes its leader, whose heartbeats it now
         // needs.
         if let RoleState::Follower(Follower { leader: Some(leader), wake_due, .. }) = &mut self.state {
@@ -71,9 +87,11 @@ impl<C: Command, S: Space> Raft<C, S> {
             self.peers_due.insert(*leader);
         }
         if let RoleState::Leader(leader) = &mut self.state {
-            (leader.recently_active, leader.silent, leader.refusals) = Default::default();
-            // Rule quiesce.resume.active: A leader that wakes up counts on no peer before it has heard it
-            // again.
+            leader.recently_active = NodeSet::EMPTY;
+            leader.silent = NodeSet::EMPTY;
+            leader.refusals = NodeSet::EMPTY;
+            // Rule quiesce.resume.active: A leader that wakes up counts no peer as active until that peer
+            // replies again.
             leader.previously_active = NodeSet::EMPTY;
             // Rule quiesce.resume.leader: A leader that wakes up has an election timeout to hear from a
             // quorum.
@@ -81,73 +99,86 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
-    /// Ends the wait for the leader as if the election timeout were the shortest one. The election keeps its
-    /// timeouts, since the network may still be as slow.
+    /// Makes the running timer expire as if the election timeout were the shortest one. The election itself
+    /// keeps the longer timeout, because the network may still be slow.
     fn shorten_election_timer(&mut self) {
         let shortest_micros = self.timeout_micros_for(0, 0);
-        let (timer, timeout_micros) = (&mut self.election_timer, self.timing.timeout_micros);
+        let timeout_micros = self.timing.timeout_micros;
         let growth_micros = timeout_micros.saturating_sub(shortest_micros);
+
+        let timer = &mut self.election_timer;
         timer.started_at = Instant::from_micros(timer.started_at.as_micros().saturating_sub(growth_micros));
         timer.timeout_micros = timeout_micros.saturating_add(self.rng.below(shortest_micros));
     }
 
+    /// Frees the memory that a quiescent group does not need.
     pub(crate) fn shrink_to_fit(&mut self) {
         // A peer that misses a chunk requests it again.
         self.outgoing = None;
         self.incoming = None;
         self.log.shrink_to_fit();
         self.pending_replies.shrink_to_fit();
+
         if let RoleState::Leader(leader) = &mut self.state {
-            // Rule quiesce.fill: A quiescent group counts no timeouts, so it gives up the fill of an absent
-            // node.
-            leader.progress.iter_mut().for_each(|progress| progress.catch_up.give_up());
+            // A quiescent group counts no timeouts, so it would retain the entries for an absent node
+            // forever.
+            // Rule quiesce.fill: A leader that quiesces gives up all catch-ups.
+            for progress in leader.progress.iter_mut() {
+                progress.catch_up.give_up();
+            }
             leader.progress.shrink_to_fit();
         }
     }
 
-    /// A leader is caught up if all present followers hold its log and know the commit index. A follower is
-    /// caught up if it owes the leader no reply; only the leader knows whether their logs are equal.
+    /// Returns true if this node has nothing left to send. A follower only checks that it owes no reply,
+    /// because only the leader knows whether their logs are equal.
     fn is_caught_up(&self, absent: &dyn Fn(NodeId) -> bool) -> bool {
-        let last = self.log.last().index;
         match &self.state {
             RoleState::Candidate(_) => false,
             RoleState::Follower(follower) => {
                 !follower.reply_due && !follower.snapshot_reply_due && follower.conflict.is_none()
             }
-            RoleState::Leader(leader) => {
-                let mut present = self.other_peers();
-                present
-                    .iter()
-                    .filter(|&at| self.peer_id(at).is_some_and(absent))
-                    .for_each(|at| present.remove(at));
-                let is_peer_caught_up = |progress: &super::progress::Progress| {
-                    // Rule quiesce.followers: A leader quiesces once its followers hold all entries and know
-                    // the commit index.
-                    let is_matched = progress.matched == last && progress.sent_commit == self.commit_index;
-                    // A follower repeats its request for a copy only in answer to a heartbeat.
-                    is_matched
-                        && !progress.lacks_state::<S>()
-                        && !progress.heartbeat_due
-                        && progress.pending_read.is_none()
-                };
-                let mut followers = present.iter().filter_map(|at| leader.progress.get(at));
-                let all_caught_up = followers.all(is_peer_caught_up);
-                present.insert(self.me);
-                !leader.round_due
-                    && leader.transfer == Transfer::Inactive
-                    && all_caught_up
-                    // A group does not keep a timeout that a passing delay has raised.
-                    && !self.timing.is_shrinking
-                    // A leader that waits for its disk does not quiesce, so that it hands over.
-                    && !self.stalls.waits_for_disk
-                    // Rule quiesce.former: A leader quiesces after removed nodes have learned of their
-                    // removal, or stopped to answer.
-                    && !self.has_former_replicas()
-                    // Rule quiesce.quorum: A leader without a quorum does not quiesce, so that it steps down
-                    // (thesis 6.2).
-                    && self.quorum.is_met(present)
+            RoleState::Leader(leader) => self.is_leader_caught_up(leader, absent),
+        }
+    }
+
+    fn is_leader_caught_up(&self, leader: &Leader<S>, absent: &dyn Fn(NodeId) -> bool) -> bool {
+        let mut present = self.other_peers();
+        for peer in self.other_peers().iter() {
+            if self.peer_id(peer).is_some_and(absent) {
+                present.remove(peer);
             }
         }
+        let mut followers = present.iter().filter_map(|peer| leader.progress.get(peer));
+        let are_followers_caught_up = followers.all(|progress| self.is_follower_caught_up(progress));
+        present.insert(self.me);
+
+        !leader.round_due
+            && leader.transfer == Transfer::Inactive
+            && are_followers_caught_up
+            // A quiescent group takes no samples, so it would keep a timeout that a brief delay has raised.
+            && !self.timing.is_shrinking
+            // A leader with a slow disk has to stay awake to hand over.
+            && !self.stalls.waits_for_disk
+            // Rule quiesce.former: A leader quiesces only after removed nodes have learned of their removal,
+            // or have stopped answering.
+            && !self.has_former_replicas()
+            // Rule quiesce.quorum: A leader without a quorum does not quiesce, so that it steps down
+            // (thesis 6.2).
+            && self.quorum.is_met(present)
+    }
+
+    fn is_follower_caught_up(&self, progress: &Progress) -> bool {
+        // Rule quiesce.followers: A leader quiesces once its followers hold all entries and know the commit
+        // index.
+        let is_matched =
+            progress.matched == self.log.last().index && progress.sent_commit == self.commit_index;
+
+        is_matched
+            // A refill needs heartbeats, because the follower repeats its request only in reply to them.
+            && !progress.lacks_state::<S>()
+            && !progress.heartbeat_due
+            && progress.pending_read.is_none()
     }
 }
 
@@ -179,8 +210,10 @@ mod tests {
         let voters = [1, 2, 3].map(NodeId::new);
         let config = Config::new(voters[0], &voters);
         let mut machine = Node::new(config, 7, Instant::default()).expect("valid settings");
-        let (term, round) = (Term::new(1), Round(1));
+        let term = Term::new(1);
+        let round = Round(1);
         let at = Position { term, index: Index::new(3) };
+
         deliver(
             &mut machine,
             Message::InstallSnapshot {
@@ -191,6 +224,7 @@ mod tests {
                 bytes: &[7; 9],
             },
         );
+
         let entries = [1, 2, 3].map(|command| Entry { term, content: Content::Command(command) });
         let append = |entries, prev_log, commit| {
             let reply_now = true;
@@ -209,9 +243,11 @@ mod tests {
             None,
             "the follower does not know the commit index yet"
         );
+
         deliver(&mut machine, append(Batch::empty(), at, 3));
-        assert_eq!(machine.quiescent_state(&|_| false).map(|rest| rest.last), Some(at));
+        assert_eq!(machine.quiescent_state(&|_| false).map(|state| state.last), Some(at));
         assert!(machine.incoming.is_some(), "the transfer is dropped with the next receipt");
+
         machine.shrink_to_fit();
         assert!(machine.incoming.is_none());
     }

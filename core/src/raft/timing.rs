@@ -1,16 +1,17 @@
-//! Timeouts that follow the network and the disk.
+//! Timeouts that adapt to the network and the disk.
 //!
 //! The election timeout of a node is three round trips plus two syncs, within the limits of its
-//! [`Config`](super::Config). Each node times its own syncs. The leader times its heartbeats, and passes on
-//! the round trip in which it reaches a quorum. A follower that is farther away gets its own. Without a
-//! leader nobody measures the network, so an election that fails doubles the timeout.
+//! [`Config`](super::Config). Each node times its own syncs. The leader times its heartbeats, and tells the
+//! followers the round trip in which it reaches a quorum. A follower that is farther away is told its own
+//! round trip. Without a leader nobody measures the network, so a failed election doubles the timeout.
 //!
-//! A sample ages after the longest election timeout. An old sync does not count. A round trip ages only in a
-//! quiescent group, where it then does not delay the election after the leader's node has gone silent.
+//! A sample is *old* after the longest election timeout. An old sync does not count. A round trip becomes old
+//! only in a quiescent group. It then does not delay the election that follows when the leader's node goes
+//! silent.
 //!
-//! All of this decides when a node acts, and never what it may do. Safety does not depend on it.
-//! Without [`Space::ADAPTIVE_TIMING`], only its own elections lengthen the timeout of a node, until it
-//! follows.
+//! All of this decides when a node acts, and never what it may do, so safety does not depend on it. Without
+//! [`Space::ADAPTIVE_TIMING`], only a node's own elections lengthen its timeout, and following a leader
+//! resets it.
 
 use super::Raft;
 use super::role::RoleState;
@@ -38,18 +39,18 @@ pub(super) struct Timing {
     pub(super) timeout_micros: u64,
     /// The estimate of the round trip between voters.
     pub(super) round_trip_micros: u32,
-    /// On a leader: the timeout is still much longer than its measurements require.
+    /// On a leader: the timeout is still much longer than the latest measurements require.
     pub(super) is_shrinking: bool,
     /// The time at which this node last requested votes.
     pub(super) votes_requested_at: Instant,
     /// The durations of the latest timed write, and of the one before.
     last_sync_micros: u32,
     previous_sync_micros: u32,
-    /// The end of the latest one.
+    /// When the latest timed write became durable.
     synced_at: Instant,
     /// The write that is being timed, and when it was issued.
     timed_write: Option<(Epoch, Instant)>,
-    /// The write that is timed next, if it is still pending then.
+    /// The latest write. It is timed next, if it is still pending when `timed_write` completes.
     latest_write: (Epoch, Instant),
 }
 
@@ -60,14 +61,20 @@ impl Timing {
         self.timed_write.get_or_insert(self.latest_write);
     }
 
+    /// Takes a sample if the timed write has become durable.
     pub(super) fn on_receipt(&mut self, ledger: &Ledger, now: Instant) {
-        if let Some((_, issued_at)) = self.timed_write.take_if(|(epoch, _)| ledger.is_durable(*epoch)) {
-            self.previous_sync_micros = self.last_sync_micros;
-            self.last_sync_micros = micros_between(issued_at, now);
-            self.synced_at = now;
-            // A disk is timed as long as any write is pending.
-            self.timed_write = Some(self.latest_write).filter(|(epoch, _)| !ledger.is_durable(*epoch));
+        let Some((epoch, issued_at)) = self.timed_write else { return };
+        if !ledger.is_durable(epoch) {
+            return;
         }
+
+        self.previous_sync_micros = self.last_sync_micros;
+        self.last_sync_micros = micros_between(issued_at, now);
+        self.synced_at = now;
+
+        // The disk is timed for as long as any write is pending.
+        let (latest_epoch, _) = self.latest_write;
+        self.timed_write = if ledger.is_durable(latest_epoch) { None } else { Some(self.latest_write) };
     }
 
     /// Returns true while a write is being timed.
@@ -95,7 +102,8 @@ impl Timing {
         self.round_trip_micros = (saturate(self.timeout_micros) / ROUND_TRIPS).saturating_mul(2);
     }
 
-    /// The time that a vote has taken is a measurement without a leader. It includes a sync.
+    /// Estimates the round trip from the time that a vote took, which is the only measurement without a
+    /// leader. That time includes a sync of the voter, so only half of it counts.
     pub(super) fn on_vote(&mut self, now: Instant) {
         self.round_trip_micros = self.round_trip_micros.max(micros_between(self.votes_requested_at, now) / 2);
     }
@@ -115,7 +123,7 @@ fn saturate(micros: u64) -> u32 {
     u32::try_from(micros).unwrap_or(u32::MAX)
 }
 
-/// Compares the durations of two syncs.
+/// Returns true if a sync of `sync_micros` is much slower than one of `other_micros`.
 pub(super) const fn is_much_slower(sync_micros: u32, other_micros: u32) -> bool {
     sync_micros.saturating_sub(SLOW_MARGIN_MICROS) / SLOW_FACTOR > other_micros
 }
@@ -137,20 +145,18 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     /// The election timeout for this round trip and sync.
     pub(super) fn timeout_micros_for(&self, round_trip_micros: u32, sync_micros: u32) -> u64 {
-        let needed =
+        let needed_micros =
             round_trip_micros.saturating_mul(ROUND_TRIPS).saturating_add(sync_micros.saturating_mul(SYNCS));
-        let max = time::duration_to_micros(self.config.max_election_timeout);
-        // The election timeout stays within its configured limits.
-        u64::from(needed).min(max).max(time::duration_to_micros(self.config.election_timeout))
+        let max_micros = time::duration_to_micros(self.config.max_election_timeout);
+        // The minimum applies last, so it wins if the limits contradict each other.
+        u64::from(needed_micros).min(max_micros).max(time::duration_to_micros(self.config.election_timeout))
     }
 
-    /// On a leader, the election timeout for the round trip to one follower and for its syncs.
-    pub(super) fn timeout_micros_with(&self, at: usize) -> u64 {
+    /// On a leader, the election timeout that suits the round trip and the syncs of one follower.
+    pub(super) fn timeout_micros_with(&self, peer: usize) -> u64 {
         let RoleState::Leader(leader) = &self.state else { return 0 };
-        leader
-            .progress
-            .get(at)
-            .map_or(0, |peer| self.timeout_micros_for(peer.round_trip_micros, peer.sync_micros))
+        let Some(progress) = leader.progress.get(peer) else { return 0 };
+        self.timeout_micros_for(progress.round_trip_micros, progress.sync_micros)
     }
 
     /// Derives the election timeout from the latest estimates.
@@ -158,40 +164,47 @@ impl<C: Command, S: Space> Raft<C, S> {
         let Timing { last_sync_micros, previous_sync_micros, synced_at, round_trip_micros, .. } = self.timing;
         // Rule raft.timeout.old-sync: An old sync does not count.
         let is_recent = S::ADAPTIVE_TIMING && !self.has_aged(synced_at);
-        // The election timeout follows the syncs, but a single slow one does not count.
+        // The faster of the last two syncs counts, so that a single slow one does not lengthen the timeout.
         let sync_micros = if is_recent { last_sync_micros.min(previous_sync_micros) } else { 0 };
         self.timing.timeout_micros = self.timeout_micros_for(round_trip_micros, sync_micros);
     }
 
-    /// Returns true if a sample of this time is old.
+    /// Returns true if a sample that was taken at `sampled_at` is old.
     pub(super) fn has_aged(&self, sampled_at: Instant) -> bool {
         self.now >= sampled_at.after(self.config.max_election_timeout)
     }
 
-    /// Updates the leader's estimate of the round trip, before each heartbeat. It rises at once, and falls
-    /// slowly.
+    /// Updates the leader's estimate of the round trip before each heartbeat. The estimate rises at once, and
+    /// falls slowly.
     pub(super) fn estimate_round_trip(&mut self) {
         if !S::ADAPTIVE_TIMING {
             return;
         }
         let RoleState::Leader(leader) = &self.state else { return };
-        let round_trip = |at: usize| {
-            let micros = leader.progress.get(at)?.round_trip_micros;
-            (at == self.me || micros > 0 && leader.active_peers().contains(at)).then_some(Reverse(micros))
+
+        // With `Reverse`, the highest value that a quorum reaches is the round trip of the nearest quorum.
+        let round_trip = |peer: usize| {
+            let micros = leader.progress.get(peer)?.round_trip_micros;
+            let is_known = peer == self.me || (micros > 0 && leader.active_peers().contains(peer));
+            is_known.then_some(Reverse(micros))
         };
         // Rule raft.timeout.quorum: The nearest quorum sets the round trip, and not the farthest voter.
         let measured = self.quorum.highest_agreed(round_trip).map(|Reverse(micros)| micros);
-        // The estimate holds until a quorum has answered a heartbeat.
+
+        // The estimate stays unchanged until a quorum has answered a heartbeat.
         if let Some(measured) = measured {
-            let (estimate, limit) = (self.timing.round_trip_micros, self.timeout_micros_for(u32::MAX, 0));
-            let micros =
-                measured.max(estimate - estimate / DECAY_DIVISOR).min(saturate(limit) / ROUND_TRIPS + 1);
+            let estimate = self.timing.round_trip_micros;
+            let decayed = estimate - estimate / DECAY_DIVISOR;
+            let longest_timeout = self.timeout_micros_for(u32::MAX, 0);
+            let micros = measured.max(decayed).min(saturate(longest_timeout) / ROUND_TRIPS + 1);
             // Rule raft.timeout.round-trip: The election timeout follows the round trip.
             self.timing.round_trip_micros = micros;
         }
+
         let measured = measured.unwrap_or(0);
-        self.timing.is_shrinking = self.timeout_micros_for(self.timing.round_trip_micros, 0)
-            > self.timeout_micros_for(measured.saturating_add(measured / 4), 0);
+        let current_timeout = self.timeout_micros_for(self.timing.round_trip_micros, 0);
+        let ample_timeout = self.timeout_micros_for(measured.saturating_add(measured / 4), 0);
+        self.timing.is_shrinking = current_timeout > ample_timeout;
         self.update_timeout();
     }
 }
