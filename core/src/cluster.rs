@@ -1,19 +1,24 @@
-//! The life of a cluster: how it begins, how nodes join and leave it, and how it heals.
+//! The life cycle of a cluster: how it is bootstrapped, how nodes join and leave it, and how it heals.
 //!
-//! `Cluster` (feature `alloc`) wraps another machine. It decides which nodes that machine hears, and which
-//! nodes are members of its Raft groups. [`Lineage`], the part that detects lost data, also works alone and
-//! needs no allocator. `docs/protocols/reference/cluster.md` has the invariants, and what cannot be known.
+//! `Cluster` (feature `alloc`) wraps another machine. It decides whose messages reach that machine, and which
+//! nodes are members of the machine's Raft groups. [`Lineage`], the part that detects lost data, also works
+//! alone and needs no allocator. `docs/protocols/reference/cluster.md` has the invariants, and the situations
+//! that no node can recognise.
 //!
-//! **Guarantees.** A healthy majority serves, whatever the other nodes claim. A cluster begins by an explicit
-//! act, or when three or more nodes with the same list all meet empty. An ID is given to one data directory,
-//! once. No node handles the messages of a peer that has lost data which it remembers. A node gives up its
-//! data only for a new ID that a majority has committed. A replica that differs from a majority gives up its
-//! state, and keeps its ID, its log and its vote.
+//! **Guarantees.**
+//!
+//! - A healthy majority serves, whatever the other nodes claim.
+//! - A cluster is bootstrapped either explicitly, or when three or more nodes with the same list of addresses
+//!   meet and are all empty.
+//! - An ID is given only once, to one data directory.
+//! - A node ignores the messages of a peer that it knows to have lost data.
+//! - A node gives up its data only for a new ID that a majority has committed.
+//! - A replica that differs from a majority gives up its state, but keeps its ID, its log and its vote.
 //!
 //! **Assumes** what [`raft`](crate::raft) assumes, except that a minority of the nodes may lose its data.
 //!
 //! ```text
-//!            all listed nodes meet empty, or an explicit act
+//!            bootstrap: explicit, or all listed nodes are empty
 //!        +------------------------------------------------------+
 //!        |                                                      v
 //!      joiner ----------------> Joining ---------------------> Active ---------> Leaving ----> Removed
@@ -22,12 +27,13 @@
 //!     rejected
 //! ```
 //!
-//! **How it works.** Nodes send each other *greetings*, which say what a node is and what it wants. From
-//! these, a member derives its relation to each peer. The *table* lists the nodes. It is the state of a Raft
-//! group of its own, beside those of the application. The leader of that group compares the table with the
-//! latest greetings, and proposes one correction at a time. Each node steers the groups that it leads towards
-//! the table. So no step is remembered anywhere but in the table, and any node can go on where another one
-//! stopped.
+//! **How it works.** Nodes send each other periodic *greetings*, which carry the state and the requests of
+//! their sender. From the greetings, a member derives its relation to each peer.
+//!
+//! The *table* lists the nodes. It is the state of a separate Raft group, beside those of the application.
+//! The leader of that group compares the table with the latest greetings, and proposes one correction at a
+//! time. Each node then steers the membership of the groups that it leads towards the table. All progress is
+//! recorded in the table, so any node can continue where another one stopped.
 //!
 //! **Not included:** authentication, which is the transport's task.
 //!
@@ -41,8 +47,8 @@
 //! | founder | One of the first voters of a cluster. |
 //! | greeting | The heartbeat between two processes. It carries the state of its sender. |
 //! | invitation | The answer in a greeting that gives a joiner its ID. |
-//! | incarnation | One run of a member. A directory lists its own, and the latest one of each peer. |
-//! | claim | The part of a greeting that names the incarnations of sender and receiver. |
+//! | incarnation | One run of a member. A directory lists its own runs, and the latest run of each peer. |
+//! | claim | The part of a greeting that names the incarnations of its sender and receiver. |
 //! | accuser | A peer that remembers an incarnation of this node which this directory does not list. |
 //! | suspended | A member that neither votes nor serves, because it has an accuser. It keeps its data. |
 //! | session | Two incarnations that have admitted each other. All messages but greetings need one. |

@@ -1,4 +1,4 @@
-//! Decides which members a node talks to, and what follows if one of them says that its data are outdated.
+//! Decides which members a node talks to, and what the node does if a peer claims that its data are outdated.
 //!
 //! Suppose that node 3 remembers an incarnation of node 1 which the directory of node 1 does not list. If
 //! that incarnation ran at an address where this directory never was, node 3 has met a copy of node 1. Node 3
@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 /// The number of its own addresses that a directory lists.
 const MAX_OWN_ADDRESSES: usize = 32;
 /// An accuser that has gone silent may have later data, so the suspended node waits for its return. After
-/// this long the node goes on, if it has a supporter.
+/// this long, the node continues if it has a supporter.
 const MAX_SUSPENSION: Duration = Duration::from_secs(30);
 
 /// How a member treats the process at an address. The first variant that applies counts.
@@ -49,7 +49,7 @@ pub(super) enum Relation {
     TooNew,
     /// The peer remembers an incarnation of this node that this directory lacks.
     Accuser,
-    /// The peer takes no part, because it has an accuser.
+    /// The peer does not participate, because it has an accuser.
     Suspended,
     /// The peer gets a session once both have recorded each other's incarnation.
     Accepted,
@@ -60,13 +60,14 @@ pub(super) enum Relation {
 pub(super) enum Standing {
     #[default]
     Undisputed,
-    /// The member has an accuser, and goes on with a majority that agrees with it.
+    /// The member has an accuser, but continues with a majority that agrees with it.
     Disputed,
     /// The member has an accuser. It closes its sessions and refuses requests.
     Suspended,
 }
 
 /// Hashes of the addresses at which directories have run.
+///
 /// A peer may remember an incarnation that a directory does not list. The address of that incarnation shows
 /// whether a copy ran elsewhere, or whether the directory itself is an old copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,13 +80,14 @@ pub(super) struct AddressHistory {
 
 impl AddressHistory {
     pub(super) fn add_own(&mut self, address: &str) {
-        if !self.own.contains(&address_hash(address)) && self.own.len() < MAX_OWN_ADDRESSES {
-            self.own.push(address_hash(address));
+        let hash = address_hash(address);
+        if !self.own.contains(&hash) && self.own.len() < MAX_OWN_ADDRESSES {
+            self.own.push(hash);
         }
     }
 
-    /// Returns true if this directory has met `id` at an address at which the `other` one, of that ID, never
-    /// ran.
+    /// Returns true if this directory has met a copy of the node `id`, whose own history is `other`. A copy
+    /// shows as an address at which that node never ran.
     fn has_met_copy(&self, id: NodeId, other: &Self) -> bool {
         // A full list may lack an address, so it proves nothing.
         let is_complete = other.own.len() < MAX_OWN_ADDRESSES;
@@ -102,23 +104,24 @@ pub(super) fn address_hash(address: &str) -> u32 {
 pub(super) struct PeerSession {
     pub(super) id: NodeId,
     pub(super) address_id: NodeId,
-    /// The number that messages from the peer must carry, and the one for messages to it. Both change when
-    /// either node restarts.
+    /// The number that messages from the peer must carry. It changes when either node restarts.
     pub(super) incoming: u64,
+    /// The number that messages to the peer carry.
     pub(super) outgoing: u64,
 }
 
 impl LocalNode {
     /// Derives the relation to each peer from the latest greetings.
     ///
-    /// Two peers may descend from different copies of the directories. If this node accepted both, it would
-    /// mix their histories, so it has to choose. A node with a leader keeps the peers with which it has
-    /// sessions. Any other node prefers the peer that has run at fewer addresses, since a copy adds one.
+    /// Two peers may descend from different copies of the directories. Accepting both would mix their
+    /// histories, so this node has to choose. If it has a leader, it keeps the peers with which it has
+    /// sessions. Otherwise it prefers the peer that has run at fewer addresses, since a copy adds an address.
     pub(super) fn classify(&mut self, departed: &[NodeId], has_leader: bool) {
         // Rule cluster.greeting.cluster: The members of other clusters are ignored.
         let members = self.peers.members().filter(|(_, theirs)| theirs.cluster == self.identity().cluster);
         let mut members: Vec<_> = members.collect();
         members.sort_by_key(|(_, theirs)| theirs.addresses.own.len());
+
         let mut accepted: Vec<_> = self.live_members().filter(|_| has_leader).collect();
         let mut relations = BTreeMap::new();
         for (peer, theirs) in members {
@@ -128,9 +131,11 @@ impl LocalNode {
             }
             relations.insert(peer.address_id, relation);
         }
+
         self.peers.set_relations(relations);
     }
 
+    /// The relation to one peer, given the peers that are `accepted` so far.
     fn relation_to(
         &self,
         peer: &Peer,
@@ -138,40 +143,17 @@ impl LocalNode {
         accepted: &[(&Peer, &MemberGreeting)],
         departed: &[NodeId],
     ) -> Relation {
-        let (own, id) = (&self.record.addresses, theirs.id);
-        let is_new = accepted.iter().all(|(other, _)| other.address_id != peer.address_id);
-        let others = accepted.iter().filter(|(other, _)| other.address_id != peer.address_id);
-        let conflicts = |(_, other): &(_, &MemberGreeting)| {
-            theirs.addresses.has_met_copy(other.id, &other.addresses)
-                || is_new && other.addresses.has_met_copy(id, &theirs.addresses)
-        };
-        // Rule cluster.fork.own: A peer that has met a copy of this node, or is a copy of a peer, has no say.
-        let is_forked =
-            theirs.addresses.has_met_copy(self.id(), own) || own.has_met_copy(id, &theirs.addresses);
-        // Rule cluster.fork.peers: A peer that conflicts in this way with an accepted peer has no say either.
-        let is_forked = is_forked || others.clone().any(conflicts);
-        let is_recorded_at =
-            |peer: &Peer| own.peers.get(&id).map(|at| *at == address_hash(&peer.info().address));
-        let has_moved = is_recorded_at(peer) == Some(false);
-        // The ID has appeared at a new address. Either the node has moved, or this peer is a copy and the
-        // original still runs. Both may have stopped since, so the test uses the time of the peer's last
-        // greeting, and not the present.
-        let is_original = |(other, it): (&Peer, &MemberGreeting)| {
-            let is_there = (it.cluster, it.id) == (theirs.cluster, id) && is_recorded_at(other) == Some(true);
-            is_there && has_moved && other.is_live(peer.heard_at.after(LIVE_TIME / 4))
-        };
-        let is_heard = self.addresses_of(id, others.copied()).any(|address| address != peer.info().address);
-        // Rule cluster.duplicate: A copy of a node is not accepted while a member hears the original.
-        let is_duplicate = !self.has_session(peer) && (is_heard || self.peers.members().any(is_original));
+        let has_moved = self.is_at_recorded_address(theirs.id, peer) == Some(false);
         // Rule cluster.duplicate.start: A process listens for the original before it accepts another address.
         let is_early = self.now < self.started_at.after(LIVE_TIME);
-        if is_forked {
+
+        if self.is_forked(peer, theirs, accepted) {
             Relation::Forked
-        } else if is_duplicate {
+        } else if self.is_duplicate(peer, theirs, accepted, has_moved) {
             Relation::Duplicate
         } else if has_moved && is_early {
             Relation::Moved
-        } else if departed.contains(&id) {
+        } else if departed.contains(&theirs.id) {
             Relation::Departed
         } else if peer.info().version < self.identity().version {
             Relation::TooOld
@@ -184,6 +166,62 @@ impl LocalNode {
         } else {
             Relation::Accepted
         }
+    }
+
+    /// Returns true if a peer belongs to another history than this node or an accepted peer.
+    fn is_forked(&self, peer: &Peer, theirs: &MemberGreeting, accepted: &[(&Peer, &MemberGreeting)]) -> bool {
+        let own = &self.record.addresses;
+        let is_new = accepted.iter().all(|(other, _)| other.address_id != peer.address_id);
+        let mut others = accepted.iter().filter(|(other, _)| other.address_id != peer.address_id);
+        let conflicts_with = |other: &MemberGreeting| {
+            theirs.addresses.has_met_copy(other.id, &other.addresses)
+                || (is_new && other.addresses.has_met_copy(theirs.id, &theirs.addresses))
+        };
+
+        // Such a peer looks like an accuser. Without this check, copies from a drill could suspend a healthy
+        // node.
+        // Rule cluster.fork.own: A peer that has met a copy of this node, or is a copy of a peer, is ignored.
+        let conflicts_with_this_node =
+            theirs.addresses.has_met_copy(self.id(), own) || own.has_met_copy(theirs.id, &theirs.addresses);
+
+        conflicts_with_this_node
+            // Rule cluster.fork.peers: A peer that conflicts in this way with an accepted peer is ignored
+            // too.
+            || others.any(|(_, other)| conflicts_with(other))
+    }
+
+    /// Returns true if the ID of a peer also runs at another address.
+    fn is_duplicate(
+        &self,
+        peer: &Peer,
+        theirs: &MemberGreeting,
+        accepted: &[(&Peer, &MemberGreeting)],
+        has_moved: bool,
+    ) -> bool {
+        let id = theirs.id;
+        let others = accepted.iter().copied().filter(|(other, _)| other.address_id != peer.address_id);
+        let is_heard_elsewhere = self.addresses_of(id, others).any(|address| address != peer.info().address);
+
+        // If the ID has appeared at a new address, either the node has moved, or this peer is a copy and the
+        // original still runs. Both may have stopped since, so the test uses the time of the peer's last
+        // greeting instead of the current time.
+        let is_original = |(other, greeting): (&Peer, &MemberGreeting)| {
+            greeting.cluster == theirs.cluster
+                && greeting.id == id
+                && self.is_at_recorded_address(id, other) == Some(true)
+                && other.is_live(peer.heard_at.after(LIVE_TIME / 4))
+        };
+        let hears_original = has_moved && self.peers.members().any(is_original);
+
+        // Two processes with one ID could each cast a vote in the same term.
+        // Rule cluster.duplicate: A copy of a node is not accepted while a member hears the original.
+        !self.has_session(peer) && (is_heard_elsewhere || hears_original)
+    }
+
+    /// Whether a peer runs at the address of the recorded incarnation of `id`. `None` if there is no record.
+    fn is_at_recorded_address(&self, id: NodeId, peer: &Peer) -> Option<bool> {
+        let recorded = self.record.addresses.peers.get(&id)?;
+        Some(*recorded == address_hash(&peer.info().address))
     }
 
     /// The addresses at which an ID runs, as far as this node and these peers hear it.
@@ -200,51 +238,82 @@ impl LocalNode {
 
     /// Records the new incarnations of the accepted peers, and opens or closes their sessions.
     pub(super) fn update_sessions(&mut self) {
-        let accepted = self.related(Relation::Accepted).filter_map(|(peer, theirs)| {
-            Some((theirs.id, self.claim_of(peer)?, address_hash(&peer.info().address)))
-        });
-        for (id, claim, hash) in Vec::from_iter(accepted) {
-            if self.record.lineage.on_claim(id, &claim) == Finding::Recorded {
-                self.record.addresses.peers.insert(id, hash);
-                self.save();
-            }
-        }
-        let claims: Vec<_> = self.peers.iter().map(|peer| self.claim_of(peer)).collect();
-        if self.record.lineage.confirm(claims.iter().map(Option::as_ref)) {
-            self.save();
-        }
+        self.record_incarnations();
+
+        // A crash could otherwise erase the only evidence that the peer has taken part in this incarnation.
         // Rule cluster.lineage.durable: An incarnation is admitted only after its record is durable.
         let is_durable = self.is_durable();
         // Rule cluster.suspended.sessions: A suspended node neither votes nor acknowledges.
-        let takes_part = self.condition.standing != Standing::Suspended;
-        let sessions = self.related(Relation::Accepted).filter_map(|(peer, _)| self.session_with(peer));
-        let sessions =
-            sessions.filter(|session| takes_part && (is_durable || self.sessions.contains(session)));
-        self.sessions = sessions.collect();
+        let participates = self.condition.standing != Standing::Suspended;
+        self.sessions = self
+            .related(Relation::Accepted)
+            .filter_map(|(peer, _)| self.session_with(peer))
+            .filter(|session| participates && (is_durable || self.sessions.contains(session)))
+            .collect();
     }
 
-    /// Records an accuser of this node, and decides whether the node suspends itself. It goes on in three
-    /// cases: a majority is accused and agrees with itself; the majority of its leader needs it; or it has
-    /// waited long enough for a silent accuser.
+    /// Passes the latest claims to the lineage, and saves the lineage if it changes.
+    fn record_incarnations(&mut self) {
+        let accepted: Vec<_> = self
+            .related(Relation::Accepted)
+            .filter_map(|(peer, theirs)| {
+                Some((theirs.id, self.claim_of(peer)?, address_hash(&peer.info().address)))
+            })
+            .collect();
+        for (id, claim, address) in accepted {
+            let finding = self.record.lineage.on_claim(id, &claim);
+            if finding == Finding::Recorded {
+                self.record.addresses.peers.insert(id, address);
+                self.save();
+            }
+        }
+
+        let claims: Vec<_> = self.peers.iter().map(|peer| self.claim_of(peer)).collect();
+        let is_newly_confirmed = self.record.lineage.confirm(claims.iter().map(Option::as_ref));
+        if is_newly_confirmed {
+            self.save();
+        }
+    }
+
+    /// Records an accuser of this node, and decides whether the node suspends itself.
+    ///
+    /// An accuser may be wrong, and must not be able to stop a healthy cluster. So the node continues in
+    /// three cases:
+    ///
+    /// - a majority is accused, and its nodes agree with each other;
+    /// - the node has a leader, and there is no majority without the node;
+    /// - the node has waited long enough for a silent accuser.
     ///
     /// `members` is empty if the machine has no groups.
     pub(super) fn update_standing(&mut self, members: &[Member], leader: Option<NodeId>) {
-        let running = self.related(Relation::Accuser).filter(|(peer, _)| peer.is_live(self.now));
-        let running: BTreeSet<_> = running.map(|(_, theirs)| theirs.id).collect();
-        // Rule cluster.disputed.leader: A leader that accuses this node is no reason to go on.
-        let has_leader = leader.is_some_and(|leader| !running.contains(&leader));
+        let live_accusers: BTreeSet<_> = self
+            .related(Relation::Accuser)
+            .filter(|(peer, _)| peer.is_live(self.now))
+            .map(|(_, theirs)| theirs.id)
+            .collect();
+        // Rule cluster.disputed.leader: A leader that accuses this node is no reason to continue.
+        let has_leader = leader.is_some_and(|leader| !live_accusers.contains(&leader));
+
+        // A recorded accusation lapses if the node serves under a leader, or if the accuser now supports it.
         let is_serving = has_leader && self.condition.standing != Standing::Suspended;
-        let is_withdrawn = |id| is_serving || self.supporters().any(|(_, theirs)| theirs.id == id);
-        // Rule cluster.suspended.durable: A claim outlasts the peer that has made it, and a restart.
-        let earlier = self.record.accuser.filter(|id| !is_withdrawn(*id));
-        let accusers: BTreeSet<_> = running.iter().copied().chain(earlier).collect();
-        if core::mem::replace(&mut self.record.accuser, accusers.first().copied()) != self.record.accuser {
+        let has_lapsed = |id| is_serving || self.supporters().any(|(_, theirs)| theirs.id == id);
+        // An old copy could otherwise vote again as soon as its accuser goes down.
+        // Rule cluster.suspended.durable: An accusation outlasts its accuser's process, and a restart.
+        let recorded_accuser = self.record.accuser.filter(|id| !has_lapsed(*id));
+        let accusers: BTreeSet<_> = live_accusers.iter().copied().chain(recorded_accuser).collect();
+
+        let accuser = accusers.first().copied();
+        if accuser != self.record.accuser {
+            self.record.accuser = accuser;
             self.save();
         }
-        let Some(accuser) = self.record.accuser else {
-            return (self.condition.standing, self.accused_for) = Default::default();
+        let Some(accuser) = accuser else {
+            self.condition.standing = Standing::Undisputed;
+            self.accused_for = Duration::ZERO;
+            return;
         };
-        // True if `first` and the supporters that `counts` selects are a majority.
+
+        // Returns true if `first` and the supporters that `counts` selects are a majority.
         let has_quorum = |first: NodeId, counts: &dyn Fn(&MemberGreeting) -> bool| {
             let is_counted = |id| self.supporters().any(|(_, theirs)| theirs.id == id && counts(theirs));
             is_quorum(members, &accusers, |id| id == first || is_counted(id))
@@ -253,25 +322,28 @@ impl LocalNode {
         let outvotes = has_quorum(self.id(), &|theirs| theirs.condition.standing != Standing::Undisputed);
         // The accuser and the supporters that hear it can serve without this node.
         let is_dispensable = has_quorum(accuser, &|theirs| theirs.contacts().any(|(id, _)| id == accuser));
-        // Rule cluster.disputed.needed: A node goes on while its majority serves, and there is none without
-        // it.
+        // Rule cluster.disputed.needed: A node continues while its majority serves, and there is no majority
+        // without the node.
         let is_needed = !is_dispensable && has_leader && has_quorum(self.id(), &|_| true);
-        // The accuser is silent. An old copy may not know the latest voters, so this node cannot tell whether
-        // its supporters are a majority.
-        let is_waiting = running.is_empty() && !is_dispensable && self.supporters().next().is_some();
+
+        // An old copy may not know the latest voters, so this node cannot tell whether its supporters are a
+        // majority. If the accuser is silent, the node can only wait.
+        let is_waiting = live_accusers.is_empty() && !is_dispensable && self.supporters().next().is_some();
         self.accused_for = if is_waiting { self.accused_for + self.elapsed } else { Duration::ZERO };
-        // Rule cluster.disputed.waited: A node does not wait for ever for an accuser that is gone.
+        // Rule cluster.disputed.waited: A node does not wait forever for an accuser that is gone.
         let has_waited = self.accused_for >= MAX_SUSPENSION;
+
         self.condition.standing =
             if outvotes || is_needed || has_waited { Standing::Disputed } else { Standing::Suspended };
-        // Fixed members get no new ID, so a node stops once no majority can agree with it.
+
+        // Fixed members get no new ID, so such a node stops once no majority can agree with it.
         let is_outvoted = !is_quorum(members, &accusers, |id| !accusers.contains(&id));
         if self.peers.is_fixed && (is_outvoted || self.record.lineage.is_new()) {
             self.lose(Loss::Outdated { known_to: accuser });
         }
     }
 
-    /// Returns true if each group has a majority of other voters that this node or a peer hears.
+    /// Returns true if each group has a majority without `absent`, of voters that this node or a peer hears.
     pub(super) fn hears_quorums_without(&self, absent: NodeId) -> bool {
         let is_heard = |id| id != absent && self.heard_at(id).next().is_some();
         self.groups.iter().all(|group| is_quorum(&group.members, &BTreeSet::new(), is_heard))
@@ -284,30 +356,35 @@ impl LocalNode {
         peers.filter(|(peer, _)| self.agrees_with(peer) && (peer.is_live(self.now) || self.peers.is_fixed))
     }
 
-    /// The claim for a member of this cluster. The claim confirms the peer's own claim only if that peer may
+    /// The claim to send to a member of this cluster. It confirms the peer's own claim only if that peer may
     /// get a session.
     pub(super) fn claim_for(&self, peer: &Peer) -> Option<(NodeId, Claim)> {
         let id = peer.as_member().filter(|_| peer.relation != Relation::Outsider)?.id;
         let is_vouched_for = matches!(peer.relation, Relation::Accepted | Relation::Suspended);
-        Some((id, self.record.lineage.claim(id, self.claim_of(peer).filter(|_| is_vouched_for).as_ref())))
+        let theirs = self.claim_of(peer).filter(|_| is_vouched_for);
+        Some((id, self.record.lineage.claim(id, theirs.as_ref())))
     }
 
-    /// The claim of a member of this cluster for this node.
+    /// The claim that a member of this cluster has sent to this node.
     pub(super) fn claim_of(&self, peer: &Peer) -> Option<Claim> {
         let theirs = peer.as_member().filter(|theirs| theirs.cluster == self.identity().cluster)?;
         // Rule cluster.greeting.addressee: A claim for an earlier node at this address is ignored.
         theirs.claim.filter(|(to, _)| *to == self.id()).map(|(_, claim)| claim)
     }
 
-    /// Returns true if a peer vouches for this node, and each descends from what the other one remembers.
+    /// Returns true if a peer has confirmed this node's claim, and each node descends from the incarnation
+    /// that the other remembers.
     pub(super) fn agrees_with(&self, peer: &Peer) -> bool {
         self.claim_of(peer).is_some_and(|claim| self.record.lineage.is_answer(&claim))
     }
 
     /// The session with a peer whose incarnation is recorded.
     fn session_with(&self, peer: &Peer) -> Option<PeerSession> {
-        let (lineage, id) = (&self.record.lineage, peer.as_member()?.id);
-        let theirs = self.claim_of(peer).filter(|claim| lineage.admits(id, claim))?.incarnation().get();
+        let lineage = &self.record.lineage;
+        let id = peer.as_member()?.id;
+        let claim = self.claim_of(peer).filter(|claim| lineage.admits(id, claim))?;
+
+        let theirs = claim.incarnation().get();
         let own = lineage.incarnation().get();
         Some(PeerSession {
             id,
@@ -344,15 +421,17 @@ impl LocalNode {
     }
 }
 
-/// Returns true if the nodes that `counts` selects are a majority of the old voters, and one of the new ones.
+/// Returns true if the nodes that `counts` selects are a majority of the old voters and of the new voters.
 /// An old copy does not know the nodes that have joined since, so such `accusers` count as voters.
 fn is_quorum(members: &[Member], accusers: &BTreeSet<NodeId>, counts: impl Fn(NodeId) -> bool) -> bool {
     use MemberRole::{Demoting, Incoming, Outgoing, Voter};
+
     let known = members.iter().filter(|member| member.role != MemberRole::Stranger);
-    let later = accusers.iter().filter(|id| known.clone().all(|member| member.id < **id));
-    [&[Voter, Incoming][..], &[Voter, Outgoing, Demoting]].into_iter().all(|roles| {
-        let voters = members.iter().filter(|member| roles.contains(&member.role)).map(|member| &member.id);
-        let voters = voters.chain(later.clone());
+    let later_accusers = accusers.iter().filter(|id| known.clone().all(|member| member.id < **id));
+    let is_majority = |roles: &[MemberRole]| {
+        let with_role = members.iter().filter(|member| roles.contains(&member.role));
+        let voters = with_role.map(|member| &member.id).chain(later_accusers.clone());
         2 * voters.clone().filter(|id| counts(**id)).count() > voters.count()
-    })
+    };
+    is_majority(&[Voter, Incoming]) && is_majority(&[Voter, Outgoing, Demoting])
 }

@@ -5,14 +5,14 @@ use crate::{Index, Instant};
 use alloc::vec::Vec;
 use core::time::Duration;
 
-/// Limits for the share of a disk that is left to the log: a 32nd.
+/// A 32nd of the disk is reserved for the log, within these limits.
 const MIN_LOG_BYTES: u64 = 16 << 20;
 const MAX_LOG_BYTES: u64 = 512 << 20;
-/// A node whose state is older than this cannot serve clients. An election takes less time.
+/// A node whose state is older than this cannot serve clients. An ordinary election is over sooner.
 const MAX_STALENESS: Duration = Duration::from_secs(2);
 
-/// Measures how far the state of this node is behind its groups, in time. A busy node always lacks some
-/// entries, so their number says little.
+/// Measures how far this node's state lags behind its groups, as a time. A busy node always lacks some
+/// entries, so their number would say little.
 #[derive(Debug, Default)]
 pub(super) struct Freshness {
     /// This node has applied all entries that it knew to be committed at this time.
@@ -22,14 +22,17 @@ pub(super) struct Freshness {
 }
 
 impl Freshness {
-    /// Returns true if this node has applied all that was committed at some time within `MAX_STALENESS`.
+    /// Returns true if this node has applied everything that was committed at some time within the last
+    /// `MAX_STALENESS`.
     pub(super) fn update(&mut self, now: Instant, groups: &[GroupStatus]) -> bool {
         self.check_target(groups);
+
         // Rule cluster.serve.stalled: A node that cannot commit does not know how far behind it is.
         if groups.iter().all(|group| group.stall.is_none()) {
             self.target.get_or_insert_with(|| (now, groups.iter().map(|group| group.commit).collect()));
             self.check_target(groups);
         }
+
         self.current_at.is_some_and(|at| now < at.after(MAX_STALENESS))
     }
 
@@ -38,7 +41,8 @@ impl Freshness {
         // Rule cluster.serve.behind: A node cannot serve before it has applied what its leaders have
         // committed.
         if groups.iter().zip(commits).all(|(group, commit)| group.applied >= *commit) {
-            (self.current_at, self.target) = (Some(*at), None);
+            self.current_at = Some(*at);
+            self.target = None;
         }
     }
 }
@@ -48,7 +52,7 @@ impl Freshness {
 pub struct DiskSpace {
     /// The size of the disk.
     pub total_bytes: u64,
-    /// The part of it that this node may still use.
+    /// The space that this node may still use.
     pub free_bytes: u64,
     /// The size of the stored snapshots.
     pub snapshot_bytes: u64,
@@ -56,7 +60,7 @@ pub struct DiskSpace {
     pub old_log_bytes: u64,
     /// The size of new snapshots of all groups.
     pub state_bytes: u64,
-    /// The size of the largest of these.
+    /// The size of the largest of these new snapshots.
     pub largest_state_bytes: u64,
     /// A write has failed for lack of space since the last measurement.
     pub has_rejected_write: bool,
@@ -77,32 +81,43 @@ pub enum DiskState {
 impl DiskSpace {
     /// The free space below which the disk is almost full.
     pub fn needed_bytes(&self) -> u64 {
-        // The groups share the log, so it becomes shorter only when each has written a snapshot. They do so
-        // one after the other, each before its previous snapshot is deleted.
+        // The groups share one log, which shrinks only after every group has written a snapshot. The groups
+        // write them one at a time, and each deletes its previous snapshot only afterwards.
         let log_bytes = (self.total_bytes / 32).clamp(MIN_LOG_BYTES, MAX_LOG_BYTES);
         let growth_bytes = self.state_bytes.saturating_sub(self.snapshot_bytes);
         growth_bytes.saturating_add(self.largest_state_bytes).saturating_add(log_bytes)
     }
 
-    /// The state that follows `previous`, and whether the node should replace its log by snapshots now.
-    /// A node that `is_filling` a follower keeps its log anyway, until its disk is almost full.
-    pub(super) fn assess(&self, previous: DiskState, is_filling: impl FnOnce() -> bool) -> (DiskState, bool) {
+    /// The disk state that follows `previous`, and whether the node should now replace its log with
+    /// snapshots. While a follower is catching up, the node keeps its log until the disk is almost full.
+    pub(super) fn assess(
+        &self,
+        previous: DiskState,
+        has_catch_up: impl FnOnce() -> bool,
+    ) -> (DiskState, bool) {
         let needed_bytes = self.needed_bytes();
         // Free space near the limit would switch the state with each measurement. So a disk needs a quarter
         // more to count as ample again.
         let margin_bytes = if previous == DiskState::Ample { 0 } else { needed_bytes / 4 };
-        let state = match self.free_bytes.saturating_sub(margin_bytes) < needed_bytes {
-            _ if self.has_rejected_write => DiskState::Full,
-            true => DiskState::AlmostFull,
-            false => DiskState::Ample,
+        let state = if self.has_rejected_write {
+            DiskState::Full
+        } else if self.free_bytes.saturating_sub(margin_bytes) < needed_bytes {
+            DiskState::AlmostFull
+        } else {
+            DiskState::Ample
         };
+
         let freed_bytes =
             self.old_log_bytes.saturating_add(self.snapshot_bytes.saturating_sub(self.state_bytes));
-        // While there is space, a snapshot has to be worth its writes.
+        // While there is space, snapshots have to free enough to be worth their writes.
         let cost_bytes = if state == DiskState::Ample { self.state_bytes / 2 } else { 0 };
-        let is_worthwhile = self.free_bytes / 2 < needed_bytes && freed_bytes > cost_bytes.max(MIN_LOG_BYTES);
-        let is_worthwhile = is_worthwhile && (state != DiskState::Ample || !is_filling());
-        (state, is_worthwhile || state == DiskState::Full && previous != DiskState::Full)
+        let is_running_low = self.free_bytes / 2 < needed_bytes;
+        let is_worthwhile = is_running_low
+            && freed_bytes > cost_bytes.max(MIN_LOG_BYTES)
+            && (state != DiskState::Ample || !has_catch_up());
+        let has_become_full = state == DiskState::Full && previous != DiskState::Full;
+
+        (state, is_worthwhile || has_become_full)
     }
 }
 
@@ -111,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fill_goes_on_until_the_disk_is_almost_full() {
+    fn catch_up_continues_until_the_disk_is_almost_full() {
         let with_log = |old_log_bytes: u64| DiskSpace {
             total_bytes: 6 << 30,
             free_bytes: (4 << 30) - old_log_bytes,
@@ -121,6 +136,7 @@ mod tests {
             largest_state_bytes: 2 << 30,
             has_rejected_write: false,
         };
+
         assert_eq!(with_log(1500 << 20).assess(DiskState::Ample, || false), (DiskState::Ample, true));
         assert_eq!(with_log(1500 << 20).assess(DiskState::Ample, || true), (DiskState::Ample, false));
         assert_eq!(with_log(1900 << 20).assess(DiskState::Ample, || true), (DiskState::AlmostFull, true));

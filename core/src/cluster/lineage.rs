@@ -1,9 +1,9 @@
-//! Detects that a node has lost data. Its own storage cannot show that, but its peers can.
+//! Detects that a node has lost data. The node's own storage cannot reveal that, but its peers can.
 
 use crate::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// One run of a node: its number on this storage, counted from 1, and 32 random bits.
+/// Identifies one run of a node: the number of the run on this storage, counted from 1, and 32 random bits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Incarnation(u64);
@@ -22,7 +22,7 @@ impl Incarnation {
     }
 }
 
-/// What a node says to one peer about the incarnations of both.
+/// What a node tells one peer about its own incarnation and about the peer's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Claim {
     /// The current incarnation of the sender.
@@ -31,9 +31,9 @@ pub struct Claim {
     is_new: bool,
     /// The incarnation of the receiver that the sender has recorded.
     remembered: Option<Incarnation>,
-    /// Confirms the receiver's latest claim, by repeating its `incarnation` and its `remembered`. It is set
-    /// only if the sender lists that remembered incarnation, and so has lost nothing that the receiver knows
-    /// of.
+    /// Confirms the receiver's latest claim, by echoing the `incarnation` and `remembered` of that claim. The
+    /// sender confirms a claim only if it lists the remembered incarnation, and so has lost nothing that the
+    /// receiver knows of.
     checked: Option<(Incarnation, Option<Incarnation>)>,
 }
 
@@ -50,26 +50,29 @@ impl Claim {
 pub enum Finding {
     /// The lineage is unchanged.
     Nothing,
-    /// The peer has a new incarnation. Store the lineage before its messages are handled.
+    /// The peer has a new incarnation. Store the lineage before handling that peer's messages.
     Recorded,
     /// This node has lost data. Store the lineage, and stop: the node must return under a new ID.
     DataLost,
 }
 
+/// Whether the storage of a node can be trusted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 enum Standing {
+    /// The storage is new, and some peers have not yet confirmed that they remember no earlier one.
     #[default]
     New,
     Confirmed,
+    /// A peer remembers an incarnation that this storage does not list.
     Lost,
 }
 
-/// The last `RUNS` incarnations of a node, and the latest one of up to `PEERS` others. It is stored with the
-/// log.
+/// The last `RUNS` incarnations of a node, and the latest incarnation of up to `PEERS` other nodes. The
+/// lineage is stored with the log.
 ///
-/// A node records the incarnation of a peer before it handles a message of it. If the peer later does not
-/// list that incarnation, its storage was erased or is an old copy. A copy that was taken during that very
-/// incarnation is not noticed here, but by a leader: see [`reject`](Self::reject).
+/// A node records the incarnation of a peer before it handles any message from that peer. If the peer later
+/// does not list that incarnation, the peer's storage was erased or is an old copy. A copy that was taken
+/// during that same incarnation escapes this check, but a leader detects it: see [`reject`](Self::reject).
 ///
 /// Two nodes exchange [claims](Self::claim) until both [are settled](Self::is_settled). Claims may be lost,
 /// duplicated or delayed.
@@ -79,14 +82,17 @@ enum Standing {
 /// use quorate::cluster::{Finding, Lineage};
 ///
 /// let [one, two] = [1, 2].map(NodeId::new);
-/// let (mut first, mut second) = (Lineage::<2>::default(), Lineage::<2>::default());
+/// let mut first = Lineage::<2>::default();
+/// let mut second = Lineage::<2>::default();
 /// first.begin(0x1111);
 /// second.begin(0x2222);
+///
 /// let mut reply = second.claim(one, None);
 /// for _ in 0..3 {
 ///     let claim = first.claim(two, Some(&reply));
 ///     let _ = second.on_claim(one, &claim);
 ///     second.confirm([Some(&claim)]);
+///
 ///     reply = second.claim(one, Some(&claim));
 ///     let _ = first.on_claim(two, &reply);
 ///     first.confirm([Some(&reply)]);
@@ -112,6 +118,7 @@ impl<const PEERS: usize, const RUNS: usize> Lineage<PEERS, RUNS> {
     pub fn begin(&mut self, random: u32) {
         const { assert!(RUNS >= 2, "a node lists its current incarnation and the one before") };
         let incarnation = Incarnation((self.incarnation().count() + 1) << 32 | u64::from(random));
+
         if self.own.is_full() {
             self.own.remove(0);
         }
@@ -125,7 +132,7 @@ impl<const PEERS: usize, const RUNS: usize> Lineage<PEERS, RUNS> {
         self.own.last().copied().unwrap_or_default()
     }
 
-    /// The claim for a peer, in answer to its latest one.
+    /// The claim to send to a peer. `theirs` is the latest claim from that peer.
     pub fn claim(&self, peer: NodeId, theirs: Option<&Claim>) -> Claim {
         // Rule cluster.lineage.checked: A node vouches only for an incarnation that it lists.
         let theirs = theirs.filter(|theirs| self.lists(theirs.remembered) && !self.has_lost_data());
@@ -139,17 +146,27 @@ impl<const PEERS: usize, const RUNS: usize> Lineage<PEERS, RUNS> {
 
     /// Processes the claim of a peer. A peer beyond the first `PEERS` is never admitted.
     pub fn on_claim(&mut self, peer: NodeId, theirs: &Claim) -> Finding {
-        // Rule cluster.lineage.lost: A node has lost data if a peer remembers an incarnation that it does not
-        // list.
+        // The node may have voted or acknowledged entries in that incarnation. Without those data, it could
+        // vote twice in a term, or help to elect a leader that lacks committed entries.
+        // Rule cluster.lineage.lost: A node has lost data if a peer remembers an incarnation that the node
+        // does not list.
         if self.is_disputed_by(theirs) {
             self.standing = Standing::Lost;
             return Finding::DataLost;
         }
+
         let remembered = self.remembered(peer);
+        // A node that recorded every new incarnation would overwrite its only evidence that the peer has lost
+        // data.
         // Rule cluster.lineage.descends: An incarnation replaces only one from which it descends.
         let descends = theirs.checked == Some((self.incarnation(), remembered));
         let is_later = descends && !theirs.is_new && remembered != Some(theirs.incarnation);
-        if is_later && self.record(peer, theirs.incarnation) { Finding::Recorded } else { Finding::Nothing }
+        if !is_later {
+            return Finding::Nothing;
+        }
+
+        let is_recorded = self.record(peer, theirs.incarnation);
+        if is_recorded { Finding::Recorded } else { Finding::Nothing }
     }
 
     /// Returns true if the peer remembers an incarnation that this node does not list. Either this node has
@@ -158,12 +175,15 @@ impl<const PEERS: usize, const RUNS: usize> Lineage<PEERS, RUNS> {
         !self.lists(theirs.remembered)
     }
 
-    /// Ends the wait of a node with new storage, once each of its peers has answered. `claims` has the latest
-    /// claim of each. Returns whether the lineage has changed.
+    /// Lets a node with new storage participate, once each of its peers has answered. `claims` has the latest
+    /// claim of each peer. Returns whether the lineage has changed.
     ///
     /// A node whose ID was never used has nothing to wait for, and passes no claims.
     pub fn confirm<'c>(&mut self, claims: impl IntoIterator<Item = Option<&'c Claim>>) -> bool {
-        // Rule cluster.lineage.new: A node with new storage takes part only after all peers have answered it.
+        // New storage looks the same as erased storage, and a single peer may be the only one that remembers
+        // an earlier incarnation.
+        // Rule cluster.lineage.new: A node with new storage participates only after all peers have answered
+        // it.
         let has_answers = claims.into_iter().all(|claim| claim.is_some_and(|claim| self.is_answer(claim)));
         let is_confirmed = self.standing == Standing::New && has_answers;
         if is_confirmed {
@@ -187,10 +207,13 @@ impl<const PEERS: usize, const RUNS: usize> Lineage<PEERS, RUNS> {
     }
 
     /// Shuts out a peer that has lost entries which it had acknowledged: see
-    /// [`Raft::outdated_followers`](crate::Raft::outdated_followers). It learns of that from the next claim.
-    /// Returns whether the lineage has changed.
+    /// [`Raft::outdated_followers`](crate::Raft::outdated_followers). The peer learns of that from the next
+    /// claim. Returns whether the lineage has changed.
     pub fn reject(&mut self, peer: NodeId) -> bool {
-        !self.has_rejected(peer) && self.record(peer, Incarnation::REJECTED)
+        if self.has_rejected(peer) {
+            return false;
+        }
+        self.record(peer, Incarnation::REJECTED)
     }
 
     /// Returns true after [`reject`](Self::reject).
@@ -213,14 +236,15 @@ impl<const PEERS: usize, const RUNS: usize> Lineage<PEERS, RUNS> {
         self.standing == Standing::Lost
     }
 
-    /// Makes room by forgetting the peers that have left the cluster for good.
+    /// Frees space by forgetting the peers that have left the cluster permanently.
     pub fn forget(&mut self, has_left: impl Fn(NodeId) -> bool) {
         self.peers.retain(|(peer, _)| !has_left(*peer));
     }
 
-    /// Returns true if a claim was made during this incarnation, and shows no loss.
+    /// Returns true if a claim answers the current incarnation of this node, and reveals no loss.
     pub(super) fn is_answer(&self, theirs: &Claim) -> bool {
-        // Rule cluster.lineage.recent: A claim from before this incarnation says nothing about its data.
+        // Rule cluster.lineage.recent: A claim from before this incarnation says nothing about the node's
+        // current data.
         let is_recent = theirs.checked.is_some_and(|(heard, _)| heard == self.incarnation());
         is_recent && self.lists(theirs.remembered)
     }
@@ -232,6 +256,7 @@ impl<const PEERS: usize, const RUNS: usize> Lineage<PEERS, RUNS> {
         remembered.is_none_or(|remembered| remembered.count() < oldest || self.own.contains(&remembered))
     }
 
+    /// Replaces the recorded incarnation of a peer. Returns false if there is no space for another peer.
     fn record(&mut self, peer: NodeId, incarnation: Incarnation) -> bool {
         self.peers.retain(|(id, _)| *id != peer);
         self.peers.push((peer, incarnation)).is_ok()

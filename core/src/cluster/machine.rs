@@ -24,10 +24,12 @@ use alloc::vec::Vec;
 use core::fmt;
 use core::time::Duration;
 
-/// The recipient of the machine's messages to a peer that is not admitted. No address has this address ID.
+/// The recipient of messages to a peer that has no session. No address has this address ID, so the driver
+/// drops them.
 const NOWHERE: NodeId = NodeId::new(u64::MAX >> 1);
-/// The time between two attempts to hand over, and the election timeouts after which the node gives up.
+/// The time between two attempts to hand over the leaderships.
 const HAND_OVER_INTERVAL: Duration = Duration::from_millis(10);
+/// A node gives up handing over after this many election timeouts.
 const HAND_OVER_TIMEOUTS: u32 = 6;
 
 /// One node of a cluster that runs the machine `M`.
@@ -41,7 +43,8 @@ const HAND_OVER_TIMEOUTS: u32 = 6;
 /// use quorate::{ClusterId, DurableMachine, Instant, NodeId, Replicated, StoredState};
 /// use quorate::{cluster::Table as Application, replicated, space::Heap};
 ///
-/// let (id, address) = (NodeId::new(1), "host1:7511");
+/// let id = NodeId::new(1);
+/// let address = "host1:7511";
 /// let mut settings = Settings::<Replicated<Application, Heap<8, 64>>>::managed(
 ///     Config::new(address, Start::Wait),
 ///     replicated::Settings::new(id, &[id]),
@@ -53,7 +56,7 @@ const HAND_OVER_TIMEOUTS: u32 = 6;
 /// // An empty node waits for its cluster.
 /// assert_eq!(start(&settings)?.status().member, None);
 ///
-/// // An explicit act begins one.
+/// // Storing a first identity bootstraps a cluster explicitly.
 /// let identity = Identity::first(ClusterId::new(0x7f3a), id, &[(id, address.into())].into(), 1, 1);
 /// settings.identity = Some(IdentityFile::Member(identity));
 /// assert_eq!(start(&settings)?.status().member, Some((ClusterId::new(0x7f3a), id)));
@@ -67,7 +70,7 @@ pub struct Cluster<M: DurableMachine> {
     greet_at: Instant,
     status: Status,
     is_status_due: bool,
-    /// Problems of the status that no event has reported.
+    /// Problems in the status that no event has reported yet.
     unreported: Vec<Problem>,
     hand_over: Option<HandOver>,
 }
@@ -81,13 +84,14 @@ pub(super) enum State<M: DurableMachine> {
     Stopped(Option<Stop>),
 }
 
+/// The progress of a [`Request::HandOver`].
 #[derive(Clone, Copy, Debug)]
 enum HandOver {
     Until(Instant),
     Done,
 }
 
-/// The next action of the cluster's own parts, without borrowed contents.
+/// The next output of the cluster layer itself, without borrowed contents.
 enum Plan<T> {
     SaveNode(Write<()>),
     Table(ReplicatedPlan<Table>),
@@ -102,7 +106,8 @@ enum Plan<T> {
 }
 
 impl<M: DurableMachine> Cluster<M> {
-    /// Only voters exchange greetings and have sessions. The messages of other machines pass as they are.
+    /// Only voters exchange greetings and have sessions. The messages of other machines pass through
+    /// unchecked.
     pub(super) const HAS_VOTERS: bool = matches!(M::MEMBERSHIP, Membership::Voters);
 
     pub(super) fn new(settings: Settings<M>, now: Instant) -> Self {
@@ -129,7 +134,8 @@ impl<M: DurableMachine> Cluster<M> {
         &self.status
     }
 
-    /// The last entry after which a quorum of voters has had the same [`Digest`] as this node, in this run.
+    /// The last index at which a quorum of voters had the same [`Digest`] as this node, since this node
+    /// started.
     pub fn confirmed(&self, group: GroupId) -> Index {
         let State::Member(member, _) = &self.state else { return Index::default() };
         member.node.comparisons.confirmed(group)
@@ -140,12 +146,14 @@ impl<M: DurableMachine> Cluster<M> {
         if let State::Stopped(stop) = &self.state { stop.as_ref() } else { None }
     }
 
-    /// Returns true while the node waits for its last write. It has no timers then, so no request times out.
+    /// Returns true while a stopping node waits for its last write. The node has no timers then, so no
+    /// request times out.
     pub fn is_stopping(&self) -> bool {
         matches!(&self.state, State::Member(member, _) if member.node.is_stopping())
     }
 
-    /// The member and its machine, unless the node stops.
+    /// Advances the clock, and returns the member and its machine. `None` if this node is not a member, or is
+    /// stopping.
     pub(super) fn running(&mut self, now: Instant) -> Option<(&mut Member, &mut M)> {
         self.now = self.now.max(now);
         let State::Member(member, machine) = &mut self.state else { return None };
@@ -164,11 +172,13 @@ impl<M: DurableMachine> Cluster<M> {
     /// Derives relations, corrections and the status from the latest greetings and from the state of the
     /// groups.
     pub(super) fn tick(&mut self) {
-        let (now, is_greeting_due) = (self.now, self.now >= self.greet_at);
+        let now = self.now;
+        let is_greeting_due = now >= self.greet_at;
         if is_greeting_due {
             self.greet_at = now.after(INTERVAL);
         }
         self.tick_at = self.greet_at;
+
         let status = match &mut self.state {
             State::Unrestored(_) | State::Stopped(_) => return,
             State::Joiner(joiner) => {
@@ -186,6 +196,7 @@ impl<M: DurableMachine> Cluster<M> {
                 if is_greeting_due {
                     member.greet();
                 }
+
                 if let Some(HandOver::Until(until)) = self.hand_over {
                     member.resign(machine.as_groups());
                     self.tick_at = self.tick_at.min(now.after(HAND_OVER_INTERVAL));
@@ -196,27 +207,36 @@ impl<M: DurableMachine> Cluster<M> {
                 member.status()
             }
         };
+
         if status != self.status {
-            let is_new =
-                |problem| !self.status.problems.contains(problem) || self.unreported.contains(problem);
-            self.unreported = status.problems.iter().filter(|problem| is_new(problem)).cloned().collect();
-            (self.status, self.is_status_due) = (status, true);
+            self.set_status(status);
         }
+    }
+
+    /// Replaces the status, and schedules the events for it and for its new problems.
+    fn set_status(&mut self, status: Status) {
+        let is_unreported =
+            |problem: &&Problem| !self.status.problems.contains(problem) || self.unreported.contains(problem);
+        self.unreported = status.problems.iter().filter(is_unreported).cloned().collect();
+        self.status = status;
+        self.is_status_due = true;
     }
 
     fn on_fact(&mut self, now: Instant, fact: Fact) {
         let Some((member, machine)) = self.running(now) else { return };
         match fact {
             Fact::DiskSpace(space) => {
-                let mut statuses = || machine.as_groups().map(|groups| groups.statuses()).unwrap_or_default();
-                let is_filling = || statuses().iter().any(|group| group.is_filling);
-                let (state, frees_storage) = space.assess(member.node.disk, is_filling);
+                let has_catch_up = || {
+                    let Some(groups) = machine.as_groups() else { return false };
+                    groups.statuses().iter().any(|group| group.is_filling)
+                };
+                let (state, should_free_storage) = space.assess(member.node.disk, has_catch_up);
+
                 member.node.disk = state;
-                machine
-                    .as_groups()
-                    .into_iter()
-                    .for_each(|groups| groups.set_lacks_space(state != DiskState::Ample));
-                if frees_storage {
+                if let Some(groups) = machine.as_groups() {
+                    groups.set_lacks_space(state != DiskState::Ample);
+                }
+                if should_free_storage {
                     self.free_storage(now);
                 }
             }
@@ -226,7 +246,9 @@ impl<M: DurableMachine> Cluster<M> {
             }
             Fact::Damage => member.node.lose(Loss::Damaged),
             Fact::LostState => {
-                machine.as_groups().into_iter().for_each(|groups| groups.lose_state());
+                if let Some(groups) = machine.as_groups() {
+                    groups.lose_state();
+                }
                 member.node.condition.has_lost_state = true;
                 self.tick();
             }
@@ -242,10 +264,13 @@ impl<M: DurableMachine> Cluster<M> {
     }
 
     fn on_greeting(&mut self, from: NodeId, greeting: Greeting) {
-        // A greeting without news matters to a joiner too: a bootstrap waits until each founder has greeted
-        // again.
-        let (now, is_joiner) = (self.now, matches!(self.state, State::Joiner(_)));
-        if self.peers().is_some_and(|peers| peers.on_greeting(now, from, greeting)) || is_joiner {
+        let now = self.now;
+        let Some(peers) = self.peers() else { return };
+        let is_news = peers.on_greeting(now, from, greeting);
+
+        // A greeting without news still matters to a joiner, because a bootstrap waits until each founder has
+        // greeted again.
+        if is_news || matches!(self.state, State::Joiner(_)) {
             self.tick();
         }
     }
@@ -253,6 +278,7 @@ impl<M: DurableMachine> Cluster<M> {
     fn on_message(&mut self, now: Instant, from: NodeId, message: Message<'_, M::Message<'_>>) {
         let Some((member, machine)) = self.running(now) else { return };
         let sender = |number| if Self::HAS_VOTERS { member.node.sender(from, number) } else { Some(from) };
+
         match message {
             Message::Greeting(_) => {}
             Message::Machine { session, message } => {
@@ -261,7 +287,9 @@ impl<M: DurableMachine> Cluster<M> {
                 }
             }
             Message::Table { session, message } => {
-                if let (Some(from), Some(controller)) = (sender(session), &mut member.controller) {
+                if let Some(from) = sender(session)
+                    && let Some(controller) = &mut member.controller
+                {
                     controller.table_mut().handle(now, Input::Message { from, message });
                 }
             }
@@ -285,16 +313,18 @@ impl<M: DurableMachine> Cluster<M> {
                 controller.table_mut().handle(now, Input::Wake);
             }
         }
+
         if self.now >= self.tick_at {
             self.tick();
         }
     }
 
     fn plan_output(&mut self) -> Option<Plan<M::Ticket>> {
-        // The table comes first: its entries change all the rest.
+        // The table comes first, because its entries affect all other outputs.
         if let Some(plan) = self.plan_table() {
             return Some(plan);
         }
+
         match &mut self.state {
             State::Unrestored(_) => return None,
             State::Stopped(stop) => return stop.take().map(Plan::Stopped),
@@ -303,7 +333,9 @@ impl<M: DurableMachine> Cluster<M> {
                 if let Some(write) = member.node.plan_save() {
                     return Some(Plan::SaveNode(write));
                 }
-                if core::mem::take(&mut member.node.is_file_due) && member.controller.is_some() {
+                // Fixed members have no identity file.
+                let is_file_due = core::mem::take(&mut member.node.is_file_due);
+                if is_file_due && member.controller.is_some() {
                     return Some(Plan::Identity);
                 }
                 if let Some(stop) = member.node.stopped().cloned() {
@@ -315,21 +347,26 @@ impl<M: DurableMachine> Cluster<M> {
                 }
             }
         }
+
         if let Some(addresses) = self.peers()?.take_dial() {
             return Some(Plan::Dial(addresses));
         }
-        if core::mem::take(&mut self.is_status_due) {
+        if self.is_status_due {
+            self.is_status_due = false;
             return Some(Plan::Status);
         }
         if let Some(problem) = self.unreported.pop() {
             return Some(Plan::Problem(problem));
         }
-        // On a full disk, the last write of a node that stops may never end, and the node has no timers. It
-        // leads no more either, so its hand-over completes here.
+
+        // A stopping node has no timers, and on a full disk its last write may never complete. The node no
+        // longer acts as a leader either, so its hand-over completes now.
         let is_stopping = self.running(self.now).is_none();
-        if self.hand_over.take_if(|hand_over| is_stopping || matches!(hand_over, HandOver::Done)).is_some() {
+        if self.hand_over.is_some_and(|hand_over| is_stopping || matches!(hand_over, HandOver::Done)) {
+            self.hand_over = None;
             return Some(Plan::Completed(Ticket::HandOver, Ok(())));
         }
+
         if Self::HAS_VOTERS { self.plan_greeting() } else { None }
     }
 
@@ -342,10 +379,12 @@ impl<M: DurableMachine> Cluster<M> {
             }
             State::Member(..) | State::Unrestored(_) | State::Stopped(_) => return None,
         };
-        Some(Plan::Greeting(to, Box::new(self.peers()?.take_greeting(to, sender))))
+
+        let greeting = self.peers()?.take_greeting(to, sender);
+        Some(Plan::Greeting(to, Box::new(greeting)))
     }
 
-    /// The next action of the table's group, if the driver has to see it. Outcomes of this node's own
+    /// The next output of the table's group that the driver has to see. The outcomes of this node's own
     /// requests are handled here, and messages to peers without a session are dropped.
     fn plan_table(&mut self) -> Option<Plan<M::Ticket>> {
         loop {
@@ -358,14 +397,16 @@ impl<M: DurableMachine> Cluster<M> {
                 }
                 continue;
             };
+
             let recipient = controller.table_group().recipient(&plan);
+            let lacks_session = |to| node.sessions.iter().all(|session| session.id != to);
             match plan {
                 ReplicatedPlan::RequestCompleted { ticket, outcome } => {
                     if let Some(result) = controller.on_outcome(ticket, outcome) {
                         return Some(Plan::Completed(Ticket::Operation(ticket), result));
                     }
                 }
-                _ if recipient.is_some_and(|to| node.sessions.iter().all(|session| session.id != to)) => {}
+                _ if recipient.is_some_and(lacks_session) => {}
                 plan => return Some(Plan::Table(plan)),
             }
         }
@@ -424,16 +465,19 @@ impl<M: DurableMachine> Machine for Cluster<M> {
         M: 'a;
 
     fn request(&mut self, now: Instant, request: Self::Request) -> Result<Self::Ticket, Self::Refusal> {
-        let (version_of, is_handing_over) = (self.version_of, self.hand_over.is_some());
+        let version_of = self.version_of;
+        let is_handing_over = self.hand_over.is_some();
         let refuse = |request, reason| Err(Refusal::Cluster(crate::Refusal { request, reason }));
+
         match (request, self.running(now)) {
             (Request::Fact(fact), _) => {
                 self.on_fact(now, fact);
                 Ok(Ticket::Done)
             }
             (request, None) => refuse(request, Reason::NotMember),
-            // Rule cluster.suspended.requests: A suspended node refuses requests. If its old data name it as
-            // the only voter, it would answer them without any peer.
+            // Closing its sessions is not enough. If its old data name the node as the only voter, it would
+            // answer requests without any peer.
+            // Rule cluster.suspended.requests: A suspended node refuses requests.
             (request, Some((member, _))) if member.node.condition.standing == Standing::Suspended => {
                 refuse(request, Reason::NotMember)
             }
@@ -449,12 +493,19 @@ impl<M: DurableMachine> Machine for Cluster<M> {
                 _ => machine.request(now, request).map(Ticket::Machine).map_err(Refusal::Machine),
             },
             (Request::Operation(operation), Some((Member { node, controller }, _))) => {
-                let proposed = controller.as_mut().map(|controller| controller.request(node, operation));
-                let proposed = proposed.unwrap_or(Err(Reason::Fixed)).map(Ticket::Operation);
-                proposed.or_else(|reason| refuse(Request::Operation(operation), reason))
+                let result = match controller {
+                    Some(controller) => controller.request(node, operation),
+                    None => Err(Reason::Fixed),
+                };
+                match result {
+                    Ok(ticket) => Ok(Ticket::Operation(ticket)),
+                    Err(reason) => refuse(Request::Operation(operation), reason),
+                }
             }
             (Request::Transfer(to), Some((_, machine))) => {
-                machine.as_groups().into_iter().for_each(|groups| groups.hand_over(now, Some(to)));
+                if let Some(groups) = machine.as_groups() {
+                    groups.hand_over(now, Some(to));
+                }
                 Ok(Ticket::Done)
             }
             (Request::HandOver, Some(_)) if is_handing_over => refuse(Request::HandOver, Reason::Busy),
@@ -475,6 +526,8 @@ impl<M: DurableMachine> Machine for Cluster<M> {
                 self.on_greeting(from, *greeting)
             }
             Input::Message { from, message } => self.on_message(now, from, message),
+
+            // A receipt belongs to the node's own record, to the table or to the wrapped machine.
             Input::Saved(receipt) => match &mut self.state {
                 State::Member(member, _) if member.owns(&receipt) => {
                     member.on_saved(receipt);
@@ -497,10 +550,12 @@ impl<M: DurableMachine> Machine for Cluster<M> {
         if let Some(plan) = self.plan_output() {
             return self.build_output(plan);
         }
+
         let (member, machine) = self.running(self.now)?;
         Some(match machine.poll()? {
             Output::Save(write) => Output::Save(write.map(Record::Machine)),
             Output::Send { to, message } => {
+                // Without voters there are no sessions, and the address ID is the node's ID.
                 let (to, session) = if Self::HAS_VOTERS { address(member, to) } else { (to, 0) };
                 Output::Send { to, message: Message::Machine { session, message } }
             }

@@ -1,4 +1,4 @@
-//! A node with an ID: what it stores about itself, what it says to its peers, and what it reports.
+//! A node with an ID: what it stores about itself, what it tells its peers, and what it reports.
 
 use super::admission::{AddressHistory, PeerSession, Relation, Standing};
 use super::comparison::{Comparisons, Verdicts};
@@ -22,13 +22,13 @@ use serde::{Deserialize, Serialize};
 
 /// The number of its own incarnations that a node lists.
 const LISTED_INCARNATIONS: usize = 256;
-/// A stall is reported after this long, which an election does not take.
+/// A stall is reported after this long. An ordinary election is over sooner.
 const STALL_TIME: Duration = Duration::from_secs(2);
 
 /// What a node stores about itself in its log. Each record replaces the one before.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {
-    /// A copy of the file of identity.
+    /// A copy of the identity file.
     pub identity: Identity,
     /// The incarnations of this node and of its peers.
     pub lineage: Lineage<MAX_PEERS, LISTED_INCARNATIONS>,
@@ -42,7 +42,7 @@ pub struct NodeRecord {
 }
 
 impl NodeRecord {
-    /// The groups in which the replica of this node has differed, and no quorum has confirmed it since.
+    /// The groups in which this node's replica has differed, and has not been confirmed by a quorum since.
     pub fn doubted_groups(&self) -> impl Iterator<Item = GroupId> {
         self.verdicts.keys().copied()
     }
@@ -63,7 +63,8 @@ impl NodeRecord {
 #[derive(Debug)]
 pub(super) struct LocalNode {
     pub(super) now: Instant,
-    /// The time since the previous tick, for which this node has listened to its peers.
+    /// For how long this node has listened to its peers since the previous tick. A long pause of the process
+    /// does not count in full.
     pub(super) elapsed: Duration,
     ticked_at: Instant,
     /// For how long this node has been unable to commit in some group.
@@ -77,7 +78,7 @@ pub(super) struct LocalNode {
     pub(super) groups: Vec<GroupStatus>,
     pub(super) condition: Condition,
     pub(super) disk: DiskState,
-    /// The file of identity differs from the record.
+    /// The identity file differs from the record, and has to be rewritten.
     pub(super) is_file_due: bool,
     pub(super) started_at: Instant,
     ledger: Ledger,
@@ -106,10 +107,11 @@ impl Member {
         record.lineage.begin((mix(!peers.process) >> 32) as u32);
         record.addresses.add_own(&peers.own.address);
         if controller.is_some() {
-            // The ID was given to this directory alone, so no peer has to confirm that.
+            // The cluster gave the ID to this directory alone, so no peer can remember an earlier one.
             record.lineage.confirm([]);
         }
         ledger.stage();
+
         let standing = record.accuser.map_or(Standing::Undisputed, |_| Standing::Suspended);
         let comparisons = Comparisons::restore(&mut record.verdicts);
         let node = LocalNode {
@@ -135,7 +137,8 @@ impl Member {
         Self { node, controller }
     }
 
-    /// Returns whether the receipt belongs to this layer.
+    /// Returns true if the receipt is for the node's own record, and not for the table or the wrapped
+    /// machine.
     pub(super) fn owns(&self, receipt: &Receipt) -> bool {
         receipt.incarnation() == self.node.ledger.incarnation()
     }
@@ -150,90 +153,93 @@ impl Member {
     /// greetings. Then runs the controller.
     pub(super) fn tick(&mut self, mut groups: Option<&mut (dyn Groups + '_)>) {
         let Self { node, controller } = self;
+        // After a long pause, the node would otherwise find all peers silent, and start to replace them.
         // Rule cluster.silence.frozen: The time in which this node was frozen does not count against its
         // peers.
         node.elapsed = node.now.since(node.ticked_at).min(2 * INTERVAL);
         node.ticked_at = node.now;
+
+        // Observe the groups.
         if let Some(groups) = groups.as_deref_mut() {
             node.update_trust(groups);
         }
         node.groups = groups.as_ref().map(|groups| groups.statuses()).unwrap_or_default();
-        let is_stalled = node.groups.iter().any(|group| group.stall.is_some());
-        node.stalled = if is_stalled { node.stalled + node.elapsed } else { Duration::ZERO };
         let table = controller.as_mut().map(Controller::refresh_status);
-        let all = || node.groups.iter().chain(table.as_ref());
-        node.condition = Condition {
-            has_entries: all().any(|group| group.has_entries),
-            is_ready: all().all(|group| group.role_of(node.id()).is_member()),
-            has_diverged: all().any(|group| group.has_diverged),
-            is_disk_almost_full: node.disk != DiskState::Ample,
-            has_lost_state: node.condition.has_lost_state && all().any(|group| group.lacks_state),
-            ..node.condition
-        };
-        // Rule cluster.lineage.outdated: A follower that has lost acknowledged entries is shut out.
-        for outdated in all().flat_map(|group| group.outdated_followers.clone()).collect::<Vec<_>>() {
-            if node.record.lineage.reject(outdated) {
-                node.save();
-            }
-        }
+        node.update_condition(table.as_ref());
+        node.reject_outdated_followers(table.as_ref());
+
+        // Decide which peers get a session.
         let leader = table.as_ref().or(node.groups.first()).and_then(|group| group.leader);
-        let ids = node.peers.members().map(|(_, theirs)| theirs.id);
-        let departed = ids.filter(|id| controller.as_ref().is_some_and(|it| it.has_left(node, *id)));
-        node.classify(&Vec::from_iter(departed), leader.is_some());
+        let has_left =
+            |id: &NodeId| controller.as_ref().is_some_and(|controller| controller.has_left(node, *id));
+        let departed: Vec<_> = node.peers.members().map(|(_, theirs)| theirs.id).filter(has_left).collect();
+        node.classify(&departed, leader.is_some());
         let members = match controller {
             Some(controller) => controller.table_group().members().to_vec(),
             None => node.groups.first().map(|group| group.members.clone()).unwrap_or_default(),
         };
         node.update_standing(&members, leader);
         node.update_sessions();
+
+        // Decide whether this node can serve.
         node.review_verdicts();
         if let Some(groups) = groups.as_deref_mut() {
             node.update_trust(groups);
         }
-        node.condition.can_serve = controller.is_some() && node.keeps_up();
-        if let (Some(controller), Some(groups)) = (controller.as_mut(), groups.as_deref_mut()) {
-            // Rule cluster.bootstrap.abandon: Only a node without any entry gives up its cluster.
-            let is_empty = !node.condition.has_entries;
-            if is_empty && node.peers.has_failed(node.identity(), node.now, |is_unused| !is_unused) {
-                node.stop(node.peers.start_over());
-            }
+        if controller.is_some() {
+            node.update_can_serve();
+        }
+
+        if let Some(controller) = controller.as_mut()
+            && let Some(groups) = groups.as_deref_mut()
+        {
+            node.abandon_failed_bootstrap();
             controller.tick(node, groups);
         }
-        // A leader that cannot write commits nothing, and one in quarantine gives no copies.
+
+        // A leader that cannot write commits nothing, and a quarantined leader sends no snapshots.
         if node.disk == DiskState::Full || node.is_quarantined() {
             self.resign(groups);
         }
     }
 
-    /// Schedules the periodic greetings. Fixed members that have admitted each other have nothing to say
-    /// while all are well.
+    /// Schedules the periodic greetings. Fixed members stop greeting each other once they have admitted each
+    /// other, unless some node reports a problem.
     pub(super) fn greet(&mut self) {
         let is_alarming = self.node.condition.is_alarming()
             || self.node.peers.members().any(|(_, theirs)| theirs.condition.is_alarming());
         let is_quiet = self.controller.is_none() && !is_alarming;
-        let settled = if is_quiet { self.node.settled_peers() } else { Vec::new() };
-        self.node.peers.greet(|peer| peer.as_member().is_none_or(|theirs| !settled.contains(&theirs.id)));
+        let skipped = if is_quiet { self.node.settled_peers() } else { Vec::new() };
+
+        self.node.peers.greet(|peer| peer.as_member().is_none_or(|theirs| !skipped.contains(&theirs.id)));
         self.node.repeat_digests();
     }
 
+    /// Hands all leaderships of this node to other voters.
     pub(super) fn resign(&mut self, groups: Option<&mut (dyn Groups + '_)>) {
-        groups.into_iter().for_each(|groups| groups.hand_over(self.node.now, None));
-        self.controller
-            .iter_mut()
-            .for_each(|controller| controller.table_mut().hand_over(self.node.now, None));
+        if let Some(groups) = groups {
+            groups.hand_over(self.node.now, None);
+        }
+        if let Some(controller) = &mut self.controller {
+            controller.table_mut().hand_over(self.node.now, None);
+        }
     }
 
     /// The groups of the machine and that of the table, at the last tick.
     pub(super) fn all_groups(&self) -> impl Iterator<Item = &GroupStatus> {
-        self.node.groups.iter().chain(self.controller.as_ref().and_then(|it| it.group.as_ref()))
+        let table = self.controller.as_ref().and_then(|controller| controller.group.as_ref());
+        self.node.groups.iter().chain(table)
     }
 
     /// The greeting for a peer.
     pub(super) fn greeting(&self, to: NodeId) -> Option<MemberGreeting> {
         let Self { node, controller } = self;
-        let (peer, &Identity { cluster, id, version, .. }) = (node.peers.get(to)?, node.identity());
-        // A node that has moved is refused while any peer reports it at its former address. A report stays
-        // valid at its receiver for a while, so it names only peers that have greeted in half the usual time.
+        let peer = node.peers.get(to)?;
+        let &Identity { cluster, id, version, .. } = node.identity();
+
+        // A node that has moved is refused while any peer reports it at its former address. The receiver
+        // trusts this report for a while longer, so the report lists only peers that have greeted within half
+        // of `LIVE_TIME`.
         let contacts = node.live_members().filter(|(peer, _)| peer.is_live(node.now.after(LIVE_TIME / 2)));
         Some(MemberGreeting {
             cluster,
@@ -251,52 +257,15 @@ impl Member {
 
     pub(super) fn status(&self) -> Status {
         let Self { node, controller } = self;
-        let (identity, lineage) = (&node.record.identity, &node.record.lineage);
-        let mut problems =
-            Vec::from_iter(node.condition.has_diverged.then_some(Problem::Diverged(identity.id)));
-        problems.extend(node.condition.has_lost_state.then_some(Problem::LostState));
-        if let (Standing::Suspended, Some(known_to)) = (node.condition.standing, node.record.accuser) {
-            let awaits_id = Problem::AwaitsId(Loss::Outdated { known_to });
-            problems.push(if controller.is_some() { awaits_id } else { Problem::LostData(identity.id) });
-        }
-        for (peer, theirs) in node.peers.members().filter(|(peer, _)| peer.is_live(node.now)) {
-            let (address, cluster) = (peer.address.clone(), theirs.cluster);
-            problems.extend(match peer.relation {
-                Relation::Outsider => Some(Problem::OtherCluster { address, cluster }),
-                Relation::Accuser if node.condition.standing == Standing::Suspended => None,
-                Relation::Forked | Relation::Accuser => Some(Problem::OtherHistory { address }),
-                Relation::TooNew => Some(Problem::TooOld { address, version: theirs.version }),
-                Relation::Accepted if theirs.condition.has_diverged => Some(Problem::Diverged(theirs.id)),
-                Relation::Accepted | Relation::Suspended | Relation::Departed => None,
-                Relation::Duplicate | Relation::Moved | Relation::TooOld => None,
-            });
-        }
+        let identity = node.identity();
+
+        let mut problems = Vec::new();
+        self.report_own_loss(&mut problems);
+        problems.extend(self.peer_problems());
         problems.extend(node.differences());
-        // A node that restarts applies old changes again, so their members may be long gone.
-        let members =
-            self.all_groups().flat_map(|group| group.members.iter().filter(|member| group.keeps(member.id)));
-        let members: BTreeSet<_> = members.map(|member| member.id).collect();
-        let is_lost = |id: &NodeId| {
-            lineage.has_rejected(*id)
-                || node.related(Relation::Suspended).any(|(_, theirs)| theirs.id == *id)
-                || controller.as_ref().is_some_and(|controller| controller.is_lost(node, *id))
-        };
-        problems.extend(members.into_iter().filter(is_lost).map(Problem::LostData));
-        let is_joining = controller.is_some() && !node.condition.is_ready;
-        if is_joining
-            && node.live_members().next().is_none()
-            && node.now >= node.started_at.after(REPORT_WAIT_AFTER)
-        {
-            problems.push(Problem::Unanswered);
-        }
-        if lineage.is_new() {
-            let silent = node.peers.iter().filter(|peer| node.claim_of(peer).is_none());
-            problems.push(Problem::AwaitsNodes(silent.map(|peer| peer.address_id).collect()));
-        }
-        let stalls =
-            node.groups.iter().filter_map(|it| Some(Problem::Stalled { group: it.group, stall: it.stall? }));
-        // Rule cluster.status.stalled: The status has a problem while writes fail.
-        problems.extend(stalls.take(usize::from(node.stalled >= STALL_TIME)));
+        problems.extend(self.lost_members().map(Problem::LostData));
+        self.report_waits(&mut problems);
+
         Status {
             member: Some((identity.cluster, identity.id)),
             groups: identity.groups,
@@ -306,6 +275,81 @@ impl Member {
             disk: node.disk,
             refuses_data: node.refuses_data(),
             problems,
+        }
+    }
+
+    /// Adds the problems with the data of this node.
+    fn report_own_loss(&self, problems: &mut Vec<Problem>) {
+        let Self { node, controller } = self;
+        if node.condition.has_diverged {
+            problems.push(Problem::Diverged(node.id()));
+        }
+        if node.condition.has_lost_state {
+            problems.push(Problem::LostState);
+        }
+        if node.condition.standing == Standing::Suspended
+            && let Some(known_to) = node.record.accuser
+        {
+            problems.push(match controller {
+                Some(_) => Problem::AwaitsId(Loss::Outdated { known_to }),
+                None => Problem::LostData(node.id()),
+            });
+        }
+    }
+
+    /// The problems that the greetings of running peers reveal.
+    fn peer_problems(&self) -> impl Iterator<Item = Problem> {
+        let node = &self.node;
+        node.peers.members().filter(|(peer, _)| peer.is_live(node.now)).filter_map(|(peer, theirs)| {
+            let address = peer.address.clone();
+            match peer.relation {
+                Relation::Outsider => Some(Problem::OtherCluster { address, cluster: theirs.cluster }),
+                Relation::Accuser if node.condition.standing == Standing::Suspended => None,
+                Relation::Forked | Relation::Accuser => Some(Problem::OtherHistory { address }),
+                Relation::TooNew => Some(Problem::TooOld { address, version: theirs.version }),
+                Relation::Accepted if theirs.condition.has_diverged => Some(Problem::Diverged(theirs.id)),
+                Relation::Accepted | Relation::Suspended | Relation::Departed => None,
+                Relation::Duplicate | Relation::Moved | Relation::TooOld => None,
+            }
+        })
+    }
+
+    /// The members of any group that are known to have lost data.
+    fn lost_members(&self) -> impl Iterator<Item = NodeId> {
+        let Self { node, controller } = self;
+        // A restarted node applies old membership changes again, so a group may list members that left long
+        // ago. `keeps` excludes those.
+        let members: BTreeSet<_> = self
+            .all_groups()
+            .flat_map(|group| group.members.iter().map(|member| member.id).filter(|id| group.keeps(*id)))
+            .collect();
+
+        members.into_iter().filter(move |id| {
+            node.record.lineage.has_rejected(*id)
+                || node.related(Relation::Suspended).any(|(_, theirs)| theirs.id == *id)
+                || controller.as_ref().is_some_and(|controller| controller.is_lost(node, *id))
+        })
+    }
+
+    /// Adds what this node is waiting for: an answer from its peers, or a commit.
+    fn report_waits(&self, problems: &mut Vec<Problem>) {
+        let Self { node, controller } = self;
+        let is_joining = controller.is_some() && !node.condition.is_ready;
+        let has_waited = node.now >= node.started_at.after(REPORT_WAIT_AFTER);
+        if is_joining && has_waited && node.live_members().next().is_none() {
+            problems.push(Problem::Unanswered);
+        }
+
+        if node.record.lineage.is_new() {
+            let silent = node.peers.iter().filter(|peer| node.claim_of(peer).is_none());
+            problems.push(Problem::AwaitsNodes(silent.map(|peer| peer.address_id).collect()));
+        }
+
+        // Rule cluster.status.stalled: The status has a problem while writes fail.
+        if node.stalled >= STALL_TIME {
+            let stall_of =
+                |status: &GroupStatus| Some(Problem::Stalled { group: status.group, stall: status.stall? });
+            problems.extend(node.groups.iter().find_map(stall_of));
         }
     }
 }
@@ -323,14 +367,56 @@ impl LocalNode {
         self.groups.iter().filter(|group| group.leader == Some(self.id()))
     }
 
-    /// Returns true if this node takes part in all groups, and has a recent state of each.
-    fn keeps_up(&mut self) -> bool {
-        self.freshness.update(self.now, &self.groups)
+    /// Derives the condition of this node from the machine's groups, and from the `table`'s group.
+    fn update_condition(&mut self, table: Option<&GroupStatus>) {
+        let is_stalled = self.groups.iter().any(|group| group.stall.is_some());
+        self.stalled = if is_stalled { self.stalled + self.elapsed } else { Duration::ZERO };
+
+        let all_groups = || self.groups.iter().chain(table);
+        self.condition = Condition {
+            has_entries: all_groups().any(|group| group.has_entries),
+            is_ready: all_groups().all(|group| group.role_of(self.id()).is_member()),
+            has_diverged: all_groups().any(|group| group.has_diverged),
+            is_disk_almost_full: self.disk != DiskState::Ample,
+            has_lost_state: self.condition.has_lost_state && all_groups().any(|group| group.lacks_state),
+            ..self.condition
+        };
+    }
+
+    fn reject_outdated_followers(&mut self, table: Option<&GroupStatus>) {
+        let all_groups = self.groups.iter().chain(table);
+        let outdated: Vec<_> =
+            all_groups.flat_map(|group| group.outdated_followers.iter().copied()).collect();
+
+        // The incarnations do not reveal a copy that was taken during the follower's last run.
+        // Rule cluster.lineage.outdated: A follower that has lost acknowledged entries is shut out.
+        for follower in outdated {
+            let has_changed = self.record.lineage.reject(follower);
+            if has_changed {
+                self.save();
+            }
+        }
+    }
+
+    /// A node can serve if it participates in all groups, and has a recent state of each.
+    fn update_can_serve(&mut self) {
+        let is_fresh = self.freshness.update(self.now, &self.groups);
+        self.condition.can_serve = is_fresh
             && self.condition.is_ready
             && self.condition.standing != Standing::Suspended
             && self.groups.iter().all(|group| !group.lacks_state)
             // Rule cluster.serve.differs: A node whose state is not trusted cannot serve.
-            && !self.condition.differs
+            && !self.condition.differs;
+    }
+
+    /// Starts over if this founder's cluster can never get a majority.
+    fn abandon_failed_bootstrap(&mut self) {
+        // Rule cluster.bootstrap.abandon: Only a node without any entry gives up its cluster.
+        let is_empty = !self.condition.has_entries;
+        // A founder that has lost its nonce can no longer get its ID.
+        if is_empty && self.peers.has_failed(self.identity(), self.now, |has_nonce| !has_nonce) {
+            self.stop(self.peers.start_over());
+        }
     }
 
     /// Stores a later version from the table in the identity, or stops the node if it cannot run that
@@ -352,31 +438,37 @@ impl LocalNode {
     pub(super) fn begin_incarnation(&mut self) {
         self.record.lineage.begin((mix(self.record.lineage.incarnation().get()) >> 32) as u32);
         self.save();
-        (self.begun, self.sessions) = (self.ledger.gate(()), Vec::new());
+        self.begun = self.ledger.gate(());
+        self.sessions = Vec::new();
     }
 
-    /// Gives up the data of this node.
+    /// Records that the data of this node are unusable, and stops the node.
     pub(super) fn lose(&mut self, loss: Loss) {
-        // Rule cluster.lost.durable: A node that knows of its loss does not take part again after a restart.
+        // Rule cluster.lost.durable: A node that knows of its loss does not participate again after a
+        // restart.
         self.record.loss.get_or_insert(loss);
         self.save();
         self.stop(Stop::Lost(loss));
     }
 
-    /// The sender of a message that has arrived over an address ID with the number of a session.
+    /// The ID of the peer that sent a message from `address_id` with the session `number`. `None` if that
+    /// session is not open.
     pub(super) fn sender(&self, address_id: NodeId, number: u64) -> Option<NodeId> {
-        let mut sessions = self.sessions.iter();
-        // Rule cluster.session: A message counts only if it comes from the admitted incarnation, and is
-        // meant for this one.
-        sessions
-            .find(|session| session.address_id == address_id && session.incoming == number)
-            .map(|session| session.id)
+        let is_its_session = |session: &&PeerSession| {
+            session.address_id == address_id
+                // Rule cluster.session: A message counts only if it comes from the admitted incarnation, and
+                // is meant for the current one.
+                && session.incoming == number
+        };
+        self.sessions.iter().find(is_its_session).map(|session| session.id)
     }
 
+    /// Stops the node once its record is durable. The first reason counts.
     pub(super) fn stop(&mut self, stop: Stop) {
         self.stop.get_or_insert(self.ledger.gate(stop));
     }
 
+    /// Schedules a write of the node's record.
     pub(super) const fn save(&mut self) {
         self.ledger.stage();
     }
@@ -404,20 +496,27 @@ impl LocalNode {
     }
 
     pub(super) fn may_greet(&self) -> bool {
+        // If a crash erased an incarnation that a peer has recorded, that peer would accuse a healthy node.
         // Rule cluster.lineage.begun: A node names its incarnation only after it is durable.
         self.ledger.open(&self.begun).is_some() && self.stop.is_none()
     }
 
-    /// The condition of a member that runs.
+    /// The condition of a member, if it is this node or a running peer.
     pub(super) fn condition_of(&self, id: NodeId) -> Option<Condition> {
-        let theirs = || self.live_members().find(|(_, theirs)| theirs.id == id);
-        if id == self.id() { Some(self.condition) } else { theirs().map(|(_, theirs)| theirs.condition) }
+        if id == self.id() {
+            return Some(self.condition);
+        }
+        let (_, theirs) = self.live_members().find(|(_, theirs)| theirs.id == id)?;
+        Some(theirs.condition)
     }
 
-    /// What a member that runs says about itself.
+    /// What a member reports about itself, if it is this node or a running peer.
     pub(super) fn info_of(&self, id: NodeId) -> Option<&NodeInfo> {
-        let theirs = || self.live_members().find(|(_, theirs)| theirs.id == id);
-        if id == self.id() { Some(&self.peers.own) } else { theirs().map(|(peer, _)| peer.info()) }
+        if id == self.id() {
+            return Some(&self.peers.own);
+        }
+        let (peer, _) = self.live_members().find(|(_, theirs)| theirs.id == id)?;
+        Some(peer.info())
     }
 
     /// The addresses at which this node or one of its peers hears a member.
@@ -426,14 +525,15 @@ impl LocalNode {
         self.addresses_of(id, peers.filter(|(peer, _)| peer.is_live(self.now) && self.agrees_with(peer)))
     }
 
-    /// Returns true if some disk is almost full, and the voters with space are no majority. A voter that is
-    /// down stores nothing, so it counts as one without space.
+    /// Returns true if some disk is almost full, and the voters with space are not a majority. A voter that
+    /// is down stores nothing, so it does not count as having space.
     fn refuses_data(&self) -> bool {
-        let members = self.groups.first().into_iter().flat_map(|group| &group.members);
-        let voters = members.filter(|member| member.role == MemberRole::Voter);
-        let disks: Vec<_> =
-            voters.map(|voter| Some(self.condition_of(voter.id)?.is_disk_almost_full)).collect();
-        let with_space = disks.iter().filter(|is_almost_full| **is_almost_full == Some(false)).count();
-        disks.contains(&Some(true)) && with_space <= disks.len() / 2
+        let Some(group) = self.groups.first() else { return false };
+        let voters = group.members.iter().filter(|member| member.role == MemberRole::Voter);
+        let running = voters.clone().filter_map(|voter| self.condition_of(voter.id));
+
+        let is_any_almost_full = running.clone().any(|condition| condition.is_disk_almost_full);
+        let with_space = running.filter(|condition| !condition.is_disk_almost_full);
+        is_any_almost_full && with_space.count() <= voters.count() / 2
     }
 }
