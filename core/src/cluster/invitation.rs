@@ -1,4 +1,4 @@
-//! Requests for an ID: when a member makes one, and how it answers those of its peers.
+//! Requests for an ID: when a member makes one, and how it answers the requests of its peers.
 
 use super::admission::{Relation, Standing};
 use super::controller::Controller;
@@ -13,34 +13,45 @@ use alloc::vec::Vec;
 impl Controller {
     /// The request for a new ID that this node sends to a peer, if any.
     ///
-    /// A member that is removed, isolated or suspended may need a new ID, but only a current table can tell.
-    /// So it asks the peers that share its history.
+    /// A member that is removed, isolated or suspended may need a new ID. Only a current table can decide
+    /// that, so the member asks the peers that share its history.
     pub(super) fn own_request(&self, node: &LocalNode, peer: &Peer) -> Option<JoinRequest> {
         let Identity { cluster, id, groups, .. } = *node.identity();
         let is_removed = self.table().row(id).is_some_and(|row| row.removal.is_some());
-        // Rule cluster.answer.serving: A member that has a leader asks no other history about itself.
+        // The answer of a peer with another history could make a healthy member give up its data.
+        // Rule cluster.answer.serving: A member in good standing that has a leader asks nobody for an ID.
         let is_isolated = self.is_isolated();
         let is_in_doubt = is_removed || is_isolated || node.condition.standing == Standing::Suspended;
-        let counts = match peer.relation {
+        let may_ask_peer = match peer.relation {
             Relation::Accepted | Relation::Accuser | Relation::TooNew => peer.is_live(node.now),
             Relation::Outsider | Relation::Forked | Relation::Duplicate | Relation::Moved => false,
             Relation::Departed | Relation::TooOld | Relation::Suspended => false,
         };
-        let (start, previous) = (self.config.start.clone(), Some((cluster, id)));
-        // Rule cluster.join.running: A node that is removed while it runs does not rejoin.
-        let rejoins = self.config.rejoins && !self.has_had_leader;
-        let request = JoinRequest { start, groups, previous, nonce: None, knows_cluster: true, rejoins };
-        (is_in_doubt && counts).then_some(request)
+        if !is_in_doubt || !may_ask_peer {
+            return None;
+        }
+
+        let rejoins = self.config.rejoins
+            // Rule cluster.join.running: A node that is removed while it runs does not rejoin.
+            && !self.has_had_leader;
+        Some(JoinRequest {
+            start: self.config.start.clone(),
+            groups,
+            previous: Some((cluster, id)),
+            nonce: None,
+            knows_cluster: true,
+            rejoins,
+        })
     }
 
-    /// The request of a running peer that wants an ID of this cluster, and is no member in good standing.
+    /// The request of a running peer that wants an ID in this cluster, and is not a member in good standing.
     pub(super) fn request_of<'p>(&self, node: &LocalNode, peer: &'p Peer) -> Option<&'p JoinRequest> {
         match peer.relation {
             _ if !peer.is_live(node.now) => None,
             Relation::Outsider => peer.as_joiner().filter(|request| {
-                // Rule cluster.join.meant: The address of a member may have gone to a node of another
-                // cluster. So an empty node has to dial this cluster, or to list the same nodes as a member
-                // once did.
+                // The address of a member may now belong to an empty node that is meant for another cluster.
+                // Rule cluster.join.meant: An empty node has to dial this cluster, or to list the same nodes
+                // as a member once did.
                 let knows_list = peer.list().is_none_or(|hash| self.table().lists.contains(&hash));
                 let is_meant = knows_list || peer.caller == peer.process();
                 request.cluster().map_or(is_meant, |cluster| cluster == node.identity().cluster)
@@ -63,38 +74,72 @@ impl Controller {
         }
     }
 
-    /// The command that gives an ID to a peer without an invitation, or the reason why it gets none.
+    /// The command that gives an ID to a peer without an invitation, or the reason why the peer gets none.
+    /// `None` if there is nothing to decide yet.
     pub(super) fn decide(&self, node: &LocalNode, peer: &Peer) -> Option<Result<Command, Rejection>> {
-        let request = self.request_of(node, peer).filter(|_| self.invitation(node, peer).is_none())?;
-        let previous = request.previous.map(|(_, id)| id);
-        let mut joining = self.table().members().filter(|row| row.joining.is_some());
-        // Rule cluster.join.stale: The last request of a dead process does not displace its successor, which
-        // a peer hears.
-        if previous.is_none() && joining.any(|row| node.heard_at(row.id).any(|at| at == peer.address)) {
+        let request = self.request_of(node, peer)?;
+        if self.invitation(node, peer).is_some() {
             return None;
         }
-        let is_replaced_here = self.table().members().any(|row| row.node.address == peer.address);
-        let is_elsewhere = |id| !is_replaced_here && node.heard_at(id).any(|at| at != peer.address);
-        let is_duplicate = |id: &NodeId| peer.relation == Relation::Duplicate || is_elsewhere(*id);
-        if let Some(id) = previous.filter(is_duplicate) {
+        let previous = request.previous.map(|(_, id)| id);
+
+        // An invited process restarts under its new ID. This node may still hold its last request as a
+        // joiner, while a peer already hears the new member.
+        let mut joining = self.table().members().filter(|row| row.joining.is_some());
+        // Rule cluster.join.stale: The last request of a dead process does not displace its successor.
+        if previous.is_none()
+            && joining.any(|row| node.heard_at(row.id).any(|address| address == peer.address))
+        {
+            return None;
+        }
+
+        if let Some(id) = previous
+            && self.is_copy_of(node, peer, id)
+        {
             // A node that has just moved still counts as live at its former address, and looks like a
             // duplicate. So the rejection waits until those greetings have expired.
-            let original = node.info_of(id).filter(|_| node.now >= peer.met_at.after(2 * LIVE_TIME))?;
+            if node.now < peer.met_at.after(2 * LIVE_TIME) {
+                return None;
+            }
+            let original = node.info_of(id)?;
             return Some(Err(Rejection::Duplicate(original.address.clone())));
         }
-        let (role, relieves) = match request.start {
-            Start::Join { role, replaces, .. } => (Some(role), replaces.filter(|_| previous.is_none())),
+
+        let command = Command::Join(self.join_for(peer, request)?);
+        Some(self.table().after(&command).map(|_| command))
+    }
+
+    /// Returns true if a peer has the data of the member `id`, which still runs at another address.
+    fn is_copy_of(&self, node: &LocalNode, peer: &Peer, id: NodeId) -> bool {
+        let is_at_member_address = self.table().members().any(|row| row.node.address == peer.address);
+        peer.relation == Relation::Duplicate
+            || (!is_at_member_address && node.heard_at(id).any(|address| address != peer.address))
+    }
+
+    /// Translates the request of a peer for the table.
+    fn join_for(&self, peer: &Peer, request: &JoinRequest) -> Option<Join> {
+        let previous = request.previous.map(|(_, id)| id);
+        let (role, replaces) = match request.start {
+            Start::Join { role, replaces, .. } => (Some(role), replaces),
             Start::Wait | Start::Listed { .. } => (None, None),
         };
+
         // An empty node may list these addresses by mistake. So it rejoins only if this cluster knows its
         // data or its address.
         let is_known =
             previous.is_some() || self.table().rows.iter().any(|row| row.node.address == peer.address);
-        let rejoins = (request.rejoins && is_known).then(|| role.unwrap_or(Role::Voter));
-        let as_new = role.filter(|_| previous.is_none()).or(rejoins);
-        let (node, process, max_members) = (peer.info().clone(), peer.process()?, self.config.max_members);
-        let command = Command::Join(Join { node, process, previous, as_new, relieves, max_members });
-        Some(self.table().after(&command).map(|_| command))
+        let rejoins_as = (request.rejoins && is_known).then(|| role.unwrap_or(Role::Voter));
+
+        // The instruction to join applies only to the first start, when the node has no data.
+        let is_empty = previous.is_none();
+        Some(Join {
+            node: peer.info().clone(),
+            process: peer.process()?,
+            previous,
+            as_new: role.filter(|_| is_empty).or(rejoins_as),
+            relieves: replaces.filter(|_| is_empty),
+            max_members: self.config.max_members,
+        })
     }
 
     /// The reply to the request of a peer.
@@ -105,23 +150,30 @@ impl Controller {
         if let Some(identity) = self.invitation(node, peer) {
             return Some(Answer::Invitation(identity));
         }
-        // A rejection stops the peer, so it needs a current table: that of a leader without a pending
-        // correction. Any member rejects a duplicate, since the copied node may be the leader itself.
+
+        // A rejection stops the peer, so it has to be based on a current table. Only a leader without a
+        // pending correction has one.
         let is_leader = self.table_group().status().role == raft::Role::Leader && self.is_current();
         let previous = self.request_of(node, peer)?.previous;
         // Rule cluster.answer.behind: A leader whose table has not reached the ID of a node was deposed.
         let is_behind = previous.is_some_and(|(_, id)| id > self.table().last_id);
-        let decides = is_leader && !is_behind && self.proposal.is_none() && !self.table().rows.is_empty();
-        let rejection = self.decide(node, peer).and_then(Result::err);
-        let rejection = rejection.filter(|rejection| decides || matches!(rejection, Rejection::Duplicate(_)));
-        Some(rejection.map_or(Answer::Pending, Answer::Rejected))
+        let may_reject = is_leader && !is_behind && self.proposal.is_none() && !self.table().rows.is_empty();
+
+        Some(match self.decide(node, peer) {
+            // Any member rejects a duplicate, because the copied node may be the leader itself.
+            Some(Err(rejection @ Rejection::Duplicate(_))) => Answer::Rejected(rejection),
+            Some(Err(rejection)) if may_reject => Answer::Rejected(rejection),
+            Some(_) | None => Answer::Pending,
+        })
     }
 
     /// The identity that was granted to a joiner: as a first voter, or by the table.
     fn invitation(&self, node: &LocalNode, peer: &Peer) -> Option<Identity> {
-        let (own, process) = (&node.record.identity, peer.process()?);
+        let own = &node.record.identity;
+        let process = peer.process()?;
         let nonce = self.request_of(node, peer)?.nonce;
         let contacts = own.contacts.iter().chain([&self.config.node.address]).cloned().collect();
+
         // Rule cluster.bootstrap.nonce: A first voter's ID goes only to the directory that was found empty.
         let founder = own.founders.iter().find(|founder| nonce.is_some() && founder.nonce == nonce);
         // Rule cluster.bootstrap.once: That ID is not given out again after it has been used.
@@ -130,6 +182,7 @@ impl Controller {
         if let Some(founder) = founder.filter(|founder| is_unused(founder.id)) {
             return Some(Identity { id: founder.id, contacts, ..own.clone() });
         }
+
         // Rule cluster.join.process: An ID goes only to the process that has asked for it.
         let row = self.table().members().find(|row| row.joining == Some(process))?;
         Some(Identity { id: row.id, founders: Vec::new(), contacts, ..own.clone() })
@@ -141,6 +194,7 @@ impl Controller {
             return false;
         };
         let peer = node.peers.get(super::address_id(&row.node.address));
+
         // The table of this node may lack the row of a successor.
         let is_newcomer = |peer: &Peer| match peer.as_member() {
             Some(theirs) => peer.relation == Relation::Accepted && theirs.id > self.table().last_id,
@@ -151,6 +205,7 @@ impl Controller {
         let is_successor = |new: &Row| {
             new.node.address == row.node.address && (new.replaces.contains(&id) || row.removal.is_some())
         };
+
         peer.is_some_and(|peer| peer.is_live(node.now) && is_newcomer(peer))
             || self.table().members().any(is_successor)
     }

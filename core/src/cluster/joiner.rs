@@ -1,12 +1,13 @@
-//! A node without usable data. It begins a cluster with the other listed nodes, or asks one for an ID.
+//! A node without usable data. It bootstraps a cluster with the other listed nodes, or asks an existing
+//! cluster for an ID.
 
 use super::message::{Answer, JoinRequest, MemberGreeting};
 use super::peers::{LIVE_TIME, Peer, Peers};
 use super::settings::{Config, Identity, IdentityFile, Start};
 use super::status::{Loss, Problem, Stop};
 use super::table::Rejection;
-use crate::Instant;
 use crate::rng::mix;
+use crate::{Instant, NodeId};
 use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -18,19 +19,19 @@ pub(super) const REPORT_WAIT_AFTER: Duration = Duration::from_secs(3);
 /// The content of a data directory that no member can use.
 #[derive(Debug)]
 pub(super) enum Directory {
-    /// There is no log. The file of identity may have a nonce for the list in the settings.
+    /// There is no log. The identity file may hold a nonce for the list in the settings.
     Empty(Option<u64>),
     /// The log is unusable. It stays untouched until a cluster has granted a new ID.
     Unusable(Option<Identity>, Loss),
 }
 
-/// This process has met a member with entries. That member may lose them later, so the process remembers it,
-/// and begins no second cluster.
+/// Evidence that a cluster with entries exists. The member that showed it may lose its entries later, so the
+/// joiner remembers the evidence, and does not bootstrap a second cluster.
 #[derive(Debug, PartialEq, Eq)]
 enum KnownData {
-    /// The member runs at this address, and nothing shows that its cluster is the right one.
+    /// The member runs at this address, but nothing shows that its cluster is the right one.
     Unlisted(String),
-    /// This node would join its cluster.
+    /// This node would join the member's cluster.
     Cluster,
 }
 
@@ -50,17 +51,18 @@ impl Joiner {
     }
 
     pub(super) fn greeting(&self) -> JoinRequest {
-        // Rule cluster.bootstrap.empty: A node with a log, even a damaged one, begins no cluster.
-        let stored = if let Directory::Empty(nonce) = self.directory { nonce } else { None };
-        let id = self.config.founder_id().map(|id| id.get());
+        // Rule cluster.bootstrap.empty: A node with a log, even a damaged one, bootstraps no cluster.
+        let stored_nonce = if let Directory::Empty(nonce) = self.directory { nonce } else { None };
+        let founder_id = self.config.founder_id().map(|id| id.get());
+
         JoinRequest {
             start: self.config.start.clone(),
             groups: self.config.groups,
             rejoins: self.config.rejoins,
             previous: self.identity().map(|identity| (identity.cluster, identity.id)),
             // Rule cluster.bootstrap.distinct: Copies of one empty directory do not share an ID.
-            nonce: stored.zip(id).map(|(nonce, id)| mix(nonce) ^ id),
-            // Rule cluster.bootstrap.met: A process that has met a cluster with entries begins no other one.
+            nonce: stored_nonce.zip(founder_id).map(|(nonce, id)| mix(nonce) ^ id),
+            // Rule cluster.bootstrap.met: A process that has met a cluster with entries bootstraps no other.
             knows_cluster: self.known_data.is_some() || self.peers.members().next().is_some(),
         }
     }
@@ -68,63 +70,95 @@ impl Joiner {
     /// Processes the latest greetings. Returns a stop once this node has a new identity or a new nonce, or is
     /// rejected.
     pub(super) fn decide(&mut self, now: Instant) -> Option<Stop> {
-        if matches!(self.directory, Directory::Empty(None)) && self.config.founder_id().is_some() {
-            // A founder's ID goes only to the holder of its nonce. If a power cut erased the nonces, no
-            // majority could take its IDs. So the node stores a nonce before it greets.
+        if self.needs_new_nonce(now) {
             return Some(self.peers.start_over());
         }
-        // This node has lost its log. If half of the founders still have their unused nonces, the cluster
-        // never had a majority, and the log was empty. A founder with another nonce may have lost entries
-        // too, so it does not count.
-        if self.identity().is_some_and(|own| self.peers.has_failed(own, now, |is_unused| is_unused)) {
-            return Some(self.peers.start_over());
-        }
-        let trusted = self.trusted_members(now).into_iter();
-        let gossip = trusted.flat_map(|(peer, it)| it.contacts().map(|(_, at)| at).chain([&*peer.address]));
-        let addresses = self.known_addresses().map(String::as_str).chain(gossip).map(String::from).collect();
-        self.peers.want(now, addresses);
+
+        self.update_contacts(now);
         let own = self.greeting();
+        // Another listed joiner has just appeared, so the earlier ones have to confirm that they are empty.
         if self.peers.last_met_at(&own) == now {
             self.peers.greet(|peer| peer.as_joiner().is_some() && peer.heard_at < now);
         }
+
         let trusted = self.trusted_members(now);
-        let has_data = |(_, it): &(_, &MemberGreeting)| it.condition.has_entries && own.may_join(it.cluster);
         let answer = trusted.iter().filter_map(|(_, member)| member.answer.as_ref()).find_map(Answer::stop);
-        let caller =
-            self.peers.members().find(has_data).map(|(peer, _)| KnownData::Unlisted(peer.address.clone()));
-        self.known_data = if trusted.iter().any(has_data) {
-            Some(KnownData::Cluster)
-        } else {
-            self.known_data.take().or(caller)
+
+        let has_data = |(_, member): &(&Peer, &MemberGreeting)| {
+            member.condition.has_entries && own.may_join(member.cluster)
         };
+        if trusted.iter().any(has_data) {
+            self.known_data = Some(KnownData::Cluster);
+        } else if self.known_data.is_none()
+            && let Some((caller, _)) = self.peers.members().find(has_data)
+        {
+            self.known_data = Some(KnownData::Unlisted(caller.address.clone()));
+        }
+
+        if answer.is_some() {
+            return answer;
+        }
+        if let Some(identity) = self.peers.bootstrap(&own) {
+            return Some(Stop::Restart(IdentityFile::Member(identity)));
+        }
         let is_alone = self.identity().is_some() && self.peers.iter().next().is_none();
-        answer
-            .or_else(|| {
-                self.peers.bootstrap(&own).map(|identity| Stop::Restart(IdentityFile::Member(identity)))
-            })
-            .or(is_alone.then_some(Stop::Rejected(Rejection::Alone)))
+        is_alone.then_some(Stop::Rejected(Rejection::Alone))
     }
 
-    /// The members whose answers count: those at the known addresses and their peers, or else any that
-    /// expects this node.
+    /// Returns true if this node has to store a new nonce, and restart as an empty founder.
+    fn needs_new_nonce(&self, now: Instant) -> bool {
+        match &self.directory {
+            // A founder's ID goes only to the holder of its nonce. If a power cut erased the nonces, no
+            // majority of the founders could get their IDs. So a node stores its nonce before it greets.
+            Directory::Empty(None) => self.config.founder_id().is_some(),
+            // This node has lost its log. If half of the founders still have their unused nonces, the cluster
+            // never had a majority, and that log was empty. A founder with another nonce may have lost
+            // entries too, so it does not count.
+            Directory::Unusable(Some(own), _) => self.peers.has_failed(own, now, |has_nonce| has_nonce),
+            Directory::Empty(Some(_)) | Directory::Unusable(None, _) => false,
+        }
+    }
+
+    /// Dials the known addresses, the trusted members, and the peers that those members report.
+    fn update_contacts(&mut self, now: Instant) {
+        let gossip = self.trusted_members(now).into_iter().flat_map(|(peer, member)| {
+            member.contacts().map(|(_, address)| address).chain([peer.address.as_str()])
+        });
+        let addresses = self.known_addresses().map(String::as_str).chain(gossip).map(String::from).collect();
+        self.peers.want(now, addresses);
+    }
+
+    /// The members whose answers count: those at the known addresses, and their peers. If none of them has
+    /// entries after a while, any member that expects this node counts too.
     fn trusted_members(&self, now: Instant) -> Vec<(&Peer, &MemberGreeting)> {
         let own = self.greeting();
-        // The data of one cluster are never given up for an ID of another.
-        let members = self.peers.members().filter(|(peer, it)| peer.is_live(now) && own.may_join(it.cluster));
-        let listed = members.clone().filter(|(peer, _)| self.known_addresses().any(|at| *at == peer.address));
-        let is_listed = |peer: &Peer| {
-            let mut listed = listed.clone();
-            listed.any(|(other, it)| {
-                other.address == peer.address || it.contacts().any(|(_, at)| at == peer.address)
+        // The data of one cluster are never given up for an ID in another.
+        let members =
+            self.peers.members().filter(|(peer, member)| peer.is_live(now) && own.may_join(member.cluster));
+        let listed = members
+            .clone()
+            .filter(|(peer, _)| self.known_addresses().any(|address| *address == peer.address));
+        let is_listed_or_reported = |peer: &Peer| {
+            listed.clone().any(|(listed_peer, member)| {
+                listed_peer.address == peer.address
+                    || member.contacts().any(|(_, address)| address == peer.address)
             })
         };
+
         let has_waited = self.known_addresses().next().is_none() || now >= self.started_at.after(LIVE_TIME);
-        // Rule cluster.join.listed: If a member with entries answers at a known address, members that only
-        // dial this node do not count. They may belong to another cluster that had this address, or be
-        // copies.
-        let takes_any = has_waited && !listed.clone().any(|(_, member)| member.condition.has_entries);
-        let is_expected = |member: &MemberGreeting| !matches!(member.answer, Some(Answer::Unlisted) | None);
-        members.filter(|(peer, member)| is_listed(peer) || takes_any && is_expected(member)).collect()
+        // A member that only dials this node may belong to another cluster that once had this address, or may
+        // be a copy.
+        // Rule cluster.join.listed: Unlisted members do not count while a member with entries answers at a
+        // known address.
+        let trusts_callers = has_waited && !listed.clone().any(|(_, member)| member.condition.has_entries);
+        let expects_this_node =
+            |member: &MemberGreeting| !matches!(member.answer, Some(Answer::Unlisted) | None);
+
+        members
+            .filter(|(peer, member)| {
+                is_listed_or_reported(peer) || (trusts_callers && expects_this_node(member))
+            })
+            .collect()
     }
 
     /// The addresses of other nodes in the settings, and in the unusable data.
@@ -135,47 +169,54 @@ impl Joiner {
 
     /// The reasons why this node still waits.
     pub(super) fn problems(&self, now: Instant) -> Vec<Problem> {
-        let (own, mut problems) = (self.greeting(), Vec::new());
-        let clusters: BTreeSet<_> =
+        let own = self.greeting();
+        let trusted_clusters: BTreeSet<_> =
             self.trusted_members(now).iter().map(|(_, member)| member.cluster).collect();
+
+        let mut problems = Vec::new();
         for peer in self.peers.iter() {
-            let address = peer.address.clone();
-            match (peer.as_member(), peer.as_joiner()) {
+            if let Some(member) = peer.as_member() {
                 // This may be the right cluster, whose listed nodes are slow or gone.
-                (Some(member), _) if clusters.is_empty() && own.may_join(member.cluster) => {}
-                (Some(member), _) if !clusters.contains(&member.cluster) => {
-                    problems.push(Problem::OtherCluster { address, cluster: member.cluster });
+                let may_be_right = trusted_clusters.is_empty() && own.may_join(member.cluster);
+                if !may_be_right && !trusted_clusters.contains(&member.cluster) {
+                    problems.push(Problem::OtherCluster {
+                        address: peer.address.clone(),
+                        cluster: member.cluster,
+                    });
                 }
-                (_, Some(theirs))
-                    if own.nonce.and(theirs.nonce).is_some() && own.listed_id(theirs).is_none() =>
-                {
-                    problems.push(Problem::ListsDiffer { address });
+            } else if let Some(theirs) = peer.as_joiner() {
+                let are_both_founders = own.nonce.is_some() && theirs.nonce.is_some();
+                if are_both_founders && own.listed_id(theirs).is_none() {
+                    problems.push(Problem::ListsDiffer { address: peer.address.clone() });
                 }
-                (_, _) => {}
             }
         }
-        let (is_late, has_met_data) =
-            (now >= self.started_at.after(REPORT_WAIT_AFTER), self.known_data == Some(KnownData::Cluster));
+
+        let is_late = now >= self.started_at.after(REPORT_WAIT_AFTER);
         if is_late && let Some(KnownData::Unlisted(address)) = &self.known_data {
             problems.push(Problem::Unlisted { address: address.clone() });
         }
-        let wait = match (&self.directory, &own.start) {
-            (Directory::Unusable(_, loss), _) => Some(Problem::AwaitsId(*loss)),
-            _ if !is_late => None,
-            (Directory::Empty(_), Start::Join { .. }) if has_met_data => Some(Problem::AwaitsMajority),
-            (Directory::Empty(_), Start::Wait | Start::Listed { .. }) if has_met_data => {
-                Some(Problem::AwaitsId(Loss::Empty))
+        match self.directory {
+            Directory::Unusable(_, loss) => problems.push(Problem::AwaitsId(loss)),
+            Directory::Empty(_) if is_late => problems.push(self.reason_to_wait(&own)),
+            Directory::Empty(_) => {}
+        }
+        problems
+    }
+
+    /// Why this empty node has no ID yet.
+    fn reason_to_wait(&self, own: &JoinRequest) -> Problem {
+        let has_found_cluster = self.known_data == Some(KnownData::Cluster);
+        match &own.start {
+            Start::Join { .. } if has_found_cluster => Problem::AwaitsMajority,
+            Start::Join { .. } => Problem::Unanswered,
+            Start::Wait | Start::Listed { .. } if has_found_cluster => Problem::AwaitsId(Loss::Empty),
+            Start::Listed { id, nodes } if nodes.len() >= self.config.min_founders() => {
+                let is_missing = |listed: &NodeId| listed != id && self.peers.founder(own, *listed).is_none();
+                Problem::AwaitsNodes(nodes.keys().copied().filter(is_missing).collect())
             }
-            (Directory::Empty(_), Start::Listed { id, nodes })
-                if nodes.len() >= self.config.min_founders() =>
-            {
-                let missing = nodes.keys().filter(|it| *it != id && self.peers.founder(&own, **it).is_none());
-                Some(Problem::AwaitsNodes(missing.copied().collect()))
-            }
-            (Directory::Empty(_), Start::Join { .. }) => Some(Problem::Unanswered),
-            (Directory::Empty(_), Start::Wait | Start::Listed { .. }) => Some(Problem::NoCluster),
-        };
-        problems.into_iter().chain(wait).collect()
+            Start::Wait | Start::Listed { .. } => Problem::NoCluster,
+        }
     }
 
     const fn identity(&self) -> Option<&Identity> {

@@ -12,8 +12,8 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
 
-/// A message between nodes. `session` is derived from the incarnations of both, so a message of an earlier
-/// run, or for an earlier node at the same address, is dropped.
+/// A message between nodes. `session` is derived from the incarnations of both nodes. The receiver thus drops
+/// a message from an earlier run, or one that was meant for an earlier node at its address.
 #[derive(Debug)]
 pub enum Message<'a, V> {
     /// The only message that needs no session.
@@ -41,8 +41,8 @@ pub enum Message<'a, V> {
     },
 }
 
-/// The heartbeat of a process: its addresses, and its state as a member or its request for an ID. A later
-/// greeting replaces an earlier one, so any may be lost.
+/// The heartbeat of a process. It carries the sender's addresses, and either its state as a member or its
+/// request for an ID. A later greeting replaces an earlier one, so any greeting may be lost.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Greeting {
     pub(super) node: NodeInfo,
@@ -51,12 +51,13 @@ pub struct Greeting {
     pub(super) echo: Option<Stamp>,
     /// The sender wants a greeting in return.
     pub(super) asks: bool,
-    /// The hash of the list of addresses in its settings.
+    /// The hash of the list of addresses in the sender's settings.
     pub(super) list: Option<u64>,
     pub(super) sender: Sender,
 }
 
-/// Names a greeting: a random number for the process that sends it, and its number in that process.
+/// Identifies a greeting by the random number of the sending process, and a sequence number within that
+/// process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Stamp {
     pub(super) process: u64,
@@ -74,11 +75,12 @@ pub(super) enum Sender {
 pub(super) struct JoinRequest {
     pub(super) start: Start,
     pub(super) groups: u64,
-    /// The cluster and the ID of its data.
+    /// The cluster and the node ID in the sender's data, if it has any.
     pub(super) previous: Option<(ClusterId, NodeId)>,
-    /// Derived from the number in its file of identity and from its listed ID, if it has no data at all.
+    /// Set if the sender is empty and may become a founder. It is derived from the nonce in its identity file
+    /// and from its listed ID.
     pub(super) nonce: Option<u64>,
-    /// The sender has met a member of a cluster, and so begins none.
+    /// The sender has met a member of a cluster, and so will not bootstrap one.
     pub(super) knows_cluster: bool,
     /// The sender wants a new ID even if it was removed.
     pub(super) rejoins: bool,
@@ -90,7 +92,7 @@ impl JoinRequest {
         self.cluster().is_none_or(|own| own == cluster)
     }
 
-    /// The cluster of its data, or else the one that it was told to join.
+    /// The cluster in the joiner's data, or else the cluster that it was told to join.
     pub(super) fn cluster(&self) -> Option<ClusterId> {
         let wanted = if let Start::Join { cluster, .. } = self.start { cluster } else { None };
         self.previous.map(|(cluster, _)| cluster).or(wanted)
@@ -104,7 +106,7 @@ pub(super) struct MemberGreeting {
     pub(super) id: NodeId,
     /// The version that the cluster uses.
     pub(super) version: u8,
-    /// The ID under which the receiver has greeted, and the claim for it.
+    /// The ID under which the receiver has greeted, and the sender's claim for that node.
     pub(super) claim: Option<(NodeId, Claim)>,
     pub(super) condition: Condition,
     /// The groups in which the sender's replica has differed from others.
@@ -128,24 +130,24 @@ impl MemberGreeting {
 /// The state of a member's groups and disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Condition {
-    /// Any of its logs has an entry.
+    /// Some log of the member has an entry.
     pub(super) has_entries: bool,
-    /// It has the data of all groups.
+    /// The member has the data of all groups.
     pub(super) is_ready: bool,
     pub(super) has_diverged: bool,
     pub(super) is_disk_almost_full: bool,
-    /// It keeps up with all groups. Fixed members seldom greet, and do not report that.
+    /// The member keeps up with all groups. Fixed members seldom greet, and always report false.
     pub(super) can_serve: bool,
     pub(super) standing: Standing,
-    /// Its state is not trusted in some group.
+    /// The member's state is not trusted in some group.
     pub(super) differs: bool,
-    /// Its application has lost the state that it stores itself, and no copy has arrived yet.
+    /// The application has lost the state that it stores itself, and no copy has arrived yet.
     pub(super) has_lost_state: bool,
 }
 
 impl Condition {
-    /// Returns true if something is wrong. Fixed members then go on greeting, so that they learn when it
-    /// ends.
+    /// Returns true if something is wrong. Fixed members then keep greeting, so that they learn when the
+    /// problem ends.
     pub(super) const fn is_alarming(self) -> bool {
         self.has_diverged
             || self.differs

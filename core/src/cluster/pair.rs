@@ -1,9 +1,9 @@
-//! Heals a cluster of two voters, with [`Config::allows_pair`](super::Config::allows_pair).
+//! Heals a cluster of two voters, if [`Config::allows_pair`](super::Config::allows_pair) is set.
 //!
-//! A new ID needs a majority, which two voters lack once one has lost its data. But each of them has all
-//! committed entries, and neither can lead without the vote of the other. So the survivor may decide alone,
-//! as long as its partner does not do the same. It does so only while it hears another directory at the
-//! partner's address.
+//! A new ID needs a majority, which two voters lack once one of them has lost its data. But each of the two
+//! has all committed entries, and neither can lead without the other's vote. The survivor may therefore
+//! decide alone, as long as its partner does not do the same. To rule that out, the survivor decides alone
+//! only while it hears another directory at the partner's address.
 
 use super::admission::{Relation, Standing, address_hash};
 use super::controller::Controller;
@@ -20,32 +20,42 @@ impl Controller {
         if !self.config.allows_pair {
             return;
         }
-        let latest = node.record.addresses.peers.keys().next_back().copied();
-        let is_new =
-            core::mem::replace(&mut self.latest_peer, latest).is_some_and(|before| Some(before) < latest);
-        // This node may later return on a copy from before the replacement. That copy would find its old
-        // partner lost again, and decide alone a second time.
-        // Rule cluster.pair.successor: A newcomer meets a new incarnation. So it accuses any earlier copy of
-        // this node.
-        if is_new && self.is_pair() {
+
+        let latest_peer = node.record.addresses.peers.keys().next_back().copied();
+        let has_met_newcomer = self.latest_peer.is_some() && self.latest_peer < latest_peer;
+        self.latest_peer = latest_peer;
+        // This node may later restart from a copy that was taken before the replacement. That copy would find
+        // its old partner lost again, and decide alone a second time.
+        // Rule cluster.pair.successor: A newcomer meets a new incarnation, so that it accuses any earlier
+        // copy of this node.
+        if has_met_newcomer && self.is_pair() {
             node.begin_incarnation();
         }
-        // A node that is accused of being an old copy does not decide alone.
-        let is_intact = node.condition.standing == Standing::Undisputed;
-        let lost = node.record.addresses.peers.iter().filter(|&(&id, &at)| {
-            let mut there =
-                node.peers.iter().filter(|peer| peer.is_live(node.now) && address_hash(&peer.address) == at);
-            is_intact
-                && node.heard_at(id).next().is_none()
-                && there.any(|peer| self.shows_loss(node, peer, id))
-        });
-        let lost = Vec::from_iter(lost.map(|(id, _)| *id));
+
+        let lost = self.lost_partners(node);
         groups.set_lost_voters(node.now, &lost);
         self.table_mut().set_lost_voters(node.now, &lost);
     }
 
-    /// Returns true if the process at the address of `id` asks for a new ID, or is its predecessor or
-    /// successor.
+    /// The peers that nobody hears, and at whose address another directory runs.
+    fn lost_partners(&self, node: &LocalNode) -> Vec<NodeId> {
+        // A node that is accused of being an old copy does not decide alone.
+        if node.condition.standing != Standing::Undisputed {
+            return Vec::new();
+        }
+
+        let is_lost = |id: NodeId, address: u32| {
+            let mut at_address = node
+                .peers
+                .iter()
+                .filter(|peer| peer.is_live(node.now) && address_hash(&peer.address) == address);
+            node.heard_at(id).next().is_none() && at_address.any(|peer| self.shows_loss(node, peer, id))
+        };
+        let recorded = node.record.addresses.peers.iter();
+        recorded.filter(|(id, address)| is_lost(**id, **address)).map(|(id, _)| *id).collect()
+    }
+
+    /// Returns true if the process at the address of `id` asks for a new ID, or is a member with another ID.
     fn shows_loss(&self, node: &LocalNode, peer: &Peer, id: NodeId) -> bool {
         match (peer.relation, peer.as_member()) {
             (Relation::Accepted, Some(other)) => other.id != id && node.agrees_with(peer),

@@ -21,18 +21,19 @@ pub(super) const LIVE_TIME: Duration = Duration::from_secs(2);
 const INBOUND_TIME: Duration = Duration::from_secs(10);
 
 /// The number by which a driver and a managed [`Cluster`](super::Cluster) name an address, in `Send` and in
-/// `Input::Message`. IDs would not do: a joiner has none, and the node at an address changes.
+/// `Input::Message`. Node IDs cannot serve for this: a joiner has none, and the node at an address may
+/// change.
 pub fn address_id(address: &str) -> NodeId {
-    // The top bit keeps address IDs apart from IDs in logs.
+    // The top bit distinguishes address IDs from node IDs in logs.
     NodeId::new(continue_digest(0, address.as_bytes()) | 1 << 63)
 }
 
-/// A hash of addresses, in whichever order they are.
+/// A hash of a list of addresses. Their order does not matter.
 pub(super) fn hash_list<'a>(addresses: impl Iterator<Item = &'a String>) -> u64 {
     addresses.map(|address| mix(address_id(address).get())).fold(0, u64::wrapping_add)
 }
 
-/// The process at an address. It is *inbound* if this node knows it only because it has dialled this node.
+/// The process at an address. A peer is *inbound* if this node knows it only because the peer has dialled.
 #[derive(Debug, Default)]
 pub(super) struct Peer {
     pub(super) address: String,
@@ -40,17 +41,26 @@ pub(super) struct Peer {
     pub(super) relation: Relation,
     /// This node has a reason of its own to dial the address.
     is_wanted: bool,
-    /// The greeting that has arrived last, and when.
+    /// The stamp and the time of the last greeting that arrived, even if that greeting did not count.
     seen: Option<(Stamp, Instant)>,
-    /// The process that has last dialled this node of its own accord, under whichever address.
+    /// The last process at this address that dialled this node of its own accord, under whichever address.
     pub(super) caller: Option<u64>,
     /// The latest greeting that answers this process.
     pub(super) greeting: Option<Greeting>,
-    /// The times of the first and of the latest such greeting of that process.
+    /// When the first such greeting of the peer's current process arrived.
     pub(super) met_at: Instant,
+    /// When the latest such greeting arrived.
     pub(super) heard_at: Instant,
-    /// A greeting is due, and whether it asks for one in return.
-    due: Option<bool>,
+    /// The greeting that this node owes the peer.
+    due: Option<GreetingKind>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum GreetingKind {
+    /// Asks the peer for a greeting in return.
+    Request,
+    /// Answers the peer, or brings it news.
+    Reply,
 }
 
 impl Peer {
@@ -70,12 +80,12 @@ impl Peer {
         Some(self.greeting.as_ref()?.stamp.process)
     }
 
-    /// The hash of its list of addresses.
+    /// The hash of the list of addresses in the peer's settings.
     pub(super) fn list(&self) -> Option<u64> {
         self.greeting.as_ref()?.list
     }
 
-    /// What the process says about itself. Empty before its first greeting.
+    /// What the peer reports about itself. Empty before its first greeting.
     pub(super) fn info(&self) -> &NodeInfo {
         static UNKNOWN: NodeInfo =
             NodeInfo { address: String::new(), client_address: String::new(), version: 0 };
@@ -91,10 +101,10 @@ pub(super) struct Peers {
     /// The hash of the list of addresses in the settings of this node.
     pub(super) list: Option<u64>,
     sequence: u64,
-    /// The address IDs are the IDs of a fixed list.
+    /// The members are fixed, and their node IDs serve as address IDs.
     pub(super) is_fixed: bool,
     by_address: BTreeMap<NodeId, Peer>,
-    /// Any peer may be due a greeting.
+    /// Some peer may be owed a greeting. If false, `next_due` need not search.
     has_due: bool,
     is_dial_due: bool,
 }
@@ -139,105 +149,137 @@ impl Peers {
         for peer in self.by_address.values_mut() {
             let relation = relations.remove(&peer.address_id).unwrap_or_default();
             if peer.relation != relation {
-                (peer.relation, peer.due, self.has_due) = (relation, peer.due.or(Some(false)), true);
+                peer.relation = relation;
+                peer.due.get_or_insert(GreetingKind::Reply);
+                self.has_due = true;
             }
         }
     }
 
     /// Sets the addresses that this node dials of its own accord, the most important ones first.
     pub(super) fn want(&mut self, now: Instant, addresses: Vec<String>) {
-        self.by_address.values_mut().for_each(|peer| peer.is_wanted = false);
-        for address in addresses {
-            self.add(&address).into_iter().for_each(|peer| peer.is_wanted = true);
+        for peer in self.by_address.values_mut() {
+            peer.is_wanted = false;
         }
-        let count = self.by_address.len();
-        let is_recent = |peer: &Peer| peer.seen.is_some_and(|(_, at)| now < at.after(INBOUND_TIME));
+        for address in addresses {
+            if let Some(peer) = self.add(&address) {
+                peer.is_wanted = true;
+            }
+        }
+
+        // Forget the inbound peers that have gone silent.
+        let count_before = self.by_address.len();
+        let is_recent = |peer: &Peer| peer.seen.is_some_and(|(_, seen_at)| now < seen_at.after(INBOUND_TIME));
         self.by_address.retain(|_, peer| peer.is_wanted || is_recent(peer));
-        self.is_dial_due |= self.by_address.len() < count;
+        if self.by_address.len() < count_before {
+            self.is_dial_due = true;
+        }
     }
 
-    /// Returns the peer at an address. A new one displaces the inbound peer that was seen least recently.
+    /// Returns the peer at an address, and adds it if it is new. In a full list, a new peer displaces the
+    /// inbound peer that was heard least recently.
     fn add(&mut self, address: &str) -> Option<&mut Peer> {
         if address == self.own.address || !(1..=MAX_ADDRESS_BYTES).contains(&address.len()) {
             return None;
         }
+
         let address_id = address_id(address);
         if !self.by_address.contains_key(&address_id) {
             if self.by_address.len() >= MAX_PEERS {
                 let inbound = self.iter().filter(|peer| !peer.is_wanted);
-                let oldest =
-                    inbound.min_by_key(|peer| (peer.heard_at, peer.seen.map(|(_, at)| at)))?.address_id;
+                let last_contact = |peer: &&Peer| (peer.heard_at, peer.seen.map(|(_, seen_at)| seen_at));
+                let oldest = inbound.min_by_key(last_contact)?.address_id;
                 self.by_address.remove(&oldest);
             }
-            self.by_address
-                .insert(address_id, Peer { address: address.into(), address_id, ..Peer::default() });
+            let peer = Peer { address: address.into(), address_id, ..Peer::default() };
+            self.by_address.insert(address_id, peer);
             self.is_dial_due = true;
         }
         self.by_address.get_mut(&address_id)
     }
 
-    /// Stores a greeting if it answers this process, and is later than the stored one. Returns whether it
-    /// says something new.
+    /// Stores a greeting if it answers this process, and is later than the stored one. Returns whether the
+    /// greeting contains news.
     pub(super) fn on_greeting(&mut self, now: Instant, from: NodeId, greeting: Greeting) -> bool {
         let own_process = self.process;
-        let peer = if self.is_fixed {
-            let is_own_id = matches!(&greeting.sender, Sender::Member(member) if member.id == from);
-            self.by_address.get_mut(&from).filter(|_| is_own_id)
-        } else {
-            // Rule cluster.greeting.address: A greeting names the address that the transport has verified.
-            let is_own_address = address_id(&greeting.node.address) == from && greeting.node.fits();
-            if is_own_address { self.add(&greeting.node.address) } else { None }
-        };
-        let Some(peer) = peer else { return false };
-        let Greeting { stamp, echo, .. } = greeting;
-        let is_new_process =
-            peer.seen.replace((stamp, now)).is_none_or(|(seen, _)| seen.process != stamp.process);
-        if greeting.asks {
+        let Some(peer) = self.sender_of(from, &greeting) else { return false };
+        let Greeting { stamp, echo, asks, .. } = greeting;
+
+        let is_new_process = peer.seen.is_none_or(|(seen, _)| seen.process != stamp.process);
+        peer.seen = Some((stamp, now));
+        if asks {
             peer.caller = Some(stamp.process);
         }
-        let earlier = peer.greeting.as_ref().filter(|earlier| earlier.stamp.process == stamp.process);
-        let echoed = |echo: Option<Stamp>| echo.filter(|it| it.process == own_process).map(|it| it.sequence);
-        let is_later = match earlier {
-            Some(earlier) => earlier.stamp.sequence < stamp.sequence,
+
+        // The greetings of one process are ordered by their own numbers. Those of different processes are
+        // ordered by the greetings of this node that they echo.
+        let previous = peer.greeting.as_ref().filter(|stored| stored.stamp.process == stamp.process);
+        let echoed =
+            |echo: Option<Stamp>| echo.filter(|echo| echo.process == own_process).map(|echo| echo.sequence);
+        let is_later = match previous {
+            Some(previous) => previous.stamp.sequence < stamp.sequence,
             // Rule cluster.greeting.late: A late greeting of a dead process does not displace its successor.
-            None => peer.greeting.as_ref().and_then(|other| echoed(other.echo)) < echoed(echo),
+            None => peer.greeting.as_ref().and_then(|stored| echoed(stored.echo)) < echoed(echo),
         };
-        // Rule cluster.greeting.echo: A greeting counts only if it answers this process. So its sender has
-        // run since this one began, and is reachable at its address.
+        // The echo proves that the sender has run since this process started, and that it is reachable at its
+        // address.
+        // Rule cluster.greeting.echo: A greeting counts only if it answers this process.
         let counts = echoed(echo).is_some() && is_later;
-        let is_news = counts && earlier.is_none_or(|earlier| earlier.sender != greeting.sender);
-        let is_due = is_new_process || is_news || greeting.asks;
-        if is_due {
-            peer.due.get_or_insert(false);
-        }
+        let is_news = counts && previous.is_none_or(|previous| previous.sender != greeting.sender);
+
         if counts {
-            peer.met_at = if earlier.is_none() { now } else { peer.met_at };
-            (peer.greeting, peer.heard_at) = (Some(greeting), now);
+            if previous.is_none() {
+                peer.met_at = now;
+            }
+            peer.greeting = Some(greeting);
+            peer.heard_at = now;
         }
-        self.has_due |= is_due;
+        if is_new_process || is_news || asks {
+            peer.due.get_or_insert(GreetingKind::Reply);
+            self.has_due = true;
+        }
         is_news
     }
 
-    /// Schedules a greeting that asks for one in return, for the wanted peers that `needs_one` selects.
-    /// Inbound peers only get answers, so two of them do not keep each other busy.
+    /// The peer that sent a greeting. `None` if the greeting names another sender than the transport does.
+    fn sender_of(&mut self, from: NodeId, greeting: &Greeting) -> Option<&mut Peer> {
+        if self.is_fixed {
+            let is_own_id = matches!(&greeting.sender, Sender::Member(member) if member.id == from);
+            return self.by_address.get_mut(&from).filter(|_| is_own_id);
+        }
+
+        // Rule cluster.greeting.address: A greeting names the address that the transport has verified.
+        let is_own_address = address_id(&greeting.node.address) == from && greeting.node.fits();
+        if is_own_address { self.add(&greeting.node.address) } else { None }
+    }
+
+    /// Schedules a greeting that asks for one in return, for each wanted peer that `needs_one` selects.
+    /// Inbound peers only get replies. Otherwise two nodes that do not want each other would keep greeting
+    /// forever.
     pub(super) fn greet(&mut self, needs_one: impl Fn(&Peer) -> bool) {
         for peer in self.by_address.values_mut().filter(|peer| peer.is_wanted && needs_one(peer)) {
-            (peer.due, self.has_due) = (Some(true), true);
+            peer.due = Some(GreetingKind::Request);
+            self.has_due = true;
         }
     }
 
-    /// The next peer that is due a greeting.
+    /// The next peer that is owed a greeting.
     pub(super) fn next_due(&mut self) -> Option<NodeId> {
-        let due = self.iter().take_while(|_| self.has_due).find(|peer| peer.due.is_some());
-        let address_id = due.map(|peer| peer.address_id);
+        if !self.has_due {
+            return None;
+        }
+
+        let address_id = self.iter().find(|peer| peer.due.is_some()).map(|peer| peer.address_id);
         self.has_due = address_id.is_some();
         address_id
     }
 
-    /// Completes the greeting that is due to a peer.
+    /// Builds the greeting that a peer is owed, and marks it as sent.
     pub(super) fn take_greeting(&mut self, to: NodeId, mut sender: Sender) -> Greeting {
         let peer = self.by_address.get_mut(&to);
-        let echo = peer.as_ref().and_then(|peer| Some(peer.seen?.0));
+        let echo = peer.as_ref().and_then(|peer| peer.seen).map(|(stamp, _)| stamp);
+        // The answer is meant for the process whose greeting is stored. A new process at that address must
+        // not receive its predecessor's ID or rejection.
         // Rule cluster.greeting.answer: A decision about one process does not reach the next one at its
         // address.
         if let Sender::Member(member) = &mut sender
@@ -245,7 +287,12 @@ impl Peers {
         {
             member.answer = None;
         }
-        let asks = peer.and_then(|peer| peer.due.take()).unwrap_or_default();
+
+        let kind = match peer {
+            Some(peer) => peer.due.take(),
+            None => None,
+        };
+        let asks = kind == Some(GreetingKind::Request);
         self.sequence += 1;
         let stamp = Stamp { process: self.process, sequence: self.sequence };
         Greeting { node: self.own.clone(), stamp, echo, asks, list: self.list, sender }

@@ -10,19 +10,19 @@ use alloc::vec::Vec;
 use core::fmt;
 use serde::{Deserialize, Serialize};
 
-/// The most members of any cluster. Each may have a successor at the same time.
+/// The maximum number of members of any cluster. Each of them may have a joining successor in addition.
 pub(super) const MAX_MEMBERS: usize = 15;
 /// The number of removed nodes that the table keeps after they have left all groups.
 pub(super) const MAX_REMOVED: usize = 32;
 /// The number of hashes of address lists that the table keeps.
 const MAX_LISTS: usize = 128;
 
-/// What a node says about itself.
+/// What a node reports about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct NodeInfo {
-    /// The address at which other nodes reach it. At most 255 bytes, in a form that the driver knows.
+    /// The address at which peers reach the node. At most 255 bytes, in a form that the driver understands.
     pub address: String,
-    /// The address at which it serves the clients of the application. May be empty.
+    /// The address at which the node serves the clients of the application. May be empty.
     pub client_address: String,
     /// The latest version of the application that it can run.
     pub version: u8,
@@ -37,58 +37,58 @@ impl NodeInfo {
 /// The role that a member should have in all groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Role {
-    /// It votes.
+    /// The member votes.
     Voter,
-    /// It has the data, and replaces a voter that is silent for long.
+    /// The member replicates the data, and replaces a voter that stays silent for long.
     Spare,
-    /// It has the data, and stays without a vote.
+    /// The member replicates the data, and never gets a vote by itself.
     Learner,
 }
 
-/// How much a voter is wanted as leader. A leader hands over to a running voter with a greater value.
+/// A voter's priority for leadership. A leader hands over to a running voter with a higher priority.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Leadership {
-    /// It leads only if no other node can.
+    /// The voter leads only if no other node can.
     Avoided,
-    /// It leads its share of the groups.
+    /// The voter leads its share of the groups.
     #[default]
     Normal,
-    /// It leads whenever it can.
+    /// The voter leads whenever it can.
     Preferred,
 }
 
 /// Why a node was removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Removal {
-    /// An operator asked for it.
+    /// An operator removed the node.
     Requested,
-    /// Its successor has the data.
+    /// The node's successor has all data.
     Replaced,
-    /// A spare took its place. Its machine may return as a spare.
+    /// A spare took the node's place. Its machine may return as a spare.
     Silent,
-    /// It vanished while it joined. Its machine may try again.
+    /// The node vanished while it was joining. Its machine may try again.
     Withdrawn,
 }
 
 /// A node that is or was a member.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Row {
-    /// Its ID, which is greater than that of all earlier nodes.
+    /// The node's ID, which is greater than those of all earlier nodes.
     pub id: NodeId,
     /// Its addresses and its version.
     pub node: NodeInfo,
-    /// Its role once it has joined.
+    /// The role that the node has once it has joined.
     pub role: Role,
-    /// How much it is wanted as leader.
+    /// The node's priority for leadership.
     pub leadership: Leadership,
-    /// The process that was invited under this ID, until the node has the data of all groups.
+    /// The process that was invited under this ID. It is set until the node has the data of all groups.
     pub joining: Option<u64>,
-    /// Members whose address or data it has taken. They leave once it has the data, unless they turn out to
-    /// run.
+    /// The members whose address or data this node has taken over. They leave once this node has all data,
+    /// unless they turn out to be running.
     pub replaces: Vec<NodeId>,
-    /// A member that an operator has told it to replace. That one leaves in any case.
+    /// A member that an operator has told this node to replace. That member leaves even if it is running.
     pub relieves: Option<NodeId>,
-    /// Set once it has to leave.
+    /// Set once the node has to leave.
     pub removal: Option<Removal>,
 }
 
@@ -106,12 +106,12 @@ impl Row {
         }
     }
 
-    /// The members that leave once it has the data.
+    /// The members that leave once this node has all data.
     fn predecessors(&self) -> impl Iterator<Item = NodeId> + use<> {
         self.replaces.clone().into_iter().chain(self.relieves)
     }
 
-    /// Returns true if the node has joined in this role, and stays.
+    /// Returns true if the node has finished joining, has this role, and is not being removed.
     pub(super) fn is_active(&self, role: Role) -> bool {
         self.role == role && self.joining.is_none() && self.removal.is_none()
     }
@@ -123,10 +123,11 @@ pub struct Join {
     pub(super) node: NodeInfo,
     /// The process that asks.
     pub(super) process: u64,
-    /// The ID of its unusable data.
+    /// The ID in the node's unusable data.
     pub(super) previous: Option<NodeId>,
-    /// The role of a node that may become a further member, and the member that it was told to replace.
+    /// Set if the node may become an additional member, and not only a successor: its role in that case.
     pub(super) as_new: Option<Role>,
+    /// The member that the node was told to replace.
     pub(super) relieves: Option<NodeId>,
     pub(super) max_members: usize,
 }
@@ -136,8 +137,8 @@ pub struct Join {
 pub struct Proposal {
     /// Takes effect as a whole, or is rejected.
     pub command: Command,
-    /// For a correction: the entry from whose table the leader has derived it. It takes effect only as the
-    /// very next entry. An operator's command has none.
+    /// For a correction: the last entry of the table from which the leader derived it. The correction takes
+    /// effect only as the very next entry. An operator's command has no such condition.
     pub after: Option<Index>,
 }
 
@@ -148,11 +149,11 @@ pub enum Command {
     Found(Vec<Founder>, u8),
     /// Gives a joiner an ID.
     Join(Join),
-    /// A node has the data of all groups. It gets its role, and those that it replaces leave.
+    /// A joining node has the data of all groups. It gets its role, and its predecessors leave.
     Activate(NodeId),
     /// A node has another address or version.
     Update(NodeId, NodeInfo),
-    /// A node that a joiner was to replace turns out to run, so it stays.
+    /// A node that a joiner was going to replace turns out to be running, so it stays.
     Keep(NodeId),
     /// Removes a node.
     Remove(NodeId, Removal),
@@ -160,7 +161,7 @@ pub enum Command {
     SetRole(NodeId, Role),
     /// Makes the first node, a spare or a learner, a voter, and removes the second one.
     Replace(NodeId, NodeId, Removal),
-    /// Changes how much a node is wanted as leader.
+    /// Changes a node's priority for leadership.
     SetLeadership(NodeId, Leadership),
     /// Raises the version of the cluster.
     Upgrade(u8),
@@ -170,7 +171,7 @@ pub enum Command {
     Forget(NodeId),
 }
 
-/// Why the table was not changed, or a node is not taken in.
+/// Why the table was not changed, or why a node is not admitted.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Rejection {
     /// The node with this ID is no member.
@@ -179,7 +180,7 @@ pub enum Rejection {
     NotSpare(NodeId),
     /// No voter would be left.
     LastVoter,
-    /// The cluster has this many members.
+    /// The cluster already has this many members, which is its maximum.
     TooManyMembers(usize),
     /// This member does not run, or cannot run the version.
     Outdated(NodeId),
@@ -271,7 +272,7 @@ impl Table {
         self.rows.iter().filter(|row| row.removal.is_none())
     }
 
-    /// The table after a command.
+    /// Returns the table as it would be after a command.
     pub(super) fn after(&self, command: &Command) -> Result<Self, Rejection> {
         let mut table = self.clone();
         table.change(command)?;
@@ -279,6 +280,7 @@ impl Table {
         if !table.members().any(|row| row.is_active(Role::Voter)) {
             return Err(Rejection::LastVoter);
         }
+
         let is_new = |row: &&Row| row.removal.is_some() && !self.removed.contains(&row.id);
         table.removed.extend(table.rows.iter().filter(is_new).map(|row| row.id));
         Ok(table)
@@ -297,16 +299,20 @@ impl Table {
                 let row = self.member_mut(id)?;
                 row.joining = None;
                 for replaced in row.predecessors() {
-                    self.member_mut(replaced)
-                        .into_iter()
-                        .for_each(|row| row.removal = Some(Removal::Replaced));
+                    if let Ok(predecessor) = self.member_mut(replaced) {
+                        predecessor.removal = Some(Removal::Replaced);
+                    }
                 }
             }
             Command::Update(id, ref node) => {
                 let row = self.rows.iter_mut().find(|row| row.id == id);
                 row.ok_or(Rejection::NotMember(id))?.node.clone_from(node);
             }
-            Command::Keep(id) => self.rows.iter_mut().for_each(|row| row.replaces.retain(|old| *old != id)),
+            Command::Keep(id) => {
+                for row in &mut self.rows {
+                    row.replaces.retain(|predecessor| *predecessor != id);
+                }
+            }
             Command::Remove(id, removal) => self.member_mut(id)?.removal = Some(removal),
             Command::SetRole(id, role) => self.member_mut(id)?.role = role,
             Command::Replace(spare, replaced, removal) => {
@@ -345,43 +351,71 @@ impl Table {
         if let Some(relieved) = join.relieves.filter(|relieved| *relieved > self.last_id) {
             return Err(Rejection::NotMember(relieved));
         }
+
         // Rule cluster.join.id: Each joiner gets an ID that no node has had.
         self.last_id = self.last_id.next();
         let mut new = self.row_for(join)?;
-        // An earlier attempt of the same machine has ended.
-        let attempts =
-            self.rows.iter_mut().filter(|row| row.joining.is_some() && new.replaces.contains(&row.id));
-        attempts.for_each(|row| _ = row.removal.get_or_insert(Removal::Withdrawn));
+
+        // A predecessor that is still joining is an earlier attempt of the same machine.
+        for row in &mut self.rows {
+            if row.joining.is_some() && new.replaces.contains(&row.id) {
+                row.removal.get_or_insert(Removal::Withdrawn);
+            }
+        }
         let is_member = |id: &NodeId| self.members().any(|row| row.id == *id);
         new.replaces.retain(is_member);
         new.relieves.take_if(|id| !is_member(id));
+
         let leaving: BTreeSet<_> = self.members().chain([&new]).flat_map(Row::predecessors).collect();
         let staying = self.members().filter(|row| !leaving.contains(&row.id)).count();
-        let is_further = new.predecessors().next().is_none();
-        if is_further && staying >= join.max_members || self.members().count() >= 2 * MAX_MEMBERS {
+        let is_additional = new.predecessors().next().is_none();
+        if (is_additional && staying >= join.max_members) || self.members().count() >= 2 * MAX_MEMBERS {
             return Err(Rejection::TooManyMembers(staying));
         }
+
         self.rows.push(new);
         Ok(())
     }
 
-    /// The row of a joiner with the latest ID. It inherits from the node at its address, or else from that of
-    /// its data.
+    /// The row for a joiner, with the latest ID.
     fn row_for(&self, join: &Join) -> Result<Row, Rejection> {
-        let is_here = |row: &&Row| row.node.address == join.node.address;
-        let is_own = |row: &&Row| is_here(row) || Some(row.id) == join.previous;
-        let member = self.members().rfind(is_here).or_else(|| self.members().find(is_own));
-        let is_old_copy = |own: &&Row| member.is_some_and(|it| it.id > own.id && it.joining.is_none());
-        let own = join.previous.and_then(|id| self.row(id)).filter(|own| !is_old_copy(own));
+        let (predecessor, role) = self.place_of(join)?;
+        let replaces = predecessor.into_iter().flat_map(|old| old.replaces.iter().copied().chain([old.id]));
+
+        Ok(Row {
+            id: self.last_id,
+            node: join.node.clone(),
+            role,
+            leadership: predecessor.map(|old| old.leadership).unwrap_or_default(),
+            joining: Some(join.process),
+            replaces: replaces.collect(),
+            relieves: join.relieves.or(predecessor.and_then(|old| old.relieves)),
+            removal: None,
+        })
+    }
+
+    /// The row from which a joiner inherits, if any, and the joiner's role. A member at the joiner's address
+    /// is preferred to the member whose data the joiner has, and both to a removed node.
+    fn place_of(&self, join: &Join) -> Result<(Option<&Row>, Role), Rejection> {
+        let has_same_address = |row: &&Row| row.node.address == join.node.address;
+        let is_same_machine = |row: &&Row| has_same_address(row) || Some(row.id) == join.previous;
+        let member = self.members().rfind(has_same_address).or_else(|| self.members().find(is_same_machine));
+
+        // The joiner's data are merely an old copy if its machine has since become a member under a later ID.
+        let is_old_copy =
+            |row: &&Row| member.is_some_and(|later| later.id > row.id && later.joining.is_none());
+        let row_of_data = join.previous.and_then(|id| self.row(id)).filter(|row| !is_old_copy(row));
         // Rule cluster.join.dismissed: A node that was removed does not return by another row at its address.
-        if join.as_new.is_none() && own.is_some_and(|row| row.removal == Some(Removal::Requested)) {
+        if join.as_new.is_none() && row_of_data.is_some_and(|row| row.removal == Some(Removal::Requested)) {
             return Err(Rejection::Removed);
         }
-        let old = member.or_else(|| self.rows.iter().rfind(is_own));
-        let (old, role) = match (old.map(|row| (row.removal, row.role)), join.as_new) {
+
+        let old = member.or_else(|| self.rows.iter().rfind(is_same_machine));
+        let place = match (old.map(|row| (row.removal, row.role)), join.as_new) {
             // The machine replaces a member. Its settings may still name the role of its first start, which
             // an operator has changed since. So the role in the table counts.
             (Some((None, role)), _) => (old, role),
+            // An empty node that was told to join inherits nothing from a removed node.
             (_, Some(role)) if join.previous.is_none() => (None, role),
             (Some((Some(Removal::Withdrawn), role)), _) => (old, role),
             (Some((Some(Removal::Silent), _)), _) => (old, Role::Spare),
@@ -392,16 +426,7 @@ impl Table {
                 return Err(Rejection::Removed);
             }
         };
-        Ok(Row {
-            id: self.last_id,
-            node: join.node.clone(),
-            role,
-            leadership: old.map(|old| old.leadership).unwrap_or_default(),
-            joining: Some(join.process),
-            replaces: old.into_iter().flat_map(|old| old.replaces.iter().copied().chain([old.id])).collect(),
-            relieves: join.relieves.or(old.and_then(|old| old.relieves)),
-            removal: None,
-        })
+        Ok(place)
     }
 
     fn member_mut(&mut self, id: NodeId) -> Result<&mut Row, Rejection> {
@@ -417,8 +442,10 @@ impl Application for Table {
     type Notification = ();
 
     fn apply(&mut self, entry: EntryMeta, Proposal { command, after }: &Proposal) -> Self::Reply {
-        // Rule cluster.table.assumed: A correction has no effect after another entry than it assumes. Each
-        // new leader appends one, so the observations of a deposed leader change nothing.
+        // A correction rests on what one leader observed, and is wrong for any other table. Each new leader
+        // appends an entry, so the late corrections of a deposed leader change nothing.
+        // Rule cluster.table.assumed: A correction takes effect only directly after the entry that it
+        // assumes.
         if after.is_none_or(|after| after.next() == entry.index) {
             *self = self.after(command)?;
         }
