@@ -1,10 +1,10 @@
 //! Compares the replicas of each group, and repairs a replica that differs from a majority.
 //!
 //! **Guarantees.** A comparison never costs a node its ID, its log or its vote, so it never costs a group its
-//! majority. A replica gives up its state only if a quorum of voters agrees on another state or on other
-//! replies, and in both with each other. The replica keeps its old state until a leader's copy is durable. It
-//! serves nothing meanwhile, also after a restart. Without such a quorum no replica gives up anything: the
-//! replicas keep their last snapshot and the log after it, so that a corrected program can replay them.
+//! majority. A replica gives up its state only if it contradicts a quorum of voters that agree with each
+//! other in both state and replies. The replica keeps its old state until a leader's copy is durable. It
+//! serves nothing meanwhile, even after a restart. Without such a quorum, no replica gives up anything: each
+//! keeps its last snapshot and the log after it, so that a corrected program can replay them.
 //!
 //! **Assumes** that a quorum which agrees is right. A difference is found only at the next digest, so a
 //! replica serves until then. A host that can cause a comparison holds each new snapshot back until a quorum
@@ -23,9 +23,10 @@
 //!   +----------------+-------------------------------------------------------------+
 //! ```
 //!
-//! **How it works.** Each node sends its digests to all peers, and judges only itself. Its [`Verdict`] is in
-//! its record and in its greetings. Digests of different schemes are not compared. A learner is judged like a
-//! voter, and its digest counts for nothing. In a joint configuration a quorum is a majority of both halves.
+//! **How it works.** Each node sends its digests to all peers, and judges only its own replicas. It stores
+//! each [`Verdict`] in its record, and reports it in its greetings. Digests of different schemes are not
+//! compared. A learner is judged like a voter, but its digest counts in no quorum. In a joint configuration,
+//! a quorum is a majority of both the old and the new voters.
 
 use super::admission::{PeerSession, Relation};
 use super::member::LocalNode;
@@ -40,7 +41,7 @@ use serde::{Deserialize, Serialize};
 /// The number of digests that are kept of each node in each group. Replicas reach an entry at different
 /// times.
 const KEPT_DIGESTS: usize = 8;
-/// Digests that wait to be sent. Further ones are dropped: the next comparison follows.
+/// The number of digests that may wait to be sent. Further ones are dropped, which only skips a comparison.
 const MAX_QUEUED_DIGESTS: usize = 4096;
 /// A replica waits this long for the digests and the greetings that are on their way, before it concludes
 /// that no quorum agrees, or that no voter can give a copy.
@@ -73,7 +74,7 @@ impl Digest {
         self.state.is_some() && self.state == other.state && !self.contradicts(other)
     }
 
-    /// Returns true if this digest has each hash of the other one.
+    /// Returns true if this digest has every hash that `other` has, with the same value.
     fn includes(&self, other: &Self) -> bool {
         let includes = |own: Option<u64>, theirs: Option<u64>| theirs.is_none() || own == theirs;
         includes(self.state, other.state) && includes(self.replies, other.replies)
@@ -88,8 +89,9 @@ pub(super) enum Verdict {
     Disputed(Index),
     /// A quorum agrees on another digest at this entry. The replica waits for a copy.
     Outvoted(Index),
-    /// The replica has a copy, and serves. Its digests up to this entry may be those of its old state. Its
-    /// host may not have stored the copy yet, so the verdict stays until a quorum confirms the new state.
+    /// The replica has received a copy, and serves. Its digests up to this entry may be those of its old
+    /// state. The host may not have stored the copy yet, so the verdict stays until a quorum confirms the new
+    /// state.
     Repaired(Index),
     /// The replica was outvoted at this entry, and a copy does not help. It applies entries only so that its
     /// log stays bounded.
@@ -176,28 +178,34 @@ impl Comparisons {
 struct Comparison {
     /// The latest digests of each member, the oldest first.
     digests: BTreeMap<NodeId, VecDeque<Digest>>,
-    /// The peers that have contradicted this replica and not confirmed it since, and the entry of that.
+    /// The peers that have contradicted this replica and not confirmed it since, each with the index of the
+    /// contradiction.
     differing: BTreeMap<NodeId, Index>,
     /// The last entry at which a quorum has confirmed this replica.
     confirmed: Index,
-    /// An entry at which a voter contradicts this replica, and the time since which that is undecided.
+    /// An index at which a voter contradicts this replica, and since when no quorum has decided between them.
     contested: Option<(Index, Instant)>,
-    /// The time since which this replica needs a copy that no voter can give.
+    /// Since when this replica has needed a copy that no voter can give.
     stranded_since: Option<Instant>,
-    /// This replica has got a copy since the node started.
+    /// This replica has received a copy since the node started.
     was_repaired: bool,
 }
 
 /// What the digests at one entry say about this replica.
 enum Tally {
+    /// A quorum agrees with this replica.
     Confirmed,
+    /// A quorum agrees on another digest.
     Outvoted,
+    /// A voter contradicts this replica, and no quorum sides with either.
     Contested,
+    /// Nothing can be concluded yet.
     Open,
 }
 
 impl Comparison {
-    /// A digest replaces an earlier one at the same entry: its sender may have replayed the log.
+    /// Stores a digest. It replaces an earlier one at the same index, because its sender may have replayed
+    /// the log.
     fn add(&mut self, group: &GroupStatus, from: NodeId, digest: Digest) {
         let kept = self.digests.entry(from).or_default();
         kept.retain(|kept| kept.index != digest.index);
@@ -233,8 +241,9 @@ impl Comparison {
             |holds: &dyn Fn(&Digest) -> bool| is_quorum(group, |node| digests.get(&node).is_some_and(holds));
         // Rule cluster.differs.both: The quorum that outvotes a replica agrees in its state and its replies.
         let agree = |rival: &Digest, other: &Digest| rival.confirms(other) && rival.includes(other);
-        let outvotes = |rival: &Digest| has_quorum(&|it| it.contradicts(own) && agree(rival, it));
-        let is_contested = digests.iter().any(|(node, it)| has_vote(group, *node) && it.contradicts(own));
+        let outvotes = |rival: &Digest| has_quorum(&|digest| digest.contradicts(own) && agree(rival, digest));
+        let is_contested =
+            digests.iter().any(|(node, digest)| has_vote(group, *node) && digest.contradicts(own));
 
         if has_quorum(&|digest| digest.confirms(own)) {
             Tally::Confirmed
@@ -255,7 +264,7 @@ impl Comparison {
         self.differing.retain(|other, index| *other != node || verdict.admits(*index));
     }
 
-    /// The entry at which this replica has waited too long for a decision, if any.
+    /// The index of a contradiction that has stayed undecided for too long, if any.
     fn take_dispute(&mut self, group: &GroupStatus, now: Instant) -> Option<Index> {
         if !self.differing.keys().any(|node| has_vote(group, *node)) {
             self.contested = None;
@@ -264,7 +273,8 @@ impl Comparison {
         overdue.map(|(index, _)| index)
     }
 
-    /// Notes whether this replica lacks a source for its copy. Returns true once that has lasted.
+    /// Notes whether this replica lacks a source for its copy. Returns true once it has lacked one for
+    /// `DECISION_TIMEOUT`.
     fn is_stranded(&mut self, lacks_source: bool, now: Instant) -> bool {
         self.stranded_since = lacks_source.then(|| self.stranded_since.unwrap_or(now));
         self.stranded_since.is_some_and(|since| now >= since.after(DECISION_TIMEOUT))
@@ -272,8 +282,8 @@ impl Comparison {
 }
 
 impl LocalNode {
-    /// Compares the digest of a member with the others. One of this node is sent to all. Returns true if the
-    /// verdict has changed.
+    /// Compares the digest of a member with the others. This node's own digests are also sent to all peers.
+    /// Returns true if the verdict has changed.
     pub(super) fn on_digest(&mut self, from: NodeId, digest: Digest) -> bool {
         let id = self.id();
         if self.verdict_of(from, digest.group).is_some_and(|verdict| !verdict.admits(digest.index)) {
@@ -308,7 +318,7 @@ impl LocalNode {
         next != verdict
     }
 
-    /// Takes the steps that follow from time, from the state of the groups, and from the latest greetings.
+    /// Updates the verdicts from timeouts, from the state of the groups, and from the latest greetings.
     pub(super) fn review_verdicts(&mut self) {
         for (_, theirs) in self.peers.members().filter(|(peer, _)| peer.relation == Relation::Accepted) {
             for (group, verdict) in &theirs.verdicts {
@@ -348,7 +358,8 @@ impl LocalNode {
         self.condition.differs = self.record.verdicts.values().any(|verdict| !verdict.is_trusted());
     }
 
-    /// Returns true if no running voter can give a copy, while a quorum has states that it could compare.
+    /// Returns true if no running voter can give a copy, although this node and a quorum still have their
+    /// states.
     fn lacks_source(&self, group: &GroupStatus) -> bool {
         let has_state = |node| self.condition_of(node).is_some_and(|condition| !condition.has_lost_state);
         let is_trusted = |node| self.verdict_of(node, group.group).is_none_or(Verdict::is_trusted);
@@ -388,8 +399,8 @@ impl LocalNode {
     pub(super) fn update_trust(&mut self, groups: &mut dyn Groups) {
         while let Some((group, trust)) = self.comparisons.trust_due.pop_first() {
             let is_supported = groups.set_trust(self.now, group, trust);
-            if let (false, Some(Verdict::Outvoted(index))) = (is_supported, self.verdict_of(self.id(), group))
-            {
+            // A machine that cannot replace its state would wait for a copy forever.
+            if !is_supported && let Some(Verdict::Outvoted(index)) = self.verdict_of(self.id(), group) {
                 self.set_verdict(group, Some(Verdict::Quarantined(index)));
             }
         }
@@ -422,7 +433,7 @@ impl LocalNode {
         self.record.verdicts.values().any(|verdict| matches!(verdict, Verdict::Quarantined(_)))
     }
 
-    /// The verdicts of this node, and then the peers that differ.
+    /// The problems that the comparisons have found: first those of this node, then the peers that differ.
     pub(super) fn differences(&self) -> Vec<Problem> {
         let own = self.record.verdicts.iter().filter_map(|(&group, verdict)| match *verdict {
             Verdict::Disputed(index) => Some(Problem::Disputed { group, index }),
@@ -432,14 +443,16 @@ impl LocalNode {
         });
         let mut problems = Vec::from_iter(own);
 
-        let is_quiet = self.peers.members().all(|(_, theirs)| theirs.verdicts.is_empty());
+        let has_peer_verdicts = self.peers.members().any(|(_, theirs)| !theirs.verdicts.is_empty());
         for group in &self.groups {
-            let differing = self.comparisons.groups.get(&group.group).map(|it| &it.differing);
+            let differing = self.comparisons.groups.get(&group.group).map(|comparison| &comparison.differing);
             let differs = |node: &NodeId| {
                 differing.is_some_and(|differing| differing.contains_key(node))
-                    || !is_quiet && self.verdict_of(*node, group.group).is_some_and(Verdict::is_rejected)
+                    || (has_peer_verdicts
+                        && self.verdict_of(*node, group.group).is_some_and(Verdict::is_rejected))
             };
-            let peers = group.members.iter().filter(|it| it.role.is_member() && it.id != self.id());
+            let peers =
+                group.members.iter().filter(|member| member.role.is_member() && member.id != self.id());
             let nodes = peers.map(|member| member.id).filter(differs);
             problems.extend(nodes.map(|node| Problem::Differs { group: group.group, node }));
         }

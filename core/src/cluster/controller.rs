@@ -1,8 +1,8 @@
 //! Keeps the table in line with the greetings.
 //!
-//! Each member runs a replica of the table. Its leader derives *corrections* from the greetings: it gives a
-//! joiner an ID, records a new address, or replaces a silent voter. It proposes one at a time, and derives
-//! the next one from the result.
+//! Each member runs a replica of the table. The table's leader derives *corrections* from the greetings: it
+//! gives a joiner an ID, records a new address, or replaces a silent voter. The leader proposes one
+//! correction at a time, and derives the next one from the result.
 
 use super::admission::{Relation, Standing};
 use super::member::LocalNode;
@@ -21,7 +21,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-/// A node that joins loses its place after this much silence. It asks for a new ID when it returns.
+/// A joining node is withdrawn after this much silence. It asks for a new ID when it returns.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// After this long without a leader, a node tries its seeds, and asks whether it is still a member.
 const ISOLATED_AFTER: Duration = Duration::from_secs(2);
@@ -39,15 +39,16 @@ pub(super) struct Controller {
     pub(super) is_table_ready: bool,
     /// The status of the table's group at the last tick.
     pub(super) group: Option<GroupStatus>,
-    /// The progress of its log at that time.
+    /// The Raft status of that group at the last tick. A change triggers another tick.
     pub(super) progress: Option<raft::Status>,
     pub(super) steering: Steering,
     /// The correction of the table that this node waits for.
     pub(super) proposal: Option<replicated::Ticket>,
     /// On the table's leader: for how long it has listened for each silent member.
     silence: BTreeMap<NodeId, Duration>,
-    /// For how long this node has known no leader of the table's group, and whether this process ever has.
+    /// For how long this node has known no leader of the table's group.
     leaderless: Duration,
+    /// This process has known such a leader at some time.
     pub(super) has_had_leader: bool,
     /// The earliest time at which this node hands over to a preferred leader.
     pub(super) transfer_at: Instant,
@@ -57,9 +58,11 @@ pub(super) struct Controller {
 
 impl Controller {
     pub(super) fn table_settings(config: &Config, identity: &Identity) -> replicated::Settings<TableSpace> {
-        let (election_timeout, heartbeat_interval) = (config.election_timeout, config.election_timeout / 5);
-        let raft =
-            raft::Config { election_timeout, heartbeat_interval, ..raft::Config::joining(identity.id) };
+        let raft = raft::Config {
+            election_timeout: config.election_timeout,
+            heartbeat_interval: config.election_timeout / 5,
+            ..raft::Config::joining(identity.id)
+        };
         let request_timeout = Duration::from_secs(10);
         replicated::Settings { request_timeout, ..replicated::Settings::with_raft(raft.for_node(identity)) }
     }
@@ -85,7 +88,7 @@ impl Controller {
         &self.table
     }
 
-    /// The table's group, for a call after which it may have outputs.
+    /// Borrows the table's group for a change, and notes that the group may have outputs afterwards.
     pub(super) const fn table_mut(&mut self) -> &mut TableGroup {
         self.is_table_ready = true;
         &mut self.table
@@ -97,119 +100,163 @@ impl Controller {
         self.group.insert(self.table.group_status()).clone()
     }
 
-    /// Processes the outcome of a request to the table. Returns it if an operator has made the request.
+    /// Processes the outcome of a request to the table. Returns the result if an operator made the request.
     pub(super) fn on_outcome(
         &mut self,
         ticket: replicated::Ticket,
         outcome: replicated::Outcome<Table>,
     ) -> Option<Result<(), Rejection>> {
-        // Without a recorded progress, `poll` ticks as soon as the table has no more outputs.
+        // This makes `poll` tick as soon as the table has no more outputs.
         self.progress = None;
+
         if let Steering::Reading(read, leaderships) = &mut self.steering
             && *read == ticket
         {
-            let is_read = matches!(outcome, replicated::Outcome::Queried(()));
-            self.steering =
-                Steering::Allowed(if is_read { core::mem::take(leaderships) } else { Vec::new() });
+            let has_succeeded = matches!(outcome, replicated::Outcome::Queried(()));
+            let allowed = if has_succeeded { core::mem::take(leaderships) } else { Vec::new() };
+            self.steering = Steering::Allowed(allowed);
             return None;
         }
-        let is_correction = self.proposal.take_if(|proposal| *proposal == ticket).is_some();
-        let reply = if let replicated::Outcome::Applied { reply, .. } = outcome { Some(reply) } else { None };
-        (!is_correction).then(|| reply.unwrap_or(Err(Rejection::Unconfirmed)))
+        if self.proposal == Some(ticket) {
+            self.proposal = None;
+            return None;
+        }
+
+        let replicated::Outcome::Applied { reply, .. } = outcome else {
+            return Some(Err(Rejection::Unconfirmed));
+        };
+        Some(reply)
     }
 
     /// Steers the groups that this node leads. On the leader of the table, proposes the next correction.
     pub(super) fn tick(&mut self, node: &mut LocalNode, groups: &mut dyn Groups) {
-        let now = node.now;
         node.follow_version(self.table().version);
         let has_leader = self.table.status().leader.is_some();
         self.leaderless = if has_leader { Duration::ZERO } else { self.leaderless + node.elapsed };
         self.has_had_leader |= has_leader;
+
         self.update_contacts(node);
-        // An answer can make this node give up its ID. So it counts only while the node is asking that peer.
-        let asked = node.peers.members().filter(|(peer, _)| self.own_request(node, peer).is_some());
-        let stop = asked.filter_map(|(_, theirs)| theirs.answer.as_ref()).find_map(Answer::stop);
-        stop.into_iter().for_each(|stop| node.stop(stop));
+        self.forget_departed(node);
+        self.follow_answers(node);
         if node.condition.standing == Standing::Suspended {
-            return self.exclude_lost_partners(node, groups);
+            self.exclude_lost_partners(node, groups);
+            return;
         }
+
         if self.is_current() && !self.table().rows.is_empty() {
             self.steer_members(node, groups);
             self.steer_leaders(node, groups);
         }
         self.exclude_lost_partners(node, groups);
+
         if self.table.status().role != raft::Role::Leader {
-            return self.silence.clear();
+            self.silence.clear();
+            return;
         }
+        self.measure_silence(node);
+        if self.is_current() && self.proposal.is_none() {
+            self.propose_correction(node);
+        }
+    }
+
+    /// Stops the node if a peer has answered its request with an invitation or a rejection.
+    fn follow_answers(&self, node: &mut LocalNode) {
+        // An answer can make this node give up its ID, so it counts only while the node is asking that peer.
+        let asked = node.peers.members().filter(|(peer, _)| self.own_request(node, peer).is_some());
+        let stop = asked.filter_map(|(_, theirs)| theirs.answer.as_ref()).find_map(Answer::stop);
+        if let Some(stop) = stop {
+            node.stop(stop);
+        }
+    }
+
+    /// Adds the time since the last tick to the silence of each member that nobody hears.
+    fn measure_silence(&mut self, node: &LocalNode) {
+        // A single broken link to the leader must not get a healthy member replaced.
         // Rule cluster.silence.all: A member is silent only if no peer of the leader hears it either.
         let silent =
             self.table().members().map(|row| row.id).filter(|id| node.heard_at(*id).next().is_none());
         let silence = |id| self.silence.get(&id).map_or(Duration::ZERO, |before| *before + node.elapsed);
         self.silence = silent.map(|id| (id, silence(id))).collect();
-        if self.is_current() && self.proposal.is_none() {
-            let correction =
-                self.corrections(node).into_iter().find(|command| self.table().after(command).is_ok());
-            let after = Some(self.table.applied());
-            self.proposal = correction.and_then(|command| self.propose(now, Proposal { command, after }));
-        }
+    }
+
+    /// Proposes the most urgent correction that the table would accept.
+    fn propose_correction(&mut self, node: &LocalNode) {
+        let is_acceptable = |command: &Command| self.table().after(command).is_ok();
+        let Some(command) = self.corrections(node).into_iter().find(is_acceptable) else { return };
+
+        let after = Some(self.table.applied());
+        self.proposal = self.propose(node.now, Proposal { command, after });
     }
 
     /// All changes that the table needs, the most urgent one first.
     fn corrections(&self, node: &LocalNode) -> Vec<Command> {
-        let (table, identity) = (self.table(), &node.record.identity);
+        let table = self.table();
+        let identity = &node.record.identity;
         if table.rows.is_empty() {
             return Vec::from([Command::Found(identity.founders.clone(), identity.version)]);
         }
+
         let mut commands = Vec::new();
-        // A node has moved, and an empty machine has taken its former address. By the old row, that machine
-        // would replace the node. So new addresses come before joins.
+        // New addresses come before joins. Suppose that a node has moved, and an empty machine has taken its
+        // former address. According to the old row, that machine would replace the node.
         for row in &table.rows {
             let moved = node.info_of(row.id).filter(|info| **info != row.node);
             commands.extend(moved.map(|info| Command::Update(row.id, info.clone())));
         }
         commands.extend(table.members().filter_map(|row| self.next_step(node, row)));
+
         if table.removed.len() > MAX_REMOVED {
             // Rule cluster.removed.forget: A row is forgotten only after its node has left all groups.
             let oldest = table.removed.iter().find(|id| self.has_left(node, **id));
             commands.extend(oldest.copied().map(Command::Forget));
         }
+
         commands.extend(node.peers.iter().filter_map(|peer| self.decide(node, peer)?.ok()));
         commands.extend(self.replacement(node));
+
         let lists = node.live_members().filter_map(|(peer, _)| peer.list());
         let lists = lists.chain(node.peers.list);
         commands.extend(lists.filter(|hash| !table.lists.contains(hash)).map(Command::AddList));
         commands
     }
 
-    /// The correction for a node that joins, or whose predecessors have not left yet.
+    /// The correction for a node that is joining, or whose predecessors have not left yet.
     fn next_step(&self, node: &LocalNode, row: &Row) -> Option<Command> {
-        let mut running = row.replaces.iter().filter_map(|id| Some((*id, node.info_of(*id)?)));
+        let mut running_predecessors = row.replaces.iter().filter_map(|id| Some((*id, node.info_of(*id)?)));
+
         // A node that starts before its volume is mounted looks empty, and gets a new ID. If it then returns
         // with its old data, the new ID is withdrawn.
-        let is_back = running.clone().any(|(_, old)| old.address == row.node.address);
-        if is_back && node.info_of(row.id).is_none()
-            || row.joining.is_some() && self.is_silent(row.id, JOIN_TIMEOUT)
-        {
+        let is_predecessor_back =
+            running_predecessors.clone().any(|(_, old)| old.address == row.node.address)
+                && node.info_of(row.id).is_none();
+        let has_vanished = row.joining.is_some() && self.is_silent(row.id, JOIN_TIMEOUT);
+        if is_predecessor_back || has_vanished {
             return Some(Command::Remove(row.id, Removal::Withdrawn));
         }
+
+        // The remaining steps apply only while the node is joining.
         row.joining?;
-        // Rule cluster.join.ready: A node replaces another only after it has said itself that it has the
+        if let Some((predecessor, _)) = running_predecessors.next() {
+            return Some(Command::Keep(predecessor));
+        }
+
+        // Rule cluster.join.ready: A node replaces another only after it has itself reported that it has the
         // data.
         let is_ready = node.condition_of(row.id).is_some_and(|condition| condition.is_ready);
-        // Rule cluster.join.contested: A node does not replace one that runs, even if only a peer hears that
-        // one.
+        // Rule cluster.join.contested: A node does not replace a running member, even if only a peer hears
+        // that member.
         let is_contested = row.replaces.iter().any(|old| node.heard_at(*old).next().is_some());
-        let keep = running.next().map(|(old, _)| Command::Keep(old));
-        keep.or((is_ready && !is_contested).then_some(Command::Activate(row.id)))
+        (is_ready && !is_contested).then_some(Command::Activate(row.id))
     }
 
-    /// Replaces a voter that has been silent for long by a spare, unless another change is under way.
+    /// The correction that replaces a long-silent voter with a spare, unless another change is in progress.
     fn replacement(&self, node: &LocalNode) -> Option<Command> {
         let is_overdue = |row: &Row| self.is_silent(row.id, self.config.replace_after);
         let mut members = self.table().members();
         let silent = members.clone().find(|row| row.is_active(Role::Voter) && is_overdue(row))?;
         let spare =
             members.clone().find(|row| row.is_active(Role::Spare) && node.condition_of(row.id).is_some())?;
+
         let is_settled = members.all(|row| self.state_of(node, row) == NodeState::Active || is_overdue(row));
         is_settled.then_some(Command::Replace(spare.id, silent.id, Removal::Silent))
     }
@@ -252,22 +299,34 @@ impl Controller {
         let present = self.table().rows.iter().filter(|row| !self.has_left(node, row.id));
         let mut known: BTreeSet<String> = node.live_members().map(|(peer, _)| peer.address.clone()).collect();
         known.extend(present.filter(|row| row.id != node.id()).map(|row| row.node.address.clone()));
+
+        // A stored address is dropped only when a current table shows that no member has it.
         let stored = &node.record.identity.contacts;
-        let is_complete = self.is_current() && !self.table().rows.is_empty();
-        let kept = stored.iter().filter(|address| !is_complete && !known.contains(*address));
+        let is_table_current = self.is_current() && !self.table().rows.is_empty();
+        let kept = stored.iter().filter(|address| !is_table_current && !known.contains(*address));
         let contacts: BTreeSet<_> = known.iter().chain(kept).take(MAX_PEERS / 2).cloned().collect();
 
+        // The addresses to dial, the most important ones first.
         let mut dialled: Vec<_> = known.iter().cloned().collect();
-        let gossip = node.related(Relation::Accepted).chain(node.related(Relation::Accuser));
-        let gossip = gossip.filter(|(peer, _)| peer.is_live(node.now)).flat_map(|(_, it)| it.contacts());
-        dialled.extend(gossip.map(|(_, address)| address.into()));
-        let is_searching = !self.has_had_leader || self.is_isolated();
-        dialled.extend(contacts.iter().chain(self.config.first_contacts().filter(|_| is_searching)).cloned());
+        let informants = node.related(Relation::Accepted).chain(node.related(Relation::Accuser));
+        for (_, theirs) in informants.filter(|(peer, _)| peer.is_live(node.now)) {
+            dialled.extend(theirs.contacts().map(|(_, address)| address.into()));
+        }
+        dialled.extend(contacts.iter().cloned());
+        if !self.has_had_leader || self.is_isolated() {
+            dialled.extend(self.config.first_contacts().cloned());
+        }
+
         if !contacts.iter().eq(stored) {
             node.record.identity.contacts = contacts.into_iter().collect();
             node.save_identity();
         }
         node.peers.want(node.now, dialled);
+    }
+
+    /// Forgets the incarnations and addresses of the nodes that the table has forgotten.
+    fn forget_departed(&self, node: &mut LocalNode) {
+        // The lineage is taken out because `has_left` borrows the whole node.
         let mut lineage = core::mem::take(&mut node.record.lineage);
         lineage.forget(|id| self.table().row(id).is_none() && self.has_left(node, id));
         node.record.addresses.peers.retain(|id, _| lineage.remembered(*id).is_some());
@@ -282,9 +341,11 @@ impl Controller {
         self.silence.get(&id).is_some_and(|silence| *silence >= limit)
     }
 
-    /// Returns true if this node has applied its whole log, which ends with an entry of its leader.
+    /// Returns true if this node has applied the whole log of the table, and that log ends with an entry of
+    /// the current leader.
     pub(super) fn is_current(&self) -> bool {
-        let (status, last) = (self.table.status(), self.table.last_entry());
+        let status = self.table.status();
+        let last = self.table.last_entry();
         status.leader.is_some() && status.applied == last.index && status.term == last.term
     }
 

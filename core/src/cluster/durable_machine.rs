@@ -1,4 +1,4 @@
-//! The start of a node from its store, and the encoding of its messages and records.
+//! Starts a node from its store, and encodes its messages and records.
 //!
 //! A message is a tag, then the session in eight bytes unless it is a greeting, then its content. A record is
 //! a tag and its content. `docs/internals/reference/wire-format.md` and
@@ -32,13 +32,19 @@ pub const TABLE_GROUP: GroupId = GroupId::new(u32::MAX as u64 - 1);
 pub const NODE_GROUP: GroupId = GroupId::new(u32::MAX as u64);
 
 const MAX_GREETING_BYTES: usize = 64 << 10;
-/// The first byte of a record. The record of a machine that ran without a cluster begins with its version
-/// instead.
+
+/// The first byte of a message.
+const GREETING_MESSAGE: u8 = 0;
+const MACHINE_MESSAGE: u8 = 1;
+const TABLE_MESSAGE: u8 = 2;
+const DIGEST_MESSAGE: u8 = 3;
+
+/// The first byte of a record. A machine that ran without a cluster has its format version there instead.
 const MACHINE_TAG: u8 = 0xC0;
 const TABLE_TAG: u8 = 0xC1;
 const NODE_TAG: u8 = 0xC4;
 
-/// A record in the log of a node, for programs that read the data of one that does not run.
+/// A record in the log of a node, for programs that read the data of a stopped node.
 #[derive(Debug)]
 pub enum StoredRecord<'r> {
     /// The bytes of a record of the wrapped machine.
@@ -64,7 +70,7 @@ impl<'r> StoredRecord<'r> {
     }
 }
 
-/// The contents of a store, by the part that they belong to.
+/// The contents of a store, sorted by the machine that they belong to.
 #[derive(Default)]
 struct Contents {
     node: Option<NodeRecord>,
@@ -88,6 +94,7 @@ impl Contents {
                 _ => self.machine.snapshots.push((snapshot, stored_bytes)),
             }
         }
+
         stored.records.try_for_each_record(|bytes| {
             match StoredRecord::decode(bytes)? {
                 StoredRecord::Machine(record) => self.machine.records.push(record.into()),
@@ -128,6 +135,7 @@ impl<M: DurableMachine> Settings<M> {
         if let Some(loss) = record.loss.or(self.is_log_damaged.then_some(Loss::Damaged)) {
             return Ok(State::Stopped(Some(Stop::Lost(loss))));
         }
+
         let mut machine: M = contents.machine.restore(&self.machine, mix(peers.process ^ 1), now)?;
         if !Cluster::<M>::HAS_VOTERS {
             machine.distrust_store();
@@ -141,27 +149,31 @@ impl<M: DurableMachine> Settings<M> {
     fn start_managed(
         &self,
         config: &Config,
-        (contents, read): (Contents, Result<(), RestoreError>),
+        contents: Contents,
+        read: Result<(), RestoreError>,
         process: u64,
         now: Instant,
     ) -> Result<State<M>, RestoreError> {
         let join = |directory| Ok(State::Joiner(Joiner::new(config.clone(), directory, process, now)));
-        let (filed, nonce) = match &self.identity {
-            Some(IdentityFile::Member(identity)) => (Some(identity), None),
-            // Rule cluster.bootstrap.relisted: A directory is not counted as empty under two lists.
-            Some(IdentityFile::Empty { nonce, list }) if Some(*list) == config.list_hash() => {
-                (None, Some(*nonce))
-            }
-            Some(IdentityFile::Empty { .. }) | None => (None, None),
+        let identity_in_file = match &self.identity {
+            Some(IdentityFile::Member(identity)) => Some(identity),
+            Some(IdentityFile::Empty { .. }) | None => None,
         };
+        let nonce = match &self.identity {
+            // Rule cluster.bootstrap.relisted: A directory is not counted as empty under two lists.
+            Some(IdentityFile::Empty { nonce, list }) if Some(*list) == config.list_hash() => Some(*nonce),
+            Some(_) | None => None,
+        };
+
         let is_damaged = self.is_log_damaged || is_damage(read)?;
         let has_log =
             is_damaged || !contents.machine.records.is_empty() || !contents.table.records.is_empty();
-        let record = match contents.node.or_else(|| filed.cloned().map(NodeRecord::new)) {
+        let record = match contents.node.or_else(|| identity_in_file.cloned().map(NodeRecord::new)) {
             Some(record) => record,
             None if has_log => return join(Directory::Unusable(None, Loss::Damaged)),
             None => return join(Directory::Empty(nonce)),
         };
+
         let identity = record.identity.clone();
         // Rule cluster.version.start: A node does not start on data of a version that it cannot run.
         if identity.version > config.node.version {
@@ -171,26 +183,28 @@ impl<M: DurableMachine> Settings<M> {
         if let Some(loss) = record.loss.or(is_damaged.then_some(Loss::Damaged)) {
             return join(Directory::Unusable(Some(identity), loss));
         }
-        let table =
-            contents.table.restore(&Controller::table_settings(config, &identity), mix(process ^ 2), now);
-        let machine =
-            contents.machine.restore::<M>(&(self.configure)(&self.machine, &identity), mix(process ^ 1), now);
+
+        let table_settings = Controller::table_settings(config, &identity);
+        let table = contents.table.restore(&table_settings, mix(process ^ 2), now);
+        let machine_settings = (self.configure)(&self.machine, &identity);
+        let machine = contents.machine.restore::<M>(&machine_settings, mix(process ^ 1), now);
         let (table, mut machine): (TableGroup, M) = match (table, machine) {
             (Ok(table), Ok(machine)) => (table, machine),
             (Err(error), _) | (_, Err(error)) => {
-                is_damage(Err(error))?;
+                if !error.is_damaged() {
+                    return Err(error);
+                }
                 return join(Directory::Unusable(Some(identity), Loss::Damaged));
             }
         };
         if machine.as_groups().is_none() {
             return Err(RestoreError::InvalidSettings("only a machine with Raft groups has managed members"));
         }
-        let (peers, controller) = (
-            Peers::new(config.node.clone(), config.list_hash(), process),
-            Controller::new(config.clone(), table),
-        );
+
+        let peers = Peers::new(config.node.clone(), config.list_hash(), process);
+        let controller = Controller::new(config.clone(), table);
         let mut member = Member::new(record, peers, Some(controller), now);
-        member.node.is_file_due = filed != Some(&identity);
+        member.node.is_file_due = identity_in_file != Some(&identity);
         Ok(State::Member(Box::new(member), machine))
     }
 }
@@ -205,20 +219,20 @@ const fn is_damage(result: Result<(), RestoreError>) -> Result<bool, RestoreErro
 }
 
 impl<M: DurableMachine> Cluster<M> {
-    /// Reports a message that has arrived intact, and that [`decode_message`](DurableMachine::decode_message)
-    /// has refused. If it comes from the leader of this node, the node cannot follow, and stops.
+    /// Reports a message that has arrived intact, but that [`decode_message`](DurableMachine::decode_message)
+    /// has refused. If the sender is the leader of this node, the node cannot follow that leader, and stops.
     pub fn handle_undecodable(&mut self, now: Instant, from: NodeId, bytes: &[u8]) {
         let Some((member, machine)) = self.running(now) else { return };
-        let Some((&[1], (session, _))) =
-            bytes.split_first_chunk().and_then(|(tag, rest)| Some((tag, rest.split_first_chunk()?)))
-        else {
-            return;
-        };
+        let Some((&MACHINE_MESSAGE, rest)) = bytes.split_first() else { return };
+        let Some((session, _)) = rest.split_first_chunk() else { return };
+        let Some(sender) = member.node.sender(from, u64::from_le_bytes(*session)) else { return };
+
         let groups = machine.as_groups().map(|groups| groups.statuses()).unwrap_or_default();
-        // Rule cluster.undecodable.leader: No other node than its leader makes a node stop.
-        let leads = |id: &NodeId| groups.iter().any(|group| group.leader == Some(*id));
-        if let Some(leader) = member.node.sender(from, u64::from_le_bytes(*session)).filter(leads) {
-            member.node.stop(Stop::Rejected(Rejection::Undecodable(leader)));
+        // Otherwise any peer could stop this node with garbage.
+        // Rule cluster.undecodable.leader: Only its leader can make a node stop.
+        let is_leader = groups.iter().any(|group| group.leader == Some(sender));
+        if is_leader {
+            member.node.stop(Stop::Rejected(Rejection::Undecodable(sender)));
         }
     }
 }
@@ -239,25 +253,23 @@ impl<M: DurableMachine> DurableMachine for Cluster<M> {
     ) -> Result<(), RestoreError> {
         let State::Unrestored(settings) = &self.state else { unreachable!("a machine is restored once") };
         settings.members.check()?;
+
         let mut contents = Contents::default();
         let read = contents.read(stored);
         // The last incarnation separates runs even if the seed repeats.
         let last = contents.node.as_ref().map_or(0, |record| record.lineage.incarnation().get());
         let process = mix(mix(mix(seed) ^ last) ^ self.now.as_micros());
+
         self.state = match &settings.members {
             Members::Fixed { cluster, id, peers } => {
                 read?;
                 let identity = Identity::first(*cluster, *id, &BTreeMap::new(), 1, u8::MAX);
-                settings.start_fixed(
-                    identity,
-                    Peers::fixed(*id, peers, mix(process ^ id.get())),
-                    contents,
-                    self.now,
-                )?
+                let peers = Peers::fixed(*id, peers, mix(process ^ id.get()));
+                settings.start_fixed(identity, peers, contents, self.now)?
             }
             Members::Managed(config) => {
                 let process = mix(process ^ super::address_id(&config.node.address).get());
-                settings.start_managed(config, (contents, read), process, self.now)?
+                settings.start_managed(config, contents, read, process, self.now)?
             }
         };
         self.tick();
@@ -265,30 +277,36 @@ impl<M: DurableMachine> DurableMachine for Cluster<M> {
     }
 
     fn encode_message(message: &Self::Message<'_>, sink: &mut impl Sink) -> Result<(), BufferFull> {
-        let mut begin = |tag: u8, session: &u64| encode(&(tag, session.to_le_bytes()), sink);
+        let mut encode_header = |tag: u8, session: &u64| encode(&(tag, session.to_le_bytes()), sink);
         match message {
-            Message::Greeting(greeting) => encode(&(0_u8, &**greeting), sink),
+            Message::Greeting(greeting) => encode(&(GREETING_MESSAGE, &**greeting), sink),
             Message::Machine { session, message } => {
-                begin(1, session).and_then(|()| M::encode_message(message, sink))
+                encode_header(MACHINE_MESSAGE, session)?;
+                M::encode_message(message, sink)
             }
             Message::Table { session, message } => {
-                begin(2, session).and_then(|()| TableGroup::encode_message(message, sink))
+                encode_header(TABLE_MESSAGE, session)?;
+                TableGroup::encode_message(message, sink)
             }
-            Message::Digest { session, digest } => begin(3, session).and_then(|()| encode(digest, sink)),
+            Message::Digest { session, digest } => {
+                encode_header(DIGEST_MESSAGE, session)?;
+                encode(digest, sink)
+            }
         }
     }
 
     fn decode_message(bytes: &[u8]) -> Result<Self::Message<'_>, Malformed> {
-        let (tag, bytes) = bytes.split_first().ok_or(Malformed::Content)?;
-        if *tag == 0 && bytes.len() <= MAX_GREETING_BYTES {
+        let (&tag, bytes) = bytes.split_first().ok_or(Malformed::Content)?;
+        if tag == GREETING_MESSAGE && bytes.len() <= MAX_GREETING_BYTES {
             return Ok(Message::Greeting(Box::new(decode_exact(bytes)?)));
         }
+
         let (session, bytes) = bytes.split_first_chunk().ok_or(Malformed::Content)?;
         let session = u64::from_le_bytes(*session);
         match tag {
-            1 => Ok(Message::Machine { session, message: M::decode_message(bytes)? }),
-            2 => Ok(Message::Table { session, message: TableGroup::decode_message(bytes)? }),
-            3 => Ok(Message::Digest { session, digest: decode_exact(bytes)? }),
+            MACHINE_MESSAGE => Ok(Message::Machine { session, message: M::decode_message(bytes)? }),
+            TABLE_MESSAGE => Ok(Message::Table { session, message: TableGroup::decode_message(bytes)? }),
+            DIGEST_MESSAGE => Ok(Message::Digest { session, digest: decode_exact(bytes)? }),
             _ => Err(Malformed::Content),
         }
     }
@@ -309,9 +327,13 @@ impl<M: DurableMachine> DurableMachine for Cluster<M> {
 
     fn encode_record(record: &Self::Record<'_>, sink: &mut impl Sink) -> Result<(), BufferFull> {
         match record {
-            Record::Machine(record) => sink.put(&[MACHINE_TAG]).and_then(|()| M::encode_record(record, sink)),
+            Record::Machine(record) => {
+                sink.put(&[MACHINE_TAG])?;
+                M::encode_record(record, sink)
+            }
             Record::Table(record) => {
-                sink.put(&[TABLE_TAG]).and_then(|()| TableGroup::encode_record(record, sink))
+                sink.put(&[TABLE_TAG])?;
+                TableGroup::encode_record(record, sink)
             }
             Record::Node(record) => encode(&(NODE_TAG, VERSION, record), sink),
         }
@@ -368,8 +390,11 @@ impl<M: DurableMachine> DurableMachine for Cluster<M> {
     }
 
     fn checkpoint(&mut self, now: Instant) {
-        self.running(now).into_iter().for_each(|(_, machine)| machine.checkpoint(now));
-        [TABLE_GROUP, NODE_GROUP].into_iter().for_each(|group| self.checkpoint_group(now, group));
+        if let Some((_, machine)) = self.running(now) {
+            machine.checkpoint(now);
+        }
+        self.checkpoint_group(now, TABLE_GROUP);
+        self.checkpoint_group(now, NODE_GROUP);
     }
 
     fn checkpoint_group(&mut self, now: Instant, group: GroupId) {
@@ -377,19 +402,25 @@ impl<M: DurableMachine> DurableMachine for Cluster<M> {
         match group {
             NODE_GROUP => member.node.save(),
             TABLE_GROUP => {
-                member.controller.iter_mut().for_each(|controller| controller.table_mut().checkpoint(now))
+                if let Some(controller) = &mut member.controller {
+                    controller.table_mut().checkpoint(now);
+                }
             }
             _ => machine.checkpoint_group(now, group),
         }
     }
 
     fn free_storage(&mut self, now: Instant) {
-        self.running(now).into_iter().for_each(|(_, machine)| machine.free_storage(now));
-        [TABLE_GROUP, NODE_GROUP].into_iter().for_each(|group| self.checkpoint_group(now, group));
+        if let Some((_, machine)) = self.running(now) {
+            machine.free_storage(now);
+        }
+        self.checkpoint_group(now, TABLE_GROUP);
+        self.checkpoint_group(now, NODE_GROUP);
     }
 
     fn pace(&mut self) -> bool {
-        self.running(self.now).is_some_and(|(_, machine)| machine.pace())
+        let Some((_, machine)) = self.running(self.now) else { return false };
+        machine.pace()
     }
 
     fn snapshot_request<'e>(event: &'e Self::Event<'_>) -> Option<SnapshotRequest<'e>> {
@@ -411,12 +442,14 @@ impl<M: DurableMachine> DurableMachine for Cluster<M> {
             *record = record.strip_prefix(&[MACHINE_TAG]).unwrap_or_default();
         }
         let Some((member, machine)) = self.running(now) else { return Ok(()) };
-        let handled = match (result.split_group(), &mut member.controller) {
-            (_, None) => return machine.handle_snapshot_result(now, result),
-            ((TABLE_GROUP, result), Some(controller)) => {
-                controller.table_mut().handle_snapshot_result(now, result)
-            }
-            (_, Some(_)) => machine.handle_snapshot_result(now, result),
+        // Fixed members cannot get a new ID, so damage is an error like any other.
+        let Some(controller) = &mut member.controller else {
+            return machine.handle_snapshot_result(now, result);
+        };
+
+        let handled = match result.split_group() {
+            (TABLE_GROUP, result) => controller.table_mut().handle_snapshot_result(now, result),
+            (_, _) => machine.handle_snapshot_result(now, result),
         };
         if is_damage(handled)? {
             member.node.lose(Loss::Damaged);

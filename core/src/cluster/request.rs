@@ -18,12 +18,13 @@ use core::fmt;
 pub enum Request<R> {
     /// A request to the wrapped machine.
     Machine(R),
-    /// Changes the table. The outcome follows when the change is committed, and the groups follow after that.
+    /// Changes the table. The outcome arrives when the change is committed. The groups adopt the change
+    /// afterwards.
     Operation(Operation),
-    /// Transfers the leaderships of this node to a voter, as far as that one is ready.
+    /// Transfers the leaderships of this node to a voter, in those groups in which that voter is ready.
     Transfer(NodeId),
-    /// Transfers them to any other voters, before a stop. The outcome follows when none is left that another
-    /// node would take, or after six election timeouts.
+    /// Transfers the leaderships of this node to any other voters, before a shutdown. The outcome arrives
+    /// when no group with a possible successor is left, or after six election timeouts.
     HandOver,
     /// Reports an observation. It is never refused.
     Fact(Fact),
@@ -43,7 +44,7 @@ pub enum Operation {
         /// The node that leaves.
         replaced: NodeId,
     },
-    /// Changes how much a node is wanted as leader.
+    /// Changes a node's priority for leadership.
     SetLeadership(NodeId, Leadership),
     /// Raises the version of the cluster. Nodes that cannot run it do not start or join from then on.
     Upgrade(u8),
@@ -65,8 +66,8 @@ pub enum Fact {
     /// The application has lost the state that it stores itself, and the snapshot of this node lacks it.
     ///
     /// The node keeps its log and its vote. It applies no entry, confirms no read and writes no snapshot
-    /// until it has asked the driver to load a snapshot from a leader. That one includes all entries that the
-    /// node has applied. Report the loss again after a restart. Only a single
+    /// until it has asked the driver to load a snapshot from a leader. That snapshot includes all entries
+    /// that the node has applied. Report the loss again after a restart. Only a single
     /// [`Replicated`](crate::Replicated) with [`is_state_durable`](replicated::Settings::is_state_durable)
     /// acts on this fact.
     LostState,
@@ -79,7 +80,7 @@ pub enum Ticket<T> {
     Machine(T),
     /// A change of the table.
     Operation(replicated::Ticket),
-    /// A [`Request::HandOver`], of which one is pending at most.
+    /// A [`Request::HandOver`]. At most one is pending.
     HandOver,
     /// The request is complete.
     Done,
@@ -106,7 +107,7 @@ pub enum Refusal<R, F> {
 /// Why the cluster has refused a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// This node has no ID yet, is suspended, has another state than a majority, or stops.
+    /// This node has no ID yet, is suspended, has been outvoted by a majority, or is stopping.
     NotMember,
     /// The request needs this version, which the cluster does not use yet: see [`Operation::Upgrade`].
     Version(u8),
@@ -152,7 +153,7 @@ pub enum Event<'a, E, T> {
     Table(TableEvent<'a>),
     /// Connect to these addresses, by address ID, and to no others.
     Dial(BTreeMap<NodeId, String>),
-    /// Replace the file of identity. Nothing waits for that, and a failure is harmless.
+    /// Replace the identity file. Nothing waits for that write, and a failure is harmless.
     Identity(&'a Identity),
     /// The status has changed.
     Status(&'a Status),

@@ -14,14 +14,14 @@ use serde::{Deserialize, Serialize};
 pub struct Settings<M: DurableMachine> {
     /// Fixed, or managed by the cluster.
     pub members: Members,
-    /// The content of the file of identity, if there is one that can be read.
+    /// The content of the identity file, if there is one that can be read.
     pub identity: Option<IdentityFile>,
-    /// The store cannot read its log, or lacks the log that the file of identity names. It passes no records
-    /// then.
+    /// The store cannot read its log, or lacks the log that the identity file names. The store then passes no
+    /// records.
     pub is_log_damaged: bool,
     /// The settings of the machine, before `configure`.
     pub machine: M::Settings,
-    /// Adapts these to the ID of this node and to the first voters.
+    /// Adapts the settings of the machine to the ID of this node and to the first voters.
     pub configure: fn(&M::Settings, &Identity) -> M::Settings,
     /// Returns the first version of the application that knows a request. The node refuses the request until
     /// the cluster uses that version.
@@ -59,16 +59,19 @@ impl<M: DurableMachine> Settings<M> {
 
 impl<M: DurableMachine> Clone for Settings<M> {
     fn clone(&self) -> Self {
-        let (members, identity, machine) =
-            (self.members.clone(), self.identity.clone(), self.machine.clone());
-        Self { members, identity, machine, ..*self }
+        Self {
+            members: self.members.clone(),
+            identity: self.identity.clone(),
+            machine: self.machine.clone(),
+            ..*self
+        }
     }
 }
 
 /// How a node learns which other nodes there are.
 #[derive(Clone, Debug)]
 pub enum Members {
-    /// The IDs never change, so any machine can run on them. There is no table and no file of identity. A
+    /// The IDs never change, so any machine can run on them. There is no table and no identity file. A
     /// [voter](crate::Membership) with new storage waits until all its peers have answered.
     Fixed {
         /// The same on all nodes.
@@ -78,7 +81,7 @@ pub enum Members {
         /// The addresses of the other nodes. An entry for this one is ignored.
         peers: BTreeMap<NodeId, String>,
     },
-    /// The table says who they are. The machine consists of Raft groups whose members can change.
+    /// The table lists the members. The machine has to consist of Raft groups whose members can change.
     Managed(Config),
 }
 
@@ -101,22 +104,26 @@ pub struct Config {
     pub start: Start,
     /// Addresses of nodes that may belong to the cluster. The node tries them until it knows a leader.
     pub seeds: Vec<String>,
-    /// The names under which the application looks up the seeds, if it does. The node does not dial them. The
-    /// seeds may change with each lookup, so a cluster recognises its empty nodes by these names instead.
+    /// The names from which the application resolves the seeds, if it does. The node does not dial these
+    /// names. The seeds may change with each lookup, so a cluster recognises its empty nodes by the names
+    /// instead.
     pub lookups: Vec<String>,
-    /// The number of groups of a cluster that begins here. Nodes that join learn it.
+    /// The number of groups, if this node bootstraps the cluster. Nodes that join learn the number from the
+    /// cluster.
     pub groups: u64,
-    /// The number of members beyond which no node joins, except to replace one. At most 15, and at most half
-    /// the [`Space::PEERS`] of the machine if all may be replaced at once.
+    /// A cluster with this many members admits a node only as a replacement. The maximum is 15. If all
+    /// members may be replaced at once, it is also at most half the [`Space::PEERS`] of the machine.
     pub max_members: usize,
     /// A spare replaces a voter that has been silent for this long.
     pub replace_after: Duration,
-    /// A node that is started after its removal joins as a new member, in the place of stopping. It gives up
-    /// its old data for that. A node that is removed while it runs stops in either case.
+    /// A node that is started after its removal joins as a new member, instead of stopping. It gives up its
+    /// old data for that. A node that is removed while it runs stops in either case.
     pub rejoins: bool,
-    /// Two listed nodes begin a cluster too, and one of two voters replaces the other if that returns without
-    /// its data. **Two empty disks then make a second cluster**, so this is only for an application that
-    /// stays safe without its log. It needs a machine with one group.
+    /// Lets two listed nodes bootstrap a cluster, and lets one of two voters replace the other if that one
+    /// returns without its data. The machine must have a single group.
+    ///
+    /// **Two empty disks then create a second cluster**, so use this only for an application that stays safe
+    /// without its log.
     pub allows_pair: bool,
     /// The shortest election timeout of the table's group.
     pub election_timeout: Duration,
@@ -145,23 +152,23 @@ impl Config {
         listed.into_iter().flatten().chain(&self.seeds)
     }
 
-    /// The ID with which this node may become a first voter. It has to run at the address that is listed for
-    /// it.
+    /// The ID with which this node may become a first voter. `None` unless the node runs at the address that
+    /// is listed for that ID.
     pub(super) fn founder_id(&self) -> Option<NodeId> {
         let Start::Listed { id, nodes } = &self.start else { return None };
-        // Rule cluster.bootstrap.three: Only three or more nodes begin a cluster by themselves.
+        // Rule cluster.bootstrap.three: Only three or more nodes bootstrap a cluster by themselves.
         let is_enough = nodes.len() >= self.min_founders();
         Some(*id).filter(|id| is_enough && nodes.get(id) == Some(&self.node.address))
     }
 
-    /// The number of listed nodes that begin a cluster by themselves. They begin another one if all lose
-    /// their disks, which is too likely for one or two nodes.
+    /// The minimum number of listed nodes for an automatic bootstrap. If all of them lose their disks, they
+    /// bootstrap a second cluster. With only one or two nodes, that is too likely.
     pub(super) const fn min_founders(&self) -> usize {
         if self.allows_pair { 2 } else { 3 }
     }
 
-    /// A hash by which a cluster knows its empty nodes: of the listed nodes, or else of the lookups, or else
-    /// of the seeds. `None` if none of these names another node.
+    /// The hash by which a cluster recognises its empty nodes. It covers the listed nodes, or else the
+    /// lookups, or else the seeds. `None` if none of these names another node.
     pub(super) fn list_hash(&self) -> Option<u64> {
         match &self.start {
             Start::Listed { nodes, .. } if nodes.len() > 1 => Some(hash_list(nodes.values())),
@@ -172,6 +179,7 @@ impl Config {
         }
     }
 
+    /// The first invalid setting, if any.
     fn problem(&self) -> Option<&'static str> {
         let mut addresses = self.first_contacts().chain([&self.node.address]);
         if addresses.any(|address| !(1..=MAX_ADDRESS_BYTES).contains(&address.len())) || !self.node.fits() {
@@ -180,31 +188,35 @@ impl Config {
         if !(1..=MAX_MEMBERS).contains(&self.max_members) {
             return Some("`max_members` is not between 1 and 15");
         }
+
         let Start::Listed { id, nodes } = &self.start else { return None };
         let is_valid_id = |id: &NodeId| (1..=u64::from(u16::MAX)).contains(&id.get());
         if !nodes.contains_key(id) || nodes.len() > self.max_members || !nodes.keys().all(is_valid_id) {
             return Some("the list of nodes lacks this one, is too long, or has an ID outside of 1 to 65535");
         }
+
         let is_shared = |address| nodes.values().filter(|other| *other == address).count() > 1;
         nodes.values().any(is_shared).then_some("two listed nodes have the same address")
     }
 }
 
-/// What a node does without data. In any case, it replaces the member that its cluster has at its address.
+/// What a node does if it starts without data. In every case, it replaces the member that its cluster has at
+/// its address.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Start {
-    /// It waits for the cluster that knows its address.
+    /// The node waits for the cluster that knows its address.
     Wait,
-    /// The same, but if three or more nodes are listed and all meet empty, they begin a cluster.
+    /// Like `Wait`. But if three or more nodes are listed and all of them are empty, they bootstrap a
+    /// cluster.
     Listed {
         /// The ID of this node in a new cluster.
         id: NodeId,
         /// The first voters, with their addresses.
         nodes: BTreeMap<NodeId, String>,
     },
-    /// It joins as a further member.
+    /// The node joins as an additional member.
     Join {
-        /// The only cluster that it joins, if that is known.
+        /// If set, the node joins no other cluster.
         cluster: Option<ClusterId>,
         /// The role that the node gets once it has the data.
         role: Role,
@@ -213,28 +225,28 @@ pub enum Start {
     },
 }
 
-/// The content of the file of identity, which a store keeps beside the log.
+/// The content of the identity file, which a store keeps beside the log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum IdentityFile {
     /// The node has no log, and may become one of the first voters of a cluster.
     Empty {
-        /// A random number. A first voter's ID goes only to the directory that has it.
+        /// A random number. A first voter's ID goes only to the directory with this nonce.
         nonce: u64,
-        /// The hash of the listed addresses. Another list needs another nonce.
+        /// The hash of the listed addresses. The nonce is valid only for this list.
         list: u64,
     },
-    /// The node has a log. The log has a copy, so a lost file is written again.
+    /// The node has a log. That log holds a copy of the identity, so a lost file is written again.
     Member(Identity),
 }
 
 /// The place of a data directory in a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Identity {
-    /// A random number that is drawn when the cluster begins.
+    /// A random number that is drawn when the cluster is bootstrapped.
     pub cluster: ClusterId,
     /// This node. No other directory gets this ID.
     pub id: NodeId,
-    /// The number of the machine's Raft groups, which is fixed when the cluster begins.
+    /// The number of the machine's Raft groups, which is fixed at bootstrap.
     pub groups: u64,
     /// The version of the application that the cluster uses, as far as this node knows.
     pub version: u8,
@@ -247,17 +259,18 @@ pub struct Identity {
 /// One of the first voters of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Founder {
-    /// Its ID in the list of nodes.
+    /// The founder's ID in the list of nodes.
     pub id: NodeId,
-    /// Its address when the cluster began.
+    /// The founder's address at bootstrap.
     pub address: String,
-    /// Derived from its ID and its [`IdentityFile::Empty`]. `None` if the cluster began by an explicit act.
+    /// Derived from the founder's ID and its [`IdentityFile::Empty`]. `None` if the cluster was bootstrapped
+    /// explicitly.
     pub nonce: Option<u64>,
 }
 
 impl Identity {
-    /// Begins a cluster by an explicit act. Store the result once, in a new directory, for each of `nodes`.
-    /// Choose a random `cluster`.
+    /// Bootstraps a cluster explicitly. Call this for each of `nodes`, and store each result once, in a new
+    /// directory. Choose a random `cluster`.
     pub fn first(
         cluster: ClusterId,
         id: NodeId,

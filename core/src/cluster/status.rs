@@ -25,16 +25,16 @@ pub struct Status {
     pub admitted: Vec<NodeId>,
     /// The state of this node's disk.
     pub disk: DiskState,
-    /// A disk is almost full, and the running voters with space are no majority. The application should
+    /// Some disk is almost full, and the running voters with space are not a majority. The application should
     /// refuse commands that add data.
     pub refuses_data: bool,
-    /// What needs the attention of a person.
+    /// Everything that needs an operator's attention.
     pub problems: Vec<Problem>,
 }
 
 impl Status {
-    /// Returns true if clients may use this node: see [`NodeStatus::can_serve`]. Probes for readiness, the
-    /// routing of clients and watches all rest on it.
+    /// Returns true if clients may use this node: see [`NodeStatus::can_serve`]. Readiness probes, client
+    /// routing and watches all depend on this.
     pub fn can_serve(&self) -> bool {
         let own = self.member.map(|(_, id)| id);
         self.nodes.iter().any(|node| node.can_serve && Some(node.row.id) == own)
@@ -48,43 +48,44 @@ pub struct NodeStatus {
     pub row: Row,
     /// How far the groups have followed the row.
     pub state: NodeState,
-    /// The number of the machine's groups in which it has the role that it should have.
+    /// The number of the machine's groups in which the node has reached its final role.
     pub settled_groups: usize,
-    /// One of these groups has it as a member, also at the end of this node's log. A restarted node applies
-    /// its log again, so its `row` and `state` may show a member that has long left. This field is then
-    /// false.
+    /// The node is a member of one of these groups, also at the end of the reporting node's log.
+    ///
+    /// A restarted node applies its log again, so `row` and `state` may show a member that left long ago.
+    /// This field is then false.
     pub is_in_groups: bool,
-    /// It is this node, or has greeted it within the last two seconds.
+    /// The node is the reporting node itself, or has greeted it within the last two seconds.
     pub is_live: bool,
-    /// Clients may be sent to it. It is live, neither joins nor leaves, and reports that it is less than two
-    /// seconds behind the leader of each group.
+    /// Clients may be sent to the node. It is live, is neither joining nor leaving, and reports that it is
+    /// less than two seconds behind the leader of each group.
     pub can_serve: bool,
 }
 
 /// The progress of a node on its way into the cluster or out of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeState {
-    /// It copies the data, or some groups have not given it its role yet.
+    /// The node is copying the data, or some groups have not given it its role yet.
     Joining,
-    /// It has its role in all groups.
+    /// The node has its role in all groups.
     Active,
-    /// Some groups still count on it.
+    /// The node was removed, but is still a member of some groups.
     Leaving,
-    /// No group has it.
+    /// The node has left all groups.
     Removed,
 }
 
 /// Why the data of a node are of no use to its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Loss {
-    /// Its directory is empty.
+    /// The directory is empty.
     Empty,
-    /// Its directory is empty or an old copy.
+    /// The directory is empty or an old copy.
     Outdated {
         /// A peer that remembers the data.
         known_to: NodeId,
     },
-    /// Its log or a snapshot cannot be read.
+    /// The log or a snapshot cannot be read.
     Damaged,
 }
 
@@ -104,12 +105,12 @@ impl fmt::Display for Loss {
     }
 }
 
-/// Something that a person should know, and may have to correct.
+/// Something that an operator should know, and may have to correct.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Problem {
     /// This node is empty, and waits for these listed nodes.
     AwaitsNodes(Vec<NodeId>),
-    /// This node is empty, no cluster knows it, and it may not begin one.
+    /// This node is empty, no cluster knows it, and it may not bootstrap one.
     NoCluster,
     /// This node should join, and no member has answered it.
     Unanswered,
@@ -122,8 +123,8 @@ pub enum Problem {
         /// The address of that node.
         address: String,
     },
-    /// This node is empty, and no listed node answers. A member that is not listed has dialled it, but no
-    /// node of that member's cluster was started with this list.
+    /// This node is empty, and no listed node answers. An unlisted member has dialled this node, but no node
+    /// of that member's cluster was started with the same list.
     Unlisted {
         /// The address of that node.
         address: String,
@@ -149,7 +150,7 @@ pub enum Problem {
     },
     /// This node has not been able to commit for two seconds.
     Stalled {
-        /// The first group in which it cannot.
+        /// The first group that is stalled.
         group: GroupId,
         /// What the node waits for in that group.
         stall: Stall,
@@ -175,7 +176,7 @@ pub enum Problem {
         /// The entry after which they were compared.
         index: Index,
     },
-    /// This node differs from a majority again after a copy, or its machine cannot take one. It votes, and
+    /// This node differs from a majority again after a copy, or its machine cannot load one. It votes, and
     /// serves nothing until it restarts.
     Quarantined {
         /// The group whose replicas differ.
@@ -317,13 +318,17 @@ impl fmt::Display for Problem {
 /// Why a [`Cluster`](super::Cluster) has stopped. The driver drops it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Stop {
-    /// The node has a new identity. The driver deletes the file of identity unless that is `Empty`, moves the
-    /// log aside if there is one, creates an empty log for a member, and writes the new file. Each step is
-    /// durable before the next, so no crash leaves an earlier ID without its log. Then it starts the node
-    /// again.
+    /// The node has a new identity. The driver takes these steps, and then starts the node again:
+    ///
+    /// 1. Delete the identity file, unless that file is `Empty`.
+    /// 2. Move the log aside, if there is one.
+    /// 3. Create an empty log, if the new identity is that of a member.
+    /// 4. Write the new identity file.
+    ///
+    /// Each step has to be durable before the next, so that no crash leaves an earlier ID without its log.
     Restart(IdentityFile),
     /// The data of the node are unusable. If its members are managed, it asks for a new ID at its next start.
     Lost(Loss),
-    /// The cluster does not take the node. Its data are unchanged.
+    /// The cluster does not admit the node. The node's data are unchanged.
     Rejected(Rejection),
 }

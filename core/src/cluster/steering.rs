@@ -1,4 +1,4 @@
-//! Steers the groups towards the table, and tells how far they have come.
+//! Steers the members and leaders of the groups towards the table, and reports their progress.
 
 use super::controller::Controller;
 use super::member::LocalNode;
@@ -13,16 +13,21 @@ use core::time::Duration;
 /// A leader waits this long before it hands over to a preferred one. Otherwise it would undo an operator's
 /// transfer at once.
 const TRANSFER_AFTER: Duration = Duration::from_secs(2);
-/// The pause after such an attempt, which stops commands for a while if it fails.
+/// The pause after such a transfer. A transfer that fails blocks commands for a while, so it must not be
+/// repeated at once.
 const TRANSFER_PAUSE: Duration = Duration::from_secs(5);
 
-/// The terms in which this node leads groups whose members differ from the table.
+/// The groups that this node leads and whose members differ from the table, each with its term.
 type Leaderships = Vec<(GroupId, Term)>;
 
-/// An earlier leader of a group may have followed a later table than this node has. So this node steers a
-/// group only after a linearizable read of the table that began in its own term.
+/// Whether this node may change the members of the groups that it leads.
+///
+/// An earlier leader of a group may have followed a later table than this node has. Steering by the older
+/// table would undo that leader's changes. So this node steers a group only after a linearizable read of the
+/// table that started during its own term in that group.
 #[derive(Debug)]
 pub(super) enum Steering {
+    /// A read is pending. It will allow steering in these leaderships.
     Reading(replicated::Ticket, Leaderships),
     Allowed(Leaderships),
 }
@@ -30,28 +35,30 @@ pub(super) enum Steering {
 impl Controller {
     /// Takes the next steps towards the members of the table, in the groups that this node leads.
     pub(super) fn steer_members(&mut self, node: &LocalNode, groups: &mut dyn Groups) {
-        let (now, table) = (node.now, self.table());
-        let members = node.groups.iter().chain(&self.group).flat_map(|group| &group.members);
-        let forgotten = members.map(|member| member.id).filter(|id| *id <= table.last_id);
-        let mut wanted: BTreeMap<_, _> = forgotten.map(|id| (id, WantedRole::Removed)).collect();
-        wanted.extend(table.rows.iter().map(|row| (row.id, wanted_role(row))));
-        let mut wanted: Vec<_> = wanted.into_iter().map(|(id, role)| WantedMember { id, role }).collect();
+        let now = node.now;
+        let mut wanted = self.wanted_members(node);
 
-        let differs = |group: &&GroupStatus| wanted.iter().any(|one| !has_role(group, one.id, one.role));
-        let led = node.led_groups().filter(differs);
-        let led: Leaderships = led.map(|group| (group.group, group.term)).collect();
+        let differs =
+            |group: &&GroupStatus| wanted.iter().any(|member| !has_role(group, member.id, member.role));
+        let to_steer: Leaderships =
+            node.led_groups().filter(differs).map(|group| (group.group, group.term)).collect();
         match &self.steering {
             Steering::Reading(..) => {}
             // Rule cluster.steer.read: A leader does not undo a change that its table lacks.
-            Steering::Allowed(allowed) if !led.iter().all(|one| allowed.contains(one)) => {
+            Steering::Allowed(allowed) if !to_steer.iter().all(|leadership| allowed.contains(leadership)) => {
                 if let Ok(ticket) = self.table_mut().request(now, replicated::Request::Query(())) {
-                    self.steering = Steering::Reading(ticket, led);
+                    self.steering = Steering::Reading(ticket, to_steer);
                 }
             }
-            Steering::Allowed(_) => led.iter().for_each(|(group, _)| groups.steer(now, *group, &wanted)),
+            Steering::Allowed(_) => {
+                for (group, _) in to_steer {
+                    groups.steer(now, group, &wanted);
+                }
+            }
         }
-        // A removed node may still lead a group, and needs the table to steer itself out of that. So it stays
-        // a learner of the table's group until it has left all others.
+
+        // A removed node may still lead a group, and needs the table to steer itself out of that group. So it
+        // stays a learner of the table's group until it has left all others.
         for member in wanted.iter_mut().filter(|member| member.role == WantedRole::Removed) {
             if !self.has_left_groups(&node.groups, member.id) {
                 member.role = WantedRole::Learner;
@@ -60,30 +67,53 @@ impl Controller {
         self.table_mut().change_towards(now, &wanted);
     }
 
-    /// Spreads the leaders over the voters that are wanted most, and hands over to one that is wanted more.
+    /// The role that the table wants for each node, sorted by ID. A member of a group has to leave if the
+    /// table has already forgotten its row.
+    fn wanted_members(&self, node: &LocalNode) -> Vec<WantedMember> {
+        let table = self.table();
+        let members = node.groups.iter().chain(&self.group).flat_map(|group| &group.members);
+        let issued_ids = members.map(|member| member.id).filter(|id| *id <= table.last_id);
+
+        let mut roles: BTreeMap<_, _> = issued_ids.map(|id| (id, WantedRole::Removed)).collect();
+        roles.extend(table.rows.iter().map(|row| (row.id, wanted_role(row))));
+        roles.into_iter().map(|(id, role)| WantedMember { id, role }).collect()
+    }
+
+    /// Spreads the leaders over the voters with the highest [`Leadership`](super::Leadership). Hands this
+    /// node's groups to a voter with a higher one than its own.
     pub(super) fn steer_leaders(&mut self, node: &LocalNode, groups: &mut dyn Groups) {
-        let (now, table) = (node.now, self.table());
+        let now = node.now;
+        let table = self.table();
         let voters = table.members().filter(|row| row.is_active(Role::Voter));
-        let best = voters.clone().map(|row| row.leadership).max();
-        let leaders = voters.clone().filter(|row| Some(row.leadership) == best).map(|row| row.id);
+
+        let highest = voters.clone().map(|row| row.leadership).max();
+        let leaders = voters.clone().filter(|row| Some(row.leadership) == highest).map(|row| row.id);
         groups.spread_leaders(&Vec::from_iter(leaders));
 
         let own = table.row(node.id()).map(|row| row.leadership);
-        let is_able = |id| node.condition_of(id).is_some_and(|it| !it.is_disk_almost_full && !it.differs);
-        let better = voters.filter(|row| Some(row.leadership) > own && is_able(row.id));
-        let better = better.max_by_key(|row| row.leadership).map(|row| row.id);
-        if better.is_none() || node.led_groups().next().is_none() {
+        let can_lead = |id| {
+            node.condition_of(id)
+                .is_some_and(|condition| !condition.is_disk_almost_full && !condition.differs)
+        };
+        let target = voters
+            .filter(|row| Some(row.leadership) > own && can_lead(row.id))
+            .max_by_key(|row| row.leadership)
+            .map(|row| row.id);
+
+        if target.is_none() || node.led_groups().next().is_none() {
             self.transfer_at = self.transfer_at.max(now.after(TRANSFER_AFTER));
         } else if now >= self.transfer_at {
-            groups.hand_over(now, better);
+            groups.hand_over(now, target);
             self.transfer_at = now.after(TRANSFER_PAUSE);
         }
     }
 
+    /// The status of each row. Until the table has its first rows, the founders stand in for them.
     pub(super) fn nodes(&self, node: &LocalNode) -> Vec<NodeStatus> {
         let identity = &node.record.identity;
         let founders = identity.founders.iter().filter(|_| self.table().rows.is_empty());
         let founders = founders.map(|founder| Row::of_founder(founder, identity.version));
+
         let status = |row: Row| {
             let info = node.info_of(row.id);
             NodeStatus {
@@ -111,14 +141,17 @@ impl Controller {
         }
     }
 
-    /// Returns true if a node was removed, and no group counts on it any more.
+    /// Returns true if a node was removed, and is no longer a member of any group.
     pub(super) fn has_left(&self, node: &LocalNode, id: NodeId) -> bool {
         let table = self.table();
         let is_removed = table.row(id).map_or(id <= table.last_id, |row| row.removal.is_some());
-        // Rule cluster.removed.groups: A removed node takes part until it has left all groups.
-        is_removed
-            && self.has_left_groups(&node.groups, id)
-            && self.has_left_groups(self.group.as_slice(), id)
+        if !is_removed {
+            return false;
+        }
+
+        // A group may still need the node's vote to commit the removal.
+        // Rule cluster.removed.groups: A removed node participates until it has left all groups.
+        self.has_left_groups(&node.groups, id) && self.has_left_groups(self.group.as_slice(), id)
     }
 
     fn has_left_groups(&self, groups: &[GroupStatus], id: NodeId) -> bool {
@@ -127,9 +160,10 @@ impl Controller {
         let has_left = |group: &GroupStatus| {
             // Rule cluster.removed.lag: A replica that has not applied the addition of a node knows nothing
             // of its removal.
-            group.members.iter().any(|member| member.id >= id) && !group.role_of(id).is_member()
+            let has_applied_addition = group.members.iter().any(|member| member.id >= id);
+            has_applied_addition && !group.role_of(id).is_member()
         };
-        !may_vote || !groups.is_empty() && groups.iter().all(has_left)
+        !may_vote || (!groups.is_empty() && groups.iter().all(has_left))
     }
 }
 
@@ -142,7 +176,7 @@ fn wanted_role(row: &Row) -> WantedRole {
     }
 }
 
-/// Returns true if a node has the role in a group that it should have in the end.
+/// Returns true if a node has reached its final role in a group.
 fn is_settled(group: &GroupStatus, row: &Row) -> bool {
     has_role(group, row.id, wanted_role(&Row { joining: None, ..row.clone() }))
 }
