@@ -4,10 +4,12 @@
 //! contains them.
 //!
 //! **Guarantees.** A group behaves as if it were alone on the node. An idle group costs nothing when the node
-//! is polled, woken or handed a message: groups with outputs are in a queue and take turns, one output each,
-//! and groups with a timer are in an ordered set. If all nodes of a group agree that there is nothing to do,
-//! the group is *quiescent*: it sends no messages and sets no timers. One short [`Message::Heartbeat`] per
-//! peer, and its answer, cover all quiescent groups.
+//! is polled, woken or handed a message. Groups with outputs wait in a queue, and take turns of one output
+//! each. Groups with a timer are kept in an ordered set.
+//!
+//! If all nodes of a group agree that there is nothing to do, the group becomes *quiescent*: it sends no
+//! messages and sets no timers. One short [`Message::Heartbeat`] per peer, and its answer, cover all
+//! quiescent groups.
 //!
 //! **Assumes** what its groups assume. Each follower receives one entry in a [`Message::Quiesce`] whenever a
 //! group becomes quiescent.
@@ -25,9 +27,9 @@
 //!
 //! # Why quiescence is safe
 //!
-//! The clock of a quiescent group runs, because each call passes the time. Only its timers stop, and they
-//! restart when it wakes up. Raft's safety does not depend on timers ([`raft`](crate::raft)). Its other
-//! guarantees hold as follows:
+//! A quiescent group does not lose track of time, because each call passes the current time. Only its timers
+//! stop, and they restart when the group wakes up. Raft's safety does not depend on timers
+//! ([`raft`](crate::raft)). Its other guarantees hold as follows:
 //!
 //! - *Reads.* A read index needs a heartbeat round that starts after the request. The request wakes the
 //!   leader, and the round wakes the followers. A leader that was deposed while quiescent learns of it in
@@ -41,21 +43,22 @@
 //!
 //! Quiescence cannot leave a group without a leader. A follower stays quiescent only while the leader's node
 //! sends heartbeats, with the same incarnation and a count that covers the group. Otherwise its election
-//! timer resumes. If a `Quiesce` is lost, the follower starts an election, which wakes the leader. So does a
-//! follower that restarts.
+//! timer resumes. A follower that misses a `Quiesce`, or that restarts, starts an election, and its vote
+//! request wakes the leader.
 //!
 //! A node that leaves messages unanswered for twice the liveness timeout is *absent*. Groups quiesce without
-//! it, and wake up when they hear from it. Until then it gets heartbeats, which it answers when it returns.
+//! an absent node, and wake up when it returns. The node keeps getting heartbeats, so that its first answer
+//! reveals its return.
 //!
-//! **Leases** for reads run out while a group is quiescent, because the heartbeats of nodes do not renew
+//! **Leases** for reads expire while a group is quiescent, because the heartbeats of nodes do not renew
 //! them. The first read after that waits for a heartbeat round.
 //!
 //! # Preferred leaders
 //!
 //! A leader that is not the preferred leader of its group transfers its leadership as soon as that node
-//! accepts its entries ([`Raft::transfer_leadership`](crate::Raft::transfer_leadership)). After a failure it
-//! tries again ten seconds later. A quiescent group wakes up for it. A leader that succeeds the preferred one
-//! also waits ten seconds, because that node may be stopping.
+//! accepts its entries ([`Raft::transfer_leadership`](crate::Raft::transfer_leadership)). A failed transfer
+//! is retried ten seconds later, and a quiescent group wakes up for the retry. The successor of the preferred
+//! leader also waits ten seconds, because the preferred node may be shutting down.
 //!
 //! **Not included:** groups cannot be added or removed while the node runs.
 
@@ -84,7 +87,7 @@ use quiescence::Quiescence;
 pub struct Request<R> {
     /// A group that this node hosts.
     pub group: GroupId,
-    /// Passed to the machine of that group. It wakes the group if it is accepted.
+    /// Passed to the machine of that group. An accepted request wakes the group.
     pub request: R,
 }
 
@@ -107,7 +110,7 @@ pub enum Refusal<R, F> {
 pub struct Counters {
     /// Messages and snapshot results for groups that this node does not host.
     pub not_hosted: u64,
-    /// Heartbeats and quiesce messages of nodes beyond the number for which this one keeps state.
+    /// Heartbeats and quiesce messages from nodes that did not fit into the list of peers.
     pub unknown_nodes: u64,
     /// Receipts of another machine, or of an earlier incarnation of this one.
     pub foreign_receipts: u64,
@@ -122,10 +125,10 @@ pub struct MultiRaft<M> {
     incarnation: u64,
     /// Sorted by ID.
     groups: Vec<Group<M>>,
-    /// The group of a receipt, by the incarnation that the receipt names.
+    /// The index of the group that a receipt belongs to, by the incarnation in the receipt.
     groups_by_incarnation: BTreeMap<u64, usize>,
 
-    /// Groups that may have outputs, each once, in the order of their turns.
+    /// The indexes of the groups that may have outputs, each once, in the order of their turns.
     ready: VecDeque<usize>,
     /// At most one timer for each group, at its deadline or earlier.
     timers: BTreeSet<(Instant, usize)>,
@@ -135,7 +138,7 @@ pub struct MultiRaft<M> {
     quiescent_count: usize,
     /// The time of the next heartbeats.
     heartbeat_at: Instant,
-    /// True if a peer may be due a message.
+    /// Some peer may be owed a heartbeat or a quiesce message.
     has_peer_messages: bool,
     /// The index of the peer whose turn it is.
     next_peer: usize,
@@ -144,25 +147,25 @@ pub struct MultiRaft<M> {
     counters: Counters,
 }
 
-/// One group on this node.
+/// One group on this node. Its bit sets have one bit for each position in [`GroupMachine::peers`].
 #[derive(Debug)]
 struct Group<M> {
     id: GroupId,
     machine: M,
-    /// True if it is in `ready`.
+    /// The group is in `ready`.
     is_queued: bool,
-    /// Its timer in `timers`.
+    /// The time of the group's entry in `timers`.
     wake_at: Option<Instant>,
     quiescence: Quiescence,
     preferred_leader: Option<NodeId>,
     /// The earliest time of the next leadership transfer.
     next_transfer_at: Instant,
     last_leader: Option<NodeId>,
-    /// One bit for each voter that has not sent a message since the last one to it.
+    /// The peers that have not sent a message in this group since the last message to them.
     awaiting_reply: u64,
-    /// One bit for each voter that is due a quiesce message.
+    /// The peers that are owed a quiesce message for this group.
     quiesce_pending: u64,
-    /// One bit for each peer that was absent, or no member, when the group became quiescent.
+    /// The peers that were absent, or were not members, when the group became quiescent.
     absent_voters: u64,
     /// The members are being changed, so the group stays awake and keeps its leader until this time.
     steered_until: Instant,
@@ -190,24 +193,27 @@ impl<M: GroupMachine> Group<M> {
     fn deadline(&self) -> Option<Instant> {
         // Rule groups.quiesce.timer: A quiescent group needs no timer.
         if let Quiescence::Quiescent { state } = self.quiescence {
+            let is_leader = state.leader == self.machine.node();
             // Rule groups.transfer.retry: A quiescent group wakes up for a leadership transfer.
-            let target =
-                self.transfer_target(self.absent_voters).filter(|_| state.leader == self.machine.node());
-            return target.map(|_| self.next_transfer_at);
+            let wants_transfer = is_leader && self.transfer_target(self.absent_voters).is_some();
+            return wants_transfer.then_some(self.next_transfer_at);
         }
+
         self.machine.deadline()
     }
 
     /// The preferred leader, if it is another node and not in `absent_voters`.
     fn transfer_target(&self, absent_voters: u64) -> Option<NodeId> {
-        let is_other = |&node: &NodeId| node != self.machine.node();
-        self.preferred_leader.filter(is_other).filter(|&node| self.voter_bit(node) & !absent_voters != 0)
+        let preferred = self.preferred_leader?;
+        let is_eligible = preferred != self.machine.node() && self.voter_bit(preferred) & !absent_voters != 0;
+        is_eligible.then_some(preferred)
     }
 
     /// Notes a change of the leader.
     fn note_leader(&mut self, now: Instant) {
         let Some(leader) = self.machine.leader() else { return };
         let previous = self.last_leader.replace(leader);
+        // The preferred leader may have handed over because it is shutting down.
         // Rule groups.transfer.successor: The successor of the preferred leader keeps the leadership for a
         // while.
         if previous.is_some_and(|previous| previous != leader) && previous == self.preferred_leader {
@@ -220,9 +226,19 @@ impl<M: GroupMachine> Group<M> {
         (0..u64::BITS).map(|index| 1 << index).zip(self.machine.peers())
     }
 
-    /// The bit of a voter, or 0 for other nodes.
+    /// The bit of a node in this group's bit sets, or 0 if the group does not know the node.
     fn voter_bit(&self, node: NodeId) -> u64 {
         self.peers().find(|(_, peer)| peer.id == node).map_or(0, |(bit, _)| bit)
+    }
+
+    /// Returns true if the group became quiescent without this node.
+    fn has_quiesced_without(&self, node: NodeId) -> bool {
+        self.voter_bit(node) & self.absent_voters != 0
+    }
+
+    /// Returns true if the group knows this node, and became quiescent with it.
+    fn has_quiesced_with(&self, node: NodeId) -> bool {
+        self.voter_bit(node) & !self.absent_voters != 0
     }
 }
 
@@ -242,14 +258,14 @@ impl<M: GroupMachine> MultiRaft<M> {
         self.groups.iter().map(|group| (group.id, &group.machine))
     }
 
-    /// The machines of all groups, of a node that does not run any more.
+    /// Takes the machines of all groups out of a node that has stopped.
     pub fn into_groups(self) -> impl Iterator<Item = (GroupId, M)> {
         self.groups.into_iter().map(|group| (group.id, group.machine))
     }
 
     /// Returns whether a group is quiescent on this node: it sends no messages and sets no timers.
     pub fn is_quiescent(&self, group: GroupId) -> bool {
-        let group = self.index_of(group).and_then(|at| self.groups.get(at));
+        let group = self.index_of(group).and_then(|index| self.groups.get(index));
         group.is_some_and(|group| matches!(group.quiescence, Quiescence::Quiescent { .. }))
     }
 
@@ -258,7 +274,8 @@ impl<M: GroupMachine> MultiRaft<M> {
         self.quiescent_count
     }
 
-    /// Nodes that have not answered the messages of this one, and the time since the first of these.
+    /// The nodes that have not answered this node's messages, each with the time since the first unanswered
+    /// one.
     pub fn silent_peers(&self) -> impl Iterator<Item = (NodeId, core::time::Duration)> {
         let silent = self.peers.iter().filter_map(|peer| Some((peer.id, peer.unresponsive_since?)));
         silent.map(|(id, since)| (id, self.now.since(since)))
@@ -274,14 +291,17 @@ impl<M: GroupMachine> MultiRaft<M> {
     /// all groups.
     pub fn transfer_leaderships(&mut self, now: Instant, to: Option<NodeId>) {
         self.advance_clock(now);
-        for at in 0..self.groups.len() {
+
+        for index in 0..self.groups.len() {
             let is_led = |group: &Group<M>| group.machine.leader() == Some(self.id);
-            if self.groups.get(at).is_some_and(is_led) {
-                self.wake_and_queue(at);
+            if self.groups.get(index).is_some_and(is_led) {
+                self.wake_and_queue(index);
             }
-            let Some(group) = self.groups.get_mut(at) else { continue };
+            let Some(group) = self.groups.get_mut(index) else { continue };
             match to {
-                Some(to) => _ = group.machine.transfer_leadership(now, to),
+                Some(to) => {
+                    group.machine.transfer_leadership(now, to);
+                }
                 None => group.machine.resign(now),
             }
         }
@@ -292,104 +312,122 @@ impl<M: GroupMachine> MultiRaft<M> {
         self.groups.binary_search_by_key(&group, |group| group.id).ok()
     }
 
-    /// Ignores a clock that goes back.
+    /// Advances `self.now`, which never goes back even if the driver's clock does.
     fn advance_clock(&mut self, now: Instant) {
         self.now = self.now.max(now);
     }
 
     /// Wakes a group that is about to receive an input, after which it may have outputs.
-    fn wake_and_queue(&mut self, at: usize) -> Option<&mut M> {
-        self.wake(at);
-        self.enqueue(at);
-        self.groups.get_mut(at).map(|group| &mut group.machine)
+    fn wake_and_queue(&mut self, index: usize) -> Option<&mut M> {
+        self.wake(index);
+        self.enqueue(index);
+        self.groups.get_mut(index).map(|group| &mut group.machine)
     }
 
-    /// Queues a group that may have outputs.
-    fn enqueue(&mut self, at: usize) {
-        if let Some(group) = self.groups.get_mut(at)
-            && !core::mem::replace(&mut group.is_queued, true)
+    /// Queues a group that may have outputs, unless it is queued already.
+    fn enqueue(&mut self, index: usize) {
+        if let Some(group) = self.groups.get_mut(index)
+            && !group.is_queued
         {
-            self.ready.push_back(at); // at most as many as there are groups
+            group.is_queued = true;
+            self.ready.push_back(index);
         }
     }
 
-    /// A group has no more outputs.
-    fn on_group_idle(&mut self, at: usize) {
-        if let Some(group) = self.groups.get_mut(at) {
-            group.is_queued = false;
-            group.note_leader(self.now);
+    /// Runs when a group has no more outputs. The group may now transfer its leadership, or quiesce.
+    fn on_group_idle(&mut self, index: usize) {
+        let Some(group) = self.groups.get_mut(index) else { return };
+        group.is_queued = false;
+        group.note_leader(self.now);
+
+        let is_steered = self.now < group.steered_until;
+        if !is_steered {
+            let is_transferring = self.try_transfer(index);
+            if !is_transferring {
+                self.try_quiesce(index);
+            }
         }
-        let is_steered = self.groups.get(at).is_some_and(|group| self.now < group.steered_until);
-        if !is_steered && !self.try_transfer(at) {
-            self.try_quiesce(at);
-        }
-        self.assert_group_invariants(at);
-        self.set_timer(at);
+
+        self.assert_group_invariants(index);
+        self.set_timer(index);
     }
 
     /// Sets the timer of a group. An early timer is harmless, so a later deadline does not move it.
-    fn set_timer(&mut self, at: usize) {
-        let Some(group) = self.groups.get_mut(at) else { return };
-        let wanted = group.deadline();
-        // Rule groups.timer: A timer that moves forward is set again.
+    fn set_timer(&mut self, index: usize) {
+        let Some(group) = self.groups.get_mut(index) else { return };
+        let deadline = group.deadline();
+
+        // Rule groups.timer: A timer is set again if the deadline has moved to an earlier time.
         if let Some(timer) = group.wake_at {
-            if wanted.is_some_and(|wanted| wanted >= timer) {
+            if deadline.is_some_and(|deadline| deadline >= timer) {
                 return;
             }
-            self.timers.remove(&(timer, at));
+            self.timers.remove(&(timer, index));
         }
-        group.wake_at = wanted;
-        self.timers.extend(wanted.map(|wanted| (wanted, at))); // one for each group
+
+        group.wake_at = deadline;
+        if let Some(deadline) = deadline {
+            self.timers.insert((deadline, index));
+        }
     }
 
     fn on_message(&mut self, from: NodeId, group: GroupId, message: M::Message<'_>) {
         self.on_peer_alive(from);
-        let Some(at) = self.index_of(group) else {
+        let Some(index) = self.index_of(group) else {
             self.counters.not_hosted += 1;
             return;
         };
-        if let Some(group) = self.groups.get_mut(at) {
+
+        if let Some(group) = self.groups.get_mut(index) {
             group.awaiting_reply &= !group.voter_bit(from);
-            // Rule groups.quiesce.replies: Replies to the last heartbeats of a group do not wake it. On a
-            // long link, some are always on their way.
+            // On a link with a long round trip, some replies are always in flight, and the group would never
+            // stay quiescent.
+            // Rule groups.quiesce.replies: Replies to the last heartbeats of a group do not wake it.
             if matches!(group.quiescence, Quiescence::Quiescent { .. }) && !group.machine.wakes(&message) {
                 return;
             }
         }
+
         let now = self.now;
-        if let Some(machine) = self.wake_and_queue(at) {
+        if let Some(machine) = self.wake_and_queue(index) {
             machine.handle(now, Input::Message { from, message });
         }
     }
 
     fn on_saved(&mut self, receipt: Receipt) {
-        let Some(&at) = self.groups_by_incarnation.get(&receipt.incarnation()) else {
+        let Some(&index) = self.groups_by_incarnation.get(&receipt.incarnation()) else {
             self.counters.foreign_receipts += 1;
             return;
         };
-        // A quiescent group writes nothing but checkpoints, and nothing depends on their receipts.
-        self.enqueue(at);
-        if let Some(group) = self.groups.get_mut(at) {
+
+        // A receipt does not wake its group. A quiescent group writes only checkpoints, and nothing depends
+        // on their receipts.
+        self.enqueue(index);
+        if let Some(group) = self.groups.get_mut(index) {
             group.machine.handle(self.now, Input::Saved(receipt));
         }
     }
 
     fn on_wake(&mut self) {
-        while let Some(&(due, at)) = self.timers.first()
-            && due <= self.now
+        let now = self.now;
+        while let Some(&(due_at, index)) = self.timers.first()
+            && due_at <= now
         {
             self.timers.pop_first();
-            let Some(group) = self.groups.get_mut(at) else { continue };
+            let Some(group) = self.groups.get_mut(index) else { continue };
             group.wake_at = None;
-            if group.deadline().is_none_or(|deadline| deadline > self.now) {
-                self.set_timer(at);
-            } else {
-                let now = self.now;
-                let machine = self.wake_and_queue(at);
-                // The next timer is set after the last output.
-                machine.into_iter().for_each(|machine| machine.handle(now, Input::Wake));
+
+            let was_early = group.deadline().is_none_or(|deadline| deadline > now);
+            if was_early {
+                self.set_timer(index);
+                continue;
+            }
+            // The next timer is set after the group's last output.
+            if let Some(machine) = self.wake_and_queue(index) {
+                machine.handle(now, Input::Wake);
             }
         }
+
         self.on_tick();
     }
 
@@ -421,11 +459,11 @@ impl<M: GroupMachine> MultiRaft<M> {
     }
 
     /// Checks a group that has no outputs.
-    fn assert_group_invariants(&self, at: usize) {
-        let Some(group) = self.groups.get(at) else { return };
+    fn assert_group_invariants(&self, index: usize) {
+        let Some(group) = self.groups.get(index) else { return };
         let Quiescence::Quiescent { state } = group.quiescence else { return };
-        let absent = |node| group.voter_bit(node) & group.absent_voters != 0;
-        let current = group.machine.quiescent_state(&absent);
+
+        let current = group.machine.quiescent_state(&|node| group.has_quiesced_without(node));
         assert!(current.is_some(), "a quiescent group knows its leader and has applied its log");
         assert!(current == Some(state), "a quiescent group does not change");
     }
@@ -450,16 +488,19 @@ impl<M: GroupMachine> Machine for MultiRaft<M> {
 
     fn request(&mut self, now: Instant, request: Self::Request) -> Result<Self::Ticket, Self::Refusal> {
         self.advance_clock(now);
-        let (id, now) = (request.group, self.now);
-        let Some(at) = self.index_of(id) else { return Err(Refusal::NotHosted(request)) };
+        let now = self.now;
+        let id = request.group;
+        let Some(index) = self.index_of(id) else { return Err(Refusal::NotHosted(request)) };
+
         // Rule groups.reject: A rejected request does not wake its group.
-        let Some(group) = self.groups.get_mut(at) else { return Err(Refusal::NotHosted(request)) };
+        let Some(group) = self.groups.get_mut(index) else { return Err(Refusal::NotHosted(request)) };
         let ticket = group
             .machine
             .request(now, request.request)
             .map_err(|refusal| Refusal::RefusedByGroup { group: id, refusal })?;
         // Rule groups.wake: A request wakes its group.
-        self.wake_and_queue(at);
+        self.wake_and_queue(index);
+
         self.assert_invariants();
         Ok((id, ticket))
     }
@@ -488,8 +529,9 @@ impl<M: GroupMachine> Machine for MultiRaft<M> {
     }
 
     fn deadline(&self) -> Option<Instant> {
-        let timer = self.timers.first().map(|&(at, _)| at);
-        let ready = self.ready.iter().filter_map(|&at| self.groups.get(at)?.deadline()).min();
+        let timer = self.timers.first().map(|&(due_at, _)| due_at);
+        let ready = self.ready.iter().filter_map(|&index| self.groups.get(index)?.deadline()).min();
+        // The timer of a queued group is set only after its last output.
         // Rule groups.deadline: Groups with input since the last poll count towards the deadline.
         [timer, ready, self.next_heartbeat_at(), self.next_liveness_timeout_at()].into_iter().flatten().min()
     }

@@ -23,16 +23,16 @@ use core::time::Duration;
 /// The settings of a node, which are fixed while it runs.
 #[derive(Clone, Debug)]
 pub struct Settings<T> {
-    /// The groups in any order, each with its settings. All groups name this node.
+    /// The groups in any order, each with its settings. All settings must have the ID of this node.
     pub groups: Vec<(GroupId, T)>,
-    /// The preferred leader of some groups. Another leader transfers its leadership to it. Equal on all
-    /// nodes.
+    /// The preferred leaders of some groups. Any other leader transfers its leadership to the preferred one.
+    /// The list must be equal on all nodes.
     pub preferred_leaders: Vec<(GroupId, NodeId)>,
     /// The time between two heartbeats of a node that leads quiescent groups. At most a third of
     /// `liveness_timeout`.
     pub heartbeat_interval: Duration,
-    /// The time without a heartbeat after which the followers of a node wake up their quiescent groups. It
-    /// should not exceed the election timeout, which starts with the last heartbeat.
+    /// The time without a heartbeat from a node after which its followers wake their quiescent groups. It
+    /// should not exceed the election timeout, which is measured from the last heartbeat.
     pub liveness_timeout: Duration,
     /// The idle time after which a group becomes quiescent. `Duration::MAX` keeps groups active.
     pub idle_timeout: Duration,
@@ -75,34 +75,31 @@ struct RecordsByGroup {
 
 impl RecordsByGroup {
     fn records_of(&self, group: usize) -> impl Iterator<Item = &[u8]> {
-        let first = self.ranges.partition_point(|&(at, _)| at < group);
-        let ranges = self.ranges.iter().skip(first).take_while(move |&&(at, _)| at == group);
+        let first = self.ranges.partition_point(|&(index, _)| index < group);
+        let ranges = self.ranges.iter().skip(first).take_while(move |&&(index, _)| index == group);
         ranges.filter_map(|(_, range)| self.bytes.get(range.clone()))
     }
 }
 
 impl<M: GroupMachine> MultiRaft<M> {
-    /// Returns the first invalid setting.
+    /// Fails with the first invalid setting.
     fn check_settings(&self) -> Result<(), RestoreError> {
         let is_duplicate = |pair: &[Group<M>]| matches!(pair, [first, second] if first.id == second.id);
-        let limits = self.timing;
-        let rules = [
-            (self.groups.is_empty(), "there are no groups"),
-            (self.groups.windows(2).any(is_duplicate), "a group is listed twice"),
-            (
-                self.groups.iter().any(|group| group.machine.node() != self.id),
-                "the groups name different nodes",
-            ),
-            (limits.heartbeat_micros == 0, "the heartbeat interval is zero"),
-            (
-                limits.liveness_timeout_micros / 3 < limits.heartbeat_micros,
-                "the liveness timeout is shorter than three heartbeat intervals",
-            ),
-        ];
-        rules
-            .into_iter()
-            .find(|rule| rule.0)
-            .map_or(Ok(()), |rule| Err(RestoreError::InvalidSettings(rule.1)))
+
+        let problem = if self.groups.is_empty() {
+            "there are no groups"
+        } else if self.groups.windows(2).any(is_duplicate) {
+            "a group is listed twice"
+        } else if self.groups.iter().any(|group| group.machine.node() != self.id) {
+            "the groups name different nodes"
+        } else if self.timing.heartbeat_micros == 0 {
+            "the heartbeat interval is zero"
+        } else if self.timing.liveness_timeout_micros / 3 < self.timing.heartbeat_micros {
+            "the liveness timeout is shorter than three heartbeat intervals"
+        } else {
+            return Ok(());
+        };
+        Err(RestoreError::InvalidSettings(problem))
     }
 
     /// Sorts records by group.
@@ -118,8 +115,10 @@ impl<M: GroupMachine> MultiRaft<M> {
             sorted.ranges.push((group, start..sorted.bytes.len()));
             Ok(())
         })?;
+
+        // The sort has to be stable.
         // Rule groups.records: Each group restores its own records, in their order.
-        sorted.ranges.sort_by_key(|&(group, _)| group); // stable
+        sorted.ranges.sort_by_key(|&(group, _)| group);
         Ok(sorted)
     }
 }
@@ -130,15 +129,21 @@ impl<M: GroupMachine + DurableMachine> DurableMachine for MultiRaft<M> {
 
     fn unrestored(settings: &Self::Settings, now: Instant) -> Self {
         let &Settings { heartbeat_interval, liveness_timeout, idle_timeout, .. } = settings;
-        let of = |(id, settings): &(GroupId, M::Settings)| Group::new(*id, M::unrestored(settings, now));
-        let mut groups: Vec<_> = settings.groups.iter().map(of).collect();
+
+        let mut groups: Vec<_> = settings
+            .groups
+            .iter()
+            .map(|(id, settings)| Group::new(*id, M::unrestored(settings, now)))
+            .collect();
         groups.sort_by_key(|group| group.id);
         for &(id, preferred_leader) in &settings.preferred_leaders {
-            let index = groups.binary_search_by_key(&id, |group| group.id).ok();
-            if let Some(group) = index.and_then(|at| groups.get_mut(at)) {
+            if let Ok(index) = groups.binary_search_by_key(&id, |group| group.id)
+                && let Some(group) = groups.get_mut(index)
+            {
                 group.preferred_leader = Some(preferred_leader);
             }
         }
+
         let id = groups.first().map(|group| group.machine.node()).unwrap_or_default();
         let nodes: BTreeSet<NodeId> =
             groups.iter().flat_map(|group| group.machine.peers()).map(|peer| peer.id).collect();
@@ -175,51 +180,65 @@ impl<M: GroupMachine + DurableMachine> DurableMachine for MultiRaft<M> {
         self.check_settings()?;
         let records = self.group_records(stored.records)?;
         let mut snapshots = stored.snapshots.to_vec();
-        snapshots.sort_by_key(|(of, _)| of.group);
-        if snapshots.iter().any(|(of, _)| self.index_of(of.group).is_none()) {
+        snapshots.sort_by_key(|(snapshot, _)| snapshot.group);
+        if snapshots.iter().any(|(snapshot, _)| self.index_of(snapshot.group).is_none()) {
             return Err(RestoreError::InvalidSettings("there are snapshots of a group that is not listed"));
         }
+
+        // The number of records and the time separate runs even if the seed repeats.
         let numbers = [self.id.get(), records.ranges.len() as u64, self.now.as_micros()];
         self.incarnation = numbers
             .into_iter()
             .fold(mix(!seed), |incarnation, number| mix(incarnation.rotate_left(21) ^ number));
-        for (at, group) in self.groups.iter_mut().enumerate() {
-            let first = snapshots.partition_point(|(of, _)| of.group < group.id);
-            let own = snapshots.iter().skip(first).take_while(|(of, _)| of.group == group.id);
-            let own: Vec<_> = own.map(|&(of, have)| (of.in_group(GroupId::default()), have)).collect();
-            let stored = StoredState { records: records.records_of(at), snapshots: &own };
+
+        for (index, group) in self.groups.iter_mut().enumerate() {
+            let first = snapshots.partition_point(|(snapshot, _)| snapshot.group < group.id);
+            let own_snapshots: Vec<_> = snapshots
+                .iter()
+                .skip(first)
+                .take_while(|(snapshot, _)| snapshot.group == group.id)
+                .map(|&(snapshot, stored_bytes)| (snapshot.in_group(GroupId::default()), stored_bytes))
+                .collect();
+            let stored = StoredState { records: records.records_of(index), snapshots: &own_snapshots };
+
+            // Groups with one seed would draw equal election timeouts and equal incarnations.
             // Rule groups.seed: Each group has its own random seed.
             group.machine.restore_in_place(mix(seed ^ mix(group.id.get().wrapping_add(1))), stored)?;
-            let duplicate = self.groups_by_incarnation.insert(group.machine.incarnation(), at);
+            let duplicate = self.groups_by_incarnation.insert(group.machine.incarnation(), index);
             assert!(duplicate.is_none(), "random incarnations of 64 bits differ");
         }
-        (0..self.groups.len()).for_each(|at| self.enqueue(at));
+
+        for index in 0..self.groups.len() {
+            self.enqueue(index);
+        }
         Ok(())
     }
 
     fn checkpoint(&mut self, now: Instant) {
         self.advance_clock(now);
-        (0..self.groups.len()).for_each(|at| self.checkpoint_at(at));
+        for index in 0..self.groups.len() {
+            self.checkpoint_at(index);
+        }
         self.assert_invariants();
     }
 
     fn checkpoint_group(&mut self, now: Instant, group: GroupId) {
         self.advance_clock(now);
-        if let Some(at) = self.index_of(group) {
-            self.checkpoint_at(at);
+        if let Some(index) = self.index_of(group) {
+            self.checkpoint_at(index);
         }
         self.assert_invariants();
     }
 
     fn free_storage(&mut self, now: Instant) {
         self.advance_clock(now);
-        for at in 0..self.groups.len() {
-            self.enqueue(at);
-            let Some(group) = self.groups.get_mut(at) else { return };
+        for index in 0..self.groups.len() {
+            self.enqueue(index);
+            let Some(group) = self.groups.get_mut(index) else { return };
             group.machine.free_storage(now);
             // A checkpoint does not wake a quiescent group, but a snapshot does.
             if group.machine.quiescent_state(&|_| true).is_none() {
-                self.wake(at);
+                self.wake(index);
             }
         }
         self.assert_invariants();
@@ -317,23 +336,28 @@ impl<M: GroupMachine + DurableMachine> DurableMachine for MultiRaft<M> {
         result: SnapshotResult<'_>,
     ) -> Result<(), RestoreError> {
         self.advance_clock(now);
-        let (group, mut done) = result.split_group();
-        if let SnapshotResult::Entries { record, .. } = &mut done {
-            *record = decode_record(record)?.1;
+        let (group, mut result) = result.split_group();
+        if let SnapshotResult::Entries { record, .. } = &mut result {
+            let (_, inner) = decode_record(record)?;
+            *record = inner;
         }
+
         // Rule groups.snapshot.read: A chunk for an absent node does not wake a quiescent group.
-        if let SnapshotResult::Read { .. } | SnapshotResult::Entries { .. } = done
+        if let SnapshotResult::Read { .. } | SnapshotResult::Entries { .. } = result
             && self.is_quiescent(group)
         {
             // The recipient is absent, and requests the chunk again when it returns.
             return Ok(());
         }
-        let now = self.now;
-        let Some(machine) = self.index_of(group).and_then(|at| self.wake_and_queue(at)) else {
+        let Some(index) = self.index_of(group) else {
             self.counters.not_hosted += 1;
             return Ok(());
         };
-        machine.handle_snapshot_result(now, done)?;
+
+        let now = self.now;
+        if let Some(machine) = self.wake_and_queue(index) {
+            machine.handle_snapshot_result(now, result)?;
+        }
         self.assert_invariants();
         Ok(())
     }
@@ -341,20 +365,16 @@ impl<M: GroupMachine + DurableMachine> DurableMachine for MultiRaft<M> {
 
 impl<M: GroupMachine + DurableMachine> MultiRaft<M> {
     /// Makes a group write its whole state. A quiescent group does so without waking up.
-    fn checkpoint_at(&mut self, at: usize) {
+    fn checkpoint_at(&mut self, index: usize) {
         // Rule groups.checkpoint.quiescent: Writing a checkpoint does not wake a quiescent group.
-        self.enqueue(at);
-        let now = self.now;
-        if let Some(group) = self.groups.get_mut(at) {
-            group.machine.checkpoint(now);
-            // A long log on the disk takes a snapshot instead.
-            if group
-                .machine
-                .quiescent_state(&|node| group.voter_bit(node) & group.absent_voters != 0)
-                .is_none()
-            {
-                self.wake(at);
-            }
+        self.enqueue(index);
+        let Some(group) = self.groups.get_mut(index) else { return };
+        group.machine.checkpoint(self.now);
+
+        // With a long log on the disk, the group writes a snapshot instead, and has to wake up for that.
+        let is_idle = group.machine.quiescent_state(&|node| group.has_quiesced_without(node)).is_some();
+        if !is_idle {
+            self.wake(index);
         }
     }
 }
@@ -368,5 +388,7 @@ pub fn decode_record(mut bytes: &[u8]) -> Result<(GroupId, &[u8]), Malformed> {
     if version != VERSION {
         return Err(Malformed::Version(version));
     }
-    Ok((decode(&mut bytes)?, bytes))
+
+    let group = decode(&mut bytes)?;
+    Ok((group, bytes))
 }

@@ -7,8 +7,8 @@ use crate::raft::{Member, QuiescentState, WantedMember};
 use crate::{Application, Command, GroupId, Instant, NodeId, Raft, Replicated, Space, SplitPoll, replicated};
 use alloc::vec::Vec;
 
-/// A group stays awake for this long after it was steered. A leader changes the members only while it hears
-/// them.
+/// A group stays awake for this long after it was steered, because a leader changes the members only while it
+/// hears from them.
 const STEERED_MICROS: u64 = 500_000;
 
 /// A machine that can be one of many groups on a node.
@@ -16,7 +16,8 @@ pub trait GroupMachine: SplitPoll {
     /// This node.
     fn node(&self) -> NodeId;
 
-    /// The nodes that this one exchanges messages with, and itself. At most 64, each with a fixed place.
+    /// This node, and the nodes with which it exchanges messages. There are at most 64, and each keeps its
+    /// position in the list.
     fn peers(&self) -> &[Member];
 
     /// The incarnation that the receipts of this machine name.
@@ -34,7 +35,7 @@ pub trait GroupMachine: SplitPoll {
         None
     }
 
-    /// Returns false for a message that a quiescent group can do without. The node drops it.
+    /// Returns false if a quiescent group does not need this message. The node then drops the message.
     fn wakes(&self, message: &Self::Message<'_>) -> bool {
         let _ = message;
         true
@@ -73,13 +74,13 @@ pub trait GroupMachine: SplitPoll {
         None
     }
 
-    /// Releases unused memory before a group is quiescent, possibly for a long time.
+    /// Releases unused memory before the group becomes quiescent, possibly for a long time.
     fn shrink_to_fit(&mut self) {}
 
-    /// Takes the report of [`Groups::set_lacks_space`].
+    /// Handles the report of [`Groups::set_lacks_space`].
     fn on_disk_state(&mut self, _lacks_space: bool) {}
 
-    /// Takes the report of [`Groups::set_trust`]. Returns false if the machine ignores it.
+    /// Handles the report of [`Groups::set_trust`]. Returns false if the machine ignores it.
     fn on_trust(&mut self, _now: Instant, _trust: Trust) -> bool {
         false
     }
@@ -208,9 +209,10 @@ impl<M: GroupMachine> Groups for MultiRaft<M> {
 
     fn steer(&mut self, now: Instant, group: GroupId, wanted: &[WantedMember]) {
         self.advance_clock(now);
-        let Some(at) = self.index_of(group) else { return };
-        self.wake_and_queue(at);
-        if let Some(group) = self.groups.get_mut(at) {
+        let Some(index) = self.index_of(group) else { return };
+
+        self.wake_and_queue(index);
+        if let Some(group) = self.groups.get_mut(index) {
             group.machine.change_towards(now, wanted);
             group.steered_until = self.now.after_micros(STEERED_MICROS);
         }
@@ -218,22 +220,28 @@ impl<M: GroupMachine> Groups for MultiRaft<M> {
     }
 
     fn spread_leaders(&mut self, nodes: &[NodeId]) {
-        for (at, &leader) in (0..self.groups.len()).zip(nodes.iter().cycle()) {
-            let preferred = self.groups.get_mut(at).and_then(|group| group.preferred_leader.as_mut());
-            if preferred.is_some_and(|preferred| core::mem::replace(preferred, leader) != leader) {
-                self.wake_and_queue(at);
+        for (index, &leader) in (0..self.groups.len()).zip(nodes.iter().cycle()) {
+            // A group without a preferred leader does not get one.
+            if let Some(group) = self.groups.get_mut(index)
+                && group.preferred_leader.is_some_and(|preferred| preferred != leader)
+            {
+                group.preferred_leader = Some(leader);
+                self.wake_and_queue(index);
             }
         }
     }
 
     fn set_trust(&mut self, now: Instant, group: GroupId, trust: Trust) -> bool {
         self.advance_clock(now);
-        let machine = self.index_of(group).and_then(|at| self.wake_and_queue(at));
-        machine.is_some_and(|machine| machine.on_trust(now, trust))
+        let Some(index) = self.index_of(group) else { return false };
+        let Some(machine) = self.wake_and_queue(index) else { return false };
+        machine.on_trust(now, trust)
     }
 
     fn set_lacks_space(&mut self, lacks_space: bool) {
-        self.groups.iter_mut().for_each(|group| group.machine.on_disk_state(lacks_space));
+        for group in &mut self.groups {
+            group.machine.on_disk_state(lacks_space);
+        }
     }
 
     fn hand_over(&mut self, now: Instant, to: Option<NodeId>) {

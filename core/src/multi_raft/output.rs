@@ -27,8 +27,8 @@ pub enum Message<'a, V> {
     Heartbeat {
         /// The sender's incarnation.
         incarnation: u64,
-        /// The number of quiescent groups that the sender leads and the receiver follows. At least 1 if the
-        /// sender waits for an answer, and 0 in an answer.
+        /// The number of quiescent groups that the sender leads and the receiver follows. It is at least 1 if
+        /// the sender expects an answer, and 0 in an answer.
         quiescent_count: u64,
     },
     /// The sender leads these groups, and is quiescent in them.
@@ -40,13 +40,13 @@ pub enum Message<'a, V> {
     },
 }
 
-/// The number of groups in one quiesce message.
+/// The maximum number of groups in one quiesce message.
 const MAX_QUIESCE_BATCH: usize = 256;
 
-/// An output by its indexes.
+/// The next output, without borrowed contents.
 pub enum MultiRaftPlan<P> {
     /// An output of a group.
-    Group { group: GroupId, at: usize, plan: P },
+    Group { group: GroupId, index: usize, plan: P },
     /// A heartbeat for a peer.
     Heartbeat { to: NodeId, quiescent_count: usize },
     /// The groups in `quiesce_batch`, for a peer.
@@ -57,31 +57,34 @@ impl<M: GroupMachine> SplitPoll for MultiRaft<M> {
     type Plan = MultiRaftPlan<M::Plan>;
 
     fn plan_output(&mut self) -> Option<Self::Plan> {
-        while let Some(at) = self.ready.pop_front() {
-            let Some(group) = self.groups.get_mut(at) else { continue };
+        while let Some(index) = self.ready.pop_front() {
+            let Some(group) = self.groups.get_mut(index) else { continue };
             let Some(plan) = group.machine.plan_output() else {
-                self.on_group_idle(at);
+                self.on_group_idle(index);
                 continue;
             };
+
             let id = group.id;
             if let Some(to) = group.machine.recipient(&plan) {
                 group.awaiting_reply |= group.voter_bit(to);
                 self.on_message_sent(to);
             }
+
             // Rule groups.turns: Groups take turns, so that a busy one does not delay the others.
-            self.ready.push_back(at);
-            return Some(MultiRaftPlan::Group { group: id, at, plan });
+            self.ready.push_back(index);
+            return Some(MultiRaftPlan::Group { group: id, index, plan });
         }
-        // Groups that became quiescent just now may be due a message.
+
+        // This comes last, because groups that have just become quiescent may owe their followers a message.
         self.plan_peer_message()
     }
 
     fn build_output(&self, plan: Self::Plan) -> OutputOf<'_, Self> {
         match plan {
-            MultiRaftPlan::Group { group, at, plan } => {
-                let shown = self.groups.get(at).map(|group| group.machine.build_output(plan));
-                assert!(shown.is_some(), "groups are never removed, so a planned output has its group");
-                match shown {
+            MultiRaftPlan::Group { group, index, plan } => {
+                let output = self.groups.get(index).map(|group| group.machine.build_output(plan));
+                assert!(output.is_some(), "groups are never removed, so a planned output has its group");
+                match output {
                     Some(Output::Save(write)) => Output::Save(write.map(|inner| WithGroup { group, inner })),
                     Some(Output::Send { to, message }) => {
                         Output::Send { to, message: Message::Group { group, message } }
@@ -118,49 +121,60 @@ impl<M: GroupMachine> MultiRaft<M> {
         if !self.has_peer_messages {
             return None;
         }
-        let (now, absence_micros) = (self.now, self.timing.absence_timeout_micros());
+        let now = self.now;
+        let absence_micros = self.timing.absence_timeout_micros();
+
         for _ in 0..self.peers.len() {
             let Some(peer) = self.peers.get_mut(self.next_peer) else {
                 self.next_peer = 0;
                 continue;
             };
             let to = peer.id;
-            if core::mem::take(&mut peer.owes_heartbeat) {
-                // An absent node has to answer, too.
-                let is_absent = peer.is_absent(now, absence_micros);
-                let quiescent_count = peer.quiescent_followed.max(usize::from(is_absent));
+
+            if peer.owes_heartbeat {
+                peer.owes_heartbeat = false;
+                // A count of at least 1 asks for an answer. An absent node has to answer too, although it
+                // follows no quiescent group.
+                let minimum = if peer.is_absent(now, absence_micros) { 1 } else { 0 };
+                let quiescent_count = peer.quiescent_followed.max(minimum);
                 if quiescent_count > 0 {
                     peer.unresponsive_since.get_or_insert(now);
                 }
                 return Some(MultiRaftPlan::Heartbeat { to, quiescent_count });
             }
-            if self.fill_quiesce_batch() {
+
+            self.fill_quiesce_batch();
+            if !self.quiesce_batch.is_empty() {
                 return Some(MultiRaftPlan::Quiesce { to });
             }
             self.next_peer = (self.next_peer + 1) % self.peers.len();
         }
+
         self.has_peer_messages = false;
         None
     }
 
-    /// Collects the quiescent groups for the next peer. Returns whether there are any.
-    fn fill_quiesce_batch(&mut self) -> bool {
+    /// Collects the quiescent groups to announce to the next peer.
+    fn fill_quiesce_batch(&mut self) {
         self.quiesce_batch.clear();
-        let Some(peer) = self.peers.get_mut(self.next_peer) else { return false };
+        let Some(peer) = self.peers.get_mut(self.next_peer) else { return };
+
         // Rule groups.quiesce.batch: One message names a limited number of quiescent groups.
-        while self.quiesce_batch.len() < MAX_QUIESCE_BATCH
-            && let Some(at) = peer.quiesce_pending.pop()
-        {
-            let Some(group) = self.groups.get_mut(at) else { continue };
+        while self.quiesce_batch.len() < MAX_QUIESCE_BATCH {
+            let Some(index) = peer.quiesce_pending.pop() else { break };
+            let Some(group) = self.groups.get_mut(index) else { continue };
             group.quiesce_pending &= !group.voter_bit(peer.id);
+
             // Rule groups.quiesce.woken: A group that woke up meanwhile is not reported as quiescent.
             if let Quiescence::Quiescent { state } = group.quiescence
                 && state.leader == self.id
             {
-                let (term, last) = (state.term, state.last);
-                self.quiesce_batch.push(QuiescentGroup { group: group.id, term, last });
+                self.quiesce_batch.push(QuiescentGroup {
+                    group: group.id,
+                    term: state.term,
+                    last: state.last,
+                });
             }
         }
-        !self.quiesce_batch.is_empty()
     }
 }

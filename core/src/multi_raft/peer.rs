@@ -7,21 +7,21 @@ use alloc::vec::Vec;
 #[derive(Debug)]
 pub(super) struct Peer {
     pub(super) id: NodeId,
-    /// The incarnation in its last heartbeat or quiesce message.
+    /// The incarnation in the peer's last heartbeat or quiesce message.
     pub(super) incarnation: Option<u64>,
     /// The time of that message.
     pub(super) last_heard_at: Instant,
-    /// The number of groups that it leads and that are quiescent on this node.
+    /// The number of groups that the peer leads and that are quiescent on this node.
     pub(super) quiescent_led: usize,
     /// The number of heartbeats in a row that report fewer quiescent groups than `quiescent_led`.
     pub(super) count_mismatches: u32,
-    /// The number of quiescent groups that this node leads and that it follows.
+    /// The number of quiescent groups that this node leads and that the peer follows.
     pub(super) quiescent_followed: usize,
-    /// The time of the first message to it since its last one.
+    /// When this node sent the first message that the peer has not answered.
     pub(super) unresponsive_since: Option<Instant>,
-    /// True if it is due a heartbeat.
+    /// This node owes the peer a heartbeat.
     pub(super) owes_heartbeat: bool,
-    /// The groups for the next quiesce messages to it, each once.
+    /// The indexes of the groups for the next quiesce messages to the peer, each once.
     pub(super) quiesce_pending: Vec<usize>,
 }
 
@@ -40,12 +40,12 @@ impl Peer {
         }
     }
 
-    /// Returns whether it left messages unanswered for `timeout_micros`.
+    /// Returns true if the peer has left messages unanswered for `timeout_micros`.
     pub(super) fn is_absent(&self, now: Instant, timeout_micros: u64) -> bool {
         self.unresponsive_since.is_some_and(|since| now >= since.after_micros(timeout_micros))
     }
 
-    /// Returns whether it sent no heartbeat for `timeout_micros`.
+    /// Returns true if the peer has sent no heartbeat for `timeout_micros`.
     pub(super) const fn is_silent(&self, now: Instant, timeout_micros: u64) -> bool {
         now.as_micros() >= self.last_heard_at.after_micros(timeout_micros).as_micros()
     }
