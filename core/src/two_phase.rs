@@ -43,16 +43,17 @@
 //!   Aborted, Finished ----> (forgotten)         the record is written, and the outputs are sent
 //! ```
 //!
-//! A transaction with one participant commits in one phase: the participant goes from `Preparing` to
-//! `Committing`, and its acknowledgement takes the coordinator from `Preparing` to `Completing`. If it has
-//! only read, it goes to `ReadOnly` instead, and is forgotten when its vote is sent.
+//! A transaction with one participant commits in one phase. The participant goes from `Preparing` to
+//! `Committing`, and its acknowledgement takes the coordinator from `Preparing` to `Completing`. If that
+//! participant has only read, it goes to `ReadOnly` instead, and forgets the transaction once the vote is
+//! sent.
 //!
 //! # Blocking
 //!
 //! A prepared participant waits for its coordinator, or for another participant that knows the decision.
-//! While none of them is reachable, it stays in doubt and keeps its locks. An operator can then make a
-//! [heuristic decision](participant::Request::DecideHeuristically). [`transaction`](crate::transaction)
-//! avoids this: it replicates the coordinator's log.
+//! While none of them is reachable, the participant stays in doubt and keeps its locks. An operator can then
+//! make a [heuristic decision](participant::Request::DecideHeuristically).
+//! [`transaction`](crate::transaction) avoids blocking by replicating the coordinator's log.
 //!
 //! # Limits
 //!

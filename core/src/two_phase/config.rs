@@ -36,15 +36,15 @@ impl<S: Space> Config<S> {
     }
 
     pub(super) fn check(&self) -> Result<(), RestoreError> {
-        let is_twice =
-            |(at, node): (usize, &NodeId)| self.nodes.iter().skip(at + 1).any(|other| other == node);
+        let is_duplicate =
+            |(at, node): (usize, &NodeId)| self.nodes.iter().skip(at + 1).any(|later| later == node);
         let why = if self.nodes.is_empty() {
             "the list of nodes is empty, or longer than the capacity"
         } else if S::REQUESTS == 0 {
             "the capacity for transactions is zero"
         } else if self.nodes.len() > crate::quorum::NodeSet::MAX_NODES {
             "there are too many nodes"
-        } else if self.nodes.iter().enumerate().any(is_twice) {
+        } else if self.nodes.iter().enumerate().any(is_duplicate) {
             "a node is listed twice"
         } else if self.vote_timeout.is_zero() || self.resend_interval.is_zero() {
             "a timeout is zero"
@@ -54,11 +54,13 @@ impl<S: Space> Config<S> {
         Err(RestoreError::InvalidSettings(why))
     }
 
-    /// Number of this incarnation of a machine. It differs even if a seed is used twice, because an earlier
-    /// incarnation that wrote anything has left records.
+    /// Derives the number of this incarnation of a machine.
+    ///
+    /// `stored_counts` summarizes the records that earlier incarnations have left. It makes the number differ
+    /// even if a seed is used twice.
     pub(super) fn incarnation(&self, seed: u64, stored_counts: [u64; 2], now: Instant) -> u64 {
-        let [a, b] = stored_counts;
-        let numbers = [self.id.get(), a, b, now.as_micros()];
+        let [first_count, second_count] = stored_counts;
+        let numbers = [self.id.get(), first_count, second_count, now.as_micros()];
         numbers
             .into_iter()
             .fold(mix(!seed), |incarnation, number| mix(incarnation.rotate_left(21).wrapping_add(number)))
@@ -91,7 +93,10 @@ impl Counters {
     /// Counts a message that is dropped.
     #[cold]
     pub(super) fn drop_message<S: Space>(&mut self, config: &Config<S>, from: NodeId) {
-        let is_known = config.nodes.contains(&from);
-        *if is_known { &mut self.invalid_messages } else { &mut self.unknown_nodes } += 1;
+        if config.nodes.contains(&from) {
+            self.invalid_messages += 1;
+        } else {
+            self.unknown_nodes += 1;
+        }
     }
 }

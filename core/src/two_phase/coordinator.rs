@@ -30,10 +30,11 @@ const RESERVED_NUMBERS: u64 = 1 << 20;
 /// use quorate::two_phase::{Config, Coordinator, Transaction, coordinator::Request};
 /// use quorate::{Input, Instant, Machine, NodeId, Output, space::Fixed};
 ///
-/// let (now, nodes) = (Instant::default(), [1, 2, 3].map(NodeId::new));
+/// let now = Instant::default();
+/// let nodes = [1, 2, 3].map(NodeId::new);
 /// let mut coordinator = Coordinator::<u32, Fixed<3, 8>>::new(Config::new(nodes[0], &nodes), 7, now)?;
 /// let transfer = Transaction::of([(nodes[1], 5), (nodes[2], 7)]).expect("two nodes");
-/// coordinator.request(now, Request::Begin(transfer)).expect("there is room");
+/// coordinator.request(now, Request::Begin(transfer)).expect("no other transaction is active");
 ///
 /// // The first record reserves transaction numbers. No message is sent before it is durable.
 /// let Some(Output::Save(write)) = coordinator.poll() else { panic!("there is something to save") };
@@ -51,25 +52,26 @@ pub struct Coordinator<W: Command, S: Space> {
     ledger: Ledger,
     /// Latest wound-wait timestamp seen.
     latest_timestamp: TxTimestamp,
-    /// The next transaction number is this times `S::REQUESTS`, plus the slot of the transaction.
+    /// The next transaction gets the number `next_round * S::REQUESTS` plus its slot in the table.
     next_round: u64,
     /// Upper end of the reserved transaction numbers.
     reserved_below: u64,
-    /// Epoch of that reservation.
+    /// Epoch of the record that reserves those numbers.
     reserved_epoch: Epoch,
+    /// True until that record has been handed to the driver.
     is_reserving: bool,
     /// All transactions with lower numbers have ended.
     ended_below: u64,
     transactions: TransactionTable<CoordinatorTransaction<W, S>, S>,
-    /// Transactions with output.
+    /// Transactions that may have output.
     ready: SlotQueue<S>,
-    /// Decisions to commit whose record is not written.
+    /// Transactions whose commit record has not been handed to the driver yet.
     unsaved: SlotQueue<S>,
-    /// Finished transactions. Their end records are written with the next other record: losing one costs only
-    /// repeated messages.
+    /// Finished transactions whose end record is not written yet. End records wait for the next record of
+    /// another kind, because losing one only causes repeated messages.
     end_records: S::Requests<TxId>,
     records_since_checkpoint: u64,
-    /// Decisions for participants that ask.
+    /// Queued replies to participants that asked for a decision.
     replies: S::Requests<(NodeId, MessagePlan)>,
     /// Time to repeat unanswered messages and to check the vote timeout.
     resend_at: Option<Instant>,
@@ -83,17 +85,17 @@ struct CoordinatorTransaction<W: Command, S: Space> {
     timestamp: TxTimestamp,
     participants: S::PeerList<TransactionParticipant<W>>,
     began_at: Instant,
-    /// Last time at which all participants without an answer got a message.
+    /// Time at which messages to all unanswered participants were last scheduled.
     sent_at: Instant,
     /// Participants whose answer is missing: a vote in the first phase, an acknowledgement in the second.
     unanswered: NodeSet,
-    /// Participants that get a message next.
+    /// Participants for which a message is due.
     pending_sends: NodeSet,
     /// Participants with a heuristic abort that the application has not received yet.
     heuristic_aborts: NodeSet,
     /// Outcome that the application has not received yet.
     outcome: Option<Outcome>,
-    /// True if the application has an outcome, which may be `Unknown`.
+    /// True once an outcome, which may be `Unknown`, has been queued for the application.
     is_reported: bool,
 }
 
@@ -200,13 +202,13 @@ pub enum Event {
     Ended {
         /// The ID from [`Ticket::Begun`].
         tx: TxId,
-        /// Its wound-wait timestamp, for a retry.
+        /// Wound-wait timestamp of the transaction. Pass it to [`Transaction::with_timestamp`] to retry.
         timestamp: TxTimestamp,
-        /// The participants may not have applied it yet.
+        /// The participants may not have applied this outcome yet.
         outcome: Outcome,
     },
-    /// A participant has aborted a committed transaction, because of a heuristic decision. Its state
-    /// contradicts the other nodes.
+    /// A participant has aborted a committed transaction, because of a heuristic decision. The data of that
+    /// participant now contradict those of the other nodes.
     HeuristicMixed {
         /// The committed transaction.
         tx: TxId,
@@ -231,12 +233,12 @@ impl<W: Command, S: Space> Coordinator<W, S> {
         Counters { foreign_receipts: self.ledger.foreign(), ..self.counters }
     }
 
-    /// Active transactions, each with whether it is decided.
+    /// Lists the active transactions, each with a flag that is true if the transaction is decided.
     pub fn transactions(&self) -> impl Iterator<Item = (TxId, bool)> {
         self.transactions.iter().map(|(tx, transaction)| (tx, transaction.phase != Phase::Preparing))
     }
 
-    /// Number of this incarnation, which its receipts carry.
+    /// Number of this incarnation. The coordinator's receipts carry the same number.
     pub(super) const fn incarnation(&self) -> u64 {
         self.ledger.incarnation()
     }
@@ -248,22 +250,28 @@ impl<W: Command, S: Space> Coordinator<W, S> {
                 let limit_bytes = self.config.write_set_bytes;
                 if !self.config.nodes.contains(&node) {
                     Some(Reason::UnknownNode(node))
+                } else if checked_size_bytes(write_set) > limit_bytes {
+                    Some(Reason::TooLarge { limit_bytes })
                 } else {
-                    (checked_size_bytes(write_set) > limit_bytes).then_some(Reason::TooLarge { limit_bytes })
+                    None
                 }
             }),
-            Request::Cancel(tx) => match self.transactions.find(*tx).and_then(|at| self.transactions.get(at))
-            {
-                None => Some(Reason::UnknownTransaction),
-                Some((_, transaction)) => (!transaction.can_abort()).then_some(Reason::AlreadyDecided),
-            },
+            Request::Cancel(tx) => {
+                let active = self.transactions.find(*tx).and_then(|at| self.transactions.get(at));
+                match active {
+                    None => Some(Reason::UnknownTransaction),
+                    Some((_, transaction)) => (!transaction.can_abort()).then_some(Reason::AlreadyDecided),
+                }
+            }
         }
     }
 
     fn begin(&mut self, Transaction { timestamp, participants }: Transaction<W, S>) -> TxId {
-        let (at, slots) = (self.transactions.free_slot(), S::REQUESTS as u64);
+        let at = self.transactions.free_slot();
+        let slots = S::REQUESTS as u64;
         let tx = TxId { coordinator: self.config.id, number: self.next_round * slots + at as u64 };
         self.next_round += 1;
+
         if self.next_round * slots > self.reserved_below {
             self.reserved_below = (self.next_round + RESERVED_NUMBERS) * slots;
             self.is_reserving = true;
@@ -272,11 +280,14 @@ impl<W: Command, S: Space> Coordinator<W, S> {
         if self.transactions.len() == 0 {
             self.ended_below = tx.number;
         }
+
         let timestamp = timestamp.unwrap_or(self.latest_timestamp.next());
         self.latest_timestamp = self.latest_timestamp.max(timestamp);
+
         let transaction = CoordinatorTransaction::new(Phase::Preparing, timestamp, participants, self.now);
         let placed = self.transactions.insert(tx, transaction);
         assert!(placed == Some(at), "the slot is free and matches the transaction number");
+
         self.ready.push(at);
         if self.resend_at.is_none() {
             self.resend_at = Some(self.now.after(self.config.resend_interval.min(self.config.vote_timeout)));
@@ -284,12 +295,12 @@ impl<W: Command, S: Space> Coordinator<W, S> {
         tx
     }
 
-    /// Decides to commit: all participants can.
+    /// Decides to commit, after every participant has voted yes or read-only.
     fn decide_commit(&mut self, at: usize) {
         let (_, transaction) = self.transactions.entry_mut(at);
-        // Rule 2pc.commit.recorded: Only a read-only transaction commits without a record. One is needed even
-        // if a single participant writes: it may have committed when both nodes crash, and a presumed abort
-        // would contradict it.
+        // A record is needed even if only one participant writes. That participant may have committed before
+        // both nodes crash, and a presumed abort would then contradict it.
+        // Rule 2pc.commit.recorded: Only a read-only transaction commits without a record.
         if transaction.has_writers() {
             transaction.phase = Phase::Deciding(self.ledger.stage());
             self.unsaved.push(at);
@@ -302,6 +313,8 @@ impl<W: Command, S: Space> Coordinator<W, S> {
         for at in self.transactions.slots() {
             if let Some((_, transaction)) = self.transactions.get(at)
                 && let Phase::Deciding(epoch) = transaction.phase
+                // If the decision were sent earlier, a crash could lose the record after one participant has
+                // committed. The restarted coordinator would then tell the others to abort.
                 // Rule 2pc.commit.durable: The decision to commit is durable before the coordinator sends it.
                 && self.ledger.is_durable(epoch)
             {
@@ -310,9 +323,10 @@ impl<W: Command, S: Space> Coordinator<W, S> {
         }
     }
 
-    /// Aborts a transaction. Presumed abort: no record is needed, and nobody acknowledges it.
+    /// Aborts a transaction. Under presumed abort, an abort needs neither a record nor acknowledgements.
     fn abort(&mut self, at: usize, reason: AbortReason) {
-        self.transactions.entry_mut(at).1.report_outcome(Outcome::Aborted(reason));
+        let (_, transaction) = self.transactions.entry_mut(at);
+        transaction.report_outcome(Outcome::Aborted(reason));
         self.complete(at, false);
     }
 
@@ -322,27 +336,31 @@ impl<W: Command, S: Space> Coordinator<W, S> {
         transaction.phase = Phase::Completing { commit };
         transaction.sent_at = self.now;
         transaction.unanswered = if commit { transaction.writers() } else { NodeSet::EMPTY };
-        // A single participant that does not wait for the decision has made it.
-        let is_known = transaction.is_one_phase() && transaction.unanswered.is_empty();
-        transaction.pending_sends = if is_known { NodeSet::EMPTY } else { transaction.all() };
+
+        // In a one-phase commit the participant has decided by itself. It needs a message only if it voted
+        // yes instead, and so waits for the decision.
+        let is_decision_known = transaction.is_one_phase() && transaction.unanswered.is_empty();
+        transaction.pending_sends = if is_decision_known { NodeSet::EMPTY } else { transaction.all() };
+
         if commit {
             transaction.report_outcome(Outcome::Committed);
         }
         self.ready.push(at);
     }
 
-    /// Runs after each call from outside. `handle` is on the hot path, so release builds check on each timer
-    /// only.
+    /// Debug builds run this after each call from outside. Release builds run it only when the resend timer
+    /// fires, because `handle` is on the hot path.
     fn assert_invariants(&self) {
         assert!(
             self.transactions.len() == 0 || self.resend_at.is_some(),
             "an active transaction has a timer"
         );
         assert!(self.unsaved.is_empty() || self.ledger.has_unsaved(), "a decision to commit is saved next");
-        self.transactions.iter().for_each(|(tx, transaction)| {
+
+        for (tx, transaction) in self.transactions.iter() {
             assert!(tx.coordinator == self.config.id, "a coordinator drives its own transactions");
             transaction.assert_invariants();
-        });
+        }
     }
 }
 
@@ -375,10 +393,11 @@ impl<W: Command, S: Space> CoordinatorTransaction<W, S> {
     /// Participants that have voted yes. The others have only read.
     fn writers(&self) -> NodeSet {
         let mut writers = NodeSet::EMPTY;
-        let participants = self.participants.iter().enumerate();
-        participants
-            .filter(|(_, participant)| participant.prepare_id != PrepareId::ANY)
-            .for_each(|(index, _)| writers.insert(index));
+        for (index, participant) in self.participants.iter().enumerate() {
+            if participant.prepare_id != PrepareId::ANY {
+                writers.insert(index);
+            }
+        }
         writers
     }
 
@@ -387,15 +406,16 @@ impl<W: Command, S: Space> CoordinatorTransaction<W, S> {
         self.participants.iter().any(|participant| participant.prepare_id != PrepareId::ANY)
     }
 
-    /// The participant has answered, and needs no message until the next phase.
+    /// Notes a participant's answer. That participant needs no message until the next phase.
     fn on_answer(&mut self, participant: usize) {
         self.unanswered.remove(participant);
         self.pending_sends.remove(participant);
     }
 
-    /// The application gets the outcome, unless it has one.
+    /// Queues the outcome for the application, unless an outcome was reported before.
     fn report_outcome(&mut self, outcome: Outcome) {
-        if !core::mem::replace(&mut self.is_reported, true) {
+        if !self.is_reported {
+            self.is_reported = true;
             self.outcome = Some(outcome);
         }
     }
@@ -405,8 +425,7 @@ impl<W: Command, S: Space> CoordinatorTransaction<W, S> {
         self.participants.len() == 1
     }
 
-    /// Returns true if there is a record of the decision: not for aborts, and not if all participants only
-    /// read.
+    /// Returns true if the decision has a record. Aborts and read-only transactions have none.
     fn is_recorded(&self) -> bool {
         matches!(self.phase, Phase::Deciding(_) | Phase::Completing { commit: true }) && self.has_writers()
     }
@@ -444,23 +463,28 @@ impl<W: Command, S: Space> Machine for Coordinator<W, S> {
 
     fn request(&mut self, now: Instant, mut request: Request<W, S>) -> Result<Ticket, Refusal<W, S>> {
         self.now = self.now.max(now);
+
         if let Some(reason) = self.refusal_reason(&request) {
             return Err(Refusal { request, reason });
         }
-        // Rule two-phase.write-set.decodes: A participant prepares a write set as it decodes it, or not at
-        // all.
+        // Rule two-phase.write-set.decodes: Each write set is replaced by its decoded copy, which is what the
+        // participant prepares. A write set that does not decode is refused.
         if let Request::Begin(transaction) = &mut request
             && let Err(error) = transaction.check_write_sets()
         {
             return Err(Refusal { request, reason: Reason::Encoding(error) });
         }
+
         let ticket = match request {
             Request::Begin(transaction) => Ticket::Begun(self.begin(transaction)),
             Request::Cancel(tx) => {
-                self.transactions.find(tx).into_iter().for_each(|at| self.abort(at, AbortReason::Cancelled));
+                if let Some(at) = self.transactions.find(tx) {
+                    self.abort(at, AbortReason::Cancelled);
+                }
                 Ticket::Cancelled
             }
         };
+
         if cfg!(debug_assertions) {
             self.assert_invariants();
         }
@@ -471,6 +495,7 @@ impl<W: Command, S: Space> Machine for Coordinator<W, S> {
     #[inline(always)]
     fn handle(&mut self, now: Instant, input: Input<Message<'_, W>>) {
         self.now = self.now.max(now);
+
         match input {
             Input::Message { from, message } => match message {
                 Message::Vote { tx, vote, latest_timestamp } => {
@@ -484,7 +509,8 @@ impl<W: Command, S: Space> Machine for Coordinator<W, S> {
                 }
             },
             Input::Saved(receipt) => {
-                if self.ledger.accept(receipt) {
+                let has_advanced = self.ledger.accept(receipt);
+                if has_advanced {
                     self.on_saved();
                 }
             }
@@ -495,6 +521,7 @@ impl<W: Command, S: Space> Machine for Coordinator<W, S> {
                 }
             }
         }
+
         if cfg!(debug_assertions) {
             self.assert_invariants();
         }

@@ -29,8 +29,8 @@ impl<W: Command, S: Space> DurableMachine for TwoPhase<W, S> {
         stored: StoredState<'_, impl Records>,
     ) -> Result<(), RestoreError> {
         stored.records.try_for_each_record(|bytes| {
-            let (&side, bytes) = bytes.split_first().ok_or(Malformed::Content)?;
-            self.replay(match side {
+            let (&role, bytes) = bytes.split_first().ok_or(Malformed::Content)?;
+            self.replay(match role {
                 0 => ByRole::Coordinator(decode_record(bytes)?),
                 1 => ByRole::Participant(decode_record(bytes)?),
                 _ => return Err(Malformed::Content.into()),
@@ -71,10 +71,12 @@ impl<W: Command, S: Space> DurableMachine for TwoPhase<W, S> {
     fn decode_message(mut bytes: &[u8]) -> Result<Message<'_, W>, Malformed> {
         let input = &mut bytes;
         let (tag, tx): (u8, _) = decode(input)?;
+
         let message = match tag {
             0 => {
                 let (ended_below, is_one_phase, timestamp) = decode(input)?;
-                let (participants, write_set) = (decode_participants(input)?, decode_write_set(input)?);
+                let participants = decode_participants(input)?;
+                let write_set = decode_write_set(input)?;
                 Message::Prepare { tx, ended_below, is_one_phase, timestamp, participants, write_set }
             }
             1 => {
@@ -96,15 +98,16 @@ impl<W: Command, S: Space> DurableMachine for TwoPhase<W, S> {
             5 => Message::Wound { tx },
             _ => return Err(Malformed::Content),
         };
+
         if bytes.is_empty() { Ok(message) } else { Err(Malformed::Trailing) }
     }
 
     fn encode_record(record: &Self::Record<'_>, sink: &mut impl Sink) -> Result<(), BufferFull> {
-        let (side, record) = match record {
+        let (role, record) = match record {
             ByRole::Coordinator(record) => (0, record),
             ByRole::Participant(record) => (1, record),
         };
-        sink.put(&[side])?;
+        sink.put(&[role])?;
         encode_record(record, sink)
     }
 
@@ -145,11 +148,16 @@ impl<W: Command, S: Space> DurableMachine for TwoPhase<W, S> {
 }
 
 fn encode_participants<W>(participants: &Participants<'_, W>, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-    let (mut count, mut result) = (0_u64, Ok(()));
+    let mut count = 0_u64;
     participants.for_each(|_, _| count += 1);
     encode(&count, sink)?;
-    participants
-        .for_each(|node, prepare_id| result = result.and_then(|()| encode(&(node, prepare_id), sink)));
+
+    let mut result = Ok(());
+    participants.for_each(|node, prepare_id| {
+        if result.is_ok() {
+            result = encode(&(node, prepare_id), sink);
+        }
+    });
     result
 }
 
@@ -157,7 +165,7 @@ fn decode_participants<'a, W>(input: &mut &'a [u8]) -> Result<Participants<'a, W
     Ok(Participants(ParticipantSource::Encoded(decode_batch::<(NodeId, PrepareId)>(input)?)))
 }
 
-/// A batch of one item.
+/// Decodes a write set, which is encoded as a batch of exactly one item.
 fn decode_write_set<'a, W: DeserializeOwned>(input: &mut &'a [u8]) -> Result<Batch<'a, W>, Malformed> {
     let write_set = decode_batch(input)?;
     if write_set.len() == 1 { Ok(write_set) } else { Err(Malformed::Content) }
@@ -166,6 +174,7 @@ fn decode_write_set<'a, W: DeserializeOwned>(input: &mut &'a [u8]) -> Result<Bat
 fn encode_record<W: Serialize>(record: &Record<'_, W>, sink: &mut dyn Sink) -> Result<(), BufferFull> {
     sink.put(&[VERSION])?;
     let Record::Checkpoint(records) = record else { return encode_single_record(record, sink) };
+
     sink.put(&[8])?;
     records.try_for_each(|record| encode_single_record(&record, sink))
 }
@@ -199,15 +208,18 @@ fn decode_record<W: DeserializeOwned>(mut bytes: &[u8]) -> Result<Record<'_, W>,
     if version != VERSION {
         return Err(Malformed::Version(version));
     }
+
     if let Some((8, records)) = input.split_first() {
+        // Validates the whole checkpoint now, because the iteration over its records cannot report an error.
         let mut rest = records;
         while !rest.is_empty() {
             decode_single_record::<W>(&mut rest)?;
         }
-        return Ok(Record::Checkpoint(CheckpointRecords::encoded(records, |input| {
-            decode_single_record(input).ok()
-        })));
+
+        let records = CheckpointRecords::encoded(records, |input| decode_single_record(input).ok());
+        return Ok(Record::Checkpoint(records));
     }
+
     let record = decode_single_record(input)?;
     if bytes.is_empty() { Ok(record) } else { Err(Malformed::Trailing) }
 }
@@ -217,13 +229,15 @@ fn decode_single_record<'a, W: DeserializeOwned>(input: &mut &'a [u8]) -> Result
     if tag == 0 {
         return Ok(Record::NumbersReserved { below: decode(input)? });
     }
+
     let tx: TxId = decode(input)?;
     Ok(match tag {
         1 => Record::Committed { tx, participants: decode_participants(input)? },
         2 => Record::End { tx },
         3 => {
             let (prepare_id, is_first, timestamp) = decode(input)?;
-            let (participants, write_set) = (decode_participants(input)?, decode_write_set(input)?);
+            let participants = decode_participants(input)?;
+            let write_set = decode_write_set(input)?;
             Record::Prepared { tx, prepare_id, is_first, timestamp, participants, write_set }
         }
         4 => Record::VotedAbort { tx },

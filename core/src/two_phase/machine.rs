@@ -3,7 +3,7 @@
 use super::{Config, Coordinator, Message, Participant, Record, coordinator, participant};
 use crate::{Command, Input, Instant, Machine, NodeId, Output, OutputOf, RestoreError, Space, SplitPoll};
 
-/// Coordinator and participant as one machine. Messages between the two stay inside it.
+/// Coordinator and participant as one machine. Messages between the two are delivered internally.
 #[derive(Debug)]
 pub struct TwoPhase<W: Command, S: Space> {
     id: NodeId,
@@ -41,19 +41,24 @@ impl<W: Command, S: Space> TwoPhase<W, S> {
         records: impl IntoIterator<Item = ByRole<Record<'r, W>, Record<'r, W>>>,
     ) -> Result<Self, RestoreError> {
         let mut machine = Self::unrestored(config, now);
-        records.into_iter().try_for_each(|record| machine.replay(record))?;
+        for record in records {
+            machine.replay(record)?;
+        }
         machine.start_incarnation(seed)?;
         Ok(machine)
     }
 
     pub(super) fn unrestored(config: Config<S>, now: Instant) -> Self {
-        let (id, coordinator) = (config.id, Coordinator::unrestored(config.clone(), now));
-        Self { id, now, coordinator, participant: Participant::unrestored(config, now) }
+        let id = config.id;
+        let coordinator = Coordinator::unrestored(config.clone(), now);
+        let participant = Participant::unrestored(config, now);
+        Self { id, now, coordinator, participant }
     }
 
     pub(super) fn start_incarnation(&mut self, seed: u64) -> Result<(), RestoreError> {
         self.coordinator.start_incarnation(seed)?;
-        // The incarnation shows which of the two machines a receipt belongs to.
+        // The seeds differ because the incarnation in a receipt tells which of the two machines wrote the
+        // record.
         self.participant.start_incarnation(!seed)
     }
 
@@ -77,8 +82,8 @@ impl<W: Command, S: Space> TwoPhase<W, S> {
         &self.participant
     }
 
-    /// Returns true if the coordinator handles a message. A request for a decision goes to it only if it
-    /// coordinates the transaction.
+    /// Returns true if a message is for the coordinator. A `DecisionRequest` about a transaction of another
+    /// node is for the participant.
     fn is_for_coordinator(&self, message: &Message<'_, W>) -> bool {
         match message {
             Message::Vote { .. } | Message::Ack { .. } | Message::Wound { .. } => true,
@@ -129,29 +134,36 @@ impl<W: Command, S: Space> Machine for TwoPhase<W, S> {
     }
 
     fn poll(&mut self) -> Option<OutputOf<'_, Self>> {
-        let (id, now) = (self.id, self.now);
-        // Terminates: each message to this node is a reply, or due once.
+        let id = self.id;
+        let now = self.now;
+
+        // Delivers the messages that this node sends to itself, until there is an output for the driver. The
+        // loop terminates because each such message is a reply, or is due only once.
         loop {
             if let Some(plan) = self.coordinator.plan_output() {
-                if !matches!(plan, Output::Send { to, .. } if to == id) {
+                let is_local = matches!(plan, Output::Send { to, .. } if to == id);
+                if !is_local {
                     return Some(match self.coordinator.build_output(plan) {
                         Output::Save(write) => Output::Save(write.map(ByRole::Coordinator)),
                         Output::Send { to, message } => Output::Send { to, message },
                         Output::Event(event) => Output::Event(ByRole::Coordinator(event)),
                     });
                 }
+
                 if let Output::Send { message, .. } = self.coordinator.build_output(plan) {
                     self.participant.handle(now, Input::Message { from: id, message });
                 }
             } else {
                 let plan = self.participant.plan_output()?;
-                if !matches!(plan, Output::Send { to, .. } if to == id) {
+                let is_local = matches!(plan, Output::Send { to, .. } if to == id);
+                if !is_local {
                     return Some(match self.participant.build_output(plan) {
                         Output::Save(write) => Output::Save(write.map(ByRole::Participant)),
                         Output::Send { to, message } => Output::Send { to, message },
                         Output::Event(event) => Output::Event(ByRole::Participant(event)),
                     });
                 }
+
                 if let Output::Send { message, .. } = self.participant.build_output(plan) {
                     self.coordinator.handle(now, Input::Message { from: id, message });
                 }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 pub enum Message<'a, W> {
     /// Coordinator to participant: prepare this write set, and vote.
     Prepare {
-        /// Its coordinator has to be the sender.
+        /// The sender has to be the coordinator of this transaction.
         tx: TxId,
         /// All transactions of this coordinator with lower numbers have ended.
         ended_below: u64,
@@ -26,7 +26,7 @@ pub enum Message<'a, W> {
     },
     /// Participant to coordinator: a vote.
     Vote {
-        /// If the coordinator has no record of it, it was aborted.
+        /// If the coordinator has no record of this transaction, the transaction was aborted.
         tx: TxId,
         /// A yes is durable before it is sent.
         vote: Vote,
@@ -35,7 +35,7 @@ pub enum Message<'a, W> {
     },
     /// To a participant: the decision.
     Decision {
-        /// The sender is its coordinator, or one of its participants.
+        /// The sender has to be the coordinator or a participant of this transaction.
         tx: TxId,
         /// True for commit, false for abort.
         commit: bool,
@@ -44,7 +44,7 @@ pub enum Message<'a, W> {
     },
     /// Participant to coordinator: the decision is applied and need not be sent again.
     Ack {
-        /// The coordinator forgets it after the last acknowledgement.
+        /// The coordinator forgets this transaction after the last acknowledgement.
         tx: TxId,
         /// True if the participant has committed. It is false after a heuristic abort.
         commit: bool,
@@ -57,7 +57,7 @@ pub enum Message<'a, W> {
         prepare_id: PrepareId,
     },
     /// Participant to coordinator: an older transaction waits for the locks of this one. The coordinator
-    /// aborts it unless it is decided.
+    /// aborts the younger transaction, unless that is already decided.
     Wound {
         /// The younger transaction, which holds the locks.
         tx: TxId,
@@ -78,9 +78,11 @@ impl<W> Message<'_, W> {
     }
 }
 
-/// Number of a yes vote. A participant that has finished a transaction forgets it, and a delayed message may
-/// make it vote again. That vote has another number, so the decision about the first vote does not apply to
-/// it.
+/// Number of a yes vote.
+///
+/// A participant forgets a transaction once it has finished, so a delayed `Prepare` may make it vote again.
+/// The second vote has another number. The decision about the first vote therefore cannot commit the write
+/// set a second time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct PrepareId(pub(super) u64);
@@ -95,15 +97,15 @@ impl PrepareId {
 pub enum Vote {
     /// Yes. The participant can commit, whatever happens, and keeps its locks until it knows the decision.
     Prepared(PrepareId),
-    /// The participant has read only. It keeps its locks until it knows the decision, but has nothing to
-    /// commit.
+    /// The participant has only read, and has nothing to commit. It keeps its locks until it knows the
+    /// decision.
     ReadOnly,
     /// No. The transaction aborts.
     Abort,
 }
 
 impl Vote {
-    /// The vote that waits for a decision; `None` for a no.
+    /// The number under which this vote waits for a decision. A no vote waits for none.
     pub(super) const fn prepare_id(self) -> Option<PrepareId> {
         match self {
             Self::Prepared(prepare_id) => Some(prepare_id),
@@ -123,7 +125,7 @@ pub(super) enum ParticipantSource<'a, W> {
 }
 
 impl<'a, W> Participants<'a, W> {
-    /// These nodes. Only the first 64 count.
+    /// Lists these nodes as participants. Nodes after the first 64 are ignored.
     pub const fn of(nodes: &'a [NodeId]) -> Self {
         Self(ParticipantSource::Subset(nodes, NodeSet::first(nodes.len())))
     }
@@ -133,11 +135,16 @@ impl<'a, W> Participants<'a, W> {
     pub fn for_each(&self, mut visit: impl FnMut(NodeId, PrepareId)) {
         match &self.0 {
             ParticipantSource::Transaction(participants) => {
-                participants.iter().for_each(|participant| visit(participant.node, participant.prepare_id));
+                for participant in participants.iter() {
+                    visit(participant.node, participant.prepare_id);
+                }
             }
             ParticipantSource::Subset(nodes, subset) => {
-                let chosen = nodes.iter().enumerate().filter(|(peer_index, _)| subset.contains(*peer_index));
-                chosen.for_each(|(_, &node)| visit(node, PrepareId::ANY));
+                for (peer_index, &node) in nodes.iter().enumerate() {
+                    if subset.contains(peer_index) {
+                        visit(node, PrepareId::ANY);
+                    }
+                }
             }
             ParticipantSource::Encoded(participants) => {
                 participants.for_each(|&(node, prepare_id)| visit(node, prepare_id));
@@ -145,15 +152,16 @@ impl<'a, W> Participants<'a, W> {
         }
     }
 
-    /// The participants among `nodes`, as positions.
+    /// Returns the positions of the participants in `nodes`. Participants that are not listed there are left
+    /// out.
     pub(super) fn node_set_in(&self, nodes: &[NodeId]) -> NodeSet {
-        let (mut node_set, mut next) = (NodeSet::EMPTY, 0);
+        let mut node_set = NodeSet::EMPTY;
+        let mut next = 0;
         self.for_each(|node, _| {
-            // They mostly come in the same order.
+            // Both lists usually have the same order, so the search is rarely needed.
             let is_next = nodes.get(next) == Some(&node);
-            if let Some(index) =
-                if is_next { Some(next) } else { nodes.iter().position(|other| *other == node) }
-            {
+            let position = if is_next { Some(next) } else { nodes.iter().position(|known| *known == node) };
+            if let Some(index) = position {
                 node_set.insert(index);
                 next = index + 1;
             }
@@ -165,7 +173,9 @@ impl<'a, W> Participants<'a, W> {
 impl<W> fmt::Debug for Participants<'_, W> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut list = f.debug_list();
-        self.for_each(|node, _| _ = list.entry(&node));
+        self.for_each(|node, _| {
+            list.entry(&node);
+        });
         list.finish()
     }
 }

@@ -3,8 +3,8 @@
 use crate::Space;
 use crate::space::List;
 
-/// Slots of a table in the order in which they joined. A slot that is in the queue keeps its place when it is
-/// pushed again.
+/// Slots of a table in the order in which they were pushed, as a linked list. A slot that is already in the
+/// queue keeps its position when it is pushed again.
 #[derive(Debug)]
 pub(super) struct SlotQueue<S: Space> {
     /// The successor of each slot.
@@ -13,7 +13,8 @@ pub(super) struct SlotQueue<S: Space> {
     back: usize,
 }
 
-/// Successor of a slot that is not in the queue. It is the same on targets of 32 bits, as their traces are.
+/// Successor of a slot that is not in the queue. The value is not `usize::MAX`, so that traces are the same
+/// on 32-bit and 64-bit targets.
 const NOT_QUEUED: usize = 0xffff_ffff;
 /// Successor of the last slot, and `front` of an empty queue.
 const END_OF_QUEUE: usize = NOT_QUEUED - 1;
@@ -37,10 +38,11 @@ impl<S: Space> SlotQueue<S> {
     pub(super) fn push(&mut self, at: usize) {
         match self.next.get_mut(at) {
             Some(next) if *next == NOT_QUEUED => *next = END_OF_QUEUE,
-            // Rule 2pc.queue: An entry that joins the queue again keeps its place.
+            // Rule 2pc.queue: A slot that is pushed again keeps its position.
             Some(_) => return,
             None => self.grow(at),
         }
+
         if self.front == END_OF_QUEUE {
             self.front = at;
         } else if let Some(last) = self.next.get_mut(self.back) {
@@ -81,7 +83,9 @@ mod tests {
     quickcheck! {
         /// The model searches the queue before each push. `None` removes the first slot.
         fn slot_queue_matches_a_queue_without_duplicates(steps: Vec<Option<u8>>) -> bool {
-            let (mut queue, mut model) = (SlotQueue::<Fixed<1, 8>>::default(), Vec::new());
+            let mut queue = SlotQueue::<Fixed<1, 8>>::default();
+            let mut model = Vec::new();
+
             steps.into_iter().all(|step| {
                 match step.map(|at| usize::from(at % 8)) {
                     Some(at) => {

@@ -14,12 +14,14 @@ pub enum Record<'a, W> {
     },
     /// Coordinator: decision to commit.
     Committed {
-        /// A restart sends its decision again, unless an `End` follows.
+        /// After a restart the coordinator resends the decision about this transaction, unless an `End`
+        /// follows.
         tx: TxId,
         /// The participants, each with the number of its yes vote.
         participants: Participants<'a, W>,
     },
-    /// Both: the transaction has ended. If a participant votes in it again, that vote is not its first.
+    /// Both roles: the transaction has ended. A participant treats a later `Prepare` for it as a possible
+    /// duplicate.
     End {
         /// A restart does not restore this transaction.
         tx: TxId,
@@ -51,7 +53,7 @@ pub enum Record<'a, W> {
     },
     /// Participant: heuristic decision of an operator.
     HeuristicDecision {
-        /// An earlier record has its yes vote.
+        /// An earlier record holds the yes vote in this transaction.
         tx: TxId,
         /// True for commit, false for abort.
         commit: bool,
@@ -63,7 +65,7 @@ pub enum Record<'a, W> {
         /// Largest such number.
         number: u64,
     },
-    /// Both: these records replace all earlier ones.
+    /// Both roles: these records replace all earlier ones.
     Checkpoint(CheckpointRecords<'a, W>),
 }
 

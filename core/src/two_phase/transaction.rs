@@ -29,20 +29,20 @@ pub struct Transaction<W: Command, S: Space> {
 #[derive(Clone, Debug)]
 pub(super) struct TransactionParticipant<W> {
     pub(super) node: NodeId,
-    /// `None` after a restart: a committed transaction needs it no more.
+    /// `None` after a restart, because a committed transaction no longer needs its write sets.
     pub(super) write_set: Option<W>,
-    /// Number of its yes vote; `ANY` without one.
+    /// Number of the participant's yes vote; `ANY` without one.
     pub(super) prepare_id: PrepareId,
 }
 
 /// Reason why a transaction is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InvalidTransaction {
-    /// It has no participants.
+    /// The transaction has no participants.
     Empty,
     /// Two write sets name this node: merge them.
     DuplicateNode(NodeId),
-    /// It has too many participants.
+    /// The transaction has too many participants.
     TooManyNodes {
         /// Largest number of participants.
         limit: usize,
@@ -77,8 +77,9 @@ impl<W: Command, S: Space> Transaction<W, S> {
     pub fn of(write_sets: impl IntoIterator<Item = (NodeId, W)>) -> Result<Self, InvalidTransaction> {
         let write_sets = write_sets.into_iter();
         let mut participants = S::PeerList::with_capacity(write_sets.size_hint().0);
+
         for (node, write_set) in write_sets {
-            if participants.iter().any(|other: &TransactionParticipant<W>| other.node == node) {
+            if participants.iter().any(|earlier: &TransactionParticipant<W>| earlier.node == node) {
                 return Err(InvalidTransaction::DuplicateNode(node));
             }
             let participant =
@@ -87,6 +88,7 @@ impl<W: Command, S: Space> Transaction<W, S> {
                 .push(participant)
                 .map_err(|_| InvalidTransaction::TooManyNodes { limit: S::PEERS })?;
         }
+
         if participants.is_empty() {
             return Err(InvalidTransaction::Empty);
         }
@@ -101,7 +103,9 @@ impl<W: Command, S: Space> Transaction<W, S> {
 
     /// Replaces each write set by the one that a participant decodes.
     pub(super) fn check_write_sets(&mut self) -> Result<(), EncodingError> {
-        for write_set in self.participants.iter_mut().filter_map(|part| part.write_set.as_mut()) {
+        let write_sets =
+            self.participants.iter_mut().filter_map(|participant| participant.write_set.as_mut());
+        for write_set in write_sets {
             if let Some(copy) = checked_copy(write_set)? {
                 *write_set = copy;
             }
@@ -111,6 +115,8 @@ impl<W: Command, S: Space> Transaction<W, S> {
 
     /// The participants and their write sets.
     pub fn participants(&self) -> impl Iterator<Item = (NodeId, &W)> {
-        self.participants.iter().filter_map(|part| Some((part.node, part.write_set.as_ref()?)))
+        self.participants
+            .iter()
+            .filter_map(|participant| Some((participant.node, participant.write_set.as_ref()?)))
     }
 }

@@ -5,18 +5,18 @@ use crate::{Space, TxId};
 use core::fmt::Debug;
 use core::ops::Range;
 
-/// Up to `S::REQUESTS` entries by transaction.
+/// Hash table of up to `S::REQUESTS` entries, keyed by transaction ID.
 ///
-/// It uses open addressing: the number of a transaction gives its first slot, and probing ends after
-/// `max_probe_len` further slots. A coordinator picks numbers that give each of its transactions a free first
-/// slot, so few slots are ever in use.
+/// The table uses open addressing. The number of a transaction determines its first slot, and probing ends
+/// after `max_probe_len` further slots. A coordinator picks each number so that the first slot is the lowest
+/// free one, so few slots are ever in use.
 #[derive(Debug)]
 pub(super) struct TransactionTable<T: Debug, S: Space> {
     slots: S::RequestSlots<Option<(TxId, T)>>,
     len: usize,
     /// Longest probe of any insert since the table was last empty.
     max_probe_len: usize,
-    /// End of the slots that were in use since then.
+    /// One past the highest slot that has been used since the table was last empty.
     end: usize,
     /// All slots before this one are in use.
     first_free: usize,
@@ -37,15 +37,17 @@ impl<T: Debug, S: Space> TransactionTable<T, S> {
         self.len == S::REQUESTS
     }
 
-    /// Slot of a transaction, mostly its first one.
+    /// Returns the slot of a transaction. The first probe usually finds it.
     #[inline]
     pub(super) fn find(&self, tx: TxId) -> Option<usize> {
-        let (mut at, mut probe_len) = (first_slot(tx, S::REQUESTS), 0);
+        let mut at = first_slot(tx, S::REQUESTS);
+        let mut probe_len = 0;
         while self.get(at).is_none_or(|(id, _)| id != tx) {
             if probe_len == self.max_probe_len {
                 return None;
             }
-            (at, probe_len) = (next_slot(at, S::REQUESTS), probe_len + 1);
+            at = next_slot(at, S::REQUESTS);
+            probe_len += 1;
         }
         Some(at)
     }
@@ -62,13 +64,13 @@ impl<T: Debug, S: Space> TransactionTable<T, S> {
         self.slots.get_mut(at)?.as_mut().map(|(tx, entry)| (*tx, entry))
     }
 
-    /// The entry in this slot, which is in use.
+    /// Returns the entry in this slot. Panics if the slot is free.
     pub(super) fn entry(&self, at: usize) -> (TxId, &T) {
         let Some(entry) = self.get(at) else { unreachable!("the slot is in use") };
         entry
     }
 
-    /// The entry in this slot, which is in use.
+    /// Returns the entry in this slot. Panics if the slot is free.
     pub(super) fn entry_mut(&mut self, at: usize) -> (TxId, &mut T) {
         let Some(entry) = self.get_mut(at) else { unreachable!("the slot is in use") };
         entry
@@ -87,10 +89,14 @@ impl<T: Debug, S: Space> TransactionTable<T, S> {
         if self.is_full() {
             return None;
         }
-        let (mut at, mut probe_len) = (first_slot(tx, S::REQUESTS), 0);
+
+        let mut at = first_slot(tx, S::REQUESTS);
+        let mut probe_len = 0;
         while self.get(at).is_some() {
-            (at, probe_len) = (next_slot(at, S::REQUESTS), probe_len + 1);
+            at = next_slot(at, S::REQUESTS);
+            probe_len += 1;
         }
+
         while self.slots.len() <= at {
             let grown = self.slots.push(None);
             assert!(grown.is_ok(), "the table has a slot for each transaction");
@@ -98,7 +104,9 @@ impl<T: Debug, S: Space> TransactionTable<T, S> {
         if let Some(slot) = self.slots.get_mut(at) {
             *slot = Some((tx, entry));
         }
-        (self.max_probe_len, self.end) = (self.max_probe_len.max(probe_len), self.end.max(at + 1));
+
+        self.max_probe_len = self.max_probe_len.max(probe_len);
+        self.end = self.end.max(at + 1);
         self.len += 1;
         Some(at)
     }
@@ -109,7 +117,8 @@ impl<T: Debug, S: Space> TransactionTable<T, S> {
             self.len -= 1;
             self.first_free = self.first_free.min(at);
             if self.len == 0 {
-                (self.max_probe_len, self.end) = (0, 0);
+                self.max_probe_len = 0;
+                self.end = 0;
             }
         }
     }
@@ -153,6 +162,7 @@ mod tests {
         assert_eq!(slots, [Some(3), Some(0), Some(1), Some(2)]);
         assert_eq!(table.insert(tx(5, 5), 9), None);
         assert_eq!((table.find(tx(3, 3)), table.find(tx(3, 7))), (Some(1), None));
+
         table.remove(0);
         assert_eq!((table.find(tx(4, 0)), table.find(tx(2, 7))), (Some(2), None));
     }

@@ -9,7 +9,8 @@ use crate::space::Window;
 use crate::{Command, NodeId, Space, TxId, TxTimestamp};
 
 impl<W: Command, S: Space> TransactionTable<CoordinatorTransaction<W, S>, S> {
-    /// An active transaction with its slot, and the position of the sender among its participants.
+    /// Returns the slot of an active transaction, the transaction, and the position of the sender among the
+    /// participants. Returns `None` if the sender does not participate.
     fn find_participant(
         &mut self,
         tx: TxId,
@@ -22,8 +23,10 @@ impl<W: Command, S: Space> TransactionTable<CoordinatorTransaction<W, S>, S> {
 }
 
 impl<W: Command, S: Space> Coordinator<W, S> {
-    /// Handles a message about a transaction in which the sender does not participate. If the transaction is
-    /// not active, it has no record and is aborted (presumed abort).
+    /// Handles a message about a transaction that is not active, or in which the sender does not participate.
+    ///
+    /// A transaction that is not active counts as aborted (presumed abort). The sender gets that decision if
+    /// it waits for one, which `prepare_id` indicates.
     #[cold]
     fn on_unknown_transaction(
         &mut self,
@@ -32,45 +35,60 @@ impl<W: Command, S: Space> Coordinator<W, S> {
         latest_timestamp: TxTimestamp,
         prepare_id: Option<PrepareId>,
     ) {
+        let is_ours = tx.coordinator == self.config.id;
         // Rule 2pc.recovery.stranger: A node outside the cluster gets no outcome.
-        let is_ours = tx.coordinator == self.config.id && self.config.nodes.contains(&from);
+        let is_known_node = self.config.nodes.contains(&from);
+        // An active transaction may still commit, so a presumed abort could be wrong.
         // Rule 2pc.recovery.active: A node that does not participate in an active transaction gets no
         // outcome.
-        if !is_ours || self.transactions.find(tx).is_some() {
-            return self.counters.drop_message(&self.config, from);
+        let is_active = self.transactions.find(tx).is_some();
+        if !is_ours || !is_known_node || is_active {
+            self.counters.drop_message(&self.config, from);
+            return;
         }
+
         // Rule 2pc.timestamp: A new transaction is younger than all that its coordinator has seen
         // (wound-wait).
         self.latest_timestamp = self.latest_timestamp.max(latest_timestamp);
+
         // Rule 2pc.presumed-abort: A transaction without a record was aborted (presumed abort).
-        prepare_id.into_iter().for_each(|prepare_id| self.reply(from, tx, false, prepare_id));
+        if let Some(prepare_id) = prepare_id {
+            self.reply(from, tx, false, prepare_id);
+        }
     }
 
     #[inline(always)]
     pub(super) fn on_vote(&mut self, from: NodeId, tx: TxId, vote: Vote, latest_timestamp: TxTimestamp) {
         let Some((at, transaction, participant)) = self.transactions.find_participant(tx, from) else {
-            return self.on_unknown_transaction(from, tx, latest_timestamp, vote.prepare_id());
+            self.on_unknown_transaction(from, tx, latest_timestamp, vote.prepare_id());
+            return;
         };
         self.latest_timestamp = self.latest_timestamp.max(latest_timestamp);
+
         if transaction.phase != Phase::Preparing {
             // The participant repeats its vote because it waits for the decision.
-            let prepare_id = vote.prepare_id().into_iter();
-            return prepare_id.for_each(|id| self.repeat_decision(from, at, participant, id));
+            if let Some(prepare_id) = vote.prepare_id() {
+                self.repeat_decision(from, at, participant, prepare_id);
+            }
+            return;
         }
+
         transaction.on_answer(participant);
         let mut is_abort = vote == Vote::Abort;
-        if let (Vote::Prepared(prepare_id), Some(part)) =
-            (vote, transaction.participants.get_mut(participant))
+        if let Vote::Prepared(prepare_id) = vote
+            && let Some(voter) = transaction.participants.get_mut(participant)
         {
             // A second vote with another number means that the participant has lost the first one.
-            is_abort = part.prepare_id != PrepareId::ANY && part.prepare_id != prepare_id;
-            part.prepare_id = prepare_id;
+            is_abort = voter.prepare_id != PrepareId::ANY && voter.prepare_id != prepare_id;
+            voter.prepare_id = prepare_id;
         }
+
         if is_abort {
             self.abort(at, AbortReason::VotedAbort(from));
             if vote == Vote::Abort {
-                // The participant has aborted already.
-                self.transactions.entry_mut(at).1.pending_sends.remove(participant);
+                // The participant has aborted already, and needs no decision.
+                let (_, transaction) = self.transactions.entry_mut(at);
+                transaction.pending_sends.remove(participant);
             }
         } else if transaction.unanswered.is_empty() {
             self.decide_commit(at);
@@ -86,8 +104,10 @@ impl<W: Command, S: Space> Coordinator<W, S> {
 
     pub(super) fn on_wound(&mut self, from: NodeId, tx: TxId) {
         let Some((at, transaction, _)) = self.transactions.find_participant(tx, from) else {
-            return self.on_unknown_transaction(from, tx, TxTimestamp::default(), None);
+            self.on_unknown_transaction(from, tx, TxTimestamp::default(), None);
+            return;
         };
+
         if transaction.can_abort() {
             self.abort(at, AbortReason::Wounded);
         }
@@ -95,16 +115,21 @@ impl<W: Command, S: Space> Coordinator<W, S> {
 
     /// Repeats the decision for a participant that asks, or votes again.
     fn repeat_decision(&mut self, from: NodeId, at: usize, participant: usize, prepare_id: PrepareId) {
+        // `sent_at` stays as it is. Otherwise a participant that keeps asking would keep postponing the
+        // resend.
         // Rule 2pc.resend: An answer to one participant does not delay the decision for the others.
         let (tx, transaction) = self.transactions.entry_mut(at);
         let counted_id =
-            transaction.participants.get(participant).map_or(PrepareId::ANY, |part| part.prepare_id);
+            transaction.participants.get(participant).map_or(PrepareId::ANY, |voter| voter.prepare_id);
         let is_counted = [PrepareId::ANY, counted_id].contains(&prepare_id);
+
         match transaction.phase {
             Phase::Completing { commit } if is_counted || !commit => {
-                self.reply(from, tx, commit, if commit { counted_id } else { PrepareId::ANY });
+                let decided_id = if commit { counted_id } else { PrepareId::ANY };
+                self.reply(from, tx, commit, decided_id);
             }
-            // A delayed message made the participant vote again. The transaction counts its other vote.
+            // A delayed `Prepare` made the participant vote again. The decision rests on the earlier vote, so
+            // the participant has to abort the later one.
             Phase::Deciding(_) | Phase::Completing { .. } if !is_counted => {
                 self.reply(from, tx, false, prepare_id)
             }
@@ -115,8 +140,10 @@ impl<W: Command, S: Space> Coordinator<W, S> {
     #[inline(always)]
     pub(super) fn on_ack(&mut self, from: NodeId, tx: TxId, is_committed: bool) {
         let Some((at, transaction, participant)) = self.transactions.find_participant(tx, from) else {
-            return self.on_unknown_transaction(from, tx, TxTimestamp::default(), None);
+            self.on_unknown_transaction(from, tx, TxTimestamp::default(), None);
+            return;
         };
+
         match transaction.phase {
             Phase::Preparing if transaction.is_one_phase() && is_committed => self.complete(at, true),
             Phase::Preparing | Phase::Deciding(_) => self.counters.invalid_messages += 1,
@@ -125,6 +152,7 @@ impl<W: Command, S: Space> Coordinator<W, S> {
                     transaction.heuristic_aborts.insert(participant);
                     self.counters.heuristic_mixed += 1;
                 }
+
                 transaction.on_answer(participant);
                 if transaction.unanswered.is_empty() || !is_committed {
                     self.ready.push(at);
@@ -136,30 +164,38 @@ impl<W: Command, S: Space> Coordinator<W, S> {
     /// Repeats unanswered messages, and aborts transactions whose votes are late.
     pub(super) fn on_resend_timer(&mut self) {
         let Config { resend_interval, vote_timeout, .. } = self.config;
+
         self.ended_below = self.next_round * S::REQUESTS as u64;
         for at in self.transactions.slots() {
             let Some((tx, transaction)) = self.transactions.get_mut(at) else { continue };
             self.ended_below = self.ended_below.min(tx.number);
+
             if transaction.sent_at.after(resend_interval) <= self.now {
                 transaction.sent_at = self.now;
                 transaction.pending_sends = transaction.pending_sends.union(transaction.unanswered);
             }
             self.ready.push(at);
-            if transaction.phase == Phase::Preparing && transaction.began_at.after(vote_timeout) <= self.now {
+
+            let is_overdue =
+                transaction.phase == Phase::Preparing && transaction.began_at.after(vote_timeout) <= self.now;
+            if is_overdue {
                 if transaction.can_abort() {
                     self.abort(at, AbortReason::TimedOut);
                 } else {
+                    // The only participant decides, and may have committed already.
                     transaction.report_outcome(Outcome::Unknown);
                 }
             }
         }
-        self.resend_at =
-            (self.transactions.len() > 0).then(|| self.now.after(resend_interval.min(vote_timeout)));
+
+        let has_transactions = self.transactions.len() > 0;
+        self.resend_at = has_transactions.then(|| self.now.after(resend_interval.min(vote_timeout)));
     }
 
     /// Queues a decision. If the queue is full, the participant asks again.
     fn reply(&mut self, to: NodeId, tx: TxId, commit: bool, prepare_id: PrepareId) {
-        if self.replies.push_back((to, MessagePlan::Decision { tx, commit, prepare_id })).is_err() {
+        let queued = self.replies.push_back((to, MessagePlan::Decision { tx, commit, prepare_id }));
+        if queued.is_err() {
             self.counters.dropped_replies += 1;
         }
     }

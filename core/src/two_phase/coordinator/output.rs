@@ -38,17 +38,22 @@ impl<W: Command, S: Space> SplitPoll for Coordinator<W, S> {
             if self.ledger.has_unsaved() {
                 return self.plan_save();
             }
-            // Transactions that keep repeating their messages would starve the replies otherwise.
+
+            // Replies go first. Otherwise transactions that keep repeating their messages would starve them.
             if let Some((to, message)) = self.replies.pop_front() {
                 return Some(Output::Send { to, message });
             }
+
+            // If a crash lost the reservation, the restarted coordinator could give an ID that is in use to a
+            // different transaction.
             // Rule 2pc.id: The reservation of an ID is durable before a transaction uses it.
             if !self.ledger.is_durable(self.reserved_epoch) {
                 return None;
             }
+
             let at = self.ready.front()?;
-            // Rule 2pc.forget.sent: A transaction keeps its turn until its last message is sent, and is
-            // forgotten after that.
+            // Rule 2pc.forget.sent: A transaction stays at the front of the queue until its last message is
+            // sent, and is forgotten only after that.
             if let Some(plan) = self.plan_transaction(at) {
                 return Some(plan);
             }
@@ -70,25 +75,31 @@ impl<W: Command, S: Space> Coordinator<W, S> {
     fn plan_save(&mut self) -> Option<<Self as SplitPoll>::Plan> {
         self.records_since_checkpoint += 1;
         let record = if self.records_since_checkpoint > 4 * S::REQUESTS as u64 {
-            (self.is_reserving, self.records_since_checkpoint) = (false, 1);
+            // The checkpoint covers all records that are waiting.
+            self.is_reserving = false;
+            self.records_since_checkpoint = 1;
             while self.end_records.pop_front().is_some() {}
             while self.unsaved.pop().is_some() {}
             RecordPlan::Checkpoint
         } else if let Some(tx) = self.end_records.pop_front() {
             RecordPlan::End(tx)
-        } else if core::mem::take(&mut self.is_reserving) {
+        } else if self.is_reserving {
+            self.is_reserving = false;
             RecordPlan::NumbersReserved
         } else {
             RecordPlan::Committed(self.unsaved.pop()?)
         };
-        let closes = self.end_records.is_empty() && !self.is_reserving && self.unsaved.is_empty();
-        Some(Output::Save(self.ledger.write(record, closes)))
+
+        let is_last_record = self.end_records.is_empty() && !self.is_reserving && self.unsaved.is_empty();
+        Some(Output::Save(self.ledger.write(record, is_last_record)))
     }
 
-    /// Next output of a transaction.
+    /// Plans the next output of a transaction. Forgets the transaction if it has ended and has no output
+    /// left.
     #[inline(always)]
     fn plan_transaction(&mut self, at: usize) -> Option<<Self as SplitPoll>::Plan> {
         let (tx, transaction) = self.transactions.get_mut(at)?;
+
         if let Some(outcome) = transaction.outcome.take() {
             Some(Output::Event(Event::Ended { tx, timestamp: transaction.timestamp, outcome }))
         } else if let Some(participant) = transaction.pending_sends.next_wrapping(0) {
@@ -108,6 +119,8 @@ impl<W: Command, S: Space> Coordinator<W, S> {
             let participant = transaction.participants.get(participant)?.node;
             Some(Output::Event(Event::HeuristicMixed { tx, participant }))
         } else {
+            // If a commit were forgotten earlier, a participant that missed it would ask later and get a
+            // presumed abort.
             // Rule 2pc.forget: The coordinator forgets a transaction after all participants confirm its
             // outcome.
             if transaction.has_ended() {
@@ -121,10 +134,11 @@ impl<W: Command, S: Space> Coordinator<W, S> {
         let (tx, transaction) = self.transactions.entry(at);
         let is_recorded = transaction.is_recorded();
         self.transactions.remove(at);
+
         if is_recorded {
             let fits = self.end_records.push_back(tx).is_ok();
             assert!(fits, "the list of end records is saved before it is full");
-            // A full list is written by itself.
+            // End records usually wait for another record. A full list cannot wait.
             if self.end_records.len() == S::REQUESTS {
                 self.ledger.stage();
             }

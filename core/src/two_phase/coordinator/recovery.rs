@@ -11,7 +11,7 @@ use crate::space::List;
 use crate::{Command, Instant, RestoreError, Space, TxId, TxTimestamp};
 
 impl<W: Command, S: Space> Coordinator<W, S> {
-    /// A coordinator before the replay of its records.
+    /// Creates a coordinator that has not replayed its records yet.
     pub(in crate::two_phase) fn unrestored(config: Config<S>, now: Instant) -> Self {
         let ledger = Ledger::new(0);
         Self {
@@ -38,11 +38,14 @@ impl<W: Command, S: Space> Coordinator<W, S> {
     /// Applies the next record.
     pub(in crate::two_phase) fn replay(&mut self, record: Record<'_, W>) -> Result<(), RestoreError> {
         self.records_since_checkpoint += 1;
+
         match record {
             Record::NumbersReserved { below } => self.reserved_below = self.reserved_below.max(below),
             Record::Committed { tx, participants } => return self.replay_committed(tx, &participants),
             Record::End { tx } => {
-                self.transactions.find(tx).into_iter().for_each(|at| self.transactions.remove(at));
+                if let Some(at) = self.transactions.find(tx) {
+                    self.transactions.remove(at);
+                }
             }
             Record::Checkpoint(records) => {
                 self.transactions = TransactionTable::default();
@@ -68,24 +71,33 @@ impl<W: Command, S: Space> Coordinator<W, S> {
                 "the records belong to another coordinator: check the node ID",
             ));
         }
-        let (mut parts, mut fits) = (S::PeerList::default(), true);
+
+        let mut restored = S::PeerList::default();
+        let mut fits = true;
         participants.for_each(|node, prepare_id| {
-            fits &= parts.push(TransactionParticipant { node, write_set: None, prepare_id }).is_ok();
+            let pushed = restored.push(TransactionParticipant { node, write_set: None, prepare_id });
+            fits &= pushed.is_ok();
         });
+
         let phase = Phase::Completing { commit: true };
-        let mut transaction = CoordinatorTransaction::new(phase, TxTimestamp::default(), parts, self.now);
+        let mut transaction = CoordinatorTransaction::new(phase, TxTimestamp::default(), restored, self.now);
         // Rule 2pc.recovery.read-only: A restarted coordinator does not wait for participants that only read.
         transaction.unanswered = transaction.writers();
         transaction.is_reported = true;
         if self.transactions.find(tx).is_none() {
-            fits &= self.transactions.insert(tx, transaction).is_some();
+            let slot = self.transactions.insert(tx, transaction);
+            fits &= slot.is_some();
         }
-        fits.then_some(()).ok_or(RestoreError::InvalidSettings(
-            "the records have more transactions or participants than the settings allow",
-        ))
+
+        if !fits {
+            return Err(RestoreError::InvalidSettings(
+                "the records have more transactions or participants than the settings allow",
+            ));
+        }
+        Ok(())
     }
 
-    /// Starts a new incarnation after the replay. It sends the restored decisions again.
+    /// Starts a new incarnation after the replay, and schedules the restored decisions to be sent again.
     pub(in crate::two_phase) fn start_incarnation(&mut self, seed: u64) -> Result<(), RestoreError> {
         self.config.check()?;
         if self.reserved_below > u64::MAX / 2 {
@@ -96,13 +108,18 @@ impl<W: Command, S: Space> Coordinator<W, S> {
                 "a decision about a transaction number that is not reserved",
             ));
         }
+
         let stored_counts = [self.reserved_below, self.records_since_checkpoint];
         self.ledger = Ledger::new(self.config.incarnation(seed, stored_counts, self.now));
+
         // Numbers begin at 1: a participant without history counts all numbers up to 0 as applied.
         self.next_round = self.reserved_below.div_ceil(S::REQUESTS as u64).max(1);
         let numbers = self.transactions.iter().map(|(tx, _)| tx.number);
         self.ended_below = numbers.min().unwrap_or(self.reserved_below);
-        self.transactions.slots().for_each(|at| self.ready.push(at));
+
+        for at in self.transactions.slots() {
+            self.ready.push(at);
+        }
         self.resend_at = (self.transactions.len() > 0).then_some(self.now);
         Ok(())
     }
