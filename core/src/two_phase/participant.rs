@@ -19,23 +19,29 @@ use crate::{
 
 /// Participant in transactions of this and other nodes: up to `S::REQUESTS` at a time.
 ///
-/// The application gets [`Event::Prepare`] and votes. It then gets [`Event::Decision`], applies it, and
-/// acknowledges it. After a crash the decision may come again. The application recognises the transaction by
-/// its ID and applies it once.
+/// The application gets [`Event::Prepare`] and votes. It then gets [`Event::Decision`], applies the decision,
+/// and acknowledges it. After a crash the decision may come again, so the application has to recognise the
+/// transaction by its ID and apply it only once.
 ///
 /// ```
 /// use quorate::two_phase::participant::{Event, Participant, Request};
 /// use quorate::two_phase::{Config, Message, Participants};
 /// use quorate::{TxTimestamp, Batch, Input, Instant, Machine, NodeId, Output, TxId, space::Fixed};
 ///
-/// let (now, nodes) = (Instant::default(), [1, 2].map(NodeId::new));
+/// let now = Instant::default();
+/// let nodes = [1, 2].map(NodeId::new);
 /// let mut participant = Participant::<u32, Fixed<2, 8>>::new(Config::new(nodes[1], &nodes), 7, now)?;
 /// assert!(matches!(participant.poll(), Some(Output::Event(Event::Recovered))));
 ///
-/// let (tx, participants) = (TxId { coordinator: nodes[0], number: 8 }, Participants::of(&nodes));
-/// let (timestamp, write_set) = (TxTimestamp::new(1), Batch::from_slice(&[42]));
-/// let (ended_below, is_one_phase) = (8, false);
-/// let message = Message::Prepare { tx, ended_below, is_one_phase, timestamp, participants, write_set };
+/// let tx = TxId { coordinator: nodes[0], number: 8 };
+/// let message = Message::Prepare {
+///     tx,
+///     ended_below: 8,
+///     is_one_phase: false,
+///     timestamp: TxTimestamp::new(1),
+///     participants: Participants::of(&nodes),
+///     write_set: Batch::from_slice(&[42]),
+/// };
 /// participant.handle(now, Input::Message { from: nodes[0], message });
 /// assert!(matches!(participant.poll(), Some(Output::Event(Event::Prepare { write_set: 42, .. }))));
 ///
@@ -65,14 +71,14 @@ pub struct Participant<W: Command, S: Space> {
     recent_decisions: S::Requests<(TxId, bool)>,
     /// Number of transactions whose outcome is retained. Each keeps its slot.
     retained_count: usize,
-    /// Number of events that the recovery still needs: one for each restored transaction, then
+    /// Number of events left until recovery ends: one for each restored transaction, then
     /// [`Event::Recovered`].
     recovery_events: usize,
     /// Transactions that may have output.
     ready: SlotQueue<S>,
     /// Transactions whose record is not written.
     unsaved: SlotQueue<S>,
-    /// Messages that wait for no record.
+    /// Queued messages that do not depend on a record.
     replies: S::Requests<(NodeId, Message<'static, W>)>,
     records_since_checkpoint: u64,
     /// Time to repeat unanswered messages.
@@ -91,20 +97,21 @@ struct ParticipantTransaction<W> {
     /// Participants, as positions in `config.nodes`.
     participants: NodeSet,
     write_set: Option<W>,
-    /// True if the outcome is kept until the coordinator has confirmed it: another node may rely on it.
+    /// True if the outcome is kept until the coordinator confirms it, because another node may rely on that
+    /// outcome.
     is_retained: bool,
-    /// True if an older transaction waits for its locks.
+    /// True if an older transaction waits for the locks of this one.
     is_wounded: bool,
     began_at: Instant,
     /// Time of the last message to the coordinator.
     sent_at: Instant,
-    /// Epoch of its last urgent record.
+    /// Epoch of the last record that has to be durable before the transaction's next output.
     epoch: Epoch,
-    /// True if the application gets an event next. The state says which.
+    /// True if an event for the application is due. `state` determines which event.
     owes_event: bool,
-    /// True if the coordinator gets the vote or the acknowledgement next.
+    /// True if a vote or an acknowledgement for the coordinator is due.
     owes_reply: bool,
-    /// Nodes that get a message next.
+    /// Nodes for which a `DecisionRequest` or a `Decision` is due.
     pending_sends: NodeSet,
 }
 
@@ -115,20 +122,21 @@ enum ParticipantState {
     /// The application prepares the write set and votes. The only participant also decides (one-phase
     /// commit).
     Preparing { is_one_phase: bool },
-    /// It voted yes or read-only, and is in doubt until the decision. A reader keeps its locks too, because
-    /// other participants may still be locking.
+    /// The participant voted yes or read-only, and is in doubt until the decision. A reader keeps its locks
+    /// too, because other participants may still be acquiring theirs.
     Prepared,
     /// The decision is to commit, and the application applies it.
     Committing,
-    /// An operator has decided, and the application applies it. If the coordinator's decision contradicts it
-    /// (`is_mixed`), the application learns that before the transaction ends.
+    /// An operator has decided, and the application applies that decision. `is_mixed` is true if the
+    /// coordinator decided otherwise. The application is notified of the contradiction before the transaction
+    /// ends.
     HeuristicDecision { commit: bool, is_applied: bool, is_mixed: bool },
     /// The application has applied the outcome, and the coordinator gets an acknowledgement.
     Finished { commit: bool },
-    /// Aborted, or read-only and decided. If it is retained, it voted no at the request of another
-    /// participant.
+    /// The transaction is aborted, or it was read-only and is decided. If the outcome is retained, this node
+    /// voted no because another participant asked for the decision.
     Aborted,
-    /// The only participant has read only, and the coordinator gets its vote.
+    /// This node is the only participant and has only read. Its vote goes to the coordinator next.
     ReadOnly,
 }
 
@@ -145,7 +153,8 @@ struct CoordinatorProgress {
     ended_below: u64,
     /// Some transactions up to this number have been applied here and forgotten.
     applied_through: u64,
-    /// The application may still vote in some transactions up to this number, which are aborted here.
+    /// Some transactions up to this number were aborted here while the application's vote may still have been
+    /// on its way.
     aborted_through: u64,
 }
 
@@ -160,18 +169,22 @@ pub enum Request {
     VoteAbort(TxId),
     /// Confirms that a commit is applied and durable in the application.
     ///
-    /// It also answers [`Event::Prepare`] for a transaction that the application has applied before. After
-    /// [`Event::Recovered`] the application confirms every transaction that it remembers, because a crash may
-    /// have come before the record of this machine. It may forget a transaction when it has confirmed it in
-    /// this incarnation and [`transactions`](Participant::transactions) does not list it any more. Only a
-    /// heuristic commit of a [possible duplicate](InDoubt::may_be_duplicate) can then apply it again.
+    /// This request also answers [`Event::Prepare`] for a transaction that the application has applied
+    /// before.
+    ///
+    /// After [`Event::Recovered`], the application confirms every transaction that it remembers, because the
+    /// node may have crashed before the participant wrote its record. The application may forget a
+    /// transaction once it has confirmed it in this incarnation and
+    /// [`transactions`](Participant::transactions) no longer lists it. After that, only a heuristic commit of
+    /// a [possible duplicate](InDoubt::may_be_duplicate) can apply the transaction again.
     Acknowledge(TxId),
     /// Reports that an older transaction waits for the locks of this one.
     Wound(TxId),
-    /// Heuristic decision about a transaction in doubt, when no node that knows the decision is reachable. If
-    /// the coordinator decided otherwise, [`Event::HeuristicMixed`] reports it.
+    /// Makes a heuristic decision about a transaction in doubt. Use this only if no node that knows the
+    /// decision is reachable. If the coordinator decided otherwise, [`Event::HeuristicMixed`] reports the
+    /// contradiction.
     DecideHeuristically {
-        /// As [`Participant::in_doubt`] lists it.
+        /// A transaction that [`Participant::in_doubt`] lists.
         tx: TxId,
         /// True for commit, false for abort.
         commit: bool,
@@ -239,7 +252,7 @@ pub enum Event<'a, W> {
     },
 }
 
-/// Transaction in doubt: voted, without a decision.
+/// Transaction in which the participant has voted, but has not learned the decision.
 #[derive(Clone, Copy, Debug)]
 pub struct InDoubt<'a, W> {
     /// Names the transaction in a heuristic decision.
@@ -278,7 +291,9 @@ impl<W: Command, S: Space> Participant<W, S> {
                 | ParticipantState::Aborted
                 | ParticipantState::ReadOnly => return None,
             };
-            let (timestamp, may_be_duplicate) = (transaction.timestamp, !transaction.is_first);
+
+            let timestamp = transaction.timestamp;
+            let may_be_duplicate = !transaction.is_first;
             let write_set = transaction.write_set.as_ref()?;
             Some(InDoubt { tx, timestamp, write_set, heuristic_commit, may_be_duplicate })
         })
@@ -294,15 +309,17 @@ impl<W: Command, S: Space> Participant<W, S> {
         Counters { foreign_receipts: self.ledger.foreign(), ..self.counters }
     }
 
-    /// Runs after each call from outside. `handle` is on the hot path, so release builds check on each timer
-    /// only.
+    /// Debug builds run this after each call from outside. Release builds run it only when the resend timer
+    /// fires, because `handle` is on the hot path.
     fn assert_invariants(&self) {
         assert!(
             self.transactions.len() == 0 || self.resend_at.is_some(),
             "an active transaction has a timer"
         );
+
         let retained = self.transactions.iter().filter(|(_, transaction)| transaction.is_retained);
         assert!(self.retained_count == retained.count(), "retained outcomes are counted");
+
         for (_, transaction) in self.transactions.iter() {
             assert!(
                 !transaction.owes_event || transaction.write_set.is_some(),
@@ -334,13 +351,15 @@ impl<W: Command, S: Space> Machine for Participant<W, S> {
     #[inline(always)]
     fn handle(&mut self, now: Instant, input: Input<Message<'_, W>>) {
         self.now = self.now.max(now);
+
         match input {
-            // Peers repeat their messages. Until recovery ends, the application has not locked all keys of
-            // prepared transactions.
+            // Until recovery ends, the application has not locked all keys of the prepared transactions, and
+            // a new transaction could take them. Dropping the message is safe because peers resend.
             Input::Message { .. } if self.recovery_events > 1 => {}
             Input::Message { from, message } => self.on_message(from, message),
             Input::Saved(receipt) => {
-                if self.ledger.accept(receipt) {
+                let has_advanced = self.ledger.accept(receipt);
+                if has_advanced {
                     self.on_saved();
                 }
             }
@@ -351,6 +370,7 @@ impl<W: Command, S: Space> Machine for Participant<W, S> {
                 }
             }
         }
+
         if cfg!(debug_assertions) {
             self.assert_invariants();
         }

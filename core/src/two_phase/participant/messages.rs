@@ -5,12 +5,21 @@ use super::super::message::{Message, Participants, PrepareId};
 use super::{CoordinatorProgress, Participant, ParticipantState, ParticipantTransaction};
 use crate::{Batch, Command, NodeId, Space, TxId, TxTimestamp};
 
+/// The fields of [`Message::Prepare`] that borrow nothing.
+struct PrepareHeader {
+    tx: TxId,
+    ended_below: u64,
+    is_one_phase: bool,
+    timestamp: TxTimestamp,
+}
+
 impl<W: Command, S: Space> Participant<W, S> {
     #[inline(always)]
     pub(super) fn on_message(&mut self, from: NodeId, message: Message<'_, W>) {
         match message {
             Message::Prepare { tx, ended_below, is_one_phase, timestamp, participants, write_set } => {
-                self.on_prepare(from, (tx, ended_below, is_one_phase, timestamp), &participants, write_set);
+                let header = PrepareHeader { tx, ended_below, is_one_phase, timestamp };
+                self.on_prepare(from, header, &participants, write_set);
             }
             Message::Decision { tx, commit, prepare_id } => self.on_decision(from, tx, commit, prepare_id),
             Message::DecisionRequest { tx, prepare_id } => self.on_decision_request(from, tx, prepare_id),
@@ -23,14 +32,17 @@ impl<W: Command, S: Space> Participant<W, S> {
     fn on_prepare(
         &mut self,
         from: NodeId,
-        (tx, ended_below, is_one_phase, timestamp): (TxId, u64, bool, TxTimestamp),
+        header: PrepareHeader,
         participants: &Participants<'_, W>,
         write_set: Batch<'_, W>,
     ) {
+        let PrepareHeader { tx, ended_below, is_one_phase, timestamp } = header;
         let coordinator = self.config.peer_index(from).filter(|_| from == tx.coordinator);
-        let (Some(coordinator), Some(write_set)) = (coordinator, write_set.first()) else {
-            return self.counters.drop_message(&self.config, from);
+        let Some((coordinator, write_set)) = coordinator.zip(write_set.first()) else {
+            self.counters.drop_message(&self.config, from);
+            return;
         };
+
         self.latest_timestamp = self.latest_timestamp.max(timestamp);
         let Some(progress) = self.coordinator_progress.get_mut(coordinator) else { return };
         progress.ended_below = progress.ended_below.max(ended_below);
@@ -38,22 +50,31 @@ impl<W: Command, S: Space> Participant<W, S> {
             self.counters.stale_messages += 1;
             return;
         }
+
         if let Some((at, transaction)) = self.transactions.find_mut(tx) {
             // The coordinator may not have received the reply.
             transaction.owes_reply = transaction.has_voted();
             self.ready.push(at);
             return;
         }
+
         let CoordinatorProgress { applied_through, aborted_through, .. } = *progress;
+        // The application may still be working on a transaction that was aborted here. If a delayed `Prepare`
+        // started that transaction again, the vote on the first copy would count for the second.
+        // `aborted_through` covers other transactions too. A no vote in a one-phase commit is final, so in
+        // that case the transaction itself must be known to have aborted.
         // Rule 2pc.late-vote: A vote that is on its way to an aborted transaction does not count for a late
-        // copy of its prepare message. The only participant refuses no other transaction, since its no is
-        // final.
-        if tx.number <= aborted_through && (!is_one_phase || self.recent_decision(tx) == Some(false)) {
+        // copy of its prepare message.
+        let may_be_aborted =
+            tx.number <= aborted_through && (!is_one_phase || self.recent_decision(tx) == Some(false));
+        if may_be_aborted {
             self.counters.stale_messages += 1;
-            return self.vote_abort(tx);
+            self.vote_abort(tx);
+            return;
         }
+
         let transaction = ParticipantTransaction {
-            // Rule 2pc.repeat: A transaction that was finished before is not taken for a new one.
+            // Rule 2pc.repeat: A transaction that may have finished before is not mistaken for a new one.
             is_first: tx.number > applied_through,
             timestamp,
             participants: participants.node_set_in(&self.config.nodes),
@@ -62,11 +83,14 @@ impl<W: Command, S: Space> Participant<W, S> {
             ..self.new_transaction(ParticipantState::Preparing { is_one_phase })
         };
         if let Some(at) = self.transactions.insert(tx, transaction) {
-            return self.activate(at);
+            self.activate(at);
+            return;
         }
+
+        // The table is full. Ended transactions free their slots once their records are written.
         self.flush_ended();
-        // Rule 2pc.one-phase.full: The only participant does not vote no for lack of room, since that is
-        // final.
+        // Rule 2pc.one-phase.full: The only participant does not vote no because its table is full, since
+        // that vote is final.
         if is_one_phase {
             self.counters.dropped_replies += 1;
         } else {
@@ -85,23 +109,33 @@ impl<W: Command, S: Space> Participant<W, S> {
             }
             return;
         };
+
         let is_participant = |peer| transaction.is_first && transaction.participants.contains(peer);
         // Rule 2pc.decision.sender: A decision counts only if the coordinator or a participant sends it.
         if from != tx.coordinator && !self.config.peer_index(from).is_some_and(is_participant) {
-            return self.counters.drop_message(&self.config, from);
+            self.counters.drop_message(&self.config, from);
+            return;
         }
-        let is_about_all = !commit && prepare_id == PrepareId::ANY;
+
+        let aborts_all_votes = !commit && prepare_id == PrepareId::ANY;
         let is_reader = transaction.prepare_id == PrepareId::ANY;
+        // A delayed `Prepare` can cause a second vote in a transaction that is applied and forgotten. A
+        // commit of the first vote must not apply the write set again.
         // Rule 2pc.decision.vote: A decision applies only to the vote that it names.
-        let is_current = transaction.prepare_id == prepare_id || is_reader || is_about_all;
+        let is_current = transaction.prepare_id == prepare_id || is_reader || aborts_all_votes;
+
         match transaction.state {
             ParticipantState::Prepared if is_current => {
-                // Only a participant that writes has something to commit.
-                let has_commit = commit && !is_reader;
                 if transaction.is_first {
                     self.remember_decision(tx, commit);
                 }
-                if has_commit { self.commit(at) } else { self.release(at) }
+
+                // Only a participant that writes has something to commit.
+                if commit && !is_reader {
+                    self.commit(at);
+                } else {
+                    self.release(at);
+                }
             }
             ParticipantState::HeuristicDecision { commit: heuristic_commit, is_applied, is_mixed }
                 if is_current =>
@@ -110,16 +144,24 @@ impl<W: Command, S: Space> Participant<W, S> {
                 if !is_applied || transaction.owes_event {
                     return;
                 }
-                if heuristic_commit == commit || is_mixed && !commit {
-                    return self.finish(at, ParticipantState::Finished { commit: heuristic_commit });
+
+                // The coordinator needs no acknowledgement of an abort. So a heuristic commit that
+                // contradicts an abort is settled once the contradiction has been reported.
+                let is_settled = heuristic_commit == commit || (is_mixed && !commit);
+                if is_settled {
+                    self.finish(at, ParticipantState::Finished { commit: heuristic_commit });
+                    return;
                 }
+
+                // Rule 2pc.heuristic.kept: A participant keeps a heuristic abort until the coordinator has
+                // forgotten the transaction, since an acknowledgement may be lost.
                 if is_mixed {
-                    // Rule 2pc.heuristic.kept: A participant keeps a heuristic abort until the coordinator
-                    // has forgotten the transaction, since an acknowledgement may be lost.
-                    return self.reply(tx.coordinator, Message::Ack { tx, commit: false });
+                    self.reply(tx.coordinator, Message::Ack { tx, commit: false });
+                    return;
                 }
-                // The event is sent before a record ends the transaction. The coordinator repeats its
-                // decision.
+
+                // The application has to learn of the contradiction before a record ends the transaction. The
+                // coordinator repeats its decision, and the transaction continues from there.
                 transaction.state = ParticipantState::HeuristicDecision {
                     commit: heuristic_commit,
                     is_applied,
@@ -138,7 +180,7 @@ impl<W: Command, S: Space> Participant<W, S> {
                 self.reply(tx.coordinator, Message::Ack { tx, commit: true });
             }
             ParticipantState::Preparing { .. } => self.release(at),
-            // Rule 2pc.kept: A participant forgets an outcome that it keeps once the coordinator confirms it.
+            // Rule 2pc.kept: A participant forgets a retained outcome once the coordinator confirms it.
             ParticipantState::Finished { .. } | ParticipantState::Aborted
                 if !commit && transaction.is_retained =>
             {
@@ -158,41 +200,53 @@ impl<W: Command, S: Space> Participant<W, S> {
         }
     }
 
-    /// Handles a participant in doubt that asks for the decision.
+    /// Answers another participant that is in doubt and asks for the decision (cooperative termination).
     fn on_decision_request(&mut self, from: NodeId, tx: TxId, prepare_id: PrepareId) {
-        // A no vote for a coordinator outside the cluster would reach nobody, and its outcome would stay for
-        // ever.
+        // The coordinator has to be in the cluster too. Otherwise a no vote would reach nobody, and its
+        // outcome would be retained for ever.
         let coordinator = self.config.peer_index(tx.coordinator);
         let Some(peer) = self.config.peer_index(from).filter(|_| coordinator.is_some()) else {
-            return self.counters.drop_message(&self.config, from);
+            self.counters.drop_message(&self.config, from);
+            return;
         };
+
         if let Some(commit) = self.recent_decision(tx) {
-            return self.reply(from, Message::Decision { tx, commit, prepare_id });
+            self.reply(from, Message::Decision { tx, commit, prepare_id });
+            return;
         }
+
         if self.transactions.find(tx).is_none() {
             // `Prepare` was lost, got a no vote, or came before a crash. This node has not voted yes, unless
             // it may have applied the transaction and forgotten it.
-            if tx.number <= self.progress(tx.coordinator).applied_through || !self.can_retain() {
+            let may_be_applied = tx.number <= self.progress(tx.coordinator).applied_through;
+            if may_be_applied || !self.can_retain() {
                 return;
             }
+
             let mut transaction = self.new_transaction(ParticipantState::Preparing { is_one_phase: false });
             transaction.participants.insert(peer);
             // If the table is full, the peer asks again.
             let Some(at) = self.transactions.insert(tx, transaction) else { return };
             self.activate(at);
         }
+
         let can_retain = self.can_retain();
         let Some((at, transaction)) = self.transactions.find_mut(tx) else { return };
         let has_refused = transaction.state == ParticipantState::Aborted && transaction.is_retained;
-        // Any node may learn of a no vote: it harms nobody, and its record does not list the participants.
+        // Any node may learn of a no vote. That is harmless, and the record of the vote does not list the
+        // participants.
         // Rule 2pc.recovery.participant: Only another participant may ask a participant for the outcome.
         if !has_refused && !transaction.participants.contains(peer) {
-            return self.counters.drop_message(&self.config, from);
+            self.counters.drop_message(&self.config, from);
+            return;
         }
+        // If this is a second copy of the transaction, the first copy may have committed. A no vote would
+        // then make the peer abort a committed transaction.
         // Rule 2pc.refuse.first: A participant votes no for a peer only in a transaction that is new to it.
         if !transaction.is_first {
             return;
         }
+
         if matches!(transaction.state, ParticipantState::Preparing { .. }) && can_retain {
             // This node has not voted. A no vote now aborts the transaction for everyone.
             transaction.abort();
@@ -206,10 +260,11 @@ impl<W: Command, S: Space> Participant<W, S> {
         }
     }
 
-    /// Asks for missing decisions, and forgets retained outcomes that the coordinator needs no more.
+    /// Asks for missing decisions, and forgets retained outcomes that the coordinator no longer needs.
     pub(super) fn on_resend_timer(&mut self) {
         let Config { id, resend_interval, vote_timeout, .. } = self.config;
-        let me = self.config.peer_index(id);
+        let own_index = self.config.peer_index(id);
+
         for at in self.transactions.slots() {
             let Some((tx, transaction)) = self.transactions.get(at) else { continue };
             if !transaction.awaits_coordinator() {
@@ -219,29 +274,36 @@ impl<W: Command, S: Space> Participant<W, S> {
                 self.forget_retained(at);
                 continue;
             }
+
             let (_, transaction) = self.transactions.entry_mut(at);
             if transaction.sent_at.after(resend_interval) > self.now {
                 continue;
             }
             transaction.sent_at = self.now;
-            // Asks the coordinator first, and the other participants after its vote timeout. A participant
-            // that has not voted may answer with a no, which would abort a transaction that still has time.
-            let is_too_long = transaction.began_at.after(vote_timeout) <= self.now;
+
+            // A participant that has not voted may answer with a no. Asking it early would therefore abort a
+            // transaction that still has time.
             // Rule 2pc.recovery.timeout: Participants ask each other for the outcome only after the
             // coordinator's vote timeout.
-            if transaction.state.is_in_doubt() && is_too_long && transaction.is_first {
+            let is_overdue = transaction.began_at.after(vote_timeout) <= self.now;
+            if transaction.state.is_in_doubt() && is_overdue && transaction.is_first {
                 transaction.pending_sends = transaction.participants;
-                me.into_iter().for_each(|me| transaction.pending_sends.remove(me));
+                if let Some(own_index) = own_index {
+                    transaction.pending_sends.remove(own_index);
+                }
             }
-            let coordinator = self.config.peer_index(tx.coordinator);
-            coordinator.into_iter().for_each(|peer| transaction.pending_sends.insert(peer));
+            if let Some(coordinator) = self.config.peer_index(tx.coordinator) {
+                transaction.pending_sends.insert(coordinator);
+            }
+
             let is_wounded = transaction.is_wounded;
             self.ready.push(at);
             if is_wounded {
                 self.reply(tx.coordinator, Message::Wound { tx });
             }
         }
-        // The records of ended transactions may have found no other record to be written with.
+
+        // End records wait for another record to be written with, and there may have been none.
         self.flush_ended();
         self.resend_at = (self.transactions.len() > 0).then(|| self.now.after(resend_interval));
     }

@@ -22,14 +22,17 @@ impl<W: Command, S: Space> SplitPoll for Participant<W, S> {
         if self.ledger.has_unsaved() {
             return self.plan_save();
         }
+
         if self.recovery_events == 1 {
             self.recovery_events = 0;
             return Some(Output::Event(None));
         }
-        // Transactions that keep repeating their messages would starve the replies otherwise.
+
+        // Replies go first. Otherwise transactions that keep repeating their messages would starve them.
         if let Some((to, message)) = self.replies.pop_front() {
             return Some(Output::Send { to, message });
         }
+
         while let Some(at) = self.ready.pop() {
             if let Some(plan) = self.plan_transaction(at) {
                 return Some(plan);
@@ -61,39 +64,54 @@ impl<W: Command, S: Space> Participant<W, S> {
         let at = self.next_unsaved();
         assert!(at.is_some(), "a staged record is in the queue");
         let mut record = RecordPlan::Transaction(at?);
+
         if self.records_since_checkpoint > 8 * S::REQUESTS as u64 {
-            (record, self.records_since_checkpoint) = (RecordPlan::Checkpoint, 1);
+            // The checkpoint covers all records that are waiting.
+            record = RecordPlan::Checkpoint;
+            self.records_since_checkpoint = 1;
             while self.next_unsaved().is_some() {}
         }
+
         Some(Output::Save(self.ledger.write(record, self.unsaved.is_empty())))
     }
 
     /// Takes the next transaction to save.
     fn next_unsaved(&mut self) -> Option<usize> {
         let at = self.unsaved.pop()?;
-        if self.transactions.entry(at).1.has_ended() {
-            // Forgets it when its turn comes.
+        let (_, transaction) = self.transactions.entry(at);
+        if transaction.has_ended() {
+            // `plan_transaction` frees the slot.
             self.ready.push(at);
         }
         Some(at)
     }
 
-    /// Next output of a transaction. Without output it may be forgotten.
+    /// Plans the next output of a transaction. Frees the slot if the transaction has ended and its record is
+    /// written.
     #[inline(always)]
     fn plan_transaction(&mut self, at: usize) -> Option<<Self as SplitPoll>::Plan> {
         let (tx, transaction) = self.transactions.get_mut(at)?;
+
+        // A yes vote is a promise to commit. If a crash lost its record, the coordinator could commit a
+        // transaction that this participant no longer knows.
         // Rule 2pc.vote.durable: A participant votes yes only after its vote is durable.
         // Rule 2pc.heuristic.durable: A heuristic decision is durable before it is reported.
         if !self.ledger.is_durable(transaction.epoch) {
-            // Only the vote waits for the record of a single reader. Its locks are released at once.
-            let is_released = transaction.state == ParticipantState::ReadOnly;
-            let has_event = is_released && core::mem::take(&mut transaction.owes_event);
-            return has_event.then_some(Output::Event(Some(at)));
+            // If the only participant has only read, just the vote waits for the record. The event that
+            // releases the locks does not.
+            if transaction.state == ParticipantState::ReadOnly && transaction.owes_event {
+                transaction.owes_event = false;
+                return Some(Output::Event(Some(at)));
+            }
+            return None;
         }
-        let plan = if core::mem::take(&mut transaction.owes_event) {
+
+        let plan = if transaction.owes_event {
+            transaction.owes_event = false;
             self.recovery_events = self.recovery_events.saturating_sub(1);
             Output::Event(Some(at))
-        } else if core::mem::take(&mut transaction.owes_reply) {
+        } else if transaction.owes_reply {
+            transaction.owes_reply = false;
             transaction.sent_at = self.now;
             let message = transaction.vote_or_ack(tx, self.latest_timestamp)?;
             Output::Send { to: tx.coordinator, message }
@@ -113,6 +131,7 @@ impl<W: Command, S: Space> Participant<W, S> {
             }
             return None;
         };
+
         // Rule 2pc.finished.reported: A transaction is forgotten after the application gets its outcome.
         if transaction.has_output() || transaction.has_ended() {
             self.ready.push(at);
@@ -120,13 +139,14 @@ impl<W: Command, S: Space> Participant<W, S> {
         Some(plan)
     }
 
-    /// Event in the current state of a transaction.
+    /// Builds the event for the current state of a transaction.
     fn build_event(&self, at: usize) -> Event<'_, W> {
         let (tx, transaction) = self.transactions.entry(at);
         let timestamp = transaction.timestamp;
         let Some(write_set) = &transaction.write_set else {
             unreachable!("a transaction with an event has a write set")
         };
+
         match transaction.state {
             ParticipantState::Preparing { .. } => Event::Prepare { tx, timestamp, write_set },
             ParticipantState::Prepared => Event::ReacquireLocks { tx, timestamp, write_set },
@@ -143,7 +163,7 @@ impl<W: Command, S: Space> Participant<W, S> {
         }
     }
 
-    /// Record of the current state of a transaction.
+    /// Builds the record for the current state of a transaction.
     pub(super) fn record_of<'p>(
         &'p self,
         tx: TxId,
@@ -182,7 +202,7 @@ impl<W: Command, S: Space> Participant<W, S> {
 }
 
 impl<W> ParticipantTransaction<W> {
-    /// Vote or acknowledgement in the current state.
+    /// Builds the vote or acknowledgement for the current state, if there is one.
     fn vote_or_ack(&self, tx: TxId, latest_timestamp: TxTimestamp) -> Option<Message<'static, W>> {
         let vote = match self.state {
             ParticipantState::ReadOnly => Vote::ReadOnly,
@@ -204,10 +224,10 @@ impl<W> ParticipantTransaction<W> {
 
     /// Returns true if the transaction can be forgotten when its record is written.
     pub(super) const fn has_ended(&self) -> bool {
-        matches!(
+        let is_final = matches!(
             self.state,
             ParticipantState::Finished { .. } | ParticipantState::Aborted | ParticipantState::ReadOnly
-        ) && !self.is_retained
-            && !self.has_output()
+        );
+        is_final && !self.is_retained && !self.has_output()
     }
 }

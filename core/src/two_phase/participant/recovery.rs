@@ -11,7 +11,7 @@ use crate::space::List;
 use crate::{Command, Instant, RestoreError, Space, TxId, TxTimestamp};
 
 impl<W: Command, S: Space> Participant<W, S> {
-    /// A participant before the replay of its records.
+    /// Creates a participant that has not replayed its records yet.
     pub(in crate::two_phase) fn unrestored(config: Config<S>, now: Instant) -> Self {
         Self {
             coordinator_progress: S::PeerList::from_items(config.nodes.iter().map(|_| Default::default())),
@@ -36,6 +36,7 @@ impl<W: Command, S: Space> Participant<W, S> {
     /// Applies the next record.
     pub(in crate::two_phase) fn replay(&mut self, record: Record<'_, W>) -> Result<(), RestoreError> {
         self.records_since_checkpoint += 1;
+
         match record {
             Record::Prepared { tx, prepare_id, is_first, timestamp, participants, write_set } => {
                 let transaction = ParticipantTransaction {
@@ -57,15 +58,19 @@ impl<W: Command, S: Space> Participant<W, S> {
             }
             Record::HeuristicDecision { tx, commit } => {
                 // Operators decide about prepared transactions only.
-                let transaction = self.transactions.find_mut(tx).map(|(_, transaction)| transaction);
-                let in_doubt = transaction.filter(|transaction| transaction.state.is_in_doubt());
-                let transaction = in_doubt.ok_or(Malformed::Content)?;
+                let (_, transaction) = self.transactions.find_mut(tx).ok_or(Malformed::Content)?;
+                if !transaction.state.is_in_doubt() {
+                    return Err(Malformed::Content.into());
+                }
+
                 transaction.state =
                     ParticipantState::HeuristicDecision { commit, is_applied: !commit, is_mixed: false };
                 transaction.owes_event = true;
             }
             Record::End { tx } => {
-                self.transactions.find(tx).into_iter().for_each(|at| self.transactions.remove(at));
+                if let Some(at) = self.transactions.find(tx) {
+                    self.transactions.remove(at);
+                }
                 self.note_applied(tx);
             }
             Record::AppliedThrough { coordinator, number } => self.note_applied(TxId { coordinator, number }),
@@ -84,10 +89,8 @@ impl<W: Command, S: Space> Participant<W, S> {
     }
 
     fn restore_retained(&mut self, tx: TxId, state: ParticipantState) -> Result<(), RestoreError> {
-        self.restore_transaction(
-            tx,
-            ParticipantTransaction { is_retained: true, ..self.new_transaction(state) },
-        )
+        let transaction = ParticipantTransaction { is_retained: true, ..self.new_transaction(state) };
+        self.restore_transaction(tx, transaction)
     }
 
     fn restore_transaction(
@@ -95,24 +98,35 @@ impl<W: Command, S: Space> Participant<W, S> {
         tx: TxId,
         transaction: ParticipantTransaction<W>,
     ) -> Result<(), RestoreError> {
-        self.transactions.find(tx).into_iter().for_each(|at| self.transactions.remove(at));
-        let placed = self.transactions.insert(tx, transaction).map(|_| ());
-        placed.ok_or(RestoreError::InvalidSettings(
-            "the records have more transactions than the settings allow",
-        ))
+        if let Some(at) = self.transactions.find(tx) {
+            self.transactions.remove(at);
+        }
+
+        let slot = self.transactions.insert(tx, transaction);
+        if slot.is_none() {
+            return Err(RestoreError::InvalidSettings(
+                "the records have more transactions than the settings allow",
+            ));
+        }
+        Ok(())
     }
 
     /// Starts a new incarnation after the replay. Restored transactions are reported to the application
     /// first.
     pub(in crate::two_phase) fn start_incarnation(&mut self, seed: u64) -> Result<(), RestoreError> {
         self.config.check()?;
+
         let stored_counts = [self.transactions.len() as u64, self.records_since_checkpoint];
         self.ledger = Ledger::new(self.config.incarnation(seed, stored_counts, self.now));
         self.next_prepare_id = PrepareId(self.ledger.incarnation() | 1);
+
         let restored = || self.transactions.iter().map(|(_, transaction)| transaction);
         self.retained_count = restored().filter(|transaction| transaction.is_retained).count();
         self.recovery_events = restored().filter(|transaction| transaction.owes_event).count() + 1;
-        self.transactions.slots().for_each(|at| self.ready.push(at));
+
+        for at in self.transactions.slots() {
+            self.ready.push(at);
+        }
         self.resend_at = (self.transactions.len() > 0).then_some(self.now);
         Ok(())
     }
@@ -125,7 +139,9 @@ impl<W: Command, S: Space> WriteCheckpoint<W> for Participant<W, S> {
                 visit(Record::AppliedThrough { coordinator, number: progress.applied_through });
             }
         }
+
         for (tx, transaction) in self.transactions.iter() {
+            // The record of a heuristic decision is valid only after the record of the vote.
             if let ParticipantState::HeuristicDecision { .. } = transaction.state {
                 visit(self.prepared_record(tx, transaction));
             }

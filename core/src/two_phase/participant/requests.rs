@@ -19,25 +19,30 @@ impl<W: Command, S: Space> Participant<W, S> {
         if transaction.owes_event {
             return Err(Reason::Recovering);
         }
+
         match (request, transaction.state) {
             (Request::VotePrepared(_), ParticipantState::Preparing { is_one_phase }) => {
-                let is_first = transaction.is_first;
                 // Rule 2pc.one-phase.new: Only a transaction that is new to the participant commits in one
                 // phase.
-                if is_one_phase && is_first && self.retain(at) {
+                let is_new = transaction.is_first;
+                if is_one_phase && is_new && self.can_retain() {
+                    self.retain(at);
                     self.commit(at);
                 } else {
+                    // The coordinator decides. It aborts a second copy of a transaction that it has
+                    // forgotten.
                     self.vote_prepared(at);
                 }
             }
             (Request::VoteReadOnly(_), ParticipantState::Preparing { is_one_phase }) => {
-                // Rule 2pc.read.durable: A participant that only reads votes after its record is durable.
                 if is_one_phase {
                     transaction.owes_event = true;
                     self.ready.push(at);
                     self.finish(at, ParticipantState::ReadOnly);
                 } else {
-                    (transaction.state, transaction.owes_reply) = (ParticipantState::Prepared, true);
+                    transaction.state = ParticipantState::Prepared;
+                    transaction.owes_reply = true;
+                    // Rule 2pc.read.durable: A participant that only reads votes after its record is durable.
                     self.save(at);
                 }
             }
@@ -51,10 +56,12 @@ impl<W: Command, S: Space> Participant<W, S> {
                 }
             }
             (Request::Acknowledge(_), ParticipantState::Preparing { is_one_phase }) => {
-                // Rule 2pc.one-phase.room: The only participant finishes only if there is room to remember
-                // the outcome.
-                if is_one_phase && !self.retain(at) {
-                    return Err(Reason::Busy);
+                // Rule 2pc.one-phase.room: The only participant finishes only if it can retain the outcome.
+                if is_one_phase {
+                    if !self.can_retain() {
+                        return Err(Reason::Busy);
+                    }
+                    self.retain(at);
                 }
                 self.finish(at, ParticipantState::Finished { commit: true });
             }
@@ -82,20 +89,23 @@ impl<W: Command, S: Space> Participant<W, S> {
 
     fn vote_prepared(&mut self, at: usize) {
         let (_, transaction) = self.transactions.entry_mut(at);
-        (transaction.state, transaction.owes_reply) = (ParticipantState::Prepared, true);
+        transaction.state = ParticipantState::Prepared;
+        transaction.owes_reply = true;
         transaction.prepare_id = self.next_prepare_id;
-        // Odd numbers differ from `ANY`, and other incarnations start far away.
+
+        // The numbers are odd, so none equals `ANY`. Each incarnation starts at a pseudorandom number.
         self.next_prepare_id = PrepareId(self.next_prepare_id.0.wrapping_add(2));
         self.save(at);
     }
 
-    /// Records a commit that the application remembers and this machine does not: an earlier incarnation
-    /// crashed before its record, or has forgotten the transaction.
+    /// Records a commit that the application remembers but the participant does not. An earlier incarnation
+    /// crashed before it wrote the record, or has already forgotten the transaction.
     #[cold]
     fn adopt_applied(&mut self, tx: TxId) -> Result<(), Reason> {
         if !self.can_retain() {
             return Err(Reason::Busy);
         }
+
         let transaction = self.new_transaction(ParticipantState::Committing);
         let at = self.transactions.insert(tx, transaction).ok_or(Reason::Busy)?;
         self.activate(at);
@@ -110,13 +120,13 @@ impl<W: Command, S: Space> Participant<W, S> {
         if self.recovery_events > 1 {
             return Err(Reason::Recovering);
         }
-        let prepared = self.transactions.get_mut(at).map(|(_, transaction)| transaction);
-        let Some(transaction) = prepared.filter(|transaction| self.ledger.is_durable(transaction.epoch))
-        else {
+        let Some((_, transaction)) = self.transactions.get_mut(at) else { return Err(Reason::WrongState) };
+        if !self.ledger.is_durable(transaction.epoch) {
             return Err(Reason::WrongState);
-        };
+        }
+
         if transaction.prepare_id == PrepareId::ANY {
-            // It has only read.
+            // The participant has only read, so both decisions just release the locks.
             self.release(at);
         } else {
             transaction.state =

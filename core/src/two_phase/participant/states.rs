@@ -1,4 +1,4 @@
-//! The state changes of a participant's transactions, with the records and messages that each makes due.
+//! State transitions of a participant's transactions, and the records and messages that they schedule.
 
 use super::super::message::{Message, PrepareId, Vote};
 use super::{CoordinatorProgress, Participant, ParticipantState, ParticipantTransaction};
@@ -27,7 +27,7 @@ impl<W: Command, S: Space> Participant<W, S> {
         }
     }
 
-    /// Starts the work on a new transaction.
+    /// Schedules the output of a new transaction, and starts the resend timer if it is not running.
     pub(super) fn activate(&mut self, at: usize) {
         self.ready.push(at);
         if self.resend_at.is_none() {
@@ -35,24 +35,28 @@ impl<W: Command, S: Space> Participant<W, S> {
         }
     }
 
-    /// The application applies the commit.
+    /// Tells the application to apply the commit.
     pub(super) fn commit(&mut self, at: usize) {
         let (_, transaction) = self.transactions.entry_mut(at);
-        (transaction.state, transaction.owes_event) = (ParticipantState::Committing, true);
-        (transaction.owes_reply, transaction.pending_sends) = (false, NodeSet::EMPTY);
+        transaction.state = ParticipantState::Committing;
+        transaction.owes_event = true;
+        transaction.owes_reply = false;
+        transaction.pending_sends = NodeSet::EMPTY;
         self.ready.push(at);
     }
 
-    /// The application releases the locks of a transaction that is aborted, or has only read.
+    /// Tells the application to release the locks of a transaction that is aborted or has only read.
     pub(super) fn release(&mut self, at: usize) {
         let (tx, transaction) = self.transactions.entry_mut(at);
-        let (state, is_first) = (transaction.state, transaction.is_first);
+        let previous_state = transaction.state;
+        let is_first = transaction.is_first;
         transaction.abort();
         self.ready.push(at);
-        if let ParticipantState::Preparing { is_one_phase } = state {
+
+        if let ParticipantState::Preparing { is_one_phase } = previous_state {
             self.note_aborted(tx);
             if is_one_phase || is_first {
-                // A peer in doubt may ask for it.
+                // A peer in doubt may ask for this decision, and `on_prepare` rejects a delayed copy by it.
                 self.remember_decision(tx, false);
             }
             if is_one_phase {
@@ -61,18 +65,20 @@ impl<W: Command, S: Space> Participant<W, S> {
                 self.finish(at, ParticipantState::Aborted);
             }
         } else {
-            // The record may wait for the next other one: if it is lost, the coordinator repeats the
-            // decision.
+            // The end record can wait for another record. If a crash loses it, the participant asks for the
+            // decision again.
             self.note_applied(tx);
             self.unsaved.push(at);
         }
     }
 
-    /// The outcome is final here. The coordinator gets it when it is durable.
+    /// Makes the outcome final at this node. The reply to the coordinator waits until the record is durable.
     pub(super) fn finish(&mut self, at: usize, state: ParticipantState) {
         let (tx, transaction) = self.transactions.entry_mut(at);
-        (transaction.state, transaction.owes_reply) = (state, true);
+        transaction.state = state;
+        transaction.owes_reply = true;
         transaction.pending_sends = NodeSet::EMPTY;
+
         if !transaction.is_retained {
             self.note_applied(tx);
         }
@@ -84,23 +90,23 @@ impl<W: Command, S: Space> Participant<W, S> {
         self.retained_count < S::REQUESTS / 2
     }
 
-    /// Keeps the outcome of a transaction until the coordinator has confirmed it, if there is room.
-    pub(super) fn retain(&mut self, at: usize) -> bool {
-        let can_retain = self.can_retain();
-        if can_retain {
-            self.transactions.entry_mut(at).1.is_retained = true;
-            self.retained_count += 1;
-        }
-        can_retain
+    /// Keeps the outcome of a transaction until the coordinator has confirmed it. The caller checks
+    /// [`can_retain`](Self::can_retain) first.
+    pub(super) fn retain(&mut self, at: usize) {
+        let (_, transaction) = self.transactions.entry_mut(at);
+        transaction.is_retained = true;
+        self.retained_count += 1;
     }
 
-    /// The coordinator has the outcome, or has forgotten the transaction.
+    /// Stops retaining an outcome, because the coordinator has received it or has forgotten the transaction.
     pub(super) fn forget_retained(&mut self, at: usize) {
         let (tx, transaction) = self.transactions.entry_mut(at);
-        (transaction.is_retained, transaction.owes_reply) = (false, false);
+        transaction.is_retained = false;
+        transaction.owes_reply = false;
         transaction.pending_sends = NodeSet::EMPTY;
         let is_aborted = transaction.state == ParticipantState::Aborted;
         self.retained_count -= 1;
+
         if is_aborted {
             // A peer may still be in doubt, and the coordinator may crash before it can answer.
             self.remember_decision(tx, false);
@@ -110,7 +116,7 @@ impl<W: Command, S: Space> Participant<W, S> {
         self.unsaved.push(at);
     }
 
-    /// Remembers a decision in place of the oldest one.
+    /// Remembers a decision. If the list is full, the oldest decision is evicted.
     pub(super) fn remember_decision(&mut self, tx: TxId, commit: bool) {
         if self.recent_decisions.len() == S::REQUESTS {
             self.recent_decisions.pop_front();
@@ -125,7 +131,8 @@ impl<W: Command, S: Space> Participant<W, S> {
         older.iter().chain(newer).find(|(id, _)| *id == tx).map(|&(_, commit)| commit)
     }
 
-    /// Notes that later votes in this and earlier transactions of the coordinator may be repeated ones.
+    /// Notes that this transaction has ended here. From now on, a `Prepare` with this or a lower number from
+    /// the same coordinator may be a duplicate.
     pub(super) fn note_applied(&mut self, tx: TxId) {
         if let Some(progress) = self.progress_mut(tx.coordinator) {
             progress.applied_through = progress.applied_through.max(tx.number);
@@ -148,10 +155,12 @@ impl<W: Command, S: Space> Participant<W, S> {
         peer.and_then(|peer| self.coordinator_progress.get(peer)).copied().unwrap_or_default()
     }
 
-    /// Writes a record that a message or an event depends on. Other records are written together with the
-    /// next one of these.
+    /// Schedules a record that a message or an event depends on. Records that nothing depends on are written
+    /// along with the next such record.
     pub(super) fn save(&mut self, at: usize) {
         let (_, transaction) = self.transactions.entry_mut(at);
+        // With the epoch of an earlier record, an output that depends on the new record could leave before
+        // that is durable.
         // Rule 2pc.vote.rewritten: A record that was written again is durable only with the later receipt.
         transaction.epoch = self.ledger.stage();
         self.unsaved.push(at);
@@ -174,26 +183,30 @@ impl<W: Command, S: Space> Participant<W, S> {
         }
     }
 
-    /// Votes no in a transaction that leaves no record.
+    /// Sends a no vote without writing a record.
     pub(super) fn vote_abort(&mut self, tx: TxId) {
         let latest_timestamp = self.latest_timestamp;
         self.reply(tx.coordinator, Message::Vote { tx, vote: Vote::Abort, latest_timestamp });
     }
 
-    /// Queues a message that waits for no record. If the queue is full, the peer asks again.
+    /// Queues a message that does not depend on a record. If the queue is full, the peer asks again.
     pub(super) fn reply(&mut self, to: NodeId, message: Message<'static, W>) {
-        if self.replies.push_back((to, message)).is_err() {
+        let queued = self.replies.push_back((to, message));
+        if queued.is_err() {
             self.counters.dropped_replies += 1;
         }
     }
 }
 
 impl<W> ParticipantTransaction<W> {
-    /// Aborts the transaction. The application learns it if it has received the transaction.
+    /// Aborts the transaction. The application is notified only if it has already received the transaction.
     pub(super) fn abort(&mut self) {
-        self.owes_event = !self.owes_event && self.write_set.is_some();
-        (self.state, self.owes_reply, self.pending_sends) =
-            (ParticipantState::Aborted, false, NodeSet::EMPTY);
+        let is_known_to_application = !self.owes_event && self.write_set.is_some();
+        self.owes_event = is_known_to_application;
+        self.state = ParticipantState::Aborted;
+        self.owes_reply = false;
+        self.pending_sends = NodeSet::EMPTY;
+
         // Rule 2pc.one-phase.release: The only participant reports an abort after the record of its vote is
         // durable. Without a record, a late request could commit after a crash.
         if self.participants.len() > 1 {
