@@ -1,9 +1,9 @@
 //! Transactions over several Raft groups: all operations of a transaction take effect, or none.
 //!
-//! Each group is a [`Replicated`] [`Participant`]: the application, with a lock manager and transaction
-//! records beside it. Each node hosts all groups ([`MultiRaft`]) and coordinates the transactions of its
-//! clients. The protocol is two-phase commit. The participants are groups, and the decision is an entry in
-//! the log of a group, so no single node that fails can block a transaction.
+//! Each group is a [`Replicated`] [`Participant`], which adds a lock manager and transaction records to the
+//! application. Each node hosts all groups ([`MultiRaft`]) and coordinates the transactions of its clients.
+//! The protocol is two-phase commit. The participants are groups, and the decision is an entry in the log of
+//! a group, so the failure of a single node cannot block a transaction.
 //! `docs/protocols/reference/two-phase-commit.md` compares this module with [`two_phase`](crate::two_phase).
 //!
 //! # Guarantees
@@ -15,9 +15,9 @@
 //!
 //! # How a transaction runs
 //!
-//! The node that accepts the request is the *coordinator*. One of the groups is the *commit group*: its log
-//! entry [`Command::PrepareAndDecide`] is the commit. `docs/protocols/reference/transactions.md` explains
-//! each step, and what happens after failures.
+//! The node that accepts the request is the *coordinator*. One of the groups is the *commit group*. The
+//! transaction commits when that group applies [`Command::PrepareAndDecide`] successfully.
+//! `docs/protocols/reference/transactions.md` explains each step, and what happens after failures.
 //!
 //! ```text
 //! coordinator
@@ -82,8 +82,8 @@ const PREPARE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Allowance for a coordinator whose view of the commit group's time is behind.
 const CLOCK_SLACK: Duration = Duration::from_millis(500);
 /// Time after which a prepared participant starts recovery, a commit group repeats its decision, and a
-/// granted queue entry that nobody executes is dropped. Measured in the time of the group. It is longer than
-/// an election, so recovery rarely interrupts a coordinator that is alive. It is shorter than
+/// granted queue entry that nobody executes is dropped. It is measured in the time of the group. The delay is
+/// longer than an election, so recovery rarely interrupts a live coordinator. It is shorter than
 /// `PREPARE_TIMEOUT`, so transactions that wait for the locks of a crashed coordinator still get them.
 const RECOVERY_DELAY: Duration = Duration::from_secs(1);
 /// Bounds of the interval between recovery attempts, which is a quarter of the time in doubt. Each attempt
@@ -94,20 +94,20 @@ const RECOVERY_RETRY_MAX: Duration = Duration::from_secs(2);
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which a waiting task checks its group. A notification may be lost when the leader changes.
 const TASK_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Transactions in one end record.
+/// Limit on the transactions in one end record.
 const MAX_END_BATCH: usize = 64;
-/// Transactions that one node coordinates at a time.
+/// Limit on the transactions that one node coordinates at a time.
 const MAX_COORDINATED: usize = 4096;
-/// Single-group requests of this node that may wait for locks.
+/// Limit on this node's single-group requests that wait for locks.
 const MAX_QUEUED_REQUESTS: usize = 4096;
-/// Groups in one transaction.
+/// Limit on the groups in one transaction.
 const MAX_PARTICIPANTS: usize = 64;
 
 /// A replicated group with its part of all transactions.
 pub type ParticipantGroup<A, S, const SESSIONS: usize, const REPLIES: usize> =
     Replicated<Participant<A>, S, SESSIONS, REPLIES>;
 
-/// Request to a group, of a client or a task.
+/// Request that a client or a task makes to a group.
 type GroupRequest<A> = replicated::Request<Participant<A>>;
 
 type Groups<A, S, const SESSIONS: usize, const REPLIES: usize> =
@@ -133,27 +133,27 @@ where
     last_task_id: u64,
     /// Work that takes several entries or groups.
     tasks: BTreeMap<u64, Task<A>>,
-    /// Tasks that are transactions.
+    /// Number of tasks that coordinate a transaction, including those that send its decision.
     transaction_count: usize,
     /// Single-group requests that wait for locks.
     queued_requests: BTreeSet<Ticket>,
     /// Commands that wait until others have left the queue.
     held_commands: BTreeMap<GroupId, HeldCommands<A>>,
-    /// Their next check, if there are any.
+    /// Time of the next attempt to send the held commands, if there are any.
     held_due_at: Option<Instant>,
-    /// The client's ticket of each command that was held back, after it was sent.
+    /// The client's ticket for each held command that has been sent, by the ticket that its group issued.
     held_tickets: BTreeMap<(GroupId, replicated::Ticket), Ticket>,
     /// The task of each request to a group.
     requests_in_flight: BTreeMap<(GroupId, replicated::Ticket), u64>,
     /// Tasks by transaction, and by the ID of a queued request in its group.
     task_ids: BTreeMap<TaskKey, u64>,
-    /// Next check of each task.
+    /// Time of the next check of each task, with the task's ID.
     timers: BTreeSet<(Instant, u64)>,
     /// Outcomes that the application has not received yet.
     outcomes: VecDeque<(Ticket, Outcome<A>)>,
     /// Finished transactions whose records their commit groups may delete.
     end_records: BTreeMap<GroupId, Vec<TxId>>,
-    /// Time to send these in a batch.
+    /// Time at which `end_records` are sent in a batch.
     end_records_due_at: Option<Instant>,
     counters: Counters,
 }
@@ -165,7 +165,7 @@ pub struct Counters {
     pub wounded: u64,
     /// Transactions that missed their deadline or were aborted by recovery.
     pub decided_late: u64,
-    /// Participants in doubt for which this node asked the commit group.
+    /// Recoveries: the times that this node asked a commit group on behalf of a participant in doubt.
     pub recoveries: u64,
     /// Recoveries without a decision, because the commit group keeps too many records.
     pub recoveries_undecided: u64,
@@ -216,7 +216,7 @@ pub enum Request<A: Transactional> {
     DecideHeuristically {
         /// The participant in doubt. Other groups are not affected.
         group: GroupId,
-        /// As [`TransactionManager::in_doubt`] lists it.
+        /// A transaction that [`TransactionManager::in_doubt`] lists.
         tx: TxId,
         /// True for commit, false for abort.
         commit: bool,
@@ -339,11 +339,11 @@ where
         /// Reported once, on the node that has accepted the request.
         outcome: Outcome<A>,
     },
-    /// Notification of the application. Every node gets it.
+    /// Notification that the application emitted. Every node reports it.
     Notification {
-        /// The group whose application has emitted it.
+        /// The group whose application emitted the notification.
         group: GroupId,
-        /// A node that loads a snapshot skips those of the entries before it.
+        /// A node that loads a snapshot skips the notifications of the entries that the snapshot covers.
         notification: A::Notification,
     },
     /// A heuristic decision contradicts the decision of the commit group (*heuristic mixed* in XA).
@@ -354,10 +354,11 @@ where
         tx: TxId,
         /// The operator's decision.
         heuristic_commit: bool,
-        /// The log had reached this entry before the node started, so the node has probably reported it then.
+        /// True if the entry was in the log before the node started. The node has then probably reported the
+        /// contradiction before.
         is_replayed: bool,
     },
-    /// Other event of a group: no outcome and no notification.
+    /// Event of a group that is neither an outcome nor a notification.
     Group(WithGroup<replicated::Event<'a, Participant<A>, S, SESSIONS, REPLIES>>),
 }
 
@@ -399,9 +400,10 @@ where
             self.held_commands.is_empty() || self.held_due_at.is_some(),
             "held commands are sent in time"
         );
+
         // These checks take linear time.
         if cfg!(debug_assertions) && self.tasks.len() <= 64 {
-            let coordinated = self.task_ids.keys().filter(|(group, _)| group.is_none());
+            let coordinated = self.task_ids.keys().filter(|key| key.is_coordinated());
             assert!(self.transaction_count == coordinated.count(), "transactions are counted");
             for task in self.tasks.values() {
                 if let TaskKind::Transaction(transaction) = &task.kind {
@@ -411,34 +413,21 @@ where
         }
     }
 
-    /// Sends a client's request to its group.
+    /// Sends a client's request to its group, or holds it back behind queued commands.
     fn forward(&mut self, group: GroupId, request: GroupRequest<A>) -> Result<Ticket, Refusal<A>> {
-        let is_full = self.queued_requests.len() >= MAX_QUEUED_REQUESTS && has_keys(&request);
+        let is_queue_full = self.queued_requests.len() >= MAX_QUEUED_REQUESTS && has_keys(&request);
         let must_hold = self.must_hold(group, &request);
-        let (request, reason) = if is_full || must_hold && self.is_held_full(group) {
-            (request, Reason::Busy)
-        } else if must_hold {
+        if is_queue_full || (must_hold && self.is_held_full(group)) {
+            return Err(refuse(group, request, Reason::Busy));
+        }
+        if must_hold {
             return Ok(self.hold(group, request));
-        } else {
-            match self.send_request(group, request) {
-                Ok((group, ticket)) => return Ok(Ticket::SingleGroup(group, ticket)),
-                Err(refused) => refused,
-            }
-        };
-        let request = match request {
-            replicated::Request::Command(Command::Application(command)) => {
-                Request::Command { group, command }
-            }
-            replicated::Request::Command(Command::OnePhaseCommit(write_set)) => {
-                Request::Transact { write_sets: Vec::from([(group, write_set)]) }
-            }
-            replicated::Request::Command(Command::DecideHeuristically { tx, commit }) => {
-                Request::DecideHeuristically { group, tx, commit }
-            }
-            replicated::Request::Query(Query::Application(query)) => Request::Query { group, query },
-            _ => unreachable!("a refusal returns the request of a client"),
-        };
-        Err(Refusal { request, reason })
+        }
+
+        match self.send_request(group, request) {
+            Ok((group, ticket)) => Ok(Ticket::SingleGroup(group, ticket)),
+            Err((request, reason)) => Err(refuse(group, request, reason)),
+        }
     }
 
     /// Sends a client's request to its group, or returns it with the reason for its refusal.
@@ -447,17 +436,19 @@ where
         group: GroupId,
         request: GroupRequest<A>,
     ) -> Result<(GroupId, replicated::Ticket), (GroupRequest<A>, Reason)> {
-        // All other requests may be waiting for a heuristic decision.
+        // A heuristic decision may use the reserved capacity, because all other requests may be waiting for
+        // it.
         let is_heuristic =
             matches!(request, replicated::Request::Command(Command::DecideHeuristically { .. }));
-        // Part of each group's capacity is reserved for the requests of tasks. Clients could starve them
-        // otherwise.
+        // Part of each group's capacity is reserved for the requests of tasks. Otherwise clients could starve
+        // the tasks.
         let is_crowded = self.groups.get(group).is_some_and(|machine| !machine.has_spare_capacity(&request));
         if is_crowded && !is_heuristic {
             return Err((request, Reason::Busy));
         }
-        self.groups.request(self.now, multi_raft::Request { group, request }).map_err(|refusal| match refusal
-        {
+
+        let accepted = self.groups.request(self.now, multi_raft::Request { group, request });
+        accepted.map_err(|refusal| match refusal {
             multi_raft::Refusal::NotHosted(refused) => (refused.request, Reason::NotHosted(group)),
             multi_raft::Refusal::RefusedByGroup { refusal, .. } => {
                 let reason = match refusal.reason {
@@ -473,6 +464,26 @@ where
             }
         })
     }
+}
+
+/// Builds a refusal that hands the request back in the form in which the client made it.
+fn refuse<A: Transactional<Query: Clone>>(
+    group: GroupId,
+    request: GroupRequest<A>,
+    reason: Reason,
+) -> Refusal<A> {
+    let request = match request {
+        replicated::Request::Command(Command::Application(command)) => Request::Command { group, command },
+        replicated::Request::Command(Command::OnePhaseCommit(write_set)) => {
+            Request::Transact { write_sets: Vec::from([(group, write_set)]) }
+        }
+        replicated::Request::Command(Command::DecideHeuristically { tx, commit }) => {
+            Request::DecideHeuristically { group, tx, commit }
+        }
+        replicated::Request::Query(Query::Application(query)) => Request::Query { group, query },
+        _ => unreachable!("a refusal returns the request of a client"),
+    };
+    Refusal { request, reason }
 }
 
 /// Returns true if the request may have to wait for locks.
@@ -506,18 +517,22 @@ where
     type Event<'a> = Event<'a, A, S, SESSIONS, REPLIES>;
 
     fn request(&mut self, now: Instant, request: Request<A>) -> Result<Ticket, Refusal<A>> {
-        use replicated::Request::{Command as Commanded, Query as Queried};
         self.now = self.now.max(now);
+
         let ticket = match request {
             Request::Command { group, command } => {
-                self.forward(group, Commanded(Command::Application(command)))?
+                self.forward(group, replicated::Request::Command(Command::Application(command)))?
             }
-            Request::Query { group, query } => self.forward(group, Queried(Query::Application(query)))?,
+            Request::Query { group, query } => {
+                self.forward(group, replicated::Request::Query(Query::Application(query)))?
+            }
             Request::DecideHeuristically { group, tx, commit } => {
-                self.forward(group, Commanded(Command::DecideHeuristically { tx, commit }))?
+                let command = Command::DecideHeuristically { tx, commit };
+                self.forward(group, replicated::Request::Command(command))?
             }
             Request::Transact { write_sets } => self.transact(write_sets)?,
         };
+
         self.assert_invariants();
         Ok(ticket)
     }
@@ -534,6 +549,7 @@ where
             if let Some((ticket, outcome)) = self.outcomes.pop_front() {
                 return Some(Output::Event(Event::Ended { ticket, outcome }));
             }
+
             let (group, notification) = match self.groups.plan_output()? {
                 MultiRaftPlan::Group {
                     group,
@@ -554,6 +570,7 @@ where
                     });
                 }
             };
+
             match notification {
                 Notification::Application(notification) => {
                     return Some(Output::Event(Event::Notification { group, notification }));

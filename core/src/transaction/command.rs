@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 /// Entry of a group's log. `C` is the application's command, `W` its write set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command<C, W> {
-    /// Command of the application. It queues if a transaction has locked its keys: [`Reply::Queued`].
+    /// Command of the application. If a transaction has locked its keys, the command is queued and the reply
+    /// is [`Reply::Queued`].
     Application(C),
     /// Transaction with this group as its only participant (one-phase commit). It queues like a command.
     OnePhaseCommit(W),
@@ -22,7 +23,7 @@ pub enum Command<C, W> {
     },
     /// First phase: locks the keys, prepares the write set, and votes.
     Prepare {
-        /// While the group has this transaction, a repeated command returns its vote.
+        /// While this transaction is pending in the group, a repeated `Prepare` returns the same vote.
         tx: TxId,
         /// Priority in a conflict over locks: the older transaction wins (wound-wait).
         timestamp: TxTimestamp,
@@ -35,7 +36,7 @@ pub enum Command<C, W> {
     },
     /// To a commit group that is prepared: commits, unless the deadline has passed.
     Decide {
-        /// If it has a record, the reply is the recorded decision.
+        /// If this transaction has a record, the reply is the recorded decision.
         tx: TxId,
         /// Groups that must learn the decision. Empty for a read-only transaction, which leaves no record.
         participants: Vec<GroupId>,
@@ -70,7 +71,8 @@ pub enum Command<C, W> {
     /// one entry, unless the deadline has passed. If the keys are locked, it acts as
     /// [`Prepare`](Self::Prepare).
     PrepareAndDecide {
-        /// Must be new to this group: the results are not kept for a repetition.
+        /// Must be new to this group. The group does not keep the results, so it cannot answer a repeated
+        /// command.
         tx: TxId,
         /// Priority in a conflict over locks: the older transaction wins (wound-wait).
         timestamp: TxTimestamp,
@@ -156,14 +158,14 @@ pub enum Notification<N> {
     Application(N),
     /// A queued request or a participant got its locks.
     LocksGranted(TxId),
-    /// A queued request or a participant has ended. Commands that nodes hold back may follow.
+    /// A queued request or a participant has ended. Nodes may now send commands that they hold back.
     LocksReleased,
-    /// An older transaction waits for the locks of this one. Its coordinator restarts it unless it is
-    /// decided.
+    /// An older transaction waits for the locks of this one. The coordinator restarts the younger
+    /// transaction, unless that is already decided.
     Wounded(TxId),
     /// A participant has waited too long for its locks or for the decision.
     InDoubt {
-        /// The leader of this group asks the commit group about it.
+        /// The leader of this group asks the commit group for the decision about this transaction.
         tx: TxId,
         /// The group that decides.
         commit_group: GroupId,
@@ -172,7 +174,7 @@ pub enum Notification<N> {
     },
     /// Some participants of a committed transaction have not acknowledged it in time.
     Unacknowledged {
-        /// The leader of this group sends its decision again.
+        /// The leader of this group resends the decision about this transaction.
         tx: TxId,
         /// All participants.
         participants: Vec<GroupId>,

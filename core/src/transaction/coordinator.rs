@@ -3,7 +3,7 @@
 use super::command::{Command, Reply, end_bytes, prepare_and_decide_bytes};
 use super::participant::ReplyOf;
 use super::task::{
-    CoordinatorPhase, CoordinatorTransaction, RequestState, Task, TaskKind, TransactionParticipant,
+    CoordinatorPhase, CoordinatorTransaction, RequestState, Task, TaskKey, TaskKind, TransactionParticipant,
 };
 use super::{
     CLOCK_SLACK, Failure, MAX_COORDINATED, MAX_END_BATCH, MAX_PARTICIPANTS, Outcome, PREPARE_TIMEOUT,
@@ -26,17 +26,19 @@ where
         if let Some(reason) = self.refusal_reason(&write_sets) {
             return Err(Refusal { request: Request::Transact { write_sets }, reason });
         }
-        if write_sets.len() == 1
-            && let Some((group, write_set)) = write_sets.pop()
-        {
+
+        if write_sets.len() == 1 {
+            let Some((group, write_set)) = write_sets.pop() else { unreachable!("there is one write set") };
             return self.forward(group, replicated::Request::Command(Command::OnePhaseCommit(write_set)));
         }
+
         let ticket = Ticket::Transaction(self.last_task_id + 1);
         let groups = write_sets.iter().filter_map(|(group, _)| self.groups.get(*group));
         let latest = groups.map(|group| group.application().latest_timestamp).max().unwrap_or_default();
         // Rule transaction.timestamp: A new transaction is younger than all that its groups know
         // (wound-wait).
         self.latest_timestamp = self.latest_timestamp.max(latest);
+
         self.begin_transaction(ticket, self.latest_timestamp.next(), self.now, write_sets);
         Ok(ticket)
     }
@@ -48,37 +50,42 @@ where
         if write_sets.len() > MAX_PARTICIPANTS {
             return Some(Reason::TooManyParticipants { limit: MAX_PARTICIPANTS });
         }
-        let duplicate = |(at, (group, _)): (usize, &(GroupId, A::WriteSet))| {
-            let is_duplicate = write_sets.iter().skip(at + 1).any(|(other, _)| other == group);
-            is_duplicate.then_some(Reason::DuplicateParticipant(*group))
-        };
-        let error = |(group, write_set): &(GroupId, A::WriteSet)| {
-            let Some(machine) = self.groups.get(*group) else { return Some(Reason::NotHosted(*group)) };
-            // Each of the groups may become the commit group.
-            let (limit, overhead) = (machine.max_command_bytes(), prepare_and_decide_bytes(write_sets.len()));
-            let limit_bytes = limit.saturating_sub(overhead);
-            // Rule transaction.size: Any participant has room for the decision besides its operations.
-            if encoded_bytes(write_set) + overhead > limit {
-                return Some(Reason::TooLarge { limit_bytes });
+
+        for (at, (group, _)) in write_sets.iter().enumerate() {
+            if write_sets.iter().skip(at + 1).any(|(later, _)| later == group) {
+                return Some(Reason::DuplicateParticipant(*group));
             }
-            round_trip(write_set).err().map(Reason::Encoding)
-        };
-        let unfit =
-            write_sets.iter().enumerate().find_map(duplicate).or_else(|| write_sets.iter().find_map(error));
-        unfit.or((write_sets.len() > 1 && self.transaction_count >= MAX_COORDINATED).then_some(Reason::Busy))
+        }
+
+        // Any of the groups may become the commit group, whose entry also lists the participants.
+        let overhead = prepare_and_decide_bytes(write_sets.len());
+        for (group, write_set) in write_sets {
+            let Some(machine) = self.groups.get(*group) else { return Some(Reason::NotHosted(*group)) };
+            let limit = machine.max_command_bytes();
+            // Rule transaction.size: Each write set leaves enough space in its log entry for the decision.
+            if encoded_bytes(write_set) + overhead > limit {
+                return Some(Reason::TooLarge { limit_bytes: limit.saturating_sub(overhead) });
+            }
+            if let Err(error) = round_trip(write_set) {
+                return Some(Reason::Encoding(error));
+            }
+        }
+
+        let is_busy = write_sets.len() > 1 && self.transaction_count >= MAX_COORDINATED;
+        is_busy.then_some(Reason::Busy)
     }
 
     /// Chooses the commit group, preferring one whose leader is this node.
     fn choose_commit_group(&self, write_sets: &[(GroupId, A::WriteSet)]) -> Option<GroupId> {
-        let is_led = |group: &GroupId| {
+        let is_led_here = |group: &GroupId| {
             self.groups.get(*group).is_some_and(|machine| machine.status().role == Role::Leader)
         };
         let mut groups = write_sets.iter().map(|(group, _)| *group);
-        groups.clone().find(is_led).or_else(|| groups.next())
+        groups.clone().find(is_led_here).or_else(|| groups.next())
     }
 
-    /// The time by which the timeouts of a transaction grow if the network or the disks are slow: four times
-    /// the growth of the election timeout of its commit group.
+    /// Extra time that a transaction gets while the network or the disks are slow. It is four times the
+    /// growth of the commit group's election timeout.
     pub(super) fn grace(&self, commit_group: GroupId) -> Duration {
         self.groups
             .get(commit_group)
@@ -98,21 +105,22 @@ where
         let Some(commit_group) = self.choose_commit_group(&write_sets) else { return };
         let time = self.groups.get(commit_group).map(replicated::Replicated::time).unwrap_or_default();
         let decide_by = time.after(PREPARE_TIMEOUT + CLOCK_SLACK + self.grace(commit_group));
+
         let participant = |(group, write_set)| TransactionParticipant { group, write_set, result: None };
         let participants: Vec<_> = write_sets.into_iter().map(participant).collect();
-        let others = participants.iter().filter(|part| part.group != commit_group);
-        let requests = others.map(|part| (part.group, RequestState::Due)).collect();
-        let (ticket, phase) = (Some(ticket), CoordinatorPhase::Preparing);
+        let others = participants.iter().filter(|participant| participant.group != commit_group);
+        let requests = others.map(|participant| (participant.group, RequestState::Due)).collect();
+
         let kind = TaskKind::Transaction(CoordinatorTransaction {
-            ticket,
+            ticket: Some(ticket),
             tx,
             timestamp,
             commit_group,
             decide_by,
             participants,
-            phase,
+            phase: CoordinatorPhase::Preparing,
         });
-        self.start_task(kind, Some((None, tx)), began_at, requests);
+        self.start_task(kind, Some(TaskKey::Coordinated(tx)), began_at, requests);
     }
 
     fn transaction_mut(&mut self, task_id: u64) -> Option<&mut CoordinatorTransaction<A>> {
@@ -126,6 +134,7 @@ where
     /// Handles the vote of a participant, or the decision of the commit group.
     pub(super) fn on_participant_reply(&mut self, task_id: u64, group: GroupId, reply: ReplyOf<A>) {
         let Some(phase) = self.transaction_mut(task_id).map(|transaction| transaction.phase) else { return };
+
         match reply {
             Reply::Prepared(result) => self.on_prepared(task_id, group, result),
             Reply::Queued { .. } => {
@@ -163,33 +172,42 @@ where
         else {
             return;
         };
-        if let Some(participant) = transaction.participants.iter_mut().find(|part| part.group == group) {
-            participant.result = Some(result);
+
+        let voter = transaction.participants.iter_mut().find(|participant| participant.group == group);
+        if let Some(voter) = voter {
+            voter.result = Some(result);
         }
-        requests.retain(|(other, _)| *other != group);
+        requests.retain(|(asked, _)| *asked != group);
         if !requests.is_empty() {
             return;
         }
+
         let next_phase = match transaction.phase {
             CoordinatorPhase::Preparing => CoordinatorPhase::PreparingAndDeciding { is_wounded: false },
             CoordinatorPhase::PreparingCommitGroup => CoordinatorPhase::Deciding,
             CoordinatorPhase::PreparingAndDeciding { .. } | CoordinatorPhase::Deciding => {
-                return self.commit(task_id);
+                self.commit(task_id);
+                return;
             }
         };
         requests.push((transaction.commit_group, RequestState::Due));
-        // Rule transaction.read-only: The commit group decides read-only transactions too, so all reads hold
-        // at one moment.
+        // A participant that waits too long starts recovery and may release its locks. Only the commit group
+        // knows whether that has happened.
+        // Rule transaction.read-only: The commit group decides read-only transactions too, so that all reads
+        // are valid at the same moment.
         transaction.phase = next_phase;
         self.send_due(task_id);
     }
 
-    /// Other transactions hold the keys in the commit group. This one now waits while it holds locks in the
-    /// other groups.
+    /// Handles a transaction that has to wait for locks in its commit group. The transaction keeps its locks
+    /// in the other groups meanwhile.
     fn on_commit_group_queued(&mut self, task_id: u64, is_wounded: bool) {
         if let Some(transaction) = self.transaction_mut(task_id) {
             transaction.phase = CoordinatorPhase::PreparingCommitGroup;
         }
+
+        // A wounded transaction that kept its locks could end up waiting for the older one that waits for it,
+        // which is a deadlock.
         // Rule transaction.wound.commit: A transaction that is wounded during its commit restarts if it has
         // to wait.
         if is_wounded {
@@ -198,25 +216,28 @@ where
         }
     }
 
-    /// The commit group has aborted the transaction, because recovery asked about it or its deadline had
-    /// passed. The coordinator restarts it while there is time. After a restart this node may have
-    /// underestimated the time of the commit group, which it knows now.
+    /// Handles an abort by the commit group, which happens if recovery asked for the decision or the deadline
+    /// had passed. The coordinator retries the transaction while there is time left. A node that has just
+    /// restarted may have underestimated the commit group's time, and chooses a better deadline now.
     fn on_presumed_abort(&mut self, task_id: u64) {
         self.counters.decided_late += 1;
         let began_at = self.tasks.get(&task_id).map(|task| task.began_at).unwrap_or_default();
         let commit_group = self.transaction_mut(task_id).map(|transaction| transaction.commit_group);
         let grace = commit_group.map_or(Duration::ZERO, |group| self.grace(group));
+
         // Rule transaction.retry: A transaction that misses its deadline is retried while its client waits.
         if began_at.after(PREPARE_TIMEOUT + grace) > self.now {
-            return self.retry_transaction(task_id);
+            self.retry_transaction(task_id);
+        } else {
+            self.abort(task_id, Outcome::Failed(Failure::LockTimeout));
         }
-        self.abort(task_id, Outcome::Failed(Failure::LockTimeout));
     }
 
-    /// An older transaction waits for the locks of this one.
+    /// Restarts a transaction whose locks an older one needs, unless the commit group may have decided.
     pub(super) fn on_wounded(&mut self, tx: TxId) {
-        let Some(&task_id) = self.task_ids.get(&(None, tx)) else { return };
+        let Some(&task_id) = self.task_ids.get(&TaskKey::Coordinated(tx)) else { return };
         let Some(transaction) = self.transaction_mut(task_id) else { return };
+
         match &mut transaction.phase {
             CoordinatorPhase::Preparing | CoordinatorPhase::PreparingCommitGroup => {
                 self.counters.wounded += 1;
@@ -232,7 +253,8 @@ where
     fn commit(&mut self, task_id: u64) {
         let Some((transaction, _)) = self.send_decision(task_id, true) else { return };
         if let Some(ticket) = transaction.ticket {
-            let results = transaction.participants.into_iter().filter_map(|part| part.result).collect();
+            let results =
+                transaction.participants.into_iter().filter_map(|participant| participant.result).collect();
             self.report_outcome(ticket, Outcome::Committed { results });
         }
     }
@@ -244,48 +266,54 @@ where
         }
     }
 
-    /// Aborts a transaction and starts it again with the same timestamp. It eventually becomes the oldest,
-    /// which is never wounded.
+    /// Aborts a transaction and starts it again with the same timestamp. The transaction eventually becomes
+    /// the oldest, and the oldest is never wounded.
     fn retry_transaction(&mut self, task_id: u64) {
         let Some((transaction, began_at)) = self.send_decision(task_id, false) else { return };
         if let Some(ticket) = transaction.ticket {
-            let write_sets = transaction.participants.into_iter().map(|part| (part.group, part.write_set));
+            let participants = transaction.participants.into_iter();
+            let write_sets = participants.map(|participant| (participant.group, participant.write_set));
             self.begin_transaction(ticket, transaction.timestamp, began_at, write_sets.collect());
         }
     }
 
-    /// Starts the second phase: the participants apply the decision. Returns the transaction, and when it
-    /// began.
+    /// Starts the second phase, in which the participants apply the decision. Returns the transaction and its
+    /// start time.
     fn send_decision(&mut self, task_id: u64, commit: bool) -> Option<(CoordinatorTransaction<A>, Instant)> {
         let Task { kind: TaskKind::Transaction(transaction), began_at, .. } = self.remove_task(task_id)?
         else {
             return None;
         };
-        let (tx, commit_group) = (transaction.tx, transaction.commit_group);
-        // The commit group applies a commit with its decision. An abort matters to it only if it has queued
-        // the transaction, or did not answer.
+        let tx = transaction.tx;
+        let commit_group = transaction.commit_group;
+
+        // The commit group has applied a commit when it decided. It needs to hear of an abort only if it has
+        // queued the transaction, or has not answered.
         let is_commit_group_involved = !commit
             && matches!(
                 transaction.phase,
                 CoordinatorPhase::PreparingCommitGroup | CoordinatorPhase::Deciding
             );
-        let groups = transaction.participants.iter().map(|part| part.group);
+        let groups = transaction.participants.iter().map(|participant| participant.group);
         let recipients = groups.filter(|group| is_commit_group_involved || *group != commit_group);
         let requests = recipients.map(|group| (group, RequestState::Due)).collect();
+
         // An abort leaves no record (presumed abort).
         let recorded_in = (commit && !transaction.is_read_only()).then_some(commit_group);
         let kind = TaskKind::ApplyDecision { tx, commit, recorded_in };
-        self.start_task(kind, Some((None, tx)), self.now, requests);
+        self.start_task(kind, Some(TaskKey::Coordinated(tx)), self.now, requests);
         Some((transaction, began_at))
     }
 
-    /// Ends the wait for votes, or lets the client know that the decision is late.
+    /// Aborts a transaction whose votes are late. If the decision is late instead, reports a timeout to the
+    /// client and keeps waiting.
     pub(super) fn expire_transaction(&mut self, task_id: u64, waited: Duration) {
         let Some(transaction) = self.transaction_mut(task_id) else { return };
         let is_preparing =
             matches!(transaction.phase, CoordinatorPhase::Preparing | CoordinatorPhase::PreparingCommitGroup);
         let commit_group = transaction.commit_group;
         let waited = waited.saturating_sub(self.grace(commit_group));
+
         if is_preparing && waited >= PREPARE_TIMEOUT {
             self.abort(task_id, Outcome::Failed(Failure::LockTimeout));
         } else if !is_preparing && waited >= QUEUE_TIMEOUT {
@@ -293,23 +321,29 @@ where
         }
     }
 
-    /// Reports the outcome of a transaction that continues.
+    /// Reports an outcome to the client without ending the transaction's task. A client gets only one
+    /// outcome.
     pub(super) fn report_transaction(&mut self, task_id: u64, outcome: Outcome<A>) {
-        if let Some(ticket) = self.transaction_mut(task_id).and_then(|transaction| transaction.ticket.take())
-        {
+        let Some(transaction) = self.transaction_mut(task_id) else { return };
+        let ticket = transaction.ticket.take();
+        if let Some(ticket) = ticket {
             self.report_outcome(ticket, outcome);
         }
     }
 
-    /// Queues an end record. The commit group gets all that accumulate in a short interval as one entry.
+    /// Queues an end record. The records that accumulate within a short interval go to the commit group as
+    /// one entry.
     pub(super) fn queue_end_record(&mut self, commit_group: GroupId, tx: TxId) {
         let transactions = self.end_records.entry(commit_group).or_default();
         transactions.push(tx);
+
         let limit = self.groups.get(commit_group).map_or(0, replicated::Replicated::max_command_bytes);
-        if transactions.len() >= MAX_END_BATCH || end_bytes(transactions.len() + 1) > limit {
-            return self.send_end_records(commit_group);
+        let is_batch_full = transactions.len() >= MAX_END_BATCH || end_bytes(transactions.len() + 1) > limit;
+        if is_batch_full {
+            self.send_end_records(commit_group);
+        } else if self.end_records_due_at.is_none() {
+            self.end_records_due_at = Some(self.now.after(TASK_POLL_INTERVAL));
         }
-        self.end_records_due_at = self.end_records_due_at.or(Some(self.now.after(TASK_POLL_INTERVAL)));
     }
 
     pub(super) fn send_end_records(&mut self, commit_group: GroupId) {

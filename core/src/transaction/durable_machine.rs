@@ -32,6 +32,7 @@ pub fn spread_leaders<S: Space>(count: u64, nodes: &[NodeId], of: &replicated::S
     // All nodes must compute the same leaders, in whatever order their settings list the nodes.
     let mut nodes = nodes.to_vec();
     nodes.sort_unstable();
+
     let preferred_leaders = groups.clone().zip(nodes.into_iter().cycle()).collect();
     Settings { preferred_leaders, ..Settings::new(groups.map(|group| (group, of.clone()))) }
 }
@@ -82,8 +83,10 @@ where
                 "node ID 0 is reserved for queued commands: choose another ID",
             ));
         }
+
         self.groups.restore_in_place(seed, stored)?;
         self.restored = self.groups.iter().map(|(id, group)| (id, group.status().last)).collect();
+
         // Seeds the transaction IDs. Two incarnations must never generate the same ones.
         self.rng = Rng::new(mix(self.groups.incarnation() ^ mix(self.id.get())));
         Ok(())

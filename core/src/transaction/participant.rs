@@ -37,7 +37,8 @@ pub(super) type NotificationOf<A> = Notification<<A as Application>::Notificatio
 /// Guarantees:
 ///
 /// - A prepared write set takes effect completely or not at all, as the commit group decides.
-/// - Until then nobody reads the keys that it writes, and nobody writes the keys that it reads.
+/// - Until the decision, nobody reads the keys that the write set writes, and nobody writes the keys that it
+///   reads.
 /// - Conflicting requests run in the order of the wait queue.
 /// - The record of a commit stays until all participants have acknowledged it. A transaction without a record
 ///   whose deadline has passed is aborted.
@@ -48,8 +49,8 @@ pub struct Participant<A: Transactional> {
     transactions: TransactionTable<A>,
     /// Latest wound-wait timestamp seen.
     pub(super) latest_timestamp: TxTimestamp,
-    /// Time at which newly granted requests are processed: in a later entry than the release, so that two
-    /// requests never write a key in one entry.
+    /// Time at which newly granted requests are processed. That happens in a later entry than the release of
+    /// the locks, so that two requests never write the same key in one entry.
     grants_due_at: Option<Timestamp>,
     notifications: VecDeque<NotificationOf<A>>,
 }
@@ -85,7 +86,7 @@ impl<A: Transactional> Default for Participant<A> {
 }
 
 impl<A: Transactional> Participant<A> {
-    /// The state after the last applied entry. Reading it here ignores all locks.
+    /// The application's state after the last applied entry. Reads through this reference ignore all locks.
     pub const fn application(&self) -> &A {
         &self.application
     }
@@ -122,6 +123,13 @@ impl<A: Transactional> Participant<A> {
         transactions.any(|tx| self.lock_manager.status(tx) == Some(RequestStatus::Granted))
     }
 
+    /// Returns whether a queued query has been granted its locks.
+    fn has_read_locks(&self, tx: TxId) -> bool {
+        let entry = self.transactions.pending().get(&tx);
+        // Rule transaction.queue.query: A queued query reads only after it gets its locks.
+        matches!(entry, Some(PendingEntry::ReadLocks(QueueState { is_granted: true, .. })))
+    }
+
     /// Returns whether a queued request has to wait for its locks.
     pub(super) fn is_waiting(&self, tx: TxId) -> bool {
         self.lock_manager.status(tx) == Some(RequestStatus::Waiting)
@@ -145,6 +153,7 @@ impl<A: Transactional> Participant<A> {
             self.is_idle() == self.transactions.deadline().is_none(),
             "each pending transaction and each record has a deadline"
         );
+
         // The complete check takes quadratic time.
         if cfg!(debug_assertions) && self.transactions.pending().len() <= 64 {
             let broken = self.check_invariants().err();
@@ -162,9 +171,12 @@ fn is_queued_request(tx: TxId) -> bool {
 fn collect_keys(visit: impl FnOnce(&mut dyn FnMut(&[u8], Mode))) -> Vec<(Key, Mode)> {
     let mut keys: Vec<(Key, Mode)> = Vec::new();
     visit(&mut |key, mode| keys.push((Box::from(key), mode)));
-    // The stricter mode sorts first and is the one that remains.
-    keys.sort_unstable_by(|(one, mode), (next, other)| (one, other).cmp(&(next, mode)));
-    keys.dedup_by(|(next, _), (one, _)| one == next);
+
+    // For equal keys the stricter mode sorts first, so that is the one which `dedup_by` keeps.
+    keys.sort_unstable_by(|(left_key, left_mode), (right_key, right_mode)| {
+        left_key.cmp(right_key).then_with(|| right_mode.cmp(left_mode))
+    });
+    keys.dedup_by(|(key, _), (previous_key, _)| previous_key == key);
     keys
 }
 
@@ -185,7 +197,7 @@ impl<A: Transactional<Query: Clone>> Application for Participant<A> {
     fn tick(&mut self, now: EntryMeta) {
         self.application.tick(now);
         self.check_deadlines(now);
-        // Processing may release further locks. Their next owners follow in the next entry.
+        // Processing the grants may release further locks. Those are granted in a later entry.
         if self.grants_due_at.is_some_and(|at| at <= now.time) {
             self.process_grants(now);
         }
@@ -206,9 +218,8 @@ impl<A: Transactional<Query: Clone>> Application for Participant<A> {
             }
             Command::ExecuteQueued { tx } => self.execute_queued(now, *tx),
             Command::Prepare { tx, timestamp, commit_group, decide_by, write_set } => {
-                let (timestamp, commit_group, decide_by) = (*timestamp, *commit_group, *decide_by);
                 let transaction =
-                    ParticipantTransaction::new(now.time, timestamp, commit_group, decide_by, write_set);
+                    ParticipantTransaction::new(now.time, *timestamp, *commit_group, *decide_by, write_set);
                 self.prepare(now, *tx, transaction)
             }
             Command::Decide { tx, participants, decide_by } => {
@@ -220,17 +231,19 @@ impl<A: Transactional<Query: Clone>> Application for Participant<A> {
             }
             Command::RecoverDecision { tx, decide_by } => self.recover_decision(now, *tx, *decide_by),
             Command::End(transactions) => {
-                transactions.iter().for_each(|tx| self.end(*tx));
+                for tx in transactions {
+                    self.end(*tx);
+                }
                 Reply::Acknowledged
             }
             Command::DecideHeuristically { tx, commit } => self.decide_heuristically(now, *tx, *commit),
             Command::PrepareAndDecide { tx, timestamp, commit_group, decide_by, write_set, participants } => {
-                let (timestamp, commit_group, decide_by) = (*timestamp, *commit_group, *decide_by);
                 let transaction =
-                    ParticipantTransaction::new(now.time, timestamp, commit_group, decide_by, write_set);
+                    ParticipantTransaction::new(now.time, *timestamp, *commit_group, *decide_by, write_set);
                 self.prepare_and_decide(now, *tx, transaction, participants)
             }
         };
+
         self.assert_invariants();
         reply
     }
@@ -248,31 +261,27 @@ impl<A: Transactional<Query: Clone>> Application for Participant<A> {
 
     fn query(&self, now: Timestamp, query: &Query<A::Query>) -> QueryReply<A::QueryReply, A::Query> {
         let query = match query {
-            Query::Application(query) => query,
-            // Rule transaction.queue.query: A queued query reads only after it gets its locks. Its shared
-            // locks then keep all writers out.
-            Query::WithLocks(query, tx)
-                if matches!(
-                    self.transactions.pending().get(tx),
-                    Some(PendingEntry::ReadLocks(QueueState { is_granted: true, .. }))
-                ) =>
-            {
+            // The shared locks of a queued query keep all writers out.
+            Query::WithLocks(query, tx) if self.has_read_locks(*tx) => {
                 return QueryReply::Application(self.application.query(now, query));
             }
-            Query::WithLocks(query, _) => query,
+            Query::Application(query) | Query::WithLocks(query, _) => query,
         };
+
         if !self.transactions.pending().is_empty() {
             let mut is_blocked = false;
             A::query_keys(query, &mut |key, mode| {
                 is_blocked |= self.lock_manager.conflicts(key, mode) && self.is_locked_by_transaction(key);
             });
-            // Rule transaction.query: A query waits for transactions that lock its keys. It does not wait for
-            // queued commands, which have not changed anything yet.
+            // The transaction may have committed in other groups already, so an earlier value would be a
+            // stale read. Queued commands block no query, because they have not changed anything yet.
+            // Rule transaction.query: A query waits for transactions that lock its keys.
             if is_blocked {
                 let keys = collect_keys(|visit| A::query_keys(query, visit));
                 return QueryReply::Blocked(query.clone(), keys.into_iter().map(|(key, _)| key).collect());
             }
         }
+
         QueryReply::Application(self.application.query(now, query))
     }
 

@@ -1,17 +1,17 @@
 //! Requests of tasks: sends them to the groups, repeats them, and handles the outcomes.
 //!
-//! A group may refuse a request, or fail to confirm it. Requests are idempotent with two exceptions (see
-//! `on_unconfirmed`), so the task repeats them.
+//! A group may refuse a request, or fail to confirm it. The task then repeats the request. That is safe
+//! because requests are idempotent, with two exceptions that `on_unconfirmed` handles.
 
 use super::command::{Notification, QueryReply, Reply};
 use super::participant::{NotificationOf, Participant, ReplyOf};
 use super::task::{CoordinatorPhase, RequestState, Task, TaskKey, TaskKind};
 use super::{
-    Counters, Failure, MAX_PARTICIPANTS, Outcome, QUEUE_TIMEOUT, TASK_POLL_INTERVAL, Ticket,
+    Failure, MAX_PARTICIPANTS, Outcome, ParticipantGroup, QUEUE_TIMEOUT, TASK_POLL_INTERVAL, Ticket,
     TransactionManager, Transactional,
 };
 use crate::raft::Role;
-use crate::{EntryMeta, GroupId, Instant, Machine, Space, TxId, multi_raft, replicated};
+use crate::{EntryMeta, GroupId, Instant, Machine, Space, Timestamp, TxId, multi_raft, replicated};
 use alloc::vec::Vec;
 use core::time::Duration;
 
@@ -34,9 +34,12 @@ where
         let task_id = self.last_task_id;
         if let Some(key) = key {
             self.task_ids.insert(key, task_id);
-            self.transaction_count += usize::from(key.0.is_none());
+            if key.is_coordinated() {
+                self.transaction_count += 1;
+            }
         }
         self.tasks.insert(task_id, Task { kind, requests, began_at, key, timer_at: None });
+
         self.arm_timer(task_id, TASK_POLL_INTERVAL);
         self.send_due(task_id);
     }
@@ -54,7 +57,9 @@ where
         }
         if let Some(key) = task.key {
             self.task_ids.remove(&key);
-            self.transaction_count -= usize::from(key.0.is_none());
+            if key.is_coordinated() {
+                self.transaction_count -= 1;
+            }
         }
         Some(task)
     }
@@ -75,13 +80,15 @@ where
     /// Sends the request of a task to a group, or repeats it later if the group is at capacity.
     fn send(&mut self, task_id: u64, group: GroupId) {
         let Some(task) = self.tasks.get_mut(&task_id) else { return };
-        let Some((_, state)) = task.requests.iter_mut().find(|(other, _)| *other == group) else { return };
-        // Rule transaction.prepare.once: A group gets one request of a task at a time. A second one could
-        // arrive after the end of the transaction and prepare it again.
+        let Some((_, state)) = task.requests.iter_mut().find(|(asked, _)| *asked == group) else { return };
+
+        // A second request could arrive after the end of the transaction, and prepare it again.
+        // Rule transaction.prepare.once: A group gets one request of a task at a time.
         if let RequestState::InFlight | RequestState::InFlightGranted = state {
             *state = RequestState::InFlightGranted;
             return;
         }
+
         let Some(request) = task.kind.request_to(group) else { return };
         let refusal = match self.groups.request(self.now, multi_raft::Request { group, request }) {
             Ok(ticket) => {
@@ -92,14 +99,17 @@ where
             Err(multi_raft::Refusal::RefusedByGroup { refusal, .. }) => Some(refusal.reason),
             Err(multi_raft::Refusal::NotHosted(_)) => None,
         };
-        // The keys of a query may exceed a log entry. Other requests fit.
-        if let (&TaskKind::AcquireReadLocks { ticket, .. }, Some(replicated::Reason::TooLarge { .. })) =
-            (&task.kind, refusal)
+
+        // The keys of a query may be too large for a log entry, and no retry would help. All other requests
+        // fit.
+        if let TaskKind::AcquireReadLocks { ticket, .. } = task.kind
+            && let Some(replicated::Reason::TooLarge { .. }) = refusal
         {
             self.remove_task(task_id);
-            return self.report_outcome(ticket, Outcome::Failed(Failure::CapacityExceeded));
+            self.report_outcome(ticket, Outcome::Failed(Failure::CapacityExceeded));
+        } else {
+            self.retry_later(task_id, group);
         }
-        self.retry_later(task_id, group);
     }
 
     fn retry_later(&mut self, task_id: u64, group: GroupId) {
@@ -108,14 +118,14 @@ where
         self.arm_timer(task_id, TASK_POLL_INTERVAL / 10);
     }
 
-    /// Returns the previous state.
+    /// Sets the state of a task's request to a group, and returns the previous state.
     fn set_request_state(&mut self, task_id: u64, group: GroupId, to: RequestState) -> Option<RequestState> {
         let requests = &mut self.tasks.get_mut(&task_id)?.requests;
-        let (_, state) = requests.iter_mut().find(|(other, _)| *other == group)?;
+        let (_, state) = requests.iter_mut().find(|(asked, _)| *asked == group)?;
         Some(core::mem::replace(state, to))
     }
 
-    /// Handles the outcome of a request to a group: of a task, or of a client.
+    /// Handles the outcome of a request that a task or a client made to a group.
     pub(super) fn on_group_outcome(
         &mut self,
         group: GroupId,
@@ -126,13 +136,17 @@ where
             let held = self.held_tickets.remove(&(group, ticket));
             let client_ticket = held.unwrap_or(Ticket::SingleGroup(group, ticket));
             self.on_client_outcome(group, client_ticket, outcome);
-            // The group has capacity for the next ones.
-            if held.is_some() && !self.held_tickets.keys().any(|(other, _)| *other == group) {
+
+            // Once the last held command in flight has ended, the group has capacity for the next ones.
+            let was_last_held =
+                held.is_some() && !self.held_tickets.keys().any(|(sent_to, _)| *sent_to == group);
+            if was_last_held {
                 self.send_held(group);
             }
             return;
         };
-        let state = self.set_request_state(task_id, group, RequestState::Queued);
+
+        let previous_state = self.set_request_state(task_id, group, RequestState::Queued);
         let waits_for_locks = matches!(
             outcome,
             replicated::Outcome::Applied { reply: Reply::Queued { .. }, .. }
@@ -149,7 +163,9 @@ where
             | replicated::Outcome::Closed
             | replicated::Outcome::MembersChanged => self.on_unconfirmed(task_id, group),
         }
-        if waits_for_locks && state == Some(RequestState::InFlightGranted) {
+
+        // The locks were granted while this reply was on its way, and no further notification will come.
+        if waits_for_locks && previous_state == Some(RequestState::InFlightGranted) {
             self.send(task_id, group);
         }
     }
@@ -158,18 +174,23 @@ where
         if let Reply::Queued { latest_timestamp, .. } = &reply {
             self.latest_timestamp = self.latest_timestamp.max(*latest_timestamp);
         }
+
         let Some(task) = self.tasks.get_mut(&task_id) else { return };
         if let TaskKind::Transaction(_) = task.kind {
-            return self.on_participant_reply(task_id, group, reply);
-        }
-        if let (TaskKind::ExecuteQueued { .. }, Reply::Queued { .. }) = (&task.kind, &reply) {
+            self.on_participant_reply(task_id, group, reply);
             return;
         }
-        task.requests.retain(|(other, _)| *other != group);
+        if matches!(task.kind, TaskKind::ExecuteQueued { .. }) && matches!(reply, Reply::Queued { .. }) {
+            // The request still waits for its locks.
+            return;
+        }
+
+        task.requests.retain(|(asked, _)| *asked != group);
         if !task.requests.is_empty() {
             return;
         }
-        // The task ends with the last reply.
+
+        // The task ends with the last reply, and may start a task for the next step.
         let Some(Task { kind, began_at, .. }) = self.remove_task(task_id) else { return };
         match kind {
             TaskKind::ExecuteQueued { ticket: Some(ticket), .. } => {
@@ -177,18 +198,22 @@ where
             }
             TaskKind::AcquireReadLocks { ticket, query, .. } => {
                 if let Reply::Queued { tx, .. } = reply {
-                    let (kind, state) = (TaskKind::Query { ticket, tx, query }, RequestState::Due);
-                    self.start_task(kind, Some((Some(group), tx)), began_at, Vec::from([(group, state)]));
+                    let kind = TaskKind::Query { ticket, tx, query };
+                    let requests = Vec::from([(group, RequestState::Due)]);
+                    self.start_task(kind, Some(TaskKey::InGroup(group, tx)), began_at, requests);
                 } else {
                     self.report_reply(ticket, group, reply, entry);
                 }
             }
             TaskKind::RecoverDecision { participant, tx, .. } => {
                 if let Reply::Decided(Some(commit)) = reply {
-                    let Counters { recovered_commits, presumed_aborts, .. } = &mut self.counters;
-                    *if commit { recovered_commits } else { presumed_aborts } += 1;
+                    if commit {
+                        self.counters.recovered_commits += 1;
+                    } else {
+                        self.counters.presumed_aborts += 1;
+                    }
                     let kind = TaskKind::ApplyDecision { tx, commit, recorded_in: None };
-                    self.start_request(participant, kind, Some((Some(participant), tx)));
+                    self.start_request(participant, kind, Some(TaskKey::InGroup(participant, tx)));
                 } else {
                     self.counters.recoveries_undecided += 1;
                 }
@@ -207,7 +232,8 @@ where
     }
 
     fn on_query_reply(&mut self, task_id: u64, group: GroupId, reply: A::QueryReply) {
-        if let Some(Task { kind: TaskKind::Query { ticket, tx, .. }, .. }) = self.remove_task(task_id) {
+        let task = self.remove_task(task_id);
+        if let Some(Task { kind: TaskKind::Query { ticket, tx, .. }, .. }) = task {
             self.report_outcome(ticket, Outcome::Queried(reply));
             self.release_read_locks(group, tx);
         }
@@ -215,12 +241,13 @@ where
 
     fn release_read_locks(&mut self, group: GroupId, tx: TxId) {
         let kind = TaskKind::ExecuteQueued { ticket: None, tx };
-        self.start_request(group, kind, Some((Some(group), tx)));
+        self.start_request(group, kind, Some(TaskKey::InGroup(group, tx)));
     }
 
-    /// No quorum confirmed a request, which may have taken effect or not. A queued command and
-    /// `PrepareAndDecide` must not run twice, and a client does not wait longer for a query. All other
-    /// requests are repeated.
+    /// Handles a request that no quorum confirmed, and which may or may not have taken effect.
+    ///
+    /// A queued command and `PrepareAndDecide` must not run twice, so their clients get a timeout. So does
+    /// the client of a query, which has waited long enough. All other requests are repeated.
     fn on_unconfirmed(&mut self, task_id: u64, group: GroupId) {
         let Some(task) = self.tasks.get_mut(&task_id) else { return };
         match &mut task.kind {
@@ -234,7 +261,7 @@ where
             TaskKind::Transaction(transaction)
                 if matches!(transaction.phase, CoordinatorPhase::PreparingAndDeciding { .. }) =>
             {
-                // The results of the commit group are lost, but its decision is not.
+                // The commit group's results are lost, but `Decide` can still find out its decision.
                 transaction.phase = CoordinatorPhase::Deciding;
                 self.report_transaction(task_id, Outcome::Failed(Failure::TimedOut));
                 self.send(task_id, group);
@@ -264,13 +291,15 @@ where
                 self.queued_requests.insert(ticket);
                 let kind = TaskKind::ExecuteQueued { ticket: Some(ticket), tx };
                 let requests = Vec::from([(group, RequestState::Queued)]);
-                return self.start_task(kind, Some((Some(group), tx)), self.now, requests);
+                self.start_task(kind, Some(TaskKey::InGroup(group, tx)), self.now, requests);
+                return;
             }
             replicated::Outcome::Queried(QueryReply::Blocked(query, keys)) => {
                 self.counters.queries_queued += 1;
                 self.queued_requests.insert(ticket);
                 let kind = TaskKind::AcquireReadLocks { ticket, query, keys };
-                return self.start_request(group, kind, None);
+                self.start_request(group, kind, None);
+                return;
             }
             replicated::Outcome::Applied { reply: Reply::Decided(decision), .. } => {
                 Outcome::HeuristicDecision(decision)
@@ -279,7 +308,8 @@ where
                 Outcome::HeuristicDecision(None)
             }
             replicated::Outcome::Applied { reply, entry } => {
-                return self.report_reply(ticket, group, reply, entry);
+                self.report_reply(ticket, group, reply, entry);
+                return;
             }
             replicated::Outcome::Queried(QueryReply::Application(reply)) => Outcome::Queried(reply),
             replicated::Outcome::Failed(replicated::Failure::TooLarge) => {
@@ -300,7 +330,11 @@ where
             Reply::Prepared(result) => Outcome::Committed { results: Vec::from([result]) },
             Reply::Abort(reason) => Outcome::Aborted { group, reason },
             Reply::CapacityExceeded => Outcome::Failed(Failure::CapacityExceeded),
-            Reply::UnknownTransaction => return self.report_lock_timeout(ticket),
+            Reply::UnknownTransaction => {
+                // The group has dropped the queued request after a timeout.
+                self.report_lock_timeout(ticket);
+                return;
+            }
             Reply::Queued { .. } | Reply::Decided(_) | Reply::Undecided | Reply::Acknowledged => {
                 Outcome::Failed(Failure::TimedOut)
             }
@@ -323,63 +357,83 @@ where
     pub(super) fn on_notification(&mut self, group: GroupId, notification: NotificationOf<A>) {
         match notification {
             Notification::LocksGranted(tx) => {
-                let keys = [(Some(group), tx), (None, tx)];
-                let task_id = keys.iter().find_map(|key| self.task_ids.get(key).copied());
-                task_id.into_iter().for_each(|task_id| self.send(task_id, group));
+                let keys = [TaskKey::InGroup(group, tx), TaskKey::Coordinated(tx)];
+                if let Some(task_id) = keys.iter().find_map(|key| self.task_ids.get(key).copied()) {
+                    self.send(task_id, group);
+                }
             }
             Notification::LocksReleased => self.send_held(group),
             Notification::Wounded(tx) => self.on_wounded(tx),
             Notification::InDoubt { tx, commit_group, decide_by } => {
-                // Recovery would abort a transaction whose coordinator is merely slow. The notification is
-                // repeated.
-                let grace = self.grace(commit_group);
-                let is_overdue = |machine: &super::ParticipantGroup<A, S, SESSIONS, REPLIES>| {
-                    machine.application().received_at(tx).is_none_or(|at| machine.time().since(at) >= grace)
-                };
-                if self.should_recover(group, tx)
-                    && self.groups.get(commit_group).is_some()
-                    && self.groups.get(group).is_some_and(is_overdue)
-                {
-                    self.counters.recoveries += 1;
-                    let kind = TaskKind::RecoverDecision { participant: group, tx, decide_by };
-                    self.start_request(commit_group, kind, Some((Some(group), tx)));
-                }
+                self.on_in_doubt(group, tx, commit_group, decide_by)
             }
             Notification::Unacknowledged { tx, participants } => {
-                if self.should_recover(group, tx) {
-                    let others = participants.into_iter().filter(|other| *other != group);
-                    let hosted = others.filter(|other| self.groups.get(*other).is_some());
-                    let requests: Vec<_> = hosted.map(|other| (other, RequestState::Due)).collect();
-                    if requests.is_empty() {
-                        return self.queue_end_record(group, tx);
-                    }
-                    self.counters.redelivered_decisions += 1;
-                    let kind = TaskKind::ApplyDecision { tx, commit: true, recorded_in: Some(group) };
-                    self.start_task(kind, Some((Some(group), tx)), self.now, requests);
-                }
+                self.on_unacknowledged(group, tx, participants)
             }
             Notification::Application(_) | Notification::HeuristicMixed { .. } => {}
         }
     }
 
+    /// Asks the commit group for the decision, on behalf of a participant in doubt.
+    fn on_in_doubt(&mut self, group: GroupId, tx: TxId, commit_group: GroupId, decide_by: Timestamp) {
+        // Recovery would abort a transaction whose coordinator is merely slow, so the grace period has to
+        // pass first. The participant repeats its notification.
+        let grace = self.grace(commit_group);
+        let is_overdue = |machine: &ParticipantGroup<A, S, SESSIONS, REPLIES>| {
+            machine.application().received_at(tx).is_none_or(|at| machine.time().since(at) >= grace)
+        };
+
+        if self.should_recover(group, tx)
+            && self.groups.get(commit_group).is_some()
+            && self.groups.get(group).is_some_and(is_overdue)
+        {
+            self.counters.recoveries += 1;
+            let kind = TaskKind::RecoverDecision { participant: group, tx, decide_by };
+            self.start_request(commit_group, kind, Some(TaskKey::InGroup(group, tx)));
+        }
+    }
+
+    /// Sends a commit to the participants again, in place of a coordinator that has not finished doing so.
+    fn on_unacknowledged(&mut self, commit_group: GroupId, tx: TxId, participants: Vec<GroupId>) {
+        if !self.should_recover(commit_group, tx) {
+            return;
+        }
+
+        let others = participants.into_iter().filter(|group| *group != commit_group);
+        let hosted = others.filter(|group| self.groups.get(*group).is_some());
+        let requests: Vec<_> = hosted.map(|group| (group, RequestState::Due)).collect();
+        if requests.is_empty() {
+            self.queue_end_record(commit_group, tx);
+            return;
+        }
+
+        self.counters.redelivered_decisions += 1;
+        let kind = TaskKind::ApplyDecision { tx, commit: true, recorded_in: Some(commit_group) };
+        self.start_task(kind, Some(TaskKey::InGroup(commit_group, tx)), self.now, requests);
+    }
+
     /// Returns whether this node recovers the transaction: it leads the group and has no task for the
     /// transaction yet.
     fn should_recover(&self, group: GroupId, tx: TxId) -> bool {
-        let is_known = [(None, tx), (Some(group), tx)].iter().any(|key| self.task_ids.contains_key(key));
+        let keys = [TaskKey::Coordinated(tx), TaskKey::InGroup(group, tx)];
+        let is_known = keys.iter().any(|key| self.task_ids.contains_key(key));
         !is_known && self.groups.get(group).is_some_and(|machine| machine.status().role == Role::Leader)
     }
 
     // Timers.
 
+    /// Makes the timer of a task fire within `after`. An earlier timer stays.
     fn arm_timer(&mut self, task_id: u64, after: Duration) {
         let at = self.now.after(after);
         let Some(task) = self.tasks.get_mut(&task_id) else { return };
         if task.timer_at.is_some_and(|timer| timer <= at) {
             return;
         }
-        if let Some(timer) = task.timer_at.replace(at) {
+
+        if let Some(timer) = task.timer_at {
             self.timers.remove(&(timer, task_id));
         }
+        task.timer_at = Some(at);
         self.timers.insert((at, task_id));
     }
 
@@ -390,31 +444,40 @@ where
             self.timers.pop_first();
             self.on_timer(task_id);
         }
+
         if self.held_due_at.is_some_and(|at| at <= self.now) {
             self.send_all_held();
         }
+
         if self.end_records_due_at.is_some_and(|at| at <= self.now) {
             self.end_records_due_at = None;
             let commit_groups: Vec<_> = self.end_records.keys().copied().collect();
-            commit_groups.into_iter().for_each(|commit_group| self.send_end_records(commit_group));
+            for commit_group in commit_groups {
+                self.send_end_records(commit_group);
+            }
         }
     }
 
-    /// Repeats the requests that were refused or not confirmed. If all wait for locks, it repeats them all,
-    /// since a notification may be lost when the leader changes.
+    /// Repeats the requests of a task that were refused or not confirmed. If all requests of the task wait
+    /// for locks, they are repeated too, since a notification may be lost when the leader changes.
     fn on_timer(&mut self, task_id: u64) {
         self.expire(task_id);
         let Some(task) = self.tasks.get_mut(&task_id) else { return };
         task.timer_at = None;
+
         let is_idle = task.requests.iter().all(|(_, state)| *state == RequestState::Queued);
-        // Each attempt is a log entry, so a queued command makes none while this node sees it wait.
+        // Each attempt adds a log entry. So a queued command is not repeated while this node's replica shows
+        // that it still waits.
         let is_waiting = |(group, _): &(GroupId, _)| {
             let TaskKind::ExecuteQueued { tx, .. } = task.kind else { return false };
             self.groups.get(*group).is_some_and(|machine| machine.application().is_waiting(tx))
         };
         if is_idle && !task.requests.iter().any(is_waiting) {
-            task.requests.iter_mut().for_each(|(_, state)| *state = RequestState::Due);
+            for (_, state) in &mut task.requests {
+                *state = RequestState::Due;
+            }
         }
+
         self.send_due(task_id);
         self.arm_timer(task_id, if is_idle { 5 * TASK_POLL_INTERVAL } else { TASK_POLL_INTERVAL });
     }
@@ -424,7 +487,10 @@ where
         let Some(task) = self.tasks.get(&task_id) else { return };
         let waited = self.now.since(task.began_at);
         let (ticket, read_locks) = match &task.kind {
-            TaskKind::Transaction(_) => return self.expire_transaction(task_id, waited),
+            TaskKind::Transaction(_) => {
+                self.expire_transaction(task_id, waited);
+                return;
+            }
             &TaskKind::ExecuteQueued { ticket, .. } => (ticket, None),
             &TaskKind::AcquireReadLocks { ticket, .. } => (Some(ticket), None),
             &TaskKind::Query { ticket, tx, .. } => (Some(ticket), Some(tx)),
@@ -435,11 +501,17 @@ where
         if waited < QUEUE_TIMEOUT {
             return;
         }
-        // A request in flight may still succeed. Otherwise it has no effect, now or later.
+
+        // A request in flight may still succeed, so it does not expire. A request that is due or queued has
+        // no effect once its task is removed.
         if let Some(&(group, RequestState::Due | RequestState::Queued)) = task.requests.first() {
             self.remove_task(task_id);
-            ticket.into_iter().for_each(|ticket| self.report_lock_timeout(ticket));
-            read_locks.into_iter().for_each(|tx| self.release_read_locks(group, tx));
+            if let Some(ticket) = ticket {
+                self.report_lock_timeout(ticket);
+            }
+            if let Some(tx) = read_locks {
+                self.release_read_locks(group, tx);
+            }
         }
     }
 }

@@ -6,8 +6,20 @@ use super::{Key, Ticket, Transactional};
 use crate::{GroupId, Instant, Timestamp, TxId, TxTimestamp, replicated};
 use alloc::vec::Vec;
 
-/// Key of a task: a transaction that this node coordinates, or a transaction or queued request of a group.
-pub(super) type TaskKey = (Option<GroupId>, TxId);
+/// Key by which a notification finds its task.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum TaskKey {
+    /// Transaction that this node coordinates.
+    Coordinated(TxId),
+    /// Queued request of a group, or a transaction that this node recovers for a group.
+    InGroup(GroupId, TxId),
+}
+
+impl TaskKey {
+    pub(super) const fn is_coordinated(self) -> bool {
+        matches!(self, Self::Coordinated(_))
+    }
+}
 
 /// Activity of this node.
 #[derive(Debug)]
@@ -25,19 +37,19 @@ pub(super) struct Task<A: Transactional> {
 /// State of the request to a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RequestState {
-    /// It is sent next, for the first time or because the group refused or did not confirm it.
+    /// The request has to be sent: for the first time, or because the group refused or did not confirm it.
     Due,
-    /// The group processes it.
+    /// The group is processing the request.
     InFlight,
-    /// The group processes it, and has meanwhile granted locks. If the reply is that it waits for locks, it
-    /// is due again.
+    /// The group is processing the request, and has granted locks meanwhile. If the reply still says that the
+    /// request is queued, the request is sent again.
     InFlightGranted,
-    /// It waits for locks. It is repeated after a notification or a timer.
+    /// The request waits for locks. It is repeated after a notification, or when the timer fires.
     Queued,
 }
 
-/// The requests of a task to its groups. Each kind but `Transaction` sends one command or query with the same
-/// name. The next step of an activity is a new task.
+/// What a task asks of its groups. Each kind but `Transaction` sends the command or query of the same name.
+/// The next step of an activity is a new task.
 #[derive(Debug)]
 pub(super) enum TaskKind<A: Transactional> {
     /// Executes a queued command when it has its locks. Without a ticket, it releases the locks of a query.
@@ -50,15 +62,15 @@ pub(super) enum TaskKind<A: Transactional> {
     Transaction(CoordinatorTransaction<A>),
     /// Asks the commit group for the decision about a participant in doubt.
     RecoverDecision { participant: GroupId, tx: TxId, decide_by: Timestamp },
-    /// Sends a decision to participants until they have acknowledged it. `recorded_in` is the commit group,
-    /// if it has a record to delete then.
+    /// Sends a decision to participants until they have acknowledged it. If the commit group has a record to
+    /// delete afterwards, `recorded_in` names that group.
     ApplyDecision { tx: TxId, commit: bool, recorded_in: Option<GroupId> },
     /// Deletes transaction records.
     End { transactions: Vec<TxId> },
 }
 
 impl<A: Transactional<Query: Clone>> TaskKind<A> {
-    /// Request to a group.
+    /// Builds the request that the task sends to a group.
     pub(super) fn request_to(&self, group: GroupId) -> Option<replicated::Request<Participant<A>>> {
         Some(replicated::Request::Command(match self {
             &Self::ExecuteQueued { tx, .. } => Command::ExecuteQueued { tx },
@@ -95,37 +107,43 @@ pub(super) struct TransactionParticipant<A: Transactional> {
     pub(super) result: Option<A::PreparedResult>,
 }
 
-/// Phase of an undecided transaction. The commit group comes last, so that it mostly prepares and decides in
-/// one entry.
+/// Phase of an undecided transaction. The commit group is asked last, so that it can usually prepare and
+/// decide in one entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CoordinatorPhase {
     /// All groups but the commit group lock their keys and vote.
     Preparing,
-    /// The commit group votes and decides in one entry. Meanwhile an older transaction may need the locks.
+    /// The commit group votes and decides in one entry. `is_wounded` is true if an older transaction has
+    /// asked for the locks meanwhile.
     PreparingAndDeciding { is_wounded: bool },
-    /// The keys are locked in the commit group, so it queues for them and votes like the others.
+    /// Another request has locked the keys in the commit group. The transaction queues there, and that group
+    /// votes like the others.
     PreparingCommitGroup,
-    /// The commit group is prepared, or does not answer, and decides.
+    /// The commit group is asked to decide. It has voted yes, or has not confirmed `PrepareAndDecide`.
     Deciding,
 }
 
 impl<A: Transactional> CoordinatorTransaction<A> {
     pub(super) fn assert_invariants(&self) {
         assert!(self.participants.len() > 1, "a transaction of one group commits in one phase");
-        let mut others = self.participants.iter().filter(|part| part.group != self.commit_group);
+
+        let mut others =
+            self.participants.iter().filter(|participant| participant.group != self.commit_group);
         assert!(others.clone().count() + 1 == self.participants.len(), "the commit group participates");
         assert!(
-            self.phase == CoordinatorPhase::Preparing || others.all(|part| part.result.is_some()),
+            self.phase == CoordinatorPhase::Preparing
+                || others.all(|participant| participant.result.is_some()),
             "the commit group comes after all other participants"
         );
     }
 
     fn command_to(&self, group: GroupId) -> Option<CommandOf<A>> {
         let &Self { tx, timestamp, commit_group, decide_by, .. } = self;
-        let write_set = || Some(self.participants.iter().find(|part| part.group == group)?.write_set.clone());
-        // Rule transaction.read-only.record: A read-only transaction leaves no record.
-        let participants =
-            || self.participants.iter().filter(|_| !self.is_read_only()).map(|part| part.group);
+        let write_set = || {
+            let participant = self.participants.iter().find(|participant| participant.group == group)?;
+            Some(participant.write_set.clone())
+        };
+
         Some(match self.phase {
             CoordinatorPhase::Preparing | CoordinatorPhase::PreparingCommitGroup => {
                 Command::Prepare { tx, timestamp, commit_group, decide_by, write_set: write_set()? }
@@ -136,15 +154,24 @@ impl<A: Transactional> CoordinatorTransaction<A> {
                 commit_group,
                 decide_by,
                 write_set: write_set()?,
-                participants: participants().collect(),
+                participants: self.groups_to_record(),
             },
             CoordinatorPhase::Deciding => {
-                Command::Decide { tx, participants: participants().collect(), decide_by }
+                Command::Decide { tx, participants: self.groups_to_record(), decide_by }
             }
         })
     }
 
+    /// The groups that the record of a commit lists. The commit group keeps no record if there are none.
+    fn groups_to_record(&self) -> Vec<GroupId> {
+        // Rule transaction.read-only.record: A read-only transaction leaves no record.
+        if self.is_read_only() {
+            return Vec::new();
+        }
+        self.participants.iter().map(|participant| participant.group).collect()
+    }
+
     pub(super) fn is_read_only(&self) -> bool {
-        self.participants.iter().all(|part| A::is_read_only(&part.write_set))
+        self.participants.iter().all(|participant| A::is_read_only(&participant.write_set))
     }
 }

@@ -19,6 +19,7 @@ impl<A: Transactional> Participant<A> {
         mut transaction: ParticipantTransaction<A>,
     ) -> ReplyOf<A> {
         self.latest_timestamp = self.latest_timestamp.max(transaction.timestamp);
+
         match self.transactions.pending().get(&tx) {
             Some(PendingEntry::Participant(transaction)) => return self.vote(tx, &transaction.state),
             Some(_) => return Reply::UnknownTransaction,
@@ -29,9 +30,10 @@ impl<A: Transactional> Participant<A> {
             // Rule transaction.decided: A transaction that is already decided is not prepared again.
             return Reply::Decided(Some(record.is_commit()));
         }
-        if !self.transactions.has_room(encoded_bytes(&transaction.write_set)) {
+        if !self.transactions.has_capacity_for(encoded_bytes(&transaction.write_set)) {
             return Reply::CapacityExceeded;
         }
+
         let keys = collect_keys(|visit| A::keys(&transaction.write_set, visit));
         match self.lock_manager.acquire(tx, transaction.timestamp, keys) {
             Err(_) => return Reply::CapacityExceeded,
@@ -49,6 +51,7 @@ impl<A: Transactional> Participant<A> {
                 }
             },
         }
+
         let vote = self.vote(tx, &transaction.state);
         self.transactions.insert(tx, PendingEntry::Participant(transaction));
         vote
@@ -76,6 +79,7 @@ impl<A: Transactional> Participant<A> {
         if let Some(record) = self.transactions.records().get(&tx) {
             return Reply::Decided(Some(record.is_commit()));
         }
+
         let is_prepared = matches!(
             self.transactions.pending().get(&tx),
             Some(PendingEntry::Participant(ParticipantTransaction {
@@ -89,10 +93,14 @@ impl<A: Transactional> Participant<A> {
             // The transaction was aborted, decided by an operator, or finished long ago.
             return Reply::Decided(None);
         }
+
+        // After the deadline, recovery answers "abort" without leaving a record. A late commit would
+        // contradict that answer.
         // Rule transaction.deadline: A transaction does not commit after its deadline.
         if now.time > decide_by {
             return Reply::Decided(Some(false));
         }
+
         self.commit_and_record(now, tx, groups);
         Reply::Decided(Some(true))
     }
@@ -106,10 +114,10 @@ impl<A: Transactional> Participant<A> {
         transaction: ParticipantTransaction<A>,
         groups: &[GroupId],
     ) -> ReplyOf<A> {
-        if self.transactions.records().get(&tx).is_some_and(TransactionRecord::is_commit)
-            || self.transactions.pending().contains_key(&tx)
-        {
-            // The request came before. Its results are not kept, so it cannot be answered again.
+        let is_committed = self.transactions.records().get(&tx).is_some_and(TransactionRecord::is_commit);
+        if is_committed || self.transactions.pending().contains_key(&tx) {
+            // This request is a repetition. The results of the first one were not kept, so there is no
+            // answer.
             return Reply::UnknownTransaction;
         }
         // Rule transaction.deadline.prepare: The commit group does not prepare a transaction after its
@@ -117,6 +125,7 @@ impl<A: Transactional> Participant<A> {
         if now.time > transaction.decide_by {
             return Reply::Decided(Some(false));
         }
+
         let reply = self.prepare(now, tx, transaction);
         // Rule transaction.commit.waits: A transaction that waits for locks in its commit group is not
         // committed yet.
@@ -126,13 +135,16 @@ impl<A: Transactional> Participant<A> {
         reply
     }
 
-    /// Commits here and now, and records the decision.
+    /// Commits the transaction in this group, and records the decision.
     fn commit_and_record(&mut self, now: EntryMeta, tx: TxId, groups: &[GroupId]) {
         // Rule transaction.commit.own: The commit group applies its own operations with the decision.
         self.apply_decision(now, tx, true);
+
+        // If the commit had no record, a participant in doubt that asks later would be told to abort.
         // Rule transaction.commit.recorded: The commit group keeps the decision for the other participants.
         if !groups.is_empty() {
-            let (participants, due_at) = (groups.to_vec(), now.time.after(RECOVERY_DELAY));
+            let participants = groups.to_vec();
+            let due_at = now.time.after(RECOVERY_DELAY);
             self.transactions.insert_record(tx, TransactionRecord { participants, due_at });
         }
     }
@@ -141,6 +153,7 @@ impl<A: Transactional> Participant<A> {
         let Some(PendingEntry::Participant(transaction)) = self.transactions.pending().get(&tx) else {
             return;
         };
+
         match transaction.state {
             ParticipantState::Prepared(_) => {
                 self.application.apply_decision(now, tx, &transaction.write_set, commit)
@@ -153,6 +166,7 @@ impl<A: Transactional> Participant<A> {
             | ParticipantState::VotedAbort(_)
             | ParticipantState::HeuristicDecision(_) => {}
         }
+
         self.transactions.remove(tx);
         self.release_locks(now, tx);
     }
@@ -171,13 +185,16 @@ impl<A: Transactional> Participant<A> {
         if let Some(record) = self.transactions.records().get(&tx) {
             return Reply::Decided(Some(record.is_commit()));
         }
-        // Presumed abort: the deadline has passed without a commit. Before the deadline, a record must
-        // prevent a later commit.
+
+        // The transaction has not committed, so it is aborted (presumed abort). After the deadline that needs
+        // no record. Until then, a record has to prevent a later commit.
         let due_at = decide_by.after(Duration::from_micros(1));
         let is_early = now.time <= decide_by;
-        if is_early && (self.transactions.records().len() >= MAX_TRANSACTIONS || due_at == decide_by) {
+        let can_record = self.transactions.records().len() < MAX_TRANSACTIONS && due_at != decide_by;
+        if is_early && !can_record {
             return Reply::Undecided;
         }
+
         self.apply_decision(now, tx, false);
         // Rule transaction.abort: An early abort is recorded, so the transaction cannot commit later.
         if is_early {
@@ -196,31 +213,33 @@ impl<A: Transactional> Participant<A> {
         else {
             return Reply::UnknownTransaction;
         };
+
         self.application.apply_decision(now, tx, write_set, commit);
         *state = ParticipantState::HeuristicDecision(commit);
         self.release_locks(now, tx);
         Reply::Decided(Some(commit))
     }
 
-    /// Starts recovery for transactions in doubt, drops queued requests, and repeats decisions. Each is
-    /// checked again later until it has ended.
+    /// Handles the deadlines that have passed: starts recovery for transactions in doubt, drops queued
+    /// requests, and repeats decisions. A transaction that remains gets a new deadline.
     pub(super) fn check_deadlines(&mut self, now: EntryMeta) {
-        // Collected first, so that each is handled once: close to the largest time, the next deadline is due
-        // at once.
+        // The due transactions are collected first, so that each is handled once. Close to the largest
+        // timestamp, a new deadline is due immediately, and the loop would not end otherwise.
         for tx in self.transactions.take_due(now.time) {
             match self.transactions.pending().get(&tx) {
                 Some(PendingEntry::Participant(transaction)) => {
                     let waited = now.time.since(transaction.received_at);
-                    let (commit_group, decide_by) = (transaction.commit_group, transaction.decide_by);
+                    let ParticipantTransaction { commit_group, decide_by, .. } = *transaction;
                     // Rule transaction.recovery: A participant in doubt asks the commit group for the
                     // outcome.
                     self.notifications.push_back(Notification::InDoubt { tx, commit_group, decide_by });
+
                     let delay = (waited / 4).clamp(RECOVERY_RETRY_MIN, RECOVERY_RETRY_MAX);
                     self.transactions.set_due_at(tx, now.time.after(delay));
                 }
                 Some(_) => {
-                    // Rule transaction.queue.timeout: A queued command leaves the queue after a timeout. Its
-                    // client has gone, or has already received a timeout.
+                    // The client has gone, or has already received a timeout.
+                    // Rule transaction.queue.timeout: A queued command leaves the queue after a timeout.
                     self.transactions.remove(tx);
                     self.release_locks(now, tx);
                 }
@@ -233,8 +252,10 @@ impl<A: Transactional> Participant<A> {
         let Some(record) = self.transactions.records().get(&tx) else { return };
         if !record.is_commit() {
             // The deadline has passed, so the transaction cannot commit any more.
-            return self.transactions.remove_record(tx);
+            self.transactions.remove_record(tx);
+            return;
         }
+
         let participants = record.participants.clone();
         // Rule transaction.commit.resend: The commit group repeats the outcome until all participants
         // confirm.

@@ -1,4 +1,4 @@
-//! Locks, and the wait queue of requests to this group alone.
+//! Locks, and the wait queue of single-group requests.
 
 use super::super::command::{Notification, Reply};
 use super::super::transactional::Transactional;
@@ -12,10 +12,12 @@ use core::time::Duration;
 
 impl<A: Transactional> Participant<A> {
     pub(super) fn apply_command(&mut self, now: EntryMeta, command: &A::Command) -> ReplyOf<A> {
+        // Without pending entries no key is locked, and the command skips the lock manager.
         // Rule transaction.command: A command waits for transactions that lock its keys.
         if self.transactions.pending().is_empty() {
             return Reply::Application(self.application.apply(now, command));
         }
+
         let keys = collect_keys(|visit| A::command_keys(command, visit));
         self.execute_or_queue(now, keys, PendingEntry::Command(QueueState::default(), command.clone()))
     }
@@ -28,18 +30,20 @@ impl<A: Transactional> Participant<A> {
         mut request: PendingEntry<A>,
     ) -> ReplyOf<A> {
         // The log index makes the ID unique. The request gets the youngest timestamp and waits in no other
-        // group, so it closes no cycle of waiting transactions.
+        // group, so it cannot complete a cycle of waiting transactions.
         let tx = TxId { coordinator: NodeId::default(), number: now.index.get() };
         if self.transactions.pending().contains_key(&tx) {
             // Only an invalid snapshot has a transaction with this ID.
             return Reply::CapacityExceeded;
         }
+
         let timestamp = self.latest_timestamp.next();
         let is_free = !keys.iter().any(|(key, mode)| self.lock_manager.would_wait(key, *mode));
         if is_free && !matches!(request, PendingEntry::ReadLocks(_)) {
             return self.execute(now, tx, &request);
         }
-        if !self.transactions.has_room(request.size_bytes()) {
+
+        if !self.transactions.has_capacity_for(request.size_bytes()) {
             return Reply::CapacityExceeded;
         }
         let Ok(status) = self.lock_manager.acquire(tx, timestamp, keys) else {
@@ -47,9 +51,11 @@ impl<A: Transactional> Participant<A> {
         };
         self.latest_timestamp = timestamp;
         self.notify_wounded();
+
         if let Some(queue) = request.queue_state() {
             queue.is_granted = status == RequestStatus::Granted;
-            queue.due_at = now.time.after(if queue.is_granted { RECOVERY_DELAY } else { QUEUE_TIMEOUT });
+            let timeout = if queue.is_granted { RECOVERY_DELAY } else { QUEUE_TIMEOUT };
+            queue.due_at = now.time.after(timeout);
         }
         self.transactions.insert(tx, request);
         Reply::Queued { tx, latest_timestamp: self.latest_timestamp }
@@ -80,6 +86,7 @@ impl<A: Transactional> Participant<A> {
             Some(_) => return Reply::Queued { tx, latest_timestamp: self.latest_timestamp },
             None => return Reply::UnknownTransaction,
         }
+
         let Some(request) = self.transactions.remove(tx) else { return Reply::UnknownTransaction };
         let reply = self.execute(now, tx, &request);
         self.release_locks(now, tx);
@@ -89,18 +96,23 @@ impl<A: Transactional> Participant<A> {
     pub(super) fn release_locks(&mut self, now: EntryMeta, tx: TxId) {
         self.lock_manager.release(tx);
         self.notifications.push_back(Notification::LocksReleased);
-        // The entry that executes a queued command processes its grant first, so its node can send it now.
+
+        // A node can send `ExecuteQueued` right away, although the grant is not processed yet. The entry that
+        // carries that command processes the grant first.
         let granted = self.lock_manager.newly_granted().filter(|tx| is_queued_request(*tx));
         self.notifications.extend(granted.map(Notification::LocksGranted));
+
         // Rule transaction.release: Released locks are granted in a later entry, since this one may have
         // written the keys.
-        let next = now.time.after(Duration::from_micros(1));
-        self.grants_due_at = self.grants_due_at.or(self.lock_manager.has_notifications().then_some(next));
+        if self.grants_due_at.is_none() && self.lock_manager.has_notifications() {
+            self.grants_due_at = Some(now.time.after(Duration::from_micros(1)));
+        }
     }
 
     pub(super) fn notify_wounded(&mut self) {
         while let Some(tx) = self.lock_manager.next_wounded() {
-            // A queued request executes as soon as it has its locks, and then waits for nobody.
+            // A queued request need not be wounded: it executes as soon as it has its locks, and waits for
+            // nothing else.
             if let Some(PendingEntry::Participant(_)) = self.transactions.pending().get(&tx) {
                 // Rule transaction.wound: The coordinator gets a notification when its transaction is
                 // wounded.
@@ -112,6 +124,7 @@ impl<A: Transactional> Participant<A> {
     /// Processes requests that got their locks: prepares transactions, and notifies the coordinators.
     pub(super) fn process_grants(&mut self, now: EntryMeta) {
         self.grants_due_at = None;
+
         while let Some(tx) = self.lock_manager.next_granted() {
             match self.transactions.get_mut(tx) {
                 Some(
@@ -133,12 +146,14 @@ impl<A: Transactional> Participant<A> {
                 // Only an invalid snapshot has a prepared transaction whose grant was not processed.
                 Some(PendingEntry::Participant(_)) | None => continue,
             }
-            // From now on the request blocks others.
+
+            // The request now blocks others, so it gets the shorter timeout of a lock holder.
             // Rule transaction.queue.time: A queued command has time to run after it gets its locks.
             self.transactions.set_due_at(tx, now.time.after(RECOVERY_DELAY));
             // Rule transaction.queue.notify: A queued command is notified when it gets its locks.
             self.notifications.push_back(Notification::LocksGranted(tx));
         }
+
         self.notify_wounded();
     }
 }

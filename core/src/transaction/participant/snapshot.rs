@@ -41,11 +41,13 @@ impl<A: Transactional> Participant<A> {
         if version != VERSION {
             return Err(Malformed::Version(version));
         }
+
         let (latest_timestamp, grants_due_at, pending, records) = codec::decode(input)?;
         let transactions = TransactionTable::new(pending, records);
         let lock_manager = KeyLockManager::restore(input)?;
         let application = A::restore(bytes)?;
         let notifications = Default::default();
+
         let participant =
             Self { application, lock_manager, transactions, latest_timestamp, grants_due_at, notifications };
         participant.check_invariants().map_err(|_| Malformed::Content)?;
@@ -62,7 +64,9 @@ impl<A: Transactional> Participant<A> {
         if !lock_manager.transactions().all(|(tx, ..)| pending.contains_key(&tx)) {
             return Err("a transaction with locks is pending");
         }
-        let (mut prepared_count, mut has_locks) = (0, true);
+
+        let mut prepared_count = 0;
+        let mut has_locks = true;
         for (&tx, entry) in pending {
             if !is_consistent(entry, lock_manager.status(tx)) {
                 return Err("a pending transaction holds or waits for its locks, as its state says");
@@ -81,6 +85,7 @@ impl<A: Transactional> Participant<A> {
             // Rule transaction.snapshot: Each transaction in a snapshot has requested locks on its keys.
             visit_keys(entry, &mut |key, mode| has_locks &= lock_manager.has_request(tx, key, mode));
         }
+
         if !has_locks {
             return Err("a pending transaction has requested locks on its keys");
         }
@@ -105,12 +110,12 @@ fn is_consistent<A: Transactional>(entry: &PendingEntry<A>, status: Option<Reque
         | PendingEntry::OnePhaseCommit(queue, _)
         | PendingEntry::ReadLocks(queue) => queue.is_granted,
     };
-    // The locks may be granted and the grant not processed yet.
+    // A waiting entry may already hold its locks, if the grant has not been processed yet.
     if is_granted { status == Some(RequestStatus::Granted) } else { status.is_some() }
 }
 
-/// Reports the keys that a transaction holds or waits for. Those of a queued query are in the lock manager
-/// only.
+/// Reports the keys that an entry holds or waits for. The keys of a queued query are not reported, because
+/// only the lock manager stores them.
 fn visit_keys<A: Transactional>(entry: &PendingEntry<A>, visit: &mut dyn FnMut(&[u8], Mode)) {
     match entry {
         PendingEntry::Participant(ParticipantTransaction {

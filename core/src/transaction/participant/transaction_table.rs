@@ -34,23 +34,24 @@ pub(super) struct ParticipantTransaction<A: Transactional> {
     pub(super) state: ParticipantState<A::PreparedResult, A::AbortReason>,
 }
 
-/// State of a participant. One that has applied its decision is removed.
+/// State of a participant in a transaction. The entry is removed once the decision is applied.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum ParticipantState<R, O> {
-    /// It waits for its locks. Next: `Prepared` or `VotedAbort`.
+    /// The transaction waits for its locks. Next: `Prepared` or `VotedAbort`.
     WaitingForLocks,
-    /// It has voted yes and holds its locks until the decision.
+    /// The group has voted yes, and the transaction holds its locks until the decision.
     Prepared(R),
-    /// It got its locks, but the application could not prepare. It holds no locks.
+    /// The transaction got its locks, but the application could not prepare it. The locks are released.
     VotedAbort(O),
-    /// An operator has committed (`true`) or aborted it. The decision of the commit group is still unknown.
+    /// An operator has committed (`true`) or aborted the transaction. The decision of the commit group is
+    /// still unknown.
     HeuristicDecision(bool),
 }
 
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(super) struct QueueState {
     pub(super) due_at: Timestamp,
-    /// True if it has its locks and waits for its execution.
+    /// True if the request has its locks and waits to be executed.
     pub(super) is_granted: bool,
 }
 
@@ -78,9 +79,15 @@ impl<A: Transactional> ParticipantTransaction<A> {
         decide_by: Timestamp,
         write_set: &A::WriteSet,
     ) -> Self {
-        let (due_at, received_at, write_set) = (now.after(RECOVERY_DELAY), now, write_set.clone());
-        let state = ParticipantState::WaitingForLocks;
-        Self { due_at, timestamp, commit_group, decide_by, received_at, write_set, state }
+        Self {
+            due_at: now.after(RECOVERY_DELAY),
+            timestamp,
+            commit_group,
+            decide_by,
+            received_at: now,
+            write_set: write_set.clone(),
+            state: ParticipantState::WaitingForLocks,
+        }
     }
 }
 
@@ -117,7 +124,7 @@ impl<A: Transactional> PendingEntry<A> {
 pub(super) struct TransactionTable<A: Transactional> {
     pending: BTreeMap<TxId, PendingEntry<A>>,
     records: BTreeMap<TxId, TransactionRecord>,
-    /// Next check of each of them.
+    /// Time of the next check of each pending entry and each record.
     deadlines: BTreeSet<(Timestamp, TxId)>,
     /// Total size of the pending entries.
     bytes: usize,
@@ -154,7 +161,7 @@ impl<A: Transactional> TransactionTable<A> {
     }
 
     /// Returns whether another entry of this size fits.
-    pub(super) const fn has_room(&self, size_bytes: usize) -> bool {
+    pub(super) const fn has_capacity_for(&self, size_bytes: usize) -> bool {
         // Rule transaction.bytes: Prepared transactions and queued commands are limited in bytes.
         self.bytes.saturating_add(size_bytes) <= MAX_PENDING_BYTES
     }
@@ -169,7 +176,7 @@ impl<A: Transactional> TransactionTable<A> {
     pub(super) fn remove(&mut self, tx: TxId) -> Option<PendingEntry<A>> {
         let mut entry = self.pending.remove(&tx)?;
         self.deadlines.remove(&(*entry.due_at_mut(), tx));
-        // Rule transaction.bytes.released: A transaction that ends makes room for others.
+        // Rule transaction.bytes.released: A transaction that ends frees its bytes for others.
         self.bytes -= entry.size_bytes();
         Some(entry)
     }
@@ -192,14 +199,21 @@ impl<A: Transactional> TransactionTable<A> {
 
     /// Postpones the next check of a transaction.
     pub(super) fn set_due_at(&mut self, tx: TxId, at: Timestamp) {
-        let entry = self.pending.get_mut(&tx).map(PendingEntry::due_at_mut);
-        if let Some(due_at) = entry.or_else(|| self.records.get_mut(&tx).map(|record| &mut record.due_at)) {
-            self.deadlines.remove(&(core::mem::replace(due_at, at), tx));
-            self.deadlines.insert((at, tx));
-        }
+        let due_at = if let Some(entry) = self.pending.get_mut(&tx) {
+            entry.due_at_mut()
+        } else if let Some(record) = self.records.get_mut(&tx) {
+            &mut record.due_at
+        } else {
+            return;
+        };
+
+        self.deadlines.remove(&(*due_at, tx));
+        *due_at = at;
+        self.deadlines.insert((at, tx));
     }
 
-    /// Transactions that are due now. Each needs another deadline, or is removed.
+    /// Removes the deadlines that have passed, and returns their transactions. The caller gives each
+    /// transaction a new deadline, or removes it.
     pub(super) fn take_due(&mut self, now: Timestamp) -> Vec<TxId> {
         let mut due = Vec::new();
         while let Some(&(at, tx)) = self.deadlines.first()
