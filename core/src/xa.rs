@@ -1,11 +1,11 @@
 //! Two-phase commit between databases, with a coordinator that is replicated.
 //!
-//! A *resource* is a database that prepares transactions itself, as PostgreSQL does with
-//! `PREPARE TRANSACTION`. Its part of a transaction is a *branch*. The [`Coordinator`] is a replicated
-//! [`State`](crate::State) with all branches, votes and decisions. Beside each resource runs a
-//! [`Participant`], which stores nothing: it compares the resource with its node's copy of the coordinator,
-//! and calls the one or reports to the other. `Transactions` of `quorate-tokio` and of `quorate-threads` runs
-//! both.
+//! A *resource* is a database that prepares transactions itself, as PostgreSQL does with `PREPARE
+//! TRANSACTION`. The part of a transaction at one resource is a *branch*. The [`Coordinator`] is a replicated
+//! [`State`](crate::State) with all branches, votes and decisions. A [`Participant`] runs beside each
+//! resource, and stores nothing. It compares the resource with its node's copy of the coordinator, then calls
+//! the resource or reports to the coordinator. `Transactions` of `quorate-tokio` and of `quorate-threads`
+//! runs both.
 //!
 //! Sources: The Open Group, *The XA Specification*, 1991, section 2.3 and `xa_recover`; J. Gray, L. Lamport,
 //! *Consensus on Transaction Commit*, ACM TODS 31(1), 2006, section 4.2.
@@ -13,20 +13,23 @@
 //! # Guarantees
 //!
 //! - A transaction commits only if all its resources have prepared it. Its decision never changes.
-//! - It is decided while a majority of the nodes runs, whichever node has begun it.
-//! - A resource prepares a transaction at most once, and one process never makes two calls for it at a time.
-//! - **No abort is presumed.** A transaction is in the log before any resource prepares it. So a prepared one
-//!   without a record comes from a log that is lost. It stays prepared, *in doubt*, until an operator decides
-//!   it.
+//! - A transaction is decided as long as a majority of the nodes runs, whichever node began it.
+//! - A resource prepares a transaction at most once. One process never has two calls for the same transaction
+//!   in progress.
+//! - **No abort is presumed.** A transaction is in the log before any resource prepares it. So if a prepared
+//!   transaction has no record, its log was lost. The transaction stays prepared, *in doubt*, until an
+//!   operator decides it.
 //! - **A new cluster trusts only the decisions that were known to be committed.** Any other transaction of
 //!   the old log is in doubt too, whatever that log says: see [`Coordinator::doubt_decisions_after`].
 //! - Of the transactions with one key, at most one commits, as long as the coordinator remembers the key.
 //!
 //! # Assumptions
 //!
-//! A prepared transaction survives a crash of its resource. Committing or aborting one that is not prepared
-//! succeeds without an effect. The cluster does not go on from a copy of its log in which a transaction still
-//! collects its votes, with no later log among its running nodes: none could tell that from a crash. A new
+//! A prepared transaction survives a crash of its resource. Committing or aborting a transaction that is not
+//! prepared succeeds without an effect.
+//!
+//! The cluster is not rolled back to a copy of its log in which a transaction still collects its votes. If no
+//! running node has a later log, the nodes cannot tell such a rollback from a crash. Bootstrapping a new
 //! cluster from that copy is safe.
 //!
 //! # States of a transaction

@@ -14,41 +14,45 @@ use bytes::Bytes;
 #[derive(Debug)]
 pub(super) struct Branch {
     pub(super) step: Step,
-    /// `None` if the coordinator waits for nothing.
+    /// What the coordinator expects of this branch; `None` if it expects nothing.
     pub(super) demand: Option<Demand>,
     /// The reason why the resource cannot commit.
     pub(super) failure: Option<Failure>,
 }
 
-/// The state of a branch at the coordinator.
+/// What the coordinator expects of a branch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Demand {
+    /// Prepare the transaction, and report the vote.
     Vote,
-    /// Other votes are missing.
+    /// Stay prepared, because other votes are missing.
     Wait,
-    /// An operator has to decide.
+    /// Stay prepared until an operator decides.
     Keep,
+    /// Commit or abort the transaction, and report that.
     Apply(Decision),
 }
 
 /// The state of a branch at its resource.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Has the entry that has requested it, and the write.
+    /// The write waits for its prepare. The index is that of the log entry which requested it.
     Queued(Index, Bytes),
+    /// The call to prepare is in progress.
     Preparing,
     /// The transaction is aborted, and the prepare in progress was told to stop.
     Cancelling,
-    /// The resource has to have the transaction.
+    /// The resource has prepared the transaction, and must not lose it.
     Prepared,
-    /// The same, and the listing in progress has to show it.
+    /// Like `Prepared`, and the listing in progress has to show the transaction.
     Checking,
-    /// The resource may have the transaction.
+    /// The resource may or may not have prepared the transaction.
     Uncertain,
-    /// The call for a decision begins at this time.
+    /// The call that applies the decision begins at this time.
     Due(Decision, Instant),
+    /// The call that applies the decision is in progress.
     Ending(Decision),
-    /// The resource does not have the transaction. This process has made the call for a decision, if any.
+    /// The resource does not have the transaction. If there is a decision, this process has applied it.
     Ended(Option<Decision>),
 }
 
@@ -57,7 +61,7 @@ impl Branch {
         Self { step, demand: None, failure: None }
     }
 
-    /// Takes the step that the coordinator's state allows.
+    /// Advances to the next step, if the coordinator's demand allows one.
     pub(super) fn follow(&mut self, now: Instant) {
         self.step = match (&self.step, self.demand) {
             (Step::Queued(..), Some(Demand::Vote)) => return,
@@ -70,8 +74,9 @@ impl Branch {
         };
     }
 
-    /// Returns true if the prepare in progress has become useless. It may wait for a lock, and hold others.
-    pub(super) fn prepares_in_vain(&self) -> bool {
+    /// Returns true if the transaction was aborted while its prepare is in progress. That prepare should be
+    /// cancelled, because it may wait for one lock while it holds others.
+    pub(super) fn should_cancel_prepare(&self) -> bool {
         self.step == Step::Preparing && self.demand == Some(Demand::Apply(Decision::Abort))
     }
 
@@ -81,7 +86,7 @@ impl Branch {
         self.step == Step::Prepared && self.demand == Some(Demand::Apply(Decision::Commit))
     }
 
-    /// Processes the end of a listing. `is_listed` is `None` if that has failed.
+    /// Processes the end of a listing. `is_listed` is `None` if the listing failed.
     pub(super) fn on_listing(&mut self, now: Instant, is_listed: Option<bool>) {
         self.step = match (&self.step, is_listed, self.demand) {
             (Step::Checking, Some(false), _) => {
@@ -97,7 +102,7 @@ impl Branch {
         self.follow(now);
     }
 
-    /// The news for the coordinator.
+    /// The report that the coordinator still needs about this branch, if any.
     pub(super) fn report(&self) -> Option<Report> {
         match (self.demand?, &self.step, &self.failure) {
             (Demand::Vote | Demand::Wait, _, Some(failure)) => Some(Report::Refused(failure.clone())),
@@ -113,7 +118,7 @@ impl Branch {
         }
     }
 
-    /// Returns true if a call is in progress, or a decision waits for one.
+    /// Returns true if a call is in progress, or the call for a decision is due.
     pub(super) const fn is_busy(&self) -> bool {
         matches!(self.step, Step::Preparing | Step::Cancelling | Step::Due(..) | Step::Ending(_))
     }

@@ -11,41 +11,43 @@ use serde::{Deserialize, Serialize};
 /// The limit for each part of a [`Failure`].
 const MAX_FAILURE_BYTES: usize = 512;
 
-/// A command of the [`Coordinator`](super::Coordinator). Each may come late or twice.
+/// A command of the [`Coordinator`](super::Coordinator). Each command may arrive late or twice.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Makes an incarnation the participant of the resource at an address, which then takes transactions.
+    /// Registers an incarnation as the participant of the resource at an address. The resource then accepts
+    /// transactions.
     Register(Incarnation, String, Limits),
     /// Asks the resources to prepare a transaction.
     Begin(Begin),
-    /// Passes on the news of a participant. It has no effect unless the incarnation is registered.
+    /// Delivers the reports of a participant. They have no effect unless the incarnation is registered.
     Report(Incarnation, Vec<(TxId, Report)>),
-    /// Keeps new transactions from the resource of an incarnation, until that registers again.
+    /// Stops new transactions at the resource of an incarnation, until the incarnation registers again.
     Close(Incarnation),
-    /// Decides a transaction for an operator, and gives up the branches that cannot follow: the mixed ones,
-    /// and those of resources at these addresses, which have left the cluster.
+    /// Decides a transaction on behalf of an operator, and abandons the branches that cannot apply the
+    /// decision. Those are the mixed branches, and the branches at the given addresses, whose nodes have left
+    /// the cluster.
     Resolve(TxId, Decision, Vec<String>),
 }
 
-/// One process, while its node has one ID.
+/// One run of a process under one node ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Incarnation {
     /// The cluster of the node.
     pub cluster: ClusterId,
-    /// The node. It keeps its resource when it moves to another address.
+    /// The ID of the node. A node keeps its resource when it moves to another address.
     pub node: NodeId,
     /// A random number that the process has drawn at its start.
     pub process: u64,
 }
 
-/// How much the coordinator holds.
+/// Limits on the transactions that the coordinator holds for a resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
-    /// The transactions that this resource prepares at a time. It takes as many unfinished ones for each
-    /// node.
+    /// The number of transactions that this resource prepares at a time. The coordinator accepts this many
+    /// unfinished transactions for the resource, times the number of resources.
     pub branches: u32,
-    /// The finished transactions with a key that it remembers, and as many without one. The largest number of
-    /// any resource counts.
+    /// The number of finished transactions with a key that the coordinator remembers. It remembers as many
+    /// without a key. The largest value among all resources applies.
     pub outcomes: u32,
 }
 
@@ -62,20 +64,20 @@ pub struct Begin {
     pub writes: Vec<(String, Bytes)>,
 }
 
-/// A participant's news about a transaction.
+/// A participant's report about a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Report {
     /// The resource votes yes.
     Prepared,
-    /// It votes no, or takes back its yes.
+    /// The resource votes no, or withdraws its yes.
     Refused(Failure),
-    /// It has applied the decision, or does not have a transaction in doubt.
+    /// The resource has applied the decision, or does not have a transaction that is in doubt.
     Ended,
-    /// It has lost the transaction, or has ended it against the decision.
+    /// The resource has lost the transaction, or has ended it against the decision.
     Mixed,
-    /// It has prepared a transaction for which it has no branch: an *orphan*.
+    /// The resource has prepared a transaction for which the coordinator has no branch there: an *orphan*.
     Found,
-    /// The votes take too long. Any participant may say so.
+    /// The votes take too long. Any participant may report this.
     Overdue,
 }
 
@@ -86,29 +88,30 @@ pub struct Failure {
     value: Option<Bytes>,
 }
 
-/// After a [`Begin`], the transaction that stands for it: the new one, or an earlier one with its key.
+/// The reply to a command. For a [`Begin`], it names the transaction that carries the writes: the new one, or
+/// an earlier one with the same key.
 pub type Reply = Result<Option<TxId>, Rejection>;
 
 /// The reason why a command has had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Rejection {
-    /// The transaction has no write or two for one address, or is too large.
+    /// The transaction has no write, has two writes for one address, or is too large.
     Invalid,
-    /// This transaction has the key, and other writes.
+    /// The key belongs to this transaction, whose writes are different.
     KeyConflict(TxId),
-    /// This transaction has the key, and was aborted. Name it in [`Begin::repeats`].
+    /// The key belongs to this transaction, which was aborted. To retry, name it in [`Begin::repeats`].
     Aborted(TxId),
-    /// No resource at this address takes transactions.
+    /// No resource at this address accepts transactions.
     Unavailable(String),
     /// The resource at this address has reached [`Limits::branches`].
     Busy(String),
     /// The coordinator has no record of the transaction.
     Unknown,
-    /// The transaction has the other decision.
+    /// The transaction was already decided the other way.
     Decided,
     /// The transaction cannot commit before its votes are in.
     Undecided,
-    /// All places for resources are taken by ones with unfinished transactions.
+    /// The coordinator has reached its limit of resources, and each of them has unfinished transactions.
     Full,
 }
 
@@ -119,7 +122,7 @@ impl Begin {
     /// [`Rejection::Invalid`].
     pub fn check(&self) -> Result<(), Rejection> {
         let is_valid = !self.writes.is_empty()
-            && self.writes.is_sorted_by(|(one, _), (next, _)| one < next)
+            && self.writes.is_sorted_by(|(address, _), (next_address, _)| address < next_address)
             && self.writes.iter().all(|(_, write)| write.len() <= MAX_WRITE_BYTES)
             && self.key.as_ref().is_none_or(|key| key.len() <= MAX_KEY_BYTES);
         if is_valid { Ok(()) } else { Err(Rejection::Invalid) }
@@ -129,17 +132,18 @@ impl Begin {
 impl Failure {
     /// Keeps the first 512 bytes of the message, and an encoded value of up to that size.
     pub fn new(message: &str, value: Option<Bytes>) -> Self {
+        // The message is cut at a character boundary.
         let start = (0..=MAX_FAILURE_BYTES.min(message.len())).rev().find_map(|end| message.get(..end));
         let value = value.filter(|value| value.len() <= MAX_FAILURE_BYTES);
         Self { message: start.unwrap_or_default().into(), value }
     }
 
-    /// The error for people.
+    /// The text of the error, for an operator.
     pub fn message(&self) -> &str {
         &self.message
     }
 
-    /// The error for programs, if the resource has given one.
+    /// The encoded error value, if the resource has given one.
     pub fn value(&self) -> Option<&[u8]> {
         self.value.as_deref()
     }

@@ -11,7 +11,7 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// The resources of all members, and of former ones.
+/// Limit on the resources of current and former members together.
 const MAX_RESOURCES: usize = 32;
 
 /// Collects the votes on transactions, and keeps each decision until all its resources have applied it.
@@ -21,7 +21,8 @@ const MAX_RESOURCES: usize = 32;
 /// use quorate::{ClusterId, EntryMeta, NodeId, State, TxId, WallTime};
 ///
 /// let incarnation = Incarnation { cluster: ClusterId::new(1), node: NodeId::new(1), process: 7 };
-/// let (mut coordinator, tx) = (Coordinator::default(), TxId { coordinator: NodeId::new(7), number: 1 });
+/// let mut coordinator = Coordinator::default();
+/// let tx = TxId { coordinator: NodeId::new(7), number: 1 };
 /// for command in [
 ///     Command::Register(incarnation, "bank:1".into(), Limits { branches: 8, outcomes: 8 }),
 ///     Command::Begin(Begin { tx, key: None, repeats: None, writes: vec![("bank:1".into(), "+5".into())] }),
@@ -38,7 +39,8 @@ pub struct Coordinator {
     pub(super) resources: Vec<Resource>,
     /// The transactions with a branch, and those in `finished`.
     records: BTreeMap<TxId, Record>,
-    /// The latest transactions without a branch, oldest first: those without a key, and those with one.
+    /// The most recently finished transactions, oldest first. The first queue has those without a key, and
+    /// the second those with one.
     finished: [VecDeque<TxId>; 2],
     /// The latest transaction with each key, and the hash of its writes.
     keys: BTreeMap<String, (TxId, u64)>,
@@ -47,7 +49,8 @@ pub struct Coordinator {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Resource {
     address: String,
-    /// Stands for the resource in the hash of a key, so that a repetition finds it after a move.
+    /// The address at the first registration. The hash of a transaction's writes uses this address, so that a
+    /// retry still matches after the node has moved.
     first_address: String,
     pub(super) incarnation: Incarnation,
     pub(super) access: Access,
@@ -55,24 +58,25 @@ pub(super) struct Resource {
     pub(super) branches: BTreeMap<TxId, BranchState>,
 }
 
-/// Whether a resource takes new transactions.
+/// Whether a resource accepts new transactions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Access {
     Open,
-    /// Its node may be down. Transactions would hold their locks in the other resources for nothing.
+    /// The node may be down. A new transaction would probably time out, and hold locks in the other resources
+    /// until then.
     Silent,
-    /// Its node is about to stop.
+    /// The node is about to stop.
     Closed,
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum BranchState {
-    /// The registered incarnation has to prepare this write, which is from this entry. The transaction is
-    /// undecided.
+    /// The transaction is undecided, and the registered incarnation has to prepare this write. The index is
+    /// that of the log entry which began the transaction.
     Requested(Index, Bytes),
     /// The resource may have prepared the transaction, and has to apply its decision.
     Pending,
-    /// Waits for an operator.
+    /// The resource has lost the transaction or contradicted its decision, and waits for an operator.
     Mixed,
 }
 
@@ -81,8 +85,8 @@ struct Record {
     outcome: Outcome,
     key: Option<String>,
     began_at: WallTime,
-    /// The entry that has decided it. Zero if there is none, or if the record is from a snapshot, which
-    /// covers only committed entries.
+    /// The entry that decided the transaction. Zero if there is none, or if the record is from a snapshot,
+    /// which covers only committed entries.
     #[serde(skip)]
     decided_in: Index,
 }
@@ -109,12 +113,16 @@ impl State for Coordinator {
             }
             Command::Begin(begin) => return self.begin(entry, begin).map(Some),
             Command::Report(incarnation, reports) => {
-                reports.iter().for_each(|(tx, report)| self.on_report(entry, *incarnation, *tx, report));
+                for (tx, report) in reports {
+                    self.on_report(entry, *incarnation, *tx, report);
+                }
             }
             Command::Close(incarnation) => {
-                let closed =
-                    self.resources.iter_mut().filter(|resource| resource.incarnation == *incarnation);
-                closed.for_each(|resource| resource.access = Access::Closed);
+                for resource in &mut self.resources {
+                    if resource.incarnation == *incarnation {
+                        resource.access = Access::Closed;
+                    }
+                }
             }
             Command::Resolve(tx, decision, departed) => self.resolve(entry, *tx, *decision, departed)?,
         }
@@ -123,12 +131,12 @@ impl State for Coordinator {
 }
 
 impl Coordinator {
-    /// Puts each transaction in doubt that an entry after `committed` has decided. A recovery calls it after
-    /// it has applied the whole log of a survivor, which is
-    /// [known to be committed](crate::replicated::DetachedState::known_commit) only up to there.
+    /// Marks each transaction as in doubt that was decided by an entry after `committed`. Recovery calls this
+    /// after applying the whole log of a survivor, which is [known to be
+    /// committed](crate::replicated::DetachedState::known_commit) only up to that index.
     ///
-    /// The survivor may be a deposed leader. Its last vote or timeout then decides a transaction in its own
-    /// log, while the lost majority has told some resources the opposite.
+    /// The survivor may be a deposed leader. A last vote or timeout may then decide a transaction in the
+    /// survivor's log, although the lost majority has told some resources the opposite.
     pub fn doubt_decisions_after(&mut self, committed: Index) {
         for record in self.records.values_mut() {
             // Rule xa.recovered.tail: Only an entry that is known to be committed decides for a new cluster.
@@ -145,30 +153,48 @@ impl Coordinator {
         address: &str,
         limits: Limits,
     ) -> Result<(), Rejection> {
-        // Rule xa.recovered: A cluster from a backup or from survivors may lack the last decisions.
-        if self.resources.last().is_some_and(|latest| latest.incarnation.cluster != incarnation.cluster) {
-            self.unfinished().into_iter().for_each(|tx| self.decide(entry, tx, Outcome::InDoubt));
-            self.resources.iter_mut().for_each(|resource| resource.access = Access::Silent);
+        // A cluster that was bootstrapped from a backup or from survivors may lack the last decisions. The
+        // old cluster may have committed a transaction that looks undecided here, so it must not be aborted.
+        // Rule xa.recovered: A new cluster puts the undecided transactions of the old one in doubt.
+        let is_new_cluster =
+            self.resources.last().is_some_and(|latest| latest.incarnation.cluster != incarnation.cluster);
+        if is_new_cluster {
+            for tx in self.unfinished() {
+                self.decide(entry, tx, Outcome::InDoubt);
+            }
+            for resource in &mut self.resources {
+                resource.access = Access::Silent;
+            }
         }
-        let has_node = |it: &Resource| {
-            (it.incarnation.cluster, it.incarnation.node) == (incarnation.cluster, incarnation.node)
+
+        let is_same_node = |resource: &Resource| {
+            resource.incarnation.cluster == incarnation.cluster
+                && resource.incarnation.node == incarnation.node
         };
-        let earlier = self.resources.iter().position(has_node).or_else(|| self.position(address));
+        let earlier = self.resources.iter().position(is_same_node).or_else(|| self.position(address));
         if earlier.is_none() && self.resources.len() >= MAX_RESOURCES {
-            let idle = self.resources.iter().position(|it| it.branches.is_empty()).ok_or(Rejection::Full)?;
-            self.resources.remove(idle);
+            let idle = self.resources.iter().position(|resource| resource.branches.is_empty());
+            self.resources.remove(idle.ok_or(Rejection::Full)?);
         }
-        let replaced =
-            earlier.and_then(|at| self.resources.get(at)).filter(|it| it.incarnation != incarnation);
-        let requested =
-            replaced.into_iter().flat_map(|it| it.branches.keys().filter(|tx| it.owes_vote(**tx)));
+
         // Rule xa.session.once: A new incarnation prepares nothing that an earlier one may have prepared.
-        for tx in Vec::from_iter(requested.copied()) {
-            self.decide(entry, tx, Outcome::Aborted(Abort::Restarted(address.into())));
+        if let Some(replaced) = earlier.and_then(|at| self.resources.get(at))
+            && replaced.incarnation != incarnation
+        {
+            let requested: Vec<_> =
+                replaced.branches.keys().copied().filter(|tx| replaced.owes_vote(*tx)).collect();
+            for tx in requested {
+                self.decide(entry, tx, Outcome::Aborted(Abort::Restarted(address.into())));
+            }
         }
-        let earlier = earlier.map(|at| self.resources.remove(at));
-        let (first_address, branches) =
-            earlier.map_or((address.into(), BTreeMap::new()), |it| (it.first_address, it.branches));
+
+        let (first_address, branches) = match earlier {
+            Some(at) => {
+                let resource = self.resources.remove(at);
+                (resource.first_address, resource.branches)
+            }
+            None => (address.into(), BTreeMap::new()),
+        };
         self.resources.push(Resource {
             address: address.into(),
             first_address,
@@ -186,6 +212,7 @@ impl Coordinator {
         if self.records.contains_key(&tx) {
             return Ok(tx);
         }
+
         let hash = key.as_ref().map(|_| self.hash_of(writes));
         if let Some(&(earlier, earlier_hash)) = key.as_ref().and_then(|key| self.keys.get(key)) {
             // Rule xa.key.writes: A key stands for one set of writes.
@@ -201,25 +228,34 @@ impl Coordinator {
                 return Err(Rejection::Aborted(earlier));
             }
         }
-        writes.iter().try_for_each(|(address, _)| self.check_resource(address))?;
+
+        for (address, _) in writes {
+            self.check_resource(address)?;
+        }
+
         for (address, write) in writes {
             if let Some(resource) = self.position(address).and_then(|at| self.resources.get_mut(at)) {
                 resource.branches.insert(tx, BranchState::Requested(entry.index, write.clone()));
             }
         }
-        self.keys.extend(key.clone().zip(hash.map(|hash| (tx, hash))));
+        if let Some(key) = key
+            && let Some(hash) = hash
+        {
+            self.keys.insert(key.clone(), (tx, hash));
+        }
         self.records.insert(tx, Record::new(Outcome::Undecided, key.clone(), entry));
         Ok(tx)
     }
 
     fn on_report(&mut self, entry: EntryMeta, incarnation: Incarnation, tx: TxId, report: &Report) {
-        let (was_unfinished, is_undecided) =
-            (self.is_unfinished(tx), self.outcome(tx) == Some(&Outcome::Undecided));
+        let was_unfinished = self.is_unfinished(tx);
+        let is_undecided = self.outcome(tx) == Some(&Outcome::Undecided);
         let Some(resource) = self.resources.iter_mut().find(|resource| resource.incarnation == incarnation)
         else {
             return;
         };
         let is_pending = !is_undecided && resource.branches.get(&tx) == Some(&BranchState::Pending);
+
         match report {
             Report::Prepared if resource.owes_vote(tx) => {
                 resource.branches.insert(tx, BranchState::Pending);
@@ -237,12 +273,19 @@ impl Coordinator {
                 resource.branches.remove(&tx);
                 self.on_branch_ended(tx);
             }
-            Report::Mixed if is_pending => _ = resource.branches.insert(tx, BranchState::Mixed),
+            Report::Mixed if is_pending => {
+                resource.branches.insert(tx, BranchState::Mixed);
+            }
             Report::Found if !is_undecided && resource.branches.len() < MAX_BRANCHES => {
                 resource.branches.insert(tx, BranchState::Pending);
                 if !was_unfinished && self.records.contains_key(&tx) {
-                    self.finished.iter_mut().for_each(|finished| finished.retain(|other| *other != tx));
+                    // The transaction has a branch again, so its record must not be evicted.
+                    for finished in &mut self.finished {
+                        finished.retain(|listed| *listed != tx);
+                    }
                 }
+
+                // The record may have been in a lost log, and other resources may have committed.
                 // Rule xa.orphan: A missing record is no proof of an abort.
                 let outcome = Outcome::InDoubt;
                 self.records.entry(tx).or_insert(Record::new(outcome, None, entry));
@@ -254,9 +297,12 @@ impl Coordinator {
     fn on_overdue(&mut self, entry: EntryMeta, tx: TxId) {
         let mut reason = None;
         for late in self.resources.iter_mut().filter(|resource| resource.owes_vote(tx)) {
-            late.access = if late.access == Access::Closed { Access::Closed } else { Access::Silent };
+            if late.access != Access::Closed {
+                late.access = Access::Silent;
+            }
             reason = Some(Abort::TimedOut(late.address.clone()));
         }
+
         if let Some(reason) = reason {
             self.decide(entry, tx, Outcome::Aborted(reason));
         }
@@ -280,10 +326,13 @@ impl Coordinator {
             (Outcome::Committed, Decision::Commit) | (Outcome::Aborted(_), Decision::Abort) => {}
             (Outcome::Committed | Outcome::Aborted(_), _) => return Err(Rejection::Decided),
         }
+
         if self.is_unfinished(tx) {
-            let mut taken = BTreeSet::new();
+            // Only the latest resource at an address is still there. Earlier ones count as departed.
+            let mut seen_addresses = BTreeSet::new();
             for Resource { address, branches, .. } in self.resources.iter_mut().rev() {
-                let has_left = !taken.insert(&*address) || departed.contains(address);
+                let is_latest = seen_addresses.insert(&*address);
+                let has_left = !is_latest || departed.contains(address);
                 if has_left || branches.get(&tx) == Some(&BranchState::Mixed) {
                     branches.remove(&tx);
                 }
@@ -299,24 +348,32 @@ impl Coordinator {
         // Rule xa.decision.final: A decision never changes.
         if record.outcome == Outcome::Undecided {
             record.decide(entry, outcome);
-            let branches = self.resources.iter_mut().filter_map(|resource| resource.branches.get_mut(&tx));
-            branches.for_each(|branch| *branch = BranchState::Pending);
+            for resource in &mut self.resources {
+                if let Some(branch) = resource.branches.get_mut(&tx) {
+                    *branch = BranchState::Pending;
+                }
+            }
         }
     }
 
-    /// Counts a transaction as finished after its last branch, and forgets the oldest ones.
+    /// Marks a transaction as finished once its last branch has ended. Evicts the oldest finished
+    /// transactions beyond the limit.
     fn on_branch_ended(&mut self, tx: TxId) {
         // Rule xa.decision.kept: A decision is kept until all its resources have applied it.
         if self.is_unfinished(tx) {
             return;
         }
+
         let [anonymous, keyed] = &mut self.finished;
-        let finished =
-            if self.records.get(&tx).is_some_and(|it| it.key.is_some()) { keyed } else { anonymous };
+        let has_key = self.records.get(&tx).is_some_and(|record| record.key.is_some());
+        let finished = if has_key { keyed } else { anonymous };
         finished.push_back(tx);
+
         let kept = self.resources.iter().map(|resource| resource.limits.outcomes).max().unwrap_or(0);
-        for oldest in finished.drain(..finished.len().saturating_sub(kept as usize)) {
+        let excess = finished.len().saturating_sub(kept as usize);
+        for oldest in finished.drain(..excess) {
             let Some(key) = self.records.remove(&oldest).and_then(|record| record.key) else { continue };
+            // The key may belong to a retry by now. If it were forgotten, the same writes could commit twice.
             // Rule xa.key.latest: A key outlasts its aborted transactions.
             if self.keys.get(&key).is_some_and(|(latest, _)| *latest == oldest) {
                 self.keys.remove(&key);
@@ -324,14 +381,15 @@ impl Coordinator {
         }
     }
 
-    /// Checks that the resource at an address takes a new transaction.
+    /// Checks that the resource at an address accepts a new transaction.
     ///
     /// # Errors
     /// [`Rejection::Unavailable`] or [`Rejection::Busy`].
     pub fn check_resource(&self, address: &str) -> Result<(), Rejection> {
-        // Those that a resource cannot prepare yet wait in the log, so that no node starves the others.
-        let limit = |it: &Resource| {
-            (it.limits.branches as usize).saturating_mul(self.resources.len()).min(MAX_BRANCHES)
+        // The limit exceeds what the resource prepares at a time. The rest wait in the order of the log, so
+        // that no node starves the others.
+        let limit = |resource: &Resource| {
+            (resource.limits.branches as usize).saturating_mul(self.resources.len()).min(MAX_BRANCHES)
         };
         match self.resource_at(address).filter(|resource| resource.access == Access::Open) {
             Some(open) if open.branches.len() < limit(open) => Ok(()),
@@ -340,10 +398,13 @@ impl Coordinator {
         }
     }
 
-    /// The state of a transaction at a time of day. `None` if it has not begun, or is forgotten.
+    /// The status of a transaction, with its age at `now`. Returns `None` if the transaction has not begun,
+    /// or has been forgotten.
     pub fn status(&self, tx: TxId, now: WallTime) -> Option<Status> {
         let Record { outcome, key, began_at, .. } = self.records.get(&tx)?;
-        let (mut pending, mut mixed) = (Vec::new(), Vec::new());
+
+        let mut pending = Vec::new();
+        let mut mixed = Vec::new();
         for Resource { address, branches, .. } in &self.resources {
             match branches.get(&tx) {
                 Some(BranchState::Requested(..) | BranchState::Pending) => pending.push(address.clone()),
@@ -351,6 +412,7 @@ impl Coordinator {
                 None => {}
             }
         }
+
         Some(Status {
             id: tx,
             key: key.clone(),
@@ -371,7 +433,7 @@ impl Coordinator {
         self.resource_at(address).map(|resource| (resource.incarnation, resource.branches.len()))
     }
 
-    /// The transactions with a branch.
+    /// The transactions that still have a branch at some resource.
     pub(super) fn unfinished(&self) -> BTreeSet<TxId> {
         self.resources.iter().flat_map(|resource| resource.branches.keys().copied()).collect()
     }
@@ -382,8 +444,11 @@ impl Coordinator {
     }
 
     fn hash_of(&self, writes: &[(String, Bytes)]) -> u64 {
-        let named =
-            writes.iter().map(|(at, write)| (self.resource_at(at).map_or(at, |it| &it.first_address), write));
+        let named = writes.iter().map(|(address, write)| {
+            let first_address = self.resource_at(address).map_or(address, |resource| &resource.first_address);
+            (first_address, write)
+        });
+
         let mut bytes = Vec::new();
         let is_encoded = codec::encode(&BTreeSet::from_iter(named), &mut bytes).is_ok();
         assert!(is_encoded, "a vector takes all bytes");
@@ -398,7 +463,8 @@ impl Coordinator {
         self.resources.get(self.position(address)?)
     }
 
-    /// A node may have moved to the address of another one, so the latest counts.
+    /// Finds the resource at an address. A node may have moved to the former address of another one, so the
+    /// latest registration counts.
     fn position(&self, address: &str) -> Option<usize> {
         self.resources.iter().rposition(|resource| resource.address == address)
     }

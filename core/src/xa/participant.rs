@@ -1,4 +1,4 @@
-//! Brings one resource in line with the coordinator.
+//! Participant: makes one resource follow the coordinator, and reports on that resource.
 
 use super::branch::{Branch, Demand, Step};
 use super::coordinator::{Access, BranchState, Resource};
@@ -15,26 +15,27 @@ use core::time::Duration;
 
 /// The pause after a call that has failed, and between two listings for which no commit waits.
 const PAUSE: Duration = Duration::from_millis(400);
-/// The prepares in progress, and as many decisions. A prepare may wait for the locks that a decision frees.
+/// Limit on the prepares in progress. Decisions have a separate limit of the same size, because a prepare may
+/// wait for the locks that a decision releases.
 const MAX_CALLS: usize = 64;
-/// The reports in one command.
+/// Limit on the reports in one command.
 const MAX_REPORTS: usize = 512;
 
 /// A call to the resource.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Call {
-    /// Prepares an encoded write. [`Participant::on_result`] takes the result.
+    /// Prepares an encoded write. Pass the result to [`Participant::on_result`].
     Prepare(TxId, Bytes),
     /// Stops the prepare in progress, because its transaction is aborted. That prepare still has to return a
     /// result, and an abort follows it.
     Cancel(TxId),
-    /// Commits or aborts a transaction, if it is prepared. [`Participant::on_result`] takes the result.
+    /// Commits or aborts a transaction, if it is prepared. Pass the result to [`Participant::on_result`].
     End(TxId, Decision),
     /// Lists the prepared transactions, for [`Participant::on_listing`].
     List,
 }
 
-/// Figures about one resource, since the start of its process.
+/// Metrics of one resource. The counts of calls begin at the start of the process.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Counters {
@@ -44,17 +45,18 @@ pub struct Counters {
     pub aborts: u64,
     /// Calls to commit, abort or list that have failed.
     pub failures: u64,
-    /// Its present branches.
+    /// Branches that the resource has now.
     pub unfinished: u64,
-    /// Those of them that wait for an operator.
+    /// Branches that wait for an operator.
     pub in_doubt: u64,
 }
 
-/// The participant of one resource. It stores nothing: after a restart, the coordinator and the resource tell
-/// it what is left to do.
+/// The participant of one resource. It stores nothing. After a restart, it works out what is left to do from
+/// the coordinator and the resource.
 ///
 /// Call [`observe`](Self::observe) after each change of the coordinator, and several times a second. Then
-/// make its [`calls`](Self::calls), and submit its [`command`](Self::command), one at a time.
+/// start the [`calls`](Self::calls), and submit the [`command`](Self::command). Submit only one command at a
+/// time.
 #[derive(Debug)]
 pub struct Participant {
     address: String,
@@ -64,15 +66,17 @@ pub struct Participant {
     last_number: u64,
     /// `None` while the node has no ID.
     incarnation: Option<Incarnation>,
-    /// The state of the incarnation at the coordinator and its beginning, if it is registered.
+    /// The access that the coordinator shows for this incarnation, and when that value was first seen. `None`
+    /// if the incarnation is not registered.
     access: Option<(Access, Instant)>,
     is_closing: bool,
-    /// The last entry whose write this incarnation has taken.
+    /// The last log entry whose write this incarnation has queued for a prepare.
     requested_through: Index,
-    /// Bounded by the coordinator, like the next three.
+    /// The coordinator's limits bound this map, `unfinished` and `overdue`.
     branches: BTreeMap<TxId, Branch>,
     /// The unfinished transactions of all resources, and when each was first seen.
     unfinished: BTreeMap<TxId, Instant>,
+    /// The undecided transactions whose votes take too long.
     overdue: Vec<TxId>,
     /// The transactions in the last listing that have no branch, and when each was first listed.
     orphans: BTreeMap<TxId, Instant>,
@@ -93,9 +97,10 @@ struct Listing {
 }
 
 impl Participant {
-    /// The participant of the resource at `address`. `process` is a random number, which is new at each
-    /// start. A transaction is aborted if its votes take a quarter longer than `timeout`, the limit for a
-    /// call.
+    /// Creates the participant of the resource at `address`.
+    ///
+    /// `process` is a random number, which has to be new at each start. `timeout` is the time limit for a
+    /// call. A transaction is aborted if its votes take a quarter longer than that.
     pub fn new(address: String, process: u64, limits: Limits, timeout: Duration) -> Self {
         Self {
             address,
@@ -118,13 +123,14 @@ impl Participant {
         }
     }
 
-    /// The ID for a new transaction. No log is needed to keep it unique, so a lost one does not repeat it.
+    /// Returns the ID for a new transaction. Its uniqueness does not depend on the log, so no ID is reused
+    /// after a log is lost.
     pub const fn next_id(&mut self) -> TxId {
         self.last_number += 1;
         TxId { coordinator: NodeId::new(self.process), number: self.last_number }
     }
 
-    /// Keeps new transactions from the resource, for a shutdown.
+    /// Stops new transactions at the resource, for a shutdown.
     pub const fn close(&mut self) {
         self.is_closing = true;
     }
@@ -145,7 +151,9 @@ impl Participant {
         if coordinator.outcome(tx).and_then(Outcome::decision).is_some_and(|known| known != decision) {
             return Err(Rejection::Decided);
         }
-        if self.orphans.remove(&tx).is_some() {
+
+        let was_orphan = self.orphans.remove(&tx).is_some();
+        if was_orphan {
             self.branches.entry(tx).or_insert(Branch::new(Step::Uncertain));
         }
         let branch = self.branches.get_mut(&tx).ok_or(Rejection::Unknown)?;
@@ -158,73 +166,96 @@ impl Participant {
             }
             Step::Prepared | Step::Checking | Step::Uncertain => branch.step = Step::Due(decision, now),
         }
+
         if decision == Decision::Abort {
             branch.failure = Some(Failure::new("an operator has aborted it there", None));
         }
         Ok(())
     }
 
-    /// Looks at this node's copy of the coordinator, which may be behind. `member` is the identity of the
-    /// node.
+    /// Updates the participant from this node's copy of the coordinator, which may be behind. `member` is the
+    /// identity of the node, if it has one.
     pub fn observe(&mut self, now: Instant, member: Option<(ClusterId, NodeId)>, coordinator: &Coordinator) {
         let incarnation = member.map(|(cluster, node)| Incarnation { cluster, node, process: self.process });
         if incarnation.is_some() && incarnation != self.incarnation {
-            (self.incarnation, self.requested_through) = (incarnation, Index::default());
+            self.incarnation = incarnation;
+            self.requested_through = Index::default();
         }
+
         // Rule xa.session.current: A copy without this incarnation is from the past, or is meant for another
         // process.
         let own = coordinator.resources.iter().find(|resource| Some(resource.incarnation) == incarnation);
-        self.access =
-            own.map(|own| self.access.filter(|(was, _)| *was == own.access).unwrap_or((own.access, now)));
-        let Some(own) = own else { return };
+        let Some(own) = own else {
+            self.access = None;
+            return;
+        };
+        let has_access_changed = self.access.is_none_or(|(access, _)| access != own.access);
+        if has_access_changed {
+            self.access = Some((own.access, now));
+        }
 
         let seen_at = |tx| (tx, self.unfinished.get(&tx).copied().unwrap_or(now));
         self.unfinished = coordinator.unfinished().into_iter().map(seen_at).collect();
-        let late = self
-            .unfinished
-            .iter()
-            .filter(|(_, at)| now.since(**at) >= self.vote_timeout())
-            .map(|(tx, _)| *tx);
-        self.overdue = late.filter(|tx| coordinator.outcome(*tx) == Some(&Outcome::Undecided)).collect();
+        let is_overdue = |&(tx, seen_at): &(&TxId, &Instant)| {
+            now.since(*seen_at) >= self.vote_timeout()
+                && coordinator.outcome(*tx) == Some(&Outcome::Undecided)
+        };
+        self.overdue = self.unfinished.iter().filter(is_overdue).map(|(tx, _)| *tx).collect();
+
         self.observe_branches(now, own, coordinator);
     }
 
     fn observe_branches(&mut self, now: Instant, own: &Resource, coordinator: &Coordinator) {
-        self.branches.values_mut().for_each(|branch| branch.demand = None);
-        let (taken_through, mut in_doubt) = (self.requested_through, 0);
+        for branch in self.branches.values_mut() {
+            branch.demand = None;
+        }
+
+        let queued_through = self.requested_through;
+        let mut in_doubt = 0;
         for (&tx, state) in &own.branches {
             let (demand, first_step) = match (state, coordinator.outcome(tx)) {
                 // Rule xa.prepare.once: A copy of the coordinator that has gone back repeats no prepare.
-                (BranchState::Requested(index, write), _) if *index > taken_through => {
+                (BranchState::Requested(index, write), _) if *index > queued_through => {
                     self.requested_through = self.requested_through.max(*index);
                     (Demand::Vote, Step::Queued(*index, write.clone()))
                 }
                 (BranchState::Requested(..), _) => (Demand::Vote, Step::Uncertain),
                 (BranchState::Pending, Some(Outcome::Undecided)) => (Demand::Wait, Step::Prepared),
                 (BranchState::Pending, outcome) => {
-                    (outcome.and_then(Outcome::decision).map_or(Demand::Keep, Demand::Apply), Step::Uncertain)
+                    let decision = outcome.and_then(Outcome::decision);
+                    (decision.map_or(Demand::Keep, Demand::Apply), Step::Uncertain)
                 }
                 (BranchState::Mixed, _) => {
                     in_doubt += 1;
                     continue;
                 }
             };
-            in_doubt += u64::from(demand == Demand::Keep);
-            self.branches.entry(tx).or_insert(Branch::new(first_step)).demand = Some(demand);
+            if demand == Demand::Keep {
+                in_doubt += 1;
+            }
+            let branch = self.branches.entry(tx).or_insert(Branch::new(first_step));
+            branch.demand = Some(demand);
         }
+
         self.branches.retain(|_, branch| branch.demand.is_some() || branch.is_busy());
-        self.branches.values_mut().for_each(|branch| branch.follow(now));
-        (self.counters.unfinished, self.counters.in_doubt) = (own.branches.len() as u64, in_doubt);
+        for branch in self.branches.values_mut() {
+            branch.follow(now);
+        }
+
+        self.counters.unfinished = own.branches.len() as u64;
+        self.counters.in_doubt = in_doubt;
     }
 
-    /// Processes the end of a [`Call::Prepare`] or a [`Call::End`]. A call that has failed may have had its
-    /// effect.
+    /// Processes the result of a [`Call::Prepare`] or a [`Call::End`]. A call that has failed may still have
+    /// taken effect.
     pub fn on_result(&mut self, now: Instant, tx: TxId, result: Result<(), Failure>) {
         let Some(branch) = self.branches.get_mut(&tx) else { return };
+
         match (&branch.step, result) {
             (Step::Preparing | Step::Cancelling, Ok(())) => branch.step = Step::Prepared,
             (Step::Preparing | Step::Cancelling, Err(failure)) => {
-                (branch.step, branch.failure) = (Step::Uncertain, Some(failure))
+                branch.step = Step::Uncertain;
+                branch.failure = Some(failure);
             }
             (&Step::Ending(decision), Ok(())) => {
                 branch.step = Step::Ended(Some(decision));
@@ -242,6 +273,7 @@ impl Participant {
             }
             (_, _) => {}
         }
+
         branch.follow(now);
     }
 
@@ -250,80 +282,127 @@ impl Participant {
         for (tx, branch) in &mut self.branches {
             branch.on_listing(now, result.as_ref().ok().map(|listed| listed.contains(tx)));
         }
+
         if let Ok(listed) = &result {
             let orphans = listed.iter().filter(|tx| !self.branches.contains_key(tx)).take(MAX_BRANCHES);
-            // A transaction in a single listing may have finished meanwhile.
+            // Report an orphan only after two consecutive listings, because one listing can race with a
+            // commit.
             self.found = orphans.clone().filter(|tx| self.orphans.contains_key(tx)).copied().collect();
             self.orphans = orphans.map(|tx| (*tx, self.orphans.get(tx).copied().unwrap_or(now))).collect();
         }
-        self.counters.failures += u64::from(result.is_err());
+
+        if result.is_err() {
+            self.counters.failures += 1;
+        }
         self.listing = Listing { is_running: false, ended_at: Some(now), failure: result.err() };
     }
 
-    /// The calls to begin now, in this order. They may run at the same time.
+    /// Returns the calls to start now, in this order. They may run concurrently.
     pub fn calls(&mut self, now: Instant) -> Vec<Call> {
-        let count =
-            |counts: fn(&Step) -> bool| self.branches.values().filter(|branch| counts(&branch.step)).count();
-        let held = count(|step| !matches!(step, Step::Queued(..) | Step::Ended(_)));
-        let room = (self.limits.branches as usize).saturating_sub(held);
-        let preparing = count(|step| matches!(step, Step::Preparing | Step::Cancelling));
-        let prepares = MAX_CALLS.saturating_sub(preparing).min(room);
-        let ends = MAX_CALLS.saturating_sub(count(|step| matches!(step, Step::Ending(_))));
-        let (mut queued, mut due) = (Vec::new(), Vec::new());
-        for (&tx, Branch { step, .. }) in &mut self.branches {
-            match *step {
-                Step::Queued(index, ref write) => {
-                    queued.push((index, Call::Prepare(tx, write.clone()), step))
-                }
-                Step::Due(decision, at) if at <= now => due.push((at, tx, decision, step)),
-                _ => {}
-            }
-        }
-        // Rule xa.prepare.order: Resources give their room to the oldest transactions, so none waits for
-        // another.
-        queued.sort_by_key(|(index, ..)| *index);
-        due.sort_by_key(|(at, ..)| *at);
         let mut calls = Vec::new();
-        for (_, tx, decision, step) in due.into_iter().take(ends) {
-            *step = Step::Ending(decision);
-            calls.push(Call::End(tx, decision));
-        }
-        for (_, call, step) in queued.into_iter().take(prepares) {
-            *step = Step::Preparing;
-            calls.push(call);
-        }
+        self.start_decisions(now, &mut calls);
+        self.start_prepares(&mut calls);
         // Rule xa.prepare.cancel: The prepare of an aborted transaction does not keep its locks until it
         // times out.
-        calls.extend(self.poll_cancellations());
-        calls.extend(self.poll_listing(now));
+        self.start_cancellations(&mut calls);
+        self.start_listing(now, &mut calls);
         calls
     }
 
-    fn poll_cancellations(&mut self) -> Vec<Call> {
-        let mut calls = Vec::new();
-        for (&tx, branch) in self.branches.iter_mut().filter(|(_, branch)| branch.prepares_in_vain()) {
-            branch.step = Step::Cancelling;
-            calls.push(Call::Cancel(tx));
+    /// Starts the commits and aborts that are due, those that have been due longest first.
+    fn start_decisions(&mut self, now: Instant, calls: &mut Vec<Call>) {
+        let ending = self.count_branches(|step| matches!(step, Step::Ending(_)));
+        let limit = MAX_CALLS.saturating_sub(ending);
+
+        let mut due = Vec::new();
+        for (&tx, branch) in &self.branches {
+            if let Step::Due(_, due_at) = branch.step
+                && due_at <= now
+            {
+                due.push((due_at, tx));
+            }
         }
-        calls
+        due.sort_by_key(|(due_at, _)| *due_at);
+
+        for (_, tx) in due.into_iter().take(limit) {
+            if let Some(branch) = self.branches.get_mut(&tx)
+                && let Step::Due(decision, _) = branch.step
+            {
+                branch.step = Step::Ending(decision);
+                calls.push(Call::End(tx, decision));
+            }
+        }
     }
 
-    fn poll_listing(&mut self, now: Instant) -> Option<Call> {
-        let Listing { is_running, ended_at, failure } = &mut self.listing;
-        let is_urgent = failure.is_none() && self.branches.values().any(Branch::awaits_listing);
-        if *is_running || !is_urgent && ended_at.is_some_and(|at| now < at.after(PAUSE)) {
-            return None;
+    /// Starts as many of the queued prepares as the limits allow.
+    fn start_prepares(&mut self, calls: &mut Vec<Call>) {
+        let held = self.count_branches(|step| !matches!(step, Step::Queued(..) | Step::Ended(_)));
+        let free_capacity = (self.limits.branches as usize).saturating_sub(held);
+        let preparing = self.count_branches(|step| matches!(step, Step::Preparing | Step::Cancelling));
+        let limit = MAX_CALLS.saturating_sub(preparing).min(free_capacity);
+
+        let mut queued = Vec::new();
+        for (&tx, branch) in &self.branches {
+            if let Step::Queued(index, _) = branch.step {
+                queued.push((index, tx));
+            }
         }
-        (*is_running, *ended_at) = (true, ended_at.or(Some(now)));
-        let prepared = self.branches.values_mut().filter(|branch| branch.step == Step::Prepared);
-        prepared.for_each(|branch| branch.step = Step::Checking);
-        Some(Call::List)
+        // In different orders, two resources could each fill up with transactions that wait for capacity at
+        // the other one.
+        // Rule xa.prepare.order: All resources prepare transactions in the order of the log.
+        queued.sort_by_key(|(index, _)| *index);
+
+        for (_, tx) in queued.into_iter().take(limit) {
+            if let Some(branch) = self.branches.get_mut(&tx)
+                && let Step::Queued(_, write) = &branch.step
+            {
+                calls.push(Call::Prepare(tx, write.clone()));
+                branch.step = Step::Preparing;
+            }
+        }
     }
 
-    /// The next command for the coordinator. It stays due until an observation shows its effect.
+    fn start_cancellations(&mut self, calls: &mut Vec<Call>) {
+        for (&tx, branch) in &mut self.branches {
+            if branch.should_cancel_prepare() {
+                branch.step = Step::Cancelling;
+                calls.push(Call::Cancel(tx));
+            }
+        }
+    }
+
+    /// Starts a listing after the pause, or at once if a commit waits for one and the last listing succeeded.
+    fn start_listing(&mut self, now: Instant, calls: &mut Vec<Call>) {
+        let listing = &mut self.listing;
+        let is_urgent = listing.failure.is_none() && self.branches.values().any(Branch::awaits_listing);
+        let is_paused = listing.ended_at.is_some_and(|at| now < at.after(PAUSE));
+        if listing.is_running || (is_paused && !is_urgent) {
+            return;
+        }
+
+        listing.is_running = true;
+        if listing.ended_at.is_none() {
+            // `failure` measures from this time, so it also notices a first listing that hangs.
+            listing.ended_at = Some(now);
+        }
+        for branch in self.branches.values_mut() {
+            if branch.step == Step::Prepared {
+                branch.step = Step::Checking;
+            }
+        }
+        calls.push(Call::List);
+    }
+
+    fn count_branches(&self, is_counted: fn(&Step) -> bool) -> usize {
+        self.branches.values().filter(|branch| is_counted(&branch.step)).count()
+    }
+
+    /// Returns the next command for the coordinator. The command stays due until an observation shows its
+    /// effect.
     pub fn command(&mut self, now: Instant) -> Option<Command> {
         let incarnation = self.incarnation?;
-        let registers = match self.access {
+
+        let must_register = match self.access {
             None => true,
             Some((Access::Open | Access::Silent, _)) if self.is_closing => {
                 return Some(Command::Close(incarnation));
@@ -333,9 +412,10 @@ impl Participant {
             // An operator has begun to remove this node, and has not finished.
             Some((Access::Closed, since)) => !self.is_closing && now.since(since) / 6 >= self.timeout,
         };
-        if registers {
+        if must_register {
             return Some(Command::Register(incarnation, self.address.clone(), self.limits));
         }
+
         let own = self.branches.iter().filter_map(|(tx, branch)| Some((*tx, branch.report()?)));
         let overdue = self.overdue.iter().map(|tx| (*tx, Report::Overdue));
         let found =
@@ -344,12 +424,12 @@ impl Participant {
         (!reports.is_empty()).then_some(Command::Report(incarnation, reports))
     }
 
-    /// Returns true if the coordinator has this incarnation.
+    /// Returns true if this incarnation is registered with the coordinator.
     pub const fn is_registered(&self) -> bool {
         self.access.is_some()
     }
 
-    /// Returns true if the resource takes new transactions.
+    /// Returns true if the resource accepts new transactions.
     pub const fn is_open(&self) -> bool {
         matches!(self.access, Some((Access::Open, _)))
     }
@@ -371,8 +451,8 @@ impl Participant {
         self.branches.get(&tx).is_some_and(|branch| !matches!(branch.step, Step::Ended(_)))
     }
 
-    /// The transactions that wait for an operator or take longer than the timeout, oldest first. They include
-    /// those that only the resource knows.
+    /// Lists the transactions that wait for an operator or take longer than the timeout, oldest first. The
+    /// list includes orphans, which only the resource knows.
     pub fn in_doubt(&self, now: Instant, wall_time: WallTime, coordinator: &Coordinator) -> Vec<Status> {
         let mut waiting = BTreeMap::new();
         for (&tx, &seen_at) in self.unfinished.iter().chain(&self.orphans) {
@@ -385,17 +465,19 @@ impl Participant {
                 pending: Vec::new(),
                 mixed: Vec::new(),
             });
-            if (self.orphans.contains_key(&tx) || self.is_pending(tx))
-                && !status.pending.contains(&self.address)
-            {
+
+            let is_pending_here = self.orphans.contains_key(&tx) || self.is_pending(tx);
+            if is_pending_here && !status.pending.contains(&self.address) {
                 status.pending.push(self.address.clone());
             }
             status.age = status.age.max(waited);
+
             let is_stuck = coordinator.outcome(tx) == Some(&Outcome::InDoubt) || status.age >= self.timeout;
-            if is_stuck && !status.pending.is_empty() || !status.mixed.is_empty() {
+            if (is_stuck && !status.pending.is_empty()) || !status.mixed.is_empty() {
                 waiting.entry(tx).or_insert(status);
             }
         }
+
         let mut waiting = Vec::from_iter(waiting.into_values());
         waiting.sort_by_key(|status| core::cmp::Reverse(status.age));
         waiting
@@ -409,12 +491,13 @@ impl Participant {
         failure.map(Failure::message).or(hangs.then_some("it does not answer"))
     }
 
-    /// The figures for metrics.
+    /// The current metrics.
     pub const fn counters(&self) -> Counters {
         self.counters
     }
 
-    /// Longer than a call, so that the caller gets the error of a resource that hangs.
+    /// Time limit for the votes. It is longer than the limit for a call, so that the caller gets the error of
+    /// a resource that hangs instead of a plain timeout.
     fn vote_timeout(&self) -> Duration {
         self.timeout.saturating_add(self.timeout / 4)
     }

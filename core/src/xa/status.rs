@@ -1,4 +1,4 @@
-//! The outcome of a transaction, and how far its resources have come.
+//! The outcome of a transaction, and the progress of its resources.
 
 use super::Failure;
 use crate::TxId;
@@ -8,23 +8,23 @@ use core::fmt;
 use core::time::Duration;
 use serde::{Deserialize, Serialize};
 
-/// A transaction, as the coordinator has it.
+/// The coordinator's view of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Status {
-    /// The ID under which the resources prepare it.
+    /// The ID under which the resources prepare the transaction.
     pub id: TxId,
     /// The caller's key.
     pub key: Option<String>,
-    /// Its decision, if it has one.
+    /// The decision, if there is one.
     pub outcome: Outcome,
-    /// The time since it began, or since it was found if its record was lost. It depends on the time of day
-    /// at two nodes.
+    /// The time since the transaction began, or since it was found if its record was lost. The value depends
+    /// on the wall clocks of two nodes.
     pub age: Duration,
     /// The addresses of the resources that have not applied the decision yet.
     pub pending: Vec<String>,
-    /// The addresses of the resources that have lost it, or have ended it against the decision (*heuristic
-    /// mixed* in XA). Their data need a repair.
+    /// The addresses of the resources that have lost the transaction, or have ended it against the decision
+    /// (*heuristic mixed* in XA). Their data need a repair.
     pub mixed: Vec<String>,
 }
 
@@ -33,11 +33,12 @@ pub struct Status {
 pub enum Outcome {
     /// Some resource has not voted yet.
     Undecided,
-    /// The log that may have decided it is lost, in whole or in part. Only an operator can decide it.
+    /// The log that may have decided the transaction is lost, in whole or in part. Only an operator can
+    /// decide now.
     InDoubt,
-    /// All resources apply it.
+    /// All resources apply the transaction.
     Committed,
-    /// No resource applies it.
+    /// No resource applies the transaction.
     Aborted(Abort),
 }
 
@@ -57,9 +58,9 @@ pub enum Abort {
 /// The end of a prepared transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Decision {
-    /// Applies its writes.
+    /// Applies the writes of the transaction.
     Commit,
-    /// Discards them.
+    /// Discards the writes of the transaction.
     Abort,
 }
 
@@ -96,9 +97,17 @@ impl fmt::Display for Status {
             Outcome::Committed => "committed",
             Outcome::Aborted(_) => "aborted",
         };
+
         write!(f, "{}: {outcome}, {} s old", self.id, self.age.as_secs())?;
-        self.key.iter().try_for_each(|key| write!(f, ", key {key:?}"))?;
-        self.pending.iter().try_for_each(|at| write!(f, ", pending at {at}"))?;
-        self.mixed.iter().try_for_each(|at| write!(f, ", lost or contradicted at {at}"))
+        if let Some(key) = &self.key {
+            write!(f, ", key {key:?}")?;
+        }
+        for address in &self.pending {
+            write!(f, ", pending at {address}")?;
+        }
+        for address in &self.mixed {
+            write!(f, ", lost or contradicted at {address}")?;
+        }
+        Ok(())
     }
 }
