@@ -11,21 +11,20 @@
 //!   tolerate more.
 //! - The token of a grant is the index of its log entry. Tokens of a lock increase and are never reused,
 //!   across leader changes, snapshots, releases and expiries. Only sessions that share a lock can have the
-//!   same one.
+//!   same token.
 //! - Locks are granted in the order of the requests, so nobody starves. The entry that releases or expires a
 //!   lock also grants it to the next waiters, so a free lock has no waiters.
-//! - A session ends only when it is closed, or in an entry whose time is at least one lease after its last
-//!   renewal.
+//! - A session ends only when it is closed or expires. It expires in an entry whose time is at least one
+//!   lease after its last renewal.
 //! - A repeated command has no further effect. It returns the same result, except that a repeated release
 //!   returns [`Reply::NotHeld`].
-//! - An [`Attempt`] that is abandoned, however late, releases no lock whose token another request has
-//!   returned.
+//! - Abandoning an [`Attempt`], however late, never releases a lock whose token another request has returned.
 //!
 //! # Assumptions
 //!
-//! Time advances only with log entries ([`EntryMeta::time`](crate::EntryMeta)), and between two entries not
-//! faster than real time. Then no lease is too short. A leader must keep time advancing, or the sessions of
-//! crashed clients do not expire. `docs/internals/decisions/0001-cluster-time.md` describes how.
+//! Time advances only with log entries ([`EntryMeta::time`](crate::EntryMeta)). Between two entries it does
+//! not advance faster than real time, so no lease expires early. A leader must keep time advancing, or the
+//! sessions of crashed clients do not expire. `docs/internals/decisions/0001-cluster-time.md` describes how.
 //!
 //! # States
 //!

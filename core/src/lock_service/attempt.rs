@@ -1,9 +1,9 @@
 //! Attempts at a request, which can be abandoned without harm to other attempts.
 //!
-//! A client repeats its request at another node if the first one hangs. The first node may wake up at any
-//! time, find that its attempt has failed, and clean up. It must not cancel the wait of the second attempt,
-//! or release a lock whose token the client has got from it. So each wait and each grant names the one
-//! attempt that may still abandon it, if any.
+//! A client repeats its request at another node if the first node hangs. The first node may wake up at any
+//! time, find that its attempt has failed, and clean up. That cleanup must not cancel the wait of the second
+//! attempt, or release a lock whose token the client got from the second attempt. So each wait and each grant
+//! names the one attempt that may still abandon it, if any.
 
 use super::options::{LockOptions, OptionsStorage};
 use serde::{Deserialize, Serialize};
@@ -17,12 +17,12 @@ pub struct Attempt {
     pub grant: Grant,
 }
 
-/// How far the client may rely on a grant. An attempt at several locks acquires each tentatively, and
-/// confirms them when it has all.
+/// How far the client may rely on a grant. An attempt at several locks acquires each lock tentatively, and
+/// confirms the grants once it has them all.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Grant {
-    /// The client does not get the token. The latest attempt takes the grant over, so it can clean up for one
-    /// that crashed.
+    /// The client does not get the token. The latest attempt takes the grant over, so that it can clean up
+    /// after an attempt that crashed.
     Tentative,
     /// The client gets the token unless this attempt abandons the grant. No other attempt can do that.
     Confirmed,
@@ -39,25 +39,32 @@ fn attempt_mut<T: OptionsStorage>(options: &mut Option<T>) -> Option<&mut Option
     options.as_mut().map(|options| &mut core::borrow::BorrowMut::<LockOptions>::borrow_mut(options).attempt)
 }
 
-/// A waiting session requests the lock again. The wait passes to the new attempt.
+/// Handles a waiting session that requests the lock again. The wait passes to the new attempt.
 pub(super) fn repeat_wait<T: OptionsStorage>(options: &mut Option<T>, new: Option<Attempt>) {
     let Some(Some(old)) = attempt_mut(options) else { return };
+
     // Rule lock.attempt.wait: A wait belongs to its latest attempt.
-    old.id = new.map_or(old.id, |new| new.id);
+    if let Some(new) = new {
+        old.id = new.id;
+    }
     // Rule lock.attempt.final: A grant is final if any request that waited for it may return its token.
     if old.grant != Grant::Final {
         old.grant = new.map_or(Grant::Final, |new| new.grant);
     }
 }
 
-/// A holder gets its token again, for a request with this attempt or without one.
+/// Handles a holder that gets its token again. `new` is the attempt of the repeated request, if it has one.
 pub(super) fn repeat_grant<T: OptionsStorage>(options: &mut Option<T>, new: Option<Attempt>) {
     let Some(old) = attempt_mut(options) else { return };
-    let is_tentative = |attempt: Option<Attempt>| attempt.is_some_and(|one| one.grant == Grant::Tentative);
+    let is_tentative =
+        |attempt: Option<Attempt>| attempt.is_some_and(|attempt| attempt.grant == Grant::Tentative);
+
     if is_tentative(*old) {
         *old = new;
         return;
     }
+
+    // A late cleanup must not release the lock while the client uses it.
     // Rule lock.attempt.grant: No attempt gives back a lock whose token another one may have returned.
     if !is_tentative(new) && *old != new {
         *old = None;

@@ -17,13 +17,13 @@ pub enum Command<const NAME: usize = 64, T = NoOptions> {
     },
     /// Renews the lease of a session: [`Reply::Renewed`].
     Renew {
-        /// If it has ended, the reply is [`Reply::SessionExpired`].
+        /// If this session has ended, the reply is [`Reply::SessionExpired`].
         session: SessionId,
     },
     /// Ends a session: [`Reply::Closed`]. Its locks pass to the next waiters, and its own requests are
     /// cancelled.
     Close {
-        /// If it has ended already, the reply is the same.
+        /// If this session has ended already, the reply is the same.
         session: SessionId,
     },
     /// Acquires a lock: [`Reply::Granted`], [`Reply::Queued`] or [`Reply::Held`].
@@ -41,7 +41,7 @@ pub enum Command<const NAME: usize = 64, T = NoOptions> {
         session: SessionId,
         /// The lock to release.
         name: Name<NAME>,
-        /// Token of the grant. With any other, the reply is [`Reply::NotHeld`].
+        /// Token of the grant. With any other token, the reply is [`Reply::NotHeld`].
         token: Token,
     },
     /// Cancels a request that waits for a lock: [`Reply::Cancelled`], or [`Reply::Granted`] if the session
@@ -54,8 +54,9 @@ pub enum Command<const NAME: usize = 64, T = NoOptions> {
     },
     /// Acquires a lock with these options: as [`Acquire`](Self::Acquire), or [`Reply::Deadlock`].
     ///
-    /// If the session holds the lock and now tolerates fewer others, it waits ahead of all other waiters, and
-    /// gets a new token. Meanwhile, and if the wait ends without success, it holds the lock as before.
+    /// If the session holds the lock and now tolerates fewer other holders, the request is an upgrade. An
+    /// upgrade waits ahead of all other waiters, and gets a new token. The session keeps its earlier grant
+    /// while it waits, and also if the wait fails.
     AcquireWith {
         /// Options of the request.
         options: T,
@@ -66,9 +67,9 @@ pub enum Command<const NAME: usize = 64, T = NoOptions> {
         /// Behaviour if the lock is not available.
         wait: Wait,
     },
-    /// Changes the options of a grant: [`Reply::Updated`]. The session then tolerates at least as many
-    /// holders as before, which can admit waiters. It keeps its value and its delay unless there are new
-    /// ones. Its token stays valid.
+    /// Changes the options of a grant: [`Reply::Updated`]. The session tolerates at least as many holders as
+    /// before, so the update can admit waiters. The value and the delay stay unless the options have new
+    /// ones. The token stays valid.
     Update {
         /// The new options.
         options: T,
@@ -76,12 +77,14 @@ pub enum Command<const NAME: usize = 64, T = NoOptions> {
         session: SessionId,
         /// The lock that the session holds.
         name: Name<NAME>,
-        /// Token of the grant. With any other, the reply is [`Reply::NotHeld`].
+        /// Token of the grant. With any other token, the reply is [`Reply::NotHeld`].
         token: Token,
     },
-    /// Undoes an [`Attempt`](super::Attempt), unless another request relies on it: ends its wait, and
-    /// releases its grant unless that is final. Returns [`Reply::Released`] or [`Reply::Cancelled`]. Returns
-    /// [`Reply::Granted`] if this very entry has granted the lock: repeat the command then.
+    /// Undoes an [`Attempt`](super::Attempt), unless another request relies on it. The command ends the
+    /// attempt's wait, and releases its grant unless that is final.
+    ///
+    /// Returns [`Reply::Released`] or [`Reply::Cancelled`]. Returns [`Reply::Granted`] if the lock was
+    /// granted in this very entry; the caller then has to repeat the command.
     Abandon {
         /// The session of the attempt.
         session: SessionId,
@@ -184,8 +187,8 @@ pub enum Reply {
     SessionExpired,
     /// A limit is reached. The command had no effect.
     Full(Limit),
-    /// The wait would never end: the request waits for sessions that wait for this one. The command had no
-    /// effect. [`LockTable::cycle`](super::LockTable::cycle) returns them.
+    /// The wait would never end, because the request waits for sessions that wait for this one. The command
+    /// had no effect. [`LockTable::cycle`](super::LockTable::cycle) returns the waits of those sessions.
     Deadlock,
     /// The session holds the lock with the new options.
     Updated,
@@ -208,37 +211,37 @@ pub enum Limit {
 /// The notifications of an entry start with the sessions that ended. If a wait times out in the entry that
 /// also ends its session, both are reported.
 ///
-/// A node that loads a snapshot skips the notifications of the entries before it. It uses
-/// [`Query::Status`](super::Query::Status) for the clients that wait there.
+/// A node that loads a snapshot skips the notifications of the entries that the snapshot covers. Such a node
+/// uses [`Query::Status`](super::Query::Status) to update its waiting clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notification<const NAME: usize = 64> {
     /// The session got the lock.
     Granted {
         /// The session that waited.
         session: SessionId,
-        /// The lock that it now holds.
+        /// The lock that the session now holds.
         name: Name<NAME>,
         /// Fencing token, which the client passes to the protected resource.
         token: Token,
     },
-    /// The wait reached its time limit, or its latest attempt was abandoned. A request with time left asks
-    /// again.
+    /// The wait reached its time limit, or its latest attempt was abandoned. A client that has time left
+    /// should request the lock again.
     TimedOut {
         /// The session that waited.
         session: SessionId,
-        /// The lock whose queue it has left.
+        /// The lock whose queue the session has left.
         name: Name<NAME>,
     },
     /// The request was cancelled.
     Cancelled {
         /// The session that waited.
         session: SessionId,
-        /// The lock whose queue it has left.
+        /// The lock whose queue the session has left.
         name: Name<NAME>,
     },
     /// The lease of the session expired. The session has no locks and no requests.
     Expired {
-        /// Its client needs a new session: this ID is never used again.
+        /// This ID is never used again, so the client needs a new session.
         session: SessionId,
     },
     /// The session was closed. It has no locks and no requests.
@@ -246,7 +249,7 @@ pub enum Notification<const NAME: usize = 64> {
         /// The session that [`Command::Close`] has named.
         session: SessionId,
     },
-    /// The holders of a lock changed, or their values. Only tables whose requests have options report it.
+    /// The holders of a lock or their values changed. Only tables whose requests have options report this.
     Changed {
         /// Name of the lock; `None` if the entry changed several.
         name: Option<Name<NAME>>,

@@ -6,28 +6,38 @@ use super::{Name, SessionId};
 use crate::Space;
 use heapless::Vec;
 
-/// Maximum number of waits that a search visits, and so the length of the longest cycle that it finds. It
-/// looks at as many holders of each lock.
+/// Maximum number of waits that a search visits, and so the length of the longest cycle that it finds. The
+/// search also considers at most this many holders of each lock.
 pub const MAX_CYCLE: usize = 16;
 
-/// Wait that others depend on.
+/// A wait that the search has reached from the new request.
 struct Visited {
-    /// Position of the waiter.
+    /// Position of the waiter in `waiters`.
     at: usize,
-    /// Position of the visited wait that depends on it; `None` for the new request.
+    /// Position in the list of visited waits of the wait that depends on this one; `None` if the new request
+    /// does.
     dependent: Option<usize>,
+}
+
+/// The request whose dependencies the search examines: first the new request, then each visited wait.
+struct Examined<'a, const NAME: usize> {
+    session: SessionId,
+    name: &'a Name<NAME>,
+    max_holders: u32,
+    /// Position that the request has in `waiters`, or would get.
+    position: usize,
 }
 
 impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: OptionsStorage>
     LockQueues<S, LOCKS, WAITERS, NAME, T>
 {
-    /// Returns the waits that would wait for a new request of a session, in a cycle: the first one blocks the
-    /// request, and the last one waits for a lock of the session. Returns none if there is no cycle, or only
-    /// a longer one.
+    /// Returns the cycle of waits that a new request of a session would close. The first wait blocks the
+    /// request, and the last one waits for a lock of the session. The result is empty if there is no cycle of
+    /// up to [`MAX_CYCLE`] waits.
     ///
-    /// A request depends on the waiter before it. It also depends on each holder that has to leave, if that
-    /// does nothing else while it waits itself. A semaphore with several permits depends on none of its
-    /// holders.
+    /// The search is breadth-first. A request depends on the waiter ahead of it. It also depends on each
+    /// holder that has to leave, if that holder is itself waiting and does nothing else meanwhile. A request
+    /// for a semaphore with several permits depends on no particular holder.
     pub(super) fn cycle(
         &self,
         session: SessionId,
@@ -37,43 +47,54 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
         let (first, queue) = self.waiters_of(name);
         let is_upgrade = self.holders.find(name, session).is_some();
         let position = if is_upgrade { first } else { first + queue.len() };
+
         let mut visited: Vec<Visited, MAX_CYCLE> = Vec::new();
-        let (mut request, mut dependent) = ((session, name, max_holders, position), None);
-        // Each turn handles another visited wait.
+        let mut request = Examined { session, name, max_holders, position };
+        // Position of `request` in `visited`; `None` while it is the new request.
+        let mut dependent = None;
+
+        // Terminates: each turn examines another visited wait.
         loop {
-            let (waiting, name, max_holders, position) = request;
-            let holders = self.holders.of(name).1.iter();
-            let leaving = holders
-                .filter(|holder| holder.session != waiting && max_holders.min(holder.max_holders()) == 1)
+            let (_, holders) = self.holders.of(request.name);
+            let must_leave = holders
+                .iter()
+                .filter(|holder| {
+                    holder.session != request.session && request.max_holders.min(holder.max_holders()) == 1
+                })
                 .take(MAX_CYCLE);
             // Rule lock.deadlock: A request does not wait for its own session.
-            if dependent.is_some() && leaving.clone().any(|holder| holder.session == session) {
+            if dependent.is_some() && must_leave.clone().any(|holder| holder.session == session) {
                 return self.path(&visited, dependent);
             }
+
             for (at, waiter) in self.waiters.iter().enumerate() {
-                let is_before = at + 1 == position && waiter.name == *name;
-                let blocks = waiter.blocks_session() || waiter.is_upgrade() && waiter.name == *name;
-                let is_needed =
-                    is_before || blocks && leaving.clone().any(|holder| holder.session == waiter.session);
-                if is_needed
-                    && !visited.iter().any(|wait| wait.at == at)
-                    && visited.push(Visited { at, dependent }).is_err()
-                {
-                    return Vec::new();
+                let is_same_lock = waiter.name == *request.name;
+                let is_ahead = at + 1 == request.position && is_same_lock;
+                let keeps_its_locks = waiter.blocks_session() || (waiter.is_upgrade() && is_same_lock);
+                let is_dependency = is_ahead
+                    || (keeps_its_locks && must_leave.clone().any(|holder| holder.session == waiter.session));
+                if is_dependency && !visited.iter().any(|wait| wait.at == at) {
+                    let pushed = visited.push(Visited { at, dependent });
+                    if pushed.is_err() {
+                        return Vec::new();
+                    }
                 }
             }
+
             let next = dependent.map_or(0, |last| last + 1);
-            let Some((at, waiter)) =
-                visited.get(next).and_then(|wait| Some((wait.at, self.waiters.get(wait.at)?)))
-            else {
-                return Vec::new();
+            let Some(&Visited { at, .. }) = visited.get(next) else { return Vec::new() };
+            let Some(waiter) = self.waiters.get(at) else { return Vec::new() };
+            request = Examined {
+                session: waiter.session,
+                name: &waiter.name,
+                max_holders: waiter.max_holders(),
+                position: at,
             };
-            request = (waiter.session, &waiter.name, waiter.max_holders(), at);
             dependent = Some(next);
         }
     }
 
-    /// The visited waits from the first one to `last`.
+    /// Returns the chain of visited waits that leads from the new request to `last`.
     fn path(&self, visited: &[Visited], last: Option<usize>) -> Vec<&Waiter<NAME, T>, MAX_CYCLE> {
         let dependents = core::iter::successors(last, |&at| visited.get(at)?.dependent);
         let waits = dependents.filter_map(|at| self.waiters.get(visited.get(at)?.at));

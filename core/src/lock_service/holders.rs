@@ -13,17 +13,18 @@ use core::borrow::Borrow;
 pub struct Holder<const NAME: usize = 64, T = NoOptions> {
     /// A shared lock has several holders with the same name.
     pub name: Name<NAME>,
-    /// The session; [`SessionId::NONE`] while the lock is unavailable, because the session has expired and
-    /// its [delay](LockOptions::delay) is not over.
+    /// The session that holds the lock. It is [`SessionId::NONE`] if that session has expired and the lock is
+    /// unavailable until its [delay](LockOptions::delay) is over.
     pub session: SessionId,
     /// Fencing token of the grant.
     pub token: Token,
-    /// Time of the grant, or of the expiry. Zero if it is not known: snapshots have it for requests with
-    /// options.
+    /// Time of the grant, or of the expiry. Zero if it is not known: snapshots store this time only for
+    /// requests with options.
     pub since: Timestamp,
-    /// Options of the request; `None` for an exclusive lock without others.
+    /// Options of the request; `None` for a plain exclusive lock.
     pub options: Option<T>,
-    /// The last entry that changed the holders of the lock, or an earlier one if another holder has that.
+    /// An entry that changed the holders of the lock. The maximum over all its holders is the latest such
+    /// entry.
     pub(super) changed_by: Index,
 }
 
@@ -57,10 +58,17 @@ where
     }
 
     fn decode(input: &mut &[u8]) -> Result<Self, Malformed> {
-        let (name, [session, token]) = (decode(input)?, decode_numbers(input)?);
-        let (session, token) = (SessionId::new(session), Token::new(token));
-        let (since, changed_by) = (Timestamp::default(), token.entry());
-        Ok(Self { name, session, token, since, options: None, changed_by })
+        let name = decode(input)?;
+        let [session, token] = decode_numbers(input)?;
+        let token = Token::new(token);
+        Ok(Self {
+            name,
+            session: SessionId::new(session),
+            token,
+            since: Timestamp::default(),
+            options: None,
+            changed_by: token.entry(),
+        })
     }
 }
 
@@ -79,7 +87,7 @@ impl<S: Space, const N: usize, const NAME: usize, T: OptionsStorage> Holders<S, 
         (first, rest.get(..count).unwrap_or_default())
     }
 
-    /// Position of a session that holds a lock.
+    /// Finds the grant of a lock to a session, with its position.
     pub(super) fn find(&self, name: &Name<NAME>, session: SessionId) -> Option<(usize, &Holder<NAME, T>)> {
         let (first, holders) = self.of(name);
         let is_held = |holder: &Holder<NAME, T>| holder.session == session && !holder.is_delayed();
@@ -89,14 +97,21 @@ impl<S: Space, const N: usize, const NAME: usize, T: OptionsStorage> Holders<S, 
 
     /// Returns true if the session can hold the lock together with the others.
     pub(super) fn admits(&self, name: &Name<NAME>, session: SessionId, max_holders: u32) -> bool {
-        let others = self.of(name).1.iter().filter(|holder| holder.session != session);
-        // Rule lock.holders: Each holder tolerates the number of holders.
-        let (count, limit) = others
-            .fold((0, max_holders), |(count, limit), holder| (count + 1, limit.min(holder.max_holders())));
+        let (_, holders) = self.of(name);
+        let mut count = 0;
+        let mut limit = max_holders;
+        for holder in holders {
+            if holder.session != session {
+                count += 1;
+                // Rule lock.holders: Each holder tolerates the number of holders.
+                limit = limit.min(holder.max_holders());
+            }
+        }
         count < limit
     }
 
-    /// Grants a lock to a session, instead of an earlier grant. All grants go through here.
+    /// Grants a lock to a session, replacing an earlier grant to that session. All grants go through here.
+    /// Returns `None` if the table is full.
     pub(super) fn grant(
         &mut self,
         now: EntryMeta,
@@ -111,6 +126,7 @@ impl<S: Space, const N: usize, const NAME: usize, T: OptionsStorage> Holders<S, 
             // Rule lock.attempt.upgrade: No attempt gives back a lock that the session held before.
             repeat_grant(&mut options, None);
         }
+
         let token = Token::granted_by(now.index);
         let (first, others) = self.of(&name);
         let at = first + others.len();
@@ -118,7 +134,8 @@ impl<S: Space, const N: usize, const NAME: usize, T: OptionsStorage> Holders<S, 
         self.holders.insert(at, holder).ok().map(|()| token)
     }
 
-    /// Notes that a session may learn the token of its lock again, if it holds the lock.
+    /// Notes that a request may return the token of the session's grant again. Does nothing unless the
+    /// session holds the lock.
     pub(super) fn repeat_grant(&mut self, name: &Name<NAME>, session: SessionId, attempt: Option<Attempt>) {
         if has_options::<T>()
             && let Some((at, _)) = self.find(name, session)
@@ -133,20 +150,22 @@ impl<S: Space, const N: usize, const NAME: usize, T: OptionsStorage> Holders<S, 
         let removed = self.holders.remove(at);
         if let Some(Holder { name, .. }) = removed.filter(|_| has_options::<T>()) {
             let (first, others) = self.of(&name);
-            let others = first..first + others.len();
-            let others = self.holders.get_mut(others);
+            let end = first + others.len();
             // Rule lock.observe: Observers notice that a holder has left the others.
-            others.unwrap_or_default().iter_mut().for_each(|other| other.changed_by = now.index);
+            for remaining in self.holders.get_mut(first..end).unwrap_or_default() {
+                remaining.changed_by = now.index;
+            }
         }
     }
 
-    /// Changes the options of a holder, which cannot tolerate fewer others than before.
+    /// Changes the options of a holder. The number of holders that it tolerates never shrinks.
     pub(super) fn update(&mut self, now: EntryMeta, at: usize, new: &T) {
         let Some(holder) = self.holders.get_mut(at) else { return };
         holder.changed_by = now.index;
         if holder.options.is_none() {
             holder.since = now.time;
         }
+
         let limit = holder.max_holders();
         let options: &mut LockOptions = holder.options.get_or_insert_with(|| new.clone()).borrow_mut();
         let new: &LockOptions = new.borrow();
@@ -161,31 +180,40 @@ impl<S: Space, const N: usize, const NAME: usize, T: OptionsStorage> Holders<S, 
         options.attempt = None;
     }
 
-    /// Removes the holders whose session has ended. Those with a delay stay until it is over. Reports each
-    /// change.
+    /// Removes the holders whose session has ended. A holder with a delay stays until the delay is over.
+    /// Calls `on_changed` for each change.
     pub(super) fn expire(
         &mut self,
         now: EntryMeta,
         is_open: &dyn Fn(SessionId) -> bool,
         mut on_changed: impl FnMut(&Name<NAME>),
     ) {
+        // The expired holder may still have requests on their way to a resource that cannot check tokens.
         // Rule lock.delay: A lock is not available before its delay is over.
         let is_over =
             |holder: &Holder<NAME, T>| !is_open(holder.session) && holder.available_at() <= now.time;
+
         if has_options::<T>() {
+            // Starts the delays of the sessions that have just expired.
             for holder in self.holders.iter_mut().filter(|holder| !is_open(holder.session)) {
                 if holder.session != SessionId::NONE && holder.delay().is_some() {
-                    (holder.session, holder.since, holder.changed_by) =
-                        (SessionId::NONE, now.time, now.index);
+                    holder.session = SessionId::NONE;
+                    holder.since = now.time;
+                    holder.changed_by = now.index;
                     on_changed(&holder.name);
                 }
             }
-            for lock in self.holders.chunk_by_mut(|one, next| one.name == next.name) {
+
+            // The holders that stay carry the revision for those that leave.
+            for lock in self.holders.chunk_by_mut(|left, right| left.name == right.name) {
                 if lock.iter().any(is_over) {
-                    lock.iter_mut().for_each(|holder| holder.changed_by = now.index);
+                    for holder in lock {
+                        holder.changed_by = now.index;
+                    }
                 }
             }
         }
+
         retain(&mut self.holders, |holder| {
             if !is_over(holder) {
                 return true;
@@ -206,13 +234,14 @@ impl<S: Space, const N: usize, const NAME: usize, T: OptionsStorage> Holders<S, 
         }
     }
 
-    /// Ends the delays of a lock, also those that have begun. Returns its holders.
+    /// Removes the delays from the holders of a lock, including delays that have begun. Returns those
+    /// holders.
     pub(super) fn end_delays(&mut self, name: &Name<NAME>) -> &[Holder<NAME, T>] {
         for holder in self.holders.iter_mut().filter(|holder| holder.name == *name) {
             if let Some(options) = &mut holder.options {
                 let options: &mut LockOptions = options.borrow_mut();
-                // The invariants require a delay for a holder without a session. So it gets the shortest one,
-                // from time zero.
+                // The invariants require a delay for a holder without a session. Such a holder gets the
+                // shortest delay, counted from time zero.
                 options.delay = (holder.session == SessionId::NONE).then_some(Ttl::MIN);
                 holder.since = Timestamp::default();
             }

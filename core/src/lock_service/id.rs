@@ -28,7 +28,7 @@ impl SessionId {
         Self(entry)
     }
 
-    /// The entry that opened it.
+    /// The entry that opened the session.
     pub(super) const fn entry(self) -> Index {
         self.0
     }
@@ -41,9 +41,14 @@ impl SessionId {
 /// ```
 /// use quorate::lock_service::Token;
 ///
-/// let (paused, successor) = (Token::new(33), Token::new(34));
+/// let paused = Token::new(33);
+/// let successor = Token::new(34);
 /// let mut highest = None;
-/// let mut admit = |token| { let fresh = highest <= Some(token); highest = highest.max(Some(token)); fresh };
+/// let mut admit = |token| {
+///     let is_fresh = highest <= Some(token);
+///     highest = highest.max(Some(token));
+///     is_fresh
+/// };
 /// assert!(admit(successor));
 /// assert!(!admit(paused));
 /// ```

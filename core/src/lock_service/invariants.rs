@@ -1,8 +1,9 @@
 //! Invariants of locks and wait queues.
 
 use super::SessionId;
+use super::holders::Holder;
 use super::options::{OptionsStorage, has_options};
-use super::queues::LockQueues;
+use super::queues::{LockQueues, Waiter};
 use crate::Space;
 
 impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: OptionsStorage>
@@ -10,62 +11,83 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
 {
     /// Checks the invariants, also for restored snapshots. The error names the broken rule.
     pub(super) fn check_invariants(&self, is_open: impl Fn(SessionId) -> bool) -> Result<(), &'static str> {
-        if !self
-            .holders
-            .holders
-            .is_sorted_by(|one, next| one.name < next.name || has_options::<T>() && one.name == next.name)
-        {
+        // Only a lock with options can have several holders.
+        let is_in_order = |left: &Holder<NAME, T>, right: &Holder<NAME, T>| {
+            left.name < right.name || (has_options::<T>() && left.name == right.name)
+        };
+        if !self.holders.holders.is_sorted_by(is_in_order) {
             return Err("holders are sorted by lock");
         }
-        if !self.waiters.is_sorted_by(|one, next| one.queue_position() < next.queue_position()) {
+        if !self.waiters.is_sorted_by(|left, right| left.queue_position() < right.queue_position()) {
             return Err("waiters are sorted by lock and by the entry that queued them");
         }
         if self.holder_count() > LOCKS {
             return Err("sessions that wait for a shared lock have room to hold it");
         }
-        self.holders.holders.iter().enumerate().try_for_each(|(at, holder)| {
-            if !is_open(holder.session) && !holder.is_delayed() {
-                return Err("the holder of a lock has an open session");
-            }
-            if holder.token.entry() <= holder.session.entry() {
-                return Err("a lock is granted after the holder's session was opened");
-            }
-            if !has_options::<T>() {
-                return Ok(());
-            }
-            if !self.holders.admits(&holder.name, holder.session, holder.max_holders()) {
-                return Err("the holders of a lock tolerate each other");
-            }
-            if !holder.is_delayed()
-                && self.holders.find(&holder.name, holder.session).map(|(first, _)| first) != Some(at)
-            {
+
+        for (at, holder) in self.holders.holders.iter().enumerate() {
+            self.check_holder(at, holder, &is_open)?;
+        }
+        for waiter in self.waiters.iter() {
+            self.check_waiter(waiter, &is_open)?;
+        }
+        Ok(())
+    }
+
+    fn check_holder(
+        &self,
+        at: usize,
+        holder: &Holder<NAME, T>,
+        is_open: &impl Fn(SessionId) -> bool,
+    ) -> Result<(), &'static str> {
+        if !is_open(holder.session) && !holder.is_delayed() {
+            return Err("the holder of a lock has an open session");
+        }
+        if holder.token.entry() <= holder.session.entry() {
+            return Err("a lock is granted after the holder's session was opened");
+        }
+        if !has_options::<T>() {
+            return Ok(());
+        }
+
+        if !self.holders.admits(&holder.name, holder.session, holder.max_holders()) {
+            return Err("the holders of a lock tolerate each other");
+        }
+        if !holder.is_delayed() {
+            let first_grant = self.holders.find(&holder.name, holder.session).map(|(first, _)| first);
+            if first_grant != Some(at) {
                 return Err("a session holds a lock once");
             }
-            Ok(())
-        })?;
-        self.waiters.iter().try_for_each(|waiter| {
-            let (_, queue) = self.waiters_of(&waiter.name);
-            if !is_open(waiter.session) {
-                return Err("a waiter has an open session");
+        }
+        Ok(())
+    }
+
+    fn check_waiter(
+        &self,
+        waiter: &Waiter<NAME, T>,
+        is_open: &impl Fn(SessionId) -> bool,
+    ) -> Result<(), &'static str> {
+        let (_, queue) = self.waiters_of(&waiter.name);
+        if !is_open(waiter.session) {
+            return Err("a waiter has an open session");
+        }
+        if !waiter.is_upgrade() {
+            if waiter.queued_by <= waiter.session.entry() {
+                return Err("a session waits after it was opened");
             }
-            if !waiter.is_upgrade() {
-                if waiter.queued_by <= waiter.session.entry() {
-                    return Err("a session waits after it was opened");
-                }
-                if self.holders.find(&waiter.name, waiter.session).is_some() {
-                    return Err("a session waits for its own lock only to exclude others");
-                }
+            if self.holders.find(&waiter.name, waiter.session).is_some() {
+                return Err("a session waits for its own lock only to exclude others");
             }
-            if queue.iter().filter(|other| other.session == waiter.session).count() > 1 {
-                return Err("a session waits for a lock once");
-            }
-            let next = queue
-                .first()
-                .filter(|next| self.holders.admits(&next.name, next.session, next.max_holders()));
-            if next.is_some() {
-                return Err("the first waiter and the holders do not tolerate each other");
-            }
-            Ok(())
-        })
+        }
+
+        if queue.iter().filter(|queued| queued.session == waiter.session).count() > 1 {
+            return Err("a session waits for a lock once");
+        }
+        if let Some(next) = queue.first()
+            && self.holders.admits(&next.name, next.session, next.max_holders())
+        {
+            return Err("the first waiter and the holders do not tolerate each other");
+        }
+        Ok(())
     }
 }

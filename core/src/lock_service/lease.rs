@@ -46,6 +46,7 @@ impl<S: Space, const N: usize> Sessions<S, N> {
             session.expires_at = session.expires_at.max(expires_at);
             return Some((session.id, session.expires_at));
         }
+
         let id = SessionId::opened_by(now.index);
         self.sessions.push(Session { id, client, ttl, expires_at }).ok()?;
         Some((id, expires_at))
@@ -53,15 +54,12 @@ impl<S: Space, const N: usize> Sessions<S, N> {
 
     /// Renews a lease. Returns whether the session exists.
     pub(super) fn renew(&mut self, now: EntryMeta, id: SessionId) -> bool {
-        let session = self.find(id).and_then(|at| self.sessions.get_mut(at));
-        session
-            .map(|session| {
-                session.expires_at = session.expires_at.max(now.time.after(session.ttl.duration()))
-            })
-            .is_some()
+        let Some(session) = self.find(id).and_then(|at| self.sessions.get_mut(at)) else { return false };
+        session.expires_at = session.expires_at.max(now.time.after(session.ttl.duration()));
+        true
     }
 
-    /// Ends the lease of a session now. The session stays until the next call of `expire`.
+    /// Makes the lease of a session expire now. The session stays until the next call of `expire`.
     pub(super) fn expire_now(&mut self, now: EntryMeta, id: SessionId) {
         if let Some(session) = self.find(id).and_then(|at| self.sessions.get_mut(at)) {
             session.expires_at = session.expires_at.min(now.time);
@@ -70,7 +68,9 @@ impl<S: Space, const N: usize> Sessions<S, N> {
 
     /// Removes a session.
     pub(super) fn close(&mut self, id: SessionId) {
-        let _ = self.find(id).and_then(|at| self.sessions.remove(at));
+        if let Some(at) = self.find(id) {
+            let _ = self.sessions.remove(at);
+        }
     }
 
     /// Removes the sessions whose lease has expired, and reports each.
@@ -124,24 +124,28 @@ impl<S: Space, const N: usize> Sessions<S, N> {
 
     /// Checks the invariants, also for restored snapshots. The error names the broken rule.
     pub(super) fn check_invariants(&self) -> Result<(), &'static str> {
-        if !self.sessions.is_sorted_by(|one, next| one.id < next.id) {
+        if !self.sessions.is_sorted_by(|left, right| left.id < right.id) {
             return Err("sessions are sorted by ID, without duplicates");
         }
         if self.contains(SessionId::NONE) {
             return Err("no session has the ID that stands for none");
         }
-        // A debug build checks after each entry. So a client is only searched for if an earlier one has the
-        // same 11 low bits.
+
+        // Debug builds run this check after each entry, so it has to be fast. A bitmap of the 11 low bits of
+        // each client avoids most searches for a duplicate.
         let mut seen = [0_u8; 256];
-        let twice = |(at, session): (usize, &Session)| {
+        for (at, session) in self.sessions.iter().enumerate() {
             let [low, high, ..] = session.client.to_le_bytes();
             let bit = 1 << (high % 8);
-            let earlier = seen.get_mut(usize::from(low)).map(|bits| core::mem::replace(bits, *bits | bit));
-            earlier.is_none_or(|bits| bits & bit != 0)
-                && self.sessions.iter().take(at).any(|other| other.client == session.client)
-        };
-        if self.sessions.iter().enumerate().any(twice) {
-            return Err("a client has one session");
+            let Some(bits) = seen.get_mut(usize::from(low)) else { continue };
+            let may_be_duplicate = *bits & bit != 0;
+            *bits |= bit;
+
+            if may_be_duplicate
+                && self.sessions.iter().take(at).any(|earlier| earlier.client == session.client)
+            {
+                return Err("a client has one session");
+            }
         }
         Ok(())
     }

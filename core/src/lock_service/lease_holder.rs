@@ -4,17 +4,17 @@
 //! # Guarantees
 //!
 //! - While [`Status::remaining`] is not zero, the lock table has not passed the lock on, unless somebody else
-//!   has closed the session. A lease that has ended on the holder's clock stays lost.
+//!   has closed the session. A lease that has expired on the holder's clock stays lost.
 //! - The owner may [release](LeaseHolder::release) in any state. The holder then closes its session, even one
 //!   whose ID it has not learned yet.
-//! - Each state ends by itself unless the cluster renews the lease, so all retries are bounded.
+//! - Each state times out unless the cluster renews the lease, so all retries are bounded.
 //!
 //! # Assumptions
 //!
 //! - `now` is from a clock that **also runs while the machine is suspended**, and that is at most 1 % slower
 //!   than the cluster's. Timers may be late.
 //! - A command that is in doubt takes effect before the later ones, or never. Otherwise a late `Open` can
-//!   leave a session without locks behind, until its lease ends.
+//!   leave a session without locks behind, until its lease expires.
 //!
 //! # States
 //!
@@ -31,17 +31,18 @@ use super::{Command, Limit, Name, Notification, Reply, SessionId, Token, Ttl, Wa
 use crate::Instant;
 use core::time::Duration;
 
-/// A hundredth of a lease is a margin for a local clock that is slower than the cluster's.
+/// The holder gives up a hundredth of each lease, as a margin for a local clock that is slower than the
+/// cluster's.
 const CLOCK_DRIFT_DIVISOR: u64 = 100;
-/// A failed command is repeated after this part of a lease, within the limits below.
+/// A failed command is repeated after this fraction of a lease, within the limits below.
 const RETRY_DIVISOR: u64 = 64;
 const MIN_RETRY_MICROS: u64 = 50_000;
 const MAX_RETRY_MICROS: u64 = 1_000_000;
 
 /// One request for a lock, in a session of its own, as a machine without I/O.
 ///
-/// The driver submits each [`Call`] from [`poll`](Self::poll) to the lock table, and reports one outcome of
-/// it to [`handle`](Self::handle). It may submit the calls one at a time, or concurrently.
+/// The driver submits each [`Call`] from [`poll`](Self::poll) to the lock table, and reports one outcome for
+/// each call to [`handle`](Self::handle). The driver may submit the calls one at a time, or concurrently.
 ///
 /// ```
 /// use core::time::Duration;
@@ -49,7 +50,9 @@ const MAX_RETRY_MICROS: u64 = 1_000_000;
 /// use quorate::lock_service::{LockTable, Name, Ttl, Wait};
 /// use quorate::{Application, EntryMeta, Index, Instant, Timestamp};
 ///
-/// let (mut table, mut entries, now) = (<LockTable>::default(), 1.., Instant::default());
+/// let mut table = <LockTable>::default();
+/// let mut entries = 1..;
+/// let now = Instant::default();
 /// let name = Name::new("printer").expect("short enough");
 /// let mut drive = |holder: &mut LeaseHolder| {
 ///     while let Some(call) = holder.poll(now) {
@@ -73,7 +76,7 @@ pub struct LeaseHolder {
     state: State,
     /// When the next `Open`, `Renew` or `Close` is due. `None` while one is in flight.
     send_at: Option<Instant>,
-    /// When the state runs out of time. While the session is in use, this is the end of its lease.
+    /// When the state times out. While the session is in use, this is the expiry of its lease.
     ends_at: Instant,
     /// See [`renewing_rarely`](Self::renewing_rarely).
     renews_rarely: bool,
@@ -81,18 +84,22 @@ pub struct LeaseHolder {
 
 #[derive(Clone, Copy, Debug)]
 enum State {
-    // `is_in_doubt`: an `Open` that has failed may have taken effect.
+    /// The holder opens its session. `is_in_doubt` is true if an `Open` that failed may have taken effect.
     Opening { is_in_doubt: bool },
-    // `acquire_at` is `None` while a reply or a notification is awaited.
+    /// The holder requests the lock at `acquire_at`, which is `None` while it awaits a reply or a
+    /// notification.
     Waiting { session: SessionId, acquire_at: Option<Instant> },
+    /// The lock was granted, and the holder renews its lease.
     Holding { session: SessionId, token: Token },
-    // The session may exist, and only the reply to an `Open` has its ID.
+    /// The holder has to close a session that may exist. It repeats `Open` to learn the session's ID.
     Finding { is_in_doubt: bool, reason: Reason },
+    /// The holder closes its session.
     Closing { session: SessionId, reason: Reason },
+    /// The holder has finished. If `is_closed` is false, the session is left to expire.
     Ended { is_closed: bool, reason: Reason },
 }
 
-/// A command for the lock table. It returns to the holder with its outcome.
+/// A command for the lock table. The driver hands the call back to the holder, together with its outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Call {
     /// The command, without the lock that it is about.
@@ -124,7 +131,7 @@ pub enum Input {
     InDoubt(Call),
     /// The wait or the session has ended: see [`Input::from_notification`].
     Notified(Reply),
-    /// Notifications may have been skipped, as by a snapshot. A waiting holder repeats its request.
+    /// Notifications may have been skipped, for example by a snapshot. A waiting holder repeats its request.
     NotificationsMissed,
 }
 
@@ -137,7 +144,7 @@ pub enum Status {
     Held {
         /// Fencing token of the grant.
         token: Token,
-        /// The end of the lease, unless it is renewed. It may have passed since the holder's last call.
+        /// Expiry of the lease, unless it is renewed. This time may have passed since the holder last ran.
         valid_until: Instant,
     },
     /// The lock is not held, and the holder closes its session.
@@ -153,21 +160,21 @@ pub enum Status {
 pub enum Reason {
     /// The owner has called [`LeaseHolder::release`].
     Released,
-    /// Another session holds the lock, and this one may not wait, or not any longer.
+    /// Another session holds the lock. This session was not allowed to wait, or its wait has ended.
     Denied,
     /// The lock table has reached a limit.
     Full(Limit),
     /// The session was not opened in time.
     Unavailable,
-    /// The lease has ended on the holder's clock: no renewal was confirmed in time.
+    /// The lease has expired on the holder's clock, because no renewal was confirmed in time.
     Lapsed,
     /// The lock table has ended the session.
     SessionEnded,
 }
 
 impl LeaseHolder {
-    /// A holder that tries to open its session for `open_timeout`. `client` is a random number that no other
-    /// holder has.
+    /// Creates a holder, which tries to open its session until `open_timeout` has passed. `client` is a
+    /// random number that no other holder has.
     pub const fn new(now: Instant, client: u64, ttl: Ttl, open_timeout: Duration) -> Self {
         let state = State::Opening { is_in_doubt: false };
         Self {
@@ -180,9 +187,11 @@ impl LeaseHolder {
         }
     }
 
-    /// For a log in flash: renews after a third of the lease and not after a quarter, and after three
-    /// quarters while it waits. A shorter outage may then cost the place in the queue, and a grant may come
-    /// with only a quarter left.
+    /// Makes the holder renew less often, to spare a log in flash. It renews after a third of the lease
+    /// instead of a quarter, and after three quarters while it waits for the lock.
+    ///
+    /// A shorter outage may then cost the holder its position in the queue, and a grant may come with only a
+    /// quarter of the lease left.
     #[must_use]
     pub const fn renewing_rarely(self) -> Self {
         Self { renews_rarely: true, ..self }
@@ -191,13 +200,16 @@ impl LeaseHolder {
     /// Releases the lock, or withdraws the request for it. Has no effect on a holder that is closing or has
     /// finished.
     pub fn release(&mut self, now: Instant) {
-        self.become_closing(now, if now < self.ends_at { Reason::Released } else { self.timeout_reason() });
+        let reason = if now < self.ends_at { Reason::Released } else { self.timeout_reason() };
+        self.become_closing(now, reason);
     }
 
     /// Processes an event. Outcomes and notifications may be late, and in any order.
     pub fn handle(&mut self, now: Instant, input: Input) {
-        // Rule holder.late: A grant or a renewal that arrives after the end of the lease does not count.
+        // The owner may already have seen the lease expire, and must not find it valid again.
+        // Rule holder.late: A grant or a renewal that arrives after the lease has expired does not count.
         self.on_time(now);
+
         match input {
             Input::Replied(call, Reply::Opened { session }) => self.on_opened(now, call, session),
             Input::Replied(call, Reply::Renewed) => self.on_renewed(call),
@@ -210,22 +222,30 @@ impl LeaseHolder {
                 }
             }
         }
-        // The reply to a slow `Open` confirms a lease that is already over.
+
+        // The reply to a slow `Open` may confirm a lease that has already expired.
         self.on_time(now);
     }
 
-    /// Returns the next call that is due. A lease that it confirms runs from `now`.
+    /// Returns the next call that is due. If the call opens or renews a lease, that lease is counted from
+    /// `now`.
     pub fn poll(&mut self, now: Instant) -> Option<Call> {
         self.on_time(now);
-        let is_due = |at: &mut Option<Instant>| at.take_if(|at| *at <= now).is_some();
-        let action = match (&mut self.state, is_due(&mut self.send_at)) {
+
+        let take_if_due = |at: &mut Option<Instant>| at.take_if(|at| *at <= now).is_some();
+        let is_send_due = take_if_due(&mut self.send_at);
+        let action = match (&mut self.state, is_send_due) {
             (State::Opening { .. } | State::Finding { .. }, true) => Action::Open(self.client, self.ttl),
             (State::Waiting { session, .. } | State::Holding { session, .. }, true) => {
                 Action::Renew(*session)
             }
             (State::Closing { session, .. }, true) => Action::Close(*session),
             (State::Waiting { session, acquire_at }, false) => {
-                is_due(acquire_at).then_some(Action::Acquire(*session))?
+                let is_acquire_due = take_if_due(acquire_at);
+                if !is_acquire_due {
+                    return None;
+                }
+                Action::Acquire(*session)
             }
             (State::Ended { .. }, _) | (_, false) => return None,
         };
@@ -255,7 +275,8 @@ impl LeaseHolder {
         }
     }
 
-    /// The session, while it waits for the lock or holds it. Only then do its notifications matter.
+    /// The session, while it waits for the lock or holds it. The holder needs the session's notifications
+    /// only during that time.
     pub const fn session(&self) -> Option<SessionId> {
         match self.state {
             State::Waiting { session, .. } | State::Holding { session, .. } => Some(session),
@@ -281,7 +302,8 @@ impl LeaseHolder {
             self.state = State::Waiting { session, acquire_at: Some(now) };
             self.on_renewed(call);
         } else if let State::Finding { reason, .. } = self.state {
-            (self.state, self.send_at) = (State::Closing { session, reason }, Some(now));
+            self.state = State::Closing { session, reason };
+            self.send_at = Some(now);
         }
     }
 
@@ -290,15 +312,18 @@ impl LeaseHolder {
         if self.session().is_none() {
             return;
         }
+
         let ttl = u64::from(self.ttl);
         // Rule holder.drift: The holder's clock may be slower than the cluster's.
         let margin = ttl / CLOCK_DRIFT_DIVISOR;
-        // The lease runs from the time when the call was sent, since the cluster's begins later.
+        // The lease is counted from the time when the call was sent. The cluster's lease begins later, so the
+        // holder's expires first. Counting from the reply would let the holder outlast the cluster's lease.
         self.ends_at = call.sent_at.after_micros(ttl - margin);
         self.send_at = Some(call.sent_at.after_micros(self.renewal_micros() - margin));
     }
 
-    /// The time between renewals. A holder has most of its lease left then, so several attempts may fail.
+    /// The time between renewals. Once the lock is held, most of the lease is left at each renewal, so
+    /// several attempts may fail.
     fn renewal_micros(&self) -> u64 {
         let ttl = u64::from(self.ttl);
         if !self.renews_rarely {
@@ -313,11 +338,13 @@ impl LeaseHolder {
     fn on_reply(&mut self, now: Instant, reply: &Reply) {
         match (self.state, reply) {
             (State::Waiting { session, .. }, &Reply::Granted { token }) => {
-                let while_waiting = self.renewal_micros();
+                // A holder may renew more often than a waiter, so the next renewal moves forward by the
+                // difference.
+                let waiting_interval = self.renewal_micros();
                 self.state = State::Holding { session, token };
-                let delay = while_waiting - self.renewal_micros();
+                let advance = waiting_interval - self.renewal_micros();
                 self.send_at =
-                    self.send_at.map(|at| Instant::from_micros(at.as_micros().saturating_sub(delay)));
+                    self.send_at.map(|at| Instant::from_micros(at.as_micros().saturating_sub(advance)));
             }
             (State::Waiting { .. }, Reply::Held | Reply::Deadlock) => {
                 self.become_closing(now, Reason::Denied)
@@ -327,7 +354,8 @@ impl LeaseHolder {
                 self.on_no_session();
             }
             (State::Finding { .. }, Reply::Full(_)) => self.on_no_session(),
-            // The session of a server spans groups, and may have ended in only one. So it is closed, too.
+            // On a server, a session spans several groups, and may have expired in only one of them. So the
+            // holder still closes it.
             (_, Reply::SessionExpired) => self.become_closing(now, Reason::SessionEnded),
             (State::Closing { reason, .. }, Reply::Closed) => {
                 self.state = State::Ended { is_closed: true, reason };
@@ -340,6 +368,7 @@ impl LeaseHolder {
     fn on_failed(&mut self, now: Instant, call: Call, may_have_effect: bool) {
         let delay = (u64::from(self.ttl) / RETRY_DIVISOR).clamp(MIN_RETRY_MICROS, MAX_RETRY_MICROS);
         let retry_at = Some(now.after_micros(delay));
+
         match (&mut self.state, call.action) {
             (State::Opening { is_in_doubt } | State::Finding { is_in_doubt, .. }, Action::Open(..)) => {
                 // Rule holder.doubt: A session may exist once any `Open` was in doubt.
@@ -352,12 +381,12 @@ impl LeaseHolder {
             (State::Waiting { acquire_at, .. }, Action::Acquire(_)) => *acquire_at = retry_at,
             (State::Waiting { .. } | State::Holding { .. }, Action::Renew(_))
             | (State::Closing { .. }, Action::Close(_)) => self.send_at = retry_at,
-            // The call is of an earlier state.
+            // The call belongs to an earlier state.
             (_, _) => {}
         }
     }
 
-    /// No `Open` has created a session, so there is none to find.
+    /// Finishes a holder that looks for its session, once it is certain that no `Open` has created one.
     const fn on_no_session(&mut self) {
         if let State::Finding { reason, .. } = self.state {
             self.state = State::Ended { is_closed: true, reason };
@@ -381,7 +410,8 @@ impl LeaseHolder {
             }
             State::Finding { .. } | State::Closing { .. } | State::Ended { .. } => return,
         };
-        // After another lease, the session expires without help.
+
+        // The holder gives up after one more lease, because the session then expires by itself.
         self.ends_at = now.after_micros(self.ttl.into());
     }
 
@@ -422,7 +452,7 @@ impl Input {
 }
 
 impl Status {
-    /// How long the lock is surely held. The owner does not use it once this is zero.
+    /// How long the lock is certainly still held. The owner must stop using the lock when this reaches zero.
     pub const fn remaining(self, now: Instant) -> Duration {
         if let Self::Held { valid_until, .. } = self { valid_until.since(now) } else { Duration::ZERO }
     }

@@ -6,7 +6,7 @@ use crate::space::List;
 use crate::{Index, Space};
 use core::fmt::Debug;
 
-/// Notifications of one entry. Unread ones of earlier entries are dropped.
+/// Notifications of one entry. Unread notifications of earlier entries are dropped.
 ///
 /// Their number is bounded: each session and each wait ends once.
 #[derive(Debug)]
@@ -46,7 +46,7 @@ impl<S: Space, const SESSIONS: usize, const WAITERS: usize, const NAME: usize>
         self.wait_ends.push(notification);
     }
 
-    /// A session that waited holds the lock.
+    /// Reports that a waiting session got the lock.
     pub(super) fn on_granted<T>(
         &mut self,
         entry: Index,
@@ -61,11 +61,13 @@ impl<S: Space, const SESSIONS: usize, const WAITERS: usize, const NAME: usize>
         }
     }
 
-    /// The holders of a lock changed, or their options. Locks without options are not observed.
+    /// Reports that the holders of a lock or their options changed. Tables without options have no observers,
+    /// and skip this.
     pub(super) fn on_changed<T>(&mut self, entry: Index, name: &Name<NAME>) {
         if !has_options::<T>() {
             return;
         }
+
         self.begin_entry(entry);
         match &self.changes {
             Changes::None => self.changes = Changes::One(name.clone()),
@@ -83,6 +85,7 @@ impl<S: Space, const SESSIONS: usize, const WAITERS: usize, const NAME: usize>
         if ended.is_some() || !has_options::<T>() {
             return ended;
         }
+
         match core::mem::take(&mut self.changes) {
             Changes::None => None,
             Changes::One(name) => Some(Notification::Changed { name: Some(name) }),

@@ -12,8 +12,9 @@ pub type Value = Name<128>;
 
 /// Options of a request for a lock.
 ///
-/// One number makes a lock exclusive, shared or a semaphore, and requests of all kinds can compete for the
-/// same lock: a request is granted when neither it nor a holder tolerates fewer holders than there would be.
+/// One number, `max_holders`, makes a lock exclusive, shared or a semaphore. Requests of all kinds can
+/// compete for the same lock. A request is granted if the resulting number of holders is within its own
+/// `max_holders`, and within that of each holder.
 ///
 /// ```
 /// use core::num::NonZeroU32;
@@ -34,8 +35,8 @@ pub struct LockOptions {
     /// Time for which nobody gets the lock after the lease of its holder has expired (Chubby's lock-delay).
     /// It protects resources that cannot check tokens from late requests of the holder.
     pub delay: Option<Ttl>,
-    /// The session neither requests nor releases another lock while it waits. The request is refused if it
-    /// would close a cycle of such waits.
+    /// True promises that the session neither requests nor releases another lock while it waits. The request
+    /// is refused if it would close a cycle of such waits.
     pub detect_deadlock: bool,
     /// The attempt that may abandon the wait or the grant.
     pub attempt: Option<Attempt>,
@@ -58,7 +59,8 @@ impl<T: BorrowMut<LockOptions> + Clone + Debug + PartialEq + Eq + Serialize + De
 {
 }
 
-/// Options that no request can have. All locks are exclusive, and firmware contains no code for the others.
+/// Storage for a table without options; it has no values. All locks are then exclusive, and firmware contains
+/// no code for the other kinds.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub enum NoOptions {}
 
@@ -80,7 +82,7 @@ impl BorrowMut<LockOptions> for NoOptions {
     }
 }
 
-/// False if requests have no options. Then a lock has one holder.
+/// Returns false for [`NoOptions`], with which a lock has at most one holder.
 pub(super) const fn has_options<T>() -> bool {
     size_of::<Option<T>>() > 0
 }

@@ -12,12 +12,12 @@ pub const PAGE_LEN: usize = 4;
 pub enum Query<const NAME: usize = 64> {
     /// Holder of a lock: [`QueryReply::Owner`].
     Owner {
-        /// Of a shared lock, the reply names the first holder.
+        /// If this lock is shared, the reply names the first holder.
         name: Name<NAME>,
     },
     /// Lease of a session: [`QueryReply::Session`].
     Session {
-        /// The query does not renew its lease.
+        /// The query does not renew the lease of this session.
         session: SessionId,
     },
     /// Asks if a session holds a lock or waits for it: [`QueryReply::Status`].
@@ -53,8 +53,9 @@ pub enum QueryReply<const NAME: usize = 64> {
 
 /// Version of the holders of a lock, as an observer has seen them. [`Default`] is older than all others.
 ///
-/// It only rises. An observer that passes the last one to [`LockTable::observe`](super::LockTable::observe)
-/// misses no state that lasts, also if it has been disconnected or uses another node.
+/// Revisions only rise. An observer that passes its last revision to
+/// [`LockTable::observe`](super::LockTable::observe) may miss intermediate states, but never the current one.
+/// That holds even if the observer was disconnected, or has moved to another node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Revision(u64);
 
@@ -69,13 +70,13 @@ impl Revision {
         self.0
     }
 
-    /// The revision of a lock that is held since the holders changed in this entry. It is even.
+    /// The revision of a held lock whose holders last changed in this entry. It is even.
     pub(super) const fn held(changed_by: Index) -> Self {
         Self(changed_by.get().saturating_mul(2))
     }
 
-    /// The revision of a lock that is free, for an observer that has seen this one. It is odd, so the table
-    /// does not have to remember free locks.
+    /// The revision of a free lock, for an observer that has last seen `self`. It is odd, and follows from
+    /// the observer's revision, so the table does not have to remember free locks.
     pub(super) const fn free_after(self) -> Self {
         Self(self.0 | 1)
     }

@@ -15,21 +15,21 @@ use core::borrow::Borrow;
 /// Session that waits for a lock.
 #[derive(Debug)]
 pub struct Waiter<const NAME: usize = 64, T = NoOptions> {
-    /// The lock in whose queue it waits.
+    /// The lock that the session waits for.
     pub name: Name<NAME>,
     /// An open session. It waits for each lock at most once.
     pub session: SessionId,
-    /// Start of the wait. Zero if it is not known: snapshots have it for requests with options.
+    /// Start of the wait. Zero if it is not known: snapshots store this time only for requests with options.
     pub since: Timestamp,
-    /// Options of the request; `None` for an exclusive lock without others.
+    /// Options of the request; `None` for a plain exclusive lock.
     pub options: Option<T>,
     /// The entry that queued the request, or [`UPGRADE`].
     pub(super) queued_by: Index,
     deadline: Option<Timestamp>,
 }
 
-/// Position of a holder that waits to exclude others. It is ahead of all other waiters, which have to wait
-/// for its release anyway.
+/// Queue position of an upgrade: a holder that waits to exclude other holders. It goes ahead of all other
+/// waiters, which have to wait for its release anyway.
 const UPGRADE: Index = Index::new(0);
 
 impl<const NAME: usize, T: OptionsStorage> Waiter<NAME, T> {
@@ -60,17 +60,19 @@ impl<const NAME: usize, T: OptionsStorage> SnapshotRow for Waiter<NAME, T> {
     }
 
     fn decode(input: &mut &[u8]) -> Result<Self, Malformed> {
-        let (name, [queued_by, session]) = (decode(input)?, decode_numbers(input)?);
-        let (queued_by, session, deadline) = (Index::new(queued_by), SessionId::new(session), decode(input)?);
+        let name = decode(input)?;
+        let [queued_by, session] = decode_numbers(input)?;
+        let queued_by = Index::new(queued_by);
+        let session = SessionId::new(session);
+        let deadline = decode(input)?;
         Ok(Self { name, session, since: Timestamp::default(), options: None, queued_by, deadline })
     }
 }
 
 /// Locks that are held, and the sessions that wait for them, both sorted by name.
 ///
-/// All sessions here are open. A lock with waiters is held, and the first waiter does not tolerate the
-/// holders, or they do not tolerate it. A session waits for a lock once, and for its own only to exclude
-/// others.
+/// All sessions here are open. A lock with waiters is held, and its first waiter and its holders cannot share
+/// it. A session waits for a lock at most once. It waits for a lock that it holds only as an upgrade.
 #[derive(Debug)]
 pub(super) struct LockQueues<
     S: Space,
@@ -86,8 +88,8 @@ pub(super) struct LockQueues<
 impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: OptionsStorage>
     LockQueues<S, LOCKS, WAITERS, NAME, T>
 {
-    /// Grants the lock to an open session, or queues the request. A holder that tolerates fewer others than
-    /// before gets a new token.
+    /// Grants the lock to an open session, or queues the request. A holder that now tolerates fewer other
+    /// holders upgrades, and gets a new token.
     pub(super) fn acquire(
         &mut self,
         now: EntryMeta,
@@ -98,6 +100,7 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
     ) -> Reply {
         let limit = max_holders(options);
         self.holders.repeat_grant(name, session, attempt_of(options));
+
         let (first, queue) = self.waiters_of(name);
         if let Some(ahead) = queue.iter().position(|waiter| waiter.session == session) {
             if let Some(waiter) = self.waiters.get_mut(first + ahead) {
@@ -105,20 +108,25 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
             }
             return Reply::Queued { ahead: saturating_u32(ahead) };
         }
+
         let held = self.holders.find(name, session).map(|(_, holder)| holder);
         // Rule lock.repeat: A repeated request, also a late one, never weakens the lock.
         if let Some(holder) = held.filter(|holder| holder.max_holders() <= limit) {
             return Reply::Granted { token: holder.token };
         }
+
         let is_upgrade = held.is_some();
+        // If shared requests could overtake an exclusive one, a stream of them would starve it.
         // Rule lock.fifo: A request waits behind earlier ones, even if the holders tolerate it.
-        if (queue.is_empty() || is_upgrade) && self.holders.admits(name, session, limit) {
+        let is_next = queue.is_empty() || is_upgrade;
+        if is_next && self.holders.admits(name, session, limit) {
             if !is_upgrade && self.holder_count() >= LOCKS {
                 return Reply::Full(Limit::Locks);
             }
             let granted = self.holders.grant(now, name.clone(), session, options.cloned());
             return granted.map_or(Reply::Full(Limit::Locks), |token| Reply::Granted { token });
         }
+
         let deadline = match wait {
             Wait::No => return Reply::Held,
             Wait::AtMost(timeout) => Some(now.time.after(timeout)),
@@ -131,10 +139,12 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
         if options.is_some_and(detects_deadlock) && !self.cycle(session, name, limit).is_empty() {
             return Reply::Deadlock;
         }
-        // Rule lock.room: A session that waits for a shared lock has room to hold it.
+        // One release can admit many shared waiters at once, and those grants must not fail.
+        // Rule lock.room: A session that waits for a shared lock has reserved the capacity to hold it.
         if limit > 1 && self.holder_count() >= LOCKS {
             return Reply::Full(Limit::Locks);
         }
+
         let ahead = if is_upgrade { 0 } else { queue.len() };
         let waiter = Waiter {
             name: name.clone(),
@@ -187,8 +197,9 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
         name: &Name<NAME>,
         token: Token,
     ) -> Option<usize> {
-        // Rule lock.release: If the token belongs to this entry, no client can know it yet. The client has
-        // guessed it, and the grant stands.
+        // No client can know a token of this entry yet, so such a token is a guess. Releasing that grant
+        // would pass the lock on with the same token.
+        // Rule lock.release: A grant is not released in the entry that made it.
         let is_known = token.entry() < now.index;
         let (at, holder) = self.holders.find(name, session)?;
         (holder.token == token && is_known).then_some(at)
@@ -206,9 +217,10 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
         if let Some(ahead) = queue.iter().position(|waiter| waiter.session == session) {
             let _ = self.waiters.remove(first + ahead);
             notifications.on_wait_ended(now.index, Notification::Cancelled { session, name: name.clone() });
-            // Rule lock.cancel: The waiters behind it may tolerate the holders.
+            // Rule lock.cancel: The waiters behind a cancelled one may tolerate the holders.
             self.grant_next(now, name, notifications);
         }
+
         self.holders.repeat_grant(name, session, None);
         let held = self.holders.find(name, session);
         held.map_or(Reply::Cancelled, |(_, holder)| Reply::Granted { token: holder.token })
@@ -225,6 +237,7 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
     ) -> Reply {
         // Rule lock.attempt: An attempt abandons only a wait or a grant that still belongs to it.
         let own = |options: &Option<T>| attempt_of(options.as_ref()).filter(|attempt| attempt.id == id);
+
         let (first, queue) = self.waiters_of(name);
         let is_own = |waiter: &Waiter<NAME, T>| waiter.session == session && own(&waiter.options).is_some();
         if let Some(ahead) = queue.iter().position(is_own) {
@@ -232,9 +245,12 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
             notifications.on_wait_ended(now.index, Notification::TimedOut { session, name: name.clone() });
             self.grant_next(now, name, notifications);
         }
-        match self.holders.find(name, session).map(|(_, holder)| (holder.token, own(&holder.options))) {
+
+        let held = self.holders.find(name, session).map(|(_, holder)| (holder.token, own(&holder.options)));
+        match held {
             Some((token, Some(attempt))) if attempt.grant != Grant::Final => {
                 let reply = self.release(now, session, name, token, notifications);
+                // The release fails if this entry has granted the lock.
                 if reply == Reply::Released { reply } else { Reply::Granted { token } }
             }
             Some(_) | None => Reply::Cancelled,
@@ -248,11 +264,11 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
         name: &Name<NAME>,
         notifications: &mut Notifications<S, SESSIONS, WAITERS, NAME>,
     ) {
-        // Each turn removes a waiter.
+        // Terminates: each turn removes a waiter.
         while let (first, [next, ..]) = self.waiters_of(name)
             && self.holders.admits(name, next.session, next.max_holders())
-            && let Some(Waiter { name, session, options, .. }) = self.waiters.remove(first)
         {
+            let Some(Waiter { name, session, options, .. }) = self.waiters.remove(first) else { break };
             let token = self.holders.grant(now, name.clone(), session, options);
             notifications.on_granted::<T>(now.index, name, session, token);
         }
@@ -268,10 +284,13 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
     ) {
         let Self { holders, waiters } = self;
         holders.expire(now, is_open, |name| notifications.on_changed::<T>(now.index, name));
-        // The last lock whose first waiter stays.
+
+        // The last lock whose first waiter has to keep waiting. The waiters behind that one must not overtake
+        // it.
         let mut blocked = None;
         retain(waiters, |waiter| {
-            let (name, session) = (&waiter.name, waiter.session);
+            let name = &waiter.name;
+            let session = waiter.session;
             if !is_open(session) {
                 return false;
             }
@@ -280,6 +299,7 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
                     .on_wait_ended(now.index, Notification::TimedOut { session, name: name.clone() });
                 return false;
             }
+
             if blocked.as_ref() == Some(name) {
                 return true;
             }
@@ -287,13 +307,14 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
                 blocked = Some(name.clone());
                 return true;
             }
+
             let token = holders.grant(now, name.clone(), session, waiter.options.take());
             notifications.on_granted::<T>(now.index, name.clone(), session, token);
             false
         });
     }
 
-    /// Prepares the end of a session: its locks are available at once.
+    /// Prepares to close a session: its locks will be available without a delay.
     pub(super) fn waive_delays(&mut self, session: SessionId) {
         if has_options::<T>() {
             self.holders.waive_delays(session);
@@ -303,7 +324,8 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
     /// Earliest timeout of a request, or end of a delay.
     pub(super) fn deadline(&self) -> Option<Timestamp> {
         let timeouts = self.waiters.iter().filter_map(|waiter| waiter.deadline);
-        timeouts.chain(if has_options::<T>() { self.holders.deadline() } else { None }).min()
+        let delay_end = if has_options::<T>() { self.holders.deadline() } else { None };
+        timeouts.chain(delay_end).min()
     }
 
     /// Returns whether this entry granted a lock to the session.
@@ -330,11 +352,17 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
     pub(super) fn page(&self, after: Option<&Name<NAME>>) -> heapless::Vec<HeldLock<NAME>, PAGE_LEN> {
         let holders = &self.holders.holders;
         let first = after.map_or(0, |after| holders.partition_point(|holder| holder.name <= *after));
-        let mut last = None;
+
+        // Keeps the first holder of each lock. Only a lock with options has several.
+        let mut last_name = None;
         let locks = holders.iter().skip(first).filter(|holder| {
-            // Only a lock with options has several holders.
-            !has_options::<T>() || last.replace(&holder.name) != Some(&holder.name)
+            if !has_options::<T>() {
+                return true;
+            }
+            let previous_name = last_name.replace(&holder.name);
+            previous_name != Some(&holder.name)
         });
+
         let page = locks.take(PAGE_LEN).map(|Holder { name, session, token, .. }| HeldLock {
             name: name.clone(),
             owner: Owner { session: *session, token: *token },
@@ -351,13 +379,14 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
         if !any_options {
             return Ok(());
         }
-        self.holders.holders.iter().try_for_each(|holder| {
-            encode(&holder.options.as_ref().map(|options| (holder.changed_by, holder.since, options)), sink)
-        })?;
-        let mut waiters = self.waiters.iter();
-        waiters.try_for_each(|waiter| {
-            encode(&waiter.options.as_ref().map(|options| (waiter.since, options)), sink)
-        })
+
+        for holder in self.holders.holders.iter() {
+            encode(&holder.options.as_ref().map(|options| (holder.changed_by, holder.since, options)), sink)?;
+        }
+        for waiter in self.waiters.iter() {
+            encode(&waiter.options.as_ref().map(|options| (waiter.since, options)), sink)?;
+        }
+        Ok(())
     }
 
     pub(super) fn decode_options(&mut self, input: &mut &[u8]) -> Result<(), Malformed> {
@@ -368,14 +397,18 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
         if !has_options::<T>() {
             return Err(Malformed::Content);
         }
+
         for holder in self.holders.holders.iter_mut() {
             if let Some((changed_by, since, options)) = decode(input)? {
-                (holder.changed_by, holder.since, holder.options) = (changed_by, since, Some(options));
+                holder.changed_by = changed_by;
+                holder.since = since;
+                holder.options = Some(options);
             }
         }
         for waiter in self.waiters.iter_mut() {
             if let Some((since, options)) = decode(input)? {
-                (waiter.since, waiter.options) = (since, Some(options));
+                waiter.since = since;
+                waiter.options = Some(options);
             }
         }
         Ok(())
@@ -389,7 +422,8 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
         (first, queue)
     }
 
-    /// Number of holders, and of sessions that wait for a shared lock: they can all hold it at the same time.
+    /// Number of holders, plus the sessions that wait for a shared lock. Those waiters count because they may
+    /// all be granted at once.
     pub(super) fn holder_count(&self) -> usize {
         let shared = self.waiters.iter().filter(|waiter| waiter.max_holders() > 1);
         self.holders.holders.len() + shared.count()
@@ -408,7 +442,7 @@ fn detects_deadlock<T: OptionsStorage>(options: &T) -> bool {
     Borrow::<LockOptions>::borrow(options).detect_deadlock
 }
 
-/// Length for a reply.
+/// Converts a length for use in a reply.
 pub(super) fn saturating_u32(len: usize) -> u32 {
     u32::try_from(len).unwrap_or(u32::MAX)
 }

@@ -17,8 +17,8 @@ use crate::{Application, EntryMeta, Space, Timestamp};
 ///
 /// The table has at most `SESSIONS` open sessions, `LOCKS` locks that are held, and `WAITERS` waiting
 /// requests. Names have at most `NAME` bytes. These limits must be the same on every replica. `S` selects
-/// inline or heap storage, and may differ. `T` stores the [`LockOptions`](super::LockOptions) of requests; by
-/// default, they have none.
+/// inline or heap storage, and may differ between replicas. `T` stores the
+/// [`LockOptions`](super::LockOptions) of requests; by default, requests have none.
 ///
 /// ```
 /// use core::time::Duration;
@@ -37,10 +37,11 @@ use crate::{Application, EntryMeta, Space, Timestamp};
 ///     let ttl = Ttl::new(Duration::from_secs(10)).expect("within the limits");
 ///     match apply(0, Command::Open { client, ttl }) {
 ///         (Reply::Opened { session }, None) => session,
-///         other => panic!("there is room: {other:?}"),
+///         other => panic!("the table is not full: {other:?}"),
 ///     }
 /// };
-/// let (ann, bob) = (open(7), open(8));
+/// let ann = open(7);
+/// let bob = open(8);
 ///
 /// let name = Name::new("printer").expect("short enough");
 /// let acquire = |session| Command::Acquire { session, name: name.clone(), wait: Wait::Unlimited };
@@ -51,9 +52,9 @@ use crate::{Application, EntryMeta, Space, Timestamp};
 ///
 /// // Ann does not renew for ten seconds. The entry that expires her session also grants the lock to Bob.
 /// assert_eq!(apply(9, Command::Renew { session: bob }).0, Reply::Renewed);
-/// let (late, notice) = apply(10, Command::Release { session: ann, name, token: Token::new(3) });
+/// let (late, notification) = apply(10, Command::Release { session: ann, name, token: Token::new(3) });
 /// assert_eq!(late, Reply::NotHeld);
-/// assert_eq!(notice, Some(Notification::Expired { session: ann }));
+/// assert_eq!(notification, Some(Notification::Expired { session: ann }));
 /// let granted = table.next_notification();
 /// assert!(matches!(granted, Some(Notification::Granted { session, .. }) if session == bob));
 /// ```
@@ -68,8 +69,9 @@ pub struct LockTable<
 > {
     sessions: Sessions<S, SESSIONS>,
     queues: LockQueues<S, LOCKS, WAITERS, NAME, T>,
-    /// No lease and no request expires before this. A renewal does not change it, which saves a search, and
-    /// `tick` recomputes it when it has passed. It is part of the state, so that all replicas tick alike.
+    /// No lease and no request expires before this time. A renewal leaves it unchanged, which saves a search,
+    /// and `tick` recomputes it once it has passed. The value is part of the snapshot, so that all replicas
+    /// tick alike.
     next_deadline: Option<Timestamp>,
     notifications: Notifications<S, SESSIONS, WAITERS, NAME>,
 }
@@ -110,12 +112,16 @@ impl<
 
     /// Takes a lock from its holders, for an operator. Returns false if the lock is free.
     ///
-    /// The next entry, which is due at once, passes the lock on without a delay. The sessions of the holders
-    /// expire then, so their clients learn of the loss. Their other locks keep their delays.
+    /// The next entry is due at once, and passes the lock on without a delay. The sessions of the holders
+    /// expire in that entry, so their clients learn of the loss. The other locks of those sessions keep their
+    /// delays.
     pub fn revoke(&mut self, now: EntryMeta, name: &Name<NAME>) -> bool {
         let holders = self.queues.holders.end_delays(name);
-        holders.iter().for_each(|holder| self.sessions.expire_now(now, holder.session));
+        for holder in holders {
+            self.sessions.expire_now(now, holder.session);
+        }
         let is_held = !holders.is_empty();
+
         self.schedule_tick(self.earliest_deadline().unwrap_or(now.time));
         self.assert_invariants();
         is_held
@@ -125,18 +131,19 @@ impl<
     pub fn names(&self, first: &[u8]) -> impl Iterator<Item = &Name<NAME>> {
         let holders = &self.queues.holders.holders;
         let start = holders.partition_point(|holder| *holder.name < *first);
-        let locks = holders.get(start..).unwrap_or_default().chunk_by(|one, next| one.name == next.name);
+        let locks = holders.get(start..).unwrap_or_default().chunk_by(|left, right| left.name == right.name);
         locks.filter_map(|holders| Some(&holders.first()?.name))
     }
 
-    /// Returns the revision of a lock if an observer that has seen `seen` does not know its holders.
+    /// Returns the current revision of a lock, if its holders have changed since the revision `seen`.
     pub fn observe(&self, name: &Name<NAME>, seen: Revision) -> Option<Revision> {
         let changed_by = self.holders(name).iter().map(|holder| holder.changed_by).max();
-        Some(changed_by.map_or(seen.free_after(), Revision::held)).filter(|present| seen < *present)
+        let current = changed_by.map_or(seen.free_after(), Revision::held);
+        (seen < current).then_some(current)
     }
 
-    /// The waits that cause [`Reply::Deadlock`]: the first one blocks the request, each blocks the one before
-    /// it, and the last one waits for the session of the request.
+    /// The waits that cause [`Reply::Deadlock`]. The first wait blocks the request, and each further wait
+    /// blocks the one before it. The last one waits for the session of the request.
     pub fn cycle(
         &self,
         session: SessionId,
@@ -170,15 +177,18 @@ impl<
         }
     }
 
-    /// Checks all invariants. It takes quadratic time, so it runs after each entry in debug builds only, and
-    /// on restored snapshots.
+    /// Checks all invariants. This takes quadratic time. Debug builds run it after each entry, and all builds
+    /// run it on restored snapshots.
     ///
     /// # Errors
     /// The rule that is broken.
     pub fn check_invariants(&self) -> Result<(), &'static str> {
         self.sessions.check_invariants()?;
         self.queues.check_invariants(|session| self.sessions.contains(session))?;
-        if self.earliest_deadline().is_some_and(|first| self.next_deadline.is_none_or(|due| due > first)) {
+
+        let is_late =
+            self.earliest_deadline().is_some_and(|first| self.next_deadline.is_none_or(|due| due > first));
+        if is_late {
             return Err("the next deadline is not after the first expiry");
         }
         Ok(())
@@ -196,6 +206,7 @@ impl<
         if !self.sessions.contains(session) {
             return Reply::Closed;
         }
+
         self.queues.waive_delays(session);
         // Rule lock.once: An entry does not grant a lock twice, since both grants would have the same token.
         if self.queues.was_granted(session, now.index) {
@@ -207,7 +218,7 @@ impl<
         } else {
             self.sessions.close(session);
             self.notifications.on_session_ended(now.index, SessionEnd::Closed(session));
-            self.queues.expire_and_grant(now, &|other| other != session, &mut self.notifications);
+            self.queues.expire_and_grant(now, &|id| id != session, &mut self.notifications);
         }
         Reply::Closed
     }
@@ -223,8 +234,11 @@ impl<
         if !self.sessions.contains(session) {
             return Reply::SessionExpired;
         }
+
         let reply = self.queues.acquire(now, session, name, wait, options);
-        if let (Wait::AtMost(timeout), Reply::Queued { .. }) = (wait, &reply) {
+        if let Wait::AtMost(timeout) = wait
+            && let Reply::Queued { .. } = reply
+        {
             self.schedule_tick(now.time.after(timeout));
         }
         reply
@@ -268,11 +282,13 @@ impl<
         if self.next_deadline.is_none_or(|due| due > now.time) {
             return;
         }
+
         let Self { sessions, queues, notifications, .. } = self;
         // Rule lock.expired: All expired sessions end before any lock is granted to one of them.
         sessions
             .expire(now, |session| notifications.on_session_ended(now.index, SessionEnd::Expired(session)));
         queues.expire_and_grant(now, &|session| sessions.contains(session), notifications);
+
         self.next_deadline = self.earliest_deadline();
         self.assert_invariants();
     }
@@ -280,8 +296,10 @@ impl<
     fn apply(&mut self, now: EntryMeta, command: &Command<NAME, T>) -> Reply {
         let reply = match *command {
             Command::Open { client, ttl } => self.open(now, client, ttl),
-            Command::Renew { session } if self.sessions.renew(now, session) => Reply::Renewed,
-            Command::Renew { .. } => Reply::SessionExpired,
+            Command::Renew { session } => {
+                let is_renewed = self.sessions.renew(now, session);
+                if is_renewed { Reply::Renewed } else { Reply::SessionExpired }
+            }
             Command::Close { session } => self.close(now, session),
             Command::Acquire { session, ref name, wait } => self.acquire(now, session, name, wait, None),
             Command::AcquireWith { ref options, session, ref name, wait } => {
@@ -300,6 +318,7 @@ impl<
                 self.queues.abandon(now, session, name, attempt, &mut self.notifications)
             }
         };
+
         if let Reply::Granted { .. } | Reply::Released | Reply::Updated = reply
             && let Some(name) = command.name()
         {
@@ -350,6 +369,7 @@ impl<
         if version != VERSION {
             return Err(Malformed::Version(version));
         }
+
         self.next_deadline = decode(input)?;
         decode_rows(input, self.sessions.sessions_mut())?;
         decode_rows(input, &mut self.queues.holders.holders)?;
@@ -358,6 +378,7 @@ impl<
         if !input.is_empty() {
             return Err(Malformed::Trailing);
         }
+
         self.check_invariants().map_err(|_| Malformed::Content)
     }
 }
