@@ -22,8 +22,8 @@
 //!
 //! # Assumptions and limits
 //!
-//! The caller carries out wounds: a manager only names the wounded transaction, once for each older one that
-//! starts to wait for it. There are no timeouts and no range locks.
+//! The caller aborts wounded transactions. A manager only reports the wounded transaction, once for each
+//! older one that starts to wait for it. There are no timeouts and no range locks.
 //!
 //! ```text
 //!                acquire, free                release
@@ -36,10 +36,13 @@
 //!
 //! # Cost
 //!
-//! With `n` requested keys of `t` transactions in a manager: `acquire` of `k` keys sorts them, makes `k`
-//! binary searches in `n`, compares each key with its queue, and moves up to `n` requests `log k` times.
-//! `release` passes once over `n`. While transactions wait, each call also passes once more over `n`, with a
-//! search in `t` for each request whose key is contended.
+//! Let a manager have `n` requested keys of `t` transactions.
+//!
+//! - `acquire` of `k` keys sorts them, makes `k` binary searches in `n`, and compares each key with its
+//!   queue. It moves up to `n` requests `log k` times.
+//! - `release` passes once over `n`.
+//! - While transactions wait, each call passes once more over `n`, with a search in `t` for each request
+//!   whose key is contended.
 //!
 //! ```
 //! use quorate::lock_manager::{RequestStatus, LockManager, Mode};
@@ -91,7 +94,7 @@ impl Mode {
 pub enum RequestStatus {
     /// The transaction holds all its locks.
     Granted,
-    /// The transaction holds none of its locks. [`LockManager::next_granted`] will name it.
+    /// The transaction holds none of its locks. [`LockManager::next_granted`] reports when it gets them.
     Waiting,
 }
 
@@ -110,19 +113,20 @@ struct TransactionLocks {
     tx: TxId,
     timestamp: TxTimestamp,
     state: RequestState,
-    /// An older transaction has started to wait for it since the last report.
+    /// True if an older transaction has started to wait for this one since the last report.
     is_wounded: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum RequestState {
-    /// Another transaction blocks it.
+    /// Another transaction blocks the request.
     Waiting,
-    /// It got its locks after waiting, and `next_granted` has not named it yet.
+    /// The transaction got its locks after waiting, and `next_granted` has not reported that yet.
     NewlyGranted,
-    /// It holds all its locks.
+    /// The transaction holds all its locks.
     Holding,
-    /// Temporary, while the queues are searched: waits, and no blocking request was found so far.
+    /// Used only during `grant_waiting`: the transaction waits, and no request that blocks it has been found
+    /// so far.
     Grantable,
 }
 
@@ -173,20 +177,25 @@ impl<K: Debug + Ord, S: Space, const KEYS: usize, const TXS: usize> LockManager<
             Ok(transaction) => return Ok(transaction.status()),
             Err(at) => at,
         };
-        let (priority, state) = (Priority { timestamp, tx }, RequestState::Waiting);
-        self.transactions
-            .insert(at, TransactionLocks { tx, timestamp, state, is_wounded: false })
-            .map_err(|_| CapacityExceeded::Transactions)?;
-        let before = self.requests.len();
-        let mut requests = keys.into_iter().map(|(key, mode)| LockRequest { key, priority, mode });
-        if let Err(full) = requests.try_for_each(|request| self.append_request(before, request)) {
-            // Rule locks.full: A request that exceeds the limits leaves nothing behind.
-            retain(&mut self.requests, |request| request.priority != priority);
-            let _ = self.transactions.remove(at);
-            return Err(full);
+
+        let transaction = TransactionLocks { tx, timestamp, state: RequestState::Waiting, is_wounded: false };
+        self.transactions.insert(at, transaction).map_err(|_| CapacityExceeded::Transactions)?;
+
+        let priority = Priority { timestamp, tx };
+        let first_new = self.requests.len();
+        for (key, mode) in keys {
+            let appended = self.append_request(first_new, LockRequest { key, priority, mode });
+            if let Err(full) = appended {
+                // Rule locks.full: A request that exceeds the limits leaves nothing behind.
+                retain(&mut self.requests, |request| request.priority != priority);
+                let _ = self.transactions.remove(at);
+                return Err(full);
+            }
         }
-        let blocked = self.enqueue(before);
-        let acquired = if blocked {
+
+        let is_blocked = self.enqueue(first_new);
+        let status = if is_blocked {
+            // Two transactions that take their locks in different orders could wait for each other for ever.
             // Rule locks.wound: An older transaction wounds younger ones that hold its keys (wound-wait).
             self.wound_younger(priority);
             RequestStatus::Waiting
@@ -194,8 +203,9 @@ impl<K: Debug + Ord, S: Space, const KEYS: usize, const TXS: usize> LockManager<
             update(&mut self.transactions, tx, |transaction| transaction.state = RequestState::Holding);
             RequestStatus::Granted
         };
+
         self.assert_invariants();
-        Ok(acquired)
+        Ok(status)
     }
 
     /// Releases all locks of a transaction, or cancels its request.
@@ -203,20 +213,23 @@ impl<K: Debug + Ord, S: Space, const KEYS: usize, const TXS: usize> LockManager<
         let Ok(at) = self.transactions.binary_search_by_key(&tx, |transaction| transaction.tx) else {
             return;
         };
+
         let _ = self.transactions.remove(at);
         retain(&mut self.requests, |request| request.priority.tx != tx);
         if self.transactions.iter().any(|transaction| transaction.state == RequestState::Waiting) {
             // Rule locks.release: A released lock goes to the next request.
             self.grant_waiting();
         }
+
         self.assert_invariants();
     }
 
-    /// The oldest transaction that got its locks after waiting. Each is named once.
+    /// Returns the oldest transaction that got its locks after waiting. Each grant is reported once.
     pub fn next_granted(&mut self) -> Option<TxId> {
         if !self.may_have_notifications {
             return None;
         }
+
         let granted = self
             .transactions
             .iter_mut()
@@ -227,9 +240,11 @@ impl<K: Debug + Ord, S: Space, const KEYS: usize, const TXS: usize> LockManager<
         Some(next.tx)
     }
 
-    /// A transaction that holds a lock which an older one waits for. Its coordinator must abort it unless it
-    /// is decided. It is named once for each older transaction, or once for several that started to wait
-    /// since the last call.
+    /// Returns a transaction that holds a lock which an older one waits for. The coordinator of the returned
+    /// transaction must abort it, unless it is decided.
+    ///
+    /// A transaction is reported once for each older one that starts to wait. Several wounds between two
+    /// calls are reported as one.
     pub fn next_wounded(&mut self) -> Option<TxId> {
         while self.may_have_notifications {
             let Some(wounded) = self.transactions.iter_mut().find(|transaction| transaction.is_wounded)
@@ -240,6 +255,7 @@ impl<K: Debug + Ord, S: Space, const KEYS: usize, const TXS: usize> LockManager<
                     .any(|transaction| transaction.state == RequestState::NewlyGranted);
                 return None;
             };
+
             wounded.is_wounded = false;
             let priority = wounded.priority();
             // Rule locks.wound.needed: A wound is reported only while an older transaction still waits.
@@ -251,8 +267,8 @@ impl<K: Debug + Ord, S: Space, const KEYS: usize, const TXS: usize> LockManager<
     }
 
     /// Returns whether a transaction holds the key in a mode that conflicts with `mode`. This check is for
-    /// operations that complete at once and take no lock. They ignore the wait queue because they delay
-    /// nobody.
+    /// operations that complete at once and take no lock. Such operations delay nobody, so they may ignore
+    /// the wait queue.
     pub fn conflicts<Q: Ord + ?Sized>(&self, key: &Q, mode: Mode) -> bool
     where
         K: Borrow<Q>,
@@ -273,7 +289,7 @@ impl<K: Debug + Ord, S: Space, const KEYS: usize, const TXS: usize> LockManager<
         queue.iter().any(|request| request.mode.conflicts(mode))
     }
 
-    /// The transactions that [`next_granted`](Self::next_granted) will name, sorted by ID.
+    /// The transactions that [`next_granted`](Self::next_granted) will return, sorted by ID.
     #[cfg(feature = "alloc")]
     pub(crate) fn newly_granted(&self) -> impl Iterator<Item = TxId> {
         let granted =
@@ -293,7 +309,8 @@ impl<K: Debug + Ord, S: Space, const KEYS: usize, const TXS: usize> LockManager<
 
     /// Returns whether a grant or a wound is unreported.
     pub fn has_notifications(&self) -> bool {
-        // Derived from state that snapshots contain, so that a restored replica agrees with the others.
+        // `may_have_notifications` is not in snapshots, so it serves only as a shortcut. Otherwise a restored
+        // replica could disagree with the others.
         self.may_have_notifications
             && self
                 .transactions
@@ -323,58 +340,68 @@ impl<K: Debug + Ord, S: Space, const KEYS: usize, const TXS: usize> LockManager<
             .map(|transaction| (transaction.tx, transaction.timestamp, transaction.status()))
     }
 
-    /// Appends a request. The requests from `before` on belong to this transaction and are unsorted.
-    fn append_request(&mut self, before: usize, request: LockRequest<K>) -> Result<(), CapacityExceeded> {
+    /// Appends a request. The requests from `first_new` on belong to the same transaction, and are unsorted.
+    fn append_request(&mut self, first_new: usize, request: LockRequest<K>) -> Result<(), CapacityExceeded> {
         let Err(request) = self.requests.push(request) else { return Ok(()) };
+
+        // The list is full, but some of the new requests may be duplicates.
         // Rule locks.same-key: A key that is requested twice uses one entry.
-        queue::sort_and_dedup(&mut self.requests, before);
-        let requests = self.requests.get_mut(before..).unwrap_or_default();
-        let index = requests.binary_search_by(|other| other.key.cmp(&request.key));
-        if let Some(same) = index.ok().and_then(|at| requests.get_mut(at)) {
+        queue::sort_and_dedup(&mut self.requests, first_new);
+        let own_requests = self.requests.get_mut(first_new..).unwrap_or_default();
+        let index = own_requests.binary_search_by(|own| own.key.cmp(&request.key));
+        if let Some(same) = index.ok().and_then(|at| own_requests.get_mut(at)) {
             same.mode = same.mode.max(request.mode);
             return Ok(());
         }
+
         self.requests.push(request).map_err(|_| CapacityExceeded::Keys)
     }
 
-    /// Moves the requests from `before` on, which belong to one transaction, into their queues. Returns
+    /// Moves the requests from `first_new` on, which belong to one transaction, into their queues. Returns
     /// whether one of them is blocked.
-    fn enqueue(&mut self, before: usize) -> bool {
-        queue::sort_and_dedup(&mut self.requests, before);
-        let (others, own_requests) = self.requests.split_at_checked(before).unwrap_or_default();
-        let blocked = own_requests.iter().any(|request| {
+    fn enqueue(&mut self, first_new: usize) -> bool {
+        queue::sort_and_dedup(&mut self.requests, first_new);
+
+        let (others, own_requests) = self.requests.split_at_checked(first_new).unwrap_or_default();
+        let is_blocked = own_requests.iter().any(|request| {
             let (_, queue) = queue::queue_of(others, &request.key);
             queue::is_blocked(queue, request, |tx| holds(&self.transactions, tx))
         });
-        queue::merge_sorted(&mut self.requests, before);
-        blocked
+
+        queue::merge_sorted(&mut self.requests, first_new);
+        is_blocked
     }
 
     /// Grants the requests that nothing blocks any more.
     ///
-    /// One pass over the queues is enough: the newly granted requests were queued before, and already block
-    /// those that wait for them.
+    /// All waiting transactions start as candidates, and each blocked request rules out its transaction. One
+    /// pass over the queues is enough: of two conflicting candidates, the older one blocks the younger one
+    /// even before it is granted.
     fn grant_waiting(&mut self) {
         let Self { requests, transactions, may_have_notifications } = self;
-        let waiting =
-            transactions.iter_mut().filter(|transaction| transaction.state == RequestState::Waiting);
-        waiting.for_each(|transaction| transaction.state = RequestState::Grantable);
+
+        for transaction in transactions.iter_mut() {
+            if transaction.state == RequestState::Waiting {
+                transaction.state = RequestState::Grantable;
+            }
+        }
+
         for queue in queue::contended_queues(requests) {
             for request in queue {
-                let clear = find(transactions, request.priority.tx)
+                let tx = request.priority.tx;
+                let is_candidate = find(transactions, tx)
                     .is_ok_and(|transaction| transaction.state == RequestState::Grantable);
-                if clear && queue::is_blocked(queue, request, |tx| holds(transactions, tx)) {
-                    update(transactions, request.priority.tx, |transaction| {
-                        transaction.state = RequestState::Waiting
-                    });
+                if is_candidate && queue::is_blocked(queue, request, |tx| holds(transactions, tx)) {
+                    update(transactions, tx, |transaction| transaction.state = RequestState::Waiting);
                 }
             }
         }
-        for transaction in
-            transactions.iter_mut().filter(|transaction| transaction.state == RequestState::Grantable)
-        {
-            transaction.state = RequestState::NewlyGranted;
-            *may_have_notifications = true;
+
+        for transaction in transactions.iter_mut() {
+            if transaction.state == RequestState::Grantable {
+                transaction.state = RequestState::NewlyGranted;
+                *may_have_notifications = true;
+            }
         }
     }
 
@@ -388,8 +415,10 @@ impl<K: Debug + Ord, S: Space, const KEYS: usize, const TXS: usize> LockManager<
             for request in younger.iter().filter(|request| request.mode.conflicts(older.mode)) {
                 update(transactions, request.priority.tx, |transaction| {
                     // Rule locks.wound.holder: Only a transaction that holds a lock is wounded.
-                    transaction.is_wounded |= transaction.state.holds();
-                    *may_have_notifications |= transaction.is_wounded;
+                    if transaction.state.holds() {
+                        transaction.is_wounded = true;
+                        *may_have_notifications = true;
+                    }
                 });
             }
         }
@@ -414,34 +443,45 @@ impl<K: Debug + Ord, S: Space, const KEYS: usize, const TXS: usize> LockManager<
 
     /// Checks the invariants, also for restored snapshots. The error names the broken rule.
     fn check_invariants(&self) -> Result<(), &'static str> {
-        if !self.transactions.is_sorted_by(|one, next| one.tx < next.tx) {
+        if !self.transactions.is_sorted_by(|first, second| first.tx < second.tx) {
             return Err("transactions are sorted by ID");
         }
-        if !self.requests.is_sorted_by(|one, next| (&one.key, one.priority) < (&next.key, next.priority)) {
+        if !self
+            .requests
+            .is_sorted_by(|left, right| (&left.key, left.priority) < (&right.key, right.priority))
+        {
             return Err("requests are sorted by key and priority");
         }
-        if !self.requests.iter().all(|request| {
+        let has_transaction = |request: &LockRequest<K>| {
             self.find(request.priority.tx).is_ok_and(|transaction| transaction.priority() == request.priority)
-        }) {
+        };
+        if !self.requests.iter().all(has_transaction) {
             return Err("a request belongs to a known transaction");
         }
+
         for queue in queue::contended_queues(&self.requests) {
-            let held = queue.iter().filter(|request| holds(&self.transactions, request.priority.tx));
-            let (count, has_exclusive) = held.fold((0, false), |(count, has_exclusive), request| {
-                (count + 1, has_exclusive || request.mode == Mode::Exclusive)
-            });
-            if count > 1 && has_exclusive {
+            let mut holder_count = 0;
+            let mut has_exclusive = false;
+            for request in queue.iter().filter(|request| holds(&self.transactions, request.priority.tx)) {
+                holder_count += 1;
+                has_exclusive |= request.mode == Mode::Exclusive;
+            }
+            if holder_count > 1 && has_exclusive {
                 return Err("an exclusive lock has one holder");
             }
         }
-        self.transactions.iter().try_for_each(|transaction| match transaction.state {
-            RequestState::Waiting if !self.is_blocked(transaction.priority()) => {
-                Err("a waiting transaction is blocked")
+
+        for transaction in self.transactions.iter() {
+            match transaction.state {
+                RequestState::Waiting if !self.is_blocked(transaction.priority()) => {
+                    return Err("a waiting transaction is blocked");
+                }
+                RequestState::Waiting if transaction.is_wounded => return Err("only a holder is wounded"),
+                RequestState::Grantable => return Err("every grantable transaction was granted"),
+                RequestState::NewlyGranted | RequestState::Holding | RequestState::Waiting => {}
             }
-            RequestState::Waiting if transaction.is_wounded => Err("only a holder is wounded"),
-            RequestState::Grantable => Err("every grantable transaction was granted"),
-            RequestState::NewlyGranted | RequestState::Holding | RequestState::Waiting => Ok(()),
-        })
+        }
+        Ok(())
     }
 
     /// Returns whether a transaction is blocked by another one.

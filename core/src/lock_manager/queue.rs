@@ -28,7 +28,7 @@ pub(super) fn queue_of<'r, K: Borrow<Q>, Q: Ord + ?Sized>(
     let first = requests.partition_point(|request| request.key.borrow() < key);
     let rest = requests.get(first..).unwrap_or_default();
     // A linear search is faster for short queues.
-    let len = rest.iter().take_while(|other| other.key.borrow() == key).count();
+    let len = rest.iter().take_while(|request| request.key.borrow() == key).count();
     (first, rest.get(..len).unwrap_or_default())
 }
 
@@ -36,39 +36,42 @@ pub(super) fn queue_of<'r, K: Borrow<Q>, Q: Ord + ?Sized>(
 pub(super) fn contended_queues<K: Ord>(
     requests: &[LockRequest<K>],
 ) -> impl Iterator<Item = &[LockRequest<K>]> {
-    requests.chunk_by(|one, next| one.key == next.key).filter(|queue| queue.len() > 1)
+    requests.chunk_by(|left, right| left.key == right.key).filter(|queue| queue.len() > 1)
 }
 
-/// Returns whether another transaction blocks a request, which may be in the queue already: an older one with
-/// a conflicting request, or a younger one that holds a conflicting lock.
+/// Returns whether another transaction blocks a request. The blocker is an older transaction with a
+/// conflicting request, or a younger one that holds a conflicting lock. The request itself may already be in
+/// the queue.
 pub(super) fn is_blocked<K>(
     queue: &[LockRequest<K>],
     request: &LockRequest<K>,
     holds: impl Fn(TxId) -> bool,
 ) -> bool {
-    let others =
+    let mut conflicting =
         queue.iter().filter(|other| other.priority != request.priority && other.mode.conflicts(request.mode));
     // Rule locks.order: A request waits for conflicting older requests, and for younger ones only if they
     // hold a lock.
-    others.into_iter().any(|other| other.priority < request.priority || holds(other.priority.tx))
+    conflicting.any(|other| other.priority < request.priority || holds(other.priority.tx))
 }
 
-/// Sorts the requests from `first` on by key. They belong to one transaction. Of several for the same key,
-/// the one with the strictest mode remains.
+/// Sorts the requests from `first` on by key. They belong to one transaction. Of several requests for the
+/// same key, only the one with the strictest mode remains.
 pub(super) fn sort_and_dedup<K: Ord>(requests: &mut impl List<LockRequest<K>>, first: usize) {
     let Some(own_requests) = requests.get_mut(first..) else { return };
+    // The modes are compared in reverse, so that the strictest one comes first.
     // Rule locks.mode: A key that is requested twice is locked in the stricter mode.
-    own_requests.sort_unstable_by(|one, next| (&one.key, next.mode).cmp(&(&next.key, one.mode)));
-    let mut last = 0;
+    own_requests.sort_unstable_by(|left, right| (&left.key, right.mode).cmp(&(&right.key, left.mode)));
+
+    let mut last_kept = 0;
     for at in 1..own_requests.len() {
-        let is_same =
-            own_requests.get(last).map(|one| &one.key) == own_requests.get(at).map(|next| &next.key);
-        if !is_same {
-            last += 1;
-            own_requests.swap(last, at);
+        let key_at = |at: usize| own_requests.get(at).map(|request| &request.key);
+        if key_at(at) != key_at(last_kept) {
+            last_kept += 1;
+            own_requests.swap(last_kept, at);
         }
     }
-    let len = (first + last + 1).min(requests.len());
+
+    let len = (first + last_kept + 1).min(requests.len());
     while requests.len() > len {
         let _ = requests.remove(requests.len() - 1);
     }
@@ -79,13 +82,18 @@ pub(super) fn sort_and_dedup<K: Ord>(requests: &mut impl List<LockRequest<K>>, f
 /// length of the second run.
 pub(super) fn merge_sorted<K: Ord>(requests: &mut [LockRequest<K>], second_start: usize) {
     let middle = second_start + (requests.len() - second_start) / 2;
-    let (Some(first), Some(pivot)) = (requests.get(..second_start), requests.get(middle)) else { return };
+    let Some(first) = requests.get(..second_start) else { return };
+    let Some(pivot) = requests.get(middle) else { return };
+
+    // Moves the pivot to its final position: the requests of the first run that sort after it go behind it.
     let index =
         first.partition_point(|request| (&request.key, request.priority) < (&pivot.key, pivot.priority));
     let left = second_start - index;
     if let Some(between) = requests.get_mut(index..=middle) {
         between.rotate_left(left);
     }
+
+    // Each side of the pivot now consists of two sorted runs again.
     let (before, after) = requests.split_at_mut(middle - left);
     merge_sorted(before, index);
     if let Some((_, after)) = after.split_first_mut() {

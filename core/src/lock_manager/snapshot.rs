@@ -23,25 +23,25 @@ impl<K: Debug + Ord + Serialize, S: Space, const KEYS: usize, const TXS: usize> 
     /// The sink is full.
     pub fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
         codec::encode(&VERSION, sink)?;
+
         codec::encode(&(self.transactions.len() as u64), sink)?;
-        self.transactions.iter().try_for_each(|transaction| {
-            codec::encode(
-                &(transaction.tx, transaction.timestamp, transaction.state, transaction.is_wounded),
-                sink,
-            )
-        })?;
+        for TransactionLocks { tx, timestamp, state, is_wounded } in self.transactions.iter() {
+            codec::encode(&(tx, timestamp, state, is_wounded), sink)?;
+        }
+
         codec::encode(&(self.requests.len() as u64), sink)?;
-        self.requests
-            .iter()
-            .try_for_each(|request| codec::encode(&(&request.key, request.priority.tx, request.mode), sink))
+        for request in self.requests.iter() {
+            codec::encode(&(&request.key, request.priority.tx, request.mode), sink)?;
+        }
+        Ok(())
     }
 }
 
 impl<K: Debug + Ord + DeserializeOwned, S: Space, const KEYS: usize, const TXS: usize>
     LockManager<K, S, KEYS, TXS>
 {
-    /// Restores a lock manager from a snapshot at the start of `input`, and leaves `input` at the byte after
-    /// it.
+    /// Restores a lock manager from a snapshot at the start of `input`, and advances `input` past the
+    /// snapshot.
     ///
     /// # Errors
     /// The bytes are not a valid snapshot. No input causes a panic, an endless loop or unbounded allocation.
@@ -50,18 +50,19 @@ impl<K: Debug + Ord + DeserializeOwned, S: Space, const KEYS: usize, const TXS: 
         if version != VERSION {
             return Err(Malformed::Version(version));
         }
+
         // Rule locks.restore: Grants and wounds are reported again after a restore.
         let mut locks = Self { may_have_notifications: true, ..Self::default() };
+
         let count: u64 = codec::decode(input)?;
         for _ in 0..count {
             let (tx, timestamp, state, is_wounded): (TxId, TxTimestamp, RequestState, bool) =
                 codec::decode(input)?;
+            let transaction = TransactionLocks { tx, timestamp, state, is_wounded };
             // A count beyond the limits fails at the first item that does not fit.
-            locks
-                .transactions
-                .push(TransactionLocks { tx, timestamp, state, is_wounded })
-                .map_err(|_| Malformed::Content)?;
+            locks.transactions.push(transaction).map_err(|_| Malformed::Content)?;
         }
+
         let count: u64 = codec::decode(input)?;
         for _ in 0..count {
             let (key, tx, mode): (K, TxId, _) = codec::decode(input)?;
@@ -69,6 +70,7 @@ impl<K: Debug + Ord + DeserializeOwned, S: Space, const KEYS: usize, const TXS: 
             let request = LockRequest { key, priority: Priority { timestamp, tx }, mode };
             locks.requests.push(request).map_err(|_| Malformed::Content)?;
         }
+
         locks.check_invariants().map_err(|_| Malformed::Content)?;
         Ok(locks)
     }
