@@ -25,10 +25,10 @@
 //!
 //! # Blocking
 //!
-//! **One silent node stops all others.** The machine never guesses that a peer has crashed: a slow one may
-//! hold the resource. [`RicartAgrawala::silent_peers`] lists the silent peers, and [`Request::Gone`] says
-//! that one has stopped. A peer that restarts announces that itself, with the first message of its new
-//! incarnation.
+//! **One silent node stops all others.** The machine never guesses that a peer has crashed, because a slow
+//! peer may hold the resource. [`RicartAgrawala::silent_peers`] lists the silent peers, and the application
+//! reports with [`Request::Gone`] that one has stopped. A peer that restarts needs no such report: the first
+//! message of its new incarnation shows that the old one has ended.
 //!
 //! There is no fencing token. Where one is needed, or a minority of silent nodes must not stop the others,
 //! use [`lock_service`](crate::lock_service).
@@ -45,7 +45,7 @@ use serde::{Deserialize, Serialize};
 
 /// A node that shares a resource with its peers.
 ///
-/// [`ClusterConfig::timeout`] is the interval after which it repeats a request.
+/// [`ClusterConfig::timeout`] is the interval after which the node repeats a request.
 ///
 /// ```
 /// use core::time::Duration;
@@ -53,13 +53,14 @@ use serde::{Deserialize, Serialize};
 /// use quorate::{ClusterConfig, DurableMachine, Input, Instant, Machine, NodeId, Output};
 /// use quorate::{StoredState, space::Fixed};
 ///
-/// let (now, id) = (Instant::default(), NodeId::new(1));
+/// let now = Instant::default();
+/// let id = NodeId::new(1);
 /// let settings = ClusterConfig::new(id, &[id], Duration::from_millis(50));
 /// let empty = StoredState { records: core::iter::empty(), snapshots: &[] };
 /// let mut node = RicartAgrawala::<Fixed<3, 1>>::restore(&settings, 7, now, empty)?;
 /// let ticket = node.request(now, Request::Acquire).expect("it is not waiting yet");
 ///
-/// // The node saves that it has started. Then nobody else has to agree.
+/// // The node first saves its incarnation. It has no peers, so nobody has to agree.
 /// let Some(Output::Save(write)) = node.poll() else { panic!("the first output is a record") };
 /// let receipt = write.commit(|_record| Ok::<_, ()>(())).expect("this disk never fails");
 /// node.handle(now, Input::Saved(receipt));
@@ -78,7 +79,7 @@ pub struct RicartAgrawala<S: Space> {
     state: State,
     /// In the order of the nodes. The entry of this node is not used.
     peers: S::PeerList<Peer>,
-    /// Peers that get the request next.
+    /// Peers to which the request has to be sent.
     unasked: NodeSet,
     /// Time to repeat the request.
     deadline: Option<Instant>,
@@ -88,7 +89,7 @@ pub struct RicartAgrawala<S: Space> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Idle,
-    /// Waits for the resource since this time of the Lamport clock.
+    /// The node has requested the resource at this time of the Lamport clock.
     Waiting(u64),
     Holding,
 }
@@ -99,9 +100,9 @@ struct Peer {
     incarnation: u64,
     /// The application has reported that this incarnation has ended.
     is_gone: bool,
-    /// It has agreed to the request of this node.
+    /// The peer has agreed to the current request of this node.
     has_agreed: bool,
-    /// Time of its request, if this node has not agreed to it.
+    /// Lamport time of the peer's request, until this node has agreed to it.
     request: Option<u64>,
 }
 
@@ -112,8 +113,8 @@ pub enum Request {
     Acquire,
     /// Gives the resource back.
     Release,
-    /// A silent peer has stopped, and does not use the resource. The caller must have made certain of it
-    /// after it got this value from [`RicartAgrawala::silent_peers`].
+    /// Reports that a silent peer has stopped, and no longer uses the resource. The caller must verify that
+    /// after getting this value from [`RicartAgrawala::silent_peers`], not before.
     Gone(SilentPeer),
 }
 
@@ -122,7 +123,8 @@ pub enum Request {
 pub struct SilentPeer {
     /// May have crashed, be slow, or hold the resource.
     pub node: NodeId,
-    /// Its latest known incarnation; 0 if this node has not heard from it since its own start.
+    /// The peer's latest known incarnation; 0 if this node has not heard from the peer since this node
+    /// started.
     pub incarnation: u64,
     /// Incarnation of this node.
     pub observer_incarnation: u64,
@@ -131,7 +133,7 @@ pub struct SilentPeer {
 /// Identifies an accepted request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Ticket {
-    /// The node waits for the resource since this time of its Lamport clock.
+    /// The node has requested the resource at this time of its Lamport clock.
     Acquire(u64),
     /// The request is complete.
     Done,
@@ -156,7 +158,7 @@ pub enum Reason {
 pub struct Message {
     /// The number of the sender's start. Messages of earlier starts are dropped.
     pub incarnation: u64,
-    /// The question or the answer.
+    /// The request or the reply.
     pub body: Body,
 }
 
@@ -177,18 +179,18 @@ pub enum Body {
     },
 }
 
-/// This node holds the resource, as it has requested with this ticket.
+/// Event: this node now holds the resource. The ticket is that of its `Acquire` request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Acquired(pub Ticket);
 
 impl<S: Space> RicartAgrawala<S> {
-    /// The peers that this node waits for. One of them may have crashed, or be slow, or hold the resource.
+    /// The peers that this node waits for. Each of them may have crashed, be slow, or hold the resource.
     pub fn silent_peers(&self) -> impl Iterator<Item = SilentPeer> {
         let awaited = if self.has_started() { self.awaited() } else { NodeSet::EMPTY };
         awaited.iter().filter_map(|index| self.silent_peer(index))
     }
 
-    /// Returns true if this node may show its incarnation.
+    /// Returns true once the incarnation is durable. Only then may the node reveal it.
     const fn has_started(&self) -> bool {
         // Rule mutex.incarnation: An incarnation is durable before anyone sees it, so no two starts use the
         // same.
@@ -196,11 +198,13 @@ impl<S: Space> RicartAgrawala<S> {
     }
 
     fn silent_peer(&self, index: usize) -> Option<SilentPeer> {
-        let (&node, peer) = (self.config.nodes.get(index)?, self.peers.get(index)?);
+        let node = *self.config.nodes.get(index)?;
+        let peer = self.peers.get(index)?;
         Some(SilentPeer { node, incarnation: peer.incarnation, observer_incarnation: self.incarnation })
     }
 
-    /// Number of messages from unknown nodes, and from nodes that have ended.
+    /// Number of dropped messages: from unknown nodes, from incarnations that have ended, or with an
+    /// impossible clock.
     pub const fn dropped_messages(&self) -> u64 {
         self.dropped_messages
     }
@@ -211,8 +215,11 @@ impl<S: Space> RicartAgrawala<S> {
             State::Waiting(_) => self.config.peers(|_| true),
             State::Idle | State::Holding => NodeSet::EMPTY,
         };
-        let agreed = self.peers.iter().enumerate().filter(|(_, peer)| peer.has_agreed || peer.is_gone);
-        agreed.for_each(|(index, _)| awaited.remove(index));
+        for (index, peer) in self.peers.iter().enumerate() {
+            if peer.has_agreed || peer.is_gone {
+                awaited.remove(index);
+            }
+        }
         awaited
     }
 
@@ -220,9 +227,12 @@ impl<S: Space> RicartAgrawala<S> {
         if self.state != State::Idle {
             return Err(Reason::Busy);
         }
+
         self.clock += 1;
         self.state = State::Waiting(self.clock);
-        self.peers.iter_mut().for_each(|peer| peer.has_agreed = false);
+        for peer in self.peers.iter_mut() {
+            peer.has_agreed = false;
+        }
         self.ask();
         Ok(Ticket::Acquire(self.clock))
     }
@@ -242,9 +252,14 @@ impl<S: Space> RicartAgrawala<S> {
     }
 
     fn on_gone(&mut self, silent: SilentPeer) -> Result<Ticket, Reason> {
-        let index = self.config.peer_index(silent.node).filter(|&index| self.awaited().contains(index));
+        let index = self.config.peer_index(silent.node).ok_or(Reason::Outdated)?;
+        // If the peer has restarted since, the new incarnation may hold the resource.
         // Rule mutex.gone: A report about an earlier start says nothing about the peer that is running.
-        let index = index.filter(|&index| self.silent_peer(index) == Some(silent)).ok_or(Reason::Outdated)?;
+        let is_current = self.silent_peer(index) == Some(silent);
+        if !is_current || !self.awaited().contains(index) {
+            return Err(Reason::Outdated);
+        }
+
         if let Some(peer) = self.peers.get_mut(index) {
             *peer = Peer { incarnation: silent.incarnation, is_gone: true, ..Peer::default() };
         }
@@ -258,20 +273,26 @@ impl<S: Space> RicartAgrawala<S> {
             self.dropped_messages += 1;
             return;
         };
-        let is_outdated = incarnation < peer.incarnation || incarnation == peer.incarnation && peer.is_gone;
-        // No real clock gets there, and the next request of this node needs a later time.
+
+        let is_outdated = incarnation < peer.incarnation || (incarnation == peer.incarnation && peer.is_gone);
+        // No real clock gets this high. Adopting such a value could make the next request of this node
+        // overflow the clock.
         let is_malformed = matches!(body, Body::Request { clock } if clock > u64::MAX / 2);
         if is_outdated || is_malformed {
             self.dropped_messages += 1;
             return;
         }
+
         // Rule mutex.restart: A peer that has restarted has forgotten its agreement, and must agree again.
         if incarnation > peer.incarnation {
             *peer = Peer { incarnation, ..Peer::default() };
             self.unasked.insert(index);
         }
+
         match body {
             Body::Request { clock } => {
+                // Suppose this node agreed to the peer's request, and then made its own with an earlier time.
+                // The waiting peer would agree to that too, and both nodes could hold the resource.
                 // Rule mutex.clock: A later request of this node has a later time than those that it has
                 // agreed to.
                 self.clock = self.clock.max(clock);
@@ -279,7 +300,7 @@ impl<S: Space> RicartAgrawala<S> {
             }
             // Rule mutex.reply: A reply to an earlier request is no agreement to this one.
             Body::Reply { incarnation, clock }
-                if (incarnation, State::Waiting(clock)) == (self.incarnation, self.state) =>
+                if incarnation == self.incarnation && self.state == State::Waiting(clock) =>
             {
                 peer.has_agreed = true;
             }
@@ -287,8 +308,8 @@ impl<S: Space> RicartAgrawala<S> {
         }
     }
 
-    /// Returns whether this node agrees to the request of a peer: unless it holds the resource, or has asked
-    /// earlier.
+    /// Returns whether this node agrees to the request of a peer. It agrees unless it holds the resource, or
+    /// its own request is earlier.
     fn agrees(&self, peer: NodeId, clock: u64) -> bool {
         match self.state {
             State::Idle => true,
@@ -300,7 +321,8 @@ impl<S: Space> RicartAgrawala<S> {
     /// Takes the next request of a peer that this node agrees to.
     fn next_agreement(&mut self) -> Option<(NodeId, Body)> {
         for index in 0..self.peers.len() {
-            let (node, peer) = (self.config.node(index), self.peers.get(index)?);
+            let node = self.config.node(index);
+            let peer = self.peers.get(index)?;
             if let Some(clock) = peer.request
                 && self.agrees(node, clock)
             {
@@ -336,9 +358,12 @@ impl<S: Space> Machine for RicartAgrawala<S> {
         self.now = self.now.max(now);
         match input {
             Input::Message { from, message } => self.on_message(from, message),
-            Input::Saved(receipt) => _ = self.ledger.accept(receipt),
+            Input::Saved(receipt) => {
+                self.ledger.accept(receipt);
+            }
             Input::Wake => {}
         }
+
         if self.deadline.is_some_and(|deadline| deadline <= self.now) {
             self.ask();
         }
@@ -351,17 +376,21 @@ impl<S: Space> Machine for RicartAgrawala<S> {
         if !self.has_started() {
             return None;
         }
+
         let incarnation = self.incarnation;
         let awaited = self.awaited();
         if let State::Waiting(clock) = self.state
             && awaited.is_empty()
         {
-            (self.state, self.deadline) = (State::Holding, None);
+            self.state = State::Holding;
+            self.deadline = None;
             return Some(Output::Event(Acquired(Ticket::Acquire(clock))));
         }
+
         if let Some((to, body)) = self.next_agreement() {
             return Some(Output::Send { to, message: Message { incarnation, body } });
         }
+
         let State::Waiting(clock) = self.state else { return None };
         let peer = self.unasked.intersection(awaited).next_wrapping(0)?;
         self.unasked.remove(peer);
@@ -403,6 +432,7 @@ impl<S: Space> DurableMachine for RicartAgrawala<S> {
             self.incarnation = codec::decode_exact(codec::without_version(record)?)?;
             Ok(())
         })?;
+
         self.incarnation = self.incarnation.saturating_add(1);
         self.ledger = Ledger::new(seed);
         self.ledger.stage();

@@ -1,11 +1,11 @@
 //! Sagas: work in several steps at independent services, which is completed or undone as a whole.
 //!
-//! [`SagaTable`] is the replicated state, an [`Application`](crate::Application). It contains no code.
-//! Workers claim the steps, perform them at their services, and answer. A work queue is a table of sagas with
-//! one step.
+//! [`SagaTable`] is the replicated state, an [`Application`](crate::Application). The table does not run the
+//! steps itself. Workers claim the steps, perform them at their services, and answer. A work queue is a table
+//! of sagas with one step each.
 //!
-//! **A step can run more than once, and can still run after its lease.** Its service must recognise a
-//! repeated or late operation by the saga, the step and the [`Operation`].
+//! **A step can run more than once, and can still run after its lease has expired.** The service must
+//! recognise a repeated or late operation by the saga, the step and the [`Operation`].
 //! `docs/protocols/guides/saga-barrier.md` has a table for that.
 //!
 //! # Guarantees

@@ -55,11 +55,11 @@ pub enum Command<T = Name, const LENGTH: usize = 4> {
         saga: T,
         /// Token of the attempt.
         token: Token,
-        /// Decides whether the saga goes on, repeats the operation, or is undone.
+        /// Decides whether the saga continues, repeats the operation, or is undone.
         answer: Answer<T>,
     },
-    /// Undoes a saga: [`Reply::Accepted`], [`Reply::TooLate`] or [`Reply::Stale`]. A running action ends
-    /// first.
+    /// Undoes a saga: [`Reply::Accepted`], [`Reply::TooLate`] or [`Reply::Stale`]. The compensation starts
+    /// after a running action has ended.
     Abort {
         /// The name under which the saga was started.
         saga: T,
@@ -87,12 +87,14 @@ pub enum Work<T = Name> {
 /// Result of an attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer<T = Name> {
-    /// The operation took effect. The result of an action stays readable; that of a compensation is dropped.
+    /// The operation took effect. The result of an action stays readable. The result of a compensation is
+    /// dropped.
     Done(T),
-    /// The operation failed or its outcome is unknown, for this reason. It is repeated after a pause.
+    /// The operation failed, or its outcome is unknown, for this reason. The operation is repeated after a
+    /// pause.
     Retry(T),
-    /// The action had no effect and cannot succeed, for this reason. The saga is undone. A compensation, and
-    /// an action after the pivot, is repeated instead.
+    /// The action had no effect and cannot succeed, for this reason. The saga is undone. If the operation is
+    /// a compensation, or an action after the pivot, it is repeated instead.
     Failed(T),
 }
 
@@ -129,7 +131,7 @@ pub enum Reply<T = Name> {
     Started,
     /// A saga with this name and other steps exists. The command had no effect.
     Exists,
-    /// The worker has this step until its lease expires.
+    /// The worker holds this step until its lease expires.
     Claimed(Task<T>),
     /// No such step waits for a worker.
     Idle,
@@ -137,10 +139,10 @@ pub enum Reply<T = Name> {
     Accepted,
     /// The token is not valid any more, or the saga does not exist. The command had no effect.
     Stale,
-    /// The command had no effect. For an abort: the saga is completed, or its pivot was started. For a
-    /// renewal: the saga has timed out, and the action has to answer within its present lease.
+    /// The command had no effect. An abort is too late if the saga is completed, or its pivot was started. A
+    /// renewal is too late if the saga has timed out; the action then has to answer within its current lease.
     TooLate,
-    /// The table has no room for these steps. The command had no effect.
+    /// The table has no capacity for these steps. The command had no effect.
     Full,
 }
 

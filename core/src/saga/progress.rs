@@ -43,17 +43,17 @@ enum Deadline {
     Missed,
 }
 
-/// The event that a saga waits for.
+/// State of a saga, by the event that it waits for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum State<T> {
-    /// A worker, since this entry.
+    /// The current step has been waiting for a worker since the entry `since`.
     Ready { queue: T, since: Index },
-    /// The answer of a worker, or the end of its lease. An abort does not change the operation of the
-    /// attempt.
+    /// A worker holds the current step until it answers or its lease expires. An abort does not change the
+    /// `operation` of this attempt.
     Running { operation: Operation, worker: T, token: Token, expires_at: Timestamp },
-    /// The next attempt, after a failure.
+    /// An attempt has failed, and the next one waits for the end of a pause.
     Paused { until: Timestamp },
-    /// Nothing. The saga is removed at this time.
+    /// The saga has ended, and is removed at this time.
     Ended { until: Timestamp },
 }
 
@@ -81,25 +81,29 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
         saga
     }
 
-    /// Returns true if both have the same steps, whatever their progress.
+    /// Returns true if both sagas have the same steps and pivot, whatever their progress.
     pub(super) fn has_steps_of(&self, other: &Self) -> bool {
         let others = other.steps.iter().map(|state| &state.step);
         self.steps.iter().map(|state| &state.step).eq(others) && self.pivot == other.pivot
     }
 
-    /// Gives the current step to a worker, unless another one has it or the saga has ended.
+    /// Leases the current step to a worker, unless another worker holds it or the saga has ended.
     pub(super) fn claim(&mut self, now: EntryMeta, worker: &T, ttl: Ttl) -> Option<Task<T>> {
         // Rule saga.exclusive: A step that is running is not given to a second worker.
         if matches!(self.state, State::Running { .. }) {
             return None;
         }
+
         let at = self.current()?;
-        let (operation, token) = (self.operation, Token::new(now.index.get()));
+        let operation = self.operation;
+        let token = Token::new(now.index.get());
         let step = self.steps.get_mut(at)?;
         if operation == Operation::Action {
+            // The worker may perform the action and never answer. The step then still needs its compensation.
             // Rule saga.started: The log says that an action was started before its worker learns of it.
             step.status = StepStatus::Started;
         }
+
         let task = Task {
             saga: self.name.clone(),
             step: u32::try_from(at).unwrap_or(u32::MAX),
@@ -108,6 +112,7 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
             payload: step.step.payload.clone(),
             result: step.result.clone(),
         };
+
         self.attempts = self.attempts.saturating_add(1);
         let expires_at = now.time.after(ttl.duration());
         self.state = State::Running { operation, worker: worker.clone(), token, expires_at };
@@ -118,7 +123,7 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
     pub(super) fn renew(&mut self, now: EntryMeta, token: Token, ttl: Ttl) -> Reply<T> {
         match &mut self.state {
             State::Running { operation, token: valid, expires_at, .. } if *valid == token => {
-                // Rule saga.deadline.renewal: An action that hangs cannot put off the compensation by
+                // Rule saga.deadline.renewal: An action that hangs cannot postpone the compensation by
                 // renewing its lease.
                 if self.deadline == Deadline::Missed && *operation == Operation::Action {
                     return Reply::TooLate;
@@ -134,7 +139,7 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
 
     /// Ends an attempt with the answer of its worker. Returns false if the token is stale.
     pub(super) fn answer(&mut self, now: EntryMeta, token: Token, answer: &Answer<T>) -> bool {
-        // Rule saga.token: Only the worker that has the step can answer.
+        // Rule saga.token: Only the worker that holds the step can answer.
         if matches!(&self.state, State::Running { token: valid, .. } if *valid == token) {
             self.answered = Some(token);
             self.end_attempt(now, Some(answer));
@@ -142,7 +147,7 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
         self.answered == Some(token)
     }
 
-    /// Returns true if the saga goes forward, and can still be turned round.
+    /// Returns true if the saga is performing its actions, and can still be undone.
     fn can_abort(&self) -> bool {
         let pivot = self.pivot.and_then(|pivot| self.steps.get(usize::try_from(pivot).ok()?));
         // Rule saga.abort.pivot: A pivot that may have taken effect is never undone.
@@ -151,7 +156,7 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
         self.operation == Operation::Action && !is_pivot_started && !is_ended
     }
 
-    /// Turns the saga round. Returns false if it is too late for that.
+    /// Switches the saga to compensation. Returns false if it is too late for that.
     pub(super) fn abort(&mut self, now: EntryMeta) -> bool {
         if self.can_abort() {
             self.operation = Operation::Compensation;
@@ -177,7 +182,7 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
         self.abort(now);
     }
 
-    /// Continues after the end of a lease or a pause.
+    /// Continues after a lease has expired, or a pause is over.
     pub(super) fn on_due(&mut self, now: EntryMeta) {
         match self.state {
             State::Running { .. } => self.end_attempt(now, None),
@@ -186,14 +191,18 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
         }
     }
 
-    /// Ends the running attempt, without an answer if its lease has expired.
+    /// Ends the running attempt. `answer` is `None` if the lease has expired.
     fn end_attempt(&mut self, now: EntryMeta, answer: Option<&Answer<T>>) {
-        let (&State::Running { operation, .. }, Some(at)) = (&self.state, self.current()) else { return };
+        let State::Running { operation, .. } = self.state else { return };
+        let Some(at) = self.current() else { return };
         let pivot = self.pivot.and_then(|pivot| usize::try_from(pivot).ok());
         let Some(step) = self.steps.get_mut(at) else { return };
+
         match answer {
             Some(Answer::Done(result)) if operation == Operation::Action => {
-                (step.status, step.result, step.error) = (StepStatus::Done, Some(result.clone()), None);
+                step.status = StepStatus::Done;
+                step.result = Some(result.clone());
+                step.error = None;
             }
             Some(Answer::Done(_)) => step.status = StepStatus::Undone,
             Some(Answer::Retry(reason)) => step.error = Some(reason.clone()),
@@ -202,8 +211,12 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
                 // Rule saga.pivot: After the pivot, a saga only goes forward.
                 let can_be_undone = pivot.is_none_or(|pivot| at <= pivot);
                 // Rule saga.repeat: A compensation is repeated until it is done.
-                if operation == Operation::Action && can_be_undone {
+                let is_action = operation == Operation::Action;
+                if is_action && can_be_undone {
                     self.operation = Operation::Compensation;
+
+                    // A step that is marked as failed is not compensated. The pivot has no compensation, so
+                    // its service has to block late attempts before it reports a failure.
                     // Rule saga.earlier-attempt: An earlier attempt may have taken effect, so the step is
                     // compensated.
                     if self.attempts == 1 || pivot == Some(at) {
@@ -213,7 +226,8 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
             }
             None => {}
         }
-        let is_repeated = (operation, Some(at)) == (self.operation, self.current());
+
+        let is_repeated = self.operation == operation && self.current() == Some(at);
         if !is_repeated {
             self.attempts = 0;
         }
@@ -225,7 +239,7 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
         }
     }
 
-    /// Waits for a worker for the current step, or ends.
+    /// Makes the current step available to workers. Ends the saga if no step is left.
     fn await_worker(&mut self, now: EntryMeta) {
         self.state = match self.current().and_then(|at| self.steps.get(at)) {
             Some(state) => State::Ready { queue: state.step.queue.clone(), since: now.index },

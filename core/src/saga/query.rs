@@ -46,25 +46,25 @@ pub enum QueryReply<T = Name, const LENGTH: usize = 4> {
 pub struct SagaSummary<T = Name> {
     /// Name of the saga.
     pub saga: T,
-    /// Its direction, or how it has ended.
+    /// Whether the saga is running or compensating, or how it has ended.
     pub status: SagaStatus,
     /// Attempts at the current operation.
     pub attempts: u32,
-    /// The worker that has the current step.
+    /// The worker that holds the current step.
     pub worker: Option<T>,
-    /// True if its deadline has aborted the saga.
+    /// True if the saga was aborted because it missed its deadline.
     pub has_timed_out: bool,
 }
 
 /// Status of a saga.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SagaStatus {
-    /// Its actions are performed.
+    /// The saga is performing its actions.
     Running,
-    /// It is being undone.
+    /// The saga is being undone.
     Compensating,
-    /// [`STUCK_ATTEMPTS`](super::STUCK_ATTEMPTS) attempts at an operation were not successful. It is still
-    /// repeated.
+    /// [`STUCK_ATTEMPTS`](super::STUCK_ATTEMPTS) attempts at an operation were not successful. The operation
+    /// is still being repeated.
     Stuck,
     /// All actions took effect.
     Done,
@@ -75,7 +75,7 @@ pub enum SagaStatus {
 /// Step of a saga with its progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StepState<T = Name> {
-    /// As the client has submitted it.
+    /// The step as the client submitted it.
     pub step: Step<T>,
     /// Whether its action may have taken effect.
     pub status: StepStatus,

@@ -11,9 +11,9 @@ use heapless::Vec;
 
 /// Replicated state of a saga service: sagas with their steps, and the leases of workers.
 ///
-/// The table has room for `STEPS` steps of all sagas together, and a saga has at most `LENGTH` steps. These
-/// limits must be the same on every replica. `S` selects inline or heap storage, and `T` the type of names
-/// and results.
+/// The table has capacity for `STEPS` steps of all sagas together, and a saga has at most `LENGTH` steps.
+/// These limits must be the same on every replica. `S` selects inline or heap storage, and `T` the type of
+/// names and results.
 ///
 /// ```
 /// use core::time::Duration;
@@ -21,7 +21,8 @@ use heapless::Vec;
 /// use quorate::saga::{Answer, Command, Operation, Reply, SagaTable, Step, Task, Work};
 /// use quorate::{Application, EntryMeta, Index, Timestamp};
 ///
-/// let (mut table, mut entry) = (<SagaTable>::default(), 0);
+/// let mut table = <SagaTable>::default();
+/// let mut entry = 0;
 /// let mut apply = |command| {
 ///     entry += 1;
 ///     let now = EntryMeta::new(Index::new(entry), Timestamp::default());
@@ -56,8 +57,8 @@ pub struct SagaTable<
 > {
     /// Sorted by name.
     sagas: S::Items<Saga<S, T, LENGTH>, STEPS>,
-    /// One place for each saga, sorted.
-    agenda: S::Items<Place<T>, STEPS>,
+    /// One item for each saga, sorted.
+    agenda: S::Items<AgendaItem<T>, STEPS>,
     /// Deadlines and names of the sagas that can still time out, sorted.
     deadlines: S::Items<(Timestamp, T), STEPS>,
     /// Number of steps of all sagas.
@@ -66,14 +67,15 @@ pub struct SagaTable<
     ready: S::Items<T, STEPS>,
 }
 
-/// The event that a saga waits for. First come those that wait for a time, then the others by queue.
+/// The event that a saga waits for. Sagas that wait for a time sort first, by that time. Those that wait for
+/// a worker follow, by queue and then by age.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Place<T> {
+enum AgendaItem<T> {
     Due { at: Timestamp, saga: T },
     Ready { queue: T, since: Index, saga: T },
 }
 
-impl<T: Text> Place<T> {
+impl<T: Text> AgendaItem<T> {
     fn of<S: Space, const LENGTH: usize>(Saga { name, state, .. }: &Saga<S, T, LENGTH>) -> Self {
         match state {
             State::Ready { queue, since } => {
@@ -108,17 +110,19 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
 
     /// The sagas that a tick at this time changes or removes. A name can occur twice.
     pub fn due(&self, now: Timestamp) -> impl Iterator<Item = &T> {
-        let planned = self.agenda.iter().map_while(move |place| match place {
-            Place::Due { at, saga } => (*at <= now).then_some(saga),
-            Place::Ready { .. } => None,
+        let scheduled = self.agenda.iter().map_while(move |item| match item {
+            AgendaItem::Due { at, saga } => (*at <= now).then_some(saga),
+            AgendaItem::Ready { .. } => None,
         });
-        planned.chain(self.deadlines.iter().map_while(move |(at, saga)| (*at <= now).then_some(saga)))
+        let timed_out = self.deadlines.iter().map_while(move |(at, saga)| (*at <= now).then_some(saga));
+        scheduled.chain(timed_out)
     }
 
     /// Removes a saga in any state, for an operator. Its remaining actions and compensations never run.
     /// Returns false if the saga does not exist.
     pub fn remove(&mut self, now: EntryMeta, name: &T) -> bool {
-        self.update(now, name, |saga| saga.state = State::Ended { until: now.time }).is_some()
+        let updated = self.update(now, name, |saga| saga.state = State::Ended { until: now.time });
+        updated.is_some()
     }
 
     /// Checks all invariants. It runs after each entry in debug builds only, and on restored snapshots.
@@ -126,51 +130,62 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
     /// # Errors
     /// The rule that is broken.
     pub fn check_invariants(&self) -> Result<(), &'static str> {
-        if !self.sagas.is_sorted_by(|one, next| one.name < next.name) {
+        if !self.sagas.is_sorted_by(|left, right| left.name < right.name) {
             return Err("sagas are sorted by name, without duplicates");
         }
-        if self.step_count > STEPS || self.step_count != self.sagas.iter().map(|saga| saga.steps.len()).sum()
-        {
+
+        let step_count: usize = self.sagas.iter().map(|saga| saga.steps.len()).sum();
+        if self.step_count > STEPS || self.step_count != step_count {
             return Err("the steps are counted, and within the limit");
         }
-        let is_planned = |saga| self.agenda.binary_search(&Place::of(saga)).is_ok();
-        if self.agenda.len() != self.sagas.len() || !self.sagas.iter().all(is_planned) {
+
+        let is_scheduled = |saga| self.agenda.binary_search(&AgendaItem::of(saga)).is_ok();
+        if self.agenda.len() != self.sagas.len() || !self.sagas.iter().all(is_scheduled) {
             return Err("each saga has one place in the agenda");
         }
+
         let mut deadlines = self.sagas.iter().filter_map(deadline_of);
         if self.deadlines.len() != deadlines.clone().count()
             || !deadlines.all(|deadline| self.deadlines.binary_search(&deadline).is_ok())
         {
             return Err("the deadlines are those of the sagas that can time out");
         }
+
         self.sagas.iter().try_for_each(Saga::check_invariants)
     }
 
     fn start(&mut self, saga: Saga<S, T, LENGTH>) -> Reply<T> {
-        match self.find(&saga.name) {
+        let at = match self.find(&saga.name) {
             Ok(at) => {
                 let is_same = self.sagas.get(at).is_some_and(|existing| existing.has_steps_of(&saga));
-                if is_same { Reply::Started } else { Reply::Exists }
+                return if is_same { Reply::Started } else { Reply::Exists };
             }
-            Err(_) if self.step_count + saga.steps.len() > STEPS => Reply::Full,
-            Err(at) => {
-                let (place, deadline, count) = (Place::of(&saga), deadline_of(&saga), saga.steps.len());
-                if self.sagas.insert(at, saga).is_err() {
-                    return Reply::Full;
-                }
-                self.step_count += count;
-                self.plan(place);
-                if let Some(deadline) = deadline {
-                    let at = self.deadlines.partition_point(|other| *other < deadline);
-                    let planned = self.deadlines.insert(at, deadline);
-                    assert!(planned.is_ok(), "a saga has at most one deadline");
-                }
-                Reply::Started
-            }
+            Err(at) => at,
+        };
+        let step_count = saga.steps.len();
+        if self.step_count + step_count > STEPS {
+            return Reply::Full;
         }
+
+        let item = AgendaItem::of(&saga);
+        let deadline = deadline_of(&saga);
+        let inserted = self.sagas.insert(at, saga);
+        if inserted.is_err() {
+            return Reply::Full;
+        }
+        self.step_count += step_count;
+
+        self.schedule(item);
+        if let Some(deadline) = deadline {
+            let at = self.deadlines.partition_point(|earlier| *earlier < deadline);
+            let inserted = self.deadlines.insert(at, deadline);
+            assert!(inserted.is_ok(), "a saga has at most one deadline");
+        }
+        Reply::Started
     }
 
-    /// Changes a saga and its place in the agenda. Removes it if its time is over.
+    /// Changes a saga, and updates the agenda and the deadlines to match. Removes the saga if it has ended
+    /// and has been kept long enough. Returns `None` if the saga does not exist.
     fn update<R>(
         &mut self,
         now: EntryMeta,
@@ -179,49 +194,58 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
     ) -> Option<R> {
         let at = self.find(name).ok()?;
         let saga = self.sagas.get_mut(at)?;
-        let (before, deadline) = (Place::of(saga), deadline_of(saga));
+        let old_item = AgendaItem::of(saga);
+        let old_deadline = deadline_of(saga);
+
         let result = change(saga);
-        if let (Some(lapsed), None) = (deadline, saga.deadline())
-            && let Ok(place) = self.deadlines.binary_search(&lapsed)
+
+        if let Some(old_deadline) = old_deadline
+            && saga.deadline().is_none()
+            && let Ok(position) = self.deadlines.binary_search(&old_deadline)
         {
-            let _ = self.deadlines.remove(place);
+            let _ = self.deadlines.remove(position);
         }
-        let (after, count) = (Place::of(saga), saga.steps.len());
+
+        let new_item = AgendaItem::of(saga);
+        let step_count = saga.steps.len();
         let is_over = matches!(saga.state, State::Ended { until } if until <= now.time);
-        if before == after && !is_over {
+        if old_item == new_item && !is_over {
             return Some(result);
         }
-        if let Ok(place) = self.agenda.binary_search(&before) {
-            let _ = self.agenda.remove(place);
+
+        if let Ok(position) = self.agenda.binary_search(&old_item) {
+            let _ = self.agenda.remove(position);
         }
         if is_over {
             let _ = self.sagas.remove(at);
-            self.step_count -= count;
+            self.step_count -= step_count;
         } else {
-            self.plan(after);
+            self.schedule(new_item);
         }
         Some(result)
     }
 
-    fn plan(&mut self, place: Place<T>) {
-        if let Place::Ready { queue, .. } = &place {
-            // A full list only drops a hint.
+    /// Adds an item to the agenda. Queues a notification if the step waits for a worker.
+    fn schedule(&mut self, item: AgendaItem<T>) {
+        if let AgendaItem::Ready { queue, .. } = &item {
+            // Notifications are only hints, so one that does not fit is dropped.
             let _ = self.ready.push(queue.clone());
         }
-        let at = self.agenda.partition_point(|other| *other < place);
-        let planned = self.agenda.insert(at, place);
-        assert!(planned.is_ok(), "there are as many places as sagas");
+
+        let at = self.agenda.partition_point(|earlier| *earlier < item);
+        let inserted = self.agenda.insert(at, item);
+        assert!(inserted.is_ok(), "there are as many places as sagas");
     }
 
     /// The saga whose step has waited longest in a queue.
     fn first_ready(&self, queue: &T) -> Option<&T> {
-        let first = self.agenda.partition_point(|place| match place {
-            Place::Due { .. } => true,
-            Place::Ready { queue: other, .. } => other < queue,
+        let first = self.agenda.partition_point(|item| match item {
+            AgendaItem::Due { .. } => true,
+            AgendaItem::Ready { queue: listed, .. } => listed < queue,
         });
         match self.agenda.get(first)? {
-            Place::Ready { queue: found, saga, .. } if found == queue => Some(saga),
-            Place::Ready { .. } | Place::Due { .. } => None,
+            AgendaItem::Ready { queue: found, saga, .. } if found == queue => Some(saga),
+            AgendaItem::Ready { .. } | AgendaItem::Due { .. } => None,
         }
     }
 
@@ -258,13 +282,15 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> Application
 
     fn tick(&mut self, now: EntryMeta) {
         self.ready.clear();
+
         while let Some((at, saga)) = self.deadlines.first()
             && *at <= now.time
         {
             let saga = saga.clone();
             self.update(now, &saga, |saga| saga.on_deadline(now));
         }
-        while let Some(Place::Due { at, saga }) = self.agenda.first()
+
+        while let Some(AgendaItem::Due { at, saga }) = self.agenda.first()
             && *at <= now.time
         {
             let saga = saga.clone();
@@ -278,13 +304,17 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> Application
                 self.start(Saga::new(now, saga, steps, *pivot, *timeout, *keep))
             }
             Command::Claim { worker, ttl, work } => {
-                let saga = match work {
+                let name = match work {
                     Work::Queue(queue) => self.first_ready(queue).cloned(),
-                    Work::Saga(saga) => Some(saga.clone()),
+                    Work::Saga(name) => Some(name.clone()),
                 };
-                let task =
-                    saga.and_then(|saga| self.update(now, &saga, |saga| saga.claim(now, worker, *ttl)));
-                task.flatten().map_or(Reply::Idle, Reply::Claimed)
+                match name {
+                    Some(name) => {
+                        let task = self.update(now, &name, |saga| saga.claim(now, worker, *ttl));
+                        task.flatten().map_or(Reply::Idle, Reply::Claimed)
+                    }
+                    None => Reply::Idle,
+                }
             }
             Command::Renew { saga, token, ttl } => {
                 self.update(now, saga, |saga| saga.renew(now, *token, *ttl)).unwrap_or(Reply::Stale)
@@ -301,6 +331,7 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> Application
                 None => Reply::Stale,
             },
         };
+
         self.assert_invariants();
         reply
     }
@@ -312,8 +343,8 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> Application
 
     fn deadline(&self) -> Option<Timestamp> {
         let due = match self.agenda.first()? {
-            Place::Due { at, .. } => Some(*at),
-            Place::Ready { .. } => None,
+            AgendaItem::Due { at, .. } => Some(*at),
+            AgendaItem::Ready { .. } => None,
         };
         due.into_iter().chain(self.deadlines.first().map(|(at, _)| *at)).min()
     }
@@ -329,7 +360,8 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> Application
         }
     }
 
-    /// The snapshot has a version, and the sagas with their steps. Agenda and deadlines follow from them.
+    /// The snapshot has a version, and the sagas with their steps. The agenda and the deadlines are rebuilt
+    /// from the sagas.
     fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
         encode(&VERSION, sink)?;
         encode_rows(&self.sagas, sink)
@@ -341,16 +373,19 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> Application
         if version != VERSION {
             return Err(Malformed::Version(version));
         }
+
         decode_rows(input, &mut self.sagas)?;
         if !input.is_empty() {
             return Err(Malformed::Trailing);
         }
+
         self.ready.clear();
         self.step_count = self.sagas.iter().map(|saga| saga.steps.len()).sum();
-        self.agenda = S::Items::from_items(self.sagas.iter().map(Place::of));
+        self.agenda = S::Items::from_items(self.sagas.iter().map(AgendaItem::of));
         self.agenda.sort_unstable();
         self.deadlines = S::Items::from_items(self.sagas.iter().filter_map(deadline_of));
         self.deadlines.sort_unstable();
+
         self.check_invariants().map_err(|_| Malformed::Content)
     }
 }
