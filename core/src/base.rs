@@ -1,4 +1,4 @@
-//! What all engines are made of: IDs, time, random numbers, bounded collections and their encoding.
+//! Building blocks of all protocols: IDs, time, random numbers, bounded collections and the encoding.
 
 pub(crate) mod batch;
 pub mod codec;

@@ -3,8 +3,8 @@
 use crate::id::Epoch;
 use core::fmt;
 
-/// An item of a window, with its epoch and the total size of all items up to its end. The totals give the
-/// size of any range in constant time.
+/// An item of a window, with its epoch and the total size of all items up to and including it. These running
+/// totals give the size of any range in constant time.
 #[derive(Clone, Debug)]
 pub(crate) struct WindowSlot<T> {
     pub(crate) item: T,
@@ -67,7 +67,8 @@ impl<'a, T> Batch<'a, T> {
     where
         T: Clone,
     {
-        { *self }.pop_first()
+        let mut rest = *self;
+        rest.pop_first()
     }
 
     /// Removes the first item, and returns a copy of it.
@@ -150,7 +151,9 @@ impl<T> Copy for BatchSource<'_, T> {}
 impl<T: fmt::Debug> fmt::Debug for Batch<'_, T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut list = f.debug_list();
-        self.for_each(|item| _ = list.entry(item));
+        self.for_each(|item| {
+            list.entry(item);
+        });
         list.finish()
     }
 }

@@ -6,8 +6,8 @@
 //! version u8 | cluster u64 | from u64 | to u64 | body ... | crc32 u32      numbers little-endian
 //! ```
 //!
-//! The checksum is CRC-32/ISO-HDLC over all bytes before it. A frame with another version, cluster or
-//! recipient gives an error of its own, since it indicates a configuration mistake and not a damaged frame.
+//! The checksum is CRC-32/ISO-HDLC over all preceding bytes. A wrong version, cluster or recipient has a
+//! separate error, since it indicates a configuration mistake and not a damaged frame.
 //! The transport delimits frames: with a length prefix on TCP, COBS on a serial line, one packet each on a
 //! radio.
 
@@ -48,7 +48,7 @@ pub trait Sink {
     /// There is not enough space. Earlier bytes remain.
     fn put(&mut self, bytes: &[u8]) -> Result<(), BufferFull>;
 
-    /// The place where [`encode`] reports a skipped field, if this sink checks a state instead of storing it.
+    /// The slot in which [`encode`] reports a skipped field. Only a sink that checks a state has one.
     #[doc(hidden)]
     fn first_error(&mut self) -> Option<&mut Option<EncodingError>> {
         None
@@ -118,7 +118,7 @@ impl<const N: usize> Sink for heapless::Vec<u8, N> {
 impl Sink for alloc::vec::Vec<u8> {
     fn put(&mut self, bytes: &[u8]) -> Result<(), BufferFull> {
         match bytes {
-            // Most tags and numbers have one byte, for which a copy would be a call.
+            // Most tags and numbers are one byte long. Pushing that byte avoids a call of `memcpy`.
             [byte] => self.push(*byte),
             _ => self.extend_from_slice(bytes),
         }
@@ -140,7 +140,7 @@ impl Sink for ByteCounter {
     }
 }
 
-/// Lookup table of the checksums. Without `alloc` there is none, which saves flash and takes longer.
+/// Lookup table of the checksums. Builds without `alloc` use no table, which is slower but saves flash.
 #[cfg(not(feature = "alloc"))]
 type CrcTable = NoTable;
 #[cfg(feature = "alloc")]
@@ -155,16 +155,18 @@ fn crc32(bytes: &[u8]) -> u32 {
     CRC.checksum(bytes)
 }
 
-/// The digest of earlier bytes, continued with `bytes`. That of no bytes is 0. CRC-64/ECMA-182 neither
-/// reflects nor inverts its state, so a digest is all that is needed to continue.
+/// Extends the digest `earlier` with `bytes`. The digest of no bytes is 0.
+///
+/// CRC-64/ECMA-182 neither reflects nor inverts its state, so a finished digest can serve as the initial
+/// value.
 pub(crate) fn continue_digest(earlier: u64, bytes: &[u8]) -> u64 {
     let mut digest = DIGEST.digest_with_initial(earlier);
     digest.update(bytes);
     digest.finalize()
 }
 
-/// Adapts a sink for postcard. A trait object, since each type of sink would otherwise compile an encoder
-/// of its own.
+/// Adapts a sink for postcard. The sink is a trait object, because the encoder would otherwise be compiled
+/// once for each type of sink.
 struct SinkFlavor<'k>(&'k mut dyn Sink);
 
 impl postcard::ser_flavors::Flavor for SinkFlavor<'_> {
@@ -193,6 +195,7 @@ pub fn encode<T: Serialize + ?Sized>(item: &T, sink: &mut dyn Sink) -> Result<()
     if let Some(error @ None) = sink.first_error() {
         *error = probe::count_unnamed_fields(item).err();
     }
+
     postcard::serialize_with_flavor(item, SinkFlavor(sink)).map_err(|_| BufferFull)
 }
 
@@ -270,6 +273,7 @@ pub fn decode_batch<'a, T: DeserializeOwned>(input: &mut &'a [u8]) -> Result<Bat
     let len: u64 = decode(input)?;
     // Each item takes at least one byte. A greater count is invalid, and must not cause a long loop.
     let len = usize::try_from(len).ok().filter(|&len| len <= input.len()).ok_or(Malformed::Content)?;
+
     let bytes = *input;
     for _ in 0..len {
         decode::<T>(input)?;
@@ -327,7 +331,9 @@ pub fn encode_frame_with<B: Sink + AsRef<[u8]>>(
     for number in [header.cluster.get(), header.from.get(), header.to.get()] {
         buffer.put(&number.to_le_bytes())?;
     }
+
     body(buffer)?;
+
     let checksum = crc32(buffer.as_ref().get(start..).unwrap_or_default());
     buffer.put(&checksum.to_le_bytes())
 }
@@ -355,15 +361,19 @@ pub fn decode_frame_with(
     if crc32(checked) != u32::from_le_bytes(*checksum) {
         return Err(Malformed::Checksum);
     }
+
     let (header, body) = checked.split_at_checked(HEADER_BYTES).ok_or(Malformed::Content)?;
     let (&version, numbers) = header.split_first().ok_or(Malformed::Content)?;
     if version != VERSION {
         return Err(Malformed::Version(version));
     }
+
     let mut numbers = numbers.as_chunks::<8>().0.iter().map(|number| u64::from_le_bytes(*number));
-    let mut number = || numbers.next().ok_or(Malformed::Content);
-    let (frame_cluster, from, frame_to) =
-        (ClusterId::new(number()?), NodeId::new(number()?), NodeId::new(number()?));
+    let mut next_number = || numbers.next().ok_or(Malformed::Content);
+    let frame_cluster = ClusterId::new(next_number()?);
+    let from = NodeId::new(next_number()?);
+    let frame_to = NodeId::new(next_number()?);
+
     // Rule frame.cluster: A frame of another cluster is rejected.
     if frame_cluster != cluster {
         return Err(Malformed::Cluster(frame_cluster));
@@ -371,6 +381,7 @@ pub fn decode_frame_with(
     if frame_to != to {
         return Err(Malformed::Recipient(frame_to));
     }
+
     Ok((from, body))
 }
 
@@ -406,6 +417,7 @@ mod tests {
             bad[bit / 8] ^= 1 << (bit % 8);
             assert_eq!(decode_frame(&bad, HEADER.cluster, HEADER.to), Err(Malformed::Checksum), "bit {bit}");
         }
+
         for cut in 0..good.len() {
             assert!(decode_frame(&good[..cut], HEADER.cluster, HEADER.to).is_err(), "cut at {cut}");
         }
@@ -414,9 +426,11 @@ mod tests {
     #[test]
     fn foreign_cluster_and_wrong_recipient_are_distinguished() {
         let frame = frame();
-        let (other, us) = (ClusterId::new(8), NodeId::new(3));
-        assert_eq!(decode_frame(&frame, other, HEADER.to), Err(Malformed::Cluster(HEADER.cluster)));
-        assert_eq!(decode_frame(&frame, HEADER.cluster, us), Err(Malformed::Recipient(HEADER.to)));
+        let other_cluster = ClusterId::new(8);
+        let other_node = NodeId::new(3);
+
+        assert_eq!(decode_frame(&frame, other_cluster, HEADER.to), Err(Malformed::Cluster(HEADER.cluster)));
+        assert_eq!(decode_frame(&frame, HEADER.cluster, other_node), Err(Malformed::Recipient(HEADER.to)));
     }
 
     #[test]

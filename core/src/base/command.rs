@@ -1,4 +1,4 @@
-//! The commands of a log, and the checks that a command passes before it enters one.
+//! The commands of a log, and the checks that a command must pass before it is appended.
 
 use crate::codec::{self, EncodingError};
 use core::fmt::{self, Debug};
@@ -10,8 +10,8 @@ const SIZE_TOLERANCE_BYTES: usize = 8;
 /// A command of [`Raft`](crate::Raft) or Multi-Paxos, or a write set of [`two_phase`](crate::two_phase). It
 /// is cloned often, so it should be cheap to clone.
 ///
-/// Unsigned numbers, strings and byte strings are commands as they are. The commands of an
-/// [`Application`](crate::Application) need not implement this trait: they are always measured and checked.
+/// Unsigned numbers, strings and byte strings already implement this trait. The commands of an
+/// [`Application`](crate::Application) need not implement it: they are always measured and checked.
 ///
 /// A machine refuses a command that is too large, or that does not [decode again](codec::round_trip).
 ///
@@ -25,33 +25,38 @@ const SIZE_TOLERANCE_BYTES: usize = 8;
 /// assert_eq!(Rename(7, "seven".try_into().unwrap()).size_bytes(), 7);
 /// ```
 pub trait Command: Clone + Debug + Serialize + DeserializeOwned + 'static {
-    /// True if every value decodes to itself, and [`size_bytes`](Self::size_bytes) is right. Machines then
-    /// save the time to check both. If it is wrong, a node may store a log that it cannot read.
+    /// True if every value decodes to itself and [`size_bytes`](Self::size_bytes) is correct. Machines then
+    /// skip both checks. If the claim is wrong, a node may store a log that it cannot read back.
     const IS_VERIFIED: bool = false;
 
-    /// Size of the encoding, which the limits of logs and messages count. It is measured, unless the type has
-    /// a quicker way. That may return more; a command for which it returns too little is refused.
+    /// Size of the encoding, which counts toward the limits of logs and messages. The default measures it.
+    ///
+    /// Override this method if the type has a quicker way. The result may be too large, but a command whose
+    /// size is understated is refused.
     fn size_bytes(&self) -> usize {
         codec::encoded_bytes(self)
     }
 }
 
-/// The size to compare with the limit for a single command, whatever its type claims.
+/// The size to compare with the limit for a single command. An unverified type may understate its size, so
+/// its commands are also measured.
 pub(crate) fn checked_size_bytes<C: Command>(command: &C) -> usize {
     let claimed = command.size_bytes();
     if C::IS_VERIFIED { claimed } else { claimed.max(codec::encoded_bytes(command)) }
 }
 
-/// The command as other nodes decode it, or `None` if that is known to be the command itself.
+/// Returns the command as other nodes will decode it, or `None` if the type is verified and needs no copy.
 pub(crate) fn checked_copy<C: Command>(command: &C) -> Result<Option<C>, EncodingError> {
     if C::IS_VERIFIED {
         return Ok(None);
     }
-    // Rule command.size: No command enters a log with less than its size, or batches would outgrow their
-    // frames.
+
+    // Rule command.size: A command that understates its size is refused. Otherwise a batch of such commands
+    // could exceed the size of a frame.
     if codec::encoded_bytes(command) > command.size_bytes().saturating_add(SIZE_TOLERANCE_BYTES) {
         return Err(EncodingError::SizeUnderstated);
     }
+
     codec::round_trip(command).map(Some)
 }
 

@@ -25,7 +25,7 @@ macro_rules! name {
         impl $name {
             /// Wraps a number from a configuration, a frame or a record.
             pub const fn new(number: u64) -> Self {
-                // In a narrow word, the greatest value stands for all that do not fit. Raft refuses it.
+                // With a narrow word, a number that does not fit saturates. Raft refuses the maximum value.
                 Self(if number < <$word>::MAX as u64 { number as $word } else { <$word>::MAX })
             }
 
@@ -34,7 +34,7 @@ macro_rules! name {
                 self.0 as u64
             }
 
-            /// The following number. Saturates, which no real sequence reaches.
+            /// The next number. Saturates at the maximum, which no real sequence reaches.
             #[must_use]
             #[cfg_attr(target_pointer_width = "32", inline(never))]
             pub const fn next(self) -> Self {
@@ -92,8 +92,8 @@ pub struct Epoch(pub(crate) u64);
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TxId {
-    /// The coordinator of the transaction. If that is replicated, a random number of the process that has
-    /// begun it.
+    /// The coordinator of the transaction. If the coordinator is replicated, this is a random number that
+    /// identifies the process which began the transaction.
     pub coordinator: NodeId,
     /// The coordinator's own sequence number.
     pub number: u64,
@@ -126,7 +126,7 @@ impl Index {
         }
     }
 
-    /// Number of entries after `earlier` up to this one; 0 if this index is not greater.
+    /// Number of entries after `earlier`, up to and including this index; 0 if this index is not greater.
     pub(crate) const fn since(self, earlier: Self) -> u64 {
         Self(self.0.saturating_sub(earlier.0)).get()
     }

@@ -1,7 +1,7 @@
 //! Quorums: every majority decision goes through [`Quorum`].
 
-/// A set of nodes, each represented by its index in the machine's list of peers. A single machine word, since
-/// sets are read often.
+/// A set of nodes, each represented by its index in the machine's list of peers. The set is a single machine
+/// word, because it is read often.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub struct NodeSet(usize);
 
@@ -18,7 +18,7 @@ impl NodeSet {
     /// The empty set.
     pub const EMPTY: Self = Self(0);
 
-    /// The nodes with the indexes from 0 to before `count`.
+    /// The nodes with the indexes `0..count`.
     pub const fn first(count: usize) -> Self {
         Self(if count >= Self::MAX_NODES { usize::MAX } else { (1 << count) - 1 })
     }
@@ -68,22 +68,27 @@ impl NodeSet {
         Self(self.0 | other.0)
     }
 
-    /// The first node at or after `start`, wrapping around at the end. Round-robin order gives each peer its
-    /// turn.
+    /// The first node at or after `start`, wrapping around at the end. Callers use it to serve peers in
+    /// round-robin order.
     pub(crate) const fn next_wrapping(self, start: usize) -> Option<usize> {
         if self.0 == 0 {
             return None;
         }
+
         let shift = start % Self::MAX_NODES;
         let ahead = self.0 >> shift << shift;
-        Some(if ahead == 0 { self.0 } else { ahead }.trailing_zeros() as usize)
+        let candidates = if ahead == 0 { self.0 } else { ahead };
+        Some(candidates.trailing_zeros() as usize)
     }
 
     /// Iterates over the nodes in ascending order.
     pub fn iter(self) -> impl Iterator<Item = usize> {
         let mut rest = self.0;
         core::iter::from_fn(move || {
-            let peer_index = (rest != 0).then(|| rest.trailing_zeros() as usize)?;
+            if rest == 0 {
+                return None;
+            }
+            let peer_index = rest.trailing_zeros() as usize;
             rest &= rest - 1;
             Some(peer_index)
         })
@@ -117,12 +122,13 @@ impl Quorum {
         Self { voters, majority, old_voters, old_majority }
     }
 
-    /// The same system, in which `survivor` decides alone wherever the only other voter is `lost`. Each
-    /// majority of two voters has both, so the new quorums intersect the old ones.
+    /// Returns these quorums, except that `survivor` decides alone in each set of two voters whose other
+    /// voter is `lost`. A majority of two voters contains both, so the new quorums intersect the old ones.
     #[cfg(feature = "alloc")]
     pub(crate) fn without_partner(self, survivor: usize, lost: NodeSet) -> Self {
         let reduce = |voters: NodeSet| {
-            // Rule raft.quorum.pair: Only one of exactly two voters has all committed entries.
+            // In a larger set, a majority without the survivor may have committed entries that it lacks.
+            // Rule raft.quorum.pair: A voter is certain to have all committed entries only in a set of two.
             let is_pair = voters.len() == 2 && voters.contains(survivor);
             if is_pair { voters.difference(lost) } else { voters }
         };
@@ -159,11 +165,11 @@ impl Quorum {
 
     /// Returns true if a quorum has reached `value`.
     pub fn is_agreed<T: Ord>(&self, value: T, reached: impl Fn(usize) -> Option<T>) -> bool {
-        let mut by = NodeSet::EMPTY;
+        let mut agreeing = NodeSet::EMPTY;
         for voter in self.all_voters().iter().filter(|&voter| reached(voter).is_some_and(|at| at >= value)) {
-            by.insert(voter);
+            agreeing.insert(voter);
         }
-        self.is_met(by)
+        self.is_met(agreeing)
     }
 }
 
@@ -188,7 +194,8 @@ mod tests {
         }
 
         fn next_wrapping_visits_every_node(set: usize, from: u8) -> bool {
-            let (set, from) = (NodeSet(set), usize::from(from) % NodeSet::MAX_NODES);
+            let set = NodeSet(set);
+            let from = usize::from(from) % NodeSet::MAX_NODES;
             let naive = (from..from + NodeSet::MAX_NODES)
                 .map(|node| node % NodeSet::MAX_NODES)
                 .find(|&node| set.contains(node));
@@ -239,9 +246,11 @@ mod tests {
             })
         };
         let joint = Quorum::joint(set(&[2, 3, 4]), set(&[0, 1, 2]));
+
         assert!(!joint.is_met(set(&[2, 3, 4])), "no majority of the old voters");
         assert!(!joint.is_met(set(&[0, 1, 2])), "no majority of the new voters");
         assert!(joint.is_met(set(&[1, 2, 3])));
+
         let reached = [9, 5, 7, 3, 1];
         assert_eq!(joint.highest_agreed(|node| reached.get(node).copied()), Some(3));
     }

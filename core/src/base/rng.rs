@@ -3,7 +3,8 @@
 /// A small pseudorandom generator (splitmix64: Steele, Lea, Flood, OOPSLA 2014). Not for cryptography.
 ///
 /// ```
-/// let (mut a, mut b) = (quorate::Rng::new(7), quorate::Rng::new(7));
+/// let mut a = quorate::Rng::new(7);
+/// let mut b = quorate::Rng::new(7);
 /// assert_eq!(a.next(), b.next());
 /// assert!(a.below(10) < 10);
 /// ```
@@ -16,7 +17,7 @@ impl Rng {
         Self(seed)
     }
 
-    /// The seed of a generator that returns the same numbers from here on.
+    /// The current state. A new generator with this seed continues the same sequence.
     #[must_use]
     pub const fn seed(&self) -> u64 {
         self.0

@@ -55,11 +55,14 @@ pub(crate) const fn duration_to_micros(duration: Duration) -> u64 {
 
 /// Converts from microseconds.
 pub(crate) const fn duration_from_micros(micros: u64) -> Duration {
-    // A multiplication instead of a division by 1,000,000, which small chips have to emulate. It is exact for
-    // all numbers. The comparison lets the compiler omit the overflow check of `Duration::new`.
+    // Multiplies by the reciprocal instead of dividing by 1,000,000, because small chips have to emulate
+    // division. The result is exact for every `u64`.
     let seconds = ((micros as u128 * 0x431B_DE82_D7B6_34DB) >> 82) as u64;
     let rest = (micros - seconds * 1_000_000) as u32;
-    Duration::new(seconds, if rest < 1_000_000 { rest * 1_000 } else { 0 })
+
+    // The comparison is always true. It lets the compiler omit the overflow check of `Duration::new`.
+    let nanos = if rest < 1_000_000 { rest * 1_000 } else { 0 };
+    Duration::new(seconds, nanos)
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! The checked encoder: a value decodes as it was encoded, or there is an error.
 //!
-//! Postcard stores no names of fields and no types. Some attributes of serde depend on them, so that a value
-//! encodes without an error and never decodes, or decodes to another value. In a log, such a value would keep
-//! its node from starting.
+//! Postcard stores neither field names nor types, but some serde attributes depend on them. With such an
+//! attribute, a value can encode without an error and then fail to decode, or decode to another value. Once
+//! in a log, that value would prevent the node from starting.
 
 use super::{BufferFull, ByteCounter, Sink, digest, encode, probe};
 #[cfg(feature = "alloc")]
@@ -20,7 +20,7 @@ pub enum EncodingError {
     Unencodable,
     /// Decoding needs a self-describing format, as `#[serde(untagged)]` does.
     NeedsSelfDescription,
-    /// Decoding failed, or left bytes over.
+    /// Decoding failed, or did not consume all bytes.
     Undecodable,
     /// The decoded value has another encoding than the original.
     Altered,
@@ -96,22 +96,23 @@ impl fmt::Display for InvalidValue {
 
 impl core::error::Error for InvalidValue {}
 
-/// Size of the encoding of an item, or 0 if it has none. Stores no bytes.
+/// Size of the encoding of an item, or 0 if the item cannot be encoded. Stores no bytes.
 pub fn encoded_bytes<T: Serialize + ?Sized>(item: &T) -> usize {
-    // An encoder of its own is faster, and takes flash.
+    // A specialised encoder is faster but costs flash, so only builds with `alloc` use one.
     if cfg!(feature = "alloc") {
         return postcard::serialize_with_flavor(item, postcard::ser_flavors::Size::default()).unwrap_or(0);
     }
+
     let mut counter = ByteCounter::default();
     encode(item, &mut counter).map_or(0, |()| counter.0)
 }
 
 /// Encodes an item and decodes it again. Returns the copy, which is what other nodes see: a field with
-/// `#[serde(skip)]` has its default in it. Without the feature `alloc`, the copy must encode to the same
-/// bytes, so a map must keep its order, as those of `heapless` do.
+/// `#[serde(skip)]` has its default value in the copy. Without the feature `alloc`, the copy must encode to
+/// the same bytes, so a map must keep its order, as the maps of `heapless` do.
 ///
 /// # Errors
-/// The item does not survive that. The error names the likely cause.
+/// The item does not survive the round trip. The error names the likely cause.
 ///
 /// ```
 /// use quorate::codec::{EncodingError, round_trip};
@@ -134,7 +135,7 @@ pub fn round_trip<T: Serialize + DeserializeOwned>(item: &T) -> Result<T, Encodi
 /// Encodes an item, and checks as [`round_trip`] does that the bytes decode to it.
 ///
 /// # Errors
-/// They do not. The error names the type and the likely cause.
+/// The bytes do not decode to the item. The error names the type and the likely cause.
 ///
 /// ```
 /// use quorate::codec::encode_checked;
@@ -177,7 +178,7 @@ pub fn decode_checked<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, EncodingEr
     item.ok_or(EncodingError::Undecodable)
 }
 
-/// As [`decode_checked`], but leaves the item in `slot`: each move of it takes flash.
+/// As [`decode_checked`], but leaves the item in `slot`, because each move of the item costs flash.
 fn decode_into<'s, T: DeserializeOwned>(
     bytes: &[u8],
     slot: &'s mut Option<T>,
@@ -209,12 +210,13 @@ fn round_trip_in<T: Serialize + DeserializeOwned>(
     let unnamed_fields = encode_all_fields(buffer, item)?;
     let copy = decode_into(buffer, copy)?;
 
-    // Rule encoding.unnamed: A value that lacks a field without a name is refused too.
+    // Rule encoding.unnamed: A value that skips a field of a tuple struct or tuple variant is refused.
     if probe::count_unnamed_fields(copy) != Ok(unnamed_fields) {
         return Err(EncodingError::Altered);
     }
 
-    // Equal hash maps differ in the order of their bytes, which the digest ignores. They need a heap.
+    // Equal hash maps may encode their entries in different orders, which the digest ignores. Builds without
+    // `alloc` have no hash maps, and omit this comparison.
     let is_same = encodes_as(copy, buffer) || cfg!(feature = "alloc") && digest(copy) == digest(item);
     // Rule encoding.altered: A value that decodes to another one is refused.
     if !is_same {
@@ -225,10 +227,11 @@ fn round_trip_in<T: Serialize + DeserializeOwned>(
 
 /// Fills `buffer` with the encoding of an item, and returns the number of its unnamed fields.
 fn encode_all_fields<T: Serialize + ?Sized>(buffer: &mut [u8], item: &T) -> Result<usize, EncodingError> {
-    // Rule encoding.skipped: A value that lacks a field is refused, even if the later fields fill its place.
+    // Rule encoding.skipped: A value that skips a field is refused, even if it would decode because the bytes
+    // of later fields take the place of the skipped one.
     let unnamed_fields = probe::count_unnamed_fields(item)?;
 
-    // As in `encoded_bytes`.
+    // The specialised encoder costs flash, as in `encoded_bytes`.
     let is_filled = if cfg!(feature = "alloc") {
         let len = buffer.len();
         postcard::to_slice(item, buffer).is_ok_and(|filled| filled.len() == len)
@@ -238,9 +241,9 @@ fn encode_all_fields<T: Serialize + ?Sized>(buffer: &mut [u8], item: &T) -> Resu
     if is_filled { Ok(unnamed_fields) } else { Err(EncodingError::Unencodable) }
 }
 
-/// Returns true if `bytes` are the encoding of an item. Otherwise they may be overwritten.
+/// Returns true if `bytes` are the encoding of `item`. If they are not, they may have been overwritten.
 fn encodes_as<T: Serialize>(item: &T, bytes: &mut [u8]) -> bool {
-    // As in `encoded_bytes`.
+    // The specialised encoder costs flash, as in `encoded_bytes`.
     if cfg!(feature = "alloc") {
         postcard::serialize_with_flavor(item, Expected(bytes)).unwrap_or(false)
     } else {
@@ -259,7 +262,7 @@ fn overwrite<T: Serialize + ?Sized>(buffer: &mut [u8], item: &T) -> Option<u8> {
 /// Checks that `read` accepts the bytes that `write` produces.
 ///
 /// # Errors
-/// It does not, or a value lacks a field. The error names the likely cause.
+/// `read` rejects the bytes, or a value skips a field. The error names the likely cause.
 pub fn check_readable(
     write: &dyn Fn(&mut dyn Sink) -> Result<(), BufferFull>,
     read: &dyn Fn(&[u8]) -> bool,
@@ -270,6 +273,7 @@ pub fn check_readable(
     if let Some(error) = counter.error {
         return Err(error);
     }
+
     with_buffer(counter.bytes.0, &mut |buffer| {
         write(&mut Unfilled::new(buffer)).map_err(|BufferFull| EncodingError::Unencodable)?;
         if read(buffer) { Ok(()) } else { Err(EncodingError::Undecodable) }
@@ -316,7 +320,7 @@ impl Sink for ProbingCounter {
     }
 }
 
-/// The rest of a buffer.
+/// A sink that overwrites a buffer from the front, and notices whether any byte changes.
 struct Unfilled<'b> {
     rest: &'b mut [u8],
     changed_bits: u8,
@@ -341,12 +345,14 @@ impl Sink for Unfilled<'_> {
 
 type UseBuffer<'u> = &'u mut dyn FnMut(&mut [u8]) -> Result<(), EncodingError>;
 
-/// Lends a buffer of `len` bytes. Without an allocator it is on the stack, and takes at most twice as many.
+/// Calls `borrow` with a buffer of `len` bytes. A small buffer is on the stack, as is every buffer without
+/// `alloc`. Its stack space is rounded up to a power of two, of at least 128 bytes.
 fn with_buffer(len: usize, borrow: UseBuffer<'_>) -> Result<(), EncodingError> {
     #[inline(never)]
     fn on_stack<const N: usize>(len: usize, borrow: UseBuffer<'_>) -> Result<(), EncodingError> {
         borrow([0; N].get_mut(..len).ok_or(EncodingError::TooLongToCheck)?)
     }
+
     let lend = match len {
         0..=128 => on_stack::<128>,
         129..=256 => on_stack::<256>,

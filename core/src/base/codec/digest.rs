@@ -5,12 +5,12 @@ use core::fmt::{self, Display, Write};
 use serde::Serialize;
 use serde::ser::{self, Serializer};
 
-/// A hash of all that serde encodes, for comparing replicas. It is the same on all platforms, and does not
-/// resist an attacker.
+/// Hashes everything that serde encodes of a value, for comparing replicas. The hash is the same on all
+/// platforms. It is not cryptographic.
 ///
-/// The order of the items in a map or a sequence does not count, because serde cannot tell a hash set from a
-/// vector. The order of the bytes in a string or a `Vec<u8>` does count. All NaNs are equal. The hash covers
-/// what precedes an error of `Serialize`.
+/// The order of the items in a map or a sequence is ignored, because serde cannot tell a hash set from a
+/// vector. The order of the bytes in a string or a `Vec<u8>` matters. All NaNs are equal. If `Serialize`
+/// fails, the hash covers only the data before the error.
 ///
 /// ```
 /// use quorate::codec::digest;
@@ -44,7 +44,8 @@ pub fn fingerprint<T: Serialize + ?Sized>(value: &T) -> u64 {
     Hasher::<true>(0).finish(value)
 }
 
-/// `NAMES` is a constant, so firmware that makes only digests contains no names.
+/// Hashes a value, with the names of its fields and variants if `NAMES` is true. The parameter is a constant,
+/// so that firmware which computes only digests contains no names.
 struct Hasher<const NAMES: bool>(u64);
 
 /// The items of a sequence or a map, whose hashes are summed.
@@ -54,10 +55,10 @@ struct Unordered<'h, const NAMES: bool> {
     key: u64,
 }
 
-type Done = Result<(), fmt::Error>;
+type HashResult = Result<(), fmt::Error>;
 
 impl<const NAMES: bool> Hasher<NAMES> {
-    const fn add(&mut self, number: u64) -> Done {
+    const fn add(&mut self, number: u64) -> HashResult {
         self.0 = mix(self.0.wrapping_add(0x9E37_79B9_7F4A_7C15) ^ number);
         Ok(())
     }
@@ -81,14 +82,14 @@ impl<const NAMES: bool> Hasher<NAMES> {
 }
 
 impl<const NAMES: bool> Write for Hasher<NAMES> {
-    fn write_str(&mut self, text: &str) -> Done {
+    fn write_str(&mut self, text: &str) -> HashResult {
         text.bytes().try_for_each(|byte| self.add(byte.into()))
     }
 }
 
 macro_rules! numbers {
     ($($method:ident: $type:ty),*) => {$(
-        fn $method(self, number: $type) -> Done {
+        fn $method(self, number: $type) -> HashResult {
             self.add(number as u64)
         }
     )*};
@@ -109,67 +110,82 @@ impl<'h, const NAMES: bool> Serializer for &'h mut Hasher<NAMES> {
     numbers!(serialize_i8: i8, serialize_i16: i16, serialize_i32: i32, serialize_i64: i64);
     numbers!(serialize_u8: u8, serialize_u16: u16, serialize_u32: u32, serialize_u64: u64);
 
-    fn serialize_i128(self, number: i128) -> Done {
+    fn serialize_i128(self, number: i128) -> HashResult {
         self.serialize_bytes(&number.to_le_bytes())
     }
-    fn serialize_u128(self, number: u128) -> Done {
+
+    fn serialize_u128(self, number: u128) -> HashResult {
         self.serialize_bytes(&number.to_le_bytes())
     }
-    fn serialize_f32(self, number: f32) -> Done {
+
+    fn serialize_f32(self, number: f32) -> HashResult {
         self.serialize_f64(number.into())
     }
-    fn serialize_f64(self, number: f64) -> Done {
-        // The addition makes both zeros the same.
+
+    fn serialize_f64(self, number: f64) -> HashResult {
+        // Adding 0.0 turns -0.0 into 0.0, so both zeros have the same hash.
         self.add(if number.is_nan() { u64::MAX } else { (number + 0.0).to_bits() })
     }
-    fn serialize_str(self, text: &str) -> Done {
+
+    fn serialize_str(self, text: &str) -> HashResult {
         self.serialize_bytes(text.as_bytes())
     }
-    fn collect_str<T: Display + ?Sized>(self, value: &T) -> Done {
+
+    fn collect_str<T: Display + ?Sized>(self, value: &T) -> HashResult {
         write!(self, "{value}")
     }
-    fn serialize_bytes(self, bytes: &[u8]) -> Done {
+
+    fn serialize_bytes(self, bytes: &[u8]) -> HashResult {
         let (words, rest) = bytes.as_chunks();
         words.iter().try_for_each(|word| self.add(u64::from_le_bytes(*word)))?;
         self.add(rest.iter().fold(0, |word, byte| word << 8 | u64::from(*byte)))?;
         self.add(bytes.len() as u64)
     }
-    fn serialize_none(self) -> Done {
+
+    fn serialize_none(self) -> HashResult {
         self.add(0)
     }
-    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Done {
+
+    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> HashResult {
         self.add(1)?;
         value.serialize(self)
     }
-    fn serialize_unit(self) -> Done {
+
+    fn serialize_unit(self) -> HashResult {
         self.add(0)
     }
-    fn serialize_unit_struct(self, _: &str) -> Done {
+
+    fn serialize_unit_struct(self, _: &str) -> HashResult {
         self.add(0)
     }
-    fn serialize_unit_variant(self, _: &str, index: u32, name: &str) -> Done {
+
+    fn serialize_unit_variant(self, _: &str, index: u32, name: &str) -> HashResult {
         self.variant(index, name).map(drop)
     }
-    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &str, value: &T) -> Done {
+
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &str, value: &T) -> HashResult {
         value.serialize(self)
     }
+
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
         self,
         _: &str,
-        at: u32,
+        index: u32,
         name: &str,
         value: &T,
-    ) -> Done {
-        value.serialize(self.variant(at, name)?)
+    ) -> HashResult {
+        value.serialize(self.variant(index, name)?)
     }
+
     fn serialize_seq(self, _: Option<usize>) -> Result<Unordered<'h, NAMES>, fmt::Error> {
         Ok(Unordered { outer: self, sum: 0, key: 0 })
     }
+
     #[cfg(feature = "alloc")]
-    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> Done {
+    fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> HashResult {
         use core::any::type_name;
 
-        // Serde passes a vector of bytes like any other sequence, so only the name of its type shows it.
+        // Serde passes a vector of bytes like any other sequence, so only the type name identifies it.
         if type_name::<I>() == type_name::<&alloc::vec::Vec<u8>>() {
             items.into_iter().try_for_each(|byte| byte.serialize(&mut *self))?;
             return self.add(u64::MAX);
@@ -181,24 +197,31 @@ impl<'h, const NAMES: bool> Serializer for &'h mut Hasher<NAMES> {
         }
         ser::SerializeSeq::end(unordered)
     }
+
     fn serialize_map(self, len: Option<usize>) -> Result<Unordered<'h, NAMES>, fmt::Error> {
         self.serialize_seq(len)
     }
+
     fn serialize_tuple(self, _: usize) -> Result<Self, fmt::Error> {
         Ok(self)
     }
+
     fn serialize_tuple_struct(self, _: &str, _: usize) -> Result<Self, fmt::Error> {
         Ok(self)
     }
+
     fn serialize_tuple_variant(self, _: &str, index: u32, name: &str, _: usize) -> Result<Self, fmt::Error> {
         self.variant(index, name)
     }
+
     fn serialize_struct(self, _: &str, _: usize) -> Result<Self, fmt::Error> {
         Ok(self)
     }
+
     fn serialize_struct_variant(self, _: &str, index: u32, name: &str, _: usize) -> Result<Self, fmt::Error> {
         self.variant(index, name)
     }
+
     fn is_human_readable(&self) -> bool {
         false
     }
@@ -210,11 +233,12 @@ macro_rules! fields {
             type Ok = ();
             type Error = fmt::Error;
 
-            fn $method<T: Serialize + ?Sized>(&mut self, $($name: &'static str,)? value: &T) -> Done {
+            fn $method<T: Serialize + ?Sized>(&mut self, $($name: &'static str,)? value: &T) -> HashResult {
                 $(self.name($name)?;)?
                 value.serialize(&mut **self)
             }
-            fn end(self) -> Done {
+
+            fn end(self) -> HashResult {
                 Ok(())
             }
         }
@@ -233,14 +257,15 @@ impl<const NAMES: bool> ser::SerializeSeq for Unordered<'_, NAMES> {
     type Ok = ();
     type Error = fmt::Error;
 
-    fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> Done {
+    fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> HashResult {
         let mut item = Hasher::<NAMES>(self.key);
         value.serialize(&mut item)?;
         // Rule digest.unordered: Equal maps and sets have equal digests, whatever their order.
         self.sum = self.sum.wrapping_add(item.0);
         Ok(())
     }
-    fn end(self) -> Done {
+
+    fn end(self) -> HashResult {
         self.outer.add(self.sum)
     }
 }
@@ -249,14 +274,16 @@ impl<const NAMES: bool> ser::SerializeMap for Unordered<'_, NAMES> {
     type Ok = ();
     type Error = fmt::Error;
 
-    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> Done {
+    fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> HashResult {
         self.key = Hasher::<NAMES>(0).finish(key);
         Ok(())
     }
-    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> Done {
+
+    fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> HashResult {
         ser::SerializeSeq::serialize_element(self, value)
     }
-    fn end(self) -> Done {
+
+    fn end(self) -> HashResult {
         ser::SerializeSeq::end(self)
     }
 }

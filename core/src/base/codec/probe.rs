@@ -1,8 +1,8 @@
 //! A serializer that writes nothing, and finds a field that `#[serde(skip_serializing_if)]` leaves out.
 //!
 //! Decoding does not always reveal such a field: the bytes of the later fields may take its place. Serde
-//! reports a skipped field that has a name. One without a name shows as a tuple with fewer fields than its
-//! decoded copy has.
+//! reports a skipped field only if it has a name. A skipped unnamed field is found by counting: the tuple has
+//! fewer fields than its decoded copy.
 
 use super::EncodingError;
 use core::fmt::Display;
@@ -10,13 +10,13 @@ use serde::ser::{self, Serialize};
 
 type Probed = Result<usize, EncodingError>;
 
-/// Counts the fields of all tuple structs and tuple variants in `item`, or fails with the first named field
-/// that it leaves out.
+/// Counts the fields of all tuple structs and tuple variants in `item`. Fails at the first named field that
+/// is skipped.
 pub(super) fn count_unnamed_fields<T: Serialize + ?Sized>(item: &T) -> Probed {
     item.serialize(Probe(0))
 }
 
-/// The unnamed fields so far.
+/// Number of unnamed fields counted so far.
 struct Probe(usize);
 
 impl ser::Error for EncodingError {
@@ -105,7 +105,7 @@ impl ser::Serializer for Probe {
         Ok(0)
     }
 
-    /// As for postcard, so that a type takes the same form.
+    /// Returns the same as postcard, so that a type chooses the same representation.
     #[inline]
     fn is_human_readable(&self) -> bool {
         false
