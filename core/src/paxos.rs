@@ -20,7 +20,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 /// A change of a value: a function without side effects, as in CASPaxos (D. Rystsov, 2018).
 ///
-/// It may run several times, on different values, before it takes effect once.
+/// A change may be evaluated several times, on different values, but takes effect at most once.
 ///
 /// ```
 /// use quorate::paxos::Change;
@@ -37,10 +37,10 @@ use serde::{Serialize, de::DeserializeOwned};
 /// assert_eq!(Withdraw(30).apply(&100), Some(70));
 /// ```
 pub trait Change: Debug + 'static {
-    /// The value that it changes. Before the first change, it is the default.
+    /// The type of the value. Before the first change, the value is the default.
     type Value: Clone + Default + Debug + Serialize + DeserializeOwned + 'static;
 
-    /// Returns the new value, or `None` if the present one does not allow the change.
+    /// Returns the new value, or `None` if the current value does not allow the change.
     fn apply(&self, value: &Self::Value) -> Option<Self::Value>;
 }
 
@@ -56,7 +56,7 @@ pub enum Update<V> {
         /// The new value.
         new: V,
     },
-    /// Computes the new value from the present one, or `None` if that does not allow the change.
+    /// Computes the new value from the current one. The function returns `None` to reject the change.
     With(fn(&V) -> Option<V>),
 }
 

@@ -1,9 +1,9 @@
 //! Atomic commit as a plain value: a transaction commits when all participants have voted yes in a register.
 //!
-//! Two-phase commit blocks when its coordinator fails, because only that knows the decision. Here the
-//! decision is in a register, which any majority of its nodes can complete and read. This is Paxos Commit (J.
-//! Gray, L. Lamport, *Consensus on Transaction Commit*, ACM TODS 31(1), 2006) with one instance of Paxos for
-//! all votes.
+//! Two-phase commit blocks when its coordinator fails, because only the coordinator knows the decision. Here
+//! the decision is in a register, which any majority of the nodes can complete and read. This is Paxos Commit
+//! (J. Gray, L. Lamport, *Consensus on Transaction Commit*, ACM TODS 31(1), 2006) with one instance of Paxos
+//! for all votes.
 //!
 //! ```text
 //!                    Yes, not from all
@@ -14,20 +14,21 @@
 //!                    '------------------- No -----------------> aborted
 //! ```
 //!
-//! A register belongs to a coordinator, which numbers its transactions from 1. It sends their operations to
-//! the participants. Each of them:
+//! A register belongs to one coordinator, which numbers its transactions from 1. The coordinator sends the
+//! operations of a transaction to the participants. Each participant:
 //!
-//! 1. makes its part durable, and keeps its locks, so that it can commit whatever happens;
+//! 1. makes its operations durable and keeps its locks, so that it can commit whatever happens;
 //! 2. votes. The coordinator may also collect the votes, and write them at once;
-//! 3. reads the register until it has a [decision](Transactions::decision). After a timeout it votes no
-//!    instead: that ends the transaction, unless it is decided, and returns the decision in both cases.
+//! 3. reads the register until it holds a [decision](Transactions::decision). After a timeout the participant
+//!    votes no instead. That vote aborts the transaction if it is still undecided, and returns the decision
+//!    in either case.
 //!
-//! The coordinator never uses a number for other operations, also after a restart: either it stores the
-//! number before it sends them, or it first votes no in the undecided transaction.
+//! The coordinator must never reuse a number for other operations, not even after a restart. Either it stores
+//! the number before it sends the operations, or it first votes no in the undecided transaction.
 //!
-//! A participant votes in the transactions of a register in turn: in each at most once, and not before it
-//! knows the decision on the last. All transactions of a register have the same participants: a node that has
-//! nothing to do in one votes yes, or the coordinator uses another register for each set of participants.
+//! A participant votes at most once in each transaction, and only after it knows the decision on the previous
+//! one. All transactions of a register have the same participants. Either a node that has nothing to do in a
+//! transaction votes yes, or the coordinator uses a separate register for each set of participants.
 //!
 //! ```
 //! use quorate::paxos::{Change, commit::{Transactions, Vote}};
@@ -58,11 +59,11 @@ impl Transactions {
     /// The decision on a transaction, true for commit. `None` if it is undecided, or if a later one has
     /// committed.
     ///
-    /// The latter does not happen to a participant that waits for the decision, because no later one commits
-    /// without its vote.
+    /// A participant that waits for the decision never sees the second case, because no later transaction
+    /// commits without its vote.
     pub const fn decision(&self, transaction: u64) -> Option<bool> {
-        // Rule paxos.commit.known: The decisions before the last commit are forgotten, and not taken for
-        // aborts.
+        // Rule paxos.commit.known: Decisions before the last commit are forgotten, and must not be mistaken
+        // for aborts.
         if self.committed <= transaction && transaction <= self.decided {
             Some(transaction == self.committed)
         } else {
@@ -71,14 +72,14 @@ impl Transactions {
     }
 }
 
-/// A vote in the undecided transaction. It has no effect on others.
+/// A vote in the undecided transaction. A vote in any other transaction has no effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Vote {
     /// Some participants can commit, whatever happens.
     Yes {
         /// Number of the transaction.
         transaction: u64,
-        /// These participants, one bit each.
+        /// The participants that vote yes, one bit each.
         participants: u32,
         /// All participants, the same in each transaction of the register.
         all: u32,
@@ -99,8 +100,10 @@ impl Change for Vote {
         if transaction != value.decided.saturating_add(1) {
             return None;
         }
+
         let aborted = Transactions { decided: transaction, yes: 0, ..*value };
         let Self::Yes { participants, all, .. } = *self else { return Some(aborted) };
+
         let yes = value.yes | participants;
         // Rule paxos.commit.all: A transaction commits only if all participants have voted yes.
         let is_complete = yes & all == all;
@@ -132,17 +135,21 @@ mod tests {
         let mut commits = 0;
         for seed in 0..500 {
             let mut rng = Rng::new(seed);
-            let (mut value, mut voted) = (Transactions::default(), BTreeSet::new());
+            let mut value = Transactions::default();
+            let mut voted = BTreeSet::new();
             for _ in 0..100 {
-                let (transaction, participant) = (value.decided + rng.below(3), rng.below(3));
+                let transaction = value.decided + rng.below(3);
+                let participant = rng.below(3);
                 let vote = if rng.below(8) == 0 {
                     Vote::No { transaction }
                 } else {
                     voted.insert((transaction, participant));
                     Vote::Yes { transaction, participants: 1 << participant, all: 0b111 }
                 };
+
                 let before = value;
                 value = vote.apply(&before).unwrap_or(before);
+
                 assert!(value == before || transaction == before.decided + 1, "a decision is final");
                 assert!(value.decided - before.decided <= 1 && value.committed >= before.committed);
                 if value.committed > before.committed {

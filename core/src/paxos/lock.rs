@@ -1,9 +1,9 @@
 //! A lock as a plain value: who holds it, for how long, and its fencing token.
 //!
-//! Any register with [changes](Change) that a majority chooses can keep it, so the lock needs no server of
-//! its own. There is no common clock. A waiting client takes the lock over after it has seen the same
-//! [`Lease`] for the whole duration by its own clock ([`Observer`]). There is no wait queue either: clients
-//! ask again after random delays.
+//! The lock can be stored in any register whose [changes](Change) a majority chooses, so it needs no lock
+//! server. There is no common clock. A waiting client takes the lock over after it has seen the same
+//! [`Lease`] for the whole duration of that lease, by its own clock ([`Observer`]). There is no wait queue
+//! either: clients retry after random delays.
 //!
 //! ```text
 //!           Acquire: token + 1              Renew: new nonce
@@ -13,15 +13,16 @@
 //!     '----------------------------'  '-- Acquire after the lease expired: token + 1
 //! ```
 //!
-//! A holder that was paused cannot know that its lease is over. So the protected resource has to compare
-//! [tokens](Lock::token), and reject lower ones than it has seen.
+//! A holder that was paused cannot know that its lease has expired. So the protected resource has to compare
+//! [tokens](Lock::token), and reject any token below the highest that it has seen.
 //!
 //! ```
 //! use quorate::Instant;
 //! use quorate::paxos::{Change, lock::{Lease, Lock, LockChange, Observer}};
 //!
 //! let lease = |holder, nonce| Lease { holder, nonce, ttl_millis: 10_000 };
-//! let (ann, bob) = (lease(1, 0xA), lease(2, 0xB));
+//! let ann = lease(1, 0xA);
+//! let bob = lease(2, 0xB);
 //! let lock = LockChange::Acquire { lease: ann, expired: None }.apply(&Lock::default()).expect("it is free");
 //!
 //! let mut observer = Observer::default();
@@ -57,7 +58,7 @@ impl MaxSize for Lock {
 pub struct Lease {
     /// Number of the client.
     pub holder: u64,
-    /// Random number, another one for each acquisition and renewal. Observers recognise a live holder by it.
+    /// A new random number for each acquisition and renewal. Observers recognise a live holder by its change.
     pub nonce: u64,
     /// Duration of the lease.
     pub ttl_millis: u32,
@@ -68,8 +69,8 @@ impl Lease {
         Duration::from_millis(self.ttl_millis as u64)
     }
 
-    /// The time at which the holder must stop, by its own clock. `sent` is a time before it first sent the
-    /// request that acquired or renewed the lock.
+    /// The time at which the lease expires for the holder, by the holder's clock. `sent` is a time before the
+    /// holder first sent the request that acquired or renewed the lock.
     pub const fn ends(&self, sent: Instant) -> Instant {
         sent.after(self.ttl())
     }
@@ -82,14 +83,15 @@ pub enum LockChange {
     Acquire {
         /// The lease of the new holder.
         lease: Lease,
-        /// The lease that an [`Observer`] has seen expire, if any. The lock is taken over from it.
+        /// The lease that an [`Observer`] has seen expire, if any. If that lease is still current, the lock
+        /// is taken over.
         expired: Option<Lease>,
     },
     /// Extends the lease. Fails if another client has taken the lock over.
     Renew {
         /// The token of the holder.
         token: u64,
-        /// Its new lease.
+        /// The lease that replaces the current one.
         lease: Lease,
     },
     /// Frees the lock. Fails if another client has taken the lock over.
@@ -97,8 +99,8 @@ pub enum LockChange {
         /// The token of the holder.
         token: u64,
     },
-    /// Frees the lock if this client holds it. It never fails, so it also overrules an `Acquire` whose
-    /// outcome is unknown, and for which the client has no token.
+    /// Frees the lock if this client holds it. This change never fails. It also undoes an `Acquire` whose
+    /// outcome is unknown, and for which the client therefore has no token.
     Withdraw {
         /// The number of the client.
         holder: u64,
@@ -121,8 +123,8 @@ impl Change for LockChange {
                 is_free.then_some(Lock { token, lease: Some(lease) })
             }
             Self::Renew { token, lease } => {
-                // Rule paxos.lock.renew: Only the latest holder renews the lock, and not after it has
-                // released it.
+                // Rule paxos.lock.renew: Only the latest holder renews the lock, and only until it releases
+                // the lock.
                 let is_holder = lock.token == token && lock.lease.is_some();
                 is_holder.then_some(Lock { token, lease: Some(lease) })
             }
@@ -138,7 +140,7 @@ impl Change for LockChange {
     }
 }
 
-/// A waiting client's memory of the lease that it has seen.
+/// Measures, for a waiting client, how long the lease of a lock has stayed unchanged.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Observer {
     lease: Option<Lease>,
@@ -146,15 +148,17 @@ pub struct Observer {
 }
 
 impl Observer {
-    /// Returns the lease if it has expired: if this observer has seen nothing else for its duration and 3 %
-    /// more. This covers clocks that are within 1.5 % of real time.
+    /// Returns the lease if it has expired, which means that this observer has seen no other lease for the
+    /// lease's duration plus 3 %. The margin covers clocks that run within 1.5 % of real time.
     ///
     /// `now` is a time after `lock` was read.
     pub fn expired(&mut self, now: Instant, lock: &Lock) -> Option<Lease> {
+        // A renewal changes the nonce. If the timer kept running, the lock could be taken from a live holder.
         // Rule paxos.lock.observed: A renewed lease counts from the time at which it was first seen.
         if self.lease != lock.lease {
             *self = Self { lease: lock.lease, since: now };
         }
+
         self.lease.filter(|lease| now.since(self.since) >= lease.ttl() + lease.ttl() / 32)
     }
 }
@@ -171,7 +175,7 @@ mod tests {
         holder: u64,
         clock_ppm: u64,
         observer: Observer,
-        /// The token that it holds, and the end of its lease.
+        /// The token that the client holds, and the time at which its lease expires.
         held: Option<(u64, Instant)>,
     }
 
@@ -184,7 +188,7 @@ mod tests {
             self.held.is_some_and(|(_, end)| self.clock(now) < end)
         }
 
-        /// Sends a random request, which takes effect and is answered after some time each.
+        /// Sends a random request. Some time passes before it takes effect, and again before the answer.
         fn act(&mut self, lock: &mut Lock, now: &mut u64, rng: &mut Rng) {
             let sent = self.clock(*now);
             let lease = Lease { holder: self.holder, nonce: rng.next(), ttl_millis: TTL_MILLIS };
@@ -193,9 +197,11 @@ mod tests {
                 Some((token, _)) => LockChange::Renew { token, lease },
                 None => LockChange::Acquire { lease, expired: self.observer.expired(sent, lock) },
             };
+
             *now += rng.below(20_000);
             let changed = change.apply(lock);
             *now += rng.below(20_000);
+
             *lock = changed.unwrap_or(*lock);
             let is_held = changed.is_some_and(|lock| lock.lease.is_some());
             self.held = is_held.then(|| (lock.token, lease.ends(sent)));
@@ -207,22 +213,27 @@ mod tests {
         let mut takeovers = 0;
         for seed in 0..300 {
             let mut rng = Rng::new(seed);
-            let (mut lock, mut now) = (Lock::default(), 1);
+            let mut lock = Lock::default();
+            let mut now = 1;
             let mut clients = [1, 2, 3].map(|holder| {
                 let clock_ppm = 985_000 + rng.below(30_001);
                 Client { holder, clock_ppm, observer: Observer::default(), held: None }
             });
+
             for _ in 0..300 {
-                // Now and then, all are silent for about the duration of a lease.
+                // Now and then, all clients are silent for about the duration of a lease.
                 let longest = if rng.below(8) == 0 { 1_100_000 } else { 100_000 };
                 now += rng.below(longest);
                 let before = lock;
                 clients[rng.below(3) as usize].act(&mut lock, &mut now, &mut rng);
+
                 assert!(lock.token >= before.token && lock.token <= before.token + 1);
                 let holders = clients.iter().filter(|client| client.believes_to_hold(now));
                 assert!(holders.count() <= 1, "seed {seed}");
                 let is_takeover = before.lease.is_some() && lock.token > before.token;
-                takeovers += u32::from(is_takeover);
+                if is_takeover {
+                    takeovers += 1;
+                }
             }
         }
         assert!(takeovers > 100, "only {takeovers} expired leases");
@@ -248,10 +259,12 @@ mod tests {
         let acquire = |holder, expired| LockChange::Acquire { lease: lease(holder), expired };
         let first = acquire(1, None).apply(&Lock::default()).expect("it is free");
         assert_eq!(acquire(2, None).apply(&first), None);
+
         let second = acquire(2, first.lease).apply(&first).expect("the lease has expired");
         for change in [LockChange::Renew { token: 1, lease: lease(1) }, LockChange::Release { token: 1 }] {
             assert_eq!(change.apply(&second), None, "{change:?}");
         }
+
         let released = LockChange::Release { token: 2 }.apply(&second).expect("it is the holder");
         assert_eq!(
             [1, 2].map(|holder| LockChange::Withdraw { holder }.apply(&second)),

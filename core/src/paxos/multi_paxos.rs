@@ -3,13 +3,13 @@
 //!
 //! The form is that of H. Howard and R. Mortier, *Paxos vs Raft: Have we reached consensus on distributed
 //! consensus?*, PaPoC 2020: entries are accepted in order, so the log has no holes. It differs from
-//! [`Raft`](crate::Raft) in one point. Any node may lead, whatever its log. It first takes over the entries
-//! that a majority has accepted, and proposes them again at its own ballot. So a leader may commit all
-//! entries by counting.
+//! [`Raft`](crate::Raft) in one point: any node may lead, whatever its log. A new leader first
+//! adopts the entries that it learns from a majority, and proposes them again at its own ballot. So a leader
+//! may commit all entries by counting acceptances.
 //!
 //! # Guarantees
 //!
-//! - All nodes get the same commands in the same order, and get a chosen command after each restart again.
+//! - All nodes deliver the same commands in the same order. After a restart, a node delivers them again.
 //! - A proposal is chosen at most once. If its leader fails, it may be chosen later.
 //!
 //! # Assumptions
@@ -26,9 +26,9 @@
 //!
 //! # Limits
 //!
-//! The log is never compacted: it ends after `S::WINDOW` entries. There are no reads, and no changes of
-//! members. This machine is a second opinion for the tests of Raft, and shows how the two differ. Use Raft
-//! for a real log.
+//! The log is never compacted: it is full after `S::WINDOW` entries. There are no reads and no membership
+//! changes. This machine serves as a cross-check in the tests of Raft, and shows how the two protocols
+//! differ. Use Raft for a real log.
 
 mod durable_machine;
 mod message;
@@ -50,14 +50,14 @@ use crate::{
 
 /// Largest number of entries in a message.
 const BATCH_ENTRIES: u64 = 64;
-/// Size of the largest command, so that a message has at most 1 MiB of them.
+/// Size of the largest command, chosen so that a message carries at most 1 MiB of commands.
 const COMMAND_BYTES: usize = (1 << 20) / BATCH_ENTRIES as usize;
 /// Heartbeats within an election timeout.
 const HEARTBEATS: u32 = 5;
 
 /// A node with a log of up to `S::WINDOW` commands.
 ///
-/// Without a leader, it stands for election after one to two [timeouts](ClusterConfig::timeout).
+/// A node without a leader starts an election after one to two [timeouts](ClusterConfig::timeout).
 #[derive(Debug)]
 pub struct MultiPaxos<C: Command, S: Space> {
     config: ClusterConfig<S>,
@@ -66,19 +66,20 @@ pub struct MultiPaxos<C: Command, S: Space> {
     rng: Rng,
     ledger: Ledger,
     role: Role,
-    /// The promise for all entries.
+    /// The highest promised ballot. One promise covers all entries.
     promised: Ballot,
     log: S::Window<WindowSlot<Entry<C>>>,
-    /// Up to here, the log equals that of the leader at `promised`.
+    /// Up to this index, the log equals that of the leader whose ballot is `promised`.
     matched: Index,
-    /// Up to here, all entries are chosen.
+    /// Up to this index, all entries are chosen.
     chosen: Index,
-    /// Up to here, the application has the entries.
+    /// The last entry that was delivered to the application.
     applied: Index,
-    /// Entries that were accepted since the last record: those after the first index, up to the second.
+    /// Entries that were accepted since the last record: after the first index, up to and including the
+    /// second.
     unsaved: (Index, Index),
     peers: S::PeerList<Peer>,
-    /// Answers to the node at a position in `config.nodes`, this node included.
+    /// Pending answers, each with the index of its recipient in `config.nodes`. That may be this node.
     answers: S::Requests<(usize, Gated<Answer>)>,
     deadline: Instant,
     is_checkpoint_due: bool,
@@ -99,13 +100,13 @@ enum Role {
 struct Peer {
     /// The next message concerns the entries after this one.
     next: Index,
-    /// The node has accepted all entries up to here from this leader, durably.
+    /// The node has durably accepted all entries of this leader up to this index.
     accepted: Index,
-    /// The node gets a message next.
+    /// True if a message has to be sent to the node.
     is_due: bool,
 }
 
-/// An answer that waits until the state behind it is durable.
+/// An answer that waits until the state which it reports is durable.
 #[derive(Clone, Copy, Debug)]
 enum Answer {
     Promise { ballot: Ballot, after: Index },
@@ -128,7 +129,7 @@ pub type Refusal<C> = crate::Refusal<C, Reason>;
 /// The reason for a refusal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// Ask this node, if one is known.
+    /// This node is not the leader. Retry at the given node, if one is known.
     NotLeader(Option<NodeId>),
     /// The log is full, and stays so.
     LogFull,
@@ -183,14 +184,17 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
         if self.config.nodes.iter().any(|node| node.get() > u16::MAX.into()) {
             return Err(RestoreError::InvalidSettings("the ID of a node is greater than 65535"));
         }
+
         self.rng = Rng::new(mix(seed) ^ self.config.id.get());
         self.ledger = Ledger::new(self.rng.next());
-        // The leader counts on all that this node has accepted from it before a crash.
+
+        // The leader relies on every entry that this node accepted from it before a crash.
         let is_accepted = |slot: &WindowSlot<Entry<C>>| slot.item.ballot == self.promised;
         self.matched = self.chosen;
         while self.log.get(self.matched.get() as usize).is_some_and(is_accepted) {
             self.matched = self.matched.next();
         }
+
         self.reset_election_timer();
         Ok(())
     }
@@ -216,18 +220,19 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
     }
 
     fn answer(&mut self, to: usize, answer: Answer) {
-        // A node answers when all that it has promised and accepted is durable. If there is no room for the
-        // answer, the other node repeats its request.
+        // A node answers only when everything that it has promised and accepted is durable. If the queue is
+        // full, the answer is dropped, and the other node repeats its request.
         let _ = self.answers.push_back((to, self.ledger.gate(answer)));
     }
 
-    /// Promises a ballot. Ends the role that this node had at a lower one.
+    /// Promises a ballot. If the ballot is higher than the previous promise, this node becomes a follower.
     fn promise(&mut self, ballot: Ballot) -> Result<(), Conflict> {
-        // Rule multi-paxos.promise: A node keeps its promise for all entries. It repeats it for the same
-        // candidate, which uses a ballot only once.
+        // Rule multi-paxos.promise: A node keeps its promise for all entries. It may promise the same ballot
+        // again, because a candidate uses each ballot for one election only.
         if ballot < self.promised {
             return Err(Conflict { promised: self.promised });
         }
+
         if ballot > self.promised {
             self.promised = ballot;
             // Rule multi-paxos.matched: Only chosen entries are certainly equal to those of the next leader.
@@ -239,80 +244,131 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
         Ok(())
     }
 
-    fn stand(&mut self) {
+    fn become_candidate(&mut self) {
         let ballot = self.promised.next(self.config.id.get() as u16);
         let is_higher = self.promise(ballot).is_ok();
         assert!(is_higher, "a candidate takes a ballot above its promise");
+
         self.role = Role::Candidate(Proposer::new(ballot, self.quorum));
         let after = self.chosen;
-        self.peers.iter_mut().for_each(|peer| *peer = Peer { next: after, ..Peer::default() });
-        // A candidate sends its ballot when its own promise is durable, so it never uses one twice.
+        self.reset_peers(after);
+
+        // The candidate sends its ballot only once its own promise is durable. Otherwise it could forget the
+        // ballot in a crash, and use it for a second election.
         self.answer(self.config.own_index(), Answer::Promise { ballot, after });
+    }
+
+    /// Forgets the progress of all nodes. The next message to each concerns the entries after `next`.
+    fn reset_peers(&mut self, next: Index) {
+        for peer in self.peers.iter_mut() {
+            *peer = Peer { next, ..Peer::default() };
+        }
+    }
+
+    fn mark_all_due(&mut self) {
+        for peer in self.peers.iter_mut() {
+            peer.is_due = true;
+        }
     }
 
     fn on_message(&mut self, from: NodeId, message: Message<'_, C>) {
         let Some(peer) = self.config.index_of(from) else { return };
         let is_own = |ballot: Ballot| u64::from(ballot.proposer()) == from.get();
+
         let answer = match message {
             // Rule multi-paxos.proposer: A node uses its own ballots only.
             Message::Prepare { ballot, .. } | Message::Accept { ballot, .. } if !is_own(ballot) => return,
             Message::Prepare { ballot, after } => {
                 self.promise(ballot).map(|()| Answer::Promise { ballot, after })
             }
-            Message::Accept { ballot, after, entries, chosen } => self.promise(ballot).map(|()| {
-                self.role = Role::Follower { leader: Some(from) };
-                self.accept(ballot, after, entries);
-                self.chosen = self.chosen.max(chosen.min(self.matched));
-                Answer::Accepted { ballot, through: self.matched }
-            }),
-            Message::Promise { ballot, after, entries, last } => {
-                return self.on_promise(peer, ballot, after, entries, last);
+            Message::Accept { ballot, after, entries, chosen } => {
+                self.on_accept(from, ballot, after, entries, chosen)
             }
-            Message::Accepted { ballot, through } => return self.on_accepted(peer, ballot, through),
+            Message::Promise { ballot, after, entries, last } => {
+                self.on_promise(peer, ballot, after, entries, last);
+                return;
+            }
+            Message::Accepted { ballot, through } => {
+                self.on_accepted(peer, ballot, through);
+                return;
+            }
             Message::Conflict(conflict) => {
-                // The next ballot of this node has to be above its own promise, and so above this one.
+                // Adopt the higher ballot as a promise, so that the next ballot of this node exceeds it.
                 let _ = self.promise(conflict.promised);
                 return;
             }
         };
+
         if answer.is_ok() {
             self.reset_election_timer();
         }
         self.answer(peer, answer.unwrap_or_else(Answer::Conflict));
     }
 
-    /// Accepts the entries of a leader that follow the matched ones.
+    /// Phase 2 at an acceptor: follows the leader and accepts its entries, unless a higher ballot is
+    /// promised.
+    fn on_accept(
+        &mut self,
+        leader: NodeId,
+        ballot: Ballot,
+        after: Index,
+        entries: Batch<'_, Entry<C>>,
+        chosen: Index,
+    ) -> Result<Answer, Conflict> {
+        self.promise(ballot)?;
+
+        self.role = Role::Follower { leader: Some(leader) };
+        self.accept(ballot, after, entries);
+        self.chosen = self.chosen.max(chosen.min(self.matched));
+
+        Ok(Answer::Accepted { ballot, through: self.matched })
+    }
+
+    /// Accepts those entries of a leader that directly follow the matched ones.
     fn accept(&mut self, ballot: Ballot, after: Index, entries: Batch<'_, Entry<C>>) {
-        let (first, mut index) = (self.matched, after);
+        let first = self.matched;
+        let mut index = after;
         entries.for_each(|entry| {
             index = index.next();
-            // Rule multi-paxos.order: Entries are accepted in order, so that the last one stands for all.
+            // An answer names only the last accepted entry, so the leader would count a gap before it as
+            // accepted.
+            // Rule multi-paxos.order: Entries are accepted in order.
             let is_next = index == self.matched.next();
-            if is_next && self.put(index, Entry { ballot, command: entry.command.clone() }) {
+            if !is_next {
+                return;
+            }
+
+            let is_stored = self.put(index, Entry { ballot, command: entry.command.clone() });
+            if is_stored {
                 self.matched = index;
             }
         });
+
         self.save_after(first);
     }
 
-    /// The entries after `first` were accepted, and have to be saved.
+    /// Adds the matched entries after `first` to the next record.
     fn save_after(&mut self, first: Index) {
         if self.matched > first {
             let (after, through) = self.unsaved;
-            self.unsaved =
-                (if after < through { after.min(first) } else { first }, through.max(self.matched));
+            let start = if after < through { after.min(first) } else { first };
+            self.unsaved = (start, through.max(self.matched));
             self.ledger.stage();
         }
     }
 
-    /// Replaces an entry, or appends it. Returns false if there is no room.
+    /// Replaces an entry, or appends it. Returns false if the log is full, or the entry would leave a gap.
     fn put(&mut self, index: Index, entry: Entry<C>) -> bool {
         let slot = WindowSlot { item: entry, epoch: Epoch::default(), end_bytes: 0 };
-        match self.log.get_mut((index.get() as usize).wrapping_sub(1)) {
-            Some(place) => *place = slot,
-            None => return index == self.last().next() && self.log.push_back(slot).is_ok(),
+        if let Some(existing) = self.log.get_mut((index.get() as usize).wrapping_sub(1)) {
+            *existing = slot;
+            return true;
         }
-        true
+        if index != self.last().next() {
+            return false;
+        }
+
+        self.log.push_back(slot).is_ok()
     }
 
     /// The entries after `after`, up to `through`.
@@ -332,20 +388,28 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
         if !is_candidate || self.peers.get(peer).is_none_or(|peer| peer.next != after) {
             return;
         }
+
         let mut index = after;
         let merged = entries.try_for_each(|entry| {
             index = index.next();
             let own = self.log.get((index.get() as usize).wrapping_sub(1));
-            // Rule multi-paxos.value: A candidate takes over the entry with the highest ballot, because it
-            // may be chosen.
+            // Rule multi-paxos.value: A candidate adopts the entry with the highest ballot, because that
+            // entry may already be chosen.
             let is_higher = own.is_none_or(|own| entry.ballot > own.item.ballot);
-            if !is_higher || self.put(index, entry.clone()) { Ok(()) } else { Err(()) }
+            if !is_higher {
+                return Ok(());
+            }
+
+            let is_stored = self.put(index, entry.clone());
+            if is_stored { Ok(()) } else { Err(()) }
         });
+
         if let Some(peer) = self.peers.get_mut(peer) {
-            (peer.next, peer.is_due) = (index, index < last);
+            peer.next = index;
+            peer.is_due = index < last;
         }
         if index > after {
-            // The entries that a candidate lacks can take longer than one election timeout.
+            // Fetching the entries that a candidate lacks can take longer than one election timeout.
             self.reset_election_timer();
         }
         if merged.is_ok() && index >= last {
@@ -357,14 +421,15 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
         if let Role::Candidate(election) = &mut self.role {
             election.on_promise(peer, Ballot::ZERO, ());
             if election.has_quorum() {
-                self.lead();
+                self.become_leader();
             }
         }
     }
 
-    /// Becomes the leader, and proposes the entries again that are not known to be chosen.
-    fn lead(&mut self) {
+    /// Becomes the leader, and proposes again all entries that are not known to be chosen.
+    fn become_leader(&mut self) {
         self.role = Role::Leader;
+
         let first = self.matched;
         for at in first.get() as usize..self.log.len() {
             if let Some(slot) = self.log.get_mut(at) {
@@ -373,14 +438,15 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
         }
         self.matched = self.last();
         self.save_after(first);
-        self.peers.iter_mut().for_each(|peer| *peer = Peer { next: first, ..Peer::default() });
+
+        self.reset_peers(first);
         self.send_to_all();
         self.deadline = self.now.after(self.config.timeout / HEARTBEATS);
     }
 
     /// Sends new entries or a heartbeat, and lets this node accept them as well.
     fn send_to_all(&mut self) {
-        self.peers.iter_mut().for_each(|peer| peer.is_due = true);
+        self.mark_all_due();
         let answer = Answer::Accepted { ballot: self.promised, through: self.matched };
         self.answer(self.config.own_index(), answer);
     }
@@ -389,36 +455,41 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
         if !self.is_leader() || ballot != self.promised {
             return;
         }
+
         let last = self.last();
         if let Some(peer) = self.peers.get_mut(peer) {
             peer.accepted = peer.accepted.max(through.min(last));
             peer.next = peer.next.max(peer.accepted);
             peer.is_due |= peer.next < last;
         }
+
         // Rule multi-paxos.chosen: An entry is chosen when a majority has accepted it at the ballot of the
         // leader.
         let chosen = self.quorum.highest_agreed(|peer| Some(self.peers.get(peer)?.accepted));
         if chosen > Some(self.chosen) {
             self.chosen = chosen.unwrap_or_default();
-            self.peers.iter_mut().for_each(|peer| peer.is_due = true);
+            self.mark_all_due();
         }
     }
 
     fn on_deadline(&mut self) {
         if self.is_leader() {
-            // Entries that a node has not accepted since the last heartbeat may be lost.
-            self.peers.iter_mut().for_each(|peer| peer.next = peer.accepted);
+            // Resend the entries that a node has not acknowledged, because their messages may have been lost.
+            for peer in self.peers.iter_mut() {
+                peer.next = peer.accepted;
+            }
             self.send_to_all();
             self.deadline = self.now.after(self.config.timeout / HEARTBEATS);
         } else {
-            self.stand();
+            self.become_candidate();
         }
     }
 
-    /// The next node that gets a message from this candidate or leader.
+    /// The next node to which this candidate or leader has to send a message.
     fn next_recipient(&mut self) -> Option<usize> {
         let own = self.config.own_index();
         self.peers.get_mut(own)?.is_due = false;
+
         let is_follower = matches!(self.role, Role::Follower { .. });
         self.peers.iter().position(|peer| peer.is_due && !is_follower)
     }
@@ -426,10 +497,13 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
     fn message_to(&mut self, at: usize) -> Option<Message<'_, C>> {
         let peer = self.peers.get_mut(at)?;
         peer.is_due = false;
-        let (ballot, after) = (self.promised, peer.next);
+
+        let ballot = self.promised;
+        let after = peer.next;
         if !matches!(self.role, Role::Leader) {
             return Some(Message::Prepare { ballot, after });
         }
+
         peer.next = after.forward(BATCH_ENTRIES).min(self.matched);
         let through = peer.next;
         Some(Message::Accept { ballot, after, entries: self.entries(after, through), chosen: self.chosen })
@@ -445,7 +519,7 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
     fn on_own_answer(&mut self, own: usize, answer: Answer) {
         match answer {
             Answer::Promise { ballot, .. } if ballot == self.promised => {
-                self.peers.iter_mut().for_each(|peer| peer.is_due = true);
+                self.mark_all_due();
                 self.count_promise(own);
             }
             Answer::Accepted { ballot, through } => self.on_accepted(own, ballot, through),
@@ -456,7 +530,8 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
     fn answer_message(&self, answer: Answer) -> Message<'_, C> {
         match answer {
             Answer::Promise { ballot, after } if ballot == self.promised => {
-                let (last, through) = (self.last(), after.forward(BATCH_ENTRIES));
+                let last = self.last();
+                let through = after.forward(BATCH_ENTRIES);
                 Message::Promise { ballot, after, entries: self.entries(after, through), last }
             }
             // A higher ballot was promised in the meantime.
@@ -468,11 +543,24 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
 
     fn next_write(&mut self) -> Write<Record<'_, C>> {
         let is_checkpoint = core::mem::take(&mut self.is_checkpoint_due);
-        let (after, through) = core::mem::take(&mut self.unsaved);
-        let (after, through) = if is_checkpoint { (Index::default(), self.last()) } else { (after, through) };
+        let unsaved = core::mem::take(&mut self.unsaved);
+        let (after, through) = if is_checkpoint { (Index::default(), self.last()) } else { unsaved };
+
         let entries = Batch::from_window(self.log.range(after.get() as usize, through.get() as usize));
-        let (promised, chosen) = (self.promised, self.chosen);
-        self.ledger.write(Record { promised, chosen, after, entries, is_checkpoint }, true)
+        let record = Record { promised: self.promised, chosen: self.chosen, after, entries, is_checkpoint };
+        self.ledger.write(record, true)
+    }
+
+    /// Appends a command to the log of this leader, and sends it to all nodes.
+    fn propose(&mut self, command: C) -> Index {
+        let index = self.last().next();
+        let is_put = self.put(index, Entry { ballot: self.promised, command });
+        assert!(is_put, "there is room for another entry");
+
+        let before = core::mem::replace(&mut self.matched, index);
+        self.save_after(before);
+        self.send_to_all();
+        index
     }
 
     fn assert_invariants(&self) {
@@ -484,8 +572,8 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
 
 impl<C: Command, S: Space> Machine for MultiPaxos<C, S> {
     type Request = C;
-    /// The index of the command, if it is chosen. Another command there means that this one was not, but it
-    /// may be chosen later.
+    /// The index at which the command was proposed. If another command is chosen there, this one may still be
+    /// chosen later.
     type Ticket = Index;
     type Refusal = Refusal<C>;
     type Message<'a> = Message<'a, C>;
@@ -494,7 +582,8 @@ impl<C: Command, S: Space> Machine for MultiPaxos<C, S> {
 
     fn request(&mut self, now: Instant, command: C) -> Result<Index, Refusal<C>> {
         self.now = self.now.max(now);
-        let (index, is_full) = (self.last().next(), self.log.len() == S::WINDOW);
+
+        let is_full = self.log.len() == S::WINDOW;
         let reason = match self.role {
             Role::Follower { leader } => Reason::NotLeader(leader),
             Role::Candidate(_) => Reason::NotLeader(None),
@@ -502,18 +591,10 @@ impl<C: Command, S: Space> Machine for MultiPaxos<C, S> {
             Role::Leader if checked_size_bytes(&command) > COMMAND_BYTES => {
                 Reason::TooLarge { limit_bytes: COMMAND_BYTES }
             }
-            Role::Leader => {
-                let command = match checked_copy(&command) {
-                    Ok(copy) => copy.unwrap_or(command),
-                    Err(error) => return Err(Refusal { request: command, reason: Reason::Encoding(error) }),
-                };
-                let is_put = self.put(index, Entry { ballot: self.promised, command });
-                assert!(is_put, "there is room for another entry");
-                let before = core::mem::replace(&mut self.matched, index);
-                self.save_after(before);
-                self.send_to_all();
-                return Ok(index);
-            }
+            Role::Leader => match checked_copy(&command) {
+                Ok(copy) => return Ok(self.propose(copy.unwrap_or(command))),
+                Err(error) => Reason::Encoding(error),
+            },
         };
         Err(Refusal { request: command, reason })
     }
@@ -536,9 +617,11 @@ impl<C: Command, S: Space> Machine for MultiPaxos<C, S> {
                 let to = *self.config.nodes.get(peer)?;
                 return self.message_to(peer).map(|message| Output::Send { to, message });
             }
+
             if self.ledger.has_unsaved() {
                 return Some(Output::Save(self.next_write()));
             }
+
             let Some((peer, answer)) = self.next_answer() else { break };
             if peer != own {
                 let to = *self.config.nodes.get(peer)?;
@@ -546,6 +629,7 @@ impl<C: Command, S: Space> Machine for MultiPaxos<C, S> {
             }
             self.on_own_answer(own, answer);
         }
+
         if self.applied == self.chosen {
             return None;
         }

@@ -1,36 +1,36 @@
 //! Registers: linearizable values on several nodes, without a leader or a log (CASPaxos: D. Rystsov, 2018).
 //!
-//! Each node is an acceptor for all registers, and a proposer for the requests of its application. A request
-//! needs a majority of the nodes, whichever they are, so the failure of a node delays none of the others.
+//! Each node is an acceptor for all registers, and a proposer for the requests of its application. Any
+//! majority of the nodes can serve a request, so the failure of one node does not delay the others.
 //!
 //! # Guarantees
 //!
 //! - Reads and changes are linearizable.
 //! - A change takes effect at most once, although it is repeated until a majority has accepted it.
-//! - A node that goes on with changes of the same register needs one round trip for each, others need two. A
-//!   read needs one, and writes nothing unless it meets an unfinished change.
+//! - Consecutive changes of a register by the same node need one round trip each. Other changes need two. A
+//!   read needs one, and writes nothing unless it finds an unfinished change.
 //!
 //! # Assumptions
 //!
 //! The nodes are fixed, and keep their records. Messages may be lost, repeated, reordered and delayed. Clocks
-//! and random numbers affect progress only, except that the seeds of two restarts differ.
+//! and random numbers affect only progress, but each restart must use a different seed.
 //!
 //! # States of a request
 //!
 //! ```text
-//!   Queued ----------> Proposing         its turn: an earlier change of the register on this node has ended
+//!   Queued ----------> Proposing         this node's earlier change of the register has finished
 //!   Reading ---------> Done              a majority names the same ballot
 //!   Reading ---------> Proposing         the acceptors disagree, twice
 //!   Proposing -------> Done              a majority has accepted the value
 //!   Proposing -------> Proposing         conflict or silence: a higher ballot after a random delay
-//!   each of them ----> Done              the request has expired
+//!   any state -------> Done              the request has expired
 //! ```
 //!
 //! # Limits
 //!
 //! Values are sent whole. Many writers of one register delay each other: use [`Raft`](crate::Raft) for them.
-//! Registers are numbered, and cannot be deleted, since an old value could come back: write a default
-//! instead.
+//! Registers are numbered. They cannot be deleted, since an old value could come back: write the default
+//! value instead.
 
 mod durable_machine;
 mod message;
@@ -60,10 +60,11 @@ use operation::{Operation, Phase};
 /// use quorate::{Input, Instant, Machine, NodeId, Output, paxos::Update, space::Fixed};
 ///
 /// // A cluster of one node, with 8 registers.
-/// let (now, id) = (Instant::default(), NodeId::new(1));
+/// let now = Instant::default();
+/// let id = NodeId::new(1);
 /// let mut node = Registers::<Update<u32>, Fixed<3, 12, 1, 4>, 8>::new(Config::new(id, &[id]), 7, now)?;
 /// let add_two = Update::With(|value: &u32| value.checked_add(2));
-/// let ticket = node.request(now, Request::Change { register: 5, change: add_two }).expect("there is room");
+/// let ticket = node.request(now, Request::Change { register: 5, change: add_two }).expect("it is idle");
 /// loop {
 ///     match node.poll().expect("the request is not complete") {
 ///         Output::Save(write) => {
@@ -102,8 +103,8 @@ type PendingAnswer<V, S> = (NodeId, Gated<Message<V, S>>);
 pub(super) struct Register<V, S: Space> {
     acceptor: Acceptor<Contents<V, S>>,
     is_unsaved: bool,
-    /// True if a majority has accepted this state at a ballot of this node. The next ballot is reserved for
-    /// it.
+    /// True if a majority has accepted this state at a ballot of this node. The next ballot is then reserved
+    /// for this node, which skips phase 1.
     is_reserved: bool,
 }
 
@@ -117,7 +118,7 @@ pub struct Config<S: Space> {
     /// Time without a majority after which an attempt is repeated. It doubles with each attempt. Choose a few
     /// times the duration of a round trip and a sync.
     pub retry_interval: Duration,
-    /// Time after which a request ends without a result.
+    /// Time after which a request expires without a result.
     pub request_timeout: Duration,
 }
 
@@ -134,11 +135,12 @@ impl<S: Space> Config<S> {
     }
 
     fn check(&self) -> Result<(), RestoreError> {
-        let is_twice =
+        let is_duplicate =
             |(at, node): (usize, &NodeId)| self.nodes.iter().skip(at + 1).any(|other| other == node);
+
         let why = if !self.nodes.contains(&self.id) {
             "`nodes` does not contain `id`, or has more nodes than `Space::PEERS`"
-        } else if self.nodes.iter().enumerate().any(is_twice) {
+        } else if self.nodes.iter().enumerate().any(is_duplicate) {
             "`nodes` contains a node twice"
         } else if self.nodes.iter().any(|node| node.get() > u16::MAX.into()) {
             "the ID of a node is greater than 65535"
@@ -163,7 +165,7 @@ pub struct Counters {
     pub unknown_nodes: u64,
     /// Messages that no correct node sends, such as one with the ballot of another node.
     pub invalid_messages: u64,
-    /// Answers for which there was no room. The other node repeats its request.
+    /// Answers that did not fit into the queue. The other node repeats its request.
     pub dropped_answers: u64,
     /// Receipts of another machine, or of an earlier run of this one.
     pub foreign_receipts: u64,
@@ -198,13 +200,14 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
 
     fn start(&mut self, seed: u64) -> Result<(), RestoreError> {
         self.config.check()?;
-        // Every answer about an unchanged register carries this value.
+        // Every answer about an unchanged register carries the default value, so that value has to decode.
         if S::ENCODING_CHECKS && crate::codec::round_trip(&C::Value::default()).is_err() {
             return Err(RestoreError::InvalidSettings(
                 "the default value does not decode: try `codec::round_trip`",
             ));
         }
-        // Nodes with the same seed must not wait for the same time after a conflict.
+
+        // The ID is mixed in, so that nodes with the same seed back off for different times after a conflict.
         self.rng = Rng::new(mix(seed) ^ self.config.id.get());
         self.ledger = Ledger::new(self.rng.next());
         Ok(())
@@ -220,20 +223,21 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
         Counters { foreign_receipts: self.ledger.foreign(), ..self.counters }
     }
 
-    /// The state of this node as an acceptor of a register, which may be newer or older than the chosen
-    /// value.
+    /// The state of this node as an acceptor of a register. The accepted value may be newer or older than the
+    /// chosen one.
     pub fn acceptor(&self, register: u16) -> Option<&Acceptor<Contents<C::Value, S>>> {
         self.registers.get(usize::from(register)).map(|register| &register.acceptor)
     }
 
-    /// Returns true if an answer with this ID still counts.
+    /// Returns true if an operation still waits for answers with this ID.
     pub fn awaits_answer(&self, id: u64) -> bool {
         self.operation_awaiting(id).is_some()
     }
 
     fn operation_awaiting(&self, id: u64) -> Option<usize> {
-        // Rule register.answer: Only answers to the latest request of an operation count. An earlier one may
-        // have had the same ballot, before a crash.
+        // An earlier request may have had the same ballot, before a crash. So the ballot cannot identify the
+        // request to which an answer belongs, and a random ID does that instead.
+        // Rule register.answer: Only answers to the latest request of an operation count.
         self.operations.iter().position(|operation| operation.request_id == Some(id))
     }
 
@@ -242,6 +246,7 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
             self.counters.unknown_nodes += 1;
             return;
         };
+
         match message {
             Message::Request { id, register, request } => {
                 // Rule register.proposer: A node uses its own ballots only.
@@ -251,9 +256,13 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
                     self.counters.invalid_messages += 1;
                     return;
                 };
-                // An acceptor answers when all that it has promised and accepted is durable.
+
+                // An acceptor answers only when everything that it has promised and accepted is durable.
                 let answer = self.ledger.gate(Message::Answer { id, answer });
-                self.counters.dropped_answers += u64::from(self.answers.push_back((from, answer)).is_err());
+                let is_dropped = self.answers.push_back((from, answer)).is_err();
+                if is_dropped {
+                    self.counters.dropped_answers += 1;
+                }
             }
             Message::Answer { id, answer } => self.on_answer(peer, id, answer),
         }
@@ -268,15 +277,18 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
         let Register { acceptor, is_unsaved, is_reserved } = self.registers.get_mut(register)?;
         let before = acceptor.promised();
         let is_accept = matches!(request, AcceptorRequest::Accept(..));
+
         let result = match request {
             AcceptorRequest::Read => Ok(()),
             AcceptorRequest::Prepare(ballot) => acceptor.prepare(ballot),
             AcceptorRequest::Accept(ballot, contents) => acceptor.accept(ballot, contents),
         };
         if acceptor.promised() > before {
-            (*is_unsaved, *is_reserved) = (true, false);
+            *is_unsaved = true;
+            *is_reserved = false;
             self.ledger.stage();
         }
+
         Some(match result {
             Ok(()) if is_accept => Answer::Accepted,
             Ok(()) => Answer::Contents(acceptor.accepted(), acceptor.value().clone()),
@@ -287,6 +299,7 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
     fn on_answer(&mut self, peer: usize, id: u64, answer: Answer<C::Value, S>) {
         let Some(at) = self.operation_awaiting(id) else { return };
         let Some(operation) = self.operations.get_mut(at) else { return };
+
         match (&mut operation.phase, answer) {
             (Phase::Reading(reader), Answer::Contents(accepted, contents)) => {
                 reader.on_answer(peer, accepted, contents);
@@ -300,6 +313,7 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
                 self.counters.invalid_messages += 1;
             }
         }
+
         self.advance(at);
     }
 
@@ -331,9 +345,11 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
     fn on_chosen(&mut self, at: usize) {
         let Some(operation) = self.operations.get_mut(at) else { return };
         let Phase::Proposing(proposer) = &operation.phase else { return };
+
         if let Some(register) = self.registers.get_mut(usize::from(operation.register)) {
             register.is_reserved = register.acceptor.promised() == proposer.ballot().reserved();
         }
+
         match operation.attempt.take() {
             None => {
                 let value = proposer.value().value.clone();
@@ -355,21 +371,25 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
         }
     }
 
-    /// Starts the next ballot of an operation, when no other one of this node uses the register.
+    /// Starts the next ballot of an operation. If another operation of this node is proposing for the same
+    /// register, this one is queued instead.
     fn propose(&mut self, at: usize) {
         let Some(number) = self.operations.get(at).map(|operation| operation.register) else { return };
-        let is_used = |(other, operation): (usize, &Operation<C, S>)| {
+        let is_competing = |(other, operation): (usize, &Operation<C, S>)| {
             other != at && operation.register == number && matches!(operation.phase, Phase::Proposing(_))
         };
-        let is_queued = S::REQUESTS > 1 && self.operations.iter().enumerate().any(is_used);
-        let register = self.registers.get_mut(usize::from(number));
-        let (Some(operation), Some(register)) = (self.operations.get_mut(at), register) else { return };
+        let is_queued = S::REQUESTS > 1 && self.operations.iter().enumerate().any(is_competing);
+
+        let Some(register) = self.registers.get_mut(usize::from(number)) else { return };
+        let Some(operation) = self.operations.get_mut(at) else { return };
         if is_queued {
             operation.phase = Phase::Queued;
             return;
         }
+
         let acceptor = &register.acceptor;
-        operation.phase = Phase::Proposing(if core::mem::take(&mut register.is_reserved) {
+        let is_reserved = core::mem::take(&mut register.is_reserved);
+        operation.phase = Phase::Proposing(if is_reserved {
             Proposer::reserved(acceptor.accepted(), self.quorum, acceptor.value().clone())
         } else {
             let mut ballot = acceptor.promised().next(self.config.proposer());
@@ -378,6 +398,7 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
             }
             Proposer::new(ballot, self.quorum)
         });
+
         self.send_proposal(at);
     }
 
@@ -403,8 +424,9 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
         let Some(operation) = self.operations.get_mut(at) else { return };
         let is_first = operation.retries == 0;
         operation.retries += 1;
+
         match &operation.phase {
-            // The change that the acceptors disagree about is probably complete now.
+            // If the acceptors disagreed, a change was in progress, and has probably completed by now.
             Phase::Reading(reader) if is_first || !reader.is_answered() => self.read(at),
             Phase::Reading(_) | Phase::Proposing(_) => self.propose(at),
             Phase::Queued | Phase::Done(_) => {}
@@ -414,6 +436,7 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
     fn finish(&mut self, at: usize, outcome: Outcome<C::Value>) {
         let Some(operation) = self.operations.get_mut(at) else { return };
         operation.finish(outcome);
+
         let register = operation.register;
         let is_next = |operation: &Operation<C, S>| {
             operation.register == register && matches!(operation.phase, Phase::Queued)
@@ -431,6 +454,7 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
             if operation.is_done() {
                 continue;
             }
+
             if operation.expires_at <= self.now {
                 // Rule register.unknown: A change that was sent to an acceptor may still take effect.
                 let is_sent = operation.attempt.is_some();
@@ -461,7 +485,10 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
         let first = self.registers.iter().position(|register| register.is_unsaved).unwrap_or_default();
         let range = if is_checkpoint { 0..N } else { first..first + 1 };
         let saved = self.registers.get_mut(range.clone()).unwrap_or_default();
-        saved.iter_mut().for_each(|register| register.is_unsaved = false);
+        for register in saved {
+            register.is_unsaved = false;
+        }
+
         let is_last = self.registers.iter().all(|register| !register.is_unsaved);
         let registers = self.registers.get(range.clone()).unwrap_or_default();
         self.ledger.write(Record { first: range.start, registers, is_checkpoint }, is_last)
@@ -471,13 +498,14 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
     fn assert_invariants(&self) {
         let is_unsaved = self.registers.iter().any(|register| register.is_unsaved);
         assert!(!is_unsaved || self.ledger.has_unsaved(), "a changed register is saved next");
+
         for (at, operation) in self.operations.iter().enumerate() {
-            let shares_turn = |other: &Operation<C, S>| {
+            let is_competitor = |other: &Operation<C, S>| {
                 other.register == operation.register && matches!(other.phase, Phase::Proposing(_))
             };
             assert!(
                 !matches!(operation.phase, Phase::Proposing(_))
-                    || !self.operations.iter().skip(at + 1).any(shares_turn),
+                    || !self.operations.iter().skip(at + 1).any(is_competitor),
                 "operations of this node take turns on a register"
             );
         }
@@ -494,6 +522,7 @@ impl<C: Change, S: Space, const N: usize> Machine for Registers<C, S, N> {
 
     fn request(&mut self, now: Instant, request: Request<C>) -> Result<Ticket, Refusal<C>> {
         self.now = self.now.max(now);
+
         let (Request::Get { register } | Request::Change { register, .. }) = request;
         if usize::from(register) >= N {
             return Err(Refusal { request, reason: Reason::UnknownRegister { count: N } });
@@ -501,8 +530,10 @@ impl<C: Change, S: Space, const N: usize> Machine for Registers<C, S, N> {
         if self.operations.len() == S::REQUESTS {
             return Err(Refusal { request, reason: Reason::Busy });
         }
+
         self.last_ticket += 1;
-        let (ticket, at) = (Ticket(self.last_ticket), self.operations.len());
+        let ticket = Ticket(self.last_ticket);
+        let at = self.operations.len();
         let change = match request {
             Request::Get { .. } => None,
             Request::Change { change, .. } => Some(change),
@@ -511,11 +542,13 @@ impl<C: Change, S: Space, const N: usize> Machine for Registers<C, S, N> {
         let expires_at = self.now.after(self.config.request_timeout);
         let pushed = self.operations.push(Operation::new(ticket, register, change, expires_at));
         assert!(pushed.is_ok(), "there is room for another operation");
+
         if is_read {
             self.read(at);
         } else {
             self.propose(at);
         }
+
         if cfg!(debug_assertions) {
             self.assert_invariants();
         }
@@ -532,6 +565,7 @@ impl<C: Change, S: Space, const N: usize> Machine for Registers<C, S, N> {
                 self.assert_invariants();
             }
         }
+
         if cfg!(debug_assertions) {
             self.assert_invariants();
         }
@@ -543,12 +577,14 @@ impl<C: Change, S: Space, const N: usize> Machine for Registers<C, S, N> {
             if request.is_none() && self.ledger.has_unsaved() {
                 return Some(Output::Save(self.next_write()));
             }
+
             let Some((to, message)) = request.or_else(|| self.next_answer()) else { break };
             if to != self.config.id {
                 return Some(Output::Send { to, message });
             }
             self.on_message(to, message);
         }
+
         let at = self.operations.iter().position(Operation::is_done)?;
         self.operations.remove(at)?.into_event().map(Output::Event)
     }

@@ -56,8 +56,8 @@ impl Ballot {
     /// Precedes all ballots: nothing is promised or accepted.
     pub const ZERO: Self = Self(0);
 
-    /// The lowest ballot of `proposer` in the next round. Saturates after 2^48 rounds, which no real sequence
-    /// reaches; acceptors then refuse.
+    /// The ballot of `proposer` in the next round. Saturates after 2^48 rounds, which no real sequence
+    /// reaches. Acceptors then refuse the ballot.
     #[must_use]
     #[cfg_attr(target_pointer_width = "32", inline(never))]
     pub const fn next(self, proposer: u16) -> Self {
@@ -106,7 +106,7 @@ impl fmt::Debug for Ballot {
 /// The refusal of an acceptor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Conflict {
-    /// The ballot that it has promised. Only higher ones can succeed.
+    /// The ballot that the acceptor has promised. Only higher ballots can succeed.
     pub promised: Ballot,
 }
 
@@ -153,6 +153,7 @@ impl<V> Acceptor<V> {
         if ballot <= self.promised {
             return Err(Conflict { promised: self.promised });
         }
+
         self.promised = ballot;
         Ok(())
     }
@@ -170,6 +171,7 @@ impl<V> Acceptor<V> {
         if ballot < self.promised {
             return Err(Conflict { promised: self.promised });
         }
+
         *self = Self { promised: ballot.reserved(), accepted: ballot, value };
         Ok(())
     }
@@ -217,14 +219,22 @@ impl<V> Proposer<V> {
     where
         V: Default,
     {
-        let (accepted, value) = (Ballot::ZERO, V::default());
-        Self { ballot, is_proposing: false, accepted, value, tally: Tally::new(quorum), highest: ballot }
+        let value = V::default();
+        Self {
+            ballot,
+            is_proposing: false,
+            accepted: Ballot::ZERO,
+            value,
+            tally: Tally::new(quorum),
+            highest: ballot,
+        }
     }
 
     /// Continues after `chosen`, whose acceptance has [reserved](Ballot::reserved) the next ballot. Phase 1
     /// is complete.
     pub const fn reserved(accepted: Ballot, quorum: Quorum, chosen: V) -> Self {
-        let (ballot, yes) = (accepted.reserved(), NodeSet::first(NodeSet::MAX_NODES));
+        let ballot = accepted.reserved();
+        let yes = NodeSet::first(NodeSet::MAX_NODES);
         let tally = Tally { quorum, yes, no: NodeSet::EMPTY };
         Self { ballot, is_proposing: false, accepted, value: chosen, tally, highest: ballot }
     }
@@ -234,13 +244,13 @@ impl<V> Proposer<V> {
         self.ballot
     }
 
-    /// The ballot for another attempt: above all that acceptors have named.
+    /// The ballot for another attempt, above all ballots that acceptors have reported.
     pub const fn next_ballot(&self) -> Ballot {
         self.highest.next(self.ballot.proposer())
     }
 
-    /// Phase 1: the value on which the proposed one must be based, once a majority has promised. Phase 2: the
-    /// proposed value.
+    /// In phase 1, once a majority has promised, the value on which the proposal must be based. In phase 2,
+    /// the proposed value.
     pub const fn value(&self) -> &V {
         &self.value
     }
@@ -255,8 +265,8 @@ impl<V> Proposer<V> {
         self.tally.quorum.is_met(self.tally.yes)
     }
 
-    /// Returns true if too many acceptors have refused. A value that was sent to some may still be chosen, by
-    /// a proposer that finds it there.
+    /// Returns true if so many acceptors have refused that no majority is left. The proposed value may still
+    /// be chosen, if another proposer finds it at an acceptor.
     pub const fn is_lost(&self) -> bool {
         self.tally.is_lost()
     }
@@ -266,11 +276,13 @@ impl<V> Proposer<V> {
         if self.is_proposing {
             return;
         }
+
         self.tally.yes.insert(acceptor);
-        // Rule synod.value: A proposer continues from the value with the highest ballot, because it may be
-        // chosen.
+        // Rule synod.value: A proposer continues from the value with the highest ballot, because that value
+        // may already be chosen.
         if accepted > self.accepted {
-            (self.accepted, self.value) = (accepted, value);
+            self.accepted = accepted;
+            self.value = value;
         }
     }
 
@@ -280,6 +292,7 @@ impl<V> Proposer<V> {
     /// If no majority has promised the ballot.
     pub fn propose(&mut self, value: V) {
         assert!(!self.is_proposing && self.has_quorum(), "a majority promises before a value is proposed");
+
         self.is_proposing = true;
         self.value = value;
         self.tally.yes = NodeSet::EMPTY;
@@ -295,7 +308,7 @@ impl<V> Proposer<V> {
     /// Counts a refusal.
     pub fn on_conflict(&mut self, acceptor: usize, conflict: Conflict) {
         self.highest = self.highest.max(conflict.promised);
-        // If a message arrives twice, the second one conflicts with the promise to the first.
+        // A duplicated `Prepare` conflicts with the promise made to its first copy. That is no refusal.
         if conflict.promised != self.ballot {
             self.tally.no.insert(acceptor);
         }
@@ -321,10 +334,13 @@ impl<V: Default> Reader<V> {
         if accepted > self.accepted {
             self.tally.no = self.tally.no.union(self.tally.yes);
             self.tally.yes = NodeSet::EMPTY;
-            (self.accepted, self.value) = (accepted, value);
+            self.accepted = accepted;
+            self.value = value;
         }
+
         let is_highest = accepted == self.accepted;
-        if is_highest { &mut self.tally.yes } else { &mut self.tally.no }.insert(acceptor);
+        let voters = if is_highest { &mut self.tally.yes } else { &mut self.tally.no };
+        voters.insert(acceptor);
     }
 
     /// The chosen value. `None` while it is not certain: an acceptor may have a value that is not chosen yet.
@@ -339,7 +355,7 @@ impl<V: Default> Reader<V> {
         self.tally.is_lost()
     }
 
-    /// Returns true if a majority has answered, whatever it said.
+    /// Returns true if a majority has answered, whether or not the answers agree.
     pub const fn is_answered(&self) -> bool {
         self.tally.quorum.is_met(self.tally.yes.union(self.tally.no))
     }
@@ -352,7 +368,7 @@ mod tests {
     use crate::Rng;
     use std::vec::Vec;
 
-    /// The value is the list of all changes in it, so chosen values have to continue each other.
+    /// The value lists all changes that it includes, so each chosen value has to extend the previous one.
     type History = Vec<u64>;
 
     enum Message {
@@ -376,10 +392,16 @@ mod tests {
 
     impl Cluster {
         fn new(seed: u64) -> Self {
-            let (rng, acceptors, network) = (Rng::new(seed), Default::default(), Vec::new());
-            let mut cluster =
-                Self { rng, acceptors, clients: Vec::new(), network, last_request: 0, chosen: Vec::new() };
-            // The first two have the same number.
+            let mut cluster = Self {
+                rng: Rng::new(seed),
+                acceptors: Default::default(),
+                clients: Vec::new(),
+                network: Vec::new(),
+                last_request: 0,
+                chosen: Vec::new(),
+            };
+
+            // The first two proposers have the same number.
             for (client, number) in [7, 7, 8].into_iter().enumerate() {
                 let proposer = Proposer::new(Ballot::ZERO.next(number), Quorum::new(NodeSet::first(3)));
                 cluster.clients.push((0, proposer));
@@ -392,6 +414,7 @@ mod tests {
             self.last_request += 1;
             let (request, proposer) = &mut self.clients[client];
             *request = self.last_request;
+
             for acceptor in 0..3 {
                 let message = if proposer.is_proposing() {
                     Message::Accept(proposer.ballot(), proposer.value().clone())
@@ -427,6 +450,7 @@ mod tests {
             let at = self.rng.below(self.network.len() as u64) as usize;
             let (client, request, acceptor, message) = self.network.swap_remove(at);
             let cell = &mut self.acceptors[acceptor];
+
             let result = match message {
                 Message::Prepare(ballot) => {
                     if self.rng.below(8) == 0 {
@@ -447,6 +471,7 @@ mod tests {
                 }
                 answer => return self.on_answer(client, request, acceptor, answer),
             };
+
             self.network.push((client, request, acceptor, result.unwrap_or_else(Message::Conflict)));
         }
 
@@ -455,6 +480,7 @@ mod tests {
             if *current != request {
                 return;
             }
+
             match answer {
                 Message::Promise(accepted, value) => proposer.on_promise(acceptor, accepted, value),
                 Message::Accepted => proposer.on_accepted(acceptor),
@@ -464,6 +490,7 @@ mod tests {
             if !proposer.has_quorum() {
                 return;
             }
+
             let mut value = proposer.value().clone();
             if proposer.is_proposing() {
                 self.chosen.push(value.clone());
@@ -501,6 +528,7 @@ mod tests {
                     cluster.chosen.push(value);
                 }
             }
+
             cluster.chosen.sort_by_key(Vec::len);
             assert!(cluster.chosen.is_sorted_by(|earlier, later| later.starts_with(earlier)), "seed {seed}");
             longest = longest.max(cluster.chosen.last().map_or(0, Vec::len));
@@ -513,6 +541,7 @@ mod tests {
         let first = Ballot::ZERO.next(9);
         assert!(first < first.next(1) && Ballot::ZERO.next(8) < first);
         assert_eq!((first.proposer(), first.reserved().proposer()), (9, 9));
+
         let last = Ballot(u64::MAX);
         assert_eq!(last.next(3), last);
         assert!(Acceptor { promised: last, accepted: last, value: () }.prepare(last.next(3)).is_err());
@@ -522,9 +551,11 @@ mod tests {
     fn proposer_is_lost_when_a_majority_refuses() {
         let mut proposer = Proposer::<()>::new(Ballot::ZERO.next(1), Quorum::new(NodeSet::first(3)));
         let conflict = Conflict { promised: Ballot::ZERO.next(2) };
+
         proposer.on_conflict(0, Conflict { promised: proposer.ballot() });
         proposer.on_conflict(1, conflict);
         assert!(!proposer.is_lost(), "the first refused a repeated message only");
+
         proposer.on_conflict(0, conflict);
         assert!(proposer.is_lost() && proposer.next_ballot() > conflict.promised);
     }

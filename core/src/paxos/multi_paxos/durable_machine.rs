@@ -29,7 +29,10 @@ impl<C: Command, S: Space> DurableMachine for MultiPaxos<C, S> {
             if version != VERSION {
                 return Err(Malformed::Version(version).into());
             }
-            (self.promised, self.chosen) = (promised, chosen);
+
+            self.promised = promised;
+            self.chosen = chosen;
+
             let mut index = after;
             decode_batch::<Entry<C>>(&mut record)?.try_for_each(|entry| {
                 index = index.next();
@@ -37,6 +40,7 @@ impl<C: Command, S: Space> DurableMachine for MultiPaxos<C, S> {
                 if is_put { Ok(()) } else { Err(RestoreError::LogTooLong { window_entries: S::WINDOW }) }
             })
         })?;
+
         self.start(seed)
     }
 
@@ -63,6 +67,7 @@ impl<C: Command, S: Space> DurableMachine for MultiPaxos<C, S> {
     fn decode_message(mut bytes: &[u8]) -> Result<Message<'_, C>, Malformed> {
         let input = &mut bytes;
         let (tag, ballot): (u8, _) = decode(input)?;
+
         let message = match tag {
             0 => Message::Prepare { ballot, after: decode(input)? },
             1 => {
@@ -77,6 +82,7 @@ impl<C: Command, S: Space> DurableMachine for MultiPaxos<C, S> {
             4 => Message::Conflict(Conflict { promised: ballot }),
             _ => return Err(Malformed::Content),
         };
+
         if bytes.is_empty() { Ok(message) } else { Err(Malformed::Trailing) }
     }
 

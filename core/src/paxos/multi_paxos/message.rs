@@ -8,7 +8,7 @@ use crate::{Batch, Index};
 pub struct Entry<C> {
     /// The ballot at which the command was accepted.
     pub ballot: Ballot,
-    /// A higher ballot may replace it until it is chosen.
+    /// The proposed command. Until it is chosen, a leader with a higher ballot may replace it.
     pub command: C,
 }
 
@@ -41,14 +41,14 @@ pub enum Message<'a, C> {
         after: Index,
         /// The entries to accept.
         entries: Batch<'a, Entry<C>>,
-        /// Up to here, all entries are chosen.
+        /// Up to this index, all entries are chosen.
         chosen: Index,
     },
-    /// The sender has accepted all entries of the leader up to this one.
+    /// The sender has accepted all entries of the leader up to `through`.
     Accepted {
         /// The ballot of the leader.
         ballot: Ballot,
-        /// The last of them.
+        /// Index of the last accepted entry.
         through: Index,
     },
     /// The sender has promised a higher ballot.
@@ -58,14 +58,14 @@ pub enum Message<'a, C> {
 /// A record: the state of the node, and the entries that it has accepted since the previous one.
 #[derive(Debug)]
 pub struct Record<'a, C> {
-    /// The promise for all entries.
+    /// The highest promised ballot. One promise covers all entries.
     pub promised: Ballot,
-    /// Up to here, all entries are chosen.
+    /// Up to this index, all entries are chosen.
     pub chosen: Index,
     /// The index before the first of `entries`.
     pub after: Index,
     /// Accepted entries.
     pub entries: Batch<'a, Entry<C>>,
-    /// True if it contains the whole log, so that earlier records are obsolete.
+    /// True if the record contains the whole log, so that earlier records are obsolete.
     pub is_checkpoint: bool,
 }

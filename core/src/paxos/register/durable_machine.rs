@@ -34,6 +34,7 @@ where
             if version != VERSION {
                 return Err(Malformed::Version(version).into());
             }
+
             while !record.is_empty() {
                 let (number, promised, accepted): (u16, _, _) = decode(&mut record)?;
                 let register = self
@@ -44,6 +45,7 @@ where
             }
             Ok(())
         })?;
+
         self.start(seed)
     }
 
@@ -68,6 +70,7 @@ where
                 },
             ),
         };
+
         encode_numbers(&[tag, id, register.into(), ballot.get()], sink)?;
         contents.map_or(Ok(()), |contents| encode_contents(contents, sink))
     }
@@ -80,6 +83,7 @@ where
         if !bytes.is_empty() {
             return Err(Malformed::Trailing);
         }
+
         let request = |request| Ok(Message::Request { id, register, request });
         let answer = |answer| Ok(Message::Answer { id, answer });
         match (tag, contents) {
@@ -95,9 +99,10 @@ where
 
     fn encode_record(record: &Record<'_, C::Value, S>, sink: &mut impl Sink) -> Result<(), BufferFull> {
         sink.put(&[VERSION])?;
+
         let mut result = Ok(());
         record.for_each(|number, acceptor| {
-            // Most registers of a checkpoint may be unused.
+            // Registers that were never used are omitted. In a checkpoint, they may be the majority.
             if result.is_ok() && acceptor.promised() > Ballot::ZERO {
                 let numbers = [number.into(), acceptor.promised().get(), acceptor.accepted().get()];
                 result =
@@ -132,6 +137,7 @@ fn encode_contents<V: Serialize, S: Space>(
 
 fn decode_contents<V: DeserializeOwned, S: Space>(input: &mut &[u8]) -> Result<Contents<V, S>, Malformed> {
     let mut contents = Contents::<V, S> { value: decode(input)?, changes: Default::default() };
+
     let [count] = decode_numbers(input)?;
     for _ in 0..count {
         let [ballot] = decode_numbers(input)?;

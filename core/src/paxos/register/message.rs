@@ -15,14 +15,14 @@ pub enum Message<V, S: Space> {
         id: u64,
         /// Number of the register.
         register: u16,
-        /// Its ballot has to be one of the sender's.
+        /// The request. A ballot in it has to belong to the sender.
         request: AcceptorRequest<V, S>,
     },
     /// From an acceptor.
     Answer {
         /// ID of the request.
         id: u64,
-        /// Counts only if `id` is that of the latest request of an operation.
+        /// The answer. It is ignored unless `id` belongs to the latest request of an operation.
         answer: Answer<V, S>,
     },
 }
@@ -47,10 +47,10 @@ impl<V, S: Space> AcceptorRequest<V, S> {
     }
 }
 
-/// The answer of an acceptor. All that it depends on is durable.
+/// The answer of an acceptor. The state that it reports is durable.
 #[derive(Clone, Debug)]
 pub enum Answer<V, S: Space> {
-    /// To a read, or a promise to accept no lower ballot: the accepted value and its ballot.
+    /// The accepted value and its ballot. In reply to `Prepare`, this is also the promise.
     Contents(Ballot, Contents<V, S>),
     /// The proposed value is accepted.
     Accepted,
@@ -58,11 +58,11 @@ pub enum Answer<V, S: Space> {
     Conflict(Conflict),
 }
 
-/// The value of a register, and the latest change of each node in it.
+/// The value of a register, and the latest change of each node that the value includes.
 pub struct Contents<V, S: Space> {
     pub(super) value: V,
-    /// The ballots at which the changes were proposed. A node finds its own one here if it missed the
-    /// answers.
+    /// The ballots at which those changes were proposed. A proposer that missed the answers looks for its
+    /// ballot here, to learn whether its change took effect.
     pub(super) changes: S::PeerList<Ballot>,
 }
 
@@ -72,8 +72,8 @@ impl<V, S: Space> Contents<V, S> {
         &self.value
     }
 
-    /// Returns true if the change that was proposed at this ballot is the latest of its proposer in the
-    /// value.
+    /// Returns true if the value includes the change that was proposed at `ballot`, and no later change of
+    /// the same proposer.
     pub fn contains(&self, ballot: Ballot) -> bool {
         self.changes.contains(&ballot)
     }
@@ -81,13 +81,16 @@ impl<V, S: Space> Contents<V, S> {
     /// Replaces the value with the one that was proposed at this ballot.
     pub(super) fn update(&mut self, ballot: Ballot, value: V) {
         self.value = value;
-        let is_same = |change: &&mut Ballot| change.proposer() == ballot.proposer();
-        if let Some(change) = self.changes.iter_mut().find(is_same) {
+
+        let is_same_proposer = |change: &&mut Ballot| change.proposer() == ballot.proposer();
+        if let Some(change) = self.changes.iter_mut().find(is_same_proposer) {
             *change = ballot;
-        } else if self.changes.push(ballot).is_err()
-            // Only a node that is no longer in the cluster leaves no room.
-            && let Some(oldest) = self.changes.iter_mut().min()
-        {
+            return;
+        }
+
+        // The list can be full only if it still has the ballot of a node that has left the cluster.
+        let is_full = self.changes.push(ballot).is_err();
+        if is_full && let Some(oldest) = self.changes.iter_mut().min() {
             *oldest = ballot;
         }
     }
@@ -111,27 +114,30 @@ impl<V: fmt::Debug, S: Space> fmt::Debug for Contents<V, S> {
     }
 }
 
-/// The state of consecutive registers: of one after each change, or of all for a checkpoint. The latest
-/// record of a register counts.
+/// The state of consecutive registers: one register after a change, or all registers for a checkpoint. The
+/// latest record of a register replaces the earlier ones.
 pub struct Record<'a, V, S: Space> {
     pub(super) first: usize,
     pub(super) registers: &'a [Register<V, S>],
-    /// True if it contains all registers, so that earlier records are obsolete.
+    /// True if the record contains all registers, so that earlier records are obsolete.
     pub is_checkpoint: bool,
 }
 
 impl<V, S: Space> Record<'_, V, S> {
     /// Calls `visit` with the number of each register, and what its acceptor has promised and accepted.
     pub fn for_each(&self, mut visit: impl FnMut(u16, &Acceptor<Contents<V, S>>)) {
-        let registers = self.registers.iter().enumerate();
-        registers.for_each(|(at, register)| visit((self.first + at) as u16, &register.acceptor));
+        for (at, register) in self.registers.iter().enumerate() {
+            visit((self.first + at) as u16, &register.acceptor);
+        }
     }
 }
 
 impl<V: fmt::Debug, S: Space> fmt::Debug for Record<'_, V, S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut map = f.debug_map();
-        self.for_each(|register, acceptor| _ = map.entry(&register, acceptor));
+        self.for_each(|register, acceptor| {
+            map.entry(&register, acceptor);
+        });
         map.finish()
     }
 }

@@ -7,7 +7,7 @@ use crate::paxos::synod::{Ballot, Proposer, Reader};
 use crate::quorum::NodeSet;
 use crate::{Instant, Space, time};
 
-/// Attempts after which the retry interval does not grow any more.
+/// Number of retries after which the retry interval stops doubling.
 const MAX_DOUBLINGS: u32 = 6;
 
 /// A request that has been accepted.
@@ -22,7 +22,7 @@ pub(super) struct Operation<C: Change, S: Space> {
     pub(super) phase: Phase<C::Value, S>,
     /// ID of the latest request to the acceptors, which their answers repeat.
     pub(super) request_id: Option<u64>,
-    /// Nodes to which it has to be sent.
+    /// Nodes to which that request has yet to be sent.
     pub(super) unsent: NodeSet,
     pub(super) retries: u32,
     pub(super) retry_at: Instant,
@@ -35,7 +35,7 @@ pub(super) enum Phase<V, S: Space> {
     Queued,
     Reading(Reader<Contents<V, S>>),
     Proposing(Proposer<Contents<V, S>>),
-    /// The application gets the outcome next.
+    /// The outcome waits to be polled by the application.
     Done(Outcome<V>),
 }
 
@@ -59,7 +59,7 @@ impl<C: Change, S: Space> Operation<C, S> {
         matches!(self.phase, Phase::Done(_))
     }
 
-    /// Time without a majority after which the present attempt is repeated.
+    /// Time without a majority after which the current attempt is repeated.
     pub(super) fn retry_micros(&self, config: &Config<S>) -> u64 {
         time::duration_to_micros(config.retry_interval).saturating_mul(1 << self.retries.min(MAX_DOUBLINGS))
     }
@@ -83,9 +83,14 @@ impl<C: Change, S: Space> Operation<C, S> {
         if !proposer.has_quorum() {
             return Ok(());
         }
-        let (ballot, mut contents) = (proposer.ballot(), proposer.value().clone());
-        // Rule register.settle: While an earlier attempt may still take effect, a proposer only repeats the
-        // value that it has found. Once that is chosen, it shows whether the change is part of it.
+
+        let ballot = proposer.ballot();
+        let mut contents = proposer.value().clone();
+
+        // The value that phase 1 found may already include an earlier attempt, and applying the change again
+        // would apply it twice. Once the unchanged value is chosen, it shows whether the attempt took effect.
+        // Rule register.settle: While an earlier attempt may still take effect, a proposer only proposes the
+        // value that it has found.
         let change = self.change.as_ref().filter(|_| self.attempt.is_none());
         if let Some(value) = change.and_then(|change| change.apply(&contents.value)) {
             // Rule register.decodes: A register holds a value as other nodes decode it, or not at all.
@@ -93,17 +98,22 @@ impl<C: Change, S: Space> Operation<C, S> {
             contents.update(ballot, value.clone());
             self.attempt = Some((ballot, value));
         }
+
         proposer.propose(contents);
         Ok(())
     }
 
     /// Waits until `retry_at` before the next attempt, and ignores further answers to this one.
     pub(super) const fn pause(&mut self, retry_at: Instant) {
-        (self.request_id, self.unsent, self.retry_at) = (None, NodeSet::EMPTY, retry_at);
+        self.request_id = None;
+        self.unsent = NodeSet::EMPTY;
+        self.retry_at = retry_at;
     }
 
     pub(super) fn finish(&mut self, outcome: Outcome<C::Value>) {
-        (self.request_id, self.unsent, self.phase) = (None, NodeSet::EMPTY, Phase::Done(outcome));
+        self.request_id = None;
+        self.unsent = NodeSet::EMPTY;
+        self.phase = Phase::Done(outcome);
     }
 
     pub(super) fn into_event(self) -> Option<Event<C::Value>> {

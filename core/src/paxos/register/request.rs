@@ -27,19 +27,19 @@ pub type Refusal<C> = crate::Refusal<Request<C>, Reason>;
 /// The reason for a refusal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// Too many requests are active on this node: repeat it when one has ended.
+    /// Too many requests are active on this node. Retry when one of them has finished.
     Busy,
-    /// There are only this many registers.
+    /// The number of the register is out of range.
     UnknownRegister {
         /// Number of registers.
         count: usize,
     },
 }
 
-/// The end of a request.
+/// Reports that a request has finished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Event<V> {
-    /// As `request` has returned it.
+    /// The ticket that `request` returned.
     pub ticket: Ticket,
     /// Reported once for each accepted request.
     pub outcome: Outcome<V>,
@@ -50,7 +50,7 @@ pub struct Event<V> {
 pub enum Outcome<V> {
     /// The change took effect once. This is the value directly after it.
     Applied(V),
-    /// The present value: the reply to a read, or to a change that this value does not allow.
+    /// The current value: the reply to a read, or to a change that this value does not allow.
     Current(V),
     /// No majority answered in time. The request has had no effect, and will have none.
     TimedOut,
