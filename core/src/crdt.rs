@@ -7,7 +7,8 @@
 //! 2015.
 //!
 //! - [`PnCounter`] counts up and down.
-//! - [`BoundedCounter`] is a quota: it never falls below zero, although each node spends its part alone.
+//! - [`BoundedCounter`] is a quota: it never falls below zero, although each node spends its share without
+//!   coordination.
 //! - [`OrSet`] is a set without tombstones. If one node adds an element and another removes it, the addition
 //!   wins.
 //! - [`Replica`] stores a [`Document`] made of these, and exchanges changes with its peers.
@@ -15,16 +16,18 @@
 //! # Guarantees
 //!
 //! Nodes that have received the same changes have the same state, in whatever order and however often they
-//! received them. After its start, a node never waits for another one. So it does not know what others do at
-//! the same time: take unique numbers, locks and money from a [log](crate::raft).
+//! received them. Once started, a node never waits for another one, so it cannot know about concurrent
+//! changes. Unique numbers, locks and money need a [log](crate::raft) instead.
 //!
 //! # Actors
 //!
-//! Each change belongs to an [`Actor`], which numbers its changes. An actor may continue after a restart only
-//! with all changes that others know of. [`Replica`] stores a change before it sends it, and takes a new
-//! incarnation if its store is empty. It then [retires](Totals::retire) the earlier actors of its node in the
-//! counters that the document [lists](Document::for_each_counter). `S::PEERS` limits the actors that are not
-//! retired. `docs/protocols/reference/counters.md` has the assumptions.
+//! Each change belongs to an [`Actor`], which numbers its changes. After a restart, an actor may continue
+//! only if it still has all of its changes that other nodes know. So [`Replica`] stores a change before it
+//! sends it, and starts as a new actor if its store is empty. The replica then [retires](Totals::retire) the
+//! earlier actors of its node in the counters that the document [lists](Document::for_each_counter).
+//!
+//! `S::PEERS` limits the number of actors that are not retired. `docs/protocols/reference/counters.md` lists
+//! the assumptions.
 
 mod counters;
 mod documents;
@@ -44,12 +47,12 @@ pub use versions::Versions;
 use crate::NodeId;
 use core::fmt;
 
-/// Writer of changes: a node, from its first start with an empty store on.
+/// The author of changes: one node, for as long as it keeps its store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Actor {
     /// A node has a new actor after each loss of its store.
     pub node: NodeId,
-    /// Differs between actors of a node. They retire in this order.
+    /// Distinguishes the actors of one node. They are retired in the order of their incarnations.
     pub incarnation: u32,
 }
 

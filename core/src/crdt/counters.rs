@@ -8,14 +8,15 @@ use serde::{Deserialize, Serialize};
 
 /// Counter that each node can increase and decrease (PN-counter).
 ///
-/// An actor takes two of the `TOTALS` if it counts in both directions.
+/// An actor uses two of the `TOTALS` entries if it counts in both directions.
 ///
 /// ```
 /// use quorate::crdt::{Actor, PnCounter};
 /// use quorate::{NodeId, space::Fixed};
 ///
 /// let [a, b] = [1, 2].map(|id| Actor { node: NodeId::new(id), incarnation: 1 });
-/// let (mut here, mut there) = (PnCounter::<Fixed<2, 1>, 8>::default(), PnCounter::default());
+/// let mut here = PnCounter::<Fixed<2, 1>, 8>::default();
+/// let mut there = PnCounter::default();
 /// here.increment(a, 5)?;
 /// there.decrement(b, 2)?;
 /// here.merge(&there.delta_since(&here.versions()))?;
@@ -49,7 +50,7 @@ impl<S: Space, const TOTALS: usize> PnCounter<S, TOTALS> {
     /// Adds to the value.
     ///
     /// # Errors
-    /// There is no room for another actor.
+    /// There is no space for another actor.
     pub fn increment(&mut self, actor: Actor, amount: u32) -> Result<(), Full> {
         self.add(actor, Direction::Up, amount.into())
     }
@@ -57,7 +58,7 @@ impl<S: Space, const TOTALS: usize> PnCounter<S, TOTALS> {
     /// Subtracts from the value.
     ///
     /// # Errors
-    /// There is no room for another actor.
+    /// There is no space for another actor.
     pub fn decrement(&mut self, actor: Actor, amount: u32) -> Result<(), Full> {
         self.add(actor, Direction::Down, amount.into())
     }
@@ -71,11 +72,11 @@ impl<S: Space, const TOTALS: usize> PnCounter<S, TOTALS> {
 
 /// Quota that never falls below zero. Each actor has permissions, and spends them without asking others.
 ///
-/// An actor takes two of the `TOTALS`, and one for each other that it has given permissions to.
+/// An actor uses two of the `TOTALS` entries, and one more for each actor that it has given permissions to.
 ///
-/// If its store is lost, nobody can spend its permissions until the next actor of its node
+/// If the store of an actor is lost, nobody can spend its permissions until the next actor of the same node
 /// [inherits](Self::inherit) them. If the node is gone for good, one other node may transfer them to itself,
-/// after all others have exchanged their changes: `transfer(lost, own, permissions(lost))`.
+/// after all remaining nodes have exchanged their changes: `transfer(lost, own, permissions(lost))`.
 ///
 /// ```
 /// use quorate::crdt::{Actor, BoundedCounter, SpendError};
@@ -125,12 +126,12 @@ impl Key for Permissions {
 /// The reason why permissions were not spent or transferred.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SpendError {
-    /// The actor has fewer permissions. Others may have some to transfer.
+    /// The actor has too few permissions. Other actors may have some to transfer.
     InsufficientPermissions {
         /// The permissions of the actor.
         available: u64,
     },
-    /// There is no room for another actor.
+    /// There is no space for another actor.
     Full,
 }
 
@@ -157,7 +158,7 @@ impl<S: Space, const TOTALS: usize> BoundedCounter<S, TOTALS> {
     /// Adds to the value, and gives the permissions to the actor.
     ///
     /// # Errors
-    /// There is no room for another actor.
+    /// There is no space for another actor.
     pub fn increment(&mut self, actor: Actor, amount: u32) -> Result<(), Full> {
         self.add(actor, Permissions::Created, amount.into())
     }
@@ -165,7 +166,7 @@ impl<S: Space, const TOTALS: usize> BoundedCounter<S, TOTALS> {
     /// Subtracts from the value.
     ///
     /// # Errors
-    /// The actor has too few permissions, or there is no room for it.
+    /// The actor has too few permissions, or there is no space for its total.
     pub fn decrement(&mut self, actor: Actor, amount: u32) -> Result<(), SpendError> {
         self.spend(actor, Permissions::Spent, amount.into())
     }
@@ -173,20 +174,22 @@ impl<S: Space, const TOTALS: usize> BoundedCounter<S, TOTALS> {
     /// Gives permissions to another actor.
     ///
     /// # Errors
-    /// The actor has too few permissions, or there is no room for another transfer.
+    /// The actor has too few permissions, or there is no space for another transfer.
     pub fn transfer(&mut self, from: Actor, to: Actor, amount: u32) -> Result<(), SpendError> {
         self.spend(from, Permissions::GivenTo(to), amount.into())
     }
 
-    /// Gives an actor the permissions that the [retired](Self::retire) actors of its node have left, and
-    /// returns their number. Permissions that they have spent without telling anyone can then be spent again.
+    /// Gives `heir` the remaining permissions of the [retired](Self::retire) actors of its node, and returns
+    /// their number. If a retired actor spent permissions that no other node heard of, they can be spent
+    /// again.
     ///
     /// # Errors
-    /// There is no room for another transfer.
+    /// There is no space for another transfer.
     pub fn inherit(&mut self, heir: Actor) -> Result<u64, Full> {
         let Some(retired) = self.last_retired(heir.node).filter(|&last| last < heir) else { return Ok(0) };
         let left = self.balance(retired);
-        self.add(retired, Permissions::GivenTo(heir), left).map(|()| left)
+        self.add(retired, Permissions::GivenTo(heir), left)?;
+        Ok(left)
     }
 
     fn spend(&mut self, actor: Actor, on: Permissions, amount: u64) -> Result<(), SpendError> {
@@ -198,9 +201,10 @@ impl<S: Space, const TOTALS: usize> BoundedCounter<S, TOTALS> {
         Ok(self.add(actor, on, amount)?)
     }
 
-    /// The permissions that an actor can spend. For another actor than that of this node, it may be outdated.
+    /// The permissions that an actor can spend. For the actor of another node, the number may be outdated.
     pub fn permissions(&self, actor: Actor) -> u64 {
-        // Rule crdt.retire.permissions: A retired actor spends nothing, since its totals are not its own.
+        // Rule crdt.retire.permissions: A retired actor spends nothing, since it shares its totals with the
+        // other retired actors of its node.
         if self.is_retired(actor) {
             return 0;
         }
@@ -208,10 +212,11 @@ impl<S: Space, const TOTALS: usize> BoundedCounter<S, TOTALS> {
     }
 
     fn balance(&self, actor: Actor) -> u64 {
-        let gained = self.sum(|other, on| {
-            on == Permissions::GivenTo(actor) || other == actor && on == Permissions::Created
+        let gained = self.sum(|owner, key| {
+            key == Permissions::GivenTo(actor) || (owner == actor && key == Permissions::Created)
         });
-        gained.saturating_sub(self.sum(|other, on| other == actor && on != Permissions::Created))
+        let used = self.sum(|owner, key| owner == actor && key != Permissions::Created);
+        gained.saturating_sub(used)
     }
 
     /// The sum of all permissions that are known to be left.

@@ -1,4 +1,4 @@
-//! The documents that are one counter or one quota.
+//! Documents that consist of one counter or one quota.
 
 use super::{Actor, BoundedCounter, Counter, Document, Full, PnCounter, SpendError, Versions};
 use crate::{NodeId, Space};
@@ -32,12 +32,12 @@ impl<S: Space, const TOTALS: usize> Document for PnCounter<S, TOTALS> {
     }
 }
 
-/// A document with a quota, which also shows the actor that takes the transfers to each node.
+/// A document with a quota. It also records which actor of each node receives transfers.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(bound = "")]
 pub struct Quota<S: Space, const TOTALS: usize> {
-    /// Shows the latest actor of each node: a new one increments its count until that exceeds those of its
-    /// predecessors.
+    /// Identifies the latest actor of each node. A new actor increments its own count until it ranks above
+    /// its predecessors.
     ranks: PnCounter<S, TOTALS>,
     parts: BoundedCounter<S, TOTALS>,
 }
@@ -80,7 +80,7 @@ impl<S: Space, const TOTALS: usize> Default for Quota<S, TOTALS> {
 impl<S: Space, const TOTALS: usize> Document for Quota<S, TOTALS> {
     type Versions = (Versions<S>, Versions<S>);
     type Command = QuotaCommand;
-    /// False if the command had nothing to take.
+    /// False if the actor had too few permissions, or if there was nothing to inherit.
     type Reply = Result<bool, Full>;
 
     fn apply(&mut self, actor: Actor, command: QuotaCommand) -> Self::Reply {
@@ -89,6 +89,7 @@ impl<S: Space, const TOTALS: usize> Document for Quota<S, TOTALS> {
             Err(SpendError::InsufficientPermissions { .. }) => Ok(false),
             Err(SpendError::Full) => Err(Full),
         };
+
         match command {
             QuotaCommand::Create(amount) => self.parts.increment(actor, amount).map(|()| true),
             QuotaCommand::Spend(amount) => spent(self.parts.decrement(actor, amount)),
@@ -108,7 +109,10 @@ impl<S: Space, const TOTALS: usize> Document for Quota<S, TOTALS> {
     }
 
     fn merge(&mut self, delta: &Self) -> Result<(), Full> {
-        self.ranks.merge(&delta.ranks).and(self.parts.merge(&delta.parts))
+        // The second part is merged even if the first one does not fit.
+        let ranks = self.ranks.merge(&delta.ranks);
+        let parts = self.parts.merge(&delta.parts);
+        ranks.and(parts)
     }
 
     fn for_each_counter(&mut self, mut visit: impl FnMut(&mut dyn Counter)) {

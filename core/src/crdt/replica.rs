@@ -1,7 +1,7 @@
 //! Stores a document and exchanges its changes with other nodes.
 //!
-//! A node asks one peer after the other what it lacks (*anti-entropy*, A. Demers et al., *Epidemic Algorithms
-//! for Replicated Database Maintenance*, PODC 1987):
+//! A node asks its peers in turn for the changes that it lacks (*anti-entropy*, A. Demers et al., *Epidemic
+//! Algorithms for Replicated Database Maintenance*, PODC 1987):
 //!
 //! ```text
 //! node                                   peer
@@ -29,8 +29,8 @@ mod succession;
 pub use succession::Standing;
 use succession::{Origin, Respondent, Survey};
 
-/// State that several nodes change at the same time: some counters and sets, and the commands of the
-/// application.
+/// State that several nodes change concurrently. It consists of counters and sets, and defines the commands
+/// of the application.
 ///
 /// ```
 /// use quorate::crdt::{Actor, Counter, Document, Full, PnCounter, Versions};
@@ -72,7 +72,7 @@ pub trait Document: Default + Debug + 'static {
     type Versions: Default + PartialEq + Debug;
     /// A change or a query.
     type Command: Debug;
-    /// Its result.
+    /// The result of a command.
     type Reply: Debug + 'static;
 
     /// Executes a command for the actor of this node.
@@ -90,12 +90,12 @@ pub trait Document: Default + Debug + 'static {
     /// Some changes did not fit.
     fn merge(&mut self, delta: &Self) -> Result<(), Full>;
 
-    /// Visits the counters and quotas in which a [`Replica`] retires the actors of lost stores, in the same
-    /// order on all nodes. List all or none. By default there are none, and each store keeps its place for
-    /// ever.
+    /// Visits the counters and quotas in which a [`Replica`] retires the actors of lost stores. List either
+    /// all of them or none, in the same order on all nodes. The default lists none, so the actor of a lost
+    /// store occupies its entries for ever.
     ///
-    /// With a counter in the list, the replica also stores the changes that it receives, and its actor
-    /// changes with its [`Standing`]. With a quota, a new or distrusted store [waits](Replica::is_waiting)
+    /// If a counter is listed, the replica also stores the changes that it receives, and its actor changes
+    /// with its [`Standing`]. If a quota is listed, a new or distrusted store [waits](Replica::is_waiting)
     /// for all peers.
     fn for_each_counter(&mut self, visit: impl FnMut(&mut dyn Counter)) {
         let _ = visit;
@@ -124,23 +124,25 @@ pub enum Message<D: Document> {
     Digest(D::Versions),
     /// Changes that the recipient lacks.
     Changes {
-        /// Merging them twice does no harm.
+        /// The changes. Merging them twice does no harm.
         delta: D,
-        /// The versions of the sender, if it lacks changes too.
+        /// The versions of the sender, if this message answers a digest. The recipient replies with the
+        /// changes that these versions lack.
         versions: Option<D::Versions>,
     },
     /// Asks for a `Report`. The sender has a new or a distrusted store, or wants to retire an actor.
     Survey {
-        /// Identifies the question.
+        /// Identifies the round of the survey.
         round: u64,
     },
     /// Answers a `Survey`.
     Report {
-        /// Copied from the question.
+        /// Copied from the `Survey`.
         round: u64,
-        /// The actor of the sender. A permanent one stands in for it while the sender resumes.
+        /// The incarnation of the sender's actor. While the sender resumes, it reports a permanent
+        /// incarnation instead.
         incarnation: u32,
-        /// The durable document of the sender, without the counts of its actor if that is private.
+        /// The durable document of the sender. The counts of a private actor are omitted.
         document: D,
     },
 }
@@ -165,7 +167,7 @@ pub struct Event<R> {
     pub reply: R,
 }
 
-/// Too many commands wait for the disk: submit this one again after the next event.
+/// Too many commands are waiting for the disk. Submit this one again after the next event.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Busy<C>(pub C);
 
@@ -180,11 +182,21 @@ struct Pending<D: Document> {
 #[derive(Debug)]
 struct Peer<V> {
     id: NodeId,
-    /// Versions of the peer, which lacks changes, and whether it has some for this node.
-    owed: Option<(V, bool)>,
+    /// Changes that this node has yet to send to the peer.
+    owed_changes: Option<OwedChanges<V>>,
     /// The round of the peer's survey, until this node has reported.
     owed_report: Option<u64>,
     respondent: Respondent,
+}
+
+/// A peer's request for the changes that it lacks.
+#[derive(Debug)]
+struct OwedChanges<V> {
+    /// The versions that the peer has.
+    versions: V,
+    /// True if the peer began the exchange. The answer then carries the versions of this node, so that the
+    /// peer sends its own changes in return.
+    answers_digest: bool,
 }
 
 /// A document that is stored on this node, and replicated on others.
@@ -199,19 +211,19 @@ pub struct Replica<D: Document, S: Space> {
     rng: Rng,
     actor: Actor,
     document: D,
-    /// The versions in the records.
+    /// The versions that the records written so far contain.
     saved: D::Versions,
     is_checkpoint_due: bool,
     pending: S::Requests<Pending<D>>,
     last_ticket: u64,
     peers: S::PeerList<Peer<D::Versions>>,
-    /// The next peer for an exchange, and the time of it.
+    /// Position in the round-robin order of exchanges. It advances just before each exchange.
     next_peer: usize,
     exchange_at: Instant,
     is_exchange_due: bool,
     survey: Option<Survey>,
     origin: Origin,
-    /// The document lists a quota.
+    /// True if the document lists a quota.
     has_quota: bool,
     counters: Counters,
 }
@@ -219,7 +231,9 @@ pub struct Replica<D: Document, S: Space> {
 impl<D: Document, S: Space> Replica<D, S> {
     /// Adds the changes of a record.
     fn replay(&mut self, record: &Record<D>) -> Result<(), RestoreError> {
-        (self.actor.incarnation, self.origin) = (record.incarnation, Origin::Restored);
+        self.actor.incarnation = record.incarnation;
+        self.origin = Origin::Restored;
+
         if record.is_checkpoint {
             self.document = D::default();
         }
@@ -230,16 +244,20 @@ impl<D: Document, S: Space> Replica<D, S> {
 
     fn start(&mut self, seed: u64) -> Result<(), RestoreError> {
         self.config.check()?;
+
         let seed = mix(seed ^ mix(self.config.id.get()));
         self.rng = Rng::new(seed);
         self.ledger = Ledger::new(seed);
         self.saved = self.document.versions();
         self.document.for_each_counter(|counter| self.has_quota |= counter.is_quota());
-        // Rule crdt.actor: A node whose store is empty is a new actor, since others may know changes of the
-        // old one.
+
+        // Peers may know changes of the previous actor that this node has lost. If the node reused that
+        // actor, it would number new changes like those, and merges would drop them.
+        // Rule crdt.actor: A node whose store is empty starts as a new actor.
         if self.actor.incarnation == 0 {
             self.become_new_actor();
         }
+
         self.next_peer = self.rng.below(self.peers.len() as u64) as usize;
         self.advance_survey();
         Ok(())
@@ -265,11 +283,14 @@ impl<D: Document, S: Space> Replica<D, S> {
             self.counters.unknown_nodes += 1;
             return;
         };
+
         match message {
-            Message::Digest(versions) => peer.owed = Some((versions, true)),
+            Message::Digest(versions) => {
+                peer.owed_changes = Some(OwedChanges { versions, answers_digest: true })
+            }
             Message::Changes { delta, versions } => {
                 if let Some(versions) = versions {
-                    peer.owed = Some((versions, false));
+                    peer.owed_changes = Some(OwedChanges { versions, answers_digest: false });
                 }
                 self.merge(&delta);
             }
@@ -282,7 +303,11 @@ impl<D: Document, S: Space> Replica<D, S> {
     }
 
     fn merge(&mut self, delta: &D) {
-        self.counters.full += u64::from(self.document.merge(delta).is_err());
+        let merged = self.document.merge(delta);
+        if merged.is_err() {
+            self.counters.full += 1;
+        }
+
         // Rule crdt.retire.durable: A node stores the changes that it receives, since surveys rely on its
         // reports.
         if self.retires_actors() && self.document.versions() != self.saved {
@@ -292,15 +317,23 @@ impl<D: Document, S: Space> Replica<D, S> {
 
     /// Executes the waiting commands. Returns false if there are none.
     fn apply_commands(&mut self) -> bool {
-        // Rule crdt.resume: An actor from a distrusted store changes nothing before it has its changes back.
-        if self.pending.is_empty() || self.is_waiting() {
+        if self.pending.is_empty() {
             return false;
         }
+        // Rule crdt.resume: An actor from a distrusted store changes nothing until it has recovered its
+        // earlier changes from its peers.
+        if self.is_waiting() {
+            return false;
+        }
+
         let before = self.document.versions();
         for at in 0..self.pending.len() {
             let Some(pending) = self.pending.get_mut(at) else { break };
-            pending.reply = pending.command.take().map(|command| self.document.apply(self.actor, command));
+            if let Some(command) = pending.command.take() {
+                pending.reply = Some(self.document.apply(self.actor, command));
+            }
         }
+
         if self.document.versions() != before {
             self.ledger.stage();
         }
@@ -313,6 +346,7 @@ impl<D: Document, S: Space> Replica<D, S> {
         if is_checkpoint {
             self.saved = D::Versions::default();
         }
+
         let delta = self.document.delta_since(&self.saved);
         self.saved = self.document.versions();
         let record = Record { incarnation: self.actor.incarnation, is_checkpoint, delta };
@@ -320,19 +354,24 @@ impl<D: Document, S: Space> Replica<D, S> {
     }
 
     fn poll_exchange(&mut self) -> Option<(NodeId, Message<D>)> {
-        // Rule crdt.private: A private actor sends no changes, since it will have another name.
+        // A private actor is renamed when it joins. Changes that peers had received under the old name would
+        // then count twice.
+        // Rule crdt.private: A private actor sends no changes.
         if Standing::of(self.actor) == Standing::Private {
             return None;
         }
-        while let Some(peer) = self.peers.iter_mut().find(|peer| peer.owed.is_some()) {
-            let (theirs, is_asking) = peer.owed.take()?;
+
+        while let Some(peer) = self.peers.iter_mut().find(|peer| peer.owed_changes.is_some()) {
+            let OwedChanges { versions: theirs, answers_digest } = peer.owed_changes.take()?;
             let ours = self.document.versions();
             if theirs != ours {
                 let delta = self.document.delta_since(&theirs);
-                return Some((peer.id, Message::Changes { delta, versions: is_asking.then_some(ours) }));
+                return Some((peer.id, Message::Changes { delta, versions: answers_digest.then_some(ours) }));
             }
         }
-        if !core::mem::take(&mut self.is_exchange_due) {
+
+        let is_exchange_due = core::mem::take(&mut self.is_exchange_due);
+        if !is_exchange_due {
             return None;
         }
         self.next_peer = if self.next_peer + 1 < self.peers.len() { self.next_peer + 1 } else { 0 };
@@ -352,6 +391,7 @@ impl<D: Document, S: Space> Machine for Replica<D, S> {
         if self.pending.len() == S::REQUESTS {
             return Err(Busy(command));
         }
+
         self.now = self.now.max(now);
         self.last_ticket += 1;
         let pending = Pending { ticket: self.last_ticket, command: Some(command), reply: None };
@@ -379,10 +419,12 @@ impl<D: Document, S: Space> Machine for Replica<D, S> {
         if self.ledger.has_unsaved() {
             return Some(Output::Save(self.next_record()));
         }
-        // Rule crdt.durable: Others learn of a change after it is durable. Meanwhile, new commands wait.
+        // After a crash, the actor would otherwise reuse the number of a change that a peer already has.
+        // Rule crdt.durable: Peers learn of a change only after it is durable. Until then, new commands wait.
         if !self.ledger.is_durable(self.ledger.epoch()) {
             return None;
         }
+
         if let Some(reply) = self.pending.get_mut(0).and_then(|pending| pending.reply.take()) {
             let ticket = self.pending.pop_front()?.ticket;
             return Some(Output::Event(Event { ticket, reply }));
@@ -390,7 +432,9 @@ impl<D: Document, S: Space> Machine for Replica<D, S> {
         if let Some((to, message)) = self.poll_survey().or_else(|| self.poll_exchange()) {
             return Some(Output::Send { to, message });
         }
-        if self.apply_commands() { self.poll() } else { None }
+
+        let has_applied = self.apply_commands();
+        if has_applied { self.poll() } else { None }
     }
 
     fn deadline(&self) -> Option<Instant> {

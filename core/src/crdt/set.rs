@@ -6,7 +6,7 @@ use crate::space::{List, retain};
 use core::fmt::Debug;
 use serde::{Deserialize, Serialize};
 
-/// One change of an actor. An element has the dot of its last addition.
+/// Identifies one change: its actor and its number. An element carries the dot of its last addition.
 type Dot = (Actor, u64);
 
 /// Set without tombstones. If one node adds an element while another removes it, the addition wins.
@@ -16,7 +16,8 @@ type Dot = (Actor, u64);
 /// use quorate::{NodeId, space::Fixed};
 ///
 /// let [a, b] = [1, 2].map(|id| Actor { node: NodeId::new(id), incarnation: 1 });
-/// let (mut here, mut there) = (OrSet::<&str, Fixed<2, 1>, 8>::default(), OrSet::default());
+/// let mut here = OrSet::<&str, Fixed<2, 1>, 8>::default();
+/// let mut there = OrSet::default();
 /// here.insert(a, "pump")?;
 /// there.merge(&here)?;
 /// there.remove(b, &"pump")?;
@@ -33,7 +34,8 @@ pub struct OrSet<E: Debug, S: Space, const ELEMENTS: usize> {
     /// All dots up to these versions are known, except those in `unknown`. A known dot without an element was
     /// removed.
     versions: Versions<S>,
-    /// A delta does not repeat the elements that its recipient has.
+    /// Dots about which this state says nothing. A delta lists here the elements that its recipient already
+    /// has, so that their absence does not count as a removal.
     #[serde(with = "crate::space::sequence")]
     unknown: S::Items<Dot, ELEMENTS>,
 }
@@ -49,14 +51,16 @@ where
     E: Clone + Debug + PartialEq,
     S: Space,
 {
-    /// Adds an element. If it is in the set, the addition still wins over a concurrent removal.
+    /// Adds an element. Even if the element is already in the set, this addition wins over a concurrent
+    /// removal.
     ///
     /// # Errors
-    /// There is no room for the element or for another actor.
+    /// There is no space for the element or for another actor.
     pub fn insert(&mut self, actor: Actor, element: E) -> Result<(), Full> {
         if self.elements.len() == ELEMENTS && !self.contains(&element) {
             return Err(Full);
         }
+
         let dot = self.next_dot(actor)?;
         retain(&mut self.elements, |(_, other)| *other != element);
         self.elements.push((dot, element)).map_err(|_| Full)
@@ -65,11 +69,11 @@ where
     /// Removes an element. Returns whether it was in the set.
     ///
     /// # Errors
-    /// There is no room for another actor.
+    /// There is no space for another actor.
     pub fn remove(&mut self, actor: Actor, element: &E) -> Result<bool, Full> {
         let is_present = self.contains(element);
         if is_present {
-            // The removal takes a dot, so that the versions tell it from the state before.
+            // The removal consumes a dot, so that the versions change and peers ask for the new state.
             self.next_dot(actor)?;
             retain(&mut self.elements, |(_, other)| other != element);
         }
@@ -81,7 +85,8 @@ where
         self.elements.iter().any(|(_, other)| other == element)
     }
 
-    /// The elements. One that several nodes have added at the same time occurs several times.
+    /// Iterates over the elements. An element that several nodes have added concurrently occurs several
+    /// times.
     pub fn iter(&self) -> impl Iterator<Item = &E> {
         self.elements.iter().map(|(_, element)| element)
     }
@@ -96,14 +101,16 @@ where
         versions
     }
 
-    /// The changes that a state with these versions lacks. It contains a dot for each element, without the
-    /// elements that the recipient has.
+    /// The changes that a state with these versions lacks. The delta has a dot for each element, but omits
+    /// the elements that the recipient already has.
     pub fn delta_since(&self, versions: &Versions<S>) -> Self {
         let known = |dot: &Dot| dot.1 <= versions.get(dot.0);
         let known_dots = || self.elements.iter().map(|(dot, _)| *dot).filter(known);
-        // Without room for all dots, the delta repeats the elements.
-        let has_room = self.unknown.len() + known_dots().count() <= ELEMENTS;
-        let is_left_out = |dot: &Dot| has_room && known(dot);
+
+        // If the dots do not all fit into `unknown`, the delta repeats the elements instead.
+        let dots_fit = self.unknown.len() + known_dots().count() <= ELEMENTS;
+        let is_left_out = |dot: &Dot| dots_fit && known(dot);
+
         Self {
             elements: S::Items::from_items(
                 self.elements.iter().filter(|(dot, _)| !is_left_out(dot)).cloned(),
@@ -118,21 +125,15 @@ where
     /// Adds the changes of another state or delta.
     ///
     /// # Errors
-    /// There is no room for all elements and actors. The set is unchanged.
+    /// There is no space for all elements and actors. The set is unchanged.
     pub fn merge(&mut self, delta: &Self) -> Result<(), Full> {
         let mut versions = self.versions.clone();
         for (actor, version) in delta.versions.iter() {
             versions.change(actor, |known| known.max(version))?;
         }
-        let mut unknown = S::Items::default();
-        // A dot above the versions of its own delta is malformed.
-        let theirs = delta.unknown.iter().filter(|dot| {
-            dot.1 <= delta.versions.get(dot.0) && !self.knows(dot) && !self.unknown.contains(dot)
-        });
-        let mut missing = self.unknown.iter().filter(|dot| !delta.knows(dot)).chain(theirs);
-        missing.try_for_each(|dot| unknown.push(*dot)).map_err(|_| Full)?;
+        let unknown = self.unknown_after_merge(delta)?;
 
-        // Rule crdt.set.removed: An element is removed if the other state knows it and does not have it.
+        // Rule crdt.set.removed: An element is removed if the other state knows its dot but no longer has it.
         let stays =
             |(dot, _): &&(Dot, E)| !delta.knows(dot) || delta.elements.iter().any(|(other, _)| other == dot);
         // Rule crdt.set.added: An element is added unless it was removed here.
@@ -141,9 +142,26 @@ where
         if merged().count() > ELEMENTS {
             return Err(Full);
         }
-        let elements = S::Items::from_items(merged().cloned());
-        (self.elements, self.versions, self.unknown) = (elements, versions, unknown);
+
+        self.elements = S::Items::from_items(merged().cloned());
+        self.versions = versions;
+        self.unknown = unknown;
         Ok(())
+    }
+
+    /// The dots that neither this state nor `delta` knows.
+    fn unknown_after_merge(&self, delta: &Self) -> Result<S::Items<Dot, ELEMENTS>, Full> {
+        let ours = self.unknown.iter().filter(|dot| !delta.knows(dot));
+        // A dot above the versions of its own delta is malformed, and is ignored.
+        let theirs = delta.unknown.iter().filter(|dot| {
+            dot.1 <= delta.versions.get(dot.0) && !self.knows(dot) && !self.unknown.contains(dot)
+        });
+
+        let mut unknown = S::Items::default();
+        for dot in ours.chain(theirs) {
+            unknown.push(*dot).map_err(|_| Full)?;
+        }
+        Ok(unknown)
     }
 
     fn knows(&self, dot: &Dot) -> bool {

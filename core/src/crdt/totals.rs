@@ -1,8 +1,8 @@
-//! Totals that only grow, of which both counters are made.
+//! Totals that only grow. Both kinds of counter consist of them.
 //!
-//! The last retired actor of a node stands for itself and all earlier ones: its totals are the sums of
-//! theirs. Sums are formed within one state or delta, which contains no change twice. So each total is at
-//! most the true sum, and the greater of two is still the better one.
+//! The last retired actor of a node stands for itself and all earlier actors of that node: its totals are the
+//! sums of theirs. Such a sum is formed within one state or delta, which contains no change twice. So no
+//! total exceeds the true sum, and a merge can still keep the greater of two totals.
 
 use super::{Actor, Full, Versions};
 use crate::rng::mix;
@@ -29,10 +29,10 @@ pub trait Key: Copy + Debug + PartialEq {
     /// True if the totals are permissions.
     const IS_QUOTA: bool;
 
-    /// Differs between variants.
+    /// A number that identifies the variant, for hashing.
     fn tag(self) -> u64;
 
-    /// The actor in the name, if there is one.
+    /// The actor that this key names as the recipient of a transfer, if any.
     fn recipient(&mut self) -> Option<&mut Actor>;
 }
 
@@ -81,11 +81,12 @@ impl<K: Debug, S: Space, const TOTALS: usize> Default for Totals<K, S, TOTALS> {
 }
 
 impl<K: Key, S: Space, const TOTALS: usize> Totals<K, S, TOTALS> {
-    /// The versions that this state contains. That of an actor is the sum of its totals, which grows with
-    /// each change.
+    /// The versions that this state contains. The version of an actor is the sum of its totals, which grows
+    /// with each change.
     pub fn versions(&self) -> Versions<S> {
         let mut versions = Versions::default();
         versions.retired = self.retired.iter().fold(0, |hash, &last| hash ^ hash_actor(last));
+
         for total in self.totals.iter() {
             if self.is_retired(total.actor) {
                 versions.retired ^= total.hash();
@@ -102,12 +103,14 @@ impl<K: Key, S: Space, const TOTALS: usize> Totals<K, S, TOTALS> {
         let ours = self.versions();
         let changed = ours.iter().filter(|&(actor, version)| version > versions.get(actor));
         let changed = S::PeerList::from_items(changed.map(|(actor, _)| actor));
+
         let is_needed = |total: &&Total<K>| {
-            // Rule crdt.retire.delta: The totals of a node travel together, since the recipient may add them
-            // up.
+            // Rule crdt.retire.delta: The totals of all actors of a node are sent together, since the
+            // recipient may have retired these actors and add their totals up.
             let has_changed = changed.iter().any(|actor| actor.node == total.actor.node);
-            has_changed || ours.retired != versions.retired && self.is_retired(total.actor)
+            has_changed || (ours.retired != versions.retired && self.is_retired(total.actor))
         };
+
         Self {
             totals: S::Items::from_items(self.totals.iter().filter(is_needed).copied()),
             retired: S::PeerList::from_items(self.retired.iter().copied()),
@@ -117,21 +120,34 @@ impl<K: Key, S: Space, const TOTALS: usize> Totals<K, S, TOTALS> {
     /// Adds the changes of another state or delta.
     ///
     /// # Errors
-    /// Some changes did not fit. Merge them again when there is room.
+    /// Some changes did not fit. Merge them again when there is space.
     pub fn merge(&mut self, delta: &Self) -> Result<(), Full> {
-        delta.retired.iter().try_for_each(|&last| self.retire(last))?;
+        for &last in delta.retired.iter() {
+            self.retire(last)?;
+        }
+
+        // The sum may already include the late total, which would then count twice.
         // Rule crdt.retire.late: A late total of a retired actor is compared with the sum, not added to it.
         let totals = delta.renamed(|actor| self.name_of(actor));
-        let left_out = totals.iter().filter(|total| self.raise(**total).is_err()).count();
-        if left_out == 0 { Ok(()) } else { Err(Full) }
+
+        // A total that does not fit must not keep the later ones from being merged.
+        let mut result = Ok(());
+        for total in totals.iter() {
+            if let Err(full) = self.raise(*total) {
+                result = Err(full);
+            }
+        }
+        result
     }
 
-    /// Retires an actor, and all actors of its node with lower incarnations. They share one set of totals
-    /// from now on, and can spend nothing. The value stays the same. Merges pass the retirement on.
+    /// Retires an actor, and all actors of its node with lower incarnations. From now on they share one set
+    /// of totals, and can spend nothing. The value stays the same. Merging spreads the retirement to other
+    /// states.
     ///
-    /// No change ever counts twice. None is lost if some state had all changes of these actors when it
-    /// retired them. So retire an actor after an exchange with all nodes, and give the next actors of its
-    /// node higher incarnations. A [`Replica`](super::Replica) does both by itself.
+    /// No change ever counts twice. No change is lost either, provided that some state had all changes of
+    /// these actors when it retired them. So retire an actor only after an exchange with all nodes, and give
+    /// the later actors of its node higher incarnations. A [`Replica`](super::Replica) does both
+    /// automatically.
     ///
     /// ```
     /// use quorate::crdt::{Actor, PnCounter};
@@ -155,11 +171,12 @@ impl<K: Key, S: Space, const TOTALS: usize> Totals<K, S, TOTALS> {
             Some(last) => *last = actor,
             None => self.retired.push(actor).map_err(|_| Full)?,
         }
+
         self.totals = self.renamed(|actor| self.name_of(actor));
         Ok(())
     }
 
-    /// This state, if it has room for another actor.
+    /// Returns this state if it has space for another actor.
     ///
     /// # Errors
     /// A table is full, so the value may lack changes that were merged.
@@ -177,12 +194,13 @@ impl<K: Key, S: Space, const TOTALS: usize> Totals<K, S, TOTALS> {
         self.retired.iter().copied().find(|last| last.node == node)
     }
 
-    /// The actor under which the totals of this one are kept.
+    /// The actor under whose name the totals of `actor` are kept.
     fn name_of(&self, actor: Actor) -> Actor {
         self.last_retired(actor.node).map_or(actor, |last| last.max(actor))
     }
 
-    /// The totals under other names. Those that get the same name are added up.
+    /// Returns the totals with each actor replaced by `name(actor)`. Totals that then have the same name are
+    /// added up.
     fn renamed(&self, name: impl Fn(Actor) -> Actor) -> S::Items<Total<K>, TOTALS> {
         let mut totals = S::Items::<Total<K>, TOTALS>::default();
         for total in self.totals.iter().map(|total| total.renamed(&name)) {
@@ -213,6 +231,7 @@ impl<K: Key, S: Space, const TOTALS: usize> Totals<K, S, TOTALS> {
             Some(known) => known.sum = known.sum.max(total.sum),
             None if total.sum == 0 => {}
             None => {
+                // Check that the version vector has space for the actor, because `versions` relies on that.
                 if !self.is_retired(total.actor) {
                     self.versions().change(total.actor, |version| version)?;
                 }
@@ -246,7 +265,7 @@ pub trait Actors {
     /// Renames an actor that no other state knows.
     fn rename(&mut self, from: Actor, to: Actor);
 
-    /// Removes the totals of such an actor.
+    /// Removes the totals of an actor that no other state knows.
     fn remove(&mut self, actor: Actor);
 }
 
@@ -257,7 +276,9 @@ impl<K: Key, S: Space, const TOTALS: usize> Actors for Totals<K, S, TOTALS> {
 
     fn for_each_actor(&self, visit: &mut dyn FnMut(Actor, bool)) {
         let named = self.totals.iter().flat_map(|total| total.recipient().into_iter().chain([total.actor]));
-        named.chain(self.retired.iter().copied()).for_each(|actor| visit(actor, self.is_retired(actor)));
+        for actor in named.chain(self.retired.iter().copied()) {
+            visit(actor, self.is_retired(actor));
+        }
     }
 
     fn hash_through(&self, last: Actor) -> u64 {

@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 pub struct Versions<S: Space> {
     #[serde(with = "crate::space::sequence")]
     actors: S::PeerList<(Actor, u64)>,
-    /// Hash of the retired actors and their totals, which have no single writer to number their changes.
+    /// Hash of the retired actors and their totals. Those totals have no single writer that could number
+    /// their changes, so they are compared by hash.
     pub(super) retired: u64,
 }
 

@@ -36,7 +36,7 @@ where
             last_ticket: 0,
             peers: S::PeerList::from_items(peers.map(|&id| Peer {
                 id,
-                owed: None,
+                owed_changes: None,
                 owed_report: None,
                 respondent: Respondent::default(),
             })),

@@ -1,4 +1,4 @@
-//! A new store takes its place after the earlier actors of its node, and retires them.
+//! Succession: a node with a new store orders its actor after its earlier actors, and retires those.
 //!
 //! ```text
 //!   (empty store) --> Private
@@ -8,18 +8,20 @@
 //!   Ordered --------> Private      another store of this node has retired the actor
 //! ```
 //!
-//! A *survey* asks all peers for their documents, until two rounds in a row are answered by the same stores.
-//! These stores existed at the same time, so no knowledge has escaped the survey by moving between them.
+//! A *survey* asks all peers for their documents, until the same stores have answered two consecutive rounds.
+//! Those stores all existed at one moment. So no change can have escaped the survey by moving from a store
+//! that had not reported yet to one that had.
 //!
-//! An actor is retired after a survey in which all peers know it. Each later ordered store has merged the
-//! document of an ordered one, or those of all. So it knows the actor too, and takes a higher incarnation.
+//! An actor is retired after a survey shows that all peers know it. Every store that becomes ordered later
+//! has merged either the document of an ordered peer or the documents of all peers. So that store knows the
+//! retired actor too, and chooses a higher incarnation.
 //!
 //! A store that [may be an old copy](crate::DurableMachine::distrust_store) *resumes* its actor after a
-//! survey, which returns all changes that the peers know. If commands wait for too long, it goes on as a new
-//! actor.
+//! survey, which brings back all changes that the peers know. If commands wait for too long, the node
+//! continues as a new actor instead.
 //!
-//! A document with a quota takes no shortcut: it joins and resumes only after a survey, and commands wait for
-//! that.
+//! A document with a quota allows no shortcuts: a store joins and resumes only after a complete survey, and
+//! commands wait until then.
 
 use super::{Actor, Document, Message, Replica};
 use crate::rng::mix;
@@ -31,7 +33,8 @@ use core::ops::Range;
 const ORDERED: Range<u32> = 1..0xC000_0000;
 const PERMANENT: Range<u32> = ORDERED.end..0xE000_0000;
 const PRIVATE: Range<u32> = PERMANENT.end..u32::MAX;
-/// An ordered incarnation exceeds the last known one by a random step, in case that another one is unknown.
+/// An ordered incarnation exceeds the last known one by a random step from this range. That makes a collision
+/// with an unknown incarnation unlikely.
 const STEP: Range<u32> = 1..1 << 16;
 /// Timeouts for which a private actor waits for the other peers, once one has reported.
 const JOIN_TIMEOUTS: u8 = 10;
@@ -41,7 +44,7 @@ const RESUME_TIMEOUTS: u8 = 10;
 /// The kind of actor that a [`Replica`] has. The actor changes with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
-    /// The store is new. It counts, but sends no changes. Give no permissions to this actor.
+    /// The store is new. The actor counts locally, but sends no changes. Give no permissions to this actor.
     Private,
     /// The actor follows the earlier ones of its node, and a later one will retire it.
     Ordered,
@@ -62,12 +65,12 @@ impl Standing {
     }
 }
 
-/// The store at the start.
+/// The state in which the node found its store when it started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Origin {
     Empty,
     Restored,
-    /// It may be an old copy.
+    /// The store may be an old copy.
     Distrusted,
 }
 
@@ -81,13 +84,13 @@ enum Goal {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Survey {
     goal: Goal,
-    /// Random, so that no report to an earlier round or store counts.
+    /// A random number, so that a report meant for an earlier round or an earlier store is not counted.
     round: u64,
     /// Timeouts since the first report, or since the start if the actor resumes.
     timeouts: Option<u8>,
 }
 
-/// The part of a peer in the survey of this node.
+/// The progress of one peer in the survey of this node.
 #[derive(Debug, Default)]
 pub(super) struct Respondent {
     is_asked: bool,
@@ -118,6 +121,7 @@ impl Lineage {
                 lineage.first_unretired = Some(actor);
             }
         };
+
         document.for_each_counter(|counter| counter.for_each_actor(&mut add));
         lineage
     }
@@ -151,11 +155,11 @@ impl<D: Document, S: Space> Replica<D, S> {
         }
     }
 
-    /// Returns true while commands wait for the reports of all peers. Unless the document lists a quota, they
-    /// wait only until ten timeouts after the start, and then get a new actor.
+    /// Returns true while commands wait for the reports of all peers. If the document lists no quota,
+    /// commands wait for at most ten timeouts after the start, and then run under a new actor.
     pub fn is_waiting(&self) -> bool {
-        // Rule crdt.quota.private: A private actor changes no quota, since a copy of its store would do so
-        // again.
+        // Rule crdt.quota.private: A private actor changes no quota, since a copy of its store would repeat
+        // those changes under another name.
         if self.has_quota && Standing::of(self.actor) == Standing::Private {
             return true;
         }
@@ -169,27 +173,23 @@ impl<D: Document, S: Space> Replica<D, S> {
     /// Begins, continues or ends the survey, as the document and the reports require.
     pub(super) fn advance_survey(&mut self) {
         let lineage = Lineage::of(self.actor.node, &mut self.document);
-        // Rule crdt.retire.alive: A store whose actor was retired goes on as a new one.
+        // Rule crdt.retire.alive: A store whose actor was retired continues as a new actor.
         if Some(self.actor) <= lineage.last_retired {
             self.become_new_actor();
         }
-        let goal = match Standing::of(self.actor) {
-            Standing::Private => Some(Goal::Join),
-            Standing::Ordered | Standing::Permanent if self.is_resuming() => Some(Goal::Resume),
-            Standing::Ordered | Standing::Permanent => {
-                lineage.first_unretired.filter(|&first| first < self.actor).map(Goal::Retire)
-            }
-        };
+
+        let goal = self.survey_goal(&lineage);
         if goal != self.survey.map(|survey| survey.goal) {
-            self.survey = goal.map(|goal| Survey { goal, round: self.rng.next(), timeouts: None });
-            self.peers.iter_mut().for_each(|peer| peer.respondent = Respondent::default());
+            self.restart_survey(goal);
         }
+
         let Some(survey) = &mut self.survey else { return };
         // Rule crdt.survey.all: A survey waits for all peers, since each may know more than the others.
         if self.peers.iter().any(|peer| peer.respondent.reported.is_none()) {
             return;
         }
-        // Rule crdt.survey.twice: A survey ends when the same stores have reported twice.
+        // Rule crdt.survey.twice: A survey ends only when the same stores have reported in two consecutive
+        // rounds.
         if self.peers.iter().any(|peer| peer.respondent.reported != peer.respondent.reported_before) {
             survey.round = self.rng.next();
             for peer in self.peers.iter_mut() {
@@ -198,34 +198,63 @@ impl<D: Document, S: Space> Replica<D, S> {
             }
             return;
         }
+
         match survey.goal {
             Goal::Join => self.become_ordered(None),
-            // Only a later actor can retire the one that has followed this copy.
+            // This store is an old copy, and its actor already has a successor. Only a still later actor can
+            // retire that successor.
             Goal::Resume if lineage.last > Some(self.actor) => self.become_new_actor(),
             Goal::Resume => self.survey = None,
             Goal::Retire(actor) => self.retire(actor),
         }
     }
 
-    /// A peer has sent its document, which is merged already.
+    /// The survey that this node needs at present, if any.
+    fn survey_goal(&self, lineage: &Lineage) -> Option<Goal> {
+        match Standing::of(self.actor) {
+            Standing::Private => Some(Goal::Join),
+            Standing::Ordered | Standing::Permanent if self.is_resuming() => Some(Goal::Resume),
+            Standing::Ordered | Standing::Permanent => {
+                lineage.first_unretired.filter(|&first| first < self.actor).map(Goal::Retire)
+            }
+        }
+    }
+
+    /// Discards the current survey with its reports, and begins a new one if there is a goal.
+    fn restart_survey(&mut self, goal: Option<Goal>) {
+        self.survey = None;
+        for peer in self.peers.iter_mut() {
+            peer.respondent = Respondent::default();
+        }
+
+        if let Some(goal) = goal {
+            self.survey = Some(Survey { goal, round: self.rng.next(), timeouts: None });
+        }
+    }
+
+    /// Counts the report of a peer. The caller has already merged the reported document.
     pub(super) fn on_report(&mut self, from: Actor, round: u64, mut theirs: D) {
         let Some(survey) = &mut self.survey else { return };
-        // Rule crdt.survey.round: Only a report to the present round counts.
+        // Rule crdt.survey.round: Only a report for the current round counts.
         if round != survey.round {
             return;
         }
+
         survey.timeouts.get_or_insert(0);
+
         let last = Lineage::of(self.actor.node, &mut theirs).last;
         match survey.goal {
             Goal::Join => {
                 // Rule crdt.quota.join: Any peer may be the only one to know what an earlier store has
                 // inherited.
                 if self.has_quota {
-                    return self.count_report(from);
+                    self.count_report(from);
+                    return;
                 }
                 // Rule crdt.join: One report is enough only if the peer knows all retired actors.
                 if Standing::of(from) == Standing::Ordered {
-                    return self.become_ordered(last);
+                    self.become_ordered(last);
+                    return;
                 }
             }
             Goal::Resume => {}
@@ -249,18 +278,25 @@ impl<D: Document, S: Space> Replica<D, S> {
     }
 
     pub(super) fn on_survey_timeout(&mut self) {
-        let silent = self.peers.iter_mut().filter(|peer| peer.respondent.reported.is_none());
-        silent.for_each(|peer| peer.respondent.is_asked = false);
-        // Rule crdt.quota.timeout: A quota does not go on without a silent peer.
+        // Ask the silent peers again.
+        for peer in self.peers.iter_mut() {
+            if peer.respondent.reported.is_none() {
+                peer.respondent.is_asked = false;
+            }
+        }
+
+        // Rule crdt.quota.timeout: A node with a quota never stops waiting for a silent peer.
         if self.has_quota {
             return;
         }
+
         let Some(Survey { goal, timeouts: Some(timeouts), .. }) = &mut self.survey else { return };
         *timeouts = timeouts.saturating_add(1);
         match goal {
             Goal::Join if *timeouts > JOIN_TIMEOUTS => match self.origin {
-                // Each restart in an outage ends here, so its place has to be freed later. The order is right
-                // unless this store and all that have reported have lost data.
+                // Every restart during an outage ends here, so the actor must be one that can be retired
+                // later, or the tables would fill up. Its order is correct unless this store and all that
+                // have reported have lost data.
                 Origin::Distrusted => self.become_ordered(None),
                 Origin::Empty | Origin::Restored => self.become_permanent(),
             },
@@ -271,7 +307,8 @@ impl<D: Document, S: Space> Replica<D, S> {
         }
     }
 
-    /// `reported` is the last actor of this node in a report, for which the document may have had no room.
+    /// Joins with an incarnation above all known actors of this node. `reported` is the last such actor in a
+    /// report. It is passed separately, because the document may have had no space to merge it.
     fn become_ordered(&mut self, reported: Option<Actor>) {
         let last = Lineage::of(self.actor.node, &mut self.document).last.max(reported);
         let incarnation = last.map_or(0, |last| last.incarnation) + self.draw(STEP);
@@ -284,41 +321,57 @@ impl<D: Document, S: Space> Replica<D, S> {
     }
 
     fn join_as(&mut self, incarnation: u32) {
-        let (private, actor) = (self.actor, Actor { incarnation, ..self.actor });
+        let private = self.actor;
+        let actor = Actor { incarnation, ..private };
         assert!(Standing::of(private) == Standing::Private, "no peer knows the actor that is renamed");
+
         self.document.for_each_counter(|counter| counter.rename(private, actor));
-        (self.actor, self.survey) = (actor, None);
-        // Rule crdt.join.checkpoint: A checkpoint replaces the records with the old name, which would count
-        // again.
+        self.actor = actor;
+        self.survey = None;
+
+        // Rule crdt.join.checkpoint: A checkpoint replaces the records that use the old name. After a
+        // restart, their changes would otherwise count under both names.
         self.is_checkpoint_due = true;
         self.ledger.stage();
     }
 
     fn retire(&mut self, actor: Actor) {
-        self.document
-            .for_each_counter(|counter| self.counters.full += u64::from(counter.retire(actor).is_err()));
+        self.document.for_each_counter(|counter| {
+            let retired = counter.retire(actor);
+            if retired.is_err() {
+                self.counters.full += 1;
+            }
+        });
+
         self.survey = None;
         self.ledger.stage();
     }
 
-    /// The next report that a peer waits for, or the next question of this node.
+    /// The next report that a peer waits for, or else the next survey request of this node.
     pub(super) fn poll_survey(&mut self) -> Option<(NodeId, Message<D>)> {
-        if let Some((to, round)) =
-            self.peers.iter_mut().find_map(|peer| Some((peer.id, peer.owed_report.take()?)))
-        {
-            let mut document = self.document.delta_since(&D::Versions::default());
-            if Standing::of(self.actor) == Standing::Private {
-                document.for_each_counter(|counter| counter.remove(self.actor));
-            }
-            // An old copy may not know all retired actors, so it does not report as an ordered one.
-            let stand_in = PERMANENT.start + self.actor.incarnation % (PERMANENT.end - PERMANENT.start);
-            let incarnation = if self.is_resuming() { stand_in } else { self.actor.incarnation };
-            return Some((to, Message::Report { round, incarnation, document }));
+        if let Some(peer) = self.peers.iter_mut().find(|peer| peer.owed_report.is_some()) {
+            let to = peer.id;
+            let round = peer.owed_report.take()?;
+            return Some((to, self.report(round)));
         }
+
         let round = self.survey?.round;
         let peer = self.peers.iter_mut().find(|peer| !peer.respondent.is_asked)?;
         peer.respondent.is_asked = true;
         Some((peer.id, Message::Survey { round }))
+    }
+
+    fn report(&self, round: u64) -> Message<D> {
+        let mut document = self.document.delta_since(&D::Versions::default());
+        if Standing::of(self.actor) == Standing::Private {
+            document.for_each_counter(|counter| counter.remove(self.actor));
+        }
+
+        // An old copy may not know all retired actors. It reports a permanent incarnation, because a joining
+        // peer would rely on a single report from an ordered one.
+        let stand_in = PERMANENT.start + self.actor.incarnation % (PERMANENT.end - PERMANENT.start);
+        let incarnation = if self.is_resuming() { stand_in } else { self.actor.incarnation };
+        Message::Report { round, incarnation, document }
     }
 
     fn draw(&mut self, range: Range<u32>) -> u32 {
