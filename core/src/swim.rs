@@ -7,18 +7,18 @@
 //! # Guarantees
 //!
 //! - *Completeness*: each running member notices a member that has stopped.
-//! - *Accuracy*: a running member that is taken for dead is alive again for all others after they can
+//! - *Accuracy*: a running member that was wrongly declared dead is alive again for all others once they can
 //!   exchange messages with it.
 //! - Gossip does not bring back a member that a node has forgotten. Only that member's own message does.
 //! - Fleets with different [names](Config::fleet) stay apart.
 //! - No message is longer than [`Config::message_bytes`].
 //!
-//! The members may disagree at any time, and a member that is taken for dead may be running. So the protocol
-//! gives hints. What must have one owner needs a [log](crate::raft).
+//! The members may disagree at any time, and a member that is declared dead may be running. So the protocol
+//! gives only hints. A resource that must have a single owner needs a [log](crate::raft).
 //!
 //! # Assumptions
 //!
-//! Messages may be lost, duplicated, reordered and delayed. Clocks may jump, and a node may stand still.
+//! Messages may be lost, duplicated, reordered and delayed. Clocks may jump, and a node may pause.
 //! Byzantine faults are not tolerated.
 //!
 //! # States of a member
@@ -29,11 +29,11 @@
 //!   Suspect -----------> Dead            it does not refute the suspicion in time
 //!   Alive, Suspect ----> Dead            it leaves
 //!   Suspect, Dead -----> Alive           it refutes or starts again, with a higher incarnation
-//!   Dead --------------> (unknown)       after `forget_after`, or if a full table needs the place
+//!   Dead --------------> (unknown)       after `forget_after`, or if a full table needs the entry
 //! ```
 //!
-//! The greater of two claims about a member wins, by incarnation and then by state in the order above. So the
-//! members agree in the end, in whatever order they hear the claims.
+//! Of two claims about a member, the greater one wins. Claims are ordered by incarnation, and then by status:
+//! alive, suspect, dead. So the members eventually agree, in whatever order they hear the claims.
 
 mod absent;
 mod config;
@@ -71,22 +71,22 @@ pub struct Swim<S: Space, const MEMBERS: usize> {
     ledger: Ledger,
     rng: Rng,
     now: Instant,
-    /// Time in which this node was not called although a timer had expired. Timers do not count it.
+    /// Total time for which this node was not called although a timer had expired. The timers exclude it.
     paused_micros: u64,
-    /// This member is the first. The dead are in the order of their deaths.
+    /// This member comes first. The dead members are in the order of their deaths.
     members: S::Items<Member, MEMBERS>,
     /// True if an unknown member may be a forgotten one.
     has_forgotten: bool,
     /// Forgotten members that may be behind a partition, the latest first.
     spare_contacts: heapless::Vec<NodeId, { absent::MAX_SPARE_CONTACTS }>,
-    /// The sender of the last disputed claim, and the member that it takes for alive.
+    /// The sender of the last disputed claim, and the member that the sender believes to be alive.
     dispute: Option<(NodeId, NodeId)>,
     verifications_left: u8,
     probe: ActiveProbe,
     /// Number of the current round. Each running member is probed once in a round.
     round: u32,
     gossip_at: Instant,
-    /// Lifeguard's local health multiplier, less 1. It rises when this node seems to be slow or cut off.
+    /// Lifeguard's local health multiplier, minus 1. It rises when this node seems to be slow or cut off.
     health_score: u8,
     has_left: bool,
     outbox: S::Requests<(NodeId, MessageKind)>,
@@ -116,7 +116,7 @@ enum ProbeStage {
 }
 
 /// The request to leave the fleet. The member reports its own death to three others, and is silent until its
-/// next start. If these messages are lost, it is noticed like a member that fails.
+/// next start. If these messages are lost, the others detect its absence as they detect a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leave;
 
@@ -125,7 +125,7 @@ pub struct Leave;
 pub struct Event {
     /// Never this node itself.
     pub member: NodeId,
-    /// Its `starts` rise when it has restarted.
+    /// The member's incarnation, in which `starts` rises with each restart.
     pub incarnation: Incarnation,
     /// The latest status. Changes between two polls are not reported one by one.
     pub status: Status,
@@ -170,7 +170,10 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
     fn start(&mut self, stored_starts: u32, seed: u64) -> Result<(), RestoreError> {
         self.config.check(MEMBERS)?;
         let seed = mix(seed ^ mix(self.config.id.get()));
-        (self.rng, self.ledger) = (Rng::new(seed), Ledger::new(seed));
+        self.rng = Rng::new(seed);
+        self.ledger = Ledger::new(seed);
+
+        // Otherwise an old claim that this member is dead would outrank its new claim to be alive.
         // Rule swim.start: Each start has an incarnation that was never used before.
         self.own_mut().incarnation.starts = stored_starts.saturating_add(1);
         self.ledger.stage();
@@ -187,8 +190,8 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
         self.members.iter().find(|member| member.id == id)
     }
 
-    /// The nodes that this one pings although they may be no known members: the contacts of its settings, and
-    /// the last few members that it forgot while at least half of all were dead.
+    /// The nodes that this one pings even if they are not known members. These are the configured contacts,
+    /// and the last few members that this node forgot while at least half of all members were dead.
     pub fn contacts(&self) -> impl Iterator<Item = NodeId> {
         self.config.contacts.iter().chain(&self.spare_contacts).copied()
     }
@@ -218,12 +221,12 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
         self.members.iter().filter(|member| member.is_running()).count() as u32
     }
 
-    /// Messages that repeat a change: 4 for each decimal digit of the number of members.
+    /// Number of messages that repeat a change: 4 for each decimal digit of the number of running members.
     fn transmission_limit(&self) -> u8 {
         4 * (self.running().ilog10() as u8 + 1)
     }
 
-    /// The time on this node's own timers.
+    /// The time by which this node's timers run. It excludes pauses.
     const fn time(&self) -> Instant {
         Instant::from_micros(self.now.as_micros().saturating_sub(self.paused_micros))
     }
@@ -236,38 +239,48 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
         self.health_score = self.health_score.saturating_add_signed(by).min(MAX_HEALTH_SCORE);
     }
 
-    /// Advances the clock.
+    /// Advances the clock, and detects whether this node was paused.
     fn advance(&mut self, now: Instant) {
-        let (now, timeout) = (now.max(self.now), self.scaled(self.config.probe_timeout));
+        let now = now.max(self.now);
+        let timeout = self.scaled(self.config.probe_timeout);
+
         if let Some(deadline) = self.deadline() {
             let due = deadline.max(self.now);
             let late = now.since(due);
-            // Rule swim.pause: A node that did not run first reads its messages, and accuses nobody
-            // meanwhile.
+            // The answers of healthy members may be waiting unread, while their timeouts appear to have
+            // expired.
+            // Rule swim.pause: After a pause, a node first reads its messages, and accuses nobody meanwhile.
             if late > timeout {
                 let grace = timeout.min(due.since(self.now));
                 self.paused_micros += duration_to_micros(late + grace);
                 self.change_health_score(1);
             }
         }
+
         self.now = now;
     }
 
     fn send(&mut self, to: NodeId, kind: MessageKind) {
-        if self.outbox.push_back((to, kind)).is_err() {
+        let queued = self.outbox.push_back((to, kind));
+        if queued.is_err() {
             self.counters.dropped_messages += 1;
         }
     }
 
-    /// Sends a message to some running members. Returns their number.
+    /// Sends a message to up to `FANOUT` other running members, from a random position on. Returns their
+    /// number.
     fn send_to_some(&mut self, kind: MessageKind, except: NodeId) -> u8 {
-        let (count, own) = (self.members.len(), self.config.id);
+        let count = self.members.len();
+        let own = self.config.id;
         let first = self.rng.below(count as u64) as usize;
         let others = self.members.iter().cycle().skip(first).take(count);
         let others = others.filter(|member| member.is_running() && member.id != own && member.id != except);
-        let some: heapless::Vec<NodeId, FANOUT> = others.take(FANOUT).map(|member| member.id).collect();
-        some.iter().for_each(|&to| self.send(to, kind));
-        some.len() as u8
+        let recipients: heapless::Vec<NodeId, FANOUT> = others.take(FANOUT).map(|member| member.id).collect();
+
+        for &to in &recipients {
+            self.send(to, kind);
+        }
+        recipients.len() as u8
     }
 
     fn on_message(&mut self, from: NodeId, message: &Message<'_>) {
@@ -277,7 +290,9 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
             self.counters.last_foreign_sender = Some((from, message.fleet));
             return;
         }
-        // The choice is random, so that stale claims cannot hide a true one.
+
+        // One disputed claim of each message is verified. It is chosen at random, so that stale claims cannot
+        // hide a true one.
         let mut disputed = None;
         message.updates.for_each(|update| {
             self.on_update(from, update);
@@ -285,6 +300,7 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
                 disputed = disputed.max(Some((self.rng.next(), update.member)));
             }
         });
+
         self.on_probe_message(from, message.kind);
         if let Some((_, member)) = disputed {
             self.verify(from, member);
@@ -309,8 +325,9 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
                 self.relay(probe.prober, MessageKind::Ack(probe));
             }
             MessageKind::Ack(probe) => {
-                // Rule swim.ack: A late answer to an earlier probe says nothing about the present target.
-                if probe.number == self.probe.number && self.probe.stage != ProbeStage::Done {
+                // Rule swim.ack: A late answer to an earlier probe says nothing about the current target.
+                let is_current = probe.number == self.probe.number;
+                if is_current && self.probe.stage != ProbeStage::Done {
                     self.probe.stage = ProbeStage::Done;
                     self.change_health_score(-1);
                 }
@@ -328,19 +345,25 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
         }
     }
 
-    /// Takes over a claim about a member if it is greater than the last one.
+    /// Adopts a claim about a member if it is greater than the known one.
     fn on_update(&mut self, from: NodeId, update: &Update) {
         // Rule swim.claim.limit: A claim is dropped if no incarnation is left to refute it.
         if update.incarnation.refutations == u32::MAX {
             self.counters.invalid_messages += 1;
             return;
         }
+
         let time = self.time();
         let known = self.members.iter_mut().enumerate().find(|(_, member)| member.id == update.member);
-        let Some((at, member)) = known else { return self.add(from, update) };
+        let Some((at, member)) = known else {
+            self.add(from, update);
+            return;
+        };
         if member.id == self.config.id {
-            return self.refute(update);
+            self.refute(update);
+            return;
         }
+
         let is_new_death = update.rank() > member.rank() && update.status == Status::Dead;
         // Rule swim.claim.order: The greater claim wins, so that all members agree in the end.
         match update.rank().cmp(&member.rank()) {
@@ -351,46 +374,56 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
         if update.status == Status::Suspect {
             member.accuse(update.accuser.unwrap_or(from));
         }
+
+        // Move the member to the end, to keep the dead in the order of their deaths.
         if is_new_death && let Some(rest) = self.members.get_mut(at..) {
             rest.rotate_left(1);
         }
     }
 
-    /// Adds a member, in the place of a dead one if the table is full.
+    /// Adds a member. If the table is full, the member replaces a dead one.
     fn add(&mut self, from: NodeId, update: &Update) {
         if update.status != Status::Alive {
             return;
         }
-        // Rule swim.forget.gossip: Gossip may be older than a forgotten death, so the member has to speak
-        // itself.
+        // Rule swim.forget.gossip: Gossip may be older than a death that this node has forgotten. So a node
+        // that has forgotten a member adds only members from which it hears directly.
         if self.has_forgotten && from != update.member {
             return;
         }
+
         if self.members.len() == MEMBERS {
             self.forget_oldest();
         }
         let mut member = Member::alive(update.member, update.incarnation, self.time());
         member.probe_order = (self.round, self.rng.next() as u32);
-        self.counters.table_full += u64::from(self.members.push(member).is_err());
+        let added = self.members.push(member);
+        if added.is_err() {
+            self.counters.table_full += 1;
+        }
+
         self.spare_contacts.retain(|&contact| contact != update.member);
     }
 
     /// Contradicts a claim that this member is not running, or was started more often than it knows.
     fn refute(&mut self, update: &Update) {
-        let (time, own) = (self.time(), self.own().rank());
+        let time = self.time();
+        let own = self.own().rank();
         if update.rank() <= own {
             return;
         }
+
         let Incarnation { starts, refutations } = update.incarnation;
         let incarnation = if starts > own.0.starts {
-            // Rule swim.start.forgotten: A member that has lost its record counts on from the starts that
-            // others remember.
+            // Rule swim.start.forgotten: A member that has lost its record continues from the number of
+            // starts that others remember, and stores the new number.
             self.ledger.stage();
             Incarnation { starts: starts.saturating_add(1), refutations: 0 }
         } else {
             // Rule swim.refute: Only a higher incarnation refutes a claim.
             Incarnation { starts, refutations: refutations + 1 }
         };
+
         self.own_mut().change(incarnation, Status::Alive, time);
         self.change_health_score(1);
     }
@@ -400,33 +433,45 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
     fn suspicion_deadline(&self, member: &Member, running: u32) -> Option<Instant> {
         /// 6 - 5 ln(confirmations + 1) / ln(3).
         const FACTORS_THOUSANDTHS: [u64; Member::MAX_ACCUSERS] = [6_000, 2_845, 1_000];
+
         let confirmations = member.accusers.len().checked_sub(1)?;
-        // Three members cannot confirm a suspicion twice.
+        // With three members or fewer, a suspicion cannot get two confirmations, so the shortest timeout
+        // applies.
         let factor = FACTORS_THOUSANDTHS.get(confirmations).filter(|_| running > 3).unwrap_or(&1_000);
         // log10(2) is 0.301. The logarithm is rounded up to the next power of two.
         let scale_thousandths = u64::from(301 * (running.ilog2() + 1)).max(1_000);
+
         let interval = duration_to_micros(self.config.probe_interval);
         let micros = interval.saturating_mul(4 * scale_thousandths * factor) / 1_000_000;
         Some(member.changed_at.after_micros(micros))
     }
 
     fn on_wake(&mut self) {
-        let (time, running) = (self.time(), self.running());
+        let time = self.time();
+        let running = self.running();
+
         if self.has_news() && time >= self.gossip_at {
             self.gossip_at = time.after(self.config.gossip_interval);
             self.send_to_some(MessageKind::Gossip, self.config.id);
         }
-        // Backwards, because a death moves the later members.
-        for at in (0..self.members.len()).rev() {
-            let member = self.members.get(at).filter(|member| {
-                self.suspicion_deadline(member, running).is_some_and(|deadline| deadline <= time)
-            });
-            if let Some(dead) = member.map(|member| Update { status: Status::Dead, ..member.update() }) {
-                self.on_update(self.config.id, &dead);
-            }
-        }
+
+        self.expire_suspicions(time, running);
+
         if time >= self.probe_deadline() {
             self.on_probe_timeout();
+        }
+    }
+
+    /// Declares dead each suspect whose time for a refutation is over.
+    fn expire_suspicions(&mut self, time: Instant, running: u32) {
+        // Iterate backwards, because a death moves the later members.
+        for at in (0..self.members.len()).rev() {
+            if let Some(member) = self.members.get(at)
+                && self.suspicion_deadline(member, running).is_some_and(|deadline| deadline <= time)
+            {
+                let death = Update { status: Status::Dead, ..member.update() };
+                self.on_update(self.config.id, &death);
+            }
         }
     }
 
@@ -454,13 +499,16 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
                 return;
             }
             ProbeStage::Indirect { asked, silent } => {
-                // Rule swim.accuse: A node that nobody answers suspects itself first.
+                // If no relay has confirmed either, this node is more likely cut off than the target dead.
+                // Rule swim.accuse: A node that gets no answer from anybody first raises its own health
+                // score.
                 if asked == 0 || silent < asked || self.health_score == MAX_HEALTH_SCORE {
                     self.accuse(target);
                 }
                 self.change_health_score(if asked == 0 { 1 } else { silent as i8 });
             }
         }
+
         self.begin_probe();
         self.forget_expired();
         self.search();
@@ -477,58 +525,77 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
 
     /// Probes the next running member of the round.
     fn begin_probe(&mut self) {
-        let (own, random) = (self.config.id, self.rng.next() as u32);
+        let own = self.config.id;
+        let random = self.rng.next() as u32;
         let number = self.probe.number.checked_add(1).unwrap_or(Probe::OF_ABSENT + 1);
         self.probe = ActiveProbe { target: own, number, started_at: self.time(), stage: ProbeStage::Done };
+
         let targets = self.members.iter_mut().filter(|member| member.id != own && member.is_running());
         let Some(member) = targets.min_by_key(|member| member.probe_order) else {
             // A lone member can accuse nobody, and long intervals would only delay its search.
             self.health_score = 0;
             return;
         };
+
         self.round = self.round.max(member.probe_order.0);
         member.probe_order = (self.round + 1, random);
-        (self.probe.target, self.probe.stage) = (member.id, ProbeStage::Direct);
+
+        self.probe.target = member.id;
+        self.probe.stage = ProbeStage::Direct;
         self.send(self.probe.target, MessageKind::Ping(Probe { prober: own, number }));
     }
 
-    /// Selects the members that the next message reports: this one, the recipient if it has to defend itself,
-    /// a dead one that it takes for alive, the latest changes, then the running ones that
-    /// were reported longest ago.
+    /// Selects the members that the next message reports, until the message is full. In order of priority:
+    ///
+    /// 1. this member;
+    /// 2. the recipient, if it has to refute a claim;
+    /// 3. a dead member that the recipient believes to be alive;
+    /// 4. the latest changes;
+    /// 5. the running members that were reported longest ago.
     fn select_updates(&mut self, to: NodeId) {
-        let (own, limit) = (self.config.id, self.transmission_limit());
+        let own = self.config.id;
+        let limit = self.transmission_limit();
+        let disputed = self.dispute.take_if(|(claimant, _)| *claimant == to).map(|(_, member)| member);
+
         self.updates.clear();
         self.last_message = self.last_message.wrapping_add(1);
-        let mut room = self.config.message_bytes.saturating_sub(MessageKind::MAX_BYTES);
-        let disputed = self.dispute.take_if(|(claimant, _)| *claimant == to).map(|(_, member)| member);
-        self.members.iter_mut().for_each(|member| member.age_death(limit));
+        for member in self.members.iter_mut() {
+            member.age_death(limit);
+        }
+
+        let mut free_bytes = self.config.message_bytes.saturating_sub(MessageKind::MAX_BYTES);
         loop {
-            let rest = self.members.iter_mut().filter(|member| member.last_message != self.last_message);
-            let rest = rest
+            let unreported =
+                self.members.iter_mut().filter(|member| member.last_message != self.last_message);
+            let candidates = unreported
                 .filter(|member| !member.is_long_dead() || member.id == to || Some(member.id) == disputed);
-            let next = rest.min_by_key(|member| {
+            let next = candidates.min_by_key(|member| {
                 let is_accused = member.id == to && member.status != Status::Alive;
                 let age = (member.transmissions.min(limit), member.last_message);
                 (member.id != own, !is_accused, Some(member.id) != disputed, age)
             });
             let Some(member) = next else { return };
+
             let mut update = member.update();
-            // Rule swim.dispute: An old death is passed on as a suspicion, since the recipient may know
-            // better.
+            // Rule swim.dispute: An old death is passed on only as a suspicion, since the recipient may still
+            // be in contact with that member.
             if member.is_long_dead() && member.id != to {
                 update.status = Status::Suspect;
             }
             if self.has_left && member.id == own {
                 update.status = Status::Dead;
             }
+
             // Rule swim.message: A message does not exceed its limit.
-            let Some(left) = room.checked_sub(update.encoded_bytes()) else { return };
-            if self.updates.push(update).is_err() {
+            let Some(left) = free_bytes.checked_sub(update.encoded_bytes()) else { return };
+            let added = self.updates.push(update);
+            if added.is_err() {
                 return;
             }
-            room = left;
-            (member.last_message, member.transmissions) =
-                (self.last_message, member.transmissions.saturating_add(1));
+
+            free_bytes = left;
+            member.last_message = self.last_message;
+            member.transmissions = member.transmissions.saturating_add(1);
         }
     }
 }
@@ -565,15 +632,19 @@ impl<S: Space, const MEMBERS: usize> Machine for Swim<S, MEMBERS> {
             let starts = self.own().incarnation.starts;
             return Some(Output::Save(self.ledger.write(starts, true)));
         }
+
         if let Some(changed) = self.members.iter_mut().skip(1).find(|member| !member.is_reported) {
             changed.is_reported = true;
             let Member { id: member, incarnation, status, .. } = *changed;
             return Some(Output::Event(Event { member, incarnation, status }));
         }
-        // Rule swim.start.durable: Others learn of a start after it is durable.
+
+        // After a crash, this node would otherwise reuse an incarnation that other members already know.
+        // Rule swim.start.durable: Other members learn of a start only after it is durable.
         if !self.ledger.is_durable(self.ledger.epoch()) {
             return None;
         }
+
         let (to, kind) = self.outbox.pop_front()?;
         self.select_updates(to);
         let message = Message { fleet: self.config.fleet, kind, updates: Batch::from_slice(&self.updates) };
@@ -584,6 +655,7 @@ impl<S: Space, const MEMBERS: usize> Machine for Swim<S, MEMBERS> {
         if self.has_left || !self.ledger.is_durable(self.ledger.epoch()) {
             return None;
         }
+
         let running = self.running();
         let suspicions = self.members.iter().filter_map(|member| self.suspicion_deadline(member, running));
         let gossip = self.has_news().then_some(self.gossip_at);

@@ -1,13 +1,13 @@
 //! Dead members: how a node looks for them, and when it forgets them.
 //!
-//! A node cannot tell a member that has stopped from one behind a partition. So it pings its contacts and its
-//! dead beside its probes, and nothing follows if they stay silent.
+//! A node cannot tell a member that has stopped from one behind a partition. So in addition to its probes, it
+//! pings its contacts and its dead members. Such a ping has no timeout, and silence has no consequence.
 
 use super::{Member, MessageKind, Probe, Status, Swim, Update};
 use crate::space::List;
 use crate::{NodeId, Space};
 
-/// Members of a fleet that look for absent ones in each probe interval, on average.
+/// Average number of members of a fleet that look for absent ones in each probe interval.
 const SEARCHERS: u64 = 8;
 /// Disputed claims that a node verifies in each probe interval.
 pub(super) const MAX_VERIFICATIONS: u8 = 32;
@@ -20,28 +20,37 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
         if self.rng.below(self.running().into()) >= SEARCHERS {
             return;
         }
+
         let random = self.rng.next() as u32 as usize;
         let contacts = || self.contacts().filter(|&id| !self.member(id).is_some_and(Member::is_running));
         let contact = random.checked_rem(contacts().count()).and_then(|at| contacts().nth(at));
 
         let count = self.dead().count() as u64;
         let magnitude = self.rng.below(u64::from(count.next_power_of_two().ilog2()) + 1);
-        // Rule swim.search.latest: The ping goes to one of the last 1, 2, 4 or more dead, so that earlier
-        // deaths hardly delay it.
+        // Rule swim.search.latest: The ping goes to one of the 1, 2, 4, ... members that died last. So a long
+        // list of earlier deaths hardly delays the search for a recent one.
         let rank = self.rng.below(count.min(1 << magnitude));
         let dead = self.dead().nth_back(rank as usize).map(|member| member.id);
 
-        contact.into_iter().chain(dead.filter(|_| dead != contact)).for_each(|id| self.ping_absent(id));
+        if let Some(id) = contact {
+            self.ping_absent(id);
+        }
+        if let Some(id) = dead
+            && dead != contact
+        {
+            self.ping_absent(id);
+        }
     }
 
-    /// Returns true if the claim calls a member alive that is dead here, or may have been forgotten.
+    /// Returns true if the claim says that a member is alive, although this node considers it dead or may
+    /// have forgotten it.
     pub(super) fn is_disputed(&self, update: &Update) -> bool {
-        let has_room = || self.members.len() < MEMBERS || self.dead().next().is_some();
+        let has_space = || self.members.len() < MEMBERS || self.dead().next().is_some();
         update.status == Status::Alive
-            && self.member(update.member).map_or_else(has_room, |member| !member.is_running())
+            && self.member(update.member).map_or_else(has_space, |member| !member.is_running())
     }
 
-    /// Asks a member itself whether it is alive, as `claimant` says.
+    /// Pings a member to check the claim of `claimant` that it is alive.
     pub(super) fn verify(&mut self, claimant: NodeId, member: NodeId) {
         self.dispute = Some((claimant, member));
         if let Some(left) = self.verifications_left.checked_sub(1) {
@@ -55,7 +64,8 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
     }
 
     pub(super) fn forget_expired(&mut self) {
-        let (time, timeout) = (self.time(), self.config.forget_after);
+        let time = self.time();
+        let timeout = self.config.forget_after;
         while self.dead().next().is_some_and(|member| time.since(member.changed_at) >= timeout) {
             self.forget_oldest();
         }
@@ -65,8 +75,11 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
     pub(super) fn forget_oldest(&mut self) {
         let has_majority = self.running() as usize > self.dead().count();
         let oldest = self.members.iter().position(|member| !member.is_running());
-        let Some(Member { id, .. }) = oldest.and_then(|at| self.members.remove(at)) else { return };
+        let Some(oldest) = oldest else { return };
+        let Some(Member { id, .. }) = self.members.remove(oldest) else { return };
         self.has_forgotten = true;
+
+        // If both sides of a long partition forgot each other completely, they might never meet again.
         // Rule swim.forget.minority: The smaller side of a partition keeps contacts on the other side.
         if !has_majority && !self.contacts().any(|contact| contact == id) {
             self.spare_contacts.truncate(MAX_SPARE_CONTACTS - 1);

@@ -8,7 +8,7 @@ use core::time::Duration;
 /// Settings of a member. All members should have the same, except for `id` and `contacts`.
 #[derive(Clone, Debug)]
 pub struct Config<S: Space> {
-    /// ID of this member. It has room for an IPv4 address and a port, if the driver has no address book.
+    /// ID of this member. An IPv4 address and a port fit into it, for drivers without an address book.
     pub id: NodeId,
     /// Name of the fleet. Fleets whose members may inherit each other's addresses need different names.
     pub fleet: ClusterId,
@@ -18,7 +18,7 @@ pub struct Config<S: Space> {
     pub probe_interval: Duration,
     /// Time after which other members are asked to repeat a probe. Less than `probe_interval`.
     pub probe_timeout: Duration,
-    /// Interval between two rounds of gossip. Without news there are none.
+    /// Interval between two rounds of gossip. No gossip is sent while there are no changes to report.
     pub gossip_interval: Duration,
     /// Time after which a dead member is forgotten.
     pub forget_after: Duration,
@@ -70,7 +70,7 @@ pub struct Counters {
     pub invalid_messages: u64,
     /// Messages of other fleets.
     pub foreign_messages: u64,
-    /// The sender of the last of them, and its fleet.
+    /// The sender and the fleet of the last such message.
     pub last_foreign_sender: Option<(NodeId, ClusterId)>,
     /// Messages that did not fit into the queue for the driver.
     pub dropped_messages: u64,

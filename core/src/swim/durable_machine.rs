@@ -33,6 +33,7 @@ impl<S: Space, const MEMBERS: usize> DurableMachine for Swim<S, MEMBERS> {
             starts = stored;
             Ok(())
         })?;
+
         self.start(starts, seed)
     }
 

@@ -4,8 +4,8 @@
 //! probability that a heartbeat arrives even later than now is 10^-φ. At φ = 1, one silence in ten lasts this
 //! long although the peer is alive. At φ = 8, it is one in 10^8.
 //!
-//! The detector gives hints. A suspected peer may be alive, so what must have one owner needs a
-//! [log](crate::raft).
+//! The detector gives only hints. A suspected peer may be alive, so a resource that must have a single owner
+//! needs a [log](crate::raft).
 //!
 //! It assumes that intervals between heartbeats are normally distributed. All calculations use integers.
 
@@ -51,11 +51,12 @@ impl fmt::Display for Phi {
 /// Settings of a detector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// Longest regular interval between heartbeats of the peer. The detector assumes it until it has samples.
-    /// A peer that always takes longer, and longer than the pause, is suspected before each heartbeat.
+    /// Longest regular interval between heartbeats of the peer. The detector assumes this interval until it
+    /// has samples. A peer that always exceeds it by more than `acceptable_pause` is suspected before each
+    /// heartbeat.
     pub heartbeat_interval: Duration,
-    /// Least standard deviation. Without it, a peer with very regular heartbeats would be suspected after a
-    /// tiny delay.
+    /// Lower bound of the standard deviation. Without it, a peer with very regular heartbeats would be
+    /// suspected after a tiny delay.
     pub min_deviation: Duration,
     /// Silence beyond the expected interval that is not suspicious, such as a pause for garbage collection.
     pub acceptable_pause: Duration,
@@ -85,7 +86,9 @@ impl Config {
 ///
 /// let second = |number: u64| Instant::from_micros(number * 1_000_000);
 /// let mut peer = FailureDetector::<16>::new(Config::new(Duration::from_secs(1)), second(0));
-/// (1..=20).for_each(|number| peer.on_heartbeat(second(number)));
+/// for number in 1..=20 {
+///     peer.on_heartbeat(second(number));
+/// }
 /// assert!(!peer.is_suspected(second(24)));
 /// assert!(peer.is_suspected(second(25)) && peer.phi(second(25)) > Phi::new(8));
 /// ```
@@ -119,6 +122,7 @@ impl<const SAMPLES: usize> FailureDetector<SAMPLES> {
             deviation_micros: 0,
             last_heartbeat: now,
         };
+
         // The first two samples deviate from the configured interval by a quarter.
         let interval = duration_to_micros(config.heartbeat_interval);
         detector.add_sample(interval - interval / 4);
@@ -128,6 +132,8 @@ impl<const SAMPLES: usize> FailureDetector<SAMPLES> {
 
     /// Records a heartbeat. Any message of the peer counts if it sends messages regularly.
     pub fn on_heartbeat(&mut self, now: Instant) {
+        // Such a sample would inflate the mean and the deviation, and delay the detection of the next
+        // failure.
         // Rule detector.outage: The interval that contains an outage is not a sample.
         if !self.is_suspected(now) {
             self.add_sample(duration_to_micros(now.since(self.last_heartbeat)));
@@ -137,11 +143,12 @@ impl<const SAMPLES: usize> FailureDetector<SAMPLES> {
 
     /// The degree of suspicion at this time.
     pub fn phi(&self, now: Instant) -> Phi {
-        // Limits of 2 years keep the shifted difference within 64 bits.
+        // Limiting each duration to about 2 years keeps the shifted difference within 64 bits.
         let limited = |micros: u64| micros.min(1 << 46) as Fixed16;
         let silence = duration_to_micros(now.since(self.last_heartbeat));
         let late = limited(silence) - limited(self.expected_micros());
-        phi_of(((late << 16) / limited(self.deviation_micros)).clamp(-MAX_DEVIATIONS, MAX_DEVIATIONS))
+        let deviations = (late << 16) / limited(self.deviation_micros);
+        phi_of(deviations.clamp(-MAX_DEVIATIONS, MAX_DEVIATIONS))
     }
 
     /// The time from which the peer is suspected if no further heartbeat arrives.
@@ -165,11 +172,13 @@ impl<const SAMPLES: usize> FailureDetector<SAMPLES> {
         }
         let added = self.intervals_micros.push_back(u32::try_from(micros).unwrap_or(u32::MAX));
         assert!(added.is_ok(), "the oldest sample has left");
+
         let count = self.intervals_micros.len() as u64;
         let intervals = || self.intervals_micros.iter().map(|&interval| u64::from(interval));
         let mean = intervals().sum::<u64>() / count;
         let squares = intervals().map(|interval| interval.abs_diff(mean).pow(2));
         let deviation = (squares.fold(0, u64::saturating_add) / count).isqrt();
+
         self.mean_micros = mean;
         self.deviation_micros = deviation.max(duration_to_micros(self.config.min_deviation)).max(1);
     }
@@ -193,18 +202,25 @@ fn log10_one_plus_exp(x: u64) -> Fixed16 {
         19728, 16392, 13493, 11011, 8916, 7170, 5733, 4560, 3613, 2852, 2245, 1764, 1383, 1083, 847, 662,
         517, 403, 314, 245, 191, 149, 116, 90, 70, 55, 43, 33, 26, 20, 16, 12, 10, 0,
     ];
-    let (at, part) = ((x >> 14) as usize, (x & 0x3FFF) as Fixed16);
+
+    let at = (x >> 14) as usize;
+    let part = (x & 0x3FFF) as Fixed16;
     let value = |at: usize| Fixed16::from(QUARTERS.get(at).copied().unwrap_or(0));
     value(at) + (((value(at + 1) - value(at)) * part) >> 14)
 }
 
-/// The least number of deviations with this φ, or 0 for a lower one.
+/// The least number of deviations at which this φ is reached, but at least 0.
 fn deviations_at(phi: Phi) -> Fixed16 {
-    let (mut below, mut reached) = (-1, MAX_DEVIATIONS);
-    // At most 21 steps: the range is halved.
+    let mut below = -1;
+    let mut reached = MAX_DEVIATIONS;
+    // A binary search, which takes at most 21 steps.
     while reached - below > 1 {
         let middle = (below + reached) / 2;
-        *(if phi_of(middle) >= phi { &mut reached } else { &mut below }) = middle;
+        if phi_of(middle) >= phi {
+            reached = middle;
+        } else {
+            below = middle;
+        }
     }
     reached
 }
@@ -234,7 +250,10 @@ mod tests {
         };
         let mut detector = FailureDetector::new(config, micros(0));
         let beats = [900, 2_000, 2_900, 4_000, 4_900, 6_000, 6_900, 8_000, 8_900, 10_000];
-        beats.into_iter().for_each(|millis| detector.on_heartbeat(micros(millis)));
+        for millis in beats {
+            detector.on_heartbeat(micros(millis));
+        }
+
         assert_eq!((detector.mean_micros, detector.deviation_micros), (1_000_000, 100_000));
         detector
     }
@@ -259,6 +278,7 @@ mod tests {
                 now += u64::from(interval);
                 detector.on_heartbeat(micros(now));
             }
+
             let from = detector.suspected_from();
             let step = detector.deviation_micros / 100;
             detector.phi(from.after_micros(step)) >= threshold
@@ -283,6 +303,7 @@ mod tests {
             let phi = detector.phi(micros(10_000 + silence)).thousandths();
             assert!(phi.abs_diff(expected) <= 100, "{phi} after {silence} ms");
         }
+
         // φ = -log10(1 - cdf), with the standard normal distribution.
         for (tenths, cdf) in
             [(0, 0.5), (6, 0.7257), (15, 0.9332), (20, 0.97725), (25, 0.99379), (35, 0.99977)]

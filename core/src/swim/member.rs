@@ -9,45 +9,45 @@ use serde::{Deserialize, Serialize};
 pub struct Incarnation {
     /// Number of starts of the node.
     pub starts: u32,
-    /// Number of claims that it has refuted since.
+    /// Number of claims that the node has refuted since its last start.
     pub refutations: u32,
 }
 
 /// Status of a member. At equal incarnations, the later variant wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Status {
-    /// It is running.
+    /// The member is running.
     Alive,
-    /// It did not answer, and has some time to refute the suspicion.
+    /// The member did not answer a probe, and has some time to refute the suspicion.
     Suspect,
-    /// It did not refute the suspicion.
+    /// The member did not refute the suspicion, or has left.
     Dead,
 }
 
 /// A member, as this node sees it.
 #[derive(Debug)]
 pub struct Member {
-    /// Its ID.
+    /// The ID that the member has in its own settings.
     pub id: NodeId,
-    /// Its last known incarnation.
+    /// The highest incarnation of the member that this node has heard of.
     pub incarnation: Incarnation,
-    /// Its status in that incarnation.
+    /// The status of the member in that incarnation.
     pub status: Status,
-    /// Members that suspect it, each because of its own probe. Empty unless it is suspected.
+    /// Members whose own probe of this member has failed. Empty unless the member is suspected.
     pub(super) accusers: heapless::Vec<NodeId, { Self::MAX_ACCUSERS }>,
     pub(super) changed_at: Instant,
     /// Number of messages that have reported the last change.
     pub(super) transmissions: u8,
-    /// The last message that reported it.
+    /// Number of the last message that reported this member.
     pub(super) last_message: u32,
-    /// Round of its next probe, and its place in this round.
+    /// The round in which this member is probed next, and its random position within that round.
     pub(super) probe_order: (u32, u32),
-    /// True if the application knows the status.
+    /// True if the current status was reported to the application.
     pub(super) is_reported: bool,
 }
 
 impl Member {
-    /// Accusers that shorten the time for a refutation.
+    /// Maximum number of accusers that count. Each further accuser up to this number shortens the suspicion.
     pub(super) const MAX_ACCUSERS: usize = 3;
 
     pub(super) const fn alive(id: NodeId, incarnation: Incarnation, now: Instant) -> Self {
@@ -64,17 +64,18 @@ impl Member {
         }
     }
 
-    /// Returns true unless it is dead.
+    /// Returns true unless the member is dead.
     pub const fn is_running(&self) -> bool {
         matches!(self.status, Status::Alive | Status::Suspect)
     }
 
-    /// Returns true if its death is no longer gossiped.
+    /// Returns true if the member is dead, and its death is no longer gossiped.
     pub(super) const fn is_long_dead(&self) -> bool {
         !self.is_running() && self.transmissions == u8::MAX
     }
 
-    /// Ends the gossip about its death at this limit, also if the fleet grows and the limit with it.
+    /// Ends the gossip about a death once it has reached the limit. The gossip does not resume if the fleet
+    /// grows and the limit rises.
     pub(super) const fn age_death(&mut self, transmission_limit: u8) {
         if !self.is_running() && self.transmissions >= transmission_limit {
             self.transmissions = u8::MAX;
@@ -86,20 +87,31 @@ impl Member {
     }
 
     pub(super) fn change(&mut self, incarnation: Incarnation, status: Status, now: Instant) {
-        self.is_reported &= status == self.status && incarnation.starts == self.incarnation.starts;
-        (self.incarnation, self.status) = (incarnation, status);
-        (self.changed_at, self.transmissions) = (now, 0);
+        let has_restarted = incarnation.starts != self.incarnation.starts;
+        if status != self.status || has_restarted {
+            self.is_reported = false;
+        }
+
+        self.incarnation = incarnation;
+        self.status = status;
+        self.changed_at = now;
+        self.transmissions = 0;
         self.accusers.clear();
     }
 
     /// Adds an accuser, unless it is known or there are enough.
     pub(super) fn accuse(&mut self, accuser: NodeId) {
-        if !self.accusers.contains(&accuser) && self.accusers.push(accuser).is_ok() {
+        if self.accusers.contains(&accuser) {
+            return;
+        }
+
+        let is_added = self.accusers.push(accuser).is_ok();
+        if is_added {
             self.transmissions = 0;
         }
     }
 
-    /// The claim about it in the next message. Consecutive messages name its accusers in turn.
+    /// The claim about this member in the next message. Consecutive messages name the accusers in turn.
     pub(super) fn update(&self) -> Update {
         let at = usize::from(self.transmissions).checked_rem(self.accusers.len());
         let accuser = at.and_then(|at| self.accusers.get(at)).copied();

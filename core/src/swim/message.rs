@@ -4,12 +4,12 @@ use super::member::{Incarnation, Status};
 use crate::{Batch, ClusterId, NodeId};
 use serde::{Deserialize, Serialize};
 
-/// A message: a part of a probe or nothing but gossip, and claims about members.
+/// A step of a probe, or pure gossip. Both carry claims about members.
 #[derive(Clone, Copy, Debug)]
 pub struct Message<'a> {
     /// The fleet of the sender.
     pub fleet: ClusterId,
-    /// Its purpose.
+    /// The step of a probe that the message performs, if any.
     pub kind: MessageKind,
     /// Claims about some members. The sender is one of them.
     pub updates: Batch<'a, Update>,
@@ -20,7 +20,7 @@ pub struct Message<'a> {
 pub struct Probe {
     /// The member that waits for the answer.
     pub prober: NodeId,
-    /// Its own number for the probe.
+    /// The prober's own number for the probe.
     pub number: u32,
 }
 
@@ -40,7 +40,7 @@ pub enum MessageKind {
     PingRequest {
         /// The probe to repeat.
         probe: Probe,
-        /// The recipient pings it only if it knows that member.
+        /// The member to ping. The recipient pings it only if it knows that member.
         target: NodeId,
     },
     /// Confirms a `PingRequest`, so that the prober knows that its own connection works.
@@ -64,7 +64,7 @@ pub struct Update {
     pub member: NodeId,
     /// A claim with a higher incarnation wins.
     pub incarnation: Incarnation,
-    /// Its status in that incarnation.
+    /// The status of the member in that incarnation.
     pub status: Status,
     /// A member whose own probe of a suspected member failed.
     pub accuser: Option<NodeId>,
@@ -78,7 +78,7 @@ impl Update {
         (self.incarnation, self.status)
     }
 
-    /// Length of the encoding, in which each number takes a byte for seven bits.
+    /// Length of the encoding. A number takes one byte for each seven bits.
     pub(super) fn encoded_bytes(&self) -> usize {
         let number_bytes = |number: u64| (70 - (number | 1).leading_zeros() as usize) / 7;
         let Incarnation { starts, refutations } = self.incarnation;
