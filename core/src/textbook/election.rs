@@ -2,13 +2,13 @@
 //! Roberts.
 //!
 //! Both elect the greatest ID among the nodes that answer in time. **In a partition, each side elects a
-//! leader.** Without one, a late message is enough, and the return of a greater ID: its predecessor leads
-//! until it hears of it. So an election may save work, but must not protect data. Use [`raft`](crate::raft),
-//! or a lock with a fencing token ([`lock_service`](crate::lock_service)), whose holders are told apart by
-//! rising numbers.
+//! leader.** Two leaders can also result from one late message, or from the return of a node with a greater
+//! ID: the previous leader continues until it hears from that node. So an election may avoid duplicate work,
+//! but must not protect data. Use [`raft`](crate::raft), or a lock with fencing tokens
+//! ([`lock_service`](crate::lock_service)), which tell successive holders apart.
 //!
-//! A node elects when it starts, and when its application requests it, because the leader does not respond.
-//! The algorithms detect no failures themselves.
+//! A node starts an election at its own start, and whenever its application requests one because the leader
+//! does not respond. The algorithms do not detect failures themselves.
 
 mod bully;
 mod ring;
@@ -72,7 +72,7 @@ pub trait Algorithm: Default + Debug + 'static {
     /// Processes a message of a peer.
     fn on_message<S: Space>(&mut self, node: &mut Context<S>, from: usize, message: Self::Message);
 
-    /// The time that the algorithm has set is over.
+    /// The deadline that the algorithm has set has passed.
     fn on_timeout<S: Space>(&mut self, node: &mut Context<S>);
 
     /// Returns the next message, and its receiver.
@@ -86,7 +86,9 @@ impl<S: Space> Context<S> {
     }
 
     fn set_leader(&mut self, leader: NodeId) {
-        self.event_is_due |= self.leader != Some(leader);
+        if self.leader != Some(leader) {
+            self.event_is_due = true;
+        }
         self.leader = Some(leader);
     }
 }
@@ -124,7 +126,9 @@ impl<A: Algorithm, S: Space> Machine for Election<A, S> {
     fn handle(&mut self, now: Instant, input: Input<A::Message>) {
         let Self { node, algorithm } = self;
         node.now = node.now.max(now);
-        if node.deadline.take_if(|deadline| *deadline <= node.now).is_some() {
+
+        if node.deadline.is_some_and(|deadline| deadline <= node.now) {
+            node.deadline = None;
             algorithm.on_timeout(node);
         }
         if let Input::Message { from, message } = input
@@ -137,10 +141,12 @@ impl<A: Algorithm, S: Space> Machine for Election<A, S> {
     fn poll(&mut self) -> Option<Output<A::Message, Infallible, NodeId>> {
         let Self { node, algorithm } = self;
         if let Some(leader) = node.leader
-            && core::mem::take(&mut node.event_is_due)
+            && node.event_is_due
         {
+            node.event_is_due = false;
             return Some(Output::Event(leader));
         }
+
         let (to, message) = algorithm.next_message(node)?;
         Some(Output::Send { to: node.config.node(to), message })
     }

@@ -1,9 +1,9 @@
 //! Three-phase commit, which does not wait for a silent node, and therefore can split a transaction.
 //!
-//! It takes silence for a crash. One message that is late by more than the timeout, or a partition, and some
-//! nodes commit while others abort. `quorate-sim --machine three-phase` finds such schedules within a second.
-//! Use [`two_phase`](crate::two_phase), which waits instead, or `transaction`, whose participants survive
-//! failures.
+//! The protocol treats silence as a crash. After a partition, or a single message that is late by more than
+//! the timeout, some nodes may commit while others abort. `quorate-sim --machine three-phase` finds such
+//! schedules within a second. Use [`two_phase`](crate::two_phase), which waits instead, or `transaction`,
+//! whose participants survive failures.
 //!
 //! Sources: D. Skeen, *Nonblocking Commit Protocols*, SIGMOD 1981; P. Bernstein, V. Hadzilacos, N. Goodman,
 //! *Concurrency Control and Recovery in Database Systems*, 1987, chapter 7.
@@ -26,14 +26,14 @@
 //! InDoubt -----------> Aborted              all nodes are in doubt
 //! ```
 //!
-//! The coordinator leads a transaction. When it is silent, the node after it in the list takes over: it asks
-//! all nodes for their states. If one is `PreCommitted`, it continues with the second phase, and otherwise it
-//! aborts.
+//! The coordinator leads a transaction. If it falls silent, the next node in the list takes over, and asks
+//! all nodes for their states. If any node is `PreCommitted`, the new leader continues with the second phase.
+//! Otherwise it aborts.
 //!
 //! # Limits
 //!
-//! Every node is the participant of every transaction. A coordinator has one transaction at a time, and
-//! begins the next when all nodes know the decision on the last one.
+//! Every node takes part in every transaction. A coordinator runs one transaction at a time, and begins the
+//! next one when all nodes know the decision on the previous one.
 
 mod durable_machine;
 mod message;
@@ -67,9 +67,9 @@ pub enum State {
     PreCommitted,
     /// The node has voted yes and restarted. The others may have decided without it.
     InDoubt,
-    /// Final.
+    /// The transaction has committed. This state is final.
     Committed,
-    /// Final.
+    /// The transaction has aborted. This state is final.
     #[default]
     Aborted,
 }
@@ -82,18 +82,18 @@ struct Transaction {
     phase: Phase,
     /// Epoch of the record that contains this state.
     epoch: Epoch,
-    /// The application gets an event.
+    /// True if an event has to be reported to the application.
     event_is_due: bool,
-    /// Peers that have asked for the state.
+    /// Peers to which this node has yet to report its state.
     unreported: NodeSet,
-    /// Peers that get the message of this phase next.
+    /// Peers to which the message of this phase has yet to be sent.
     unsent: NodeSet,
-    /// Peers that have not answered it.
+    /// Peers that have not answered the message of this phase.
     unanswered: NodeSet,
     deadline: Option<Instant>,
 }
 
-/// The part of a node in a transaction.
+/// The role of a node in a transaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Phase {
     /// Answers the node that leads the transaction.
@@ -101,7 +101,7 @@ enum Phase {
     Following,
     /// Collects the votes.
     Preparing,
-    /// Collects the states, because the node that led is silent, or this one has restarted.
+    /// Collects the states, because the previous leader is silent, or because this node has restarted.
     Recovering,
     /// Tells all nodes that all have voted yes.
     PreCommitting,
@@ -125,8 +125,8 @@ impl State {
 }
 
 impl Record<'_> {
-    /// Number and state of the latest transaction of each coordinator. If a node restarts before its vote, it
-    /// votes no.
+    /// Number and state of the latest transaction of each coordinator. `Voting` is saved as `Aborted`, so a
+    /// node that restarts before its vote has voted no.
     pub fn transactions(&self) -> impl Iterator<Item = (u64, State)> {
         let saved = |state| if state == State::Voting { State::Aborted } else { state };
         self.0.iter().map(move |transaction| (transaction.number, saved(transaction.state)))
@@ -134,7 +134,7 @@ impl Record<'_> {
 }
 
 impl Transaction {
-    /// Returns true if all peers have answered, or the time for it is over.
+    /// Returns true if all peers have answered, or the deadline has passed.
     fn is_phase_over(&self, now: Instant) -> bool {
         let is_answered = self.phase != Phase::Following && self.unanswered.is_empty();
         is_answered || self.deadline.is_some_and(|deadline| deadline <= now)
@@ -167,9 +167,11 @@ impl<S: Space> ThreePhase<S> {
         if last.phase != Phase::Following {
             return Err(Reason::Busy);
         }
+
         let number = last.number + 1;
         *last = Transaction { number, state: State::Voting, ..Transaction::default() };
         let tx = TxId { coordinator: self.config.id, number };
+
         self.save(own, State::Prepared);
         self.lead(own, Phase::Preparing);
         Ok(tx)
@@ -178,9 +180,10 @@ impl<S: Space> ThreePhase<S> {
     fn vote(&mut self, tx: TxId, commit: bool) -> Result<TxId, Reason> {
         let coordinator = self.config.peer_index(tx.coordinator).ok_or(Reason::NotVoting)?;
         let transaction = self.transaction(coordinator);
-        if (transaction.number, transaction.state) != (tx.number, State::Voting) {
+        if transaction.number != tx.number || transaction.state != State::Voting {
             return Err(Reason::NotVoting);
         }
+
         if commit {
             self.save(coordinator, State::Prepared);
             self.follow(coordinator);
@@ -195,7 +198,8 @@ impl<S: Space> ThreePhase<S> {
         let epoch = self.ledger.stage();
         let transaction = self.transaction(coordinator);
         assert!(transaction.state.decision().is_none(), "no decision is reversed");
-        (transaction.state, transaction.epoch) = (state, epoch);
+        transaction.state = state;
+        transaction.epoch = epoch;
     }
 
     /// Waits for the node that leads. The nodes take over in turn, beginning with the one after the
@@ -203,9 +207,10 @@ impl<S: Space> ThreePhase<S> {
     fn follow(&mut self, coordinator: usize) {
         let nodes = self.config.nodes.len();
         let own = self.config.own_index();
-        // Less than 64. A leader spends at most one timeout in a phase.
+        // The turn is less than 64, so the cast is exact. A leader spends at most one timeout in a phase.
         let turn = ((own + nodes - coordinator) % nodes) as u32;
         let deadline = self.now.after(self.config.timeout.saturating_mul(2 * turn));
+
         let transaction = self.transaction(coordinator);
         if transaction.phase == Phase::Following {
             transaction.deadline = Some(deadline);
@@ -213,16 +218,22 @@ impl<S: Space> ThreePhase<S> {
     }
 
     fn lead(&mut self, coordinator: usize, phase: Phase) {
-        let (peers, deadline) = (self.config.peers(|_| true), self.now.after(self.config.timeout));
+        let peers = self.config.peers(|_| true);
+        let deadline = self.now.after(self.config.timeout);
+
         let transaction = self.transaction(coordinator);
-        (transaction.phase, transaction.deadline) = (phase, Some(deadline));
-        (transaction.unsent, transaction.unanswered) = (peers, peers);
+        transaction.phase = phase;
+        transaction.deadline = Some(deadline);
+        transaction.unsent = peers;
+        transaction.unanswered = peers;
     }
 
     fn decide(&mut self, coordinator: usize, commit: bool) {
         self.save(coordinator, if commit { State::Committed } else { State::Aborted });
+
         let transaction = self.transaction(coordinator);
-        (transaction.event_is_due, transaction.deadline) = (true, None);
+        transaction.event_is_due = true;
+        transaction.deadline = None;
         if transaction.phase != Phase::Following {
             self.lead(coordinator, Phase::Deciding);
         }
@@ -232,18 +243,19 @@ impl<S: Space> ThreePhase<S> {
     fn advance(&mut self) {
         for coordinator in 0..self.transactions.len() {
             let now = self.now;
-            // Ends: each phase waits for peers, or is followed by a later one.
+            // The loop terminates, because each phase either waits for peers or is followed by a later phase.
             while self.transaction(coordinator).is_phase_over(now) {
                 self.end_phase(coordinator);
             }
         }
     }
 
-    /// Takes peers that have not answered for dead, which is the flaw of the protocol.
+    /// Ends a phase. Peers that have not answered are presumed dead, which is the flaw of the protocol.
     fn end_phase(&mut self, coordinator: usize) {
         let deadline = self.now.after(self.config.timeout);
         let transaction = self.transaction(coordinator);
         let is_answered = transaction.unanswered.is_empty();
+
         match (transaction.phase, transaction.state) {
             (Phase::Following, _) => self.lead(coordinator, Phase::Recovering),
             // Rule 3pc.votes: A transaction commits only if all nodes have voted yes.
@@ -258,10 +270,12 @@ impl<S: Space> ThreePhase<S> {
             (Phase::Recovering, _) => self.decide(coordinator, false),
             (Phase::PreCommitting, _) => self.decide(coordinator, true),
             (Phase::Deciding, _) if is_answered => {
-                (transaction.phase, transaction.deadline) = (Phase::Following, None);
+                transaction.phase = Phase::Following;
+                transaction.deadline = None;
             }
             (Phase::Deciding, _) => {
-                (transaction.unsent, transaction.deadline) = (transaction.unanswered, Some(deadline));
+                transaction.unsent = transaction.unanswered;
+                transaction.deadline = Some(deadline);
             }
         }
     }
@@ -272,20 +286,29 @@ impl<S: Space> ThreePhase<S> {
             self.dropped_messages += 1;
             return;
         };
+
         let is_own = tx.coordinator == self.config.id;
         let transaction = self.transaction(coordinator);
-        // A coordinator begins a transaction when all nodes know the decision on the last one.
-        if tx.number > transaction.number && transaction.state.decision().is_some() && !is_own {
-            let event_is_due = body == Body::Prepare;
-            let (number, state) = (tx.number, State::Voting);
-            *transaction = Transaction { number, state, event_is_due, ..Transaction::default() };
+        // A coordinator begins a transaction only when all nodes know the decision on the previous one.
+        let is_new = tx.number > transaction.number && transaction.state.decision().is_some() && !is_own;
+        if is_new {
+            *transaction = Transaction {
+                number: tx.number,
+                state: State::Voting,
+                event_is_due: body == Body::Prepare,
+                ..Transaction::default()
+            };
         }
         if tx.number != transaction.number {
             self.dropped_messages += 1;
             return;
         }
+
         match (body, transaction.state) {
-            (Body::State(state), _) => return self.on_state(coordinator, peer, state),
+            (Body::State(state), _) => {
+                self.on_state(coordinator, peer, state);
+                return;
+            }
             // Rule 3pc.late-vote: A node that has not voted votes no when the others decide.
             (Body::StateRequest, State::Voting) => self.decide(coordinator, false),
             (Body::Prepare, State::Voting) => self.follow(coordinator),
@@ -298,6 +321,7 @@ impl<S: Space> ThreePhase<S> {
             }
             (Body::Prepare | Body::StateRequest | Body::PreCommit | Body::Decision { .. }, _) => {}
         }
+
         self.transaction(coordinator).unreported.insert(peer);
     }
 
@@ -308,7 +332,8 @@ impl<S: Space> ThreePhase<S> {
             (Phase::Following, _) => false,
             (Phase::Deciding, _) => state.decision().is_some(),
             (_, State::Committed | State::Aborted) => {
-                return self.decide(coordinator, state == State::Committed);
+                self.decide(coordinator, state == State::Committed);
+                return;
             }
             (Phase::Preparing, _) => state == State::Prepared,
             (Phase::Recovering, _) if transaction.state == State::InDoubt => state == State::InDoubt,
@@ -321,6 +346,7 @@ impl<S: Space> ThreePhase<S> {
             }
             (Phase::PreCommitting, _) => matches!(state, State::PreCommitted | State::InDoubt),
         };
+
         if is_answer {
             transaction.unanswered.remove(peer);
         }
@@ -362,18 +388,22 @@ impl<S: Space> Machine for ThreePhase<S> {
         if ledger.has_unsaved() {
             return Some(Output::Save(ledger.write(Record(transactions), true)));
         }
+
         // Rule 3pc.durable: A vote or a decision is durable before anyone learns it.
         let is_durable = |transaction: &Transaction| ledger.is_durable(transaction.epoch);
         for (coordinator, transaction) in transactions.iter_mut().enumerate() {
             if !is_durable(transaction) {
                 continue;
             }
+
             let tx = TxId { coordinator: config.node(coordinator), number: transaction.number };
             let state = transaction.state;
-            if core::mem::take(&mut transaction.event_is_due) {
+            if transaction.event_is_due {
+                transaction.event_is_due = false;
                 let decided = state.decision().map(|commit| Event::Decided { tx, commit });
                 return Some(Output::Event(decided.unwrap_or(Event::Prepare(tx))));
             }
+
             if let Some(peer) = transaction.unreported.next_wrapping(0)
                 && state != State::Voting
             {
@@ -383,6 +413,7 @@ impl<S: Space> Machine for ThreePhase<S> {
                     message: Message { tx, body: Body::State(state) },
                 });
             }
+
             let body = match transaction.phase {
                 Phase::Following => continue,
                 Phase::Preparing => Body::Prepare,

@@ -6,23 +6,26 @@ use crate::Space;
 use crate::quorum::NodeSet;
 use serde::{Deserialize, Serialize};
 
-/// A node asks all greater IDs to elect. If none answers in time, it announces itself to the smaller ones.
+/// A node asks all nodes with greater IDs to take over the election. If none answers in time, it announces
+/// itself as the leader to the nodes with smaller IDs.
 #[derive(Debug, Default)]
 pub struct Bully {
-    /// Peers that get each message next.
+    /// Peers to which `Election` has yet to be sent.
     unasked: NodeSet,
+    /// Peers to which `Answer` has yet to be sent.
     unanswered: NodeSet,
+    /// Peers to which `Leader` has yet to be sent.
     unannounced: NodeSet,
-    /// A greater ID has answered, and will announce a leader.
+    /// True if a node with a greater ID has answered. It is expected to announce a leader.
     has_answer: bool,
 }
 
 /// Message of the [`Bully`] algorithm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BullyMessage {
-    /// Elect, since your ID is greater.
+    /// Asks a node with a greater ID to take over the election.
     Election,
-    /// The sender elects.
+    /// The sender takes over the election.
     Answer,
     /// The sender leads.
     Leader,
@@ -35,8 +38,11 @@ impl Algorithm for Bully {
         if node.deadline.is_some() {
             return;
         }
+
         let own = node.config.id;
-        (self.unasked, self.has_answer) = (node.config.peers(|peer| peer > own), false);
+        self.unasked = node.config.peers(|peer| peer > own);
+        self.has_answer = false;
+
         if self.unasked.is_empty() {
             self.on_timeout(node);
         } else {
@@ -65,8 +71,11 @@ impl Algorithm for Bully {
 
     fn on_timeout<S: Space>(&mut self, node: &mut Context<S>) {
         if self.has_answer {
-            return self.elect(node);
+            // The node that answered has not announced a leader in time.
+            self.elect(node);
+            return;
         }
+
         let own = node.config.id;
         self.unannounced = node.config.peers(|peer| peer < own);
         node.set_leader(own);

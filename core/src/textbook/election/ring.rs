@@ -6,25 +6,25 @@ use crate::quorum::NodeSet;
 use crate::{NodeId, Space};
 use serde::{Deserialize, Serialize};
 
-/// A node passes on IDs that are greater than its own, and sends its own in place of smaller ones. The one
-/// whose ID comes back leads, and its ID goes round again.
+/// A node forwards IDs that are greater than its own, and replaces smaller ones by its own. The node whose ID
+/// comes back is the leader, and sends its ID around the ring once more to announce that.
 ///
-/// The receiver confirms each message. A node that does not is skipped.
+/// The receiver confirms each message. A node that fails to confirm is skipped.
 #[derive(Debug, Default)]
 pub struct Ring {
-    /// Message for the next node, until that has confirmed it.
+    /// The message for the next node, kept until that node has confirmed it.
     passing: Option<RingMessage>,
     is_sent: bool,
     /// The first node after this one that is not silent.
     next: usize,
-    /// Peers whose message has arrived.
+    /// Peers whose message this node has yet to confirm.
     unconfirmed: NodeSet,
 }
 
 /// Message of the [`Ring`] algorithm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum RingMessage {
-    /// A message has arrived.
+    /// Confirms a message.
     Received,
     /// The greatest ID so far.
     Election(NodeId),
@@ -33,20 +33,25 @@ pub enum RingMessage {
 }
 
 impl Ring {
-    /// Passes a message to the node after `silent`.
-    fn pass<S: Space>(&mut self, node: &mut Context<S>, message: RingMessage, silent: usize) {
-        // The smaller of two messages would be swallowed later.
-        let message = self.passing.take().map_or(message, |other| other.max(message));
-        self.next = (silent + 1) % node.config.nodes.len();
+    /// Passes a message to the successor of `after`, which is this node or a silent one.
+    fn pass<S: Space>(&mut self, node: &mut Context<S>, message: RingMessage, after: usize) {
+        // Of two pending messages only the greater one is kept, because a later node would discard the other.
+        let message = self.passing.take().map_or(message, |pending| pending.max(message));
+
+        self.next = (after + 1) % node.config.nodes.len();
         if self.next == node.config.own_index() {
-            return self.receive(node, message);
+            self.receive(node, message);
+            return;
         }
-        (self.passing, self.is_sent) = (Some(message), false);
+
+        self.passing = Some(message);
+        self.is_sent = false;
         node.wait(1);
     }
 
     fn receive<S: Space>(&mut self, node: &mut Context<S>, message: RingMessage) {
-        let (own, index) = (node.config.id, node.config.own_index());
+        let own = node.config.id;
+        let index = node.config.own_index();
         match message {
             RingMessage::Election(id) if id == own => {
                 node.set_leader(own);
@@ -76,13 +81,14 @@ impl Algorithm for Ring {
         match message {
             RingMessage::Election(id) | RingMessage::Leader(id) => {
                 self.unconfirmed.insert(from);
-                // An unknown ID would go round for ever.
+                // An unknown ID would circulate for ever.
                 if node.config.index_of(id).is_some() {
                     self.receive(node, message);
                 }
             }
             RingMessage::Received if from == self.next && self.is_sent => {
-                (self.passing, node.deadline) = (None, None);
+                self.passing = None;
+                node.deadline = None;
             }
             RingMessage::Received => {}
         }
@@ -91,7 +97,7 @@ impl Algorithm for Ring {
     fn on_timeout<S: Space>(&mut self, node: &mut Context<S>) {
         let silent = node.config.node(self.next);
         match self.passing {
-            // It has gone round without reaching the node that it is about.
+            // The message names the silent node, so it would circulate for ever if it skipped that node.
             Some(RingMessage::Election(id) | RingMessage::Leader(id)) if id == silent => self.passing = None,
             Some(message) => self.pass(node, message, self.next),
             None => {}
@@ -103,6 +109,7 @@ impl Algorithm for Ring {
             self.unconfirmed.remove(peer);
             return Some((peer, RingMessage::Received));
         }
+
         let message = self.passing.filter(|_| !self.is_sent)?;
         self.is_sent = true;
         Some((self.next, message))

@@ -26,13 +26,17 @@ impl<S: Space> DurableMachine for ThreePhase<S> {
     ) -> Result<(), RestoreError> {
         self.config.check()?;
         self.ledger = Ledger::new(seed);
+
         stored.records.try_for_each_record(|record| {
             let mut states = codec::without_version(record)?;
             for transaction in self.transactions.iter_mut() {
-                (transaction.number, transaction.state) = codec::decode(&mut states)?;
+                let (number, state) = codec::decode(&mut states)?;
+                transaction.number = number;
+                transaction.state = state;
             }
             if states.is_empty() { Ok(()) } else { Err(Malformed::Trailing.into()) }
         })?;
+
         for coordinator in 0..self.transactions.len() {
             let is_own = coordinator == self.config.own_index();
             let transaction = self.transaction(coordinator);
@@ -46,6 +50,7 @@ impl<S: Space> DurableMachine for ThreePhase<S> {
                 }
             }
         }
+
         self.advance();
         Ok(())
     }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// Request of the application.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// Begins a transaction, with the vote of this node: yes.
+    /// Begins a transaction, in which this node votes yes.
     Begin,
     /// Answers [`Event::Prepare`]. After a yes, the application must be able to commit.
     Vote {
@@ -40,7 +40,7 @@ pub struct Message {
     pub body: Body,
 }
 
-/// Contents of a message. The receiver of any but the last answers with its state.
+/// Contents of a message. The receiver answers with `State`, unless the message is itself a `State`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Body {
     /// First phase: vote.
@@ -63,7 +63,8 @@ pub enum Body {
 pub enum Event {
     /// Another node has begun a transaction: answer with [`Request::Vote`].
     Prepare(TxId),
-    /// A transaction was decided. Repeated after a restart. The application may not have seen an aborted one.
+    /// A transaction was decided. The event is repeated after a restart. An abort may be the first event that
+    /// the application gets about a transaction.
     Decided {
         /// The latest transaction of its coordinator.
         tx: TxId,
