@@ -18,9 +18,9 @@
 //!
 //! # What it leaves out
 //!
-//! Placement does not agree on the set of nodes. Clients that see different nodes place keys differently, so
-//! a cluster that needs one answer replicates the list of nodes. The hash has no secret: a client that
-//! chooses keys can choose their owner.
+//! Placement provides no agreement on the set of nodes. Clients that see different nodes place keys
+//! differently, so a cluster that needs one answer has to replicate the list of nodes. The hash has no
+//! secret, so a client that chooses keys can choose their owner.
 
 mod balancer;
 mod bounded;
@@ -80,13 +80,13 @@ pub enum Refusal<N> {
     AlreadyPresent(N),
     /// The node does not exist.
     NotFound(N),
-    /// The collection has no room for another node.
+    /// The collection has no capacity for another node.
     TooManyNodes(N),
-    /// The ring has no room for the points of the node.
+    /// The ring has no capacity for the points of the node.
     TooManyPoints {
         /// Node that was added or changed.
         node: N,
-        /// Number of points that it needs.
+        /// Number of points that the node needs.
         weight: u32,
     },
 }

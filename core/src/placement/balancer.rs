@@ -14,7 +14,8 @@ use latency::PeakEwma;
 /// The credit of smooth weighted round robin that a request costs. It does not depend on the weights, so
 /// credits keep their meaning when nodes or weights change.
 const REQUEST_CREDIT: i64 = 1 << 48;
-/// Turns of smooth weighted round robin among which a balancer begins, unless it has more nodes.
+/// A new balancer starts smooth weighted round robin at a random turn below this number, or below the number
+/// of nodes if that is greater.
 const MAX_FIRST_TURNS: usize = 1_024;
 
 /// Policy by which a [`Balancer`] chooses a node.
@@ -40,15 +41,16 @@ pub enum Policy {
 /// Spreads requests over a changing set of nodes.
 ///
 /// The load of a node is its number of unfinished requests, or the last load that it
-/// [reported](Self::report). It is divided by the weight for comparisons. The same seed and the same calls
-/// choose the same nodes, regardless of the order in which they were added.
+/// [reported](Self::report). Comparisons divide the load by the weight. The same seed and the same calls
+/// choose the same nodes, regardless of the order in which the nodes were added.
 ///
-/// A node that fails at once looks idle. So it never takes a request from a node with fewer recent failures
-/// because of its load or latency.
+/// A node whose requests fail immediately looks idle and fast. So a lower load or latency never wins a
+/// request from a node with fewer recent failures.
 ///
 /// A node is *ejected* after five [failures](Self::failed) in a row: it gets no requests for 30 s, and for
-/// longer if it fails again soon. At most [10 % of the nodes](Self::set_max_ejected) are ejected, or one.
-/// All are used while half of them fail, since the cause is then elsewhere.
+/// longer if it fails again soon. At most [10 % of the nodes](Self::set_max_ejected) are ejected, but one
+/// node always may be. While at least half of the nodes are failing, all are used, since the cause is then
+/// elsewhere.
 ///
 /// ```
 /// use quorate::placement::{Balancer, Refusal, Policy};
@@ -74,7 +76,7 @@ pub struct Balancer<N: PlacementTarget, S: Space, const NODES: usize> {
     /// Sorted by number.
     targets: S::Items<BalancedTarget<N>, NODES>,
     max_ejected_percent: u32,
-    /// End of the last ejection. Later, there is nothing to check.
+    /// End of the last ejection. After this time, no node has to be checked for ejection.
     ejected_until: Instant,
 }
 
@@ -89,7 +91,7 @@ struct BalancedTarget<N> {
     health: Health,
 }
 
-/// Number of the node that was chosen last. It keeps the position when nodes join or leave.
+/// Number of the node that was chosen last. Unlike an index, it stays valid when nodes join or leave.
 type LastPicked = Option<u64>;
 
 impl<N: PlacementTarget, S: Space, const NODES: usize> Balancer<N, S, NODES> {
@@ -110,16 +112,20 @@ impl<N: PlacementTarget, S: Space, const NODES: usize> Balancer<N, S, NODES> {
     /// Adds a node without load.
     ///
     /// # Errors
-    /// Fails if the node exists, the weight is 0, or there is no room.
+    /// Fails if the node exists, the weight is 0, or the balancer is full.
     pub fn add(&mut self, node: N, weight: u32) -> Result<(), Refusal<N>> {
         let Err(at) = self.search(node) else { return Err(Refusal::AlreadyPresent(node)) };
         if weight == 0 {
             return Err(Refusal::ZeroWeight(node));
         }
-        // A node that joins later gets a random place in the round. So it has a chance, however short its
-        // stay.
-        let credit =
-            self.last_picked.map_or(0, |_| self.rng.below(REQUEST_CREDIT as u64) as i64 - REQUEST_CREDIT / 2);
+
+        // A node that joins after the first request gets a random position in the round. So it has a chance
+        // to be chosen, however briefly it stays.
+        let credit = match self.last_picked {
+            Some(_) => self.rng.below(REQUEST_CREDIT as u64) as i64 - REQUEST_CREDIT / 2,
+            None => 0,
+        };
+
         let target =
             BalancedTarget { node, weight, load: 0, credit, latency: None, health: Health::default() };
         let fits = self.targets.insert(at, target);
@@ -139,7 +145,7 @@ impl<N: PlacementTarget, S: Space, const NODES: usize> Balancer<N, S, NODES> {
         Ok(())
     }
 
-    /// Changes the weight of a node. Its load and its turn stay.
+    /// Changes the weight of a node. The node keeps its load and its turn.
     ///
     /// # Errors
     /// Fails if the node does not exist, or the weight is 0.
@@ -152,19 +158,22 @@ impl<N: PlacementTarget, S: Space, const NODES: usize> Balancer<N, S, NODES> {
         Ok(())
     }
 
-    /// Sets the maximum share of ejected nodes, 10 % by default. Each share but 0 allows one node.
+    /// Sets the maximum share of ejected nodes, 10 % by default. Any share above 0 allows at least one node.
     pub const fn set_max_ejected(&mut self, percent: u32) {
         self.max_ejected_percent = percent;
     }
 
-    /// Chooses a node for a request, which counts towards its load until it is [`done`](Self::done), has
-    /// [`succeeded`](Self::succeeded) or has [`failed`](Self::failed). Returns `None` if there are no nodes.
+    /// Chooses a node for a request. The request counts towards the node's load until it is
+    /// [`done`](Self::done), has [`succeeded`](Self::succeeded) or has [`failed`](Self::failed). Returns
+    /// `None` if there are no nodes.
     pub fn pick(&mut self, now: Instant) -> Option<N> {
         if self.last_picked.is_none() {
             self.begin_at_random();
         }
+
         let skips_ejected = self.skips_ejected(now);
-        let (targets, rng) = (&mut *self.targets, &mut self.rng);
+        let targets = &mut *self.targets;
+        let rng = &mut self.rng;
         let is_usable = |target: &BalancedTarget<N>| !(skips_ejected && target.health.is_ejected(now));
         let at = match self.policy {
             Policy::Random => pick_weighted_random(rng, targets, |_, target| is_usable(target)),
@@ -178,6 +187,7 @@ impl<N: PlacementTarget, S: Space, const NODES: usize> Balancer<N, S, NODES> {
             }
             Policy::LeastLoaded => least_loaded(rng, targets, self.last_picked, is_usable),
         };
+
         let target = targets.get_mut(at?)?;
         target.load = target.load.saturating_add(1);
         self.last_picked = Some(target.node.number());
@@ -187,8 +197,13 @@ impl<N: PlacementTarget, S: Space, const NODES: usize> Balancer<N, S, NODES> {
     /// Records that a node has finished a request. Returns `false` if the node has no unfinished requests,
     /// for example because it was removed and added again.
     pub fn done(&mut self, node: N) -> bool {
-        let target = self.target_mut(node).filter(|target| target.load > 0);
-        target.map(|target| target.load -= 1).is_some()
+        let Some(target) = self.target_mut(node) else { return false };
+        if target.load == 0 {
+            return false;
+        }
+
+        target.load -= 1;
+        true
     }
 
     /// Records that a request succeeded after this time. Returns `false` like [`done`](Self::done).
@@ -207,10 +222,10 @@ impl<N: PlacementTarget, S: Space, const NODES: usize> Balancer<N, S, NODES> {
     /// Records that a request failed, which may eject the node. Returns `false` like [`done`](Self::done).
     pub fn failed(&mut self, node: N, now: Instant) -> bool {
         let was_unfinished = self.done(node);
-        let has_room = self.allows_ejected(self.ejected(now) + 1);
+        let may_eject = self.allows_ejected(self.ejected(now) + 1);
         if let Some(target) = self.target_mut(node) {
             target.health.failed();
-            if has_room && target.health.is_bad() && !target.health.is_ejected(now) {
+            if may_eject && target.health.is_bad() && !target.health.is_ejected(now) {
                 let ejected_until = target.health.eject(now);
                 self.ejected_until = self.ejected_until.max(ejected_until);
             }
@@ -226,7 +241,9 @@ impl<N: PlacementTarget, S: Space, const NODES: usize> Balancer<N, S, NODES> {
 
     /// Sets the load of a node to a reported value. Returns whether the node exists.
     pub fn report(&mut self, node: N, load: u32) -> bool {
-        self.target_mut(node).map(|target| target.load = load).is_some()
+        let Some(target) = self.target_mut(node) else { return false };
+        target.load = load;
+        true
     }
 
     /// Returns the load of a node, if it exists.
@@ -240,8 +257,8 @@ impl<N: PlacementTarget, S: Space, const NODES: usize> Balancer<N, S, NODES> {
         self.targets.iter().map(|target| (target.node, target.weight))
     }
 
-    /// Returns true if ejected nodes are skipped. All nodes are used if half of them are bad, or if so many
-    /// have left that the ejected ones are too large a part.
+    /// Returns true if ejected nodes are skipped. They are used anyway if half of all nodes are bad, or if so
+    /// many nodes have left that the ejected ones exceed the allowed share.
     fn skips_ejected(&self, now: Instant) -> bool {
         now < self.ejected_until
             && self.allows_ejected(self.ejected(now))
@@ -271,6 +288,7 @@ impl<N: PlacementTarget, S: Space, const NODES: usize> Balancer<N, S, NODES> {
         let count = self.targets.len();
         let before = self.targets.get(self.rng.below(count as u64) as usize);
         self.last_picked = before.map(|target| target.node.number());
+
         if self.policy == Policy::SmoothWeighted {
             let round: u64 = self.targets.iter().map(|target| u64::from(target.weight)).sum();
             for _ in 0..self.rng.below(round.min(MAX_FIRST_TURNS.max(count) as u64)) {
@@ -290,6 +308,7 @@ fn pick_weighted_random<N>(
         let accepted = targets.iter().enumerate().filter(|(at, target)| accepts(*at, target));
         accepted.map(|(at, target)| (at, u64::from(target.weight)))
     };
+
     let mut left = rng.below(weights().map(|(_, weight)| weight).sum());
     for (at, weight) in weights() {
         match left.checked_sub(weight) {
@@ -322,13 +341,15 @@ fn smooth_weighted<N>(
     for target in targets.iter_mut().filter(|target| is_usable(target)) {
         target.credit = target.credit.saturating_add(per_weight * i64::from(target.weight));
     }
+
     let usable = targets.iter_mut().enumerate().rev().filter(|(_, target)| is_usable(target));
-    let chosen = usable.max_by_key(|(_, target)| target.credit)?;
-    chosen.1.credit = chosen.1.credit.saturating_sub(per_weight * total);
-    Some(chosen.0)
+    let (at, chosen) = usable.max_by_key(|(_, target)| target.credit)?;
+    chosen.credit = chosen.credit.saturating_sub(per_weight * total);
+    Some(at)
 }
 
-/// Draws two usable targets by weight, and chooses the second if it is lesser and fails no more often.
+/// Draws two usable targets by weight. Chooses the second only if `cmp` orders it before the first, and it
+/// fails no more often.
 fn two_choices<N>(
     rng: &mut Rng,
     targets: &[BalancedTarget<N>],
@@ -338,11 +359,16 @@ fn two_choices<N>(
     let first = pick_weighted_random(rng, targets, |_, target| is_usable(target))?;
     let second = pick_weighted_random(rng, targets, |at, target| at != first && is_usable(target));
     let Some(second) = second else { return Some(first) };
-    let (one, other) = (targets.get(first)?, targets.get(second)?);
-    Some(if cmp(other, one).is_lt() && is_as_reliable(other, one) { second } else { first })
+
+    let first_target = targets.get(first)?;
+    let second_target = targets.get(second)?;
+    let is_second_better =
+        cmp(second_target, first_target).is_lt() && is_as_reliable(second_target, first_target);
+    Some(if is_second_better { second } else { first })
 }
 
-/// Chooses the least loaded of the usable targets that fail no more often than one that is drawn by weight.
+/// Chooses the least loaded usable target. If that target has failed recently, draws a target by weight, and
+/// considers only targets that fail no more often than the drawn one.
 fn least_loaded<N: PlacementTarget>(
     rng: &mut Rng,
     targets: &[BalancedTarget<N>],
@@ -354,6 +380,7 @@ fn least_loaded<N: PlacementTarget>(
     if least.health.recent_failures() == 0 {
         return Some(at);
     }
+
     let drawn = targets.get(pick_weighted_random(rng, targets, |_, target| is_usable(target))?)?;
     let reliable = usable().filter(|(_, target)| is_as_reliable(target, drawn));
     reliable.min_by(|(_, one), (_, other)| cmp_load(one, other)).map(|(at, _)| at)
@@ -368,8 +395,10 @@ fn cmp_latency<N>(one: &BalancedTarget<N>, other: &BalancedTarget<N>, now: Insta
     let Some((one_latency, other_latency)) = one.latency.zip(other.latency) else {
         return cmp_load(one, other);
     };
-    let (one_latency, other_latency) = (one_latency.micros(now), other_latency.micros(now));
-    // At most 2^45 * 2^32 * 2^32.
+    let one_latency = one_latency.micros(now);
+    let other_latency = other_latency.micros(now);
+
+    // The product is at most 2^45 * 2^32 * 2^32, so it cannot overflow.
     let weighed = |latency: u64, load: u32, weight: u32| {
         u128::from(latency) * (u128::from(load) + 1) * u128::from(weight)
     };

@@ -8,8 +8,8 @@ use crate::space::{List, Space};
 ///
 /// The ring counts the keys that are assigned to each node. With `m` keys in total, the next one included, a
 /// node with share `s` takes at most `ceil(percent / 100 * m * s)`. A key whose owner is full goes to the
-/// next node on the ring with room, and there always is one. A smaller margin moves more keys away from their
-/// owner; 125 percent is a good start.
+/// next node on the ring that has capacity, and there always is one. A smaller margin moves more keys away
+/// from their owner; 125 percent is a good start.
 ///
 /// The node of a key depends on the keys before it, so the caller has to remember the node until it releases
 /// the key.
@@ -56,12 +56,13 @@ impl<N: PlacementTarget, S: Space, const NODES: usize, const POINTS: usize> Boun
     /// Assigns a key with this hash to a node.
     pub fn assign_hash(&mut self, hash: u64) -> N {
         let total = self.total.saturating_add(1);
-        let has_room = |&(rank, target): &(usize, WeightedTarget<N>)| {
+        let has_capacity = |&(rank, target): &(usize, WeightedTarget<N>)| {
             self.loads.get(rank).is_some_and(|load| *load < self.limit(total, target.weight))
         };
-        let found = self.ring.from(hash).find(has_room);
-        // The sum of the limits is at least `total`, and fewer keys are assigned, so some node has room.
+        let found = self.ring.from(hash).find(has_capacity);
+        // The sum of the limits is at least `total`, and fewer keys are assigned, so some node has capacity.
         let Some((rank, member)) = found else { return self.ring.owner_at(hash) };
+
         if let Some(load) = self.loads.get_mut(rank) {
             *load += 1;
             self.total = total;
@@ -71,13 +72,15 @@ impl<N: PlacementTarget, S: Space, const NODES: usize, const POINTS: usize> Boun
 
     /// Releases a key from its node. Returns whether the node had any.
     pub fn release(&mut self, node: N) -> bool {
-        let load =
-            self.ring.rank_of(node).and_then(|rank| self.loads.get_mut(rank)).filter(|load| **load > 0);
-        load.map(|load| {
-            *load -= 1;
-            self.total -= 1;
-        })
-        .is_some()
+        let Some(rank) = self.ring.rank_of(node) else { return false };
+        let Some(load) = self.loads.get_mut(rank) else { return false };
+        if *load == 0 {
+            return false;
+        }
+
+        *load -= 1;
+        self.total -= 1;
+        true
     }
 
     /// Returns the maximum load of a node after the next key is assigned, or 0 if the node does not exist.
@@ -116,6 +119,7 @@ impl<N: PlacementTarget, S: Space, const NODES: usize, const POINTS: usize> Boun
     pub fn remove(&mut self, node: N) -> Result<u64, Refusal<N>> {
         let rank = self.ring.rank_of(node).ok_or(Refusal::NotFound(node))?;
         self.ring.remove(node)?;
+
         let load = self.loads.remove(rank).unwrap_or(0);
         self.total -= load;
         Ok(load)

@@ -17,6 +17,7 @@ pub fn hash(bytes: &[u8]) -> u64 {
     let (stripes, rest) = bytes.as_chunks::<32>();
     let mut state = if stripes.is_empty() { PRIME_5 } else { digest_of(stripes) };
     state = state.wrapping_add(bytes.len() as u64);
+
     let (words, rest) = rest.as_chunks::<8>();
     for word in words {
         let mixed = state ^ round(0, u64::from_le_bytes(*word));
@@ -31,6 +32,7 @@ pub fn hash(bytes: &[u8]) -> u64 {
         let mixed = state ^ u64::from(*byte).wrapping_mul(PRIME_5);
         state = mixed.rotate_left(11).wrapping_mul(PRIME_1);
     }
+
     state = (state ^ (state >> 33)).wrapping_mul(PRIME_2);
     state = (state ^ (state >> 29)).wrapping_mul(PRIME_3);
     state ^ (state >> 32)
@@ -54,6 +56,7 @@ fn digest_of(stripes: &[[u8; 32]]) -> u64 {
             *lane = round(*lane, u64::from_le_bytes(*word));
         }
     }
+
     let turned = lanes.iter().zip([1, 7, 12, 18]).map(|(lane, by)| lane.rotate_left(by));
     let joined = turned.fold(0, u64::wrapping_add);
     lanes

@@ -73,7 +73,8 @@ pub(super) struct RingCursor<'a, N> {
     targets: &'a [WeightedTarget<N>],
     /// Rank of a node that the cursor ignores.
     excluded_rank: Option<usize>,
-    /// Owner of the hashes after the last point. `None` if the only node is ignored, and then nothing moves.
+    /// Owner of the hashes after the last point. `None` if the only node is excluded, in which case nothing
+    /// moves.
     wrap_owner: Option<N>,
 }
 
@@ -124,11 +125,14 @@ impl<N: PlacementTarget> Iterator for Ranges<'_, N> {
 
     fn next(&mut self) -> Option<Move<N>> {
         let first = self.start?;
-        let (before, after) = (self.before.peek(), self.after.peek());
+        let before = self.before.peek();
+        let after = self.after.peek();
+
         let ends = before.into_iter().chain(after).map(|(last, _)| last);
         let last = ends.min().unwrap_or(u64::MAX);
         let from = before.map(|(_, node)| node).or(self.before.wrap_owner)?;
         let to = after.map(|(_, node)| node).or(self.after.wrap_owner)?;
+
         self.before.skip_through(last);
         self.after.skip_through(last);
         self.start = last.checked_add(1);

@@ -38,9 +38,12 @@ impl Partition {
     #[must_use]
     pub fn at(self, hash: u64) -> u32 {
         let parts = i64::from(self.count.get());
-        let (mut state, mut part, mut next) = (hash, 0, 0);
-        // `next` grows in each iteration, so there are at most as many as partitions, and about
-        // ln(partitions).
+        let mut state = hash;
+        let mut part = 0;
+        let mut next = 0;
+
+        // `next` grows in each iteration. So there are at most `parts` iterations, and about ln(`parts`) on
+        // average.
         while next < parts {
             part = next;
             state = state.wrapping_mul(2_862_933_555_777_941_757).wrapping_add(1);

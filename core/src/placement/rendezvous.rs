@@ -6,10 +6,10 @@ use core::cmp::Ordering;
 
 /// Rendezvous hashing (Thaler, Ravishankar, 1998): each node draws a number for a key, and the best wins.
 ///
-/// It needs no memory besides the list of nodes, and spreads keys exactly by weight. A look-up takes time for
-/// each node, so prefer a [`Ring`](super::Ring) for more than about 50. If a node joins, leaves or changes
-/// its weight, only keys of this node move. The order of the nodes does not matter. A node of weight 0 owns
-/// nothing, and of a node that is listed twice the better entry counts.
+/// It needs no memory besides the list of nodes, and spreads keys exactly by weight. A look-up visits every
+/// node, so prefer a [`Ring`](super::Ring) for more than about 50 nodes. If a node joins, leaves or changes
+/// its weight, only keys of that node move. The order of the nodes does not matter. A node of weight 0 owns
+/// nothing. If a node is listed twice, its better entry counts.
 ///
 /// ```
 /// use quorate::placement::Rendezvous;
@@ -45,7 +45,8 @@ impl<'a, N: PlacementTarget> Rendezvous<'a, N> {
     /// If the first nodes leave, the key moves to the next one in this list.
     #[must_use]
     pub fn replicas_of<const R: usize>(self, key: &[u8]) -> heapless::Vec<N, R> {
-        let (hash, mut found) = (hash(key), heapless::Vec::new());
+        let hash = hash(key);
+        let mut found = heapless::Vec::new();
         while !found.is_full()
             && let Some(next) = self.best(hash, &found)
         {
@@ -60,11 +61,13 @@ impl<'a, N: PlacementTarget> Rendezvous<'a, N> {
         for &(node, weight) in self.0 {
             let number = hash_pair(node.number(), key_hash);
             let is_excluded = || excluded.iter().any(|other| other.number() == node.number());
-            // 1 - x is at most -log2(x), so most nodes lose without a logarithm.
+
+            // 1 - x is a lower bound of the cost -log2(x), so most nodes lose without computing a logarithm.
             let at_least = Draw { node, weight, number, cost: !number >> 32 };
             if weight == 0 || best.is_some_and(|best| best.cmp(&at_least).is_lt()) || is_excluded() {
                 continue;
             }
+
             let draw = Draw { cost: negative_log2(number), ..at_least };
             if best.is_none_or(|best| draw.cmp(&best).is_lt()) {
                 best = Some(draw);
@@ -85,7 +88,8 @@ struct Draw<N> {
 }
 
 impl<N: PlacementTarget> Draw<N> {
-    /// Of equal costs, the highest number wins. So nodes of equal weight can be compared by number alone.
+    /// Orders draws from best to worst. If the costs per weight are equal, the higher number wins, so nodes
+    /// of equal weight can be compared by number alone.
     fn cmp(&self, other: &Self) -> Ordering {
         let weighed = |cost: u64, weight: u32| u128::from(cost) * u128::from(weight);
         weighed(self.cost, other.weight)
@@ -101,12 +105,15 @@ impl<N: PlacementTarget> Draw<N> {
 fn negative_log2(number: u64) -> u64 {
     let number = number | 1;
     let zeros = number.leading_zeros();
-    let (mut log, mut mantissa) = (u64::from(63 - zeros), number << zeros);
+    let mut log = u64::from(63 - zeros);
+    let mut mantissa = number << zeros;
+
     for _ in 0..32 {
         let square = u128::from(mantissa) * u128::from(mantissa);
         let digit = (square >> 127) as u64;
         mantissa = (square >> (63 + digit)) as u64;
         log = 2 * log + digit;
     }
+
     (64 << 32) - log
 }

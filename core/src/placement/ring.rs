@@ -13,7 +13,7 @@ pub(super) const RANK_MASK: u64 = 0xFFFF;
 ///
 /// A node of weight `w` has `w` points, the virtual nodes, and about `w` shares of the keys: within 20 % with
 /// 1,024 points, and within 50 % with 160. The owner of a key does not depend on the order in which nodes
-/// were added. There is room for `NODES` nodes, at most 65,536, and for `POINTS` points of 8 bytes. A ring
+/// were added. The capacity is `NODES` nodes, at most 65,536, and `POINTS` points of 8 bytes. A ring
 /// has at least one node, so each key has an owner.
 ///
 /// A look-up is a binary search. A change sorts the points again.
@@ -66,15 +66,19 @@ impl<N: PlacementTarget, S: Space, const NODES: usize, const POINTS: usize> Ring
     /// Creates a ring of these nodes with their weights.
     ///
     /// # Errors
-    /// Fails if there are no nodes or too many, if a node is repeated or has a weight of 0, or if there is no
-    /// room for all points.
+    /// Fails if there are no nodes or too many, if a node is repeated or has a weight of 0, or if the points
+    /// do not fit.
     pub fn of(targets: impl IntoIterator<Item = (N, u32)>) -> Result<Self, Refusal<N>> {
         const { assert!(NODES as u64 <= RANK_MASK + 1, "a rank has 16 bits") };
         let mut members = targets.into_iter();
         let Some((first_owner, weight)) = members.next() else { return Err(Refusal::NoNodes) };
+
         let mut ring = Self { targets: Default::default(), points: Default::default(), first_owner };
         ring.insert_target(first_owner, weight)?;
-        members.try_for_each(|(node, weight)| ring.insert_target(node, weight))?;
+        for (node, weight) in members {
+            ring.insert_target(node, weight)?;
+        }
+
         ring.sort_points();
         Ok(ring)
     }
@@ -82,14 +86,14 @@ impl<N: PlacementTarget, S: Space, const NODES: usize, const POINTS: usize> Ring
     /// Adds a node. Afterwards, [`joined`](Self::joined) returns the ranges that have moved to it.
     ///
     /// # Errors
-    /// Fails if the node exists, the weight is 0, or there is no room for the node or its points.
+    /// Fails if the node exists, the weight is 0, or the node or its points do not fit.
     pub fn add(&mut self, node: N, weight: u32) -> Result<(), Refusal<N>> {
         self.insert_target(node, weight)?;
         self.sort_points();
         Ok(())
     }
 
-    /// Removes a node. Before, [`leaving`](Self::leaving) returns the ranges that will move away from it.
+    /// Removes a node. Call [`leaving`](Self::leaving) first to get the ranges that will move away from it.
     ///
     /// # Errors
     /// Fails if the node does not exist, or is the last one.
@@ -98,6 +102,7 @@ impl<N: PlacementTarget, S: Space, const NODES: usize, const POINTS: usize> Ring
         if self.targets.len() == 1 {
             return Err(Refusal::LastNode(node));
         }
+
         retain(&mut self.points, |point| *point & RANK_MASK != rank as u64);
         self.targets.remove(rank);
         self.renumber_ranks(|other| if other > rank as u64 { other - 1 } else { other });
@@ -108,11 +113,12 @@ impl<N: PlacementTarget, S: Space, const NODES: usize, const POINTS: usize> Ring
     /// Changes the weight of a node. Only the added or removed points move keys.
     ///
     /// # Errors
-    /// Fails if the node does not exist, the weight is 0, or there is no room for the points.
+    /// Fails if the node does not exist, the weight is 0, or the points do not fit.
     pub fn set_weight(&mut self, node: N, weight: u32) -> Result<(), Refusal<N>> {
         let rank = self.rank_of(node).ok_or(Refusal::NotFound(node))?;
-        let had = self.weight_of(node).unwrap_or(0);
-        Self::check_weight(node, weight, POINTS - self.points.len() + had as usize)?;
+        let old_weight = self.weight_of(node).unwrap_or(0);
+        Self::check_weight(node, weight, POINTS - self.points.len() + old_weight as usize)?;
+
         retain(&mut self.points, |point| *point & RANK_MASK != rank as u64);
         if let Some(target) = self.targets.get_mut(rank) {
             target.weight = weight;
@@ -219,10 +225,10 @@ impl<N: PlacementTarget, S: Space, const NODES: usize, const POINTS: usize> Ring
         self.points.partition_point(|point| *point < hash & !RANK_MASK)
     }
 
-    fn check_weight(node: N, weight: u32, room: usize) -> Result<(), Refusal<N>> {
+    fn check_weight(node: N, weight: u32, free_points: usize) -> Result<(), Refusal<N>> {
         if weight == 0 {
             Err(Refusal::ZeroWeight(node))
-        } else if weight as usize > room {
+        } else if weight as usize > free_points {
             Err(Refusal::TooManyPoints { node, weight })
         } else {
             Ok(())
@@ -233,8 +239,10 @@ impl<N: PlacementTarget, S: Space, const NODES: usize, const POINTS: usize> Ring
     fn insert_target(&mut self, node: N, weight: u32) -> Result<(), Refusal<N>> {
         let Err(rank) = self.search(node) else { return Err(Refusal::AlreadyPresent(node)) };
         Self::check_weight(node, weight, POINTS - self.points.len())?;
+
         let fits = self.targets.insert(rank, WeightedTarget { node, weight });
         fits.map_err(|target| Refusal::TooManyNodes(target.node))?;
+
         self.renumber_ranks(|other| if other >= rank as u64 { other + 1 } else { other });
         self.insert_points(node, rank, weight);
         Ok(())

@@ -7,7 +7,7 @@ use core::time::Duration;
 const MAX_FAILURES: u32 = 5;
 /// Duration of the first ejection. The next one lasts twice as long, the third three times.
 const DURATION: Duration = Duration::from_secs(30);
-/// Factor of the longest ejection.
+/// Duration of the longest ejection, as a multiple of the first.
 const MAX_FACTOR: u32 = 10;
 
 /// Recent failures of a node.
@@ -49,8 +49,8 @@ impl Health {
         self.history = self.history << 1 | 1;
     }
 
-    /// Ejects the node, and returns the end of the ejection. The factor starts again if the node was in use
-    /// for as long as its last ejection.
+    /// Ejects the node, and returns the end of the ejection. The factor is reset if the node has since been
+    /// in use for as long as its last ejection lasted.
     pub(super) fn eject(&mut self, now: Instant) -> Instant {
         let has_recovered = now.since(self.ejected_until) >= DURATION * self.factor;
         self.factor = if has_recovered { 1 } else { (self.factor + 1).min(MAX_FACTOR) };

@@ -3,13 +3,13 @@
 use crate::Instant;
 use core::time::Duration;
 
-/// Time after which half of a peak is left, so that a decay by *e* takes 10 s.
+/// Half-life of a peak, chosen so that a decay by a factor of *e* takes 10 s.
 const HALF_LIFE_MICROS: u64 = 6_931_472;
 
 /// Moving average of latencies that follows a rise at once and a fall slowly.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PeakEwma {
-    /// In units of 2^-20 µs, so that it also falls if samples are microseconds apart.
+    /// In units of 2^-20 µs, so that the average still falls if samples are only microseconds apart.
     average: u64,
     updated_at: Instant,
 }
@@ -41,10 +41,12 @@ fn scaled(latency: Duration) -> u64 {
 /// Halves a value in each half-life.
 fn decay(value: u64, elapsed: Duration) -> u64 {
     let elapsed = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
-    let (halvings, rest) = (elapsed / HALF_LIFE_MICROS, elapsed % HALF_LIFE_MICROS);
+    let halvings = elapsed / HALF_LIFE_MICROS;
+    let rest = elapsed % HALF_LIFE_MICROS;
     let Some(value) = u32::try_from(halvings).ok().and_then(|halvings| value.checked_shr(halvings)) else {
         return 0;
     };
+
     // 2^-x is about (3 - x) / (3 + x) for x from 0 to 1: exactly at both ends, and within 1.1 % between them.
     let part = ((3 * HALF_LIFE_MICROS - rest) << 32) / (3 * HALF_LIFE_MICROS + rest);
     ((u128::from(value) * u128::from(part)) >> 32) as u64
@@ -60,10 +62,13 @@ mod tests {
 
     #[test]
     fn average_follows_a_rise_at_once_and_a_fall_slowly() {
-        let (fast, slow) = (Duration::from_millis(1), Duration::from_millis(101));
+        let fast = Duration::from_millis(1);
+        let slow = Duration::from_millis(101);
         let mut average = PeakEwma::new(seconds(0), fast);
+
         average.record(seconds(1), slow);
         assert_eq!(average.micros(seconds(1)), 101_001);
+
         average.record(seconds(11), fast);
         let fallen = 1_000.0 + 100_000.0 * (-1.0_f64).exp();
         assert!((average.micros(seconds(11)) as f64 / fallen - 1.0).abs() < 0.011, "{average:?}");
@@ -83,9 +88,11 @@ mod tests {
     #[test]
     fn frequent_samples_pull_the_average_down_as_fast() {
         let mut average = PeakEwma::new(seconds(0), Duration::from_millis(10));
-        let times = (1..=10_000).map(|sample| Instant::from_micros(sample * 10));
-        times.for_each(|now| average.record(now, Duration::from_micros(20)));
-        // After 0.1 s, by 1 % of the distance.
+        for sample in 1..=10_000 {
+            average.record(Instant::from_micros(sample * 10), Duration::from_micros(20));
+        }
+
+        // After 0.1 s, the average has fallen by 1 % of the distance.
         let fallen = 10_000 - average.micros(Instant::from_micros(100_000));
         assert!((90..105).contains(&fallen), "{fallen}");
     }
