@@ -54,19 +54,24 @@ impl LogOperation {
 
 /// Runs operations until one fails. Returns whether all succeeded.
 fn run(log: &mut RecordLog, steps: &[LogOperation], history: &mut History) -> bool {
-    steps.iter().all(|step| {
+    for step in steps {
         let record = record(history.appended.len());
-        let result = match step {
-            LogOperation::Append(group) => {
-                log.append(*group, &record).map(|()| history.appended.push((false, (*group, record))))
-            }
-            LogOperation::Checkpoint(group) => log
-                .checkpoint(*group, &record, None)
-                .map(|()| history.appended.push((true, (*group, record)))),
-            LogOperation::Sync => log.sync().map(|_| history.durable = history.appended.len()),
+        let result = match *step {
+            LogOperation::Append(group) => log.append(group, &record),
+            LogOperation::Checkpoint(group) => log.checkpoint(group, &record, None),
+            LogOperation::Sync => log.sync().map(drop),
         };
-        result.is_ok()
-    })
+        if result.is_err() {
+            return false;
+        }
+
+        match *step {
+            LogOperation::Append(group) => history.appended.push((false, (group, record))),
+            LogOperation::Checkpoint(group) => history.appended.push((true, (group, record))),
+            LogOperation::Sync => history.durable = history.appended.len(),
+        }
+    }
+    true
 }
 
 fn assert_recovers(
@@ -80,6 +85,7 @@ fn assert_recovers(
     let found = all_records(&log);
     assert_eq!(recovered.records, found.len() as u64, "{context}");
     assert!(history.allows(&found), "{context}: found {} of {} records", found.len(), history.appended.len());
+
     let end = (history.durable..=history.appended.len()).rfind(|end| history.readable_after(*end) == found);
     history.appended.truncate(end.expect("`allows` found an end"));
     history.durable = history.appended.len();
@@ -106,11 +112,13 @@ fn crash_with_options(steps: &[LogOperation], seeds: u64, options: Options) {
         let has_succeeded = opened.is_ok_and(|(mut log, _)| run(&mut log, steps, &mut history));
         let finished = disk.operations() <= after_operation;
         assert!(has_succeeded || !finished, "an operation failed without a fault");
+
         for seed in 0..seeds {
             let left = disk.after_power_failure(&mut chooser(seed * 7919 + after_operation as u64));
             let context = format!("crash after operation {after_operation}, seed {seed}");
             let mut history = History { appended: history.appended.clone(), durable: history.durable };
             let mut log = assert_recovers(&left, options, &mut history, &context);
+
             // The recovered log accepts records and survives another crash.
             let has_succeeded = run(
                 &mut log,
@@ -126,6 +134,7 @@ fn crash_with_options(steps: &[LogOperation], seeds: u64, options: Options) {
             let again = left.after_power_failure(&mut chooser(seed));
             assert_recovers(&again, options, &mut history, &context);
         }
+
         if finished {
             return;
         }
@@ -142,7 +151,8 @@ fn crash_at_any_point_keeps_synced_records() {
 #[test]
 fn crash_during_checkpoint_keeps_old_or_new_state() {
     use LogOperation::Sync;
-    let (append, checkpoint) = (LogOperation::Append(0), LogOperation::Checkpoint(0));
+    let append = LogOperation::Append(0);
+    let checkpoint = LogOperation::Checkpoint(0);
     let steps = [
         append, append, append, append, Sync, append, checkpoint, append, Sync, append, append, append, Sync,
         checkpoint, checkpoint, Sync, append, Sync,
@@ -207,10 +217,12 @@ fn crash_while_opening_keeps_the_last_acknowledged_batch() {
     let (mut log, _) = open(&disk).unwrap();
     log.append(0, b"acknowledged").unwrap();
     log.sync().unwrap();
+
     for operations in 0..8 {
         // The high-water mark is lost, so it does not show that the batch is durable.
         let disk = disk.after_power_failure(&mut |_| 0);
-        let (after_operation, kind) = (disk.operations() + operations, std::io::ErrorKind::Other);
+        let after_operation = disk.operations() + operations;
+        let kind = std::io::ErrorKind::Other;
         disk.inject_fault(Some(InjectedFault { after_operation, kind, once: false }));
         drop(open(&disk));
         let garbled = disk.after_power_failure(&mut |choices| choices - 1);
@@ -227,10 +239,12 @@ fn torn_tail_is_truncated_and_reported() {
     let synced = disk.after_process_death();
     log.append(0, &[9; LONG]).unwrap();
     log.sync().unwrap();
+
     // Only the first sector of the second batch is on the disk.
     let written = disk.read("0000000000000001.log");
     synced
         .tamper("0000000000000001.log", |bytes| bytes[..3 * SECTOR].copy_from_slice(&written[..3 * SECTOR]));
+
     let (log, recovered) = open(&synced).unwrap();
     assert_eq!(recovered.truncated_bytes, Some(2 * SECTOR as u64));
     assert_eq!(records(&log), [b"synced"]);
@@ -245,11 +259,14 @@ fn records_after_a_torn_tail_are_read() {
         log.append(0, &long(byte)).unwrap();
         log.sync().unwrap();
     }
-    let (name, torn) = ("0000000000000001.log", disk.after_process_death());
+    let name = "0000000000000001.log";
+    let torn = disk.after_process_death();
     log.append(0, &[3; 300]).unwrap();
     log.sync().unwrap();
+
     // Only the header of the third batch is on the disk.
-    let (before, after) = (torn.read(name), disk.read(name));
+    let before = torn.read(name);
+    let after = disk.read(name);
     let at = before
         .iter()
         .zip(&after)
@@ -258,11 +275,13 @@ fn records_after_a_torn_tail_are_read() {
     torn.tamper(name, |bytes| bytes[at..at + 24].copy_from_slice(&after[at..at + 24]));
     let (mut log, recovered) = open(&torn).unwrap();
     assert!(recovered.truncated_bytes.is_some());
+
     // This record does not fit after the second.
     log.append(0, &long(4)).unwrap();
     log.sync().unwrap();
     assert!(torn.file_names().contains(&"0000000000000002.log".into()));
     assert_eq!(records(&log), [1, 2, 4].map(long));
+
     let (log, recovered) = open(&torn.after_process_death()).unwrap();
     assert_eq!((recovered.records, records(&log)), (3, [1, 2, 4].map(long).to_vec()));
 }
@@ -275,6 +294,7 @@ fn process_death_keeps_all_written_records() {
         log.append(0, &record(number)).unwrap();
         log.sync().unwrap();
     }
+
     let (log, recovered) = open(&disk.after_process_death()).unwrap();
     assert_eq!((recovered.records, recovered.truncated_bytes), (20, None));
     assert_eq!(records(&log), (0..20).map(record).collect::<Vec<_>>());

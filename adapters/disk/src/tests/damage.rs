@@ -94,10 +94,12 @@ fn damage_before_a_newer_batch_is_detected() {
         log.append(0, &record(number)).unwrap();
         log.sync().unwrap();
     }
+
     let crashed = disk.after_process_death();
     crashed.tamper(names::HIGH_WATER_MARK, |bytes| *bytes = mark);
     // Damages the first two batches. Without the first, recovery cannot compute the position of the second.
     crashed.tamper("0000000000000001.log", |bytes| bytes[SECTOR..2 * SECTOR + 8].fill(0));
+
     let Err(Error::Corrupt { offset, .. }) = open(&crashed) else { panic!("the damage was not detected") };
     assert_eq!(offset, 4096);
 }
@@ -123,6 +125,7 @@ fn damaged_first_batch_of_a_segment_is_detected() {
     }
     log.checkpoint(0, &[8; LONG], None).unwrap();
     log.sync().unwrap();
+
     disk.tamper(names::HIGH_WATER_MARK, |bytes| *bytes = mark);
     disk.tamper("0000000000000002.log", |bytes| bytes[4100] ^= 1);
     assert!(matches!(open(&disk), Err(Error::Corrupt { offset: 4096, .. })));
@@ -132,6 +135,7 @@ fn damaged_first_batch_of_a_segment_is_detected() {
 fn record_that_mimics_a_batch_is_not_read_as_one() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk).unwrap();
+
     // A client could guess all fields except the salt.
     let guess = SegmentHeader { salt: 0, ..log.tail.header };
     let forged = FrameHeader { body_checksum: 0, body_bytes: 0, records: 0, batch: 9 };
@@ -144,9 +148,11 @@ fn record_that_mimics_a_batch_is_not_read_as_one() {
     .unwrap();
     let mark = disk.read(names::HIGH_WATER_MARK);
     log.sync().unwrap();
+
     let torn = disk.after_process_death();
     torn.tamper(names::HIGH_WATER_MARK, |bytes| *bytes = mark);
     torn.tamper("0000000000000001.log", |bytes| bytes[2 * SECTOR + 512..].fill(0));
+
     let (log, recovered) = open(&torn).unwrap();
     assert!(recovered.truncated_bytes.is_some());
     assert!(records(&log).is_empty());
@@ -175,16 +181,19 @@ fn misdirected_write_is_detected() {
     let bytes = disk.read(name);
     let second = 2 * SECTOR;
     assert_eq!(u64_at(&bytes, second + 16), 2, "the second batch begins here");
+
     // The first batch at the position of the second. Its checksums are valid.
     let misplaced = disk.after_process_death();
     let first = bytes[4096..second].to_vec();
     misplaced.tamper(name, |bytes| bytes[second..second + first.len()].copy_from_slice(&first));
     assert!(matches!(count_readable(&misplaced), Err(Error::Corrupt { .. })));
+
     // Batches at the same positions in another segment.
     let other = segments(&disk)[1].clone();
     let misplaced = disk.after_process_death();
     misplaced.tamper(&other, |other| other[4096..].copy_from_slice(&bytes[4096..]));
     assert!(matches!(count_readable(&misplaced), Err(Error::Corrupt { .. })));
+
     // A segment under the name of another.
     let misplaced = disk.after_process_death();
     misplaced.tamper(&other, |other| *other = bytes);

@@ -12,9 +12,13 @@ const INCOMING: SnapshotId = SnapshotId { group: 1, term: 1, index: 9, size: 900
 
 /// Repeats a call until it succeeds.
 fn repeat<T>(mut call: impl FnMut() -> Result<T, Error>) -> T {
-    let mut results =
-        std::iter::repeat_with(|| call().inspect_err(|error| assert!(error.is_transient(), "{error}")));
-    results.by_ref().take(10).find_map(Result::ok).expect("the shortage ends")
+    for _ in 0..10 {
+        match call() {
+            Ok(value) => return value,
+            Err(error) => assert!(error.is_transient(), "{error}"),
+        }
+    }
+    panic!("the shortage does not end");
 }
 
 /// Makes each kind of call, in two incarnations. Returns the records and the snapshots.
@@ -32,6 +36,7 @@ fn run(disk: &Arc<MemoryDisk>) -> Vec<(u64, Vec<u8>)> {
             log.sync().unwrap();
         }
         found.extend(repeat(|| log.records().collect::<Result<Vec<_>, _>>()));
+
         let mut writer = repeat(|| log.snapshot_writer(0, 1, incarnation));
         writer.write_all(b"state").unwrap();
         let written = writer.finish(7).unwrap();
@@ -60,6 +65,7 @@ fn first_chunk_without_a_descriptor_deletes_nothing() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk).unwrap();
     log.write_snapshot_chunk(INCOMING, 0, b"begun").unwrap();
+
     disk.fail_opens(0..usize::MAX);
     let newer = SnapshotId { index: 10, ..INCOMING };
     assert!(log.write_snapshot_chunk(newer, 0, b"newer").unwrap_err().is_transient());
@@ -72,12 +78,14 @@ fn preallocation_resumes_with_the_next_sync() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk).unwrap();
     let spares = || disk.file_names().iter().filter(|name| name.ends_with(".spare")).count();
+
     // The second segment is opened, and no other file.
     disk.fail_opens(disk.opens() + 1..usize::MAX);
     for _ in 0..3 {
         log.append(0, &record(2)).and_then(|()| log.sync()).unwrap();
     }
     assert_eq!(spares(), 1);
+
     disk.fail_opens(0..0);
     log.append(0, b"record").and_then(|()| log.sync()).unwrap();
     assert_eq!(spares(), 2);

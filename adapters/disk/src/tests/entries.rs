@@ -26,10 +26,13 @@ impl Model {
 
 quickcheck! {
     fn retained_entries_are_found_after_truncations_checkpoints_and_restarts(steps: Vec<(u8, u8)>) -> bool {
-        let (mut disk, mut groups) = (MemoryDisk::new(), [Model::default(), Model::default()]);
+        let mut disk = MemoryDisk::new();
+        let mut groups = [Model::default(), Model::default()];
         let mut log = open(&disk).unwrap().0;
         steps.into_iter().take(60).enumerate().all(|(number, (kind, amount))| {
-            let (group, amount, record) = (u64::from(kind >> 7), usize::from(amount), record(number));
+            let group = u64::from(kind >> 7);
+            let amount = usize::from(amount);
+            let record = record(number);
             let model = &mut groups[group as usize];
             let after = model.entries.len().saturating_sub(amount % 16 / 12 * amount % 5).max(model.retained);
             if kind % 8 == 0 {
@@ -69,6 +72,7 @@ fn partial_checkpoint_frees_only_older_segments_and_snapshots() {
         writer.finish(7).unwrap();
     }
     assert_eq!(count(".log"), 10);
+
     log.partial_checkpoint(0, b"checkpoint", Retained { entries: 9..21, snapshots_from: 8 }).unwrap();
     log.sync().unwrap();
     assert_eq!((count(".log"), count(".snapshot")), (6, 2));
@@ -113,6 +117,7 @@ fn only_a_checkpoint_that_frees_space_takes_the_reserved_segment() {
         log.sync().unwrap();
         next += 1;
     }
+
     let retained = |first| Retained { entries: first..next, snapshots_from: 0 };
     assert!(matches!(log.partial_checkpoint(0, &[1; super::LONG], retained(1)), Err(Error::DiskFull { .. })));
     log.partial_checkpoint(0, &[2; super::LONG], retained(next - 1)).unwrap();
@@ -138,8 +143,11 @@ fn checkpoint_that_frees_nothing_leaves_the_reserve_to_a_snapshot() {
 fn all_segments_of_a_long_log_are_deleted_after_a_checkpoint() {
     let disk = MemoryDisk::new();
     let mut log = open(&disk).unwrap().0;
-    (1..=40).for_each(|index| log.append_entries(0, index, &[0; super::LONG]).unwrap());
+    for index in 1..=40 {
+        log.append_entries(0, index, &[0; super::LONG]).unwrap();
+    }
     log.sync().unwrap();
+
     log.partial_checkpoint(0, b"checkpoint", Retained { entries: 40..41, snapshots_from: 0 }).unwrap();
     log.sync().unwrap();
     assert_eq!(disk.file_names().iter().filter(|name| name.ends_with(".log")).count(), 1);

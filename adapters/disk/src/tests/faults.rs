@@ -25,6 +25,7 @@ fn failed_write_or_sync_poisons_the_log() {
         log.append(0, b"not synced").unwrap();
         fail_next(&disk, change, kind);
         assert!(log.sync().is_err());
+
         let id = SnapshotId { group: 0, term: 1, index: 1, size: 1, digest: 7 };
         assert!(matches!(log.sync(), Err(Error::Poisoned)));
         assert!(matches!(log.append(0, b"x"), Err(Error::Poisoned)));
@@ -43,6 +44,7 @@ fn batch_with_failed_sync_is_rewritten_before_reading() {
     fail_next(&disk, 1, ErrorKind::Other);
     assert!(log.sync().is_err());
     drop(log);
+
     let (log, _) = open(&disk).unwrap();
     assert_eq!(records(&log), [b"record"]);
     // Opening the log has made it durable.
@@ -77,6 +79,7 @@ fn surviving_snapshot_is_rewritten_before_it_is_resumed() {
     }));
     assert!(log.sync().is_err());
     drop(log);
+
     let disk = disk.after_process_death();
     let (log, _) = open(&disk).unwrap();
     let resumed = log.durable_snapshot_bytes(id);
@@ -99,6 +102,7 @@ fn full_disk_rejects_a_record_without_data_loss() {
             Err(error) => break error,
         }
     };
+
     assert!(matches!(refused, Error::DiskFull { .. }), "{refused}");
     assert!(appended.len() > 2);
     log.sync().unwrap();
@@ -142,6 +146,7 @@ fn checkpoint_of_the_whole_log_fits_on_a_full_disk_while_segments_grow() {
             log.sync().unwrap();
             bytes += 200;
         }
+
         let all = vec![7; bytes.min(options.max_record_bytes as usize)];
         log.checkpoint(0, &all, None).unwrap();
         log.sync().unwrap();
@@ -162,6 +167,7 @@ fn checkpoint_that_is_longer_than_the_usual_segment_fits_on_a_full_disk() {
     while log.append(0, &[1; 200]).is_ok() {
         log.sync().unwrap();
     }
+
     let all = vec![7; 160_000];
     log.checkpoint(0, &all, None).unwrap();
     log.sync().unwrap();
@@ -200,6 +206,7 @@ fn log_that_fills_the_disk_leaves_space_for_the_next_snapshot() {
     let first = write_snapshot(&log, 5).unwrap();
     log.checkpoint(0, b"checkpoint", Some(first)).unwrap();
     log.sync().unwrap();
+
     disk.set_capacity(Some(disk.used_bytes() + 50_000));
     while log.append(0, &[1; LONG]).is_ok() {
         log.sync().unwrap();
@@ -219,9 +226,11 @@ fn reserve_holds_one_snapshot_until_the_next_checkpoint() {
     let id = writer.finish(7).unwrap();
     assert_eq!(id.size as usize, 504 + reserve);
     assert!(!disk.file_names().contains(&"reserve".into()));
+
     let mut writer = log.snapshot_writer(0, 1, 6).unwrap();
     writer.write_all(&[7; 5000]).unwrap();
     assert!(matches!(writer.finish(7), Err(Error::DiskFull { .. })));
+
     disk.set_capacity(None);
     log.checkpoint(0, b"checkpoint", Some(id)).unwrap();
     log.sync().unwrap();
@@ -240,6 +249,7 @@ fn chunk_rejected_by_a_full_disk_can_be_retried() {
     log.append(0, b"record").unwrap();
     log.sync().unwrap();
     assert_eq!(log.durable_snapshot_bytes(id), 100);
+
     disk.set_capacity(None);
     log.write_snapshot_chunk(id, 100, &[2; 3900]).unwrap();
     log.sync().unwrap();
@@ -250,10 +260,8 @@ fn chunk_rejected_by_a_full_disk_can_be_retried() {
 fn snapshot_that_could_not_be_replaced_is_still_synced() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk).unwrap();
-    let (id, other) = (
-        SnapshotId { group: 0, term: 1, index: 5, size: 3, digest: 7 },
-        SnapshotId { group: 0, term: 1, index: 6, size: 3, digest: 7 },
-    );
+    let id = SnapshotId { group: 0, term: 1, index: 5, size: 3, digest: 7 };
+    let other = SnapshotId { index: 6, ..id };
     log.write_snapshot_chunk(id, 0, b"one").unwrap();
     // Copy-on-write file systems need free space to delete a file.
     fail_next(&disk, 1, ErrorKind::StorageFull);

@@ -141,7 +141,8 @@ fn record_headers_round_trip_in_one_encoding() {
 
 #[test]
 fn complete_batch_of_another_format_is_not_truncated() {
-    let (name, body) = ("0000000000000001.log", b"neither a base nor records");
+    let name = "0000000000000001.log";
+    let body = b"neither a base nor records";
     let disk = MemoryDisk::new();
     let seed = open(&disk).unwrap().0.tail.seed;
     let frame = FrameHeader {

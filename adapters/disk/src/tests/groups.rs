@@ -38,6 +38,7 @@ fn checkpoint_replaces_only_the_records_of_its_group() {
     log.checkpoint(1, b"new", None).unwrap();
     log.append(1, b"newer").unwrap();
     log.sync().unwrap();
+
     let mut expected = other;
     expected.extend([(1, b"new".to_vec()), (1, b"newer".to_vec())]);
     assert_eq!(all_records(&log), expected);
@@ -85,6 +86,7 @@ fn segment_is_deleted_once_no_group_retains_it() {
         assert!(segments(&disk) > round, "the idle group needs the first segment");
     }
     log.checkpoint(1, b"checkpoint", None).unwrap();
+
     log.checkpoint(7, b"warm", None).unwrap();
     log.sync().unwrap();
     assert_eq!(segments(&disk), 1, "no group needs the other segments");
@@ -102,7 +104,9 @@ fn log_stays_bounded_if_idle_groups_checkpoint() {
         log.append(group, b"cold").unwrap();
     }
     log.sync().unwrap();
-    let (mut requested, mut most) = (BTreeMap::<u64, usize>::new(), 0);
+
+    let mut requested = BTreeMap::<u64, usize>::new();
+    let mut most = 0;
     for _ in 0..60 {
         fill_and_checkpoint(&mut log, 1);
         for group in log.checkpoint_candidates() {
@@ -112,6 +116,7 @@ fn log_stays_bounded_if_idle_groups_checkpoint() {
         log.sync().unwrap();
         most = most.max(segments(&disk));
     }
+
     // Each round fills about two segments. Without the idle groups, the log would have two.
     assert!(most <= 8, "{most} segments");
     assert_eq!(requested.keys().copied().collect::<Vec<_>>(), (100..110).collect::<Vec<_>>());
@@ -137,15 +142,18 @@ fn checkpoint_candidates_come_in_batches_as_the_log_grows() {
     };
     assert_eq!(first, (100..164).collect::<Vec<_>>());
     assert!(log.checkpoint_candidates().is_empty(), "these groups have not written a checkpoint yet");
+
     // One group does not write a checkpoint.
     for group in &first[1..] {
         log.checkpoint(*group, b"", None).unwrap();
     }
     log.sync().unwrap();
     assert!(log.checkpoint_candidates().is_empty(), "one checkpoint is missing");
+
     fill_and_checkpoint(&mut log, 1);
     let second = log.checkpoint_candidates();
     assert_eq!((second[0], second[1], second.len()), (100, 164, 64), "the log has grown");
+
     log.checkpoint(100, b"", None).unwrap();
     log.checkpoint(164, b"", None).unwrap();
     for group in &second[2..] {
@@ -177,6 +185,7 @@ fn snapshots_belong_to_their_groups() {
         writer.write_all(&[group as u8; 600]).unwrap();
         writer.finish(7).unwrap()
     });
+
     // Two groups receive a snapshot at the same time.
     let incoming = [1, 2].map(|group| SnapshotId { group, term: 3, index: 90, size: 1000, digest: 7 });
     for offset in [0, 400] {
@@ -189,10 +198,12 @@ fn snapshots_belong_to_their_groups() {
         matches!(log.checkpoint(1, b"", Some(made[2])), Err(Error::SnapshotNotFound(_))),
         "the snapshot belongs to another group"
     );
+
     log.checkpoint(1, b"checkpoint", Some(made[1])).unwrap();
     log.sync().unwrap();
     let snapshots = [made[0], made[1], made[2], incoming[0], incoming[1]];
     assert_eq!(snapshots.map(|of| log.durable_snapshot_bytes(of)), [600, 600, 600, 0, 800]);
+
     log.checkpoint(2, b"checkpoint", None).unwrap();
     log.sync().unwrap();
     let left = [(made[0], 600), (made[1], 600)];
@@ -211,6 +222,7 @@ fn hundreds_of_incoming_snapshots_are_resumed() {
     }
     assert!(log.incoming.open() <= 64, "open files are bounded");
     log.sync().unwrap();
+
     let (mut log, recovered) = open(&disk.after_power_failure(&mut |_| 0)).unwrap();
     assert_eq!(recovered.snapshots.len(), 300);
     for group in 0..300 {
@@ -235,6 +247,7 @@ fn opening_deletes_segments_only_after_a_durable_batch() {
     log.checkpoint(1, &[2; LONG], None).unwrap();
     log.sync().unwrap();
     assert_eq!(segments(&disk), 2);
+
     // This checkpoint would free the first segment, but its sync fails.
     log.checkpoint(7, b"warm", None).unwrap();
     disk.inject_fault(Some(InjectedFault {
@@ -244,6 +257,7 @@ fn opening_deletes_segments_only_after_a_durable_batch() {
     }));
     assert!(log.sync().is_err());
     drop(log);
+
     // The power fails at any point while the log is opened again.
     for at in 0..40 {
         let again = disk.after_process_death();
@@ -287,6 +301,7 @@ fn crash_during_segment_deletion_leaves_a_valid_log() {
         assert_eq!(of_other, [b"checkpoint"]);
         assert!(of_cold == [b"cold"] || of_cold == [b"warm"], "{of_cold:?}");
     };
+
     for at in 0..40 {
         let (disk, mut log) = prepare();
         disk.inject_fault(Some(InjectedFault {

@@ -78,7 +78,8 @@ fn fully_written_snapshot_is_complete_after_reopening() {
 
 #[test]
 fn crash_loses_at_most_the_last_sector_of_a_partial_snapshot() {
-    let (id, contents) = (SnapshotId { size: 12_000, ..SNAPSHOT }, contents().repeat(4));
+    let id = SnapshotId { size: 12_000, ..SNAPSHOT };
+    let contents = contents().repeat(4);
     // The first physical sector has the header and these bytes.
     let safe_bytes = 7 * 504;
     for seed in 0..200 {
@@ -141,7 +142,8 @@ fn first_chunk_replaces_another_partial_snapshot() {
 
 #[test]
 fn damage_fails_complete_and_shortens_partial_snapshots() {
-    let (whole, unfinished) = (partial(3000), partial(2999));
+    let whole = partial(3000);
+    let unfinished = partial(2999);
     for at in (0..3 * 512).step_by(3) {
         let damaged = whole.after_process_death();
         let (log, _) = open(&damaged).unwrap();
@@ -208,12 +210,15 @@ fn last_checkpoint_decides_which_snapshots_are_kept() {
         writer.write_all(b"state").unwrap();
         writer.finish(7).unwrap()
     };
-    let (one, two) = (make(&log, 1), make(&log, 2));
+
+    let one = make(&log, 1);
+    let two = make(&log, 2);
     log.checkpoint(0, b"from one", Some(one)).unwrap();
     log.checkpoint(0, b"from two", Some(two)).unwrap();
     let later = make(&log, 3);
     log.sync().unwrap();
     assert_eq!([one, two, later].map(|of| log.durable_snapshot_bytes(of)), [0, 5, 5]);
+
     log.checkpoint(0, b"from the last", Some(later)).unwrap();
     log.sync().unwrap();
     assert_eq!([one, two, later].map(|of| log.durable_snapshot_bytes(of)), [0, 0, 5]);
@@ -228,9 +233,11 @@ fn durable_checkpoint_deletes_all_other_snapshots() {
     let newer = writer.finish(7).unwrap();
     let unfinished = SnapshotId { group: 0, term: 9, index: 100, size: 10, digest: 7 };
     log.write_snapshot_chunk(unfinished, 0, b"begun").unwrap();
+
     let missing = SnapshotId { group: 0, term: 9, index: 101, size: 1, digest: 7 };
     let refused = log.checkpoint(0, b"state", Some(missing));
     assert!(matches!(refused, Err(Error::SnapshotNotFound(of)) if of == missing));
+
     log.checkpoint(0, b"state", Some(newer)).unwrap();
     assert_eq!(log.durable_snapshot_bytes(SNAPSHOT), SNAPSHOT.size, "the checkpoint is not durable yet");
     log.sync().unwrap();
@@ -242,7 +249,8 @@ fn durable_checkpoint_deletes_all_other_snapshots() {
 /// A sync of the log waits until the disk has written what other files have queued.
 #[test]
 fn large_files_are_synced_while_they_are_written() {
-    let (disk, options) = (MemoryDisk::new(), Options { segment_bytes: 5 << 20, ..Options::default() });
+    let disk = MemoryDisk::new();
+    let options = Options { segment_bytes: 5 << 20, ..Options::default() };
     let (log, _) = disk.open_log(IDENTITY, Options { max_record_bytes: 1 << 20, ..options }).unwrap();
     let mut writer = log.snapshot_writer(0, 1, 1).unwrap();
     writer.write_all(&vec![7; 5 << 20]).unwrap();
