@@ -11,14 +11,14 @@ pub(crate) const SEGMENT_MAGIC: [u8; 8] = *b"qrt-log\0";
 pub(crate) const MARK_MAGIC: [u8; 8] = *b"qrt-mark";
 pub(crate) const SNAPSHOT_MAGIC: [u8; 8] = *b"qrt-snap";
 
-/// Size of a physical sector. A segment header and each batch take whole ones, so that no write touches the
-/// sector of an earlier one.
+/// Size of a physical sector. A segment header and each batch occupy whole sectors, so that no write touches
+/// a sector of an earlier write.
 pub(crate) const SECTOR_BYTES: u64 = 4096;
 /// Size of a segment header with its padding.
 pub(crate) const SEGMENT_HEADER_BYTES: u64 = SECTOR_BYTES;
 /// Size of a batch header.
 pub(crate) const FRAME_HEADER_BYTES: u64 = 24;
-/// Size of the base, the number of the oldest needed segment, at the start of a batch body.
+/// Size of the base at the start of a batch body. The base is the number of the oldest needed segment.
 pub(crate) const BASE_BYTES: u64 = 8;
 /// Offset of the first record in a batch.
 pub(crate) const FIRST_RECORD_OFFSET: u64 = FRAME_HEADER_BYTES + BASE_BYTES;
@@ -44,6 +44,7 @@ pub(crate) fn encode_header<const N: usize>(magic: [u8; 8], identity: Identity, 
     let mut bytes = magic.to_vec();
     bytes.extend(VERSION.to_le_bytes());
     bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
+
     for field in [identity.cluster, identity.node].iter().chain(&fields) {
         bytes.extend(field.to_le_bytes());
     }
@@ -64,14 +65,17 @@ pub(crate) fn decode_header<const N: usize>(
     if bytes.len() < 16 || bytes[..8] != magic || u32_at(bytes, 12) != crc32fast::hash(&bytes[..12]) {
         return Err(HeaderError::Damaged);
     }
+
     let version = u32_at(bytes, 8);
     if version != VERSION {
         return Err(HeaderError::Version(version));
     }
+
     let end = header_bytes(N) - 4;
     if bytes.len() < end + 4 || u32_at(bytes, end) != crc32fast::hash(&bytes[..end]) {
         return Err(HeaderError::Damaged);
     }
+
     let identity = Identity { cluster: u64_at(bytes, 16), node: u64_at(bytes, 24) };
     Ok((identity, std::array::from_fn(|field| u64_at(bytes, 32 + 8 * field))))
 }
@@ -86,7 +90,8 @@ pub(crate) struct SegmentHeader {
     pub(crate) base: u64,
     /// Number of the first batch.
     pub(crate) first_batch: u64,
-    /// Random. Keeps old content of a reused file, and bytes in a record, from being read as batches.
+    /// A random number. It prevents old content of a reused file, or bytes inside a record, from passing as a
+    /// batch.
     pub(crate) salt: u64,
 }
 
@@ -131,6 +136,7 @@ impl FrameHeader {
         bytes[8..12].copy_from_slice(&self.body_bytes.to_le_bytes());
         bytes[12..16].copy_from_slice(&self.records.to_le_bytes());
         bytes[16..24].copy_from_slice(&self.batch.to_le_bytes());
+
         let checksum = frame_checksum(&bytes, seed, position);
         bytes[..4].copy_from_slice(&checksum.to_le_bytes());
         bytes
@@ -167,11 +173,11 @@ pub(crate) struct DecodedRecord<'b> {
     pub(crate) bytes: &'b [u8],
 }
 
-/// What the log knows of a record.
+/// The metadata that the log stores with each record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RecordHeader {
     pub(crate) group: u64,
-    /// The record replaces the entries of its group from this index on. 0 if it has nothing to do with them.
+    /// The record replaces the entries of its group from this index on. 0 if the record affects no entries.
     pub(crate) first: u64,
     /// For a checkpoint, the first entry that its group still needs.
     pub(crate) retained: Option<u64>,
@@ -197,7 +203,8 @@ impl RecordHeader {
 
     fn decode(mut bytes: &[u8]) -> Option<(Self, &[u8])> {
         let kind = take_number(&mut bytes)?;
-        let (group, first) = ((kind >> 1).try_into().ok()?, take_number(&mut bytes)?.try_into().ok()?);
+        let group = (kind >> 1).try_into().ok()?;
+        let first = take_number(&mut bytes)?.try_into().ok()?;
         let retained = if kind & 1 == 1 { Some(take_number(&mut bytes)?.try_into().ok()?) } else { None };
         Some((Self { group, first, retained }, bytes))
     }

@@ -1,4 +1,4 @@
-//! Reads a log whose directory stays as it is.
+//! Reads a log without changing its directory.
 
 use std::fmt;
 use std::path::Path;
@@ -8,7 +8,7 @@ use crate::files::{Directory, RealDirectory};
 use crate::names;
 use crate::options::{Identity, SnapshotId};
 use crate::records::{Records, StoredRecords};
-use crate::recovery::{self, DurableSnapshots, LogExtent};
+use crate::recovery::{self, DurableSnapshots, LogExtent, ReadOnlyLog};
 use crate::snapshot::SnapshotReader;
 
 /// The durable content of a data directory that no process has open. Reads files and changes none.
@@ -28,11 +28,11 @@ impl LogReader {
     /// create anything, and reads a damaged log as far as it is intact.
     pub fn open(directory: &Path, identity: Identity) -> Result<Self, Error> {
         let directory = RealDirectory::open_read_only(directory)?;
-        let (log, snapshots, damage) = recovery::read(&directory, identity)?;
+        let ReadOnlyLog { log, snapshots, damage } = recovery::read(&directory, identity)?;
         Ok(Self { directory, identity, log, snapshots, damage })
     }
 
-    /// The damage after which nothing is read: an [`Error::Corrupt`].
+    /// The [`Error::Corrupt`] at which the readable part of the log ends, if the log is damaged.
     pub fn damage(&self) -> Option<&Error> {
         self.damage.as_ref()
     }
@@ -49,10 +49,9 @@ impl LogReader {
 
     fn stored_records(&self) -> Option<Records<'_>> {
         let LogExtent { base, retention, tail, end, .. } = self.log.as_ref()?;
-        let (directory, identity) = (&self.directory as &dyn Directory, self.identity);
         Some(Records::new(StoredRecords {
-            directory,
-            identity,
+            directory: &self.directory,
+            identity: self.identity,
             retention,
             base: *base,
             tail,
@@ -74,7 +73,7 @@ impl LogReader {
     pub fn snapshot_reader(&self, id: SnapshotId) -> Result<SnapshotReader, Error> {
         let open = |name: String| SnapshotReader::open(&self.directory, &name, self.identity, id, id.size);
         match open(names::snapshot(id)) {
-            // A crash may have come before the rename.
+            // A crash may have happened after the last chunk was written, but before the file was renamed.
             Err(Error::SnapshotNotFound(_)) => open(names::partial_snapshot(id)),
             opened => opened,
         }
@@ -102,8 +101,10 @@ mod tests {
             reserve_bytes: 0,
             ..Options::default()
         };
-        let (data, identity) = (tempfile::tempdir().expect("a directory"), Identity { cluster: 1, node: 2 });
+        let data = tempfile::tempdir().expect("a directory");
+        let identity = Identity { cluster: 1, node: 2 };
         let path = data.path();
+
         let (mut log, _) = RecordLog::open(path, identity, options).expect("a new log");
         let mut writer = log.snapshot_writer(3, 1, 5).expect("there is space");
         writer.write_all(b"state").expect("there is space");
@@ -113,6 +114,7 @@ mod tests {
             log.append(number % 2, &[number as u8; 500]).expect("it fits");
             log.sync().expect("the disk works");
         }
+
         assert!(matches!(LogReader::open(path, identity), Err(Error::Locked { .. })));
         let records: Vec<_> = log.records().collect::<Result<_, _>>().expect("valid records");
         drop(log);

@@ -9,9 +9,10 @@ use crate::options::Identity;
 use crate::retention::Retention;
 use crate::segment::{BatchRead, Segment};
 
-/// A read of entries ends when it has this many bytes: a leader has as many in flight to a follower.
+/// A read of entries ends once it has this many bytes, which is what a leader has in flight to one follower.
 const READ_BYTES: usize = 4 << 20;
-/// It also ends after this many runs, which may be mostly of other groups, because writes wait for it.
+/// A read also ends after this many runs, because writes wait for it. The runs may consist mostly of the
+/// records of other groups.
 const MAX_READ_RUNS: usize = 16;
 
 /// The parts of a log that say where its records are.
@@ -47,28 +48,43 @@ pub struct Records<'a> {
 
 impl<'a> Records<'a> {
     pub(crate) fn new(log: StoredRecords<'a>) -> Self {
-        let (next_segment, body) = (log.base, Vec::new());
-        Self { log, segment: None, next_segment, position: 0, batch: 0, body, body_offset: 0, ordinal: 0 }
+        Self {
+            log,
+            segment: None,
+            next_segment: log.base,
+            position: 0,
+            batch: 0,
+            body: Vec::new(),
+            body_offset: 0,
+            ordinal: 0,
+        }
     }
 
-    /// Reads the run with an entry and some later ones, instead of all records.
+    /// Reads only the run that contains the entry at `index`, and some later runs, instead of all records.
     pub(crate) fn read_entries(mut self, group: u64, index: u64) -> Result<Vec<Vec<u8>>, Error> {
         let mut records: Vec<Vec<u8>> = Vec::new();
         for run in self.log.retention.runs_from(group, index).take(MAX_READ_RUNS) {
-            (self.segment, self.next_segment) = (None, run.start.segment);
+            self.segment = None;
+            self.next_segment = run.start.segment;
             self.open_segment()?;
-            (self.position, self.batch) = (run.start.offset, run.start.batch);
+            self.position = run.start.offset;
+            self.batch = run.start.batch;
+
             while self.batch <= run.last_batch {
-                if !self.read_batch()? {
+                let has_batch = self.read_batch()?;
+                if !has_batch {
                     return Err(self.changed_since_open());
                 }
+
                 let mut rest = &self.body[self.body_offset..];
                 while let Some((record, left)) = split_record(rest) {
-                    let has_entries = record.header.group == group && record.header.first > 0;
-                    records.extend(has_entries.then(|| record.bytes.to_vec()));
+                    if record.header.group == group && record.header.first > 0 {
+                        records.push(record.bytes.to_vec());
+                    }
                     rest = left;
                 }
             }
+
             if records.iter().map(Vec::len).sum::<usize>() >= READ_BYTES {
                 break;
             }
@@ -84,15 +100,20 @@ impl<'a> Records<'a> {
                 if in_tail && self.position == self.log.tail_end {
                     return Ok(None);
                 }
-                if !self.read_batch()? {
+                let has_batch = self.read_batch()?;
+                if !has_batch {
                     self.open_segment()?;
                 }
             }
+
             let Some((entry, left)) = split_record(&self.body[self.body_offset..]) else {
                 return Err(self.changed_since_open());
             };
-            let (ordinal, group) = (self.ordinal, entry.header.group);
-            (self.ordinal, self.body_offset) = (ordinal + 1, self.body.len() - left.len());
+            let ordinal = self.ordinal;
+            let group = entry.header.group;
+            self.ordinal += 1;
+            self.body_offset = self.body.len() - left.len();
+
             // `read_batch` has already advanced `batch`.
             if self.log.retention.needs(group, self.batch - 1, ordinal) {
                 return Ok(Some((group, entry.bytes.to_vec())));
@@ -106,7 +127,9 @@ impl<'a> Records<'a> {
         if self.segment.is_some() && segment.header.first_batch != self.batch {
             return Err(self.changed_since_open());
         }
-        (self.position, self.batch) = (SEGMENT_HEADER_BYTES, segment.header.first_batch);
+
+        self.position = SEGMENT_HEADER_BYTES;
+        self.batch = segment.header.first_batch;
         self.segment = Some(segment);
         Ok(())
     }
@@ -115,7 +138,9 @@ impl<'a> Records<'a> {
     fn read_batch(&mut self) -> Result<bool, Error> {
         let Some(segment) = &self.segment else { return Ok(false) };
         self.body.clear();
-        (self.body_offset, self.ordinal) = (0, 0);
+        self.body_offset = 0;
+        self.ordinal = 0;
+
         match segment.read_batch(self.position, self.batch, &mut self.body)? {
             BatchRead::Batch { end, .. } => {
                 let Some((_, rest)) = split_base(&self.body) else {
@@ -151,7 +176,8 @@ impl Iterator for Records<'_> {
         if next.is_err() {
             // Moves to the end of the log, so that the iterator ends.
             self.next_segment = self.log.tail.header.number + 1;
-            (self.position, self.body_offset) = (self.log.tail_end, self.body.len());
+            self.position = self.log.tail_end;
+            self.body_offset = self.body.len();
         }
         next.transpose()
     }

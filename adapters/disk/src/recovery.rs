@@ -1,8 +1,8 @@
 //! Opens a data directory, and distinguishes an incomplete write from damage.
 //!
-//! A batch is written only after the previous one was synced. So an invalid batch was durable, and is
-//! damaged, if a newer batch follows it or if the high-water mark names it or a newer one. Otherwise it is a
-//! write that a crash interrupted. It was never acknowledged, and is truncated.
+//! A batch is written only after the previous one was synced. So an invalid batch must once have been durable
+//! if a newer batch follows it, or if the high-water mark names it or a newer one. Such a batch is damaged.
+//! Any other invalid batch is a write that a crash interrupted. It was never acknowledged, and is truncated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -71,6 +71,16 @@ struct Snapshots {
 /// Snapshots, each with its number of durable bytes.
 pub(crate) type DurableSnapshots = Vec<(SnapshotId, u64)>;
 
+/// What [`read`] finds in a directory.
+pub(crate) struct ReadOnlyLog {
+    /// `None` if the directory has no log.
+    pub(crate) log: Option<LogExtent>,
+    pub(crate) snapshots: DurableSnapshots,
+    /// The damage before which `log` ends, if any.
+    pub(crate) damage: Option<Error>,
+}
+
+/// Opens the log in a directory for writing, or creates it.
 pub(crate) fn open(
     directory: Arc<dyn Directory>,
     identity: Identity,
@@ -85,14 +95,16 @@ pub(crate) fn open(
     if let Some(extent) = &mut found {
         let name = names::segment(extent.tail.header.number);
         extent.tail.file = directory.open_direct(&name).map_err(|source| extent.tail.io(source))?;
-        // The last batch names the oldest needed segment. It must be durable before older ones are deleted.
+        // The last batch names the oldest needed segment, so it must be durable before older segments are
+        // deleted. Otherwise a power failure could bring back a log that needs them.
         if marked_batch.is_none_or(|batch| batch < extent.next_batch - 1) {
             sync_last_batch(extent).map_err(|source| extent.tail.io(source))?;
         }
     }
     remove_leftovers(&*directory, &contents, found.as_ref(), &partials)?;
+
     let index = Arc::new(SnapshotIndex::default());
-    for (id, _) in snapshots.iter().filter(|(of, bytes)| of.size == *bytes) {
+    for (id, _) in snapshots.iter().filter(|(id, bytes)| id.size == *bytes) {
         index.add(*id);
     }
     let preallocated = Preallocation::new(
@@ -102,6 +114,7 @@ pub(crate) fn open(
         &contents.preallocated,
         contents.has_reserve,
     )?;
+
     let extent = match found {
         Some(extent) => extent,
         None => begin_log(&*directory, identity, &preallocated)?,
@@ -139,18 +152,16 @@ pub(crate) fn open(
     Ok((log, recovered))
 }
 
-/// Reads a log and the sizes of its snapshots. Changes nothing. If the log is damaged, also returns the
-/// damage, and the log ends before it.
-pub(crate) fn read(
-    directory: &dyn Directory,
-    identity: Identity,
-) -> Result<(Option<LogExtent>, DurableSnapshots, Option<Error>), Error> {
+/// Reads a log and the sizes of its snapshots, and changes nothing. A damaged log is read up to the damage.
+pub(crate) fn read(directory: &dyn Directory, identity: Identity) -> Result<ReadOnlyLog, Error> {
     let contents = read_contents(directory)?;
     let marked_batch =
         if contents.has_high_water_mark { HighWaterMark::open(directory, identity)?.1 } else { None };
-    let (found, damage) = match find_log(directory, identity, &contents, marked_batch) {
+
+    let (log, damage) = match find_log(directory, identity, &contents, marked_batch) {
         Err(damage @ Error::Corrupt { .. }) => {
-            // Segments after the damage do not continue the log.
+            // Segments after the damage do not continue the log. Try each segment as the last one, from the
+            // newest to the oldest, until the log up to that segment is readable.
             let end_in = |last: &u64| read_log(directory, identity, *last, &contents.segments, None);
             let mut attempts = contents.segments.iter().rev().map(end_in);
             match attempts.find(|read| read.as_ref().err().is_none_or(Error::is_transient)) {
@@ -160,7 +171,9 @@ pub(crate) fn read(
         }
         found => (found?, None),
     };
-    Ok((found, read_snapshots(directory, identity, &contents)?.durable, damage))
+
+    let snapshots = read_snapshots(directory, identity, &contents)?.durable;
+    Ok(ReadOnlyLog { log, snapshots, damage })
 }
 
 fn read_contents(directory: &dyn Directory) -> Result<DirectoryContents, Error> {
@@ -170,12 +183,13 @@ fn read_contents(directory: &dyn Directory) -> Result<DirectoryContents, Error> 
             FileName::Segment(number) => contents.segments.push(number),
             FileName::Preallocated(number) => contents.preallocated.push(number),
             FileName::Snapshot(id) => contents.snapshots.push(id),
-            FileName::PartialSnapshot(of) => contents.partials.push(of),
+            FileName::PartialSnapshot(id) => contents.partials.push(id),
             FileName::HighWaterMark => contents.has_high_water_mark = true,
             FileName::Reserve => contents.has_reserve = true,
             FileName::Unfinished | FileName::Lock | FileName::Other => {}
         }
     }
+
     contents.segments.sort_unstable();
     contents.preallocated.sort_unstable();
     Ok(contents)
@@ -229,25 +243,39 @@ fn read_log(
             "a segment between the oldest needed one and the newest is missing",
         ));
     }
-    let (mut body, mut retention) = (Vec::new(), Retention::default());
-    let mut before = None;
+
+    let mut body = Vec::new();
+    let mut retention = Retention::default();
+    // The next batch number and the base of the previous segment.
+    let mut previous = None;
     for number in base..=last {
         let tail = Segment::open(directory, number, identity)?;
-        let SegmentHeader { first_batch, base: begins, .. } = tail.header;
-        if before.is_some_and(|(next, earlier)| next != first_batch || earlier > begins) {
+        let SegmentHeader { first_batch, base: header_base, .. } = tail.header;
+        if let Some((next_batch, previous_base)) = previous
+            && (next_batch != first_batch || previous_base > header_base)
+        {
             return Err(tail.corrupt(0, "the segment does not continue the previous one"));
         }
-        let (end, truncated_bytes, next_batch) = (SEGMENT_HEADER_BYTES, None, first_batch);
-        let mut extent =
-            LogExtent { base, retention, tail, end, next_batch, truncated_bytes, last_batch_offset: None };
+
+        let mut extent = LogExtent {
+            base,
+            retention,
+            tail,
+            end: SEGMENT_HEADER_BYTES,
+            next_batch: first_batch,
+            truncated_bytes: None,
+            last_batch_offset: None,
+        };
         let truncated_bytes = read_segment(&mut extent, &mut body)?;
         if number == last {
             extent.truncated_bytes = truncated_bytes;
             return Ok(extent);
         }
+
         let next_first = first_batch_of(directory, number + 1, identity)?;
         check_log_end(&extent.tail, extent.end, extent.next_batch, Some(next_first), durable)?;
-        (retention, before) = (extent.retention, Some((extent.next_batch, begins)));
+        retention = extent.retention;
+        previous = Some((extent.next_batch, header_base));
     }
     Err(missing_file(directory, "the newest segment names a later one as the oldest"))
 }
@@ -255,10 +283,14 @@ fn read_log(
 /// Returns the oldest needed segment, as the last batch names it.
 fn read_base(newest: &Segment, durable: Option<u64>) -> Result<u64, Error> {
     let SegmentHeader { mut base, first_batch: mut batch, .. } = newest.header;
-    let (mut position, mut body) = (SEGMENT_HEADER_BYTES, Vec::new());
+    let mut position = SEGMENT_HEADER_BYTES;
+    let mut body = Vec::new();
     while let BatchRead::Batch { end, base: needed } = newest.read_batch(position, batch, &mut body)? {
-        (base, batch, position) = (needed, batch + 1, end);
+        base = needed;
+        batch += 1;
+        position = end;
     }
+
     check_log_end(newest, position, batch, None, durable)?;
     Ok(base)
 }
@@ -286,21 +318,26 @@ fn read_segment(extent: &mut LogExtent, body: &mut Vec<u8>) -> Result<Option<u64
 /// Updates which records each group needs.
 fn retain_records(extent: &mut LogExtent, body: &[u8]) {
     let mut rest = split_base(body).map_or(body, |(_, rest)| rest);
-    let (mut retention_starts, mut ordinal) = (Vec::new(), 0);
+    let mut retention_starts = Vec::new();
+    let mut ordinal = 0;
     while let Some((entry, left)) = split_record(rest) {
         let bytes = entry.bytes.len() as u64;
-        if extent.retention.on_append(entry.header, bytes) {
+        let needs_location = extent.retention.on_append(entry.header, bytes);
+        if needs_location {
             retention_starts.push(RetentionStart { header: entry.header, ordinal, bytes });
         }
-        (rest, ordinal) = (left, ordinal + 1);
+        rest = left;
+        ordinal += 1;
     }
+
     let location =
         Location { segment: extent.tail.header.number, offset: extent.end, batch: extent.next_batch };
     extent.retention.on_write(&retention_starts, location);
     extent.retention.on_durable(&retention_starts, extent.next_batch);
 }
 
-/// Fails if the batch after `end` was durable, and so is damaged instead of incomplete.
+/// Fails if the invalid batch at `end` was once durable, which makes it damaged rather than incomplete.
+/// `next_first` is the first batch of the next segment, if there is one.
 fn check_log_end(
     tail: &Segment,
     end: u64,
@@ -315,6 +352,7 @@ fn check_log_end(
         }
         None => {}
     }
+
     let Some(durable) = durable else { return Ok(()) };
     if next_batch <= durable {
         return Err(
@@ -343,17 +381,20 @@ fn read_snapshots(
         let resumed = resume(directory, &name, identity, *id)?;
         if resumed.as_ref().is_none_or(|(sectors, _)| sectors.bytes != id.size) {
             let offset = resumed.map_or(0, |(sectors, _)| sectors.bytes);
-            let (file, evidence) = (directory.path().join(name), "a complete snapshot is invalid");
+            let file = directory.path().join(name);
+            let evidence = "a complete snapshot is invalid";
             return Err(Error::Corrupt { file, offset, evidence });
         }
         found.durable.push((*id, id.size));
     }
+
     let mut newest = BTreeMap::<u64, SnapshotId>::new();
-    for of in &contents.partials {
-        let other = newest.entry(of.group).or_insert(*of);
-        *other = (*other).max(*of);
+    for id in &contents.partials {
+        let newest_of_group = newest.entry(id.group).or_insert(*id);
+        *newest_of_group = (*newest_of_group).max(*id);
     }
-    for id in newest.into_values().filter(|of| !contents.snapshots.contains(of)) {
+
+    for id in newest.into_values().filter(|id| !contents.snapshots.contains(id)) {
         // No chunk of a snapshot without a valid header was ever acknowledged.
         let Some((sectors, file)) = resume(directory, &names::partial_snapshot(id), identity, id)? else {
             continue;
@@ -379,6 +420,7 @@ fn resume(
     if snapshot::check_header(&path, &*file, identity, id)?.is_none() {
         return Ok(None);
     }
+
     let sectors = Sectors::resume(&*file, identity, id).map_err(io)?;
     Ok(Some((sectors, file)))
 }
@@ -391,7 +433,8 @@ fn resume_partial_snapshots(
 ) -> Result<Vec<PartialSnapshot>, Error> {
     let mut left = Vec::new();
     for mut partial in partials {
-        let (id, name) = (partial.id, names::partial_snapshot(partial.id));
+        let id = partial.id;
+        let name = names::partial_snapshot(id);
         let io = |source| Error::io(&directory.path().join(&name), source);
         if let Some(file) = partial.file.take() {
             partial.sectors.rewrite(&*file, identity, id).map_err(io)?;
@@ -418,7 +461,7 @@ fn remove_leftovers(
     for number in contents.segments.iter().filter(|number| **number < base) {
         directory.remove(&names::segment(*number)).map_err(io)?;
     }
-    for id in contents.partials.iter().filter(|of| partials.iter().all(|partial| partial.id != **of)) {
+    for id in contents.partials.iter().filter(|id| partials.iter().all(|partial| partial.id != **id)) {
         directory.remove(&names::partial_snapshot(*id)).map_err(io)?;
     }
     for name in directory.list().map_err(io)? {
@@ -438,12 +481,12 @@ fn begin_log(
     let file = preallocated.allocate(Purpose::Checkpoint, SEGMENT_HEADER_BYTES)?;
     let header = SegmentHeader { identity, number: 1, base: 1, first_batch: 1, salt: directory.random() };
     let tail = create_segment(directory, file, header, &[])?;
-    let (retention, end) = (Retention::default(), SEGMENT_HEADER_BYTES);
+
     Ok(LogExtent {
         base: 1,
-        retention,
+        retention: Retention::default(),
         tail,
-        end,
+        end: SEGMENT_HEADER_BYTES,
         next_batch: 1,
         truncated_bytes: None,
         last_batch_offset: None,
@@ -452,19 +495,24 @@ fn begin_log(
 
 /// Makes the last batch durable.
 ///
-/// Its sync may have failed. Then the operating system treats its pages as clean although they are not on
-/// disk, and the batch must be written again. A batch on the disk may be acknowledged, and is left alone.
+/// The sync of that batch may have failed. Then the operating system treats its pages as clean although they
+/// are not on disk, and the batch must be written again. A batch that is already on the disk is left alone:
+/// it may have been acknowledged, and a power failure during the rewrite could garble it.
 fn sync_last_batch(extent: &LogExtent) -> io::Result<()> {
     let file = &extent.tail.file;
     file.sync()?;
     let Some(offset) = extent.last_batch_offset else { return Ok(()) };
+
     let mut cached = vec![0; (extent.end - offset) as usize];
     let mut stored = cached.clone();
-    let (cached, stored) = (align(&mut cached), align(&mut stored));
+    let cached = align(&mut cached);
+    let stored = align(&mut stored);
     file.read_at(cached, offset)?;
-    if file.read_uncached(stored, offset)? == Some(cached.len()) && stored == cached {
+    let stored_bytes = file.read_uncached(stored, offset)?;
+    if stored_bytes == Some(cached.len()) && stored == cached {
         return Ok(());
     }
+
     file.write_durably(cached, offset)
 }
 

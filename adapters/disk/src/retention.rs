@@ -11,7 +11,8 @@ const MAX_CANDIDATES: usize = 64;
 /// Segments that a log may have, in addition to twice the size of all needed records.
 const MIN_LOG_SEGMENTS: u64 = 4;
 
-/// Groups that need only this part of a segment write their checkpoints as soon as that frees two.
+/// Checkpoints are cheap if the groups need at most this fraction of a segment in total. Such groups are
+/// asked for checkpoints as soon as that frees two segments.
 const CHEAP_DIVISOR: u64 = 1024;
 /// About the size of a record header with its length.
 const HEADER_BYTES: u64 = 14;
@@ -40,7 +41,7 @@ struct GroupRetention {
     first_record: Option<(u64, u32)>,
     records: u64,
     bytes: u64,
-    /// Size of the records before its checkpoint that have entries which it needs.
+    /// Size of the records before the group's checkpoint that contain retained entries.
     retained_bytes: u64,
     runs: Runs,
 }
@@ -56,18 +57,21 @@ struct CheckpointRequest {
 }
 
 impl Retention {
-    /// Counts an appended record. Returns `true` if it has to be located.
+    /// Counts an appended record. Returns `true` if its location has to be reported as a [`RetentionStart`].
     pub(crate) fn on_append(&mut self, header: RecordHeader, record_bytes: u64) -> bool {
         let at = self.position_of(header.group);
         let group_retention = &mut self.groups[at];
         if header.is_checkpoint() {
             self.bytes -= group_retention.bytes;
-            (group_retention.records, group_retention.bytes) = (0, 0);
+            group_retention.records = 0;
+            group_retention.bytes = 0;
         }
+
         let bytes = record_bytes + HEADER_BYTES;
         group_retention.records += 1;
         group_retention.bytes += bytes;
         self.bytes += bytes;
+
         header.is_checkpoint() || header.first > 0 || group_retention.segment.is_none()
     }
 
@@ -79,6 +83,7 @@ impl Retention {
             if start.header.first > 0 {
                 group_retention.runs.add(start.header.first, start.bytes, location);
             }
+
             let mut segment = location.segment;
             if let Some(retained) = start.header.retained {
                 group_retention.runs.retain_from(retained);
@@ -90,15 +95,21 @@ impl Retention {
             } else if group_retention.segment.is_some() {
                 continue;
             }
-            if let Some(older) = group_retention.segment.replace(segment)
-                && let Some(holders) = self.groups_by_segment.get_mut(&older)
-            {
-                holders.remove(&start.header.group);
-                if holders.is_empty() {
-                    self.groups_by_segment.remove(&older);
-                }
+
+            let older = group_retention.segment.replace(segment);
+            if let Some(older) = older {
+                self.release_segment(older, start.header.group);
             }
             self.groups_by_segment.entry(segment).or_default().insert(start.header.group);
+        }
+    }
+
+    /// Records that `segment` is no longer the oldest one that `group` needs.
+    fn release_segment(&mut self, segment: u64, group: u64) {
+        let Some(holders) = self.groups_by_segment.get_mut(&segment) else { return };
+        holders.remove(&group);
+        if holders.is_empty() {
+            self.groups_by_segment.remove(&segment);
         }
     }
 
@@ -143,8 +154,8 @@ impl Retention {
 
     /// Returns groups that need the oldest segment of a log that is too long, or that is cheap to free.
     ///
-    /// Returns none while groups of the last request still need it, unless the log has grown since.
-    /// A request may cost a snapshot, which has up to `snapshot_bytes`.
+    /// Returns no groups while those of the last request still need that segment, unless the log has grown
+    /// since. A checkpoint may cost a snapshot of up to `snapshot_bytes`, which raises both thresholds.
     pub(crate) fn checkpoint_candidates(
         &mut self,
         newest: u64,
@@ -152,19 +163,23 @@ impl Retention {
         snapshot_bytes: u64,
     ) -> Vec<u64> {
         let Some((&oldest, holders)) = self.groups_by_segment.first_key_value() else { return Vec::new() };
-        let allowed =
-            MIN_LOG_SEGMENTS + 2 * self.bytes.div_ceil(segment_capacity) + snapshot_bytes / segment_capacity;
+        let snapshot_segments = snapshot_bytes / segment_capacity;
+        let allowed_segments =
+            MIN_LOG_SEGMENTS + 2 * self.bytes.div_ceil(segment_capacity) + snapshot_segments;
+        let is_too_long = newest.saturating_sub(oldest) >= allowed_segments;
+
         // Segments that are freed a few at a time are reused, which saves writing zeros.
         let is_cheap = self.groups_by_segment.keys().nth(1).is_some_and(|next| {
             let held = holders.iter().filter_map(|group| self.groups.get(*self.positions.get(group)?));
-            next - oldest >= 2 + snapshot_bytes / segment_capacity
+            let held_bytes = held.map(|group| group.bytes + group.retained_bytes);
+            next - oldest >= 2 + snapshot_segments
                 && holders.len() <= MAX_CANDIDATES
-                && held.map(|group| group.bytes + group.retained_bytes).sum::<u64>()
-                    <= segment_capacity / CHEAP_DIVISOR
+                && held_bytes.sum::<u64>() <= segment_capacity / CHEAP_DIVISOR
         });
-        if newest.saturating_sub(oldest) < allowed && !is_cheap {
+        if !is_too_long && !is_cheap {
             return Vec::new();
         }
+
         let is_pending = |requested: &CheckpointRequest| {
             requested.newest == newest
                 && requested.oldest == oldest
@@ -173,11 +188,13 @@ impl Retention {
         if self.requested.as_ref().is_some_and(is_pending) {
             return Vec::new();
         }
+
         let groups: Vec<u64> = holders.iter().copied().take(MAX_CANDIDATES).collect();
         self.requested = Some(CheckpointRequest { groups: groups.clone(), oldest, newest });
         groups
     }
 
+    /// The position of a group in `groups`. Adds the group if it is new.
     fn position_of(&mut self, group: u64) -> usize {
         if self.groups.get(self.last_found).is_none_or(|group_retention| group_retention.group != group) {
             let next = self.groups.len();

@@ -1,15 +1,15 @@
 //! Finds the records with the entries of a Raft log.
 //!
-//! A record replaces the entries from its first one on. So an entry is in the last record that begins with it
-//! or before it. The index is sparse: it has one item for each *run* of batches, and recovery builds it
-//! again.
+//! A record replaces all entries from its first index on. So an entry is in the last record whose first index
+//! is not greater than the entry's. The index is sparse, with one item for each *run* of batches. It is not
+//! stored: recovery rebuilds it.
 
 use std::collections::VecDeque;
 
 /// The batches of a run begin within this many bytes.
 const RUN_BYTES: u64 = 1 << 20;
 
-/// The place of a batch.
+/// The location of a batch in the log.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Location {
     pub(crate) segment: u64,
@@ -20,11 +20,11 @@ pub(crate) struct Location {
 /// Consecutive batches of one segment.
 #[derive(Debug)]
 pub(crate) struct Run {
-    /// The first entry of its first record.
+    /// Index of the first entry in the run.
     first: u64,
     pub(crate) start: Location,
     pub(crate) last_batch: u64,
-    /// Size of the records of its group.
+    /// Size of the group's records in the run.
     bytes: u64,
 }
 
@@ -37,9 +37,11 @@ impl Runs {
     pub(crate) fn add(&mut self, first: u64, bytes: u64, at: Location) {
         // Rule disk.runs.replaced: No entry is looked up in a run whose entries a later record has replaced.
         self.0.truncate(self.0.partition_point(|run| run.first < first));
+
         match self.0.back_mut() {
             Some(run) if run.start.segment == at.segment && at.offset < run.start.offset + RUN_BYTES => {
-                (run.last_batch, run.bytes) = (at.batch, run.bytes + bytes);
+                run.last_batch = at.batch;
+                run.bytes += bytes;
             }
             Some(_) | None => self.0.push_back(Run { first, start: at, last_batch: at.batch, bytes }),
         }

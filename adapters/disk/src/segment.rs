@@ -48,6 +48,7 @@ impl Segment {
         let path = directory.path().join(&name);
         let io = |source| Error::io(&path, source);
         let file = directory.open(&name).map_err(io)?;
+
         let mut bytes = [0; header_bytes(SEGMENT_FIELDS)];
         let read = file.read_at(&mut bytes, 0).map_err(io)?;
         let corrupt = |evidence| Error::Corrupt { file: path.clone(), offset: 0, evidence };
@@ -64,6 +65,7 @@ impl Segment {
         if header.number != number || header.base > number {
             return Err(corrupt("the header belongs to another segment"));
         }
+
         let length_bytes = file.len().map_err(io)?;
         Ok(Self { seed: header.seed(), header, path, file, length_bytes })
     }
@@ -79,6 +81,7 @@ impl Segment {
             return Ok(BatchRead::Missing);
         };
         let end = position + header.frame_bytes();
+
         // The checksum of the header is valid, so this log wrote the length, and its options limited it.
         body.resize(header.body_bytes as usize, 0);
         let read =
@@ -87,7 +90,9 @@ impl Segment {
         if !is_valid || end > self.length_bytes {
             return Ok(BatchRead::Torn { bytes: header.frame_bytes() });
         }
-        // The batch was written completely, so it must not be truncated like a torn one.
+
+        // Valid checksums show that the batch was written completely, so it must not be truncated like a torn
+        // one.
         let base = check_body(body, header.records)
             .ok_or_else(|| self.corrupt(position, "a batch has valid checksums, but another format"))?;
         Ok(BatchRead::Batch { end, base })
@@ -135,13 +140,16 @@ pub(crate) fn create_segment(
     let path = directory.path().join(&name);
     let io = |source| Error::io(&path, source);
     let file = preallocated.file;
+
     let mut block = header.encode();
     block.resize(SEGMENT_HEADER_BYTES as usize, 0);
     file.write_at(&block, 0).map_err(io)?;
     file.write_at(first_batch, SEGMENT_HEADER_BYTES).map_err(io)?;
     file.sync().map_err(io)?;
+
     directory.rename(&preallocated.name, &name).map_err(io)?;
     directory.sync().map_err(io)?;
+
     let length_bytes = file.len().map_err(io)?;
     Ok(Segment { seed: header.seed(), header, path, file, length_bytes })
 }
@@ -150,7 +158,8 @@ pub(crate) fn create_segment(
 fn check_body(body: &[u8], records: u32) -> Option<u64> {
     let (base, mut rest) = split_base(body)?;
     for _ in 0..records {
-        (_, rest) = split_record(rest)?;
+        let (_, after_record) = split_record(rest)?;
+        rest = after_record;
     }
     rest.is_empty().then_some(base)
 }
