@@ -18,8 +18,8 @@ pub(crate) enum FrameTarget {
     NewSegment { preallocated: PreallocatedSegment },
 }
 
-/// A record that [`Retention`](crate::retention::Retention) has to locate: the first that its group needs, or
-/// one with entries.
+/// A record whose location [`Retention`](crate::retention::Retention) has to learn: either the first record
+/// that its group needs, or a record with entries.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RetentionStart {
     pub(crate) header: RecordHeader,
@@ -41,12 +41,13 @@ pub(crate) struct BatchFrame {
 }
 
 impl BatchFrame {
-    /// Encodes the header for `position`, and pads the frame up to the next one. `base` is the oldest segment
+    /// Encodes the header for `position`, and pads the frame to whole sectors. `base` is the oldest segment
     /// that any group needs.
     pub(crate) fn seal(&mut self, seed: u32, position: u64, batch: u64, base: u64) -> &[u8] {
         self.bytes.truncate(self.end);
         self.bytes[FRAME_HEADER_BYTES as usize..FIRST_RECORD_OFFSET as usize]
             .copy_from_slice(&base.to_le_bytes());
+
         let body = &self.bytes[FRAME_HEADER_BYTES as usize..];
         let header = FrameHeader {
             body_checksum: crc32fast::hash(body),
@@ -55,6 +56,7 @@ impl BatchFrame {
             batch,
         };
         self.bytes[..FRAME_HEADER_BYTES as usize].copy_from_slice(&header.encode(seed, position));
+
         align(&mut self.bytes)
     }
 
@@ -76,12 +78,13 @@ impl Batch {
         Self { frames: Vec::new(), buffer: Vec::new(), max_frame_bytes }
     }
 
-    /// Begins a record. Returns the buffer for its bytes, and its start. `free_bytes` is the rest of the
-    /// current segment.
+    /// Begins a record. Returns the buffer to append its bytes to, and the offset at which the record starts.
+    /// `free_bytes` is the free space in the current segment.
     pub(crate) fn begin_record(&mut self, free_bytes: u64, header: RecordHeader) -> (&mut Vec<u8>, usize) {
         if self.frames.is_empty() {
             self.push(FrameTarget::CurrentSegment, free_bytes);
         }
+
         let frame = self.frames.last_mut().expect("a frame was just added");
         let start = frame.end;
         frame.bytes.truncate(start);
@@ -101,7 +104,7 @@ impl Batch {
         frame.records += 1;
     }
 
-    /// Marks the last record, which has this size.
+    /// Marks the last record as a [`RetentionStart`]. `bytes` is its size.
     pub(crate) fn mark_retention_start(&mut self, header: RecordHeader, bytes: u64) {
         let frame = self.frames.last_mut().expect("the record is in it");
         frame.retention_starts.push(RetentionStart { header, ordinal: frame.records - 1, bytes });
@@ -132,17 +135,22 @@ impl Batch {
             FrameTarget::CurrentSegment => last.free_bytes - padded(start as u64),
             FrameTarget::NewSegment { preallocated } => preallocated.bytes - SEGMENT_HEADER_BYTES,
         };
+
+        // If the record is alone in its frame, the whole frame moves to the target.
         if start == FIRST_RECORD_OFFSET as usize {
             assert!(
                 matches!(last.target, FrameTarget::CurrentSegment),
                 "a new segment is as long as its first record needs"
             );
-            (last.target, last.free_bytes) = (target, free_bytes);
+            last.target = target;
+            last.free_bytes = free_bytes;
             return;
         }
+
         let record = last.bytes.split_off(start);
         last.end = start;
         last.records -= 1;
+
         self.push(target, free_bytes);
         let frame = self.frames.last_mut().expect("a frame was just added");
         frame.bytes.extend(record);

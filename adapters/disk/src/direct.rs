@@ -11,7 +11,8 @@ use crate::system;
 /// A second handle of a file. Offsets and lengths are whole sectors, and buffers come from [`align`].
 pub(crate) struct DirectFile {
     file: File,
-    /// Some file systems open the handle, and then refuse to use it.
+    /// True once direct access has been refused. Some file systems open the handle, and fail only when it is
+    /// used.
     is_refused: AtomicBool,
 }
 
@@ -37,6 +38,7 @@ impl DirectFile {
         if self.is_refused.load(Ordering::Relaxed) {
             return Ok(None);
         }
+
         let result = unless_refused(call(&self.file))?;
         self.is_refused.store(result.is_none(), Ordering::Relaxed);
         Ok(result)
@@ -45,8 +47,11 @@ impl DirectFile {
 
 /// Pads the bytes in `buffer` to whole sectors, and moves them to an address that direct access accepts.
 pub(crate) fn align(buffer: &mut Vec<u8>) -> &mut [u8] {
-    let (sector, length) = (SECTOR_BYTES as usize, buffer.len());
+    let sector = SECTOR_BYTES as usize;
+    let length = buffer.len();
     let padded_length = padded(length as u64) as usize;
+
+    // The extra sector leaves space to shift the bytes to an aligned address.
     buffer.resize(padded_length + sector, 0);
     let start = buffer.as_ptr().addr().wrapping_neg() % sector;
     buffer.copy_within(..length, start);
@@ -57,7 +62,8 @@ pub(crate) fn align(buffer: &mut Vec<u8>) -> &mut [u8] {
 fn direct_options() -> Option<OpenOptions> {
     use std::os::unix::fs::OpenOptionsExt;
     let mut options = OpenOptions::new();
-    // `OFlags::DSYNC` of rustix 1.1 is `O_SYNC`, which also waits for the time of the last change.
+    // The flags come from libc, because `OFlags::DSYNC` of rustix 1.1 is really `O_SYNC`, which also waits
+    // until the modification time is durable.
     options.read(true).write(true).custom_flags(libc::O_DIRECT | libc::O_DSYNC);
     Some(options)
 }

@@ -1,4 +1,4 @@
-//! A data directory whose log is not open: who owns it, and how it makes room for another one.
+//! Operations on a data directory whose log is not open: finding its owner, and setting the log aside.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read};
@@ -12,9 +12,9 @@ use crate::options::{Identity, Options};
 use crate::system::open_directory;
 use crate::{DiskSpace, RecordLog, Recovered};
 
-/// More than the header of a segment takes.
+/// Bytes to read in order to decode the header of a segment, which is shorter.
 const HEADER_BYTES: u64 = 512;
-/// Subdirectories that may hold earlier logs under one name.
+/// Limits the number of subdirectories that hold earlier logs under one name.
 const MAX_SET_ASIDE: usize = 1000;
 
 /// A data directory: a path, or a simulated disk.
@@ -27,11 +27,12 @@ pub trait DataDirectory: Send + 'static {
     fn open_log(&self, identity: Identity, options: Options) -> Result<(RecordLog, Recovered), Error>;
     /// Calls [`owner`].
     fn owner(&self) -> Result<Option<Identity>, Error>;
-    /// Moves the file `first` of the directory, if that exists, and then its log to the subdirectory `name`.
-    /// Returns the subdirectory, or `None` if there was no log. The log must not be open.
+    /// Moves the file `first`, if it exists, and then the log to the subdirectory `name`. Returns the
+    /// subdirectory, or `None` if there was no log. The log must not be open.
     ///
-    /// Nothing is overwritten: the name gets a number if an earlier log has it. After a crash in between, the
-    /// rest of the log is complete or counts as damaged, and another call moves it.
+    /// Nothing is overwritten: if an earlier log occupies the name, a number is appended to it. If a crash
+    /// interrupts the move, the remaining log is either complete or counts as damaged, and another call moves
+    /// it.
     fn set_aside(&self, name: &str, first: Option<&str>) -> io::Result<Option<PathBuf>>;
     /// Reads what `replace_file` has written.
     fn read_file(&self, name: &str) -> io::Result<Vec<u8>>;
@@ -98,12 +99,13 @@ impl std::fmt::Debug for DirectoryLock {
 /// Returns the owner of the log in a directory. `None` if there is no log, or its creation was interrupted.
 ///
 /// # Errors
-/// [`Error::Corrupt`] if a log has left files, and none of them names its owner.
+/// [`Error::Corrupt`] if the directory has files of a log, but no segment with a valid header.
 pub fn owner(directory: &Path) -> Result<Option<Identity>, Error> {
     let files = log_files(directory).map_err(|source| Error::io(directory, source))?;
     find_owner(directory, files, |name| {
         let mut bytes = Vec::new();
-        File::open(directory.join(name))?.take(HEADER_BYTES).read_to_end(&mut bytes).map(|_| bytes)
+        File::open(directory.join(name))?.take(HEADER_BYTES).read_to_end(&mut bytes)?;
+        Ok(bytes)
     })
 }
 
@@ -125,6 +127,7 @@ pub(crate) fn find_owner(
         }
         has_data |= matches!(kind, FileName::Segment(_) | FileName::Snapshot(_));
     }
+
     let evidence = "no segment of the log has a valid header";
     if has_data { Err(Error::Corrupt { file: directory.into(), offset: 0, evidence }) } else { Ok(None) }
 }
@@ -145,15 +148,18 @@ fn set_aside(directory: &Path, name: &str, first: Option<&str>) -> io::Result<Op
             FileName::Lock | FileName::Other => {}
         }
     }
-    let names =
-        [name.to_owned()].into_iter().chain((2..MAX_SET_ASIDE).map(|number| format!("{name}.{number}")));
-    let is_free = |target: &PathBuf| moved.iter().all(|file| !target.join(file).exists());
-    let target = names.map(|name| directory.join(name)).find(is_free);
-    let target = target.ok_or_else(|| io::Error::other(format!("delete the earlier logs in {name}.*")))?;
-    // Both are opened first, so that a lack of descriptors leaves the log whole.
+    let target = free_subdirectory(directory, name, &moved)?;
+
+    // Both directories are opened before anything is moved, so that a lack of descriptors leaves the log
+    // whole.
     let handle = open_directory(directory)?;
-    let target_handle =
-        has_data.then(|| create_directory(&target).and_then(|()| open_directory(&target))).transpose()?;
+    let target_handle = if has_data {
+        create_directory(&target)?;
+        Some(open_directory(&target)?)
+    } else {
+        None
+    };
+
     for file in moved {
         let from = directory.join(&file);
         if let Some(target_handle) = &target_handle {
@@ -162,22 +168,36 @@ fn set_aside(directory: &Path, name: &str, first: Option<&str>) -> io::Result<Op
         } else {
             fs::remove_file(from)?;
         }
-        // The order of the files has to survive a power failure.
+        // Each move is synced, so that a power failure cannot reorder them. `in_order` explains why that
+        // matters.
         handle.sync_all()?;
     }
     Ok(has_data.then_some(target))
 }
 
-/// Checks that a new log would destroy no file of another program. Only `mark` and `reserve` have names that
-/// others may use. Beside a segment they belong to the log, however damaged they are.
+/// The first of `name`, `name.2`, `name.3` and so on that contains none of `files`.
+fn free_subdirectory(directory: &Path, name: &str, files: &[String]) -> io::Result<PathBuf> {
+    let numbered = (2..MAX_SET_ASIDE).map(|number| format!("{name}.{number}"));
+    let names = [name.to_owned()].into_iter().chain(numbered);
+    let is_free = |target: &PathBuf| files.iter().all(|file| !target.join(file).exists());
+
+    let target = names.map(|name| directory.join(name)).find(is_free);
+    target.ok_or_else(|| io::Error::other(format!("delete the earlier logs in {name}.*")))
+}
+
+/// Checks that a new log would overwrite no file of another program.
+///
+/// Only `mark` and `reserve` have names that another program may use. If the directory has a segment, these
+/// two files belong to the log, however damaged they are.
 pub(crate) fn check_no_foreign_file(directory: &Path) -> Result<(), Error> {
     let files = log_files(directory).map_err(|source| Error::io(directory, source))?;
     if files.iter().any(|(_, kind)| matches!(kind, FileName::Segment(_))) {
         return Ok(());
     }
-    for (name, _) in
-        files.iter().filter(|(_, kind)| matches!(kind, FileName::HighWaterMark | FileName::Reserve))
-    {
+
+    let ambiguous =
+        files.iter().filter(|(_, kind)| matches!(kind, FileName::HighWaterMark | FileName::Reserve));
+    for (name, _) in ambiguous {
         let file = directory.join(name);
         if !is_left_by_log(&file).map_err(|source| Error::io(&file, source))? {
             return Err(Error::ForeignFile { file });
@@ -186,15 +206,19 @@ pub(crate) fn check_no_foreign_file(directory: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-/// A crash or the loss of its segments leaves a log with files of zeros, or with a valid high-water mark.
+/// Returns `true` if a log without segments may have left this file, after a crash or after losing them. Such
+/// a file contains only zeros, or begins like a high-water mark.
 fn is_left_by_log(file: &Path) -> io::Result<bool> {
     if !file.is_file() {
         return Ok(false);
     }
-    let (mut content, mut begin) = (BufReader::new(File::open(file)?), Vec::new());
-    content.by_ref().take(MARK_MAGIC.len() as u64).read_to_end(&mut begin)?;
-    let first_data = begin.chain(content).bytes().find(|byte| !matches!(byte, Ok(0))).transpose()?;
-    Ok(first_data.is_none() || begin == MARK_MAGIC)
+
+    let mut content = BufReader::new(File::open(file)?);
+    let mut prefix = Vec::new();
+    content.by_ref().take(MARK_MAGIC.len() as u64).read_to_end(&mut prefix)?;
+
+    let first_nonzero = prefix.chain(content).bytes().find(|byte| !matches!(byte, Ok(0))).transpose()?;
+    Ok(first_nonzero.is_none() || prefix == MARK_MAGIC)
 }
 
 fn log_files(directory: &Path) -> io::Result<Vec<(String, FileName)>> {
@@ -202,8 +226,10 @@ fn log_files(directory: &Path) -> io::Result<Vec<(String, FileName)>> {
     names.collect::<io::Result<_>>().map(in_order)
 }
 
-/// The files of a log: its segments from the oldest to the newest, and then all others. A log that lacks its
-/// newest segments could look intact.
+/// Sorts the files of a log: the segments from the oldest to the newest, and then all other files.
+///
+/// Files are moved away in this order. An interrupted move that had taken the newest segments first could
+/// leave a shorter log that looks intact.
 pub(crate) fn in_order(names: Vec<String>) -> Vec<(String, FileName)> {
     let mut files = Vec::from_iter(names.into_iter().map(|name| (name.clone(), FileName::parse(&name))));
     files.sort_by_key(|(name, kind)| (!matches!(kind, FileName::Segment(_)), name.clone()));
@@ -238,6 +264,7 @@ mod tests {
         assert!(matches!(DirectoryLock::new(data.path()), Err(Error::Locked { .. })));
         assert_eq!(owner(data.path()).expect("it can be read"), None);
         drop(lock);
+
         write_log(data.path());
         for (name, kind) in log_files(data.path()).expect("it can be read") {
             if let FileName::Segment(_) = kind {
@@ -245,6 +272,7 @@ mod tests {
                 fs::write(data.path().join(name), "damage").expect("it is there");
             }
         }
+
         assert!(matches!(owner(data.path()), Err(Error::Corrupt { .. })));
     }
 
@@ -253,6 +281,7 @@ mod tests {
         let data = tempfile::tempdir().expect("a directory");
         fs::write(data.path().join("password"), "of the operator").expect("it is new");
         assert_eq!(set_aside(data.path(), "old", Some("identity")).expect("it can be read"), None);
+
         for (name, is_interrupted) in [("old", true), ("old.2", false)] {
             write_log(data.path());
             fs::write(data.path().join("identity"), name).expect("it is new");

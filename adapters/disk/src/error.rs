@@ -22,8 +22,8 @@ pub enum Error {
         /// The path that was to be opened.
         directory: PathBuf,
     },
-    /// The directory has no log, and a file of another program has a name that the log needs. Nothing was
-    /// changed.
+    /// The directory has no log, but contains a file of another program under a name that the log needs.
+    /// Nothing was changed.
     ForeignFile {
         /// The file that has to be moved away.
         file: PathBuf,

@@ -12,15 +12,16 @@ use crate::error::{Error, is_out_of_descriptors};
 use crate::names;
 use crate::system::{self, open_directory, private_directory, private_file};
 
-/// The spare of a small file is this much longer, so that the file can grow on a full disk.
+/// [`replace_file`] makes the spare file this much longer than the content, so that the content can grow on a
+/// full disk.
 const SPARE_BYTES: usize = 1 << 10;
 
-/// Bytes of a large file to write between two syncs. The disk writes them before the next record of the log,
-/// so a single sync at the end of the file would delay the log by hundreds of milliseconds.
+/// Bytes of a large file to write between two syncs. The disk writes all queued bytes before the next record
+/// of the log, so a single sync at the end of the file would delay the log by hundreds of milliseconds.
 pub(crate) const SYNC_INTERVAL_BYTES: u64 = 1 << 20;
 
-/// Bytes of one write through the page cache. Larger ones make large folios on ext4, and each later sync of a
-/// sector walks a whole one.
+/// Maximum size of one write through the page cache. Larger writes create large folios on ext4, and each
+/// later sync of a single sector then walks a whole folio.
 const CACHED_WRITE_BYTES: usize = 64 << 10;
 
 /// A directory. Tests use one in memory that crashes and fails.
@@ -87,7 +88,7 @@ impl Usage {
     }
 }
 
-/// Locks a count of bytes. Some processors have no atomics of 64 bits.
+/// Locks a count of bytes. Counts use a mutex, because some processors have no 64-bit atomics.
 fn locked(bytes: &Mutex<u64>) -> MutexGuard<'_, u64> {
     bytes.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -97,15 +98,18 @@ impl RealDirectory {
         let io = |source| Error::io(path, source);
         create_directory(path).map_err(io)?;
         check_no_foreign_file(path)?;
+
         let lock =
             private_file().create(true).read(true).append(true).open(path.join(names::LOCK)).map_err(io)?;
         try_lock(&lock, path)?;
         sync_name(path).map_err(io)?;
+
         let mut bytes = 0;
         for entry in fs::read_dir(path).map_err(io)? {
             bytes += entry.and_then(|entry| entry.metadata()).map_err(io)?.len();
         }
         let usage = Arc::new(Usage { bytes: bytes.into(), max_bytes });
+
         Ok(Self {
             path: path.into(),
             usage,
@@ -122,7 +126,10 @@ impl RealDirectory {
             Err(error) if !is_out_of_descriptors(&error) && path.is_dir() => None,
             lock => Some(lock.map_err(io)?),
         };
-        lock.iter().try_for_each(|lock| try_lock(lock, path))?;
+        if let Some(lock) = &lock {
+            try_lock(lock, path)?;
+        }
+
         let usage = Arc::new(Usage { bytes: 0.into(), max_bytes: 0 });
         Ok(Self { path: path.into(), usage, handle: None, lock })
     }
@@ -144,9 +151,11 @@ fn try_lock(lock: &File, directory: &Path) -> Result<(), Error> {
 
 impl Drop for RealDirectory {
     fn drop(&mut self) {
-        // Closing the file is not enough: a child process that is being started may have inherited it. An
-        // error can be ignored, because the file is also closed now.
-        let _ = self.lock.as_ref().map(File::unlock);
+        // Closing the file does not release the lock if a child process that is being started has inherited
+        // the descriptor. An error can be ignored, because the file is also closed now.
+        if let Some(lock) = &self.lock {
+            let _ = lock.unlock();
+        }
     }
 }
 
@@ -215,7 +224,7 @@ impl Directory for RealDirectory {
     }
 }
 
-/// Creates a directory for data, and those above it, unless it exists. On Unix, only its owner can use it.
+/// Creates a data directory and its missing parents, unless it exists. On Unix, only its owner can use it.
 ///
 /// # Errors
 /// A call to the operating system failed.
@@ -234,7 +243,8 @@ pub fn sync_directory(path: &Path) -> io::Result<()> {
 /// Makes the name of a directory durable, in a parent that may belong to another user.
 fn sync_name(directory: &Path) -> io::Result<()> {
     match directory.canonicalize()?.parent().map_or(Ok(()), sync_directory) {
-        // On journaling file systems, the sync of a new directory includes its name.
+        // The parent is not readable. On journaling file systems, syncing a new directory also syncs its
+        // name.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => sync_directory(directory),
         synced => synced,
     }
@@ -250,17 +260,22 @@ fn sync_name(directory: &Path) -> io::Result<()> {
 pub fn replace_file(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     let handle = open_directory(directory)?;
     let temporary = directory.join(format!("{name}.new"));
+
     // Overwrites the blocks of the spare file. Truncating it first would free them for others.
     let mut file = private_file().create(true).write(true).truncate(false).open(&temporary)?;
     file.write_all(bytes)?;
     file.set_len(bytes.len() as u64)?;
     file.sync_all()?;
     drop(file);
+
     fs::rename(&temporary, directory.join(name))?;
     handle.sync_all()?;
-    // The previous file has freed its blocks. Without a spare, the next call needs free space.
-    let spare = private_file().create(true).write(true).truncate(true).open(&temporary);
-    let _ = spare.and_then(|mut spare| spare.write_all(&vec![0; bytes.len() + SPARE_BYTES]));
+
+    // The replaced file has just freed its blocks, so a spare should fit. A failure is ignored, and only
+    // means that the next call needs free space.
+    if let Ok(mut spare) = private_file().create(true).write(true).truncate(true).open(&temporary) {
+        let _ = spare.write_all(&vec![0; bytes.len() + SPARE_BYTES]);
+    }
     Ok(())
 }
 
@@ -278,6 +293,7 @@ impl RealFile {
         if end <= *length {
             return Ok(());
         }
+
         let mut used = locked(&self.usage.bytes);
         let grown = used.checked_add(end - *length).filter(|total| *total <= self.usage.max_bytes);
         *used = grown.ok_or_else(|| io::Error::new(io::ErrorKind::StorageFull, "`max_bytes` is reached"))?;
@@ -328,12 +344,19 @@ impl DataFile for RealFile {
     fn write_durably(&self, sectors: &[u8], offset: u64) -> io::Result<()> {
         if let Some(direct) = &self.direct {
             self.reserve_growth(offset + sectors.len() as u64)?;
-            if direct.write(sectors, offset).inspect_err(|_| self.release_unused_growth())?.is_some() {
-                return Ok(());
+            match direct.write(sectors, offset) {
+                Ok(Some(())) => return Ok(()),
+                // The file system refuses direct writes, so fall back to the page cache.
+                Ok(None) => {}
+                Err(error) => {
+                    self.release_unused_growth();
+                    return Err(error);
+                }
             }
         }
-        for (piece, offset) in sectors.chunks(CACHED_WRITE_BYTES).zip((offset..).step_by(CACHED_WRITE_BYTES))
-        {
+
+        let offsets = (offset..).step_by(CACHED_WRITE_BYTES);
+        for (piece, offset) in sectors.chunks(CACHED_WRITE_BYTES).zip(offsets) {
             self.write_at(piece, offset)?;
         }
         self.sync()
@@ -357,7 +380,8 @@ mod tests {
         let path = parent.path().join("node");
         let directory = RealDirectory::open(&path, u64::MAX).expect("it is new");
         directory.create("1.log").expect("it is new");
-        replace_file(&path, "settings", b"{}").expect("there is room");
+        replace_file(&path, "settings", b"{}").expect("there is space");
+
         let mode = |path: &Path| fs::metadata(path).expect("it is there").permissions().mode() & 0o777;
         assert_eq!(mode(&path), 0o700);
         for name in ["1.log", "settings"] {
@@ -372,8 +396,10 @@ mod tests {
         let set_mode =
             |mode| fs::set_permissions(&parent, PermissionsExt::from_mode(mode)).expect("it is ours");
         set_mode(0o333);
+
         let open = || {
-            // Root reads any directory. The call fails for other users, and affects only this thread.
+            // Root can read any directory, so become another user. The call affects only this thread, and
+            // fails harmlessly for other users.
             let _ = rustix::thread::set_thread_uid(rustix::fs::Uid::from_raw(65534));
             RealDirectory::open(&parent.path().join("node"), u64::MAX).map(drop)
         };
@@ -386,11 +412,13 @@ mod tests {
     fn durable_writes_are_read_back_also_after_a_refusal() {
         let data = tempfile::tempdir().expect("a temporary directory");
         let directory = RealDirectory::open(data.path(), u64::MAX).expect("it is new");
-        directory.create("1.log").and_then(|file| file.write_at(&[0; 8192], 0)).expect("there is room");
+        directory.create("1.log").and_then(|file| file.write_at(&[0; 8192], 0)).expect("there is space");
         let file = directory.open_direct("1.log").expect("it is there");
-        // The odd offset is refused, as each one is by a disk with larger sectors.
+
+        // The unaligned offset is refused, as every offset would be on a disk with larger sectors.
         for (byte, offset) in [(1, 4096), (2, 4096), (3, 7), (4, 4096)] {
-            let (mut buffer, mut read) = (vec![byte; 4096], [0; 4096]);
+            let mut buffer = vec![byte; 4096];
+            let mut read = [0; 4096];
             file.write_durably(crate::direct::align(&mut buffer), offset).expect("the disk works");
             file.read_at(&mut read, offset).expect("the disk works");
             assert_eq!(read, [byte; 4096]);
@@ -404,6 +432,7 @@ mod tests {
         // A child process inherits the handle until it executes another program.
         let inherited = first.lock.as_ref().expect("it is locked").try_clone().expect("a descriptor");
         assert!(matches!(RealDirectory::open(directory.path(), u64::MAX), Err(Error::Locked { .. })));
+
         drop(first);
         assert!(RealDirectory::open(directory.path(), u64::MAX).is_ok());
         drop(inherited);

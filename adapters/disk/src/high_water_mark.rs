@@ -1,7 +1,8 @@
 //! A small file with the number of the last batch known to be durable.
 //!
-//! The log writes it after each sync, but does not sync the file itself. So it is exact after the process has
-//! died, and may be some seconds old after a power failure. It never names a batch that is not durable.
+//! The log writes the mark after each sync, but does not sync the mark itself. So the mark is exact after the
+//! process has died, and may be some seconds old after a power failure. It never names a batch that is not
+//! durable.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,12 +22,13 @@ pub(crate) struct HighWaterMark {
 }
 
 impl HighWaterMark {
-    /// Opens the file and returns the batch that it names. Returns `None` if the file is damaged, because it
-    /// is overwritten in place and may be torn.
+    /// Opens the file and returns the batch that it names. A damaged file is no error, and names no batch:
+    /// the file is overwritten in place, so a crash may tear it.
     pub(crate) fn open(directory: &dyn Directory, identity: Identity) -> Result<(Self, Option<u64>), Error> {
         let path = directory.path().join(names::HIGH_WATER_MARK);
         let io = |source| Error::io(&path, source);
         let file = directory.open(names::HIGH_WATER_MARK).map_err(io)?;
+
         let mut bytes = [0; header_bytes(MARK_FIELDS)];
         let read = file.read_at(&mut bytes, 0).map_err(io)?;
         let batch = match decode_header::<MARK_FIELDS>(MARK_MAGIC, &bytes[..read]) {
@@ -45,6 +47,7 @@ impl HighWaterMark {
         let path = directory.path().join(names::HIGH_WATER_MARK);
         let io = |source| Error::io(&path, source);
         let file = directory.create(names::HIGH_WATER_MARK).map_err(io)?;
+
         // Allocates the block now, so that later writes succeed on a full disk.
         file.write_at(&[0; header_bytes(MARK_FIELDS)], 0).map_err(io)?;
         file.sync().map_err(io)?;

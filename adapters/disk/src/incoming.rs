@@ -12,7 +12,8 @@ use crate::sectors::{self, Sectors};
 use crate::snapshot::retry_with_reserve;
 use crate::snapshot_index::SnapshotIndex;
 
-/// Files that stay open until the next sync. Before another one is opened, these are synced and closed.
+/// Maximum number of files that stay open until the next sync. Before one more is opened, these are synced
+/// and closed.
 const MAX_OPEN_FILES: usize = 64;
 
 /// The incomplete snapshots, at most one for each group.
@@ -66,11 +67,14 @@ impl IncomingSnapshots {
         if is_complete {
             return Ok(());
         }
-        // A chunk at 0 starts the snapshot, also again. Any other one continues it, as checked above.
+
+        // A chunk at offset 0 starts the snapshot, or restarts it. Any other chunk continues it, as checked
+        // above.
         if offset == 0 {
             self.begin(id, preallocated)?;
         }
         let already_written = if offset == 0 { 0 } else { bytes.len().min((next - offset) as usize) };
+
         let name = names::partial_snapshot(id);
         let io = |source| Error::io(&self.directory.path().join(&name), source);
         let Some(partial) = self.partials.get_mut(&id.group) else { return Ok(()) };
@@ -79,6 +83,7 @@ impl IncomingSnapshots {
             None => self.directory.open(&name).map_err(io)?,
         };
         self.open_groups.insert(id.group);
+
         let file = &**partial.file.insert(file);
         retry_with_reserve(preallocated, || partial.sectors.append(file, &bytes[already_written..]))
             .map_err(io)
@@ -91,7 +96,7 @@ impl IncomingSnapshots {
 
     /// Makes all written chunks durable. Renames the snapshots that are now complete.
     pub(crate) fn sync(&mut self) -> Result<(), Error> {
-        let mut renamed = false;
+        let mut has_new_file = false;
         let mut complete = Vec::new();
         for group in std::mem::take(&mut self.open_groups) {
             let Some(partial) = self.partials.get_mut(&group) else { continue };
@@ -100,18 +105,24 @@ impl IncomingSnapshots {
             if let Some(file) = partial.file.take()
                 && let Err(source) = file.sync()
             {
-                // The system may now treat its pages as clean although they are not on disk.
+                // The operating system may now treat the file's pages as clean although they are not on disk.
+                // Delete the file, so that the transfer is not resumed from it.
                 let _ = self.directory.remove(&name);
                 return Err(io(source));
             }
+
             partial.durable_bytes = partial.sectors.bytes;
-            renamed |= std::mem::take(&mut partial.is_new);
+            if partial.is_new {
+                partial.is_new = false;
+                has_new_file = true;
+            }
             if partial.durable_bytes == partial.id.size {
                 self.directory.rename(&name, &names::snapshot(partial.id)).map_err(io)?;
                 complete.push(partial.id);
             }
         }
-        if renamed || !complete.is_empty() {
+
+        if has_new_file || !complete.is_empty() {
             self.directory.sync().map_err(|source| Error::io(self.directory.path(), source))?;
         }
         for id in complete {
@@ -161,10 +172,13 @@ impl IncomingSnapshots {
         if self.partial(id).is_none() {
             return Ok(());
         }
+
         let name = names::partial_snapshot(id);
         let removed = self.directory.remove(&name);
         removed.map_err(|source| Error::io(&self.directory.path().join(name), source))?;
-        // After the file: as long as it exists, the next sync must make its chunks durable.
+
+        // The snapshot is forgotten only after its file is deleted. If the deletion fails, the next sync
+        // still has to make its chunks durable.
         self.partials.remove(&id.group);
         self.open_groups.remove(&id.group);
         Ok(())
@@ -172,10 +186,11 @@ impl IncomingSnapshots {
 
     /// Creates the file of a snapshot. Deletes the incomplete snapshot of its group.
     fn begin(&mut self, id: SnapshotId, preallocated: &Preallocation) -> Result<(), Error> {
-        // The file comes first, so that a lack of descriptors deletes nothing.
+        // The new file is created first, so that a lack of descriptors deletes nothing.
         let unfinished = names::unfinished("chunk", self.directory.random());
         let file = retry_with_reserve(preallocated, || self.directory.create(&unfinished));
         let file = file.map_err(|source| Error::io(self.directory.path(), source))?;
+
         let begun = self.begin_in(&unfinished, file, id, preallocated);
         if begun.is_err() {
             // If this fails, the file is deleted when the log is opened.
@@ -195,10 +210,12 @@ impl IncomingSnapshots {
             self.remove(other)?;
         }
         preallocated.make_room(id.size)?;
+
         let name = names::partial_snapshot(id);
         let io = |source| Error::io(&self.directory.path().join(&name), source);
         retry_with_reserve(preallocated, || sectors::write_header(&*file, self.identity, id)).map_err(io)?;
         self.directory.rename(unfinished, &name).map_err(io)?;
+
         let sectors = Sectors::new(self.identity, id.group, id.term, id.index);
         let partial = PartialSnapshot { id, sectors, file: Some(file), durable_bytes: 0, is_new: true };
         self.partials.insert(id.group, partial);

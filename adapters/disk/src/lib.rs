@@ -8,12 +8,12 @@
 //!
 //! - Synced records are read again after a crash, or the log does not open. An incomplete write at the end of
 //!   the log is truncated. Damage before the durable end is [`Error::Corrupt`].
-//! - Only appended records are ever read, whatever their bytes are and however often a file was reused.
+//! - Only appended records are ever read, whatever bytes they contain and however often a file was reused.
 //! - After a failed write or sync, all further writes fail with [`Error::Poisoned`].
 //! - A record that does not fit on the disk is rejected with [`Error::DiskFull`] before it is buffered. Space
 //!   for a checkpoint is reserved.
 //! - A call that lacks a file descriptor has no effect, and can be repeated: see [`Error::is_transient`].
-//! - The entries of a Raft log can be read by their index, also those that a checkpoint has left behind.
+//! - The entries of a Raft log can be read by their index, including those that a checkpoint retains.
 //! - Many groups share one log and one sync. The checkpoint of a group does not affect the others.
 //!
 //! Assumptions: a power failure changes only those sectors of 4,096 bytes that are being written, and a sync

@@ -36,7 +36,9 @@ use crate::snapshot_index::SnapshotIndex;
 ///
 /// # let directory = tempfile::tempdir()?;
 /// # let mut options = Options::default();
-/// # (options.segment_bytes, options.max_record_bytes, options.reserve_bytes) = (1 << 16, 1 << 10, 0);
+/// # options.segment_bytes = 1 << 16;
+/// # options.max_record_bytes = 1 << 10;
+/// # options.reserve_bytes = 0;
 /// let identity = Identity { cluster: 1, node: 1 };
 /// let (mut log, recovered) = RecordLog::open(directory.path(), identity, options)?;
 /// assert_eq!(recovered.records, 0);
@@ -71,7 +73,7 @@ pub struct RecordLog {
     pub(crate) incoming: IncomingSnapshots,
     /// Snapshots to delete after the next sync, because a checkpoint replaces them.
     pub(crate) obsolete_snapshots: BTreeSet<SnapshotId>,
-    /// The next sync writes a checkpoint that frees space.
+    /// True if the next sync writes a checkpoint that frees space.
     pub(crate) frees_space: bool,
     pub(crate) poisoned: bool,
 }
@@ -116,53 +118,68 @@ impl RecordLog {
     }
 
     /// Appends a checkpoint, which replaces all earlier records of its group, and all its snapshots except
-    /// `keep`. If it has entries, they follow that snapshot.
+    /// `keep`. Any entries in the checkpoint follow that snapshot.
     ///
     /// The next [`sync`](Self::sync) makes the checkpoint durable. Then it deletes these snapshots, and the
     /// segments that no group needs. After a crash at any point, the group has either its old records or the
     /// checkpoint. The log keeps one preallocated segment for checkpoints, so they succeed on a full disk.
     pub fn checkpoint(&mut self, group: u64, record: &[u8], keep: Option<SnapshotId>) -> Result<(), Error> {
         self.check_not_poisoned()?;
-        if let Some(id) = keep.filter(|of| of.group != group || !self.incoming.exists(*of)) {
+        if let Some(id) = keep
+            && (id.group != group || !self.incoming.exists(id))
+        {
             return Err(Error::SnapshotNotFound(id));
         }
-        let first = keep.map_or(0, |of| of.index).saturating_add(1);
+
+        let first = keep.map_or(0, |id| id.index).saturating_add(1);
         self.partial_checkpoint(group, record, Retained { entries: first..first, snapshots_from: 0 })?;
-        let others = self.snapshots.in_group(group).into_iter().chain(self.incoming.in_group(group));
-        self.obsolete_snapshots.extend(others);
-        if let Some(of) = keep {
-            self.obsolete_snapshots.remove(&of);
+
+        let snapshots = self.snapshots.in_group(group).into_iter().chain(self.incoming.in_group(group));
+        self.obsolete_snapshots.extend(snapshots);
+        if let Some(id) = keep {
+            self.obsolete_snapshots.remove(&id);
         }
         Ok(())
     }
 
-    /// Like [`checkpoint`](Self::checkpoint), but some entries and snapshots stay. [`records`](Self::records)
-    /// begins with the checkpoint, so only [`read_entries`](Self::read_entries) returns those entries. On a
-    /// full disk it fails like [`append`](Self::append), unless it frees a segment or a snapshot of its
-    /// group.
+    /// Like [`checkpoint`](Self::checkpoint), but retains some entries and snapshots.
+    /// [`records`](Self::records) begins with the checkpoint, so only [`read_entries`](Self::read_entries)
+    /// returns the retained entries.
+    ///
+    /// On a full disk this call fails like [`append`](Self::append), unless it frees a segment or a snapshot
+    /// of its group.
     pub fn partial_checkpoint(&mut self, group: u64, record: &[u8], retained: Retained) -> Result<(), Error> {
         self.check_not_poisoned()?;
+
         let header =
             RecordHeader { group, first: retained.entries.end, retained: Some(retained.entries.start) };
         let snapshots = self.snapshots.in_group(group).into_iter().chain(self.incoming.in_group(group));
-        let obsolete: Vec<_> = snapshots.filter(|of| of.index < retained.snapshots_from).collect();
+        let obsolete: Vec<_> = snapshots.filter(|id| id.index < retained.snapshots_from).collect();
         let frees_space = retained.entries.is_empty()
             || !obsolete.is_empty()
             || self.retention.leaves_segment(group, retained.entries.start);
+
+        // A checkpoint that frees nothing could use up the reserve, and leave no way to free space on a full
+        // disk.
         // Rule disk.reserve.frees: Only a checkpoint that frees space gets the reserved space.
         let purpose = if frees_space { Purpose::Checkpoint } else { Purpose::Append };
         self.append_record(header, purpose, |buffer| buffer.extend(record))?;
+
         self.obsolete_snapshots.extend(obsolete);
-        self.frees_space |= frees_space;
+        if frees_space {
+            self.frees_space = true;
+        }
         Ok(())
     }
 
     /// Returns groups whose checkpoint would free the oldest segment.
     ///
-    /// Groups with very few records are returned early, because their checkpoints are cheap. Others are
+    /// Groups with very few records are returned early, because their checkpoints are cheap. Other groups are
     /// returned once the log is longer than four segments, plus twice the size of all needed records, plus
-    /// the largest snapshot. Returns up to 64 groups at a time, and others only after these have written a
-    /// checkpoint or the log has grown by a segment.
+    /// the largest snapshot.
+    ///
+    /// Returns up to 64 groups at a time. The next groups follow only after these have written a checkpoint,
+    /// or after the log has grown by a segment.
     pub fn checkpoint_candidates(&mut self) -> Vec<u64> {
         let segment_capacity = self.options.usual_segment_bytes() - SEGMENT_HEADER_BYTES;
         self.retention.checkpoint_candidates(
@@ -178,8 +195,11 @@ impl RecordLog {
     /// to a multiple of 4,096 bytes. A failure poisons the log.
     pub fn sync(&mut self) -> Result<u64, Error> {
         self.check_not_poisoned()?;
+
         let synced = self.sync_all();
-        self.poisoned |= synced.is_err();
+        if synced.is_err() {
+            self.poisoned = true;
+        }
         synced
     }
 
@@ -196,9 +216,9 @@ impl RecordLog {
         })
     }
 
-    /// Reads the durable record with the entry at `index`, and those of its group with entries around it,
-    /// in order: about 4 MiB, from about 16 MiB of the log at most. Some entries may have been replaced
-    /// later.
+    /// Reads the durable record that contains the entry at `index`, and the group's neighbouring records with
+    /// entries, in order. Returns about 4 MiB, and scans at most about 16 MiB of the log. Later records may
+    /// have replaced some of the returned entries.
     pub fn read_entries(&self, group: u64, index: u64) -> Result<Vec<Vec<u8>>, Error> {
         self.records().read_entries(group, index)
     }
@@ -211,15 +231,21 @@ impl RecordLog {
     /// group, even if the disk turns out to be full.
     pub fn write_snapshot_chunk(&mut self, id: SnapshotId, offset: u64, bytes: &[u8]) -> Result<(), Error> {
         self.check_not_poisoned()?;
+
         if self.incoming.needs_sync(id.group) {
-            let synced = self.incoming.sync();
             // After a failed sync, earlier chunks may be lost, and the caller does not write them again. So
             // even a full disk poisons the log here.
-            self.poisoned |= synced.is_err();
+            let synced = self.incoming.sync();
+            if synced.is_err() {
+                self.poisoned = true;
+            }
             synced?;
         }
+
         let written = self.incoming.write(id, offset, bytes, &self.preallocated);
-        self.poisoned |= matches!(&written, Err(error @ Error::Io { .. }) if !error.is_transient());
+        if matches!(&written, Err(error @ Error::Io { .. }) if !error.is_transient()) {
+            self.poisoned = true;
+        }
         written
     }
 
@@ -249,7 +275,9 @@ impl RecordLog {
     /// Begins a new snapshot of a group. The writer can run on another thread while the log is used.
     pub fn snapshot_writer(&self, group: u64, term: u64, index: u64) -> Result<SnapshotWriter, Error> {
         self.check_not_poisoned()?;
-        let (directory, preallocated) = (Arc::clone(&self.directory), Arc::clone(&self.preallocated));
+
+        let directory = Arc::clone(&self.directory);
+        let preallocated = Arc::clone(&self.preallocated);
         let id = SnapshotId { group, term, index, size: 0, digest: 0 };
         SnapshotWriter::create(directory, preallocated, Arc::clone(&self.snapshots), self.identity, id)
     }
@@ -266,6 +294,7 @@ impl RecordLog {
         assert!(buffer.len() >= begin, "`encode` truncated the buffer");
         let bytes = buffer.len() - begin;
         self.batch.end_record(start);
+
         let placed = if bytes > self.options.max_record_bytes as usize {
             Err(Error::RecordTooLong { bytes, limit: self.options.max_record_bytes })
         } else {
@@ -273,10 +302,14 @@ impl RecordLog {
         };
         if placed.is_err() {
             self.batch.drop_record(start);
-        } else if self.retention.on_append(header, bytes as u64) {
+            return placed;
+        }
+
+        let needs_location = self.retention.on_append(header, bytes as u64);
+        if needs_location {
             self.batch.mark_retention_start(header, bytes as u64);
         }
-        placed
+        Ok(())
     }
 
     /// Moves the record at `start` to a new frame or segment if it does not fit.
@@ -284,6 +317,7 @@ impl RecordLog {
         if self.batch.fits() {
             return Ok(());
         }
+
         let target = if self.batch.fits_in_next_frame(start) {
             FrameTarget::CurrentSegment
         } else {
@@ -295,18 +329,21 @@ impl RecordLog {
     }
 
     fn sync_all(&mut self) -> Result<u64, Error> {
-        // Snapshots first, because a record may refer to one.
+        // Snapshots are synced first, because a record may refer to one.
         self.incoming.sync()?;
         if self.batch.is_empty() {
             return Ok(0);
         }
+
         let mut written = 0;
         for mut frame in std::mem::take(&mut self.batch.frames) {
             written += self.write_frame(&mut frame)?;
             self.batch.recycle(frame);
         }
+
         self.delete_obsolete_snapshots()?;
-        if std::mem::take(&mut self.frees_space) {
+        if self.frees_space {
+            self.frees_space = false;
             self.preallocated.on_checkpoint();
         }
         self.high_water_mark.write(self.next_batch - 1)?;
@@ -316,18 +353,19 @@ impl RecordLog {
 
     /// Writes and syncs one frame. Recovery relies on each frame being durable before the next is written.
     fn write_frame(&mut self, frame: &mut BatchFrame) -> Result<u64, Error> {
-        let (target, retention_starts) = (
-            std::mem::replace(&mut frame.target, FrameTarget::CurrentSegment),
-            std::mem::take(&mut frame.retention_starts),
-        );
-        let (batch, newest) = (self.next_batch, self.tail.header.number);
+        let target = std::mem::replace(&mut frame.target, FrameTarget::CurrentSegment);
+        let retention_starts = std::mem::take(&mut frame.retention_starts);
+        let batch = self.next_batch;
+        let newest = self.tail.header.number;
         let (number, offset) = match target {
             FrameTarget::CurrentSegment => (newest, self.tail_end),
             FrameTarget::NewSegment { .. } => (newest + 1, SEGMENT_HEADER_BYTES),
         };
+
         self.retention.on_write(&retention_starts, Location { segment: number, offset, batch });
         // The frame itself tells recovery which segments are obsolete once it is durable.
         let base = self.retention.oldest_segment().unwrap_or(number);
+
         let written = match target {
             FrameTarget::CurrentSegment => {
                 let bytes = frame.seal(self.tail.seed, self.tail_end, batch, base);
@@ -340,6 +378,7 @@ impl RecordLog {
                 self.write_first_frame(frame, preallocated, number, base)?
             }
         };
+
         self.next_batch += 1;
         self.retention.on_durable(&retention_starts, batch);
         self.delete_obsolete_segments(base)?;
@@ -353,10 +392,11 @@ impl RecordLog {
         number: u64,
         base: u64,
     ) -> Result<u64, Error> {
-        let (identity, salt) = (self.identity, self.directory.random());
+        let salt = self.directory.random();
         let first_batch = self.next_batch;
-        let header = SegmentHeader { identity, number, base, first_batch, salt };
+        let header = SegmentHeader { identity: self.identity, number, base, first_batch, salt };
         let bytes = frame.seal(header.seed(), SEGMENT_HEADER_BYTES, first_batch, base);
+
         self.tail = create_segment(&*self.directory, preallocated, header, bytes)?;
         self.tail_end = SEGMENT_HEADER_BYTES + bytes.len() as u64;
         Ok(self.tail_end)
@@ -366,7 +406,7 @@ impl RecordLog {
     /// deletes them.
     fn delete_obsolete_segments(&mut self, base: u64) -> Result<(), Error> {
         let obsolete = self.base..base;
-        // First, so that records can still be read if only some of the files are deleted.
+        // The base advances first, so that records can still be read if the deletion fails halfway.
         self.base = self.base.max(base);
         self.preallocated.recycle(obsolete).map_err(|source| Error::io(self.directory.path(), source))
     }

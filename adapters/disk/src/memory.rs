@@ -67,7 +67,8 @@ impl FileContents {
 
     /// Makes one sector durable.
     fn sync_sector(&mut self, sector: usize) {
-        let (start, end) = (sector * SECTOR, self.written.len().min((sector + 1) * SECTOR));
+        let start = sector * SECTOR;
+        let end = self.written.len().min((sector + 1) * SECTOR);
         write(&mut self.durable, &self.written[start..end], start);
     }
 }
@@ -153,28 +154,32 @@ impl MemoryDisk {
         state.files[file] = FileContents { handles, ..FileContents::durable(bytes) };
     }
 
-    /// Returns a copy as after the death of the process: it has everything that was written.
+    /// Returns a copy of the disk as the death of the process leaves it, with everything that was written.
     pub fn after_process_death(&self) -> Arc<Self> {
         let mut state = self.lock().clone();
-        (state.injected_fault, state.failing_opens) = (None, 0..0);
+        state.clear_faults();
         Arc::new(Self { state: Arc::new(state.into()) })
     }
 
-    /// Returns a copy as after a power failure. `choose` decides which unsynced sectors survive or are
-    /// garbled, and how many of the unsynced names survive.
+    /// Returns a copy of the disk as a power failure leaves it. `choose` decides which unsynced sectors
+    /// survive or are garbled, and how many of the unsynced names survive.
     pub fn after_power_failure(&self, choose: &mut dyn FnMut(usize) -> usize) -> Arc<Self> {
         let mut state = self.lock().clone();
-        (state.injected_fault, state.failing_opens) = (None, 0..0);
+        state.clear_faults();
+
         for file in &mut state.files {
             lose_sectors(file, choose);
             *file = FileContents::durable(std::mem::take(&mut file.durable));
         }
+
         let mut names = state.durable_names.clone();
         let kept = choose(state.unsynced.len() + 1);
         for change in state.unsynced.drain(..).take(kept) {
             apply(&mut names, change);
         }
-        (state.names, state.durable_names) = (names.clone(), names);
+        state.names = names.clone();
+        state.durable_names = names;
+
         Arc::new(Self { state: Arc::new(state.into()) })
     }
 
@@ -217,7 +222,9 @@ fn lose_sectors(file: &mut FileContents, choose: &mut dyn FnMut(usize) -> usize)
     if file.written == file.durable && file.touched.is_empty() {
         return;
     }
-    // No unsynced sector survives, or all do, or each by chance, or some physical sectors are garbled.
+
+    // Mode 0: no unsynced sector survives. Mode 1: each survives by chance. Mode 2: all survive.
+    // Mode 3: all survive, but each physical sector that was being written may be garbled.
     let mode = choose(4);
     for sector in 0..file.written.len().div_ceil(SECTOR) {
         if mode >= 2 || (mode == 1 && choose(2) == 1) {
@@ -247,6 +254,11 @@ fn apply(names: &mut BTreeMap<String, usize>, change: DirectoryChange) {
 }
 
 impl DiskState {
+    fn clear_faults(&mut self) {
+        self.injected_fault = None;
+        self.failing_opens = 0..0;
+    }
+
     fn count_operation(&mut self) -> io::Result<()> {
         self.operations += 1;
         match self.injected_fault {
@@ -308,6 +320,7 @@ impl Directory for MemoryDisk {
         if state.names.contains_key(name) {
             return Err(io::ErrorKind::AlreadyExists.into());
         }
+
         let file = state.files.len();
         state.files.push(FileContents::default());
         state.rename(DirectoryChange::Link(name.into(), file));
@@ -373,7 +386,7 @@ impl Directory for MemoryDisk {
     }
 }
 
-/// It has no subdirectories, so what is set aside is deleted, in the same order.
+/// The simulated disk has no subdirectories, so `set_aside` deletes the files, in the order of a real move.
 impl crate::DataDirectory for Arc<MemoryDisk> {
     fn path(&self) -> &Path {
         Directory::path(&**self)
@@ -411,6 +424,7 @@ impl crate::DataDirectory for Arc<MemoryDisk> {
         if self.file_bytes(&temporary).is_ok() {
             self.remove(&temporary)?;
         }
+
         let file = self.create(&temporary)?;
         file.write_at(bytes, 0)?;
         file.sync()?;
@@ -448,12 +462,14 @@ impl DataFile for MemoryFile {
         if growth > 0 && state.capacity.is_some_and(|capacity| state.used_bytes() + growth > capacity) {
             return Err(io::ErrorKind::StorageFull.into());
         }
+
         let allowed = state.count_operation();
         // A failed write may still have taken effect.
         let contents = &mut state.files[self.file];
         write(&mut contents.written, bytes, offset as usize);
         contents.dirty.extend(offset as usize / SECTOR..end.div_ceil(SECTOR));
         contents.touched.extend(offset as usize / PHYSICAL_SECTOR..end.div_ceil(PHYSICAL_SECTOR));
+
         let unsynced_bytes = contents.dirty.len() * SECTOR;
         state.max_unsynced_bytes = state.max_unsynced_bytes.max(unsynced_bytes);
         allowed
@@ -463,12 +479,11 @@ impl DataFile for MemoryFile {
         let mut state = self.disk.lock();
         let allowed = state.count_operation();
         let contents = &mut state.files[self.file];
-        for sector in std::mem::take(&mut contents.dirty) {
-            if allowed.is_ok() {
+        let dirty = std::mem::take(&mut contents.dirty);
+        if allowed.is_ok() {
+            for sector in dirty {
                 contents.sync_sector(sector);
             }
-        }
-        if allowed.is_ok() {
             contents.touched.clear();
         }
         allowed

@@ -33,6 +33,7 @@ impl FileName {
             LOCK => return Self::Lock,
             _ => {}
         }
+
         let Some((stem, extension)) = name.rsplit_once('.') else { return Self::Other };
         let parsed = match extension {
             "log" => number(stem).map(Self::Segment),

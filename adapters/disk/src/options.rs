@@ -15,13 +15,14 @@ const MAX_GROWTH: u64 = 8;
 pub struct Options {
     /// Maximum size of a segment file in bytes.
     ///
-    /// Segments are preallocated, and reused when no group needs their records. The log keeps one for the
-    /// next records, room for a checkpoint, and further obsolete ones up to four times this size in all.
+    /// Segments are preallocated, and reused when no group needs their records. The log keeps one ready for
+    /// the next records, and space for a checkpoint. It keeps further obsolete segments for reuse, up to four
+    /// times this size in total.
     pub segment_bytes: u64,
-    /// Size of the first segment in bytes. Each further one is twice as long, up to eight times this size.
-    /// Only a record that needs it gets a longer one.
+    /// Size of the first segment in bytes. Each further segment is twice as long, up to eight times this
+    /// size. A segment is longer than that only if a record needs it.
     ///
-    /// So a new log takes seven times this size, and a busy one seldom begins a segment.
+    /// So a new log occupies seven times this size, and a busy log seldom begins a new segment.
     pub first_segment_bytes: u64,
     /// Maximum length of a record in bytes. A record must fit into a segment.
     pub max_record_bytes: u32,
@@ -57,8 +58,8 @@ impl Options {
         self.first_segment_bytes.max(SEGMENT_HEADER_BYTES + SECTOR_BYTES).min(self.segment_bytes)
     }
 
-    /// Size at which segments stop growing. The zeros of a new one take the disk from the log, and shorter
-    /// ones are reused sooner.
+    /// Size at which segments stop growing. Filling a new segment with zeros competes with the log for the
+    /// disk, and shorter segments are reused sooner.
     pub(crate) fn usual_segment_bytes(&self) -> u64 {
         self.first_segment_bytes().saturating_mul(MAX_GROWTH).min(self.segment_bytes)
     }
@@ -93,10 +94,10 @@ pub struct Identity {
     pub node: u64,
 }
 
-/// What a [partial checkpoint](crate::RecordLog::partial_checkpoint) leaves to its group.
+/// The entries and snapshots that a [partial checkpoint](crate::RecordLog::partial_checkpoint) retains.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Retained {
-    /// Indexes of the entries that stay in earlier records. Those of the checkpoint follow them.
+    /// Indexes of the entries that stay in earlier records. The entries of the checkpoint follow them.
     pub entries: std::ops::Range<u64>,
     /// Snapshots stay if they include the entry with this index.
     pub snapshots_from: u64,

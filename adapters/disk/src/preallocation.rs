@@ -15,8 +15,8 @@ use crate::names;
 use crate::options::Options;
 use crate::snapshot_index::SnapshotIndex;
 
-/// Obsolete segments are reused, which saves writing zeros. Together they take up to this many times
-/// `segment_bytes`.
+/// Obsolete segments are kept for reuse, which saves writing zeros. The ready segments occupy at most this
+/// many times `segment_bytes`.
 const MAX_READY_SEGMENTS: u64 = 4;
 /// Delay after a full disk before the next segment is preallocated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,7 +47,8 @@ pub(crate) struct Preallocation {
     snapshots: Arc<SnapshotIndex>,
     first_segment_bytes: u64,
     usual_segment_bytes: u64,
-    /// The number of usual segments that make room for the longest record, together with the reserve.
+    /// The number of segments of the usual size that, together with the reserve, have space for the longest
+    /// record.
     checkpoint_segments: usize,
     /// Maximum size of a segment.
     segment_bytes: u64,
@@ -55,8 +56,8 @@ pub(crate) struct Preallocation {
     progress: Arc<AllocationProgress>,
 }
 
-/// Progress of a background allocation. The thread drops the directory, and so its lock, before it reports
-/// its end here.
+/// Progress of a background allocation. It is shared separately, so that the thread can drop the directory,
+/// and with it the directory's lock, before it reports here that it has finished.
 struct AllocationProgress {
     state: Mutex<AllocationState>,
     changed: Condvar,
@@ -73,11 +74,11 @@ enum Reserve {
 struct AllocationState {
     /// The preallocated segments. A background allocation may exceed their limit.
     ready: VecDeque<ReadySegment>,
-    /// The segments to delete in the background. Recovery deletes those that are left.
+    /// The segments to delete in the background. Recovery deletes any that remain.
     obsolete: Vec<u64>,
     next_number: u64,
-    /// Size of the next segment. It doubles with each one, so the segment that is reserved for a checkpoint
-    /// is longer than the whole log before it, until all have the usual size.
+    /// Size of the next segment. It doubles with each segment, up to the usual size. Until then, the segment
+    /// that is reserved for a checkpoint is longer than the whole log before it.
     next_bytes: u64,
     reserve: Reserve,
     /// `true` while a thread allocates files.
@@ -99,18 +100,20 @@ impl Preallocation {
         reserved: bool,
     ) -> Result<Arc<Self>, Error> {
         let Options { segment_bytes, reserve_bytes, .. } = *options;
-        let (mut ready, mut next_bytes) = (VecDeque::new(), options.first_segment_bytes());
+        let mut ready = VecDeque::new();
+        let mut next_bytes = options.first_segment_bytes();
         for number in found {
             let name = names::preallocated(*number);
             let io = |source| Error::io(&directory.path().join(&name), source);
             let bytes = directory.file_bytes(&name).map_err(io)?;
-            if has_room(&ready, bytes, segment_bytes) {
+            if fits_among_ready(&ready, bytes, segment_bytes) {
                 ready.push_back(ReadySegment { name, bytes });
                 next_bytes = next_bytes.max(2 * bytes).min(options.usual_segment_bytes());
             } else {
                 directory.remove(&name).map_err(io)?;
             }
         }
+
         let next_number = found.iter().max().map_or(0, |last| last + 1);
         let reserve = if reserved || reserve_bytes == 0 { Reserve::Available } else { Reserve::Missing };
         let state = AllocationState {
@@ -124,6 +127,7 @@ impl Preallocation {
             is_interrupted: false,
             full_since: None,
         };
+
         Ok(Arc::new(Self {
             directory,
             snapshots,
@@ -149,55 +153,65 @@ impl Preallocation {
         // Bounded by the reserved segments: each iteration waits for an allocation, or creates a segment.
         let allocated = loop {
             let fitting = state.ready.iter().position(|segment| segment.bytes >= min_bytes);
-            if (purpose == Purpose::Checkpoint || self.has_spare(&state))
-                && let Some(at) = fitting
-            {
+            let may_take = purpose == Purpose::Checkpoint || self.has_spare(&state);
+            if may_take && let Some(at) = fitting {
                 let file = self.directory.open_direct(&state.ready[at].name);
                 let file = file.map_err(|source| Error::io(self.directory.path(), source))?;
                 let ReadySegment { name, bytes } = state.ready.remove(at).expect("it was just found");
                 break PreallocatedSegment { name, bytes, file };
             }
+
             if state.is_allocating {
                 state = self.progress.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
                 continue;
             }
-            if purpose == Purpose::Append
-                && state.full_since.is_some_and(|since| self.directory.now() < since + RETRY_INTERVAL)
-            {
+            if purpose == Purpose::Append && self.was_recently_full(&state) {
                 return Err(Error::DiskFull { file: self.directory.path().into() });
             }
+
             if min_bytes > state.next_bytes {
                 state.next_bytes = self.segment_bytes; // any record fits
             }
             state.is_allocating = true;
             drop(state);
-            let mut allocated = self.allocate_segment(purpose, min_bytes);
-            if purpose == Purpose::Checkpoint
-                && allocated.as_ref().is_err_and(is_full)
-                && self.release_for_checkpoint(min_bytes)
-            {
-                allocated = self.allocate_segment(purpose, min_bytes);
-            }
+
+            let allocated = self.allocate_segment_now(purpose, min_bytes);
+
             state = self.lock();
             state.is_allocating = false;
             self.progress.changed.notify_all();
             allocated.map_err(|source| Error::io(self.directory.path(), source))?;
         };
         drop(state);
-        // A checkpoint soon frees segments, which are cheaper to reuse.
+
+        // No refill follows a checkpoint, because it soon frees segments, and reusing those is cheaper.
         if purpose == Purpose::Append {
             self.refill();
         }
         Ok(allocated)
     }
 
+    /// Creates a segment on the caller's thread. On a full disk, a checkpoint may use the space of the
+    /// reserve and of the ready segments.
+    fn allocate_segment_now(&self, purpose: Purpose, min_bytes: u64) -> io::Result<()> {
+        let allocated = self.allocate_segment(purpose, min_bytes);
+        let may_release = purpose == Purpose::Checkpoint && allocated.as_ref().is_err_and(is_full);
+        if !may_release {
+            return allocated;
+        }
+
+        let has_released = self.release_for_checkpoint(min_bytes);
+        if has_released { self.allocate_segment(purpose, min_bytes) } else { allocated }
+    }
+
     /// Reuses or deletes a few obsolete segments. The others are deleted in the background after the sync,
     /// because each takes milliseconds.
     pub(crate) fn recycle(&self, mut numbers: Range<u64>) -> io::Result<()> {
-        let mut first = numbers
-            .by_ref()
-            .take((MAX_READY_SEGMENTS * (self.segment_bytes / self.usual_segment_bytes)) as usize);
-        first.try_for_each(|number| self.recycle_segment(&names::segment(number)))?;
+        let max_recycled = MAX_READY_SEGMENTS * (self.segment_bytes / self.usual_segment_bytes);
+        for number in numbers.by_ref().take(max_recycled as usize) {
+            self.recycle_segment(&names::segment(number))?;
+        }
+
         self.lock().obsolete.extend(numbers);
         Ok(())
     }
@@ -206,9 +220,10 @@ impl Preallocation {
         let mut state = self.lock();
         let bytes = self.directory.file_bytes(name)?;
         let is_wanted = bytes >= self.usual_segment_bytes || !self.has_spare(&state);
-        if !is_wanted || !has_room(&state.ready, bytes, self.segment_bytes) {
+        if !is_wanted || !fits_among_ready(&state.ready, bytes, self.segment_bytes) {
             return self.directory.remove(name);
         }
+
         let preallocated = names::preallocated(state.next_number);
         state.next_number += 1;
         self.directory.rename(name, &preallocated)?;
@@ -230,7 +245,8 @@ impl Preallocation {
     /// Resumes an allocation that lacked a file descriptor.
     pub(crate) fn on_sync(self: &Arc<Self>) {
         let mut state = self.lock();
-        if !state.is_allocating && std::mem::take(&mut state.is_interrupted) {
+        if !state.is_allocating && state.is_interrupted {
+            state.is_interrupted = false;
             drop(state);
             self.refill();
         }
@@ -239,14 +255,17 @@ impl Preallocation {
     /// Deletes obsolete segments, and allocates missing ones and the reserve, in the background.
     pub(crate) fn refill(self: &Arc<Self>) {
         let mut state = self.lock();
-        let enough = self.has_spare(&state) && state.reserve != Reserve::Missing;
-        let is_full = state.full_since.is_some_and(|since| self.directory.now() < since + RETRY_INTERVAL);
-        if state.is_allocating || (enough || is_full) && state.obsolete.is_empty() {
+        let has_enough = self.has_spare(&state) && state.reserve != Reserve::Missing;
+        let was_full = self.was_recently_full(&state);
+        let has_work = (!has_enough && !was_full) || !state.obsolete.is_empty();
+        if state.is_allocating || !has_work {
             return;
         }
         state.is_allocating = true;
         drop(state);
-        let (preallocated, progress) = (Arc::clone(self), Arc::clone(&self.progress));
+
+        let preallocated = Arc::clone(self);
+        let progress = Arc::clone(&self.progress);
         let job = move || {
             preallocated.delete_obsolete();
             preallocated.allocate_missing();
@@ -254,8 +273,10 @@ impl Preallocation {
             drop(preallocated);
             progress.finish();
         };
-        // Without a background thread, `allocate` creates segments itself, and reports errors.
-        if self.directory.spawn(Box::new(job)).is_err() {
+
+        // If no thread can be started, `allocate` creates segments itself, and reports errors.
+        let spawned = self.directory.spawn(Box::new(job));
+        if spawned.is_err() {
             self.progress.finish();
         }
     }
@@ -264,21 +285,30 @@ impl Preallocation {
     /// none.
     pub(crate) fn release_reserve(&self) -> bool {
         let mut state = self.lock();
-        let was_available = std::mem::replace(&mut state.reserve, Reserve::Released) == Reserve::Available;
-        // Keeps the released space for the snapshot, instead of allocating segments.
+        let was_available = state.reserve == Reserve::Available;
+        state.reserve = Reserve::Released;
+        // Marking the disk as full keeps new segments from taking the released space before the snapshot
+        // does.
         state.full_since = Some(self.directory.now());
-        let mut released =
-            was_available && self.reserve_bytes > 0 && self.directory.remove(names::RESERVE).is_ok();
+
+        let mut released = false;
+        if was_available && self.reserve_bytes > 0 {
+            released = self.directory.remove(names::RESERVE).is_ok();
+        }
         while state.ready.len() > self.reserved_segments(&state) + 1
             && let Some(surplus) = state.ready.pop_front()
         {
-            released |= self.directory.remove(&surplus.name).is_ok();
+            let removed = self.directory.remove(&surplus.name);
+            if removed.is_ok() {
+                released = true;
+            }
         }
         released
     }
 
-    /// Deletes the reserve and all preallocated segments if a checkpoint fits in their place but not in any
-    /// of them.
+    /// Deletes the reserve and all ready segments, if that frees enough space for a segment of
+    /// `segment_bytes`. This serves a checkpoint that fits into none of the ready segments. Returns `true` if
+    /// the space suffices.
     fn release_for_checkpoint(&self, segment_bytes: u64) -> bool {
         let mut state = self.lock();
         let reserve_bytes = if state.reserve == Reserve::Available { self.reserve_bytes } else { 0 };
@@ -287,13 +317,21 @@ impl Preallocation {
             .directory
             .free_bytes()
             .is_ok_and(|free| free.saturating_add(reserve_bytes + ready_bytes) >= segment_bytes);
-        if is_enough {
-            // What cannot be deleted leaves less space, and the allocation reports that.
-            let _ = state.ready.drain(..).try_for_each(|segment| self.directory.remove(&segment.name));
-            drop(state);
-            self.release_reserve();
+        if !is_enough {
+            return false;
         }
-        is_enough
+
+        for segment in state.ready.drain(..) {
+            // A file that cannot be deleted leaves less space, and the allocation then reports that.
+            let removed = self.directory.remove(&segment.name);
+            if removed.is_err() {
+                break;
+            }
+        }
+        drop(state);
+
+        self.release_reserve();
+        true
     }
 
     /// Releases the reserve and surplus segments if a snapshot of this size needs their space. Fails if that
@@ -302,8 +340,13 @@ impl Preallocation {
         // A sector of the file holds 504 bytes, and the header takes another one.
         let needed_bytes = snapshot_bytes.div_ceil(504).saturating_add(1).saturating_mul(512);
         let io = |source| Error::io(self.directory.path(), source);
-        let has_room = || Ok(self.directory.free_bytes().map_err(io)? >= needed_bytes);
-        if has_room()? || (self.release_reserve() && has_room()?) {
+        let fits = || Ok(self.directory.free_bytes().map_err(io)? >= needed_bytes);
+        if fits()? {
+            return Ok(());
+        }
+
+        let has_released = self.release_reserve();
+        if has_released && fits()? {
             Ok(())
         } else {
             Err(Error::DiskFull { file: self.directory.path().into() })
@@ -319,38 +362,50 @@ impl Preallocation {
         }
     }
 
-    /// The preallocated segments that are reserved for a checkpoint, which frees space on a full disk. While
-    /// segments grow, one is longer than the whole log.
+    /// The number of ready segments that are reserved for a checkpoint, which frees space on a full disk.
+    /// While segments still grow, one is enough, because it is longer than the whole log.
     fn reserved_segments(&self, state: &AllocationState) -> usize {
         let grown = state.ready.iter().filter(|segment| segment.bytes >= self.usual_segment_bytes);
         grown.count().min(self.checkpoint_segments).max(1)
     }
 
-    /// Returns `true` if a further segment is ready for any record.
+    /// Returns `true` if a segment is ready in addition to those reserved for a checkpoint.
     fn has_spare(&self, state: &AllocationState) -> bool {
         state.ready.len() > self.reserved_segments(state)
+    }
+
+    /// Returns `true` if the disk was full so recently that no allocation should be attempted yet.
+    fn was_recently_full(&self, state: &AllocationState) -> bool {
+        state.full_since.is_some_and(|since| self.directory.now() < since + RETRY_INTERVAL)
     }
 
     fn delete_obsolete(&self) {
         let obsolete = std::mem::take(&mut self.lock().obsolete);
         for number in obsolete {
-            // One sync that frees all of them would hold up the log. A file that stays is deleted when that
-            // is opened.
-            let _ = self.directory.remove(&names::segment(number)).and_then(|()| self.directory.sync());
+            // Each deletion is synced separately, because one sync that frees all the files would hold up the
+            // log. Errors are ignored: a file that remains is deleted when the log is next opened.
+            let removed = self.directory.remove(&names::segment(number));
+            if removed.is_ok() {
+                let _ = self.directory.sync();
+            }
         }
     }
 
     fn allocate_missing(&self) {
         // Bounded by the reserved segments and those that are used meanwhile.
         while !self.has_spare(&self.lock()) {
-            if self.allocate_segment(Purpose::Append, 0).is_err() {
+            let allocated = self.allocate_segment(Purpose::Append, 0);
+            if allocated.is_err() {
                 return;
             }
         }
-        if self.lock().reserve == Reserve::Missing
-            && self.create_zeroed_file(names::RESERVE, self.reserve_bytes).is_ok()
-        {
-            self.lock().reserve = Reserve::Available;
+
+        let is_reserve_missing = self.lock().reserve == Reserve::Missing;
+        if is_reserve_missing {
+            let created = self.create_zeroed_file(names::RESERVE, self.reserve_bytes);
+            if created.is_ok() {
+                self.lock().reserve = Reserve::Available;
+            }
         }
     }
 
@@ -361,19 +416,22 @@ impl Preallocation {
             Purpose::Append => self.snapshots.max_bytes(),
             Purpose::Checkpoint => 0,
         };
-        let room = self.directory.free_bytes()?.saturating_sub(snapshot_bytes);
+        let usable_bytes = self.directory.free_bytes()?.saturating_sub(snapshot_bytes);
+
         let mut state = self.lock();
-        // On a small disk, a segment takes a quarter of the space, so that preallocation alone never fills
-        // it.
-        let bytes = state.next_bytes.min((room / 4).max(self.first_segment_bytes).max(min_bytes));
-        if bytes > room {
+        // On a small disk, a segment takes only a quarter of the free space, so that preallocation alone
+        // never fills the disk.
+        let bytes = state.next_bytes.min((usable_bytes / 4).max(self.first_segment_bytes).max(min_bytes));
+        if bytes > usable_bytes {
             state.full_since = Some(self.directory.now());
             return Err(io::ErrorKind::StorageFull.into());
         }
         let name = names::preallocated(state.next_number);
         state.next_number += 1;
         drop(state);
+
         self.create_zeroed_file(&name, bytes)?;
+
         let mut state = self.lock();
         state.ready.push_back(ReadySegment { name, bytes });
         state.next_bytes = (2 * bytes).min(self.usual_segment_bytes);
@@ -391,7 +449,9 @@ impl Preallocation {
             if is_full(error) {
                 self.lock().full_since = Some(self.directory.now());
             }
-            self.lock().is_interrupted |= is_out_of_descriptors(error);
+            if is_out_of_descriptors(error) {
+                self.lock().is_interrupted = true;
+            }
             // If this fails, the file is deleted when the log is opened.
             let _ = self.directory.remove(&unfinished);
         }
@@ -404,9 +464,11 @@ impl Preallocation {
         if self.directory.free_bytes()? < bytes {
             return Err(io::ErrorKind::StorageFull.into());
         }
+
         drop(self.directory.create(name)?);
-        // Nobody reads these zeros, so pages of the cache would only cost time and displace others.
+        // Nobody reads these zeros, so caching them would only cost time and evict other pages.
         let file = self.directory.open_direct(name)?;
+
         let mut buffer = vec![0; SYNC_INTERVAL_BYTES.min(bytes) as usize];
         let zeros = &*align(&mut buffer);
         for offset in (0..bytes).step_by(SYNC_INTERVAL_BYTES as usize) {
@@ -430,7 +492,7 @@ impl Preallocation {
 }
 
 /// Returns `true` if a further segment of `bytes` may be kept for reuse.
-fn has_room(ready: &VecDeque<ReadySegment>, bytes: u64, segment_bytes: u64) -> bool {
+fn fits_among_ready(ready: &VecDeque<ReadySegment>, bytes: u64, segment_bytes: u64) -> bool {
     let ready_bytes: u64 = ready.iter().map(|segment| segment.bytes).sum();
     bytes <= segment_bytes && (ready_bytes + bytes).div_ceil(MAX_READY_SEGMENTS) <= segment_bytes
 }

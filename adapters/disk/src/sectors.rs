@@ -1,7 +1,7 @@
 //! Snapshot files: a header, then sectors with a checksum each.
 //!
-//! A chunk overwrites the incomplete last sector. A power failure may garble that physical sector, which only
-//! shortens an incomplete snapshot: its transfer resumes earlier.
+//! Each chunk rewrites the incomplete last sector. A power failure may garble that physical sector. This only
+//! shortens an incomplete snapshot, whose transfer then resumes at an earlier offset.
 
 use std::io;
 
@@ -60,13 +60,16 @@ impl Sectors {
     /// not on disk, and another sync alone has no effect.
     pub(crate) fn rewrite(&self, file: &dyn DataFile, identity: Identity, id: SnapshotId) -> io::Result<()> {
         write_header(file, identity, id)?;
-        let (mut first, end) = (0, self.bytes.div_ceil(DATA_BYTES as u64));
+
+        let end = self.bytes.div_ceil(DATA_BYTES as u64);
+        let mut first = 0;
         while let Some(mut sectors) = read_sectors(file, first)?.filter(|_| first < end) {
             let count = (end - first).min(CHUNK_SECTORS as u64) as usize;
             sectors.truncate(count * SECTOR_BYTES);
             file.write_at(&sectors, position(first))?;
             first += CHUNK_SECTORS as u64;
         }
+
         file.sync()
     }
 
@@ -75,6 +78,7 @@ impl Sectors {
         if bytes.is_empty() {
             return Ok(());
         }
+
         let first = self.bytes / DATA_BYTES as u64;
         let mut data = self.last.clone();
         data.extend_from_slice(bytes);
@@ -82,6 +86,7 @@ impl Sectors {
         let encoded: Vec<u8> =
             sectors.flat_map(|(data, sector)| encode_sector(self.seed, sector, data)).collect();
         file.write_at(&encoded, position(first))?;
+
         self.bytes += bytes.len() as u64;
         self.last = data.split_off(data.len() - data.len() % DATA_BYTES);
         Ok(())
@@ -106,7 +111,7 @@ fn decode_snapshot_header(bytes: &[u8]) -> Result<(Identity, SnapshotId), Header
     Ok((identity, SnapshotId { group, term, index, size, digest }))
 }
 
-/// Reads `bytes` bytes at `offset`. Returns the position of the sector if one is damaged.
+/// Reads `bytes` bytes at `offset`. If a sector is damaged, the inner error is its offset in the file.
 pub(crate) fn read(
     file: &dyn DataFile,
     identity: Identity,
@@ -115,7 +120,9 @@ pub(crate) fn read(
     bytes: usize,
 ) -> io::Result<Result<Vec<u8>, u64>> {
     let seed = seed(identity, id.group, id.term, id.index);
-    let (mut first, mut skip) = (offset / DATA_BYTES as u64, (offset % DATA_BYTES as u64) as usize);
+    let mut first = offset / DATA_BYTES as u64;
+    let mut skip = (offset % DATA_BYTES as u64) as usize;
+
     let mut found = Vec::new();
     while found.len() < bytes {
         let Some(sectors) = read_sectors(file, first)? else { return Ok(Err(position(first))) };
@@ -178,7 +185,11 @@ fn encode_sector(seed: u32, sector: u64, data: &[u8]) -> [u8; SECTOR_BYTES] {
 fn decode_sector(seed: u32, sector: u64, bytes: &[u8]) -> Option<&[u8]> {
     let is_valid = bytes.len() == SECTOR_BYTES
         && u32_at(bytes, DATA_BYTES + 4) == checksum(seed, sector, &bytes[..DATA_BYTES + 4]);
-    let length = if is_valid { u32_at(bytes, DATA_BYTES) as usize } else { return None };
+    if !is_valid {
+        return None;
+    }
+
+    let length = u32_at(bytes, DATA_BYTES) as usize;
     bytes[..DATA_BYTES].get(..length)
 }
 
@@ -193,6 +204,7 @@ mod tests {
         let identity = Identity { cluster: 1, node: 2 };
         let id = SnapshotId { group: 6, term: 3, index: 4, size: 5, digest: 7 };
         write_header(&*disk.create("file").unwrap(), identity, id).unwrap();
+
         let written = disk.read("file");
         let fields = [1, 2, 3, 4, 5, 6, 7].map(u64::to_le_bytes).concat();
         assert_eq!((&written[..8], u32_at(&written, 8)), (&b"qrt-snap"[..], 4));

@@ -34,7 +34,8 @@ pub(crate) fn check_header(
     }
 }
 
-/// Reads a snapshot. It can run on another thread, and goes on after the log has deleted the snapshot.
+/// Reads a snapshot. The reader can run on another thread, and keeps working after the log has deleted the
+/// snapshot.
 pub struct SnapshotReader {
     path: PathBuf,
     file: Arc<dyn DataFile>,
@@ -56,6 +57,7 @@ impl SnapshotReader {
             io::ErrorKind::NotFound => Error::SnapshotNotFound(id),
             _ => Error::io(&path, source),
         })?;
+
         match check_header(&path, &*file, identity, id)? {
             Some(()) => Ok(Self { path, file, identity, id, durable_bytes }),
             None => Err(Error::Corrupt {
@@ -91,10 +93,13 @@ pub(crate) fn retry_with_reserve<T>(
     preallocated: &Preallocation,
     mut write: impl FnMut() -> io::Result<T>,
 ) -> io::Result<T> {
-    match write() {
-        Err(error) if is_full(&error) && preallocated.release_reserve() => write(),
-        written => written,
+    let written = write();
+    if !written.as_ref().is_err_and(is_full) {
+        return written;
     }
+
+    let has_released = preallocated.release_reserve();
+    if has_released { write() } else { written }
 }
 
 /// Writes a new snapshot. Call [`finish`](Self::finish) after the last byte. Dropping the writer earlier
@@ -143,12 +148,14 @@ impl SnapshotWriter {
         let id = SnapshotId { size: self.sectors.bytes, ..self.id };
         retry_with_reserve(&self.preallocated, || sectors::write_header(&*self.file, self.identity, id))?;
         self.file.sync()?;
+
         let name = names::snapshot(id);
         // Keeps an existing snapshot of the same state, which may be in use.
         if self.directory.file_bytes(&name).is_err() {
             self.directory.rename(&self.name, &name)?;
         }
         self.directory.sync()?;
+
         self.snapshots.add(id);
         Ok(id)
     }
@@ -159,6 +166,7 @@ impl Write for SnapshotWriter {
         if self.buffer.len() >= BUFFER_BYTES {
             self.flush()?;
         }
+
         // Bounds the buffer. The caller writes the rest with another call.
         let taken = &bytes[..bytes.len().min(BUFFER_BYTES)];
         self.buffer.extend_from_slice(taken);
@@ -169,6 +177,7 @@ impl Write for SnapshotWriter {
         let synced_intervals = self.sectors.bytes / SYNC_INTERVAL_BYTES;
         retry_with_reserve(&self.preallocated, || self.sectors.append(&*self.file, &self.buffer))?;
         self.buffer.clear();
+
         if self.sectors.bytes / SYNC_INTERVAL_BYTES > synced_intervals {
             self.file.sync()?;
         }
@@ -188,8 +197,8 @@ impl fmt::Debug for SnapshotWriter {
 
 impl Drop for SnapshotWriter {
     fn drop(&mut self) {
-        // Fails if the snapshot is finished. After another failure, the file is deleted when the log is
-        // opened.
+        // This fails harmlessly if the file was renamed by `finish`. After any other failure, the file is
+        // deleted when the log is next opened.
         let _ = self.directory.remove(&self.name);
     }
 }

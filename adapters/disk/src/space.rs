@@ -12,11 +12,11 @@ use crate::system::file_system_bytes;
 pub struct DiskSpace {
     /// Size of the file system.
     pub total_bytes: u64,
-    /// Free bytes, including those of snapshots that are not complete.
+    /// Free bytes. The space of incomplete snapshots and other unfinished files counts as free.
     pub free_bytes: u64,
     /// Size of all complete snapshots.
     pub snapshot_bytes: u64,
-    /// Size of the largest of them.
+    /// Size of the largest complete snapshot.
     pub largest_snapshot_bytes: u64,
     /// Size of all segments but the newest. They are deleted when each group has written a new snapshot.
     pub old_log_bytes: u64,
@@ -29,10 +29,11 @@ impl DiskSpace {
     /// The directory cannot be read.
     pub fn of(directory: &Path) -> io::Result<Self> {
         let file = |entry: DirEntry| {
-            // The file may be gone.
+            // The file may have been deleted since it was listed.
             let len = entry.metadata().map_or(0, |metadata| metadata.len());
             (entry.file_name().to_str().map_or(FileName::Other, FileName::parse), len)
         };
+
         let disk = file_system_bytes(directory)?;
         let files = std::fs::read_dir(directory)?.map(|entry| entry.map(file));
         Ok(Self::of_files(disk, files.collect::<io::Result<_>>()?))
@@ -42,7 +43,10 @@ impl DiskSpace {
         FileSystemBytes { total, mut free }: FileSystemBytes,
         files: Vec<(FileName, u64)>,
     ) -> Self {
-        let (mut snapshots, mut old_log_bytes, mut newest) = (Vec::new(), 0, (0, 0));
+        let mut snapshots = Vec::new();
+        let mut old_log_bytes = 0;
+        // The number and the length of the newest segment so far.
+        let mut newest = (0, 0);
         for (name, len) in files {
             match name {
                 FileName::Snapshot(_) => snapshots.push(len),
@@ -59,6 +63,7 @@ impl DiskSpace {
                 | FileName::Other => {}
             }
         }
+
         Self {
             total_bytes: total,
             free_bytes: free,

@@ -9,14 +9,15 @@ use rustix::io::Errno;
 
 use crate::space::FileSystemBytes;
 
-/// Error codes for too many open files, in this process and in all.
+/// Error codes for too many open files, in this process and in the whole system.
 pub(crate) const OUT_OF_DESCRIPTORS: &[i32] = &[Errno::MFILE.raw_os_error(), Errno::NFILE.raw_os_error()];
 
-/// A larger file is freed in steps. At once, 2 GB held up all syncs on ext4 with `discard` for two seconds.
+/// A larger file is freed in steps. Freeing 2 GB at once blocked all syncs for two seconds, on ext4 with
+/// `discard`.
 const LARGE_FILE_BYTES: u64 = 128 << 20;
 const FREE_STEP_BYTES: u64 = 16 << 20;
 
-/// Options for a file that only its owner can read, if they create it.
+/// Options that make a newly created file accessible only to its owner.
 pub(crate) fn private_file() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.mode(0o600);
@@ -34,7 +35,7 @@ pub(crate) fn open_directory(path: &Path) -> io::Result<File> {
     File::open(path)
 }
 
-/// Keeps the bytes of a file while it is open, also if it is [removed](remove_file).
+/// Preserves the contents of a file while it is open, even if it is [removed](remove_file).
 pub(crate) fn keep_contents(file: &File) {
     // If the file system has no locks, `shrink` cannot lock the file either, and leaves it whole.
     let _ = file.try_lock_shared();
@@ -42,9 +43,10 @@ pub(crate) fn keep_contents(file: &File) {
 
 /// Removes a file of this size. Another thread frees the blocks of a large one, once nobody reads it.
 pub(crate) fn remove_file(path: &Path, bytes: u64) -> io::Result<()> {
-    let large = (bytes > LARGE_FILE_BYTES).then(|| OpenOptions::new().write(true).open(path));
+    let large = if bytes > LARGE_FILE_BYTES { OpenOptions::new().write(true).open(path).ok() } else { None };
     std::fs::remove_file(path)?;
-    if let Some(Ok(file)) = large {
+
+    if let Some(file) = large {
         // After any failure, closing the file frees the rest.
         let _ = std::thread::Builder::new().name("quorate-disk".into()).spawn(move || shrink(&file));
     }
@@ -53,11 +55,18 @@ pub(crate) fn remove_file(path: &Path, bytes: u64) -> io::Result<()> {
 
 fn shrink(file: &File) -> io::Result<()> {
     file.lock()?;
-    // A copy of the directory may have a hard link to it.
-    let bytes = file.metadata().map(|metadata| if metadata.nlink() == 0 { metadata.len() } else { 0 })?;
-    (0..bytes / FREE_STEP_BYTES)
-        .rev()
-        .try_for_each(|steps| file.set_len(steps * FREE_STEP_BYTES).and_then(|()| file.sync_all()))
+
+    // A copy of the directory may have a hard link to the file, and must keep its contents.
+    let metadata = file.metadata()?;
+    if metadata.nlink() > 0 {
+        return Ok(());
+    }
+
+    for steps in (0..metadata.len() / FREE_STEP_BYTES).rev() {
+        file.set_len(steps * FREE_STEP_BYTES)?;
+        file.sync_all()?;
+    }
+    Ok(())
 }
 
 pub(crate) fn read_at(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
@@ -74,6 +83,7 @@ pub(crate) fn file_system_bytes(path: &Path) -> io::Result<FileSystemBytes> {
     if found.f_blocks == 0 {
         return Ok(FileSystemBytes { total: u64::MAX, free: u64::MAX });
     }
+
     let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
     Ok(FileSystemBytes { total: bytes(found.f_blocks), free: bytes(found.f_bavail) })
 }
@@ -86,11 +96,13 @@ mod tests {
 
     #[test]
     fn large_file_shrinks_only_without_readers_and_links() -> io::Result<()> {
-        let (root, bytes) = (tempfile::tempdir()?, 2 * LARGE_FILE_BYTES);
+        let root = tempfile::tempdir()?;
+        let bytes = 2 * LARGE_FILE_BYTES;
         let directory = RealDirectory::open(root.path(), u64::MAX).expect("it is empty");
         directory.create("large")?.write_at(&[7], bytes - 1)?;
         let observer = File::options().write(true).open(root.path().join("large"))?;
         shrink(&observer).and_then(|()| observer.unlock())?;
+
         let reader = directory.open("large")?;
         directory.remove("large")?;
         let is_empty_soon = |_| {
@@ -99,6 +111,7 @@ mod tests {
         };
         assert!(!(0..20).any(is_empty_soon));
         assert_eq!(reader.read_at(&mut [0], bytes - 1)?, 1);
+
         drop(reader);
         assert!((0..30_000).any(is_empty_soon));
         Ok(())

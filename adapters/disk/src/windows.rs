@@ -27,7 +27,7 @@ pub(crate) fn open_directory(path: &Path) -> io::Result<File> {
     OpenOptions::new().write(true).custom_flags(FILE_FLAG_BACKUP_SEMANTICS).open(path)
 }
 
-/// An open file keeps its bytes anyway.
+/// Does nothing, because an open file keeps its contents anyway.
 pub(crate) const fn keep_contents(_: &File) {}
 
 pub(crate) fn remove_file(path: &Path, _bytes: u64) -> io::Result<()> {
