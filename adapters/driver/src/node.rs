@@ -245,8 +245,8 @@ impl<S: Service> RawNode<S> {
             DoneKind::Application(done) => service.on_done(*now, done),
             DoneKind::Panicked(queue, reason) => {
                 match queue {
-                    Queue::Log => store.on_lost(),
-                    Queue::Snapshot => store.snapshots.on_lost(),
+                    Queue::Log => store.on_job_panicked(),
+                    Queue::Snapshot => store.snapshots.on_job_panicked(),
                     Queue::Application | Queue::LookUp => {}
                 }
                 Err(reason)
@@ -259,11 +259,11 @@ impl<S: Service> RawNode<S> {
         let Self { machine, outputs: Outputs { service, store, .. }, now, .. } = self;
         match stored {
             _ if !self.phase.has_machine() => {}
-            Stored::Written(_, receipts, candidates) => {
+            Stored::Written { receipts, checkpoint_candidates: candidates, .. } => {
                 receipts.into_iter().for_each(|receipt| machine.handle(*now, Input::Saved(receipt)));
                 candidates.into_iter().for_each(|group| machine.checkpoint_group(*now, group));
             }
-            Stored::Read(read @ ChunkRead { to, of: snapshot, offset, len }, bytes) => {
+            Stored::Read(read @ ChunkRead { to, snapshot, offset, len }, bytes) => {
                 let bytes = bytes.filter(|bytes| bytes.len() == len);
                 store.snapshots.end_read(read, bytes.is_some());
                 if let Some(bytes) = &bytes {
@@ -277,7 +277,7 @@ impl<S: Service> RawNode<S> {
                     self.on_snapshot(SnapshotResult::Loaded { snapshot, bytes: &bytes })?;
                 }
             }
-            Stored::Entries(group, first, records) => {
+            Stored::Entries { group, first, records } => {
                 store.snapshots.end_read(ChunkRead::entries(group, first), !records.is_empty());
                 records
                     .iter()

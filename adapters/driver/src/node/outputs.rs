@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate::cluster::{Cluster, Event, Message, Reason, Status, Stop, Ticket};
-use quorate::{DurableMachine, Machine, Output, OutputOf, SnapshotRequest};
+use quorate::{DurableMachine, Machine, NodeId, Output, OutputOf, SnapshotRequest};
 use tracing::error;
 
 use super::reason::StopReason;
@@ -17,6 +17,8 @@ use crate::network::Network;
 use crate::network::lane::Lane;
 
 type TicketOf<S> = Ticket<<<S as Service>::Machine as Machine>::Ticket>;
+type MessageOf<'m, S> = <Cluster<<S as Service>::Machine> as Machine>::Message<'m>;
+/// The caller of a request to the cluster, if there is one.
 type Completion = Option<Reply<Result<(), Reason>>>;
 
 /// The destinations of the outputs.
@@ -25,9 +27,10 @@ pub(super) struct Outputs<S: Service> {
     pub(super) network: Network,
     pub(super) store: Store,
     pub(super) metrics: Arc<Metrics>,
-    /// The view of the node has to be shown again.
+    /// The view of the node has changed, and has to be published again.
     pub(super) has_changed: bool,
-    /// The requests to the cluster. The machine bounds the operations, and a hand-over is short.
+    /// The requests to the cluster that have not completed. The machine limits the number of operations, and
+    /// a hand-over is short.
     pending: Vec<(TicketOf<S>, Completion)>,
     /// The last status that was logged. Only differences from it are logged next.
     logged: Status,
@@ -58,34 +61,44 @@ impl<S: Service> Outputs<S> {
         self.pending.iter().any(|(ticket, _)| *ticket != Ticket::HandOver)
     }
 
+    /// Carries out one output. An error is the reason why the node has to stop.
     pub(super) fn carry_out(&mut self, output: OutputOf<'_, Cluster<S::Machine>>) -> Result<(), StopReason> {
         match output {
             Output::Save(write) => self.store.writes.add::<Cluster<S::Machine>>(write)?,
-            Output::Send { to, message } => {
-                let lane = if Cluster::<S::Machine>::is_urgent(&message) { Lane::Urgent } else { Lane::Data };
-                let encode = |buffer: &mut Vec<u8>| Cluster::<S::Machine>::encode_message(&message, buffer);
-                if self.network.local.is_open {
-                    let mut named = Vec::new();
-                    Cluster::<S::Machine>::for_each_named_node(&message, |node| named.push(node));
-                    self.network.send_on_demand(to, &named, encode);
-                } else {
-                    self.network.send(to, lane, matches!(message, Message::Greeting(_)), encode);
-                }
-            }
+            Output::Send { to, message } => self.send(to, &message),
             Output::Event(event) => {
+                // The service gets the event even if the node stops because of it.
                 let handled = self.on_event(&event);
                 self.service.on_event(event);
-                handled?.into_iter().for_each(|reason| self.on_stop(&reason, false));
+                if let Some(reason) = handled? {
+                    self.on_stop(&reason, false);
+                }
             }
         }
         Ok(())
     }
 
-    /// Returns the reason if the machine has ended, and another one follows.
+    fn send(&mut self, to: NodeId, message: &MessageOf<'_, S>) {
+        let lane = if Cluster::<S::Machine>::is_urgent(message) { Lane::Urgent } else { Lane::Data };
+        let encode = |buffer: &mut Vec<u8>| Cluster::<S::Machine>::encode_message(message, buffer);
+
+        if self.network.local.is_open {
+            let mut named = Vec::new();
+            Cluster::<S::Machine>::for_each_named_node(message, |node| named.push(node));
+            self.network.send_on_demand(to, &named, encode);
+        } else {
+            let is_greeting = matches!(message, Message::Greeting(_));
+            self.network.send(to, lane, is_greeting, encode);
+        }
+    }
+
+    /// Does the node's own part of an event. Returns `Ok(Some(reason))` if the machine has stopped and the
+    /// node will restore a new one.
     fn on_event(&mut self, event: &service::Event<'_, S::Machine>) -> Result<Option<StopReason>, StopReason> {
         if let Some(request) = Cluster::<S::Machine>::snapshot_request(event) {
             self.on_snapshot_request(request, matches!(event, Event::Machine(_)))?;
         }
+
         match event {
             Event::Machine(event) => {
                 if let Some(problem) = S::Machine::problem(event) {
@@ -96,13 +109,16 @@ impl<S: Service> Outputs<S> {
             Event::Dial(addresses) => self.network.dial(addresses),
             Event::Identity(identity) => self.store.add(Task::StoreIdentity((*identity).clone())),
             Event::Status(status) => {
-                log_changes(&std::mem::replace(&mut self.logged, (*status).clone()), status);
+                log_changes(&self.logged, status);
+                self.logged = (*status).clone();
                 self.has_changed = true;
             }
             Event::Problem(problem) => log_problem(problem),
             Event::Completed(ticket, result) => {
-                for (_, reply) in self.pending.extract_if(.., |(of, _)| of == ticket) {
-                    reply.map(|reply| reply.answer(result.clone().map_err(Reason::Rejected)));
+                for (_, reply) in self.pending.extract_if(.., |(pending, _)| pending == ticket) {
+                    if let Some(reply) = reply {
+                        reply.answer(result.clone().map_err(Reason::Rejected));
+                    }
                 }
             }
             Event::Stopped(stop) => return self.prepare_next_machine(stop.clone()).map(Some),
@@ -110,6 +126,7 @@ impl<S: Service> Outputs<S> {
         Ok(None)
     }
 
+    /// `is_of_service` is false if the request is for the cluster's own group, the member table.
     fn on_snapshot_request(
         &mut self,
         request: SnapshotRequest<'_>,
@@ -119,31 +136,40 @@ impl<S: Service> Outputs<S> {
         let task = match request {
             SnapshotRequest::Write { group, last_included, snapshot } => {
                 let has_body = is_of_service && S::HAS_STATE;
-                // Rule node.snapshot.body: Only a snapshot that begins now gets a body. The copy for one that
-                // has to wait would end up in a later snapshot, which would lack entries.
+                // A copy of the state for a snapshot that has to wait would end up in a later snapshot, which
+                // would then lack the entries in between.
+                // Rule node.snapshot.body: Only a snapshot that starts now gets a body.
                 if has_body && !snapshots.is_writing() {
                     self.service.copy_body(snapshot.needs_state());
                 }
-                snapshots.begin_write((group, last_included), snapshot, has_body)?
+                snapshots.begin_write(group, last_included, snapshot, has_body)?
             }
-            SnapshotRequest::Read { to, snapshot: of, offset, len } => {
-                let read = ChunkRead { to, of, offset, len };
-                snapshots.begin_read(read).then_some(Task::Read(read))
+            SnapshotRequest::Read { to, snapshot, offset, len } => {
+                let read = ChunkRead { to, snapshot, offset, len };
+                let has_begun = snapshots.begin_read(read);
+                has_begun.then_some(Task::Read(read))
             }
-            SnapshotRequest::ReadEntries { group, first } => snapshots
-                .begin_read(ChunkRead::entries(group, first))
-                .then_some(Task::ReadEntries(group, first)),
-            // Rule node.load.room: Snapshots do not pile up behind a slow application.
+            SnapshotRequest::ReadEntries { group, first } => {
+                let has_begun = snapshots.begin_read(ChunkRead::entries(group, first));
+                has_begun.then_some(Task::ReadEntries(group, first))
+            }
+            // The request is dropped, and the machine repeats it later.
+            // Rule node.load.capacity: Loaded snapshots do not pile up behind a slow application.
             SnapshotRequest::Load { .. } if is_of_service && !self.service.has_room() => None,
             SnapshotRequest::Load { snapshot } => {
-                snapshots.begin_read(ChunkRead::load(snapshot)).then_some(Task::Load(snapshot))
+                let has_begun = snapshots.begin_read(ChunkRead::load(snapshot));
+                has_begun.then_some(Task::Load(snapshot))
             }
         };
-        task.into_iter().for_each(|task| self.store.add(task));
+
+        if let Some(task) = task {
+            self.store.add(task);
+        }
         Ok(())
     }
 
-    /// Returns why the machine has ended. Fails if the node ends with it.
+    /// Reloads the storage for the successor of a machine that has stopped. Returns the reason with which the
+    /// requests in flight fail. Returns an error if there is no successor, so that the node has to stop.
     fn prepare_next_machine(&mut self, stop: Stop) -> Result<StopReason, StopReason> {
         let (reason, file) = match stop {
             Stop::Rejected(rejection) => return Err(StopReason::Rejected(rejection)),
@@ -153,14 +179,18 @@ impl<S: Service> Outputs<S> {
             Stop::Lost(loss) => (StopReason::DataLost(loss), None),
             Stop::Restart(file) => (StopReason::NotMember, Some(file)),
         };
-        self.store.finish_with(Task::Reload(file), false);
+
+        self.store.discard_writes();
+        self.store.finish_with(Task::Reload(file));
         Ok(reason)
     }
 
-    /// Ends all requests to a machine that has ended.
+    /// Fails all requests to a machine that has stopped. Another machine follows, unless the stop `is_final`.
     pub(super) fn on_stop(&mut self, reason: &StopReason, is_final: bool) {
         self.service.on_stop(reason, is_final);
-        (self.pending, self.logged, self.has_changed) = (Vec::new(), Status::default(), true);
+        self.pending = Vec::new();
+        self.logged = Status::default();
+        self.has_changed = true;
     }
 }
 
@@ -200,6 +230,7 @@ mod tests {
         let network = Network::new(local, Limits::default(), Arc::default(), None, 1);
         let store = Store::new(Box::new(MemoryDisk::default().open()), Arc::default(), Instant::default());
         let mut outputs = Outputs::new(Copies(0), network, store, Arc::default());
+
         for group in [1, 2].map(GroupId::new) {
             let request = SnapshotRequest::Write { group, last_included: Position::ORIGIN, snapshot: &Empty };
             outputs.on_snapshot_request(request, true).expect("it is short");

@@ -1,7 +1,7 @@
 //! The snapshots that a machine reads and writes.
 //!
-//! One snapshot is written at a time. Other groups wait without their state, which may be large and would be
-//! outdated by the time it is written.
+//! A node writes one snapshot at a time. Of any other group that asks meanwhile, the node keeps only the ID.
+//! A copy of that group's state may be large, and would be outdated by the time it is written.
 //!
 //! ```text
 //!  request --+--> AwaitsBody --+--> Opening --> Working --> Written
@@ -11,10 +11,10 @@
 //! ```
 
 use std::collections::VecDeque;
-use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use std::{io, mem};
 
 use quorate::codec::BufferFull;
 use quorate::{FrozenSnapshot, GroupId, Index, Instant, NodeId, Position, Snapshot, SnapshotId};
@@ -27,7 +27,7 @@ use crate::storage::body::{self, Body, WriteError};
 use crate::storage::compression::compress;
 use crate::storage::{SnapshotWriter, StorageError};
 
-/// Reads in progress. Further ones are dropped, because the machine repeats its request.
+/// Maximum number of reads in progress. Further reads are dropped, because the machine repeats its request.
 const MAX_READS: usize = 64;
 /// Delay before a failed snapshot is written again. It is long, because each attempt encodes the state.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
@@ -38,47 +38,56 @@ pub(super) struct Snapshots {
     /// `ChunkRead::entries`.
     reads: Vec<ChunkRead>,
     writing: Option<Writing>,
-    /// Groups that wait to write a snapshot, each once.
+    /// Groups that wait to write a snapshot. No group is listed twice.
     waiting_groups: VecDeque<GroupId>,
+    /// The job that the next `poll` returns.
     next_job: Option<SnapshotJob>,
-    /// Tells the running job that its result is not wanted.
+    /// The flag that cancels the running job, or `None` if no job is running.
     running_job: Option<Arc<AtomicBool>>,
+    /// Why the application's part of the last snapshot could not be written.
     pub(super) body_error: Option<String>,
 }
 
-/// A part of a snapshot for a peer.
+/// The read of a part of a snapshot, which is sent to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ChunkRead {
     pub(super) to: NodeId,
-    pub(super) of: SnapshotId,
+    pub(super) snapshot: SnapshotId,
     pub(super) offset: u64,
     pub(super) len: usize,
 }
 
+/// The snapshot that is being written.
 struct Writing {
     group: GroupId,
-    at: Position,
+    last_included: Position,
     stage: Stage,
 }
 
 enum Stage {
-    /// The application copies its state, which follows this head.
+    /// The application is copying its state, which will follow this head.
     AwaitsBody(Vec<u8>),
-    /// The storage creates the file.
+    /// The storage is creating the file.
     Opening,
-    /// A job encodes or writes.
+    /// A job is encoding or writing the snapshot.
     Working,
-    /// It has failed. The machine learns of that at this time, and asks again at once.
+    /// The write has failed. The machine is not told before this time, because it asks again at once.
     Paused(Instant),
 }
 
-/// What the machine has encoded, and what the application adds.
-pub(super) struct Content(Vec<u8>, Option<Body>);
+/// The bytes of a new snapshot.
+pub(super) struct Content {
+    /// The state that the machine has encoded.
+    head: Vec<u8>,
+    /// Writes the state that the application keeps outside the machine.
+    body: Option<Body>,
+}
 
 pub(super) enum SnapshotJob {
     Encode(FrozenSnapshot),
     Write {
         writer: Box<dyn SnapshotWriter>,
+        /// The ID of the snapshot before its first byte is written.
         empty: SnapshotId,
         content: Content,
         is_cancelled: Arc<AtomicBool>,
@@ -98,38 +107,46 @@ pub(super) enum Progress {
 
 impl Snapshots {
     pub(super) fn new(metrics: Arc<Metrics>) -> Self {
-        let (reads, waiting_groups) = (Vec::new(), VecDeque::new());
         Self {
             metrics,
-            reads,
+            reads: Vec::new(),
             writing: None,
-            waiting_groups,
+            waiting_groups: VecDeque::new(),
             next_job: None,
             running_job: None,
             body_error: None,
         }
     }
 
-    /// Returns false if an equal read or too many are in progress.
+    /// Registers a read. Returns false if the same read is in progress already, or too many others are.
     pub(super) fn begin_read(&mut self, read: ChunkRead) -> bool {
-        let is_new = !self.reads.contains(&read);
-        if is_new && self.reads.len() == MAX_READS {
+        if self.reads.contains(&read) {
+            return false;
+        }
+        if self.reads.len() == MAX_READS {
             self.metrics.snapshot_tasks_dropped.add(1);
             return false;
         }
-        self.reads.extend(is_new.then_some(read));
-        is_new
+
+        self.reads.push(read);
+        true
     }
 
     pub(super) fn end_read(&mut self, read: ChunkRead, is_found: bool) {
         self.reads.retain(|other| *other != read);
-        if is_found { &self.metrics.snapshot_tasks } else { &self.metrics.snapshot_tasks_dropped }.add(1);
+        if is_found {
+            self.metrics.snapshot_tasks.add(1);
+        } else {
+            self.metrics.snapshot_tasks_dropped.add(1);
+        }
     }
 
-    /// Takes the request of a group to write its state. Returns the task that begins it, if that is next.
+    /// Handles the request of a group to write its state. Returns the task that creates the file, unless the
+    /// snapshot first has to wait for another snapshot, for its encoding or for its body.
     pub(super) fn begin_write(
         &mut self,
-        (group, at): (GroupId, Position),
+        group: GroupId,
+        last_included: Position,
         state: &dyn Snapshot,
         has_body: bool,
     ) -> Result<Option<Task>, BufferFull> {
@@ -142,102 +159,135 @@ impl Snapshots {
             }
             return Ok(None);
         }
-        let mut bytes = Vec::new();
+
+        // A state that can be frozen is encoded by a job, so that the node does not wait for that.
         self.next_job = if has_body { None } else { state.freeze().map(SnapshotJob::Encode) };
-        let (stage, task) = match &self.next_job {
-            Some(_) => (Stage::Working, None),
-            None if has_body => state.write(&mut bytes).map(|()| (Stage::AwaitsBody(bytes), None))?,
-            None => state
-                .write(&mut bytes)
-                .map(|()| (Stage::Opening, Some(Task::Begin(group, at, Content(bytes, None)))))?,
-        };
-        self.writing = Some(Writing { group, at, stage });
-        Ok(task)
+        if self.next_job.is_some() {
+            self.writing = Some(Writing { group, last_included, stage: Stage::Working });
+            return Ok(None);
+        }
+
+        let mut head = Vec::new();
+        state.write(&mut head)?;
+        if has_body {
+            self.writing = Some(Writing { group, last_included, stage: Stage::AwaitsBody(head) });
+            return Ok(None);
+        }
+
+        self.writing = Some(Writing { group, last_included, stage: Stage::Opening });
+        Ok(Some(Task::Begin { group, last_included, content: Content { head, body: None } }))
     }
 
+    /// Adds the application's body to the snapshot that waits for it. Returns the task that creates the file.
     pub(super) fn on_body(&mut self, now: Instant, body: io::Result<Body>) -> Option<Task> {
-        let Some(Writing { group, at, stage: Stage::AwaitsBody(head) }) = &mut self.writing else {
-            return None;
-        };
+        let writing = self.writing.as_mut()?;
+        let Stage::AwaitsBody(head) = &mut writing.stage else { return None };
+
         match body {
             Ok(body) => {
-                let task = Task::Begin(*group, *at, Content(std::mem::take(head), Some(body)));
-                self.set_stage(Stage::Opening);
-                Some(task)
+                let content = Content { head: mem::take(head), body: Some(body) };
+                Some(writing.open(content))
             }
-            Err(error) => self.on_error(now, WriteError::Body(error)).ok().and(None),
+            Err(error) => {
+                self.on_body_error(now, &error);
+                None
+            }
         }
     }
 
+    /// Handles the result of [`Task::Begin`]. If the file was created, the next job writes the content.
     pub(super) fn on_begun(
         &mut self,
         now: Instant,
         begun: Result<(Box<dyn SnapshotWriter>, Content), StorageError>,
     ) -> Result<(), StopReason> {
-        match (begun, &self.writing) {
-            (Ok((writer, content)), Some(Writing { group, at, .. })) => {
-                let empty = SnapshotId::new(*at, 0).in_group(*group);
-                self.next_job =
-                    Some(SnapshotJob::Write { writer, empty, content, is_cancelled: Arc::default() });
-                self.set_stage(Stage::Working);
-                Ok(())
-            }
-            (Ok(_), None) => unreachable!("a cancelled snapshot gets no result"),
-            (Err(error), _) => self.on_error(now, WriteError::Storage(error)),
-        }
+        let (writer, content) = match begun {
+            Ok(begun) => begun,
+            Err(error) => return self.on_storage_error(now, error),
+        };
+        let Some(writing) = &mut self.writing else { unreachable!("a cancelled snapshot gets no result") };
+
+        let empty = SnapshotId::new(writing.last_included, 0).in_group(writing.group);
+        self.next_job = Some(SnapshotJob::Write { writer, empty, content, is_cancelled: Arc::default() });
+        writing.stage = Stage::Working;
+        Ok(())
     }
 
+    /// Handles the result of the running job. The result of a cancelled job is dropped.
     pub(super) fn on_done(
         &mut self,
         now: Instant,
         done: SnapshotDone,
     ) -> Result<Option<Progress>, StopReason> {
-        let is_cancelled = self.running_job.take().is_none_or(|flag| flag.load(Ordering::Relaxed));
-        let Some(Writing { group, at, stage }) = self.writing.as_mut().filter(|_| !is_cancelled) else {
+        let Some(is_cancelled) = self.running_job.take() else { return Ok(None) };
+        if is_cancelled.load(Ordering::Relaxed) {
             return Ok(None);
-        };
+        }
+        let Some(writing) = &mut self.writing else { return Ok(None) };
+
         match done {
-            SnapshotDone::Encoded(bytes) => {
-                *stage = Stage::Opening;
-                Ok(Some(Progress::Task(Task::Begin(*group, *at, Content(bytes?, None)))))
+            SnapshotDone::Encoded(head) => {
+                let content = Content { head: head?, body: None };
+                Ok(Some(Progress::Task(writing.open(content))))
             }
             SnapshotDone::Written(Ok(written)) => {
-                (self.writing, self.body_error) = (None, None);
+                self.writing = None;
+                self.body_error = None;
                 self.metrics.snapshot_tasks.add(1);
                 Ok(Some(Progress::Written(written)))
             }
-            SnapshotDone::Written(Err(error)) => self.on_error(now, error).map(|()| None),
+            SnapshotDone::Written(Err(WriteError::Storage(error))) => {
+                self.on_storage_error(now, error)?;
+                Ok(None)
+            }
+            SnapshotDone::Written(Err(WriteError::Body(error))) => {
+                self.on_body_error(now, &error);
+                Ok(None)
+            }
         }
     }
 
-    /// The node keeps its log and tries again, unless its storage has failed.
-    fn on_error(&mut self, now: Instant, error: WriteError) -> Result<(), StopReason> {
-        match error {
-            WriteError::Storage(error) if error.is_full() || error.is_transient() => {
-                warn!(code = "Q204", "cannot write a snapshot; trying again: {error}");
-            }
-            WriteError::Storage(error) => return Err(StopReason::Storage(error)),
-            WriteError::Body(error) => {
-                let error = format!("no snapshot can replace the log, because {error}");
-                if self.body_error.as_ref() != Some(&error) {
-                    error!(code = "Q207", "{error}");
-                }
-                self.body_error = Some(error);
-            }
+    /// The node keeps its log and retries if space or a file descriptor was missing. Any other error stops
+    /// it.
+    fn on_storage_error(&mut self, now: Instant, error: StorageError) -> Result<(), StopReason> {
+        if !error.is_full() && !error.is_transient() {
+            return Err(StopReason::Storage(error));
         }
-        self.set_stage(Stage::Paused(now.after(RETRY_DELAY)));
+
+        warn!(code = "Q204", "cannot write a snapshot; trying again: {error}");
+        self.pause(now);
         Ok(())
     }
 
-    /// The job has panicked.
-    pub(super) fn on_lost(&mut self) {
+    /// The node keeps its log and retries. An error that repeats is logged only once.
+    fn on_body_error(&mut self, now: Instant, error: &io::Error) {
+        let error = format!("no snapshot can replace the log, because {error}");
+        if self.body_error.as_ref() != Some(&error) {
+            error!(code = "Q207", "{error}");
+        }
+
+        self.body_error = Some(error);
+        self.pause(now);
+    }
+
+    fn pause(&mut self, now: Instant) {
+        if let Some(writing) = &mut self.writing {
+            writing.stage = Stage::Paused(now.after(RETRY_DELAY));
+        }
+    }
+
+    pub(super) fn on_job_panicked(&mut self) {
         self.running_job = None;
     }
 
-    /// Forgets all work for a machine that has ended.
+    /// Forgets all work for a machine that has stopped. A running job is cancelled, but stays registered
+    /// until its result arrives.
     pub(super) fn cancel(&mut self) {
-        self.running_job.iter().for_each(|is_cancelled| is_cancelled.store(true, Ordering::Relaxed));
-        *self = Self { running_job: self.running_job.take(), ..Self::new(Arc::clone(&self.metrics)) };
+        let running_job = self.running_job.take();
+        if let Some(is_cancelled) = &running_job {
+            is_cancelled.store(true, Ordering::Relaxed);
+        }
+        *self = Self { running_job, ..Self::new(Arc::clone(&self.metrics)) };
     }
 
     pub(super) fn poll(&mut self) -> Option<SnapshotJob> {
@@ -249,17 +299,21 @@ impl Snapshots {
         Some(job)
     }
 
-    /// The next group whose request is answered with `Abandoned`, so that it asks for a snapshot of its
-    /// present state.
+    /// Returns the next waiting group, if a snapshot can start now. The node answers that group's old request
+    /// with `Abandoned`, so that the group asks again with its current state.
     pub(super) fn poll_abandoned(&mut self, now: Instant) -> Option<GroupId> {
         match self.writing {
             None => {
-                // Rule node.snapshot.problem: A failure is no problem once no snapshot is wanted any more.
-                self.body_error.take_if(|_| self.waiting_groups.is_empty());
+                // Otherwise only a successful snapshot would clear the error, and the node could report it
+                // forever.
+                // Rule node.snapshot.problem: A failure is no longer reported once no group wants a snapshot.
+                if self.waiting_groups.is_empty() {
+                    self.body_error = None;
+                }
                 self.waiting_groups.pop_front()
             }
             Some(Writing { group, stage: Stage::Paused(until), .. }) if until <= now => {
-                // The others have their turn first.
+                // The failed group goes to the back of the queue, so that it cannot starve the other groups.
                 self.waiting_groups.push_back(group);
                 self.writing = None;
                 self.waiting_groups.pop_front()
@@ -279,27 +333,33 @@ impl Snapshots {
     pub(super) const fn has_job(&self) -> bool {
         self.running_job.is_some()
     }
+}
 
-    fn set_stage(&mut self, stage: Stage) {
-        if let Some(writing) = &mut self.writing {
-            writing.stage = stage;
-        }
+impl Writing {
+    /// Moves on to the stage in which the storage creates the file, and returns the task for that.
+    fn open(&mut self, content: Content) -> Task {
+        self.stage = Stage::Opening;
+        Task::Begin { group: self.group, last_included: self.last_included, content }
     }
 }
 
 impl ChunkRead {
-    pub(super) fn load(of: SnapshotId) -> Self {
-        Self { to: NodeId::default(), of, offset: 0, len: 0 }
+    /// The key under which the load of a whole snapshot is listed among the reads.
+    pub(super) fn load(snapshot: SnapshotId) -> Self {
+        Self { to: NodeId::default(), snapshot, offset: 0, len: 0 }
     }
 
+    /// The key under which a read of log entries is listed among the reads.
     pub(super) fn entries(group: GroupId, first: Index) -> Self {
-        Self { offset: first.get(), ..Self::load(SnapshotId::new(Position::ORIGIN, 0).in_group(group)) }
+        let placeholder = SnapshotId::new(Position::ORIGIN, 0).in_group(group);
+        Self { offset: first.get(), ..Self::load(placeholder) }
     }
 }
 
 impl Content {
+    /// A lower bound of the snapshot's size. The size of the body is not known before it is written.
     pub(super) const fn min_bytes(&self) -> u64 {
-        self.0.len() as u64
+        self.head.len() as u64
     }
 }
 
@@ -307,10 +367,9 @@ impl SnapshotJob {
     pub(super) fn run(self) -> SnapshotDone {
         match self {
             Self::Encode(state) => SnapshotDone::Encoded(compress(&*state)),
-            Self::Write { writer, empty, content: Content(head, body), is_cancelled } => {
-                SnapshotDone::Written(body::write(writer, empty, &head, body, &|| {
-                    is_cancelled.load(Ordering::Relaxed)
-                }))
+            Self::Write { writer, empty, content: Content { head, body }, is_cancelled } => {
+                let is_cancelled = || is_cancelled.load(Ordering::Relaxed);
+                SnapshotDone::Written(body::write(writer, empty, &head, body, &is_cancelled))
             }
         }
     }
@@ -330,10 +389,8 @@ pub(super) mod tests {
     }
 
     fn begin(snapshots: &mut Snapshots, group: u64) -> bool {
-        snapshots
-            .begin_write((GroupId::new(group), Position::ORIGIN), &Empty, false)
-            .expect("it is short")
-            .is_some()
+        let task = snapshots.begin_write(GroupId::new(group), Position::ORIGIN, &Empty, false);
+        task.expect("the state is short").is_some()
     }
 
     #[test]
@@ -343,28 +400,32 @@ pub(super) mod tests {
         assert_eq!((0..200).filter(|offset| snapshots.begin_read(read(offset / 2))).count(), MAX_READS);
         snapshots.end_read(read(3), true);
         assert!(snapshots.begin_read(read(3)));
+
         assert_eq!([1, 1, 2, 2].map(|group| begin(&mut snapshots, group)), [true, false, false, false]);
         assert_eq!(snapshots.waiting_groups, [GroupId::new(2)]);
     }
 
     #[test]
     fn failed_snapshot_is_abandoned_after_a_pause_and_after_the_waiting_groups() {
-        let (mut snapshots, now) = (Snapshots::new(Arc::default()), Instant::default());
+        let mut snapshots = Snapshots::new(Arc::default());
+        let now = Instant::default();
         assert_eq!([1, 2].map(|group| begin(&mut snapshots, group)), [true, false]);
-        snapshots.on_begun(now, Err(StorageError::transient("no descriptor"))).expect("the node goes on");
-        assert_eq!(
-            (snapshots.poll_abandoned(now), snapshots.deadline()),
-            (None, Some(now.after(RETRY_DELAY)))
-        );
+
+        snapshots.on_begun(now, Err(StorageError::transient("no descriptor"))).expect("the node continues");
+        assert_eq!(snapshots.poll_abandoned(now), None);
+        assert_eq!(snapshots.deadline(), Some(now.after(RETRY_DELAY)));
+
         let abandoned = std::iter::from_fn(|| snapshots.poll_abandoned(now.after(RETRY_DELAY)));
         assert_eq!(Vec::from_iter(abandoned), [2, 1].map(GroupId::new));
     }
 
     #[test]
     fn failed_body_is_no_problem_once_no_snapshot_is_wanted() {
-        let (mut snapshots, now) = (Snapshots::new(Arc::default()), Instant::default());
+        let mut snapshots = Snapshots::new(Arc::default());
+        let now = Instant::default();
         assert!(begin(&mut snapshots, 1));
-        snapshots.on_error(now, WriteError::Body(io::Error::other("no copy"))).expect("the node goes on");
+
+        snapshots.on_body_error(now, &io::Error::other("no copy"));
         assert_eq!(snapshots.poll_abandoned(now.after(RETRY_DELAY)), Some(GroupId::new(1)));
         assert!(snapshots.body_error.is_some(), "the group may ask again");
         assert_eq!(snapshots.poll_abandoned(now.after(RETRY_DELAY)), None);

@@ -1,8 +1,8 @@
-//! The end of a node.
+//! The phases in which a node stops.
 //!
 //! ```text
-//!  Running --shutdown--> Draining --answered, or too late--> Closing --closed, or too late--> Stopped
-//!     +------------------------failure, or kill----------------^
+//!  Running --shutdown--> Draining --answered, or timeout--> Closing --closed, or timeout--> Stopped
+//!     +------------------------failure, or kill---------------^
 //! ```
 
 use quorate::Instant;
@@ -14,17 +14,18 @@ use super::service::Service;
 use super::store::Task;
 use crate::storage::StorageError;
 
-/// A sync on a busy disk takes seconds, so a node waits this many times as long for it.
+/// Number of shutdown timeouts for which a node waits for its storage. A sync on a busy disk takes seconds.
 const DISK_TIMEOUTS: u32 = 4;
 
 #[derive(Debug)]
 pub(super) enum Phase {
     Running,
-    /// The node takes no request, hands over, and answers those that it has.
+    /// The node refuses new requests, hands over its leaderships, and answers the requests in flight.
     Draining {
         until: Instant,
     },
-    /// The machine has ended. The node waits for its jobs, and closes its storage and its state.
+    /// The machine has stopped. The node waits for its jobs, and closes the storage and the application's
+    /// state.
     Closing {
         reason: StopReason,
         since: Instant,
@@ -37,7 +38,7 @@ impl Phase {
         matches!(self, Self::Running | Self::Draining { .. })
     }
 
-    /// Why the node takes no request.
+    /// The reason why the node refuses requests, or `None` while it accepts them.
     pub(super) fn reason(&self) -> Option<StopReason> {
         match self {
             Self::Running => None,
@@ -49,40 +50,55 @@ impl Phase {
 
 impl<S: Service> RawNode<S> {
     pub(super) fn shut_down(&mut self) {
-        if matches!(self.phase, Phase::Running) {
-            self.phase = Phase::Draining { until: self.now.after(self.limits.shutdown_timeout) };
-            self.outputs.service.on_shutdown();
-            self.ask(Request::HandOver, None);
+        if !matches!(self.phase, Phase::Running) {
+            return;
         }
+
+        self.phase = Phase::Draining { until: self.now.after(self.limits.shutdown_timeout) };
+        self.outputs.service.on_shutdown();
+        self.ask(Request::HandOver, None);
     }
 
+    /// Stops a node that is shutting down, once it has nothing left to wait for or the timeout has expired.
     pub(super) fn stop_if_drained(&mut self) {
         let Phase::Draining { until } = self.phase else { return };
+
         let is_handing_over = self.outputs.is_handing_over() && self.has_peer();
-        // Rule node.shutdown.answers: A node that shuts down answers the requests that it has taken.
-        let is_drained = !is_handing_over && !self.outputs.has_operation() && self.outputs.service.is_idle();
-        if is_drained && !self.outputs.network.is_flushing() || self.now >= until {
+        // Otherwise a planned restart would leave callers in doubt whether their requests took effect.
+        // Rule node.shutdown.answers: A node that shuts down answers the requests that it has accepted.
+        let has_answered = !self.outputs.has_operation() && self.outputs.service.is_idle();
+        let is_drained = !is_handing_over && has_answered && !self.outputs.network.is_flushing();
+
+        if is_drained || self.now >= until {
             self.stop(StopReason::Shutdown);
         }
     }
 
-    /// Ends the machine. All requests fail. The node closes its files, and then reports the first reason.
+    /// Stops the machine, and fails all requests in flight. The node closes its files, and then returns
+    /// [`Action::Stopped`](super::Action::Stopped). Further calls have no effect, so the first reason counts.
     pub fn stop(&mut self, reason: StopReason) {
         if !self.phase.has_machine() {
             return;
         }
-        if !matches!(reason, StopReason::Shutdown) {
+
+        let is_shutdown = matches!(reason, StopReason::Shutdown);
+        if !is_shutdown {
             // The program may exit as soon as a request fails, so the reason is logged before that.
             reason.log(&self.name());
         }
-        // Rule node.shutdown: Queued writes become durable before a node shuts down, and after no failure.
-        self.outputs.store.finish_with(Task::Close, matches!(reason, StopReason::Shutdown));
+
+        // Rule node.shutdown: Queued writes become durable in a shutdown, but not after a failure or a kill.
+        if !is_shutdown {
+            self.outputs.store.discard_writes();
+        }
+        self.outputs.store.finish_with(Task::Close);
         self.outputs.network.close_all();
+
         self.phase = Phase::Closing { reason: reason.clone(), since: self.now };
         self.outputs.on_stop(&reason, true);
     }
 
-    /// The time at which the node stops waiting.
+    /// The time at which the current phase times out.
     pub(super) fn phase_deadline(&self) -> Option<Instant> {
         let timeouts = if self.outputs.store.is_closed() { 1 } else { DISK_TIMEOUTS };
         match self.phase {
@@ -94,24 +110,36 @@ impl<S: Service> RawNode<S> {
         }
     }
 
+    /// Returns the final reason once, when the node has closed everything or the timeout has expired.
     pub(super) fn poll_stopped(&mut self) -> Option<StopReason> {
         let Phase::Closing { reason, .. } = &self.phase else { return None };
-        let is_logged = !matches!(reason, StopReason::Shutdown);
-        let reason = match (self.outputs.store.is_closed(), self.outputs.service.is_idle(), reason) {
-            // Rule node.stop.storage: Storage is closed before the node reports that it has stopped.
-            (true, true, reason) => reason.clone(),
-            _ if Some(self.now) < self.phase_deadline() => return None,
-            (false, _, StopReason::Shutdown) => StopReason::Storage(StorageError::new(
-                "a write or a snapshot does not end, and keeps the directory in use: check the disk, and the \
-                 application's writer of snapshots",
-            )),
-            (true, false, StopReason::Shutdown) => StopReason::Application(
+
+        let is_storage_closed = self.outputs.store.is_closed();
+        // A caller may restart the node as soon as it has stopped, and would find the directory locked.
+        // Rule node.stop.storage: Storage is closed before the node reports that it has stopped.
+        let is_closed = is_storage_closed && self.outputs.service.is_idle();
+        if !is_closed && Some(self.now) < self.phase_deadline() {
+            return None;
+        }
+
+        // A shutdown that times out becomes a failure. An earlier failure keeps its reason.
+        let is_shutdown = matches!(reason, StopReason::Shutdown);
+        let reason = if is_closed || !is_shutdown {
+            reason.clone()
+        } else if is_storage_closed {
+            StopReason::Application(
                 "it was shut down; a call of its application does not return, and keeps the state open"
                     .into(),
-            ),
-            (.., reason) => reason.clone(),
+            )
+        } else {
+            StopReason::Storage(StorageError::new(
+                "a write or a snapshot does not end, and keeps the directory in use: check the disk, and the \
+                 application's writer of snapshots",
+            ))
         };
-        if !is_logged {
+
+        // `stop` has logged every other reason.
+        if is_shutdown {
             reason.log(&self.name());
         }
         self.phase = Phase::Stopped(reason.clone());

@@ -1,9 +1,10 @@
-//! The order of all work on the storage.
+//! Schedules all work on the storage.
 //!
-//! One job at a time has the storage. It writes all records that have gathered and syncs once, or does one
-//! task. Records that arrive during a sync share the next one.
+//! The storage is lent to one job at a time. A job either writes all queued records and syncs once, or runs
+//! one task. Records that arrive during a sync share the next sync.
 
 use std::collections::VecDeque;
+use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,57 +18,67 @@ use crate::monitoring::Metrics;
 use crate::storage::body::{self, Loaded};
 use crate::storage::{Contents, SnapshotWriter, Storage, StorageError};
 
-/// Time after which work is repeated that has lacked space or file descriptors.
+/// Delay before work is retried that has lacked disk space or file descriptors.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Time between two measurements while the disk could fill up soon.
+/// Time between two measurements of a disk that could fill up soon.
 const MEASURE_INTERVAL: Duration = Duration::from_millis(200);
-/// That time while [`AMPLE_BYTES`] more are free than needed. No disk fills up faster.
+/// Time between two measurements of a disk with ample space. No disk fills [`AMPLE_BYTES`] faster.
 const AMPLE_INTERVAL: Duration = Duration::from_secs(2);
+/// The space is ample if this much more is free than the state needs.
 const AMPLE_BYTES: u64 = 4 << 30;
 
 pub(super) struct Store {
     storage: Place,
     metrics: Arc<Metrics>,
-    /// Bounded by `Limits::storage_bytes`, beyond which the node takes no input.
+    /// The records for the next sync. The node accepts no input while they exceed `Limits::storage_bytes`.
     pub(super) writes: WriteBatch,
-    /// The buffers of an earlier batch.
+    /// An earlier batch, which is empty. The next batch reuses its buffers.
     spare: WriteBatch,
     pub(super) snapshots: Snapshots,
-    /// One of each kind, and the reads that [`Snapshots`] allows.
+    /// Holds at most one task of each kind, plus the reads that [`Snapshots`] allows.
     tasks: VecDeque<Task>,
-    /// A task waits for the records that were saved before it. This many tasks at the front wait no longer.
+    /// Number of tasks that were queued before the last write started. They are at the front of `tasks`, and
+    /// do not wait for later records.
     ready_tasks: usize,
+    /// The last job was a write, and not a task.
     was_writing: bool,
-    /// The last job has lacked space or descriptors, and nothing is tried before this time.
+    /// The time at which work is retried that has lacked disk space or file descriptors.
     retry_at: Option<Instant>,
-    /// `None` while a measurement is due or running.
+    /// The time of the next measurement of the disk. `None` while one is queued or running.
     measure_at: Option<Instant>,
-    /// Whether records wait for space now, and whether any have waited since the last measurement.
+    /// Records are waiting for disk space.
     is_full: bool,
+    /// Records have waited for disk space since the last measurement.
     was_full: bool,
 }
 
 /// Where the storage is.
 enum Place {
     Here(Box<dyn Storage>),
-    /// A job has the storage. If it retries records that did not fit on the disk, `bytes` is their size. The
-    /// result `is_wanted` unless the machine has ended since.
+    /// A job has the storage.
     Lent {
-        bytes: usize,
+        /// The size of the job's records if it retries some that did not fit on the disk, and otherwise zero.
+        retried_bytes: usize,
+        /// False if the machine has stopped since the job started.
         is_wanted: bool,
     },
     Closed,
 }
 
-/// Work other than records.
+/// Any work on the storage other than writing records.
 pub(super) enum Task {
     Read(ChunkRead),
     Load(SnapshotId),
     ReadEntries(GroupId, Index),
-    Begin(GroupId, Position, Content),
+    /// Creates the file of a new snapshot.
+    Begin {
+        group: GroupId,
+        last_included: Position,
+        content: Content,
+    },
     StoreIdentity(Identity),
     Measure,
-    /// Gives the storage a new identity if there is one, and reads it.
+    /// Resets the storage to the new identity, if there is one. Then loads the contents for the next machine.
     Reload(Option<IdentityFile>),
     Close,
 }
@@ -83,21 +94,30 @@ enum LogWork {
 }
 
 pub(super) struct LogDone {
-    /// `None` once it is closed.
+    /// `None` if the job has closed the storage.
     storage: Option<Box<dyn Storage>>,
     result: Result<Stored, StorageError>,
 }
 
-/// What a job has done.
+/// The result of a job on the storage.
 pub(super) enum Stored {
-    /// Records are durable, unless they are still in the batch. The groups should write a checkpoint.
-    Written(WriteBatch, Vec<Receipt>, Vec<GroupId>),
-    /// `None` if the snapshot lacks these bytes.
+    Written {
+        /// The records that have to be retried. All other records are durable.
+        unwritten: WriteBatch,
+        receipts: Vec<Receipt>,
+        /// The groups that should write a checkpoint.
+        checkpoint_candidates: Vec<GroupId>,
+    },
+    /// `None` if the snapshot does not exist, or the read has to be repeated.
     Read(ChunkRead, Option<Vec<u8>>),
-    /// What the machine has encoded, and what the application has added.
+    /// `None` if the snapshot is missing or incomplete, or the read has to be repeated.
     Loaded(SnapshotId, Option<Loaded>),
-    /// The records with the entries from this one on. There are none if the read has to be repeated.
-    Entries(GroupId, Index, Vec<Vec<u8>>),
+    /// The records with the entries from `first` on. There are none if the read has to be repeated.
+    Entries {
+        group: GroupId,
+        first: Index,
+        records: Vec<Vec<u8>>,
+    },
     Begun(Result<(Box<dyn SnapshotWriter>, Content), StorageError>),
     Measured(Option<DiskSpace>),
     Reloaded(Box<Contents>),
@@ -124,141 +144,195 @@ impl Store {
         }
     }
 
+    /// Queues a task. A new identity replaces one that is still queued.
     pub(super) fn add(&mut self, task: Task) {
-        let is_replaced = |other: &&mut Task| matches!(other, Task::StoreIdentity(_));
-        match self.tasks.iter_mut().find(is_replaced) {
-            Some(earlier) if matches!(task, Task::StoreIdentity(_)) => *earlier = task,
-            Some(_) | None => self.tasks.push_back(task),
+        let stores_identity = |task: &Task| matches!(task, Task::StoreIdentity(_));
+        if stores_identity(&task)
+            && let Some(queued) = self.tasks.iter_mut().find(|queued| stores_identity(queued))
+        {
+            *queued = task;
+        } else {
+            self.tasks.push_back(task);
         }
     }
 
-    /// Drops all work for a machine that has ended, and then does this task. Its records are written first if
-    /// the node `keeps_writes`, and they fit.
-    pub(super) fn finish_with(&mut self, task: Task, keeps_writes: bool) {
-        if !keeps_writes {
-            self.writes = WriteBatch::default();
-        }
+    /// Drops the queued records, which are never acknowledged.
+    pub(super) fn discard_writes(&mut self) {
+        self.writes = WriteBatch::default();
+    }
+
+    /// Drops all tasks and snapshots of a machine that has stopped, and queues this task instead. Queued
+    /// records are still written before the task, if they fit on the disk.
+    pub(super) fn finish_with(&mut self, task: Task) {
         if let Place::Lent { is_wanted, .. } = &mut self.storage {
             *is_wanted = false;
         }
         self.snapshots.cancel();
-        (self.tasks, self.ready_tasks, self.retry_at, self.measure_at) = ([task].into(), 0, None, None);
+
+        self.tasks = [task].into();
+        self.ready_tasks = 0;
+        self.retry_at = None;
+        self.measure_at = None;
     }
 
     pub(super) fn on_wake(&mut self, now: Instant) {
-        self.retry_at.take_if(|at| *at <= now);
-        if self.measure_at.take_if(|at| *at <= now).is_some() {
+        if self.retry_at.is_some_and(|at| at <= now) {
+            self.retry_at = None;
+        }
+        if self.measure_at.is_some_and(|at| at <= now) {
+            self.measure_at = None;
             self.add(Task::Measure);
         }
     }
 
-    /// Takes the storage back. Returns what is left to do for the node.
+    /// Takes the storage back from a job. Returns the part of the result that the node has to handle.
     pub(super) fn on_done(&mut self, now: Instant, done: LogDone) -> Result<Stored, StorageError> {
         let is_wanted = matches!(self.storage, Place::Lent { is_wanted: true, .. });
         self.storage = done.storage.map_or(Place::Closed, Place::Here);
-        // Rule storage.failure.last: Storage that has failed gets no further record.
-        let mut stored = done.result.inspect_err(|error| {
-            if !error.is_damaged() {
-                self.writes = WriteBatch::default();
-            }
-        })?;
-        match &mut stored {
-            // Rule store.outdated: A machine gets no result of the work for an earlier one.
-            _ if !is_wanted => {
-                // Rule store.order.closing: No record is written after an earlier one was dropped.
-                if matches!(&stored, Stored::Written(left, ..) if !left.is_empty()) {
-                    self.writes = WriteBatch::default();
+
+        let mut stored = match done.result {
+            Ok(stored) => stored,
+            Err(error) => {
+                // The records of the failed job may be lost, so later records could follow a gap in the log.
+                // Damage is the exception, because the node still has to record its loss.
+                // Rule storage.failure.last: Storage that has failed gets no further record.
+                if !error.is_damaged() {
+                    self.discard_writes();
                 }
-                return Ok(Stored::Nothing);
+                return Err(error);
             }
-            Stored::Written(left, ..) => self.on_written(now, std::mem::take(left)),
+        };
+
+        // The next machine has not asked for this work, and must not take a receipt for one of its own.
+        // Rule store.outdated: A machine gets no result of the work for an earlier machine.
+        if !is_wanted {
+            // The unwritten records are dropped here, so the queued records would follow a gap in the log.
+            // Rule store.order.closing: No record is written after an earlier one was dropped.
+            if matches!(&stored, Stored::Written { unwritten, .. } if !unwritten.is_empty()) {
+                self.discard_writes();
+            }
+            return Ok(Stored::Nothing);
+        }
+
+        match &mut stored {
+            Stored::Written { unwritten, .. } => self.on_written(now, mem::take(unwritten)),
             Stored::Measured(space) => {
-                let has_rejected_write = std::mem::replace(&mut self.was_full, self.is_full);
-                space.iter_mut().for_each(|space| space.has_rejected_write = has_rejected_write);
+                if let Some(space) = space {
+                    space.has_rejected_write = self.was_full;
+                }
+                self.was_full = self.is_full;
                 self.measure_at = Some(now.after(MEASURE_INTERVAL));
             }
             Stored::Reloaded(_) => self.measure_at = Some(now),
             Stored::Read(..)
             | Stored::Loaded(..)
-            | Stored::Entries(..)
+            | Stored::Entries { .. }
             | Stored::Begun(_)
             | Stored::Postponed(_)
             | Stored::Nothing => {}
         }
-        let Stored::Postponed(task) = stored else { return Ok(stored) };
-        self.tasks.push_front(*task);
-        self.retry_at = Some(now.after(RETRY_DELAY));
-        Ok(Stored::Nothing)
+
+        if let Stored::Postponed(task) = stored {
+            self.tasks.push_front(*task);
+            self.retry_at = Some(now.after(RETRY_DELAY));
+            return Ok(Stored::Nothing);
+        }
+        Ok(stored)
     }
 
-    /// `left` are the records that have to wait.
-    fn on_written(&mut self, now: Instant, mut left: WriteBatch) {
-        let is_full = left.lacks_space();
+    /// Takes the batch back from a write. The records that are still in it are retried after a delay.
+    fn on_written(&mut self, now: Instant, mut batch: WriteBatch) {
+        let is_full = batch.lacks_space();
         if is_full && !self.is_full {
             warn!(
                 code = "Q204",
                 "the disk is full: this node stores nothing more, and continues when there is space"
             );
-            self.measure_at = self.measure_at.map(|_| now);
+            if self.measure_at.is_some() {
+                self.measure_at = Some(now);
+            }
         } else if self.is_full && !is_full {
             info!("the disk has space again");
         }
-        (self.is_full, self.was_full) = (is_full, self.was_full || is_full);
-        if !left.is_empty() {
+        self.is_full = is_full;
+        self.was_full |= is_full;
+
+        if !batch.is_empty() {
+            // A machine is restored from its records in the order in which they were written.
             // Rule store.order: Records that have to wait stay ahead of later ones.
-            left.extend_from(&mut self.writes);
-            std::mem::swap(&mut left, &mut self.writes);
+            batch.extend_from(&mut self.writes);
+            mem::swap(&mut batch, &mut self.writes);
             self.retry_at = Some(now.after(RETRY_DELAY));
         }
-        self.spare = left;
+        self.spare = batch;
     }
 
     /// Measures less often while the disk has much more space than the state needs.
     pub(super) fn on_assessed(&mut self, now: Instant, space: &DiskSpace) {
-        if !self.is_full && space.free_bytes.saturating_sub(space.needed_bytes()) > AMPLE_BYTES {
+        let surplus_bytes = space.free_bytes.saturating_sub(space.needed_bytes());
+        if !self.is_full && surplus_bytes > AMPLE_BYTES {
             self.measure_at = Some(now.after(AMPLE_INTERVAL));
         }
     }
 
-    /// A job has panicked, and has dropped the storage.
-    pub(super) fn on_lost(&mut self) {
+    /// The job has dropped the storage while it was unwinding.
+    pub(super) fn on_job_panicked(&mut self) {
         self.storage = Place::Closed;
     }
 
+    /// Lends the storage to the next job, if there is work and no other job has the storage.
     pub(super) fn poll(&mut self) -> Option<LogJob> {
-        let work = if matches!(self.storage, Place::Here(_)) { self.next_work()? } else { return None };
-        let bytes = match &work {
+        if !matches!(self.storage, Place::Here(_)) {
+            return None;
+        }
+
+        let work = self.next_work()?;
+        let retried_bytes = match &work {
             LogWork::Write(writes, _) if writes.lacks_space() => writes.size_bytes(),
             LogWork::Write(..) | LogWork::Task(_) => 0,
         };
-        match std::mem::replace(&mut self.storage, Place::Lent { bytes, is_wanted: true }) {
+
+        match mem::replace(&mut self.storage, Place::Lent { retried_bytes, is_wanted: true }) {
             Place::Here(storage) => Some(LogJob { storage, work }),
             Place::Lent { .. } | Place::Closed => unreachable!("the storage was here"),
         }
     }
 
-    /// Records and tasks take turns.
+    /// Chooses the work of the next job. Writes and tasks take turns, so that neither starves.
     fn next_work(&mut self) -> Option<LogWork> {
+        // A new record does not wait for the retry. It may belong to another group, or be a checkpoint that
+        // frees space.
         let may_write = !self.writes.is_empty() && (self.retry_at.is_none() || self.writes.has_new_records());
+        let is_turn_of_task = self.was_writing && self.ready_tasks > 0;
+        // Otherwise a shutdown, for example, would close the storage before the last records are written.
         // Rule store.task.order: A task follows the records that were saved before it.
-        if may_write && !(self.was_writing && self.ready_tasks > 0) {
-            (self.ready_tasks, self.was_writing) = (self.tasks.len(), true);
-            let writes = std::mem::replace(&mut self.writes, std::mem::take(&mut self.spare));
+        if may_write && !is_turn_of_task {
+            self.ready_tasks = self.tasks.len();
+            self.was_writing = true;
+            let writes = mem::replace(&mut self.writes, mem::take(&mut self.spare));
             return Some(LogWork::Write(writes, Arc::clone(&self.metrics)));
         }
+
         let must_wait = match self.tasks.front()? {
-            // Rule store.snapshot.ended: The storage is reset or closed only after its snapshot has ended.
+            // The job of a snapshot writes into the data directory without holding the storage. It must not
+            // do that once the directory belongs to another identity or another process.
+            // Rule store.snapshot.ended: The storage is reset or closed only after the snapshot job.
             Task::Reload(_) => self.snapshots.has_job() || self.retry_at.is_some(),
             Task::Close => self.snapshots.has_job(),
             Task::Read(_)
             | Task::Load(_)
             | Task::ReadEntries(..)
-            | Task::Begin(..)
+            | Task::Begin { .. }
             | Task::StoreIdentity(_)
             | Task::Measure => false,
         };
-        let task = if must_wait { None } else { self.tasks.pop_front() }?;
-        (self.ready_tasks, self.was_writing) = (self.ready_tasks.saturating_sub(1), false);
+        if must_wait {
+            return None;
+        }
+
+        let task = self.tasks.pop_front()?;
+        self.ready_tasks = self.ready_tasks.saturating_sub(1);
+        self.was_writing = false;
         Some(LogWork::Task(Box::new(task)))
     }
 
@@ -268,7 +342,11 @@ impl Store {
 
     /// The size of the records that wait for the storage, or for space.
     pub(super) fn queued_bytes(&self) -> usize {
-        self.writes.size_bytes() + if let Place::Lent { bytes, .. } = self.storage { bytes } else { 0 }
+        let retried_bytes = match self.storage {
+            Place::Lent { retried_bytes, .. } => retried_bytes,
+            Place::Here(_) | Place::Closed => 0,
+        };
+        self.writes.size_bytes() + retried_bytes
     }
 
     pub(super) const fn is_closed(&self) -> bool {
@@ -280,11 +358,7 @@ impl LogJob {
     pub(super) fn run(self) -> LogDone {
         let Self { mut storage, work } = self;
         let result = match work {
-            LogWork::Write(mut writes, metrics) => writes.commit(&mut *storage, &metrics).map(|receipts| {
-                let candidates =
-                    if receipts.is_empty() { Vec::new() } else { storage.checkpoint_candidates() };
-                Stored::Written(writes, receipts, candidates)
-            }),
+            LogWork::Write(writes, metrics) => write_records(&mut *storage, writes, &metrics),
             LogWork::Task(task) if matches!(*task, Task::Close) => {
                 return LogDone { storage: None, result: Ok(Stored::Nothing) };
             }
@@ -296,42 +370,75 @@ impl LogJob {
 
 impl Task {
     fn run(self, storage: &mut dyn Storage) -> Result<Stored, StorageError> {
-        // The machine asks again for what it does not get.
-        fn unless_short<T>(read: Result<Option<T>, StorageError>) -> Result<Option<T>, StorageError> {
-            read.or_else(|error| if error.is_transient() { Ok(None) } else { Err(error) })
-        }
-        Ok(match self {
+        match self {
             Self::Read(read) => {
-                Stored::Read(read, unless_short(storage.read_snapshot(read.of, read.offset, read.len))?)
+                let bytes = none_if_transient(storage.read_snapshot(read.snapshot, read.offset, read.len))?;
+                Ok(Stored::Read(read, bytes))
             }
-            Self::Load(of) => {
-                let reader = unless_short(storage.open_snapshot(of))?;
-                Stored::Loaded(of, reader.map(|reader| body::load(of, reader)).transpose()?.flatten())
+            Self::Load(snapshot) => {
+                let loaded = match none_if_transient(storage.open_snapshot(snapshot))? {
+                    Some(reader) => body::load(snapshot, reader)?,
+                    None => None,
+                };
+                Ok(Stored::Loaded(snapshot, loaded))
             }
             Self::ReadEntries(group, first) => {
-                let records = unless_short(storage.read_entries(group, first).map(Some))?;
-                Stored::Entries(group, first, records.unwrap_or_default())
+                let records = none_if_transient(storage.read_entries(group, first).map(Some))?;
+                Ok(Stored::Entries { group, first, records: records.unwrap_or_default() })
             }
-            Self::Begin(group, at, content) => Stored::Begun(
-                storage.begin_snapshot(group, at, content.min_bytes()).map(|writer| (writer, content)),
-            ),
+            Self::Begin { group, last_included, content } => {
+                let writer = storage.begin_snapshot(group, last_included, content.min_bytes());
+                Ok(Stored::Begun(writer.map(|writer| (writer, content))))
+            }
             Self::StoreIdentity(identity) => {
-                // The log has a copy, and the next start writes the file again.
-                storage
-                    .store_identity(&IdentityFile::Member(identity))
-                    .unwrap_or_else(|error| info!("{error}"));
-                Stored::Nothing
-            }
-            Self::Measure => Stored::Measured(storage.space()),
-            Self::Reload(mut file) => {
-                let reset = file.iter().try_for_each(|file| storage.reset(file)).inspect(|()| file = None);
-                match reset.and_then(|()| storage.load()) {
-                    Err(error) if error.is_transient() => Stored::Postponed(Box::new(Self::Reload(file))),
-                    contents => Stored::Reloaded(Box::new(contents?)),
+                // A failure is harmless: the log has a copy, and the next start writes the file again.
+                if let Err(error) = storage.store_identity(&IdentityFile::Member(identity)) {
+                    info!("{error}");
                 }
+                Ok(Stored::Nothing)
             }
-            Self::Close => Stored::Nothing,
-        })
+            Self::Measure => Ok(Stored::Measured(storage.space())),
+            Self::Reload(file) => reload(storage, file),
+            Self::Close => Ok(Stored::Nothing),
+        }
+    }
+}
+
+fn write_records(
+    storage: &mut dyn Storage,
+    mut writes: WriteBatch,
+    metrics: &Metrics,
+) -> Result<Stored, StorageError> {
+    let receipts = writes.commit(storage, metrics)?;
+    let checkpoint_candidates =
+        if receipts.is_empty() { Vec::new() } else { storage.checkpoint_candidates() };
+    Ok(Stored::Written { unwritten: writes, receipts, checkpoint_candidates })
+}
+
+/// Runs [`Task::Reload`]. After a transient error, only the steps that have not succeeded are repeated.
+fn reload(storage: &mut dyn Storage, file: Option<IdentityFile>) -> Result<Stored, StorageError> {
+    let postpone = |file| Ok(Stored::Postponed(Box::new(Task::Reload(file))));
+
+    if let Some(file) = file {
+        match storage.reset(&file) {
+            Ok(()) => {}
+            Err(error) if error.is_transient() => return postpone(Some(file)),
+            Err(error) => return Err(error),
+        }
+    }
+
+    match storage.load() {
+        Ok(contents) => Ok(Stored::Reloaded(Box::new(contents))),
+        Err(error) if error.is_transient() => postpone(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Treats a read with a transient error as one that has found nothing. The machine repeats its request.
+fn none_if_transient<T>(read: Result<Option<T>, StorageError>) -> Result<Option<T>, StorageError> {
+    match read {
+        Err(error) if error.is_transient() => Ok(None),
+        read => read,
     }
 }
 
@@ -347,7 +454,8 @@ mod tests {
 
     /// A job has the record `a1`, and `a2` waits for it.
     fn busy_store() -> (Store, LogJob, MemoryDisk) {
-        let (disk, mut ledger) = (MemoryDisk::default(), Ledger::new(1));
+        let disk = MemoryDisk::default();
+        let mut ledger = Ledger::new(1);
         let mut store = Store::new(Box::new(disk.open()), Arc::default(), NOW);
         add(&mut store.writes, &mut ledger, b"a1");
         let job = store.poll().expect("a record waits");
@@ -378,7 +486,7 @@ mod tests {
     #[test]
     fn closing_store_writes_nothing_after_a_record_that_did_not_fit() {
         let (mut store, job, disk) = busy_store();
-        store.finish_with(Task::Close, true);
+        store.finish_with(Task::Close);
         complete(&mut store, run_without_space(job, &disk));
         assert!(store.is_closed() && disk.contents().records.is_empty());
     }
@@ -386,7 +494,7 @@ mod tests {
     #[test]
     fn task_follows_earlier_records() {
         let (mut store, job, disk) = busy_store();
-        store.finish_with(Task::Close, true);
+        store.finish_with(Task::Close);
         complete(&mut store, job.run());
         assert_eq!(disk.contents().records, [b"a1", b"a2"]);
     }
@@ -399,6 +507,7 @@ mod tests {
         while disk.paused_operations() == 0 && !job.is_finished() {
             std::thread::yield_now();
         }
+
         disk.set_failing(true);
         assert!(store.on_done(NOW, job.join().expect("no panic")).is_err());
         assert!(store.poll().is_none());
@@ -407,7 +516,8 @@ mod tests {
     #[test]
     fn later_machine_gets_no_receipt_of_an_earlier_one() {
         let (mut store, job, _) = busy_store();
-        store.finish_with(Task::Reload(None), false);
+        store.discard_writes();
+        store.finish_with(Task::Reload(None));
         assert!(matches!(store.on_done(NOW, job.run()), Ok(Stored::Nothing)));
     }
 
@@ -415,13 +525,14 @@ mod tests {
     fn reload_and_close_wait_for_the_job_of_a_snapshot() {
         for task in [Task::Reload(None), Task::Close] {
             let (mut store, job, _) = busy_store();
-            let begin = store.snapshots.begin_write((GroupId::default(), Position::ORIGIN), &Empty, false);
+            let begin = store.snapshots.begin_write(GroupId::default(), Position::ORIGIN, &Empty, false);
             store.add(begin.ok().flatten().expect("no other snapshot is written"));
             let Stored::Begun(begun) = complete(&mut store, job.run()) else { panic!("the task is last") };
             store.snapshots.on_begun(NOW, begun).expect("the disk works");
             let snapshot = store.snapshots.poll().expect("its file is open");
 
-            store.finish_with(task, false);
+            store.discard_writes();
+            store.finish_with(task);
             assert!(store.poll().is_none());
             assert!(matches!(store.snapshots.on_done(NOW, snapshot.run()), Ok(None)));
             assert!(store.poll().is_some());
