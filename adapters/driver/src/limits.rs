@@ -17,40 +17,40 @@ pub const MAX_COMMAND_BYTES: usize = 1 << 20;
 pub struct Limits {
     /// Capacity of the inbox for requests. `Handle::request` waits while it is full.
     pub queued_requests: usize,
-    /// Requests that the machine is working on. Further requests stay in the inbox.
+    /// Maximum number of requests that the machine works on at a time. Further requests stay in the inbox.
     pub in_flight_requests: usize,
-    /// Longest frame in bytes, without its length. Longer messages are dropped and logged. A connection that
-    /// announces a longer frame is closed.
+    /// Maximum size of a frame in bytes, without its length prefix. Longer messages are dropped and logged. A
+    /// connection that announces a longer frame is closed.
     pub frame_bytes: usize,
-    /// Bytes buffered for each peer and lane. Messages are dropped while their buffer holds as many.
+    /// Bytes that are buffered for each peer and lane. Messages are dropped while their buffer is full.
     pub outgoing_bytes: usize,
-    /// Bytes of records that wait for storage. The machine gets no requests or messages while there are as
-    /// many.
+    /// Bytes of records that may wait for the storage. At this limit, the machine gets no requests or
+    /// messages.
     pub storage_bytes: usize,
-    /// Bytes of entries that wait for the application of a replica. Further ones wait in the log.
+    /// Bytes of entries that may wait for the application of a replica. Further entries wait in the log.
     pub backlog_bytes: usize,
     /// Bytes of the latest events that a replica keeps for watches.
     pub event_bytes: usize,
-    /// Concurrent handshakes of accepted connections. A further one displaces one of
-    /// them. After the handshake, each peer has one connection for each lane and for each name under which it
+    /// Maximum number of accepted connections that are in their handshake. A further connection displaces one
+    /// of them. After the handshake, a peer has one connection for each lane and for each name under which it
     /// knows this node.
     pub handshakes: usize,
-    /// Connections of clients that a replica takes, if it serves any. Each needs a file descriptor.
+    /// Maximum number of clients that a replica accepts, if it serves any. Each needs a file descriptor.
     pub clients: usize,
     /// Timeout of connecting to one IP address. Looking up a name takes as long as the system's resolver
     /// allows.
     pub connect_timeout: Duration,
-    /// Timeout of the handshake, with that of TLS.
+    /// Timeout of the handshake, including the TLS handshake.
     pub handshake_timeout: Duration,
     /// TCP user timeout (Linux only): the connection is closed if a peer does not acknowledge bytes for this
     /// long.
     pub tcp_user_timeout: Duration,
-    /// Shortest delay between attempts to connect. It doubles with each failure.
+    /// Shortest delay between attempts to connect. The delay doubles with each failure.
     pub min_backoff: Duration,
     /// Longest delay between attempts to connect.
     pub max_backoff: Duration,
-    /// Time for which a node that shuts down waits for the outcomes of its requests, and then again for its
-    /// application. It waits four times as long for its disk.
+    /// How long a node that shuts down waits for the outcomes of its requests. The node then waits as long
+    /// again for its application, and four times as long for its disk.
     pub shutdown_timeout: Duration,
 }
 

@@ -1,4 +1,4 @@
-//! One node as one value, without a thread, a socket, a clock or a call that blocks.
+//! A whole node as one value. It has no thread, socket or clock, and none of its methods blocks.
 //!
 //! ```text
 //!  requests ------> Service <--> Cluster<Machine> <--> Network <--> bytes of connections
@@ -30,7 +30,7 @@ pub use setup::Setup;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fmt, io};
+use std::{fmt, io, mem};
 
 use quorate::cluster::{self, Cluster, DiskSpace, Fact, Reason, Refusal, Request, Status, Stop, Ticket};
 use quorate::{DurableMachine, Input, Instant, Machine, NodeId, Rng, SnapshotResult, WallTime};
@@ -44,22 +44,23 @@ use crate::storage::{Contents, Storage};
 use job::{DoneKind, JobKind};
 use outputs::Outputs;
 use setup::restore;
-use snapshots::{ChunkRead, Progress};
+use snapshots::{ChunkRead, Progress, SnapshotDone};
 use stopping::Phase;
-use store::{Store, Stored};
+use store::{LogDone, Store, Stored};
 
 /// Time after which a step applies no further entry, so that heartbeats go out in between.
 const APPLY_TIME: Duration = Duration::from_millis(2);
-/// Entries that a step applies, if its clock stands still.
+/// Maximum number of entries that one step applies. This limit also holds if the clock stands still.
 const MAX_APPLIED: usize = 8192;
 
-/// A node without I/O: its machine, its connections, its storage and the [`Service`] for its callers. It
-/// makes all decisions, and returns them as bytes and actions. A [`Driver`](crate::Driver) carries these out
-/// on a runtime, which makes it a [`Node`](crate::Node).
+/// A node without I/O: a machine with its connections, its storage and the [`Service`] for its callers. The
+/// node makes all decisions, and returns them as bytes and actions. A [`Driver`](crate::Driver) carries these
+/// out on a runtime, and the result is a [`Node`](crate::Node).
 ///
-/// Pass it all that has happened, and call [`step`](Self::step). Then write its [`unsent`](Self::unsent)
-/// bytes, carry out the actions of [`poll`](Self::poll), and wait for news or its
-/// [`deadline`](Self::deadline). If the node gets a new ID, it replaces its machine and its data by itself.
+/// Pass in all inputs that have arrived, and call [`step`](Self::step). Then write the
+/// [`unsent`](Self::unsent) bytes, carry out the actions of [`poll`](Self::poll), and wait for the next input
+/// or the [`deadline`](Self::deadline). A node that gets a new ID replaces its machine and its data by
+/// itself.
 pub struct RawNode<S: Service> {
     machine: Cluster<S::Machine>,
     outputs: Outputs<S>,
@@ -72,19 +73,20 @@ pub struct RawNode<S: Service> {
     disk: Option<DiskSpace>,
 }
 
-/// Something to do for a [`RawNode`].
+/// Work that a [`RawNode`] asks its driver to carry out.
 #[derive(Debug)]
 #[must_use]
 pub enum Action<J> {
     /// Open a TCP connection. Report a failure with [`RawNode::on_disconnected`].
     Connect(ConnectionId, SocketAddr),
-    /// Close a connection. Its ID is not used again.
+    /// Close a connection. The ID is never used again.
     Close(ConnectionId),
-    /// Run a job where it may block, and pass its result to [`RawNode::on_done`].
+    /// Run a job on a thread that may block, and pass the result to [`RawNode::on_done`].
     Run(Queue, J),
-    /// Publish this view, in the place of the previous one.
+    /// Publish this view, which replaces the previous one.
     Show(Box<View>),
-    /// The last action. The storage is closed, unless the reason says that it hangs.
+    /// The node has stopped, and no action follows. The storage is closed, unless the reason says that it
+    /// hangs.
     Stopped(StopReason),
 }
 
@@ -92,54 +94,66 @@ pub enum Action<J> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct View {
-    /// Its cluster: the members, the version and the problems.
+    /// The members, the version and the problems of the cluster.
     pub status: Status,
-    /// The members that it can send to.
+    /// The members that the node can send to.
     pub connected: Vec<NodeId>,
-    /// The latest measurement of its disk.
+    /// The latest measurement of the disk.
     pub disk: Option<DiskSpace>,
 }
 
 impl<S: Service> RawNode<S> {
-    /// Restores a node from the `contents` that its `storage` has [loaded](Storage::load). `seed` must differ
-    /// between starts.
+    /// Restores a node from the `contents` that were [loaded](Storage::load) from `storage`. `seed` must
+    /// differ between starts.
     ///
     /// # Errors
     /// The machine cannot be restored, or cannot take part in its cluster.
     pub fn new(
         setup: Setup<S::Machine>,
         service: S,
-        (storage, mut contents): (Box<dyn Storage>, Contents),
+        (storage, contents): (Box<dyn Storage>, Contents),
         seed: u64,
         now: Instant,
     ) -> Result<Self, StartError> {
         let Setup { settings, limits, security, resolver, metrics, application } = setup;
-        let (local, mut rng) =
-            (LocalNode::new(&settings.members, S::Machine::MEMBERSHIP, application), Rng::new(seed));
-        if let Some(damage) = contents.damage.take_if(|_| local.has_fixed_peers()) {
+        let local = LocalNode::new(&settings.members, S::Machine::MEMBERSHIP, application);
+        let mut rng = Rng::new(seed);
+
+        // A node with fixed members cannot get a new ID, so it has no way to replace damaged data.
+        if local.has_fixed_peers()
+            && let Some(damage) = contents.damage
+        {
             return Err(StartError::Storage(damage));
         }
+
         let machine = restore(&settings, contents, rng.next(), now).map_err(StartError::Restore)?;
         match machine.stop() {
             Some(Stop::Lost(loss)) => return Err(StartError::DataLost(*loss)),
             Some(Stop::Rejected(rejection)) => return Err(StartError::Rejected(rejection.clone())),
             Some(Stop::Restart(_)) | None => {}
         }
+
         let mut network = Network::new(local, limits, Arc::clone(&metrics), security, rng.next());
         network.max_clients = if service.serves_clients() { limits.clients } else { 0 };
-        let outputs = Outputs::new(service, network, Store::new(storage, Arc::clone(&metrics), now), metrics);
+        let store = Store::new(storage, Arc::clone(&metrics), now);
+        let outputs = Outputs::new(service, network, store, metrics);
+
         Ok(Self { machine, outputs, settings, limits, resolver, rng, now, phase: Phase::Running, disk: None })
     }
 
-    /// Sets the time of the calls that follow, and the time of day. An earlier `now` has no effect. For lease
-    /// reads, `now` has to be read after their requests and bytes were taken.
+    /// Sets the monotonic time and the time of day for the calls that follow. The monotonic time never goes
+    /// back, so an earlier `now` is ignored.
+    ///
+    /// Read `now` after receiving the requests and bytes that you pass next. With an older time, the node
+    /// could serve a read under a lease that has expired.
     pub fn set_time(&mut self, now: Instant, wall_time: WallTime) {
         self.outputs.service.set_wall_time(wall_time, &self.machine);
         self.now = self.now.max(now);
         self.outputs.network.set_time(self.now);
     }
 
-    /// Takes a request. Pass no more than the [`capacity`](Self::capacity).
+    /// Passes a request to the service, or refuses it if the node is stopping. Pass no more requests than
+    /// the [`capacity`](Self::capacity).
     pub fn request(&mut self, request: S::Request) {
         match self.phase.reason() {
             None => self.outputs.service.on_request(self.now, request, &mut self.machine),
@@ -147,10 +161,13 @@ impl<S: Service> RawNode<S> {
         }
     }
 
-    /// Takes a request that is not for the service.
+    /// Handles a request to the node itself or to its cluster. Drops the request if the machine has stopped.
     pub fn control(&mut self, control: Control<S::Machine>) {
+        if !self.phase.has_machine() {
+            return;
+        }
+
         match control {
-            _ if !self.phase.has_machine() => {}
             Control::Inspect(inspect) => inspect(self.machine.machine()),
             Control::FreeStorage => self.machine.free_storage(self.now),
             Control::Operate(operation, reply) => self.ask(Request::Operation(operation), Some(reply)),
@@ -163,7 +180,7 @@ impl<S: Service> RawNode<S> {
         }
     }
 
-    /// Passes a request to the cluster.
+    /// Passes a request to the cluster. The `reply` is answered when the request completes.
     fn ask(
         &mut self,
         request: Request<<S::Machine as Machine>::Request>,
@@ -171,28 +188,39 @@ impl<S: Service> RawNode<S> {
     ) {
         let is_hand_over = matches!(request, Request::HandOver);
         let ticket = match request {
-            // The last node of a cluster to stop has nobody to wait for.
+            // The last running node of a cluster has no peer that could take over, so it must not wait.
             Request::HandOver if !self.has_peer() => Ok(Ticket::Done),
             request => self.machine.request(self.now, request),
         };
+
         let result = match ticket {
             Ok(Ticket::Done) => Ok(()),
-            Ok(ticket) => return self.outputs.await_completion(ticket, reply),
+            Ok(ticket) => {
+                self.outputs.await_completion(ticket, reply);
+                return;
+            }
+            // A hand-over is in progress already, and its completion answers this request too.
             Err(Refusal::Cluster(refusal)) if is_hand_over && refusal.reason == Reason::Busy => {
-                return self.outputs.await_completion(Ticket::HandOver, reply);
+                self.outputs.await_completion(Ticket::HandOver, reply);
+                return;
             }
             Err(Refusal::Cluster(refusal)) => Err(refusal.reason),
             Err(Refusal::Machine(_)) => unreachable!("the request was for the cluster"),
         };
-        reply.map(|reply| reply.answer(result));
+
+        if let Some(reply) = reply {
+            reply.answer(result);
+        }
     }
 
-    /// Takes a connection from the listener. Call it only while the node [`can_accept`](Self::can_accept).
+    /// Registers a connection that the listener has accepted. Call this only while the node
+    /// [`can_accept`](Self::can_accept).
     pub fn on_accepted(&mut self, from: SocketAddr) -> ConnectionId {
         self.outputs.network.on_accepted(from)
     }
 
-    /// Takes bytes of a connection. Call it only while the node [`can_receive`](Self::can_receive).
+    /// Handles bytes that a connection has received. Call this only while the node
+    /// [`can_receive`](Self::can_receive).
     pub fn on_received(&mut self, connection: ConnectionId, bytes: &[u8]) {
         let Self { machine, outputs: Outputs { service, network, .. }, now, .. } = self;
         network.on_received(connection, bytes, &mut |sender, bytes| {
@@ -200,68 +228,91 @@ impl<S: Service> RawNode<S> {
                 Sender::Peer(from) => from,
                 Sender::Client(id) => return service.on_client(*now, id, bytes),
             };
-            let decoded = Cluster::<S::Machine>::decode_message(bytes);
-            let message = decoded.inspect_err(|_| machine.handle_undecodable(*now, from, bytes))?;
-            machine.handle(*now, Input::Message { from, message });
-            Ok(())
+            match Cluster::<S::Machine>::decode_message(bytes) {
+                Ok(message) => {
+                    machine.handle(*now, Input::Message { from, message });
+                    Ok(())
+                }
+                Err(malformed) => {
+                    machine.handle_undecodable(*now, from, bytes);
+                    Err(malformed)
+                }
+            }
         });
     }
 
-    /// The socket has taken this many of the [`unsent`](Self::unsent) bytes.
+    /// Reports that this many of the [`unsent`](Self::unsent) bytes were written to the socket.
     pub fn on_sent(&mut self, connection: ConnectionId, bytes: usize) {
         self.outputs.network.on_sent(connection, bytes);
     }
 
-    /// A connection has failed or ended. [`Action::Close`] follows.
+    /// Reports that a connection has failed or was closed by the other end. [`Action::Close`] follows.
     pub fn on_disconnected(&mut self, connection: ConnectionId, error: io::Error) {
         self.outputs.network.on_error(connection, &error.into());
     }
 
-    /// Takes the result of a job.
+    /// Handles the result of a job. The node stops if the job has panicked, or has failed beyond repair.
     pub fn on_done(&mut self, Done(done): Done<S>) {
-        let Self { outputs: Outputs { service, network, store, .. }, now, .. } = self;
         let handled = match done {
-            DoneKind::Log(done) => match store.on_done(*now, done) {
-                Ok(stored) => self.on_stored(stored),
-                Err(error) if error.is_damaged() && !network.local.has_fixed_peers() => {
-                    warn!(code = "Q401", "this node has lost data: {error}");
-                    self.control(Control::Report(Fact::Damage));
-                    Ok(())
-                }
-                Err(error) => Err(StopReason::Storage(error)),
-            },
-            DoneKind::Snapshot(done) => match store.snapshots.on_done(*now, done) {
-                Ok(Some(Progress::Task(task))) => {
-                    store.add(task);
-                    Ok(())
-                }
-                Ok(Some(Progress::Written(snapshot))) => self.on_snapshot(SnapshotResult::Written(snapshot)),
-                other => other.map(drop),
-            },
+            DoneKind::Log(done) => self.on_log_done(done),
+            DoneKind::Snapshot(done) => self.on_snapshot_done(done),
             DoneKind::LookUp(peer, found) => {
-                network.on_looked_up(peer, found);
+                self.outputs.network.on_looked_up(peer, found);
                 Ok(())
             }
-            DoneKind::Application(done) => service.on_done(*now, done),
+            DoneKind::Application(done) => self.outputs.service.on_done(self.now, done),
             DoneKind::Panicked(queue, reason) => {
                 match queue {
-                    Queue::Log => store.on_job_panicked(),
-                    Queue::Snapshot => store.snapshots.on_job_panicked(),
+                    Queue::Log => self.outputs.store.on_job_panicked(),
+                    Queue::Snapshot => self.outputs.store.snapshots.on_job_panicked(),
                     Queue::Application | Queue::LookUp => {}
                 }
                 Err(reason)
             }
         };
-        handled.unwrap_or_else(|reason| self.stop(reason));
+
+        if let Err(reason) = handled {
+            self.stop(reason);
+        }
     }
 
+    fn on_log_done(&mut self, done: LogDone) -> Result<(), StopReason> {
+        match self.outputs.store.on_done(self.now, done) {
+            Ok(stored) => self.on_stored(stored),
+            // A node with managed members survives damage: it gets a new ID and the data of its peers.
+            Err(error) if error.is_damaged() && !self.outputs.network.local.has_fixed_peers() => {
+                warn!(code = "Q401", "this node has lost data: {error}");
+                self.control(Control::Report(Fact::Damage));
+                Ok(())
+            }
+            Err(error) => Err(StopReason::Storage(error)),
+        }
+    }
+
+    fn on_snapshot_done(&mut self, done: SnapshotDone) -> Result<(), StopReason> {
+        match self.outputs.store.snapshots.on_done(self.now, done)? {
+            Some(Progress::Task(task)) => self.outputs.store.add(task),
+            Some(Progress::Written(snapshot)) => self.on_snapshot(SnapshotResult::Written(snapshot))?,
+            None => {}
+        }
+        Ok(())
+    }
+
+    /// Passes the result of a job on the storage to the machine and the service.
     fn on_stored(&mut self, stored: Stored) -> Result<(), StopReason> {
+        if !self.phase.has_machine() {
+            return Ok(());
+        }
+
         let Self { machine, outputs: Outputs { service, store, .. }, now, .. } = self;
         match stored {
-            _ if !self.phase.has_machine() => {}
-            Stored::Written { receipts, checkpoint_candidates: candidates, .. } => {
-                receipts.into_iter().for_each(|receipt| machine.handle(*now, Input::Saved(receipt)));
-                candidates.into_iter().for_each(|group| machine.checkpoint_group(*now, group));
+            Stored::Written { receipts, checkpoint_candidates, .. } => {
+                for receipt in receipts {
+                    machine.handle(*now, Input::Saved(receipt));
+                }
+                for group in checkpoint_candidates {
+                    machine.checkpoint_group(*now, group);
+                }
             }
             Stored::Read(read @ ChunkRead { to, snapshot, offset, len }, bytes) => {
                 let bytes = bytes.filter(|bytes| bytes.len() == len);
@@ -272,44 +323,53 @@ impl<S: Service> RawNode<S> {
             }
             Stored::Loaded(snapshot, loaded) => {
                 store.snapshots.end_read(ChunkRead::load(snapshot), loaded.is_some());
-                if let Some((bytes, body)) = loaded {
-                    body.into_iter().for_each(|body| service.on_body(body));
-                    self.on_snapshot(SnapshotResult::Loaded { snapshot, bytes: &bytes })?;
+                if let Some((head, body)) = loaded {
+                    if let Some(body) = body {
+                        service.on_body(body);
+                    }
+                    self.on_snapshot(SnapshotResult::Loaded { snapshot, bytes: &head })?;
                 }
             }
             Stored::Entries { group, first, records } => {
                 store.snapshots.end_read(ChunkRead::entries(group, first), !records.is_empty());
-                records
-                    .iter()
-                    .try_for_each(|record| self.on_snapshot(SnapshotResult::Entries { group, record }))?;
+                for record in &records {
+                    self.on_snapshot(SnapshotResult::Entries { group, record })?;
+                }
             }
             Stored::Begun(begun) => store.snapshots.on_begun(*now, begun)?,
-            Stored::Measured(Some(mut space)) => {
-                service.on_disk_space(machine, &mut space);
-                store.on_assessed(*now, &space);
-                self.outputs.has_changed |= self.disk.replace(space) != Some(space);
-                self.ask(Request::Fact(Fact::DiskSpace(space)), None);
-            }
+            Stored::Measured(Some(space)) => self.on_measured(space),
             Stored::Reloaded(contents) => {
-                *machine =
-                    restore(&self.settings, *contents, self.rng.next(), *now).map_err(StopReason::Restore)?;
+                let restored = restore(&self.settings, *contents, self.rng.next(), *now);
+                *machine = restored.map_err(StopReason::Restore)?;
             }
             Stored::Measured(None) | Stored::Postponed(_) | Stored::Nothing => {}
         }
         Ok(())
     }
 
+    fn on_measured(&mut self, mut space: DiskSpace) {
+        self.outputs.service.on_disk_space(&self.machine, &mut space);
+        self.outputs.store.on_assessed(self.now, &space);
+
+        if self.disk != Some(space) {
+            self.disk = Some(space);
+            self.outputs.has_changed = true;
+        }
+        self.ask(Request::Fact(Fact::DiskSpace(space)), None);
+    }
+
     fn on_snapshot(&mut self, result: SnapshotResult<'_>) -> Result<(), StopReason> {
         self.machine.handle_snapshot_result(self.now, result).map_err(StopReason::Restore)
     }
 
-    /// Processes all inputs since the last step, so that these share one sync and one message to each peer.
-    /// Returns true if another step is due, after a look at the inputs.
+    /// Processes all inputs since the last step together, so that they share one sync and one message to each
+    /// peer. Returns true if another step is due at once. Pass in any new inputs before that step.
     ///
-    /// `read_clock` tells how long the machine has applied entries.
+    /// The node calls `read_clock` to limit the time for which it applies entries.
     pub fn step(&mut self, read_clock: impl Fn() -> Instant) -> bool {
         self.outputs.store.on_wake(self.now);
         let mut has_more = false;
+
         if self.phase.has_machine() {
             self.outputs.network.on_wake();
             self.outputs.service.before_poll(self.now, &mut self.machine);
@@ -317,86 +377,126 @@ impl<S: Service> RawNode<S> {
                 self.machine.handle(self.now, Input::Wake);
             }
             match self.drain(read_clock) {
-                Ok(is_left) => has_more = is_left,
+                Ok(has_entries_left) => has_more = has_entries_left,
                 Err(reason) => self.stop(reason),
             }
         }
+
+        // The machine may have stopped in the meantime.
         if self.phase.has_machine() {
             let Outputs { service, network, store, .. } = &mut self.outputs;
             service.after_poll(&self.machine, Conditions { network, store });
             service.write_to_clients(ClientConnections(network));
             has_more |= service.deadline().is_some_and(|deadline| deadline <= self.now);
         }
+
         self.stop_if_drained();
-        has_more | self.outputs.network.end_step()
+        let has_waiting_clients = self.outputs.network.end_step();
+        has_more || has_waiting_clients
     }
 
-    /// Carries out the outputs of the machine. Returns true if it has more entries to apply.
+    /// Carries out the outputs of the machine, and lets it apply entries one by one. Returns true if entries
+    /// are left for the next step.
     fn drain(&mut self, read_clock: impl Fn() -> Instant) -> Result<bool, StopReason> {
         let until = self.now.after(APPLY_TIME);
         for turn in 0..MAX_APPLIED {
             while let Some(output) = self.machine.poll() {
                 self.outputs.carry_out(output)?;
             }
+
             if let Some(group) = self.outputs.store.snapshots.poll_abandoned(self.now) {
                 self.on_snapshot(SnapshotResult::Abandoned(group))?;
-            // Rule node.apply.room: The machine does not get further ahead of a slow application.
-            } else if !self.outputs.service.has_room() || !self.machine.pace() {
+                continue;
+            }
+
+            // Without this limit, the entries that wait for the application would fill the memory.
+            // Rule node.apply.capacity: The machine applies no entry while the application is behind.
+            if !self.outputs.service.has_room() {
                 return Ok(false);
+            }
+
+            let has_next_entry = self.machine.pace();
+            if !has_next_entry {
+                return Ok(false);
+            }
+
+            // Messages are sent only between steps. A leader that applied a long series of slow commands in
+            // one step would send no heartbeat meanwhile, and its followers would start an election.
             // Rule node.apply.pace: A slow machine does not hold back the messages of its node.
-            } else if turn > 0 && !S::HAS_STATE && read_clock() >= until {
+            if turn > 0 && !S::HAS_STATE && read_clock() >= until {
                 break;
             }
         }
         Ok(true)
     }
 
-    /// The next action. Call it until it has none.
+    /// Returns the next action. Call this until it returns `None`.
     pub fn poll(&mut self) -> Option<Action<Job<S>>> {
-        let Outputs { service, network, store, has_changed, .. } = &mut self.outputs;
-        let run = |job| Some(Job(job)).map(|job| Action::Run(job.queue(), job));
-        match network.poll() {
-            Some(NetworkAction::Connect(id, address)) => return Some(Action::Connect(id, address)),
-            Some(NetworkAction::Close(id)) => return Some(Action::Close(id)),
-            Some(NetworkAction::LookUp(peer, name)) => {
-                return run(JobKind::LookUp(peer, name, Arc::clone(&self.resolver)));
-            }
-            None => {}
-        }
-        while let Some(order) = service.poll() {
-            match order {
-                Order::Run(job) => return run(JobKind::Application(job)),
-                Order::Body(body) => {
-                    store.snapshots.on_body(self.now, body).into_iter().for_each(|task| store.add(task))
+        if let Some(action) = self.outputs.network.poll() {
+            return Some(match action {
+                NetworkAction::Connect(id, address) => Action::Connect(id, address),
+                NetworkAction::Close(id) => Action::Close(id),
+                NetworkAction::LookUp(peer, name) => {
+                    let job = Job(JobKind::LookUp(peer, name, Arc::clone(&self.resolver)));
+                    Action::Run(job.queue(), job)
                 }
-            }
+            });
         }
-        if let Some(job) =
-            store.poll().map(JobKind::Log).or_else(|| store.snapshots.poll().map(JobKind::Snapshot))
-        {
-            return run(job);
+
+        if let Some(job) = self.poll_job() {
+            return Some(Action::Run(job.queue(), job));
         }
-        if std::mem::take(has_changed) | std::mem::take(&mut network.has_changed) {
+
+        let has_status_changed = mem::take(&mut self.outputs.has_changed);
+        let have_peers_changed = mem::take(&mut self.outputs.network.has_changed);
+        if has_status_changed || have_peers_changed {
             return Some(Action::Show(Box::new(self.view())));
         }
+
         self.poll_stopped().map(Action::Stopped)
     }
 
-    /// The bytes to write to a connection.
+    /// Returns the next job of the service, the log or a snapshot, in that order.
+    fn poll_job(&mut self) -> Option<Job<S>> {
+        let Outputs { service, store, .. } = &mut self.outputs;
+        while let Some(order) = service.poll() {
+            match order {
+                Order::Run(job) => return Some(Job(JobKind::Application(job))),
+                Order::Body(body) => {
+                    if let Some(task) = store.snapshots.on_body(self.now, body) {
+                        store.add(task);
+                    }
+                }
+            }
+        }
+
+        if let Some(job) = store.poll() {
+            return Some(Job(JobKind::Log(job)));
+        }
+        store.snapshots.poll().map(|job| Job(JobKind::Snapshot(job)))
+    }
+
+    /// Returns the bytes that wait to be written to a connection. Report each write with
+    /// [`on_sent`](Self::on_sent).
     pub fn unsent(&mut self, connection: ConnectionId) -> &[u8] {
         self.outputs.network.unsent(connection)
     }
 
-    /// The time of the next step, if no input comes before.
+    /// The time of the next step, unless an input arrives earlier.
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
         let Outputs { service, network, store, .. } = &self.outputs;
-        let running = || [self.machine.deadline(), service.deadline(), network.deadline()];
-        let running = self.phase.has_machine().then(running).unwrap_or_default();
-        running.into_iter().chain([store.deadline(), self.phase_deadline()]).flatten().min()
+        let while_running = if self.phase.has_machine() {
+            [self.machine.deadline(), service.deadline(), network.deadline()]
+        } else {
+            [None; 3]
+        };
+        let in_any_phase = [store.deadline(), self.phase_deadline()];
+        while_running.into_iter().chain(in_any_phase).flatten().min()
     }
 
-    /// The number of requests that the node can take.
+    /// The number of requests that the node accepts now. A node that is stopping has no limit, because it
+    /// refuses each request at once.
     #[must_use]
     pub fn capacity(&self) -> usize {
         match self.phase {
@@ -412,29 +512,30 @@ impl<S: Service> RawNode<S> {
         self.phase.has_machine() && self.outputs.network.accepts_at().is_none()
     }
 
-    /// Returns false while the bytes of a connection have to wait, because the storage is behind, or other
-    /// clients have their turn.
+    /// Returns false while a connection must not be read. Peers wait while the storage is behind, and a
+    /// client waits while it is the turn of other clients.
     #[must_use]
     pub fn can_receive(&self, connection: ConnectionId) -> bool {
         let network = &self.outputs.network;
-        (!self.is_congested() || !network.is_receiving(connection)) && network.admits_bytes(connection)
+        let waits_for_storage = self.is_congested() && network.is_receiving(connection);
+        !waits_for_storage && network.admits_bytes(connection)
     }
 
-    /// The present view. [`Action::Show`] reports its changes.
+    /// The current view. [`Action::Show`] reports each change.
     #[must_use]
     pub fn view(&self) -> View {
-        let has_ended = self.machine.machine().is_none() && self.machine.status().member.is_some();
-        let status = if has_ended { Status::default() } else { self.machine.status().clone() };
+        // The status of a member that has stopped still names its former ID.
+        let is_outdated = self.machine.machine().is_none() && self.machine.status().member.is_some();
+        let status = if is_outdated { Status::default() } else { self.machine.status().clone() };
+
         let id_of = |address_id| {
             let listed =
                 status.nodes.iter().rfind(|node| cluster::address_id(&node.row.node.address) == address_id);
             listed.map_or(address_id, |node| node.row.id)
         };
-        View {
-            connected: self.outputs.network.connected_peers().map(id_of).collect(),
-            disk: self.disk,
-            status,
-        }
+        let connected = self.outputs.network.connected_peers().map(id_of).collect();
+
+        View { status, connected, disk: self.disk }
     }
 
     /// A name for logs: the ID of the node if that is fixed, or else its address.
@@ -449,6 +550,7 @@ impl<S: Service> RawNode<S> {
         &self.outputs.metrics
     }
 
+    /// Returns true while so many records wait for the storage that the machine must get no more input.
     fn is_congested(&self) -> bool {
         self.outputs.store.queued_bytes() >= self.limits.storage_bytes
     }
@@ -457,7 +559,8 @@ impl<S: Service> RawNode<S> {
         self.outputs.network.connected_peers().next().is_some()
     }
 
-    /// A node with fixed members lists none, and its address IDs are the IDs.
+    /// The ID by which the network knows a peer. With fixed members, the status lists no nodes, and the
+    /// address ID of a peer is its node ID.
     fn address_id(&self, peer: NodeId) -> NodeId {
         let listed = self.machine.status().nodes.iter().find(|node| node.row.id == peer);
         listed.map_or(peer, |node| cluster::address_id(&node.row.node.address))

@@ -10,7 +10,8 @@ use super::reply::Reply;
 /// Calls a function with the machine, or with `None` while the node has no ID.
 type Inspector<M> = Box<dyn FnOnce(Option<&M>) + Send>;
 
-/// A request to a node, or to the cluster around its machine. A reply is dropped if the node stops before.
+/// A request to a node, or to the cluster around its machine. If the node stops before the request completes,
+/// the reply is dropped.
 pub enum Control<M> {
     /// Calls a short function with the machine, or with `None` while the node has no ID.
     Inspect(Inspector<M>),
@@ -20,13 +21,14 @@ pub enum Control<M> {
     Operate(Operation, Reply<Result<(), Reason>>),
     /// Transfers the leaderships of the node to a voter.
     Transfer(NodeId),
-    /// Transfers them to any other voters. The reply follows when that has ended, with or without success.
+    /// Transfers the leaderships of the node to any other voters. The reply is answered when the attempt is
+    /// over, whether or not it has succeeded.
     HandOver(Reply<Result<(), Reason>>),
     /// Tells the cluster what the application has observed.
     Report(Fact),
-    /// Begins or stops to drop all messages to and from a peer.
+    /// Drops all messages to and from a peer from now on (`true`), or delivers them again (`false`).
     Cut(NodeId, bool),
-    /// Hands over, answers the requests that the node has taken, and stops it.
+    /// Hands over the leaderships, answers the requests in flight, and stops the node.
     Shutdown,
     /// Stops the node as a crash would.
     Kill,

@@ -1,7 +1,7 @@
-//! Work that blocks, as values.
+//! Blocking work, which a node hands to its driver as values.
 //!
-//! A job owns all that it needs, such as the storage or the state of the application, and its result brings
-//! that back. So no job waits for another one, and the node alone decides their order.
+//! A job owns everything that it needs, such as the storage or the state of the application. The result
+//! returns these to the node. So no job waits for another job, and the node alone decides their order.
 
 use std::net::SocketAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -15,7 +15,7 @@ use super::service::{Service, Work};
 use super::snapshots::{SnapshotDone, SnapshotJob};
 use super::store::{LogDone, LogJob};
 
-/// Finds the IP addresses for `host:port`. It may block.
+/// Resolves `host:port` to IP addresses. The call may block.
 pub type Resolver = Arc<dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync>;
 
 /// Work that may block for any time. Run it on a thread, and pass its result to
@@ -42,7 +42,7 @@ pub(super) enum DoneKind<S: Service> {
     Panicked(Queue, StopReason),
 }
 
-/// A class of jobs. No job may have to wait for one of another class, or for a look-up.
+/// A class of jobs. A runtime must not make a job wait for a job of another class, nor for any look-up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Queue {
     /// Writes and reads the storage. A node has one such job at a time.
@@ -71,7 +71,7 @@ impl<S: Service> Job<S> {
 impl<S: Service> Work for Job<S> {
     type Done = Done<S>;
 
-    /// A panic becomes a result that stops the node.
+    /// Runs the job. A panic is caught, and becomes a result that stops the node.
     fn run(self) -> Done<S> {
         let queue = self.queue();
         let run = || match self.0 {
@@ -80,8 +80,11 @@ impl<S: Service> Work for Job<S> {
             JobKind::LookUp(peer, name, resolve) => DoneKind::LookUp(peer, resolve(&name)),
             JobKind::Application(job) => DoneKind::Application(job.run()),
         };
-        let panicked = |panic: Box<_>| DoneKind::Panicked(queue, StopReason::of_panic(&*panic));
-        Done(catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(panicked))
+
+        match catch_unwind(AssertUnwindSafe(run)) {
+            Ok(done) => Done(done),
+            Err(panic) => Done(DoneKind::Panicked(queue, StopReason::of_panic(&*panic))),
+        }
     }
 }
 

@@ -24,12 +24,12 @@ pub enum StopReason {
     Storage(StorageError),
     /// The machine could not use its records or a snapshot.
     Restore(RestoreError),
-    /// The data of the node are unusable. With fixed members, it has stopped and must not vote. Otherwise it
-    /// applies for a new ID, and only the requests that were in flight get this reason.
+    /// The data of the node are unusable. A node with fixed members has stopped, and must not vote. A node
+    /// with managed members applies for a new ID, and only the requests that were in flight get this reason.
     DataLost(Loss),
-    /// The cluster does not take the node, for example because it was removed. Its data are unchanged.
+    /// The cluster rejects the node, for example because it was removed. The node's data are unchanged.
     Rejected(Rejection),
-    /// The node runs, and has no ID yet: see `Handle::joined`.
+    /// The node is running, but has no ID yet: see `Handle::joined`.
     NotMember,
     /// A record or a snapshot could not be encoded: the limits of the machine and of the driver do not match.
     EncodingFailed,
@@ -47,7 +47,7 @@ impl StopReason {
         Self::Panicked(panic_message(panic))
     }
 
-    /// Logs that a node has stopped, as an error unless that was requested.
+    /// Logs that a node has stopped. This is an error, unless the node was shut down or killed.
     pub(crate) fn log(&self, node: &str) {
         if matches!(self, Self::Shutdown | Self::Killed) {
             info!(node, "{self}");
@@ -58,9 +58,13 @@ impl StopReason {
 }
 
 pub(crate) fn panic_message(panic: &(dyn Any + Send)) -> String {
-    let text = panic.downcast_ref::<&str>().map(ToString::to_string);
-    text.or_else(|| panic.downcast_ref::<String>().cloned())
-        .unwrap_or_else(|| "a panic without a message".into())
+    if let Some(text) = panic.downcast_ref::<&str>() {
+        text.to_string()
+    } else if let Some(text) = panic.downcast_ref::<String>() {
+        text.clone()
+    } else {
+        "a panic without a message".into()
+    }
 }
 
 impl From<BufferFull> for StopReason {

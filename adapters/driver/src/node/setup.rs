@@ -17,7 +17,7 @@ use crate::storage::Contents;
 
 /// The settings of a [`RawNode`](crate::RawNode).
 pub struct Setup<M: Driven> {
-    /// Those of the machine and of its cluster. The identity comes from storage.
+    /// The settings of the machine and its cluster. The node reads the identity from its storage instead.
     pub settings: cluster::Settings<M>,
     /// The sizes of queues and buffers, and the timeouts.
     pub limits: Limits,
@@ -27,7 +27,7 @@ pub struct Setup<M: Driven> {
     pub resolver: Resolver,
     /// The counters that the node updates. A service may share them.
     pub metrics: Arc<Metrics>,
-    /// Nodes with managed members connect only to those with the same number.
+    /// Identifies the application. A node with managed members connects only to nodes with the same number.
     pub application: u64,
 }
 
@@ -46,7 +46,7 @@ impl<M: Driven> Setup<M> {
     }
 }
 
-/// Begins an incarnation of a node.
+/// Restores the machine from the contents of the storage, which starts a new incarnation of the node.
 pub(super) fn restore<M: Driven>(
     settings: &cluster::Settings<M>,
     contents: Contents,
@@ -57,10 +57,12 @@ pub(super) fn restore<M: Driven>(
     if let Some(damage) = &damage {
         warn!(code = "Q401", "this node has lost data: {damage}");
     }
+
     let settings = cluster::Settings { identity, is_log_damaged: damage.is_some(), ..settings.clone() };
     let stored = StoredState { records: records.iter().map(Vec::as_slice), snapshots: &snapshots };
     let mut machine = Cluster::restore(&settings, seed, now, stored)?;
-    // From the first call on, the node decides when an entry is applied.
+
+    // After the first call of `pace`, the machine applies an entry only when the node lets it.
     machine.pace();
     Ok(machine)
 }

@@ -1,6 +1,7 @@
 //! Records that become durable together.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
 use std::time::Duration;
 
 use quorate::codec::BufferFull;
@@ -10,7 +11,7 @@ use tracing::warn;
 use crate::monitoring::Metrics;
 use crate::storage::{Storage, StorageError};
 
-/// Duration of a sync that is logged.
+/// A sync that takes this long is logged as a warning.
 const SLOW_SYNC: Duration = Duration::from_secs(1);
 /// Capacity that an emptied buffer keeps.
 const MAX_RETAINED_BYTES: usize = 4 << 20;
@@ -26,13 +27,13 @@ pub(crate) struct WriteBatch {
     records: Vec<BufferedRecord>,
     /// The pending receipt of each group.
     pending: BTreeMap<GroupId, Pending>,
-    /// Storage was full when the first of these records were written last.
+    /// The storage was full at the last attempt to write this batch.
     lacks_space: bool,
-    /// No attempt was made to write some of them.
+    /// Records were added since the last attempt.
     has_new_records: bool,
 }
 
-/// A record in the buffer, up to `end`.
+/// A record in the buffer. Its bytes start where the previous record ends, and reach up to `end`.
 #[derive(Clone, Copy, Debug)]
 struct BufferedRecord {
     group: GroupId,
@@ -70,6 +71,7 @@ impl WriteBatch {
         if !matches!(target, RecordTarget::SnapshotChunk { .. }) {
             M::encode_record(&record, &mut self.bytes)?;
         }
+
         self.records.push(BufferedRecord { group, target, end: self.bytes.len() });
         self.add_pending(group, pending);
         self.has_new_records = true;
@@ -78,8 +80,8 @@ impl WriteBatch {
 
     /// Writes all records and syncs once. Returns a receipt for each group, which covers all its records.
     ///
-    /// If storage is full, the batch keeps the records of a group from the first that does not fit, and the
-    /// group gets no receipt. Call this again later. After an error, the records are never acknowledged.
+    /// If a record does not fit on the disk, it stays in the batch with all later records of its group. That
+    /// group gets no receipt, so call this again later. After an error, the records are never acknowledged.
     ///
     /// # Errors
     /// Storage failed.
@@ -88,18 +90,59 @@ impl WriteBatch {
         storage: &mut dyn Storage,
         metrics: &Metrics,
     ) -> Result<Vec<Receipt>, StorageError> {
-        let mut pending = std::mem::take(&mut self.pending);
+        let mut pending = mem::take(&mut self.pending);
         if pending.is_empty() {
             return Ok(Vec::new());
         }
+
         self.has_new_records = false;
-        if std::mem::take(&mut self.lacks_space) {
+        if self.lacks_space {
+            self.lacks_space = false;
             self.drop_replaced_records();
         }
-        let (mut start, mut rejected, mut waiting_groups) = (0, Vec::new(), BTreeSet::new());
+
+        let records_before = self.records.len();
+        let bytes_before = self.bytes.len();
+        let waiting_groups = self.write_records(storage)?;
+        let written_records = records_before - self.records.len();
+
+        if written_records > 0 {
+            // Rule storage.sync: Writes are reported as durable only after a successful sync.
+            let (synced, duration) = metrics.sync_timer.time(|| storage.sync());
+            synced?;
+            if duration >= SLOW_SYNC {
+                warn!(code = "Q203", ?duration, "the disk is slow: writes waited for it");
+            }
+            metrics.syncs.add(1);
+            metrics.records.add(written_records);
+            metrics.record_bytes.add(bytes_before - self.bytes.len());
+        }
+        if self.lacks_space {
+            metrics.storage_full.add(waiting_groups.len());
+        }
+
+        // A receipt covers all records of its group. With one, the group would acknowledge a vote or an entry
+        // that a crash can still lose.
+        // Rule storage.full.receipt: A group gets no receipt while one of its records waits for space.
+        for group in waiting_groups {
+            if let Some(waiting) = pending.remove(&group) {
+                self.pending.insert(group, waiting);
+            }
+        }
+        Ok(pending.into_values().map(Pending::assert_durable).collect())
+    }
+
+    /// Passes the records to the storage without a sync, and keeps only those that have to be retried.
+    /// Returns the groups of the kept records.
+    fn write_records(&mut self, storage: &mut dyn Storage) -> Result<BTreeSet<GroupId>, StorageError> {
+        let mut waiting_groups = BTreeSet::new();
+        let mut unwritten = Vec::new();
+        let mut start = 0;
         for (at, record) in self.records.iter().enumerate() {
             let bytes = &self.bytes[start..record.end];
             start = record.end;
+
+            // A later record may be small enough to fit, but would leave a gap in the log of the group.
             // Rule storage.full.order: After a record that does not fit, its group writes no later one.
             if !waiting_groups.contains(&record.group) {
                 match record.write(storage, bytes) {
@@ -111,58 +154,41 @@ impl WriteBatch {
                     Err(error) => return Err(error),
                 }
             }
-            rejected.push(at);
+            unwritten.push(at);
         }
-        let (records, bytes) = (self.records.len(), self.bytes.len());
-        self.retain(&rejected);
-        if self.records.len() < records {
-            // Rule storage.sync: Writes are reported as durable only after a successful sync.
-            let (synced, duration) = metrics.sync_timer.time(|| storage.sync());
-            synced?;
-            if duration >= SLOW_SYNC {
-                warn!(code = "Q203", ?duration, "the disk is slow: writes waited for it");
-            }
-            metrics.syncs.add(1);
-            metrics.records.add(records - self.records.len());
-            metrics.record_bytes.add(bytes - self.bytes.len());
-        }
-        metrics.storage_full.add(if self.lacks_space { waiting_groups.len() } else { 0 });
-        // Rule storage.full.receipt: A group gets no receipt while one of its records waits for space.
-        self.pending = waiting_groups.iter().filter_map(|group| pending.remove_entry(group)).collect();
-        Ok(pending.into_values().map(Pending::assert_durable).collect())
+
+        self.retain(&unwritten);
+        Ok(waiting_groups)
     }
 
-    /// Drops records that a later checkpoint of their group replaces. On a full disk, the checkpoint may fit
-    /// although they do not, and it frees space. The entries that a partial one retains are durable already.
+    /// Drops the records that a later checkpoint of their group replaces. On a full disk, the checkpoint may
+    /// fit although those records do not, and it frees space. This is safe for a partial checkpoint too,
+    /// because the entries that it retains are durable already.
     fn drop_replaced_records(&mut self) {
-        let mut checkpoints = BTreeMap::new();
+        let mut last_checkpoints = BTreeMap::new();
         for (at, record) in self.records.iter().enumerate() {
             if let RecordTarget::Checkpoint { .. } | RecordTarget::PartialCheckpoint(_) = record.target {
-                checkpoints.insert(record.group, (at, record.target));
+                last_checkpoints.insert(record.group, (at, record.target));
             }
         }
-        let is_needed = |(at, record): (usize, &BufferedRecord)| {
-            let is_needed = match (checkpoints.get(&record.group), record.target) {
-                (
-                    Some((checkpoint, RecordTarget::Checkpoint { keep })),
-                    RecordTarget::SnapshotChunk { of, .. },
-                ) => at > *checkpoint || *keep == Some(of),
-                (
-                    Some((checkpoint, RecordTarget::PartialCheckpoint(retained))),
-                    RecordTarget::SnapshotChunk { of, .. },
-                ) => at > *checkpoint || of.last_included.index >= retained.snapshots_from,
-                (Some((checkpoint, _)), _) => at >= *checkpoint,
-                (None, _) => true,
+
+        let mut needed = Vec::new();
+        for (at, record) in self.records.iter().enumerate() {
+            let is_needed = match last_checkpoints.get(&record.group) {
+                Some(&(checkpoint_at, checkpoint)) => at >= checkpoint_at || record.is_kept_by(checkpoint),
+                None => true,
             };
-            is_needed.then_some(at)
-        };
-        let needed: Vec<_> = self.records.iter().enumerate().filter_map(is_needed).collect();
+            if is_needed {
+                needed.push(at);
+            }
+        }
         self.retain(&needed);
     }
 
-    /// Keeps only these records, which are in ascending order.
+    /// Keeps only the records at these positions, which are in ascending order.
     fn retain(&mut self, kept: &[usize]) {
-        let (mut end, mut records) = (0, Vec::with_capacity(kept.len()));
+        let mut records = Vec::with_capacity(kept.len());
+        let mut end = 0;
         for &at in kept {
             let start = at.checked_sub(1).map_or(0, |before| self.records[before].end);
             let record = self.records[at];
@@ -170,9 +196,11 @@ impl WriteBatch {
             end += record.end - start;
             records.push(BufferedRecord { end, ..record });
         }
+
         self.bytes.truncate(end);
         self.bytes.shrink_to(MAX_RETAINED_BYTES);
         if records.is_empty() {
+            // The next batch reuses the allocation.
             self.records.clear();
         } else {
             self.records = records;
@@ -182,16 +210,19 @@ impl WriteBatch {
     /// Appends the records of `later`, which is empty afterwards.
     pub(crate) fn extend_from(&mut self, later: &mut Self) {
         if self.is_empty() {
-            std::mem::swap(self, later);
+            mem::swap(self, later);
             return;
         }
-        self.has_new_records |= std::mem::take(&mut later.has_new_records);
+
         let offset = self.bytes.len();
         self.bytes.append(&mut later.bytes);
         let moved =
             later.records.drain(..).map(|record| BufferedRecord { end: record.end + offset, ..record });
         self.records.extend(moved);
-        for (group, pending) in std::mem::take(&mut later.pending) {
+
+        self.has_new_records |= later.has_new_records;
+        later.has_new_records = false;
+        for (group, pending) in mem::take(&mut later.pending) {
             self.add_pending(group, pending);
         }
     }
@@ -222,6 +253,18 @@ impl WriteBatch {
 }
 
 impl BufferedRecord {
+    /// Returns true if this record is a chunk of a snapshot that the checkpoint keeps.
+    fn is_kept_by(&self, checkpoint: RecordTarget) -> bool {
+        let RecordTarget::SnapshotChunk { of: snapshot, .. } = self.target else { return false };
+        match checkpoint {
+            RecordTarget::Checkpoint { keep } => keep == Some(snapshot),
+            RecordTarget::PartialCheckpoint(retained) => {
+                snapshot.last_included.index >= retained.snapshots_from
+            }
+            RecordTarget::Log | RecordTarget::Entries { .. } | RecordTarget::SnapshotChunk { .. } => false,
+        }
+    }
+
     fn write(&self, storage: &mut dyn Storage, bytes: &[u8]) -> Result<(), StorageError> {
         match self.target {
             RecordTarget::Log => storage.append(self.group, bytes),
@@ -304,15 +347,19 @@ pub(crate) mod tests {
 
     #[test]
     fn groups_share_a_sync_and_get_their_own_receipts() {
-        let (mut left, mut right) = (Ledger::new(1), Ledger::new(2));
-        let (mut writes, mut later) = (WriteBatch::default(), WriteBatch::default());
+        let mut left = Ledger::new(1);
+        let mut right = Ledger::new(2);
+        let mut writes = WriteBatch::default();
+        let mut later = WriteBatch::default();
         add(&mut writes, &mut left, b"l1");
         add(&mut writes, &mut right, b"r1");
         add(&mut later, &mut right, b"r2");
         add(&mut later, &mut left, b"l!");
         writes.extend_from(&mut later);
         assert!(later.is_empty() && later.pending.is_empty());
-        let (disk, metrics) = (MemoryDisk::default(), Metrics::default());
+
+        let disk = MemoryDisk::default();
+        let metrics = Metrics::default();
         let receipts = writes.commit(&mut disk.open(), &metrics).expect("the disk works");
         assert_eq!((receipts.len(), metrics.read().syncs), (2, 1));
         for (ledger, receipt) in [&mut left, &mut right].into_iter().zip(receipts) {
@@ -329,7 +376,8 @@ pub(crate) mod tests {
 
     #[test]
     fn records_that_do_not_fit_wait_in_order_while_other_groups_continue() {
-        let (disk, metrics) = (MemoryDisk::default(), Metrics::default());
+        let disk = MemoryDisk::default();
+        let metrics = Metrics::default();
         let mut storage = disk.open();
         disk.set_full(true);
         let mut writes = WriteBatch::default();
@@ -337,14 +385,17 @@ pub(crate) mod tests {
         for (group, record) in [(0, &b"a1"[..]), (1, b"b!"), (0, b"a!"), (0, b"a2")] {
             add(&mut writes, &mut groups[group], record);
         }
+
         let receipts = writes.commit(&mut storage, &metrics).expect("a full disk is no failure");
         assert_eq!(receipts.len(), 1, "the first group waits");
         let [a, b] = &mut groups;
         assert!(receipts.into_iter().all(|receipt| b.accept(receipt)) && b.is_durable(b.epoch()));
         assert_eq!((disk.contents().records, writes.size_bytes()), (vec![b"b!".to_vec()], 6));
-        // The checkpoint replaces the record that did not fit, and has space itself.
+
+        // The checkpoint replaces the record that did not fit, and fits even on the full disk.
         assert!(writes.commit(&mut storage, &metrics).expect("still full").is_empty());
         assert_eq!((disk.contents().records, writes.size_bytes()), (vec![b"b!".to_vec(), b"a!".to_vec()], 2));
+
         disk.set_full(false);
         let receipts = writes.commit(&mut storage, &metrics).expect("the disk works");
         assert!(receipts.into_iter().all(|receipt| a.accept(receipt)) && a.is_durable(a.epoch()));
