@@ -12,43 +12,57 @@ use super::handshake::{Caller, Hello};
 use super::stream::Stream;
 use super::{Connection, ConnectionId, Network, Role};
 
-/// Two lanes from each of the 128 peers that a machine can know, and as many for aliases and strangers.
+/// Maximum number of accepted connections from nodes: two lanes from each of the 128 peers that a machine can
+/// know, and as many again for aliases and strangers.
 const MAX_CALLERS: usize = 512;
-/// Time for which a connection that fails like an earlier one is not logged again, and the number of errors
-/// that a node logs in that time.
+/// Time for which the same error from the same host causes no further warning.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
+/// Maximum number of warnings within [`REPEAT_INTERVAL`].
 const MAX_REPORTED: usize = 64;
 
-/// The latest errors of accepted connections, with their hosts. Neither a peer that keeps trying nor many
-/// strangers fill the log.
+/// Limits the warnings about accepted connections, so that neither a peer that keeps retrying nor many
+/// strangers can flood the log.
 #[derive(Default)]
-pub(super) struct ReportedErrors(VecDeque<(Instant, IpAddr, String)>);
+pub(super) struct ReportedErrors(VecDeque<ReportedError>);
+
+struct ReportedError {
+    at: Instant,
+    host: IpAddr,
+    text: String,
+}
 
 impl ReportedErrors {
-    /// Returns true if the error deserves a warning.
-    fn is_new(&mut self, now: Instant, host: IpAddr, error: &ConnectionError) -> bool {
-        let error = error.to_string();
-        self.0.retain(|(at, ..)| now.since(*at) < REPEAT_INTERVAL);
-        let is_repeated = self.0.iter().any(|(_, from, earlier)| (*from, earlier) == (host, &error));
-        let is_new = !is_repeated && self.0.len() < MAX_REPORTED;
-        self.0.extend(is_new.then_some((now, host, error)));
-        is_new
+    /// Records an error. Returns true if it deserves a warning.
+    fn record(&mut self, now: Instant, host: IpAddr, error: &ConnectionError) -> bool {
+        self.0.retain(|reported| now.since(reported.at) < REPEAT_INTERVAL);
+
+        let text = error.to_string();
+        let is_repeated = self.0.iter().any(|reported| reported.host == host && reported.text == text);
+        if is_repeated || self.0.len() >= MAX_REPORTED {
+            return false;
+        }
+
+        self.0.push_back(ReportedError { at: now, host, text });
+        true
     }
 }
 
 impl Network {
     /// The time until which the driver leaves new connections in the queue of its listener.
     pub(crate) fn accepts_at(&self) -> Option<Instant> {
-        self.handshakes.next_to_leave(self.limits.handshakes).map(|(_, at)| at).filter(|at| *at > self.now)
+        let (_, at) = self.handshakes.next_to_displace(self.limits.handshakes)?;
+        (at > self.now).then_some(at)
     }
 
     pub(crate) fn on_accepted(&mut self, address: SocketAddr) -> ConnectionId {
-        if let Some((displaced, _)) = self.handshakes.next_to_leave(self.limits.handshakes) {
+        if let Some((displaced, _)) = self.handshakes.next_to_displace(self.limits.handshakes) {
             self.on_error(displaced, &ConnectionError::Displaced);
         }
+
         let deadline = Some(self.now.after(self.limits.handshake_timeout));
         let id = self.add(Connection { address, stream: Stream::default(), role: Role::Unknown, deadline });
         self.handshakes.add(id, address.ip(), self.now);
+
         match self.security.as_ref().map(|security| security.accept()).transpose() {
             Ok(encryption) => self.connection(id).stream = Stream::new(encryption),
             Err(error) => self.on_error(id, &error.into()),
@@ -56,20 +70,32 @@ impl Network {
         id
     }
 
-    /// Answers a hello. Returns its size, or zero while it is not complete.
+    /// Answers a hello. Returns the size of the hello, or zero while it is incomplete.
     pub(super) fn read_hello(&mut self, id: ConnectionId, bytes: &[u8]) -> Result<usize, ConnectionError> {
         let Some(hello) = Hello::decode(bytes)? else { return Ok(0) };
         if hello.is_client() {
-            return self.admit_client(id, &hello).map(|()| hello.size_bytes());
+            self.admit_client(id, &hello)?;
+        } else {
+            self.admit_caller(id, &hello)?;
         }
-        let (reply, caller) = self.local.answer(&hello, self.connections[&id].stream.encryption());
+        Ok(hello.size_bytes())
+    }
+
+    /// Answers the hello of a node. If the node is accepted, the connection carries its messages from now on.
+    fn admit_caller(&mut self, id: ConnectionId, hello: &Hello<'_>) -> Result<(), ConnectionError> {
+        let (reply, caller) = self.local.answer(hello, self.connections[&id].stream.encryption());
         self.connection(id).stream.buffer().extend(reply);
         let caller = caller?;
-        self.make_room_for(&caller);
-        if self.local.is_open {
-            // A node that has moved knows its address better than those that introduce it.
-            self.book.learn(self.now, caller.address_id, &caller.address).clone_from(&caller.address);
+
+        if let Some(replaced) = self.connection_replaced_by(&caller) {
+            self.on_error(replaced, &ConnectionError::Replaced);
         }
+        if self.local.is_open {
+            // A node that has moved knows its address better than the nodes that introduce it.
+            let known_address = self.book.learn(self.now, caller.address_id, &caller.address);
+            known_address.clone_from(&caller.address);
+        }
+
         self.handshakes.remove(id);
         self.metrics.connections.add(1);
         // Other connections may come and go at any rate, and stay out of the log.
@@ -77,28 +103,42 @@ impl Network {
             let address = self.connections[&id].address;
             info!(peer = caller.address, %address, lane = ?caller.lane, "accepted a connection");
         }
-        self.peers.get_mut(&caller.address_id).into_iter().for_each(|peer| peer.on_call());
-        let connection = self.connection(id);
-        (connection.role, connection.deadline) = (Role::Receiving(caller), None);
-        Ok(hello.size_bytes())
-    }
 
-    /// Closes the previous connection of a caller, which has lost it. If there are too many, closes the
-    /// oldest one from a stranger, or else the oldest one to an alias.
-    fn make_room_for(&mut self, caller: &Caller) {
-        // Nothing else ends the connection of a stranger that stays silent. Without TLS, it may also give the
-        // address of a peer, and dial ever new aliases.
-        let value = |(_, of): &(_, &Caller)| (self.peers.contains_key(&of.address_id), !of.uses_alias);
-        let least = || self.callers().min_by_key(value).filter(|_| self.callers().count() >= MAX_CALLERS);
-        let replaced = self.callers().find(|(_, other)| *other == caller).or_else(least);
-        if let Some((id, _)) = replaced {
-            self.on_error(id, &ConnectionError::Replaced);
+        if let Some(peer) = self.peers.get_mut(&caller.address_id) {
+            peer.on_call();
         }
+        let connection = self.connection(id);
+        connection.role = Role::Receiving(caller);
+        connection.deadline = None;
+        Ok(())
     }
 
+    /// The connection that has to be closed for a new one from `caller`.
+    ///
+    /// A caller that dials again has lost its previous connection, so that one is replaced. Otherwise, if
+    /// there are too many connections, the choice is the oldest one from a stranger, or else the oldest one
+    /// to an alias.
+    fn connection_replaced_by(&self, caller: &Caller) -> Option<ConnectionId> {
+        if let Some((previous, _)) = self.callers().find(|(_, connected)| *connected == caller) {
+            return Some(previous);
+        }
+        if self.callers().count() < MAX_CALLERS {
+            return None;
+        }
+
+        // Nothing else closes the connection of a stranger that stays silent. Without TLS, a stranger may
+        // also claim the address of a peer, and keep dialling new aliases.
+        let priority = |caller: &Caller| (self.peers.contains_key(&caller.address_id), !caller.uses_alias);
+        self.callers().min_by_key(|(_, connected)| priority(connected)).map(|(id, _)| id)
+    }
+
+    /// Closes all connections that a peer has dialled.
     pub(super) fn close_calls_of(&mut self, peer: NodeId) {
-        let theirs = self.callers().filter(|(_, caller)| caller.address_id == peer).map(|(id, _)| id);
-        Vec::from_iter(theirs).into_iter().for_each(|id| _ = self.close(id));
+        let calls: Vec<_> =
+            self.callers().filter(|(_, caller)| caller.address_id == peer).map(|(id, _)| id).collect();
+        for id in calls {
+            self.close(id);
+        }
     }
 
     /// The address of a peer according to its latest connection. When a node comes back in another container,
@@ -110,9 +150,12 @@ impl Network {
     }
 
     pub(super) fn log_refusal(&mut self, address: SocketAddr, error: &ConnectionError) {
-        // The settings of the other end have to change, and it logs the mistake.
-        let is_theirs = matches!(error, ConnectionError::Misaddressed { .. });
-        if !is_theirs && self.reported.is_new(self.now, address.ip(), error) {
+        // The dialling node has the wrong address in its settings, and logs that mistake itself.
+        let is_callers_mistake = matches!(error, ConnectionError::Misaddressed { .. });
+        let deserves_warning =
+            if is_callers_mistake { false } else { self.reported.record(self.now, address.ip(), error) };
+
+        if deserves_warning {
             warn!(code = "Q301", %address, "handshake failed: {error}");
         } else {
             debug!(%address, "handshake ended: {error}");
@@ -121,7 +164,10 @@ impl Network {
 
     pub(super) fn log_end(&mut self, caller: &Caller, address: SocketAddr, error: &ConnectionError) {
         let is_malformed = matches!(error, ConnectionError::BadLength(_) | ConnectionError::Malformed(_));
-        if is_malformed && self.reported.is_new(self.now, address.ip(), error) {
+        let deserves_warning =
+            if is_malformed { self.reported.record(self.now, address.ip(), error) } else { false };
+
+        if deserves_warning {
             warn!(code = "Q302", peer = caller.address, %address, "closed a connection: {error}");
         } else if self.is_peer(caller) {
             info!(peer = caller.address, lane = ?caller.lane, "lost a connection: {error}");
@@ -132,7 +178,7 @@ impl Network {
         self.peers.contains_key(&caller.address_id) && !caller.uses_alias && !self.local.is_open
     }
 
-    /// The connections that have completed their handshake, oldest first.
+    /// The accepted connections from nodes that have completed their handshake, oldest first.
     fn callers(&self) -> impl Iterator<Item = (ConnectionId, &Caller)> {
         self.connections.iter().filter_map(|(id, connection)| match &connection.role {
             Role::Receiving(caller) => Some((*id, caller)),

@@ -1,9 +1,9 @@
 //! The accepted connections that are in their handshake.
 //!
-//! Nothing proves yet that such a connection comes from a peer, so none is turned away. If all places are
-//! taken, the oldest one in the more suspect half makes room. It first has a short time to finish, while the
-//! system queues the newer ones in their order. So strangers that connect again at once do not push a peer
-//! out.
+//! Any such connection may come from a peer, so none is refused. If all slots are taken, a new connection
+//! displaces the oldest handshake in the more suspect half. That handshake first gets a short time to finish,
+//! while newer connections wait in the listener's queue. So strangers that reconnect at once cannot displace
+//! a peer.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -13,25 +13,25 @@ use quorate::Instant;
 
 use super::ConnectionId;
 
-/// Connections that a listener should let the system queue. With the default limits they all have their turn
-/// before their peers give up.
+/// Length of the listener's queue. With the default limits, all queued connections are accepted before their
+/// peers give up.
 pub(crate) const BACKLOG: i32 = 2048;
-/// A peer begins with at least this many bytes at once, with and without TLS.
+/// A peer opens with at least this many bytes at once, both with and without TLS.
 const OPENING_BYTES: usize = 128;
-/// The time for which a handshake keeps its place in any case.
+/// A handshake that is younger than this is not displaced.
 const MIN_AGE: Duration = Duration::from_millis(100);
-/// Hosts of peers that a node remembers.
+/// Maximum number of hosts that a node remembers as hosts of peers.
 const MAX_PEER_HOSTS: usize = 128;
-/// Handshakes that the nodes of one host have at a time.
+/// Number of concurrent handshakes that the peers on one host need.
 const USUAL_PER_HOST: usize = 4;
 
-/// How likely it is that a host has no peer.
+/// How likely it is that no peer runs on a host, in ascending order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Suspicion {
-    /// This node has reached a peer there.
+    /// This node has reached a peer on the host.
     Known,
     Unknown,
-    /// It has more handshakes than peers need.
+    /// The host has more handshakes than peers need.
     Crowded,
 }
 
@@ -57,39 +57,55 @@ impl Handshakes {
     }
 
     pub(super) fn on_received(&mut self, id: ConnectionId, bytes: usize) {
-        if let Some(one) = self.current.iter_mut().find(|one| one.id == id) {
-            one.received_bytes = one.received_bytes.saturating_add(bytes);
+        if let Some(handshake) = self.current.iter_mut().find(|handshake| handshake.id == id) {
+            handshake.received_bytes = handshake.received_bytes.saturating_add(bytes);
         }
     }
 
     pub(super) fn remove(&mut self, id: ConnectionId) {
-        self.current.retain(|one| one.id != id);
+        self.current.retain(|handshake| handshake.id != id);
     }
 
     pub(super) fn on_peer_reached(&mut self, host: IpAddr) {
-        self.peer_hosts.retain(|other| *other != host.to_canonical());
+        let host = host.to_canonical();
+        self.peer_hosts.retain(|known| *known != host);
         self.peer_hosts.truncate(MAX_PEER_HOSTS - 1);
-        self.peer_hosts.push_front(host.to_canonical());
+        self.peer_hosts.push_front(host);
     }
 
-    /// If all places are taken: the oldest handshake in the more suspect half, and the time from which it
-    /// makes room. A smaller part than a half would free its places too slowly.
-    pub(super) fn next_to_leave(&self, places: usize) -> Option<(ConnectionId, Instant)> {
-        if self.current.len() < places.max(1) {
+    /// Returns the handshake that the next connection displaces, and the earliest time for that. Returns
+    /// `None` while a slot is free.
+    ///
+    /// The choice is the oldest handshake in the more suspect half. With fewer candidates than a half, slots
+    /// would become free too slowly.
+    pub(super) fn next_to_displace(&self, slots: usize) -> Option<(ConnectionId, Instant)> {
+        if self.current.len() < slots.max(1) {
             return None;
         }
-        let mut counts = BTreeMap::<IpAddr, usize>::new();
-        self.current.iter().for_each(|one| *counts.entry(one.host).or_default() += 1);
-        let of_host = |host: IpAddr| match counts[&host] {
+
+        let mut per_host = BTreeMap::<IpAddr, usize>::new();
+        for handshake in &self.current {
+            *per_host.entry(handshake.host).or_default() += 1;
+        }
+        let suspicion_of_host = |host: IpAddr| match per_host[&host] {
             count if count > USUAL_PER_HOST => Suspicion::Crowded,
             _ if self.peer_hosts.contains(&host) => Suspicion::Known,
             _ => Suspicion::Unknown,
         };
-        let suspicion = |one: &Handshake| (one.received_bytes < OPENING_BYTES, of_host(one.host));
+        // A connection that has sent too little is the most suspect, whatever its host is.
+        let suspicion = |handshake: &Handshake| {
+            let is_silent = handshake.received_bytes < OPENING_BYTES;
+            (is_silent, suspicion_of_host(handshake.host))
+        };
+
         let mut sorted = Vec::from_iter(self.current.iter().map(suspicion));
         sorted.sort_unstable();
+        // If age alone decided, a flood would displace every peer whose handshake takes a little longer.
         // Rule handshake.suspect: Strangers displace each other, and not a slow peer.
-        let oldest = self.current.iter().find(|one| suspicion(one) >= sorted[sorted.len() / 2])?;
+        let median = sorted[sorted.len() / 2];
+        let oldest = self.current.iter().find(|handshake| suspicion(handshake) >= median)?;
+
+        // Strangers may look exactly like a peer, which then still needs the time for its round trips.
         // Rule handshake.time: Connections that follow each other quickly do not displace a handshake.
         Some((oldest.id, oldest.began_at.after(MIN_AGE)))
     }
@@ -106,22 +122,29 @@ mod tests {
         [10, 0, 0, last].into()
     }
 
-    /// Lets strangers connect as fast as they get places, for 4 s after a peer has. Returns the number of
-    /// their connections, and the time after which the peer was displaced.
+    /// Lets strangers connect as fast as they get slots, for 4 s after a peer has connected. Returns the
+    /// number of their connections, and the time after which the peer was displaced.
     fn flood(is_known: bool, stranger: fn(usize) -> u8, bytes: usize) -> (usize, Option<Duration>) {
-        let (mut handshakes, limits, start) = (Handshakes::default(), Limits::default(), Instant::default());
+        let mut handshakes = Handshakes::default();
+        let limits = Limits::default();
+        let start = Instant::default();
         if is_known {
             handshakes.on_peer_reached(host(PEER));
         }
         let peer = ConnectionId(u64::MAX);
         handshakes.add(peer, host(PEER), start);
         handshakes.on_received(peer, OPENING_BYTES);
-        let (mut now, mut count, mut displaced_at) = (start, 0, None);
+
+        let mut now = start;
+        let mut count = 0;
+        let mut displaced_at = None;
         while now < start.after(limits.handshake_timeout) && count < 100_000 {
-            if let Some((displaced, at)) = handshakes.next_to_leave(limits.handshakes) {
+            if let Some((displaced, at)) = handshakes.next_to_displace(limits.handshakes) {
                 now = now.max(at);
                 handshakes.remove(displaced);
-                displaced_at = displaced_at.or((displaced == peer).then(|| now.since(start)));
+                if displaced == peer {
+                    displaced_at = Some(now.since(start));
+                }
             }
             handshakes.add(ConnectionId(count as u64), host(stranger(count)), now);
             handshakes.on_received(ConnectionId(count as u64), bytes);
@@ -133,8 +156,9 @@ mod tests {
 
     #[test]
     fn strangers_on_other_hosts_never_displace_a_peer() {
-        let [one, many]: [fn(usize) -> u8; 2] = [|_| 9, |count| 2 + (count % 250) as u8];
-        for (is_known, stranger) in [(false, one), (true, one), (true, many)] {
+        let one_host: fn(usize) -> u8 = |_| 9;
+        let many_hosts: fn(usize) -> u8 = |count| 2 + (count % 250) as u8;
+        for (is_known, stranger) in [(false, one_host), (true, one_host), (true, many_hosts)] {
             let (count, displaced_at) = flood(is_known, stranger, OPENING_BYTES);
             assert!(count > BACKLOG as usize && displaced_at.is_none(), "{count}, {displaced_at:?}");
         }

@@ -22,17 +22,19 @@ impl Backoff {
         Self { min, max, current: min, rng: Rng::new(seed) }
     }
 
-    /// Starts over after a connection that has lasted longer than the longest delay.
+    /// Resets the delay after a connection that has lasted longer than the longest delay.
     pub(super) fn on_disconnected(&mut self, lasted: Duration) {
         if lasted > self.max {
             self.current = self.min;
         }
     }
 
-    /// The delay before the next attempt if the peer is known to run, and otherwise.
+    /// Returns two delays before the next attempt: a short one for a peer that is known to be running, and
+    /// the regular one.
     pub(super) fn next_delays(&mut self) -> (Duration, Duration) {
         let full = self.current.min(self.max);
         self.current = full.saturating_mul(2);
+
         let micros = u64::try_from(full.as_micros()).unwrap_or(u64::MAX);
         let delay = Duration::from_micros(micros / 2 + self.rng.below(micros / 2 + 1));
         (delay.min(self.min), delay)
@@ -54,6 +56,7 @@ mod tests {
             assert!(shortest <= limits.min_backoff);
             backoff.on_disconnected(limits.max_backoff);
         }
+
         backoff.on_disconnected(2 * limits.max_backoff);
         assert!(backoff.next_delays().1 <= limits.min_backoff);
     }

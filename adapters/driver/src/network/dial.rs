@@ -1,22 +1,24 @@
 //! The connections that this node dials.
 //!
 //! A name may have several IP addresses, or lead to another node for a while. A node may also be dialled
-//! under an *alias*, which is not the address that it calls its own: a seed, or a mapped port. One reply
-//! cannot tell an alias from a stale name. So a connection to another node than the dialled one carries only
-//! greetings, by which the two learn each other's addresses, and does not last. It is refused once the
-//! address is known to be that of some node.
+//! under an *alias*: an address other than the one that it advertises, such as a seed or a mapped port.
+//!
+//! One reply cannot tell an alias from a stale name. So if a different node answers than the one that was
+//! dialled, the connection carries only greetings and is closed after a few seconds. From the greetings, the
+//! two nodes learn each other's addresses. Once some node is known to advertise the dialled address, an
+//! answer from any other node is refused.
 //!
 //! ```text
-//!  Paused --> LookingUp --> Dialling --+--> a new link, in the place of an earlier one
+//!  Paused --> LookingUp --> Dialling --+--> a new link, which replaces an earlier one
 //!    ^                       ^    |    |
 //!    |                       +----+    |    the next address after a failure
 //!    +---------------------------------+
 //! ```
 
 use std::collections::BTreeMap;
-use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
+use std::{io, mem};
 
 use quorate::{Instant, NodeId};
 use tracing::{debug, info, warn};
@@ -28,38 +30,38 @@ use super::lane::{Lane, PerLane};
 use super::stream::Stream;
 use super::{Connection, ConnectionId, Network, NetworkAction, Role};
 
-/// The time after which a link to an alias or an idle link on demand ends, and between two look-ups of a
-/// peer that is connected.
+/// Time between two look-ups of a connected peer. A link to an alias and an idle link on demand are also
+/// closed after this time.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(3);
-/// Look-ups in progress. A resolver that hangs keeps those of former peers.
+/// Maximum number of look-ups in progress. If the resolver hangs, the look-ups of former peers pile up.
 const MAX_LOOK_UPS: usize = 256;
-/// Addresses of one name that are tried.
+/// Maximum number of addresses that are tried for one name.
 const MAX_ADDRESSES: usize = 16;
 
 /// A node that the machine wants to reach.
 pub(super) struct Peer {
     pub(super) address: String,
     pub(super) link: Option<Link>,
-    /// The frame of the latest greeting, or the frames for a link on demand, while there is no link.
+    /// The frames that wait for a link: the latest greeting, or with open membership any messages.
     pub(super) waiting: Vec<u8>,
-    /// The time of the last message.
+    /// The time of the last message to the peer.
     pub(super) used_at: Instant,
     attempt: Attempt,
     backoff: Backoff,
-    /// The peer itself has answered an attempt.
+    /// The peer itself has answered an attempt, so its address is no alias.
     pub(super) has_answered: bool,
-    /// A connection from the peer existed when the present attempt began.
+    /// A connection from the peer existed when the current attempt started to dial.
     was_calling: bool,
-    /// It has opened one since.
+    /// The peer has connected to this node since the last attempt started.
     has_called: bool,
-    /// Links to an alias so far.
+    /// Number of links so far that have reached an alias.
     aliases: usize,
     /// Why the last attempt has failed.
     error: Option<String>,
 }
 
-/// The connections of both lanes. They begin and end together, so a peer that gets heartbeats also gets
-/// entries.
+/// The connections of both lanes to a peer. They are opened and closed together, so a peer that gets
+/// heartbeats also gets entries.
 pub(super) struct Link {
     pub(super) lanes: PerLane<ConnectionId>,
     pub(super) reached: Reached,
@@ -77,7 +79,7 @@ pub(super) enum Reached {
 }
 
 enum Attempt {
-    /// A call of the peer ends the pause at `earliest`.
+    /// The next attempt starts at `until`, or already at `earliest` if the peer connects to this node.
     Paused {
         earliest: Instant,
         until: Instant,
@@ -87,8 +89,8 @@ enum Attempt {
         address: SocketAddr,
         lanes: PerLane<ConnectionId>,
         answers: PerLane<Option<Reached>>,
-        /// The next addresses to try, from the end.
-        others: Vec<SocketAddr>,
+        /// The addresses to try if this one fails. The last one is next.
+        untried: Vec<SocketAddr>,
     },
 }
 
@@ -100,7 +102,7 @@ impl Peer {
         }
     }
 
-    /// The peer has connected to this node, so it runs.
+    /// Shortens the pause, because the peer has connected to this node and so is running.
     pub(super) fn on_call(&mut self) {
         self.has_called = true;
         if let Attempt::Paused { earliest, until } = &mut self.attempt {
@@ -113,7 +115,8 @@ impl Peer {
     }
 
     fn pause(&mut self, now: Instant) {
-        // Two nodes that close each other's connections must not wake each other without a pause.
+        // Even the shortest delay is not zero. Otherwise two nodes that close each other's connections would
+        // redial in a tight loop.
         let (shortest, delay) = match self.link {
             Some(_) => (RECHECK_INTERVAL, RECHECK_INTERVAL),
             None => self.backoff.next_delays(),
@@ -124,16 +127,24 @@ impl Peer {
 }
 
 impl Network {
-    /// Connects to these addresses, and to no others. With open membership, they are only the first contacts.
+    /// Connects to these addresses, and disconnects from all others. With open membership, the addresses are
+    /// only the first contacts.
     pub(crate) fn dial(&mut self, addresses: &BTreeMap<NodeId, String>) {
-        for former in Vec::from_iter(self.peers.keys().copied().filter(|id| !addresses.contains_key(id))) {
-            self.remove_peer(former);
-            self.close_calls_of(former);
+        let former_peers: Vec<_> =
+            self.peers.keys().copied().filter(|id| !addresses.contains_key(id)).collect();
+        for id in former_peers {
+            self.remove_peer(id);
+            self.close_calls_of(id);
         }
+
         if self.local.is_open {
-            return self.book.contacts.clone_from(addresses);
+            self.book.contacts.clone_from(addresses);
+            return;
         }
-        addresses.iter().for_each(|(id, address)| _ = self.add_peer(*id, address));
+
+        for (id, address) in addresses {
+            self.add_peer(*id, address);
+        }
         self.begin_due_attempts();
     }
 
@@ -160,79 +171,135 @@ impl Network {
     }
 
     pub(super) fn begin_due_attempts(&mut self) {
-        let due = self.peers.iter().filter(|(_, peer)| peer.deadline().is_some_and(|at| at <= self.now));
-        Vec::from_iter(due.map(|(id, _)| *id)).into_iter().for_each(|id| self.begin_attempt(id));
+        let due: Vec<_> = self
+            .peers
+            .iter()
+            .filter(|(_, peer)| peer.deadline().is_some_and(|at| at <= self.now))
+            .map(|(id, _)| *id)
+            .collect();
+        for id in due {
+            self.begin_attempt(id);
+        }
     }
 
     fn begin_attempt(&mut self, id: NodeId) {
-        if self.local.is_open && self.now.since(self.peers[&id].used_at) >= RECHECK_INTERVAL {
-            return self.remove_peer(id);
+        let peer = &self.peers[&id];
+        let is_idle_on_demand = self.local.is_open && self.now.since(peer.used_at) >= RECHECK_INTERVAL;
+        if is_idle_on_demand {
+            self.remove_peer(id);
+            return;
         }
-        if self.peer(id).link.as_ref().is_some_and(|link| link.reached == Reached::Alias) {
-            return self.on_link_lost(id, &ConnectionError::TimedOut);
+        if peer.link.as_ref().is_some_and(|link| link.reached == Reached::Alias) {
+            self.on_link_lost(id, &ConnectionError::TimedOut);
+            return;
         }
+
         let peer = self.peer(id);
-        (peer.attempt, peer.has_called) = (Attempt::LookingUp, false);
+        peer.attempt = Attempt::LookingUp;
+        peer.has_called = false;
+
         let address = peer.address.clone();
         match address.parse() {
             Ok(address) => self.on_looked_up(id, Ok(vec![address])),
-            Err(_) if self.look_ups.len() >= MAX_LOOK_UPS => {
-                self.end_failed_attempt(id, &ConnectionError::TimedOut)
-            }
-            Err(_) if self.look_ups.insert(id) => self.actions.push_back(NetworkAction::LookUp(id, address)),
-            // An earlier look-up is still in progress, and its result counts.
-            Err(_) => {}
+            Err(_) => self.begin_look_up(id, address),
         }
     }
 
-    /// Takes the IP addresses of a peer. The resolver has its own timeouts: a shorter one here would end each
-    /// attempt before a slow name server answers.
+    fn begin_look_up(&mut self, id: NodeId, name: String) {
+        if self.look_ups.len() >= MAX_LOOK_UPS {
+            self.end_failed_attempt(id, &ConnectionError::TimedOut);
+            return;
+        }
+
+        // If an earlier look-up is still in progress, this attempt uses its result.
+        let is_new = self.look_ups.insert(id);
+        if is_new {
+            self.actions.push_back(NetworkAction::LookUp(id, name));
+        }
+    }
+
+    /// Handles the result of a look-up, and dials the first address.
+    ///
+    /// The node sets no timeout for a look-up, because the resolver has its own. A shorter timeout here would
+    /// abort every attempt before a slow name server answers.
     pub(crate) fn on_looked_up(&mut self, id: NodeId, found: io::Result<Vec<SocketAddr>>) {
         self.look_ups.remove(&id);
-        let (calling, is_fixed) = (self.calling_address(id), self.local.has_fixed_peers());
-        let Some(peer) = self.peers.get_mut(&id).filter(|peer| matches!(peer.attempt, Attempt::LookingUp))
-        else {
+        let calling = self.calling_address(id);
+        let Some(peer) = self.peers.get_mut(&id) else { return };
+        if !matches!(peer.attempt, Attempt::LookingUp) {
             return;
-        };
-        let (mut named, error) = match found {
-            Ok(named) => (named, io::Error::new(io::ErrorKind::NotFound, "the host name has no address")),
+        }
+
+        // The error is reported only if there is no address to try.
+        let (mut addresses, error) = match found {
+            Ok(found) => (found, io::Error::new(io::ErrorKind::NotFound, "the host name has no address")),
             Err(error) => (Vec::new(), error),
         };
-        named.truncate(MAX_ADDRESSES);
+        addresses.truncate(MAX_ADDRESSES);
         peer.was_calling = calling.is_some();
+
         match &peer.link {
-            Some(link) if named.contains(&link.address) => named.clear(),
-            // If another address answers, the link is to a former holder of the name.
+            // The name still leads to the address of the link, so there is nothing to dial.
+            Some(link) if addresses.contains(&link.address) => addresses.clear(),
+            // The name has moved or cannot be resolved. The link stays until a new address answers.
             Some(_) => {}
             None => {
                 // An alias at the first address must not hide the peer at a later one.
-                let turn = peer.aliases.checked_rem(named.len()).unwrap_or_default();
-                named.rotate_left(turn);
+                let turn = peer.aliases.checked_rem(addresses.len()).unwrap_or_default();
+                addresses.rotate_left(turn);
+
                 // A name may be out of date, so the address from which the peer calls is tried too. A new
-                // managed node must first answer at its name, or it could join under one that nobody can
+                // managed node must first answer at its name, or it could join under a name that nobody can
                 // reach.
-                let may_bypass = (is_fixed || peer.has_answered) && !self.local.is_open;
-                named.extend(calling.filter(|calling| may_bypass && !named.contains(calling)));
+                let may_bypass_name =
+                    (self.local.has_fixed_peers() || peer.has_answered) && !self.local.is_open;
+                if let Some(calling) = calling
+                    && may_bypass_name
+                    && !addresses.contains(&calling)
+                {
+                    addresses.push(calling);
+                }
             }
         }
-        named.reverse();
-        self.try_next(id, named, &error.into());
+
+        addresses.reverse();
+        self.try_next(id, addresses, &error.into());
     }
 
-    /// Dials the last of these addresses. If there is none, the attempt has failed with `error`.
-    fn try_next(&mut self, id: NodeId, mut others: Vec<SocketAddr>, error: &ConnectionError) {
-        let Some(address) = others.pop() else { return self.end_failed_attempt(id, error) };
-        let name = &self.peers[&id].address;
-        let encryption = || self.security.as_ref().map(|security| security.connect(name)).transpose();
-        match encryption().and_then(|data| Ok((data, (!self.local.is_open).then(encryption).transpose()?))) {
-            Ok((data, urgent)) => {
-                let data = self.open(id, Lane::Data, address, Stream::new(data));
-                let urgent = urgent.map_or(data, |it| self.open(id, Lane::Urgent, address, Stream::new(it)));
-                let (lanes, answers) = (PerLane { data, urgent }, PerLane::default());
-                self.peer(id).attempt = Attempt::Dialling { address, lanes, answers, others };
+    /// Dials the last of the `untried` addresses. If there is none, the attempt fails with `error`.
+    fn try_next(&mut self, id: NodeId, mut untried: Vec<SocketAddr>, error: &ConnectionError) {
+        let Some(address) = untried.pop() else {
+            self.end_failed_attempt(id, error);
+            return;
+        };
+
+        match self.open_lanes(id, address) {
+            Ok(lanes) => {
+                let answers = PerLane::default();
+                self.peer(id).attempt = Attempt::Dialling { address, lanes, answers, untried };
             }
             Err(error) => self.end_failed_attempt(id, &error.into()),
         }
+    }
+
+    /// Opens a connection for each lane, or none after an error. With open membership, both lanes share one
+    /// connection.
+    fn open_lanes(&mut self, id: NodeId, address: SocketAddr) -> io::Result<PerLane<ConnectionId>> {
+        let data_stream = self.new_stream_to(id)?;
+        let urgent_stream = if self.local.is_open { None } else { Some(self.new_stream_to(id)?) };
+
+        let data = self.open(id, Lane::Data, address, data_stream);
+        let urgent = match urgent_stream {
+            Some(stream) => self.open(id, Lane::Urgent, address, stream),
+            None => data,
+        };
+        Ok(PerLane { data, urgent })
+    }
+
+    fn new_stream_to(&self, id: NodeId) -> io::Result<Stream> {
+        let name = &self.peers[&id].address;
+        let encryption = self.security.as_ref().map(|security| security.connect(name)).transpose()?;
+        Ok(Stream::new(encryption))
     }
 
     fn open(&mut self, peer: NodeId, lane: Lane, address: SocketAddr, mut stream: Stream) -> ConnectionId {
@@ -244,7 +311,7 @@ impl Network {
         id
     }
 
-    /// Checks the reply to a hello. Returns its size, or zero while it is not complete.
+    /// Checks the reply to a hello. Returns the size of the reply, or zero while it is incomplete.
     pub(super) fn read_reply(
         &mut self,
         connection: ConnectionId,
@@ -257,33 +324,47 @@ impl Network {
         let reached = match self.local.check_reply(id, reply)? {
             found if found == id => Reached::Peer,
             found if found == self.local.address_id => return Err(ConnectionError::ReachedItself),
-            // Rule handshake.destination: An address that a node calls its own is no alias of another one.
+            // The name is out of date or misconfigured. Trying the next address may still find the peer.
+            // Rule handshake.destination: An address that a node advertises is no alias of another node.
             _ if has_answered || was_calling => return Err(ConnectionError::ReachedOther),
             _ => Reached::Alias,
         };
+
         self.metrics.connections.add(1);
         let connection = self.connection(connection);
-        (connection.role, connection.deadline) = (Role::Sending(id), None);
-        let since = self.now;
-        if let Attempt::Dialling { address, lanes, answers, .. } = &mut self.peer(id).attempt {
-            answers[lane] = Some(reached);
-            let of_both =
-                if lanes.data == lanes.urgent { answers.data } else { answers.data.min(answers.urgent) };
-            if let Some(reached) = of_both {
-                let link = Link { lanes: *lanes, reached, address: *address, since };
-                self.begin_link(id, link);
-            }
-        }
+        connection.role = Role::Sending(id);
+        connection.deadline = None;
+
+        self.on_lane_answered(id, lane, reached);
         Ok(REPLY_BYTES)
+    }
+
+    /// Turns the attempt into a link once all its connections are answered. The link counts as one to an
+    /// alias if either lane has reached an alias.
+    fn on_lane_answered(&mut self, id: NodeId, lane: Lane, reached: Reached) {
+        let since = self.now;
+        let Attempt::Dialling { address, lanes, answers, .. } = &mut self.peer(id).attempt else { return };
+        answers[lane] = Some(reached);
+
+        let is_shared = lanes.data == lanes.urgent;
+        let reached_by_all = if is_shared { answers.data } else { answers.data.min(answers.urgent) };
+        if let Some(reached) = reached_by_all {
+            let link = Link { lanes: *lanes, reached, address: *address, since };
+            self.begin_link(id, link);
+        }
     }
 
     fn begin_link(&mut self, id: NodeId, link: Link) {
         self.end_link(id);
         self.handshakes.on_peer_reached(link.address.ip());
-        let mut waiting = std::mem::take(&mut self.peer(id).waiting);
-        self.connection(link.lanes.urgent).stream.buffer().append(&mut waiting);
         self.book.errors.remove(&id);
-        let (now, is_open, peer) = (self.now, self.local.is_open, self.peer(id));
+
+        let mut waiting = mem::take(&mut self.peer(id).waiting);
+        self.connection(link.lanes.urgent).stream.buffer().append(&mut waiting);
+
+        let now = self.now;
+        let is_open = self.local.is_open;
+        let peer = self.peer(id);
         match link.reached {
             // Links on demand come and go all the time, and stay out of the log.
             Reached::Peer if is_open => {}
@@ -296,51 +377,65 @@ impl Network {
                 debug!(peer = peer.address, "connected to a node that has another address");
             }
         }
-        (peer.link, peer.error) = (Some(link), None);
+
+        peer.link = Some(link);
+        peer.error = None;
         peer.pause(now);
         self.has_changed = true;
     }
 
-    /// Handles the end of a connection, which belongs to the link or to the attempt.
+    /// Handles the failure of a dialled connection, which belongs either to the link or to the attempt.
     pub(super) fn on_dialled_error(&mut self, id: NodeId, connection: ConnectionId, error: &ConnectionError) {
-        if self.peer(id).link.as_ref().is_some_and(|link| link.lanes.all().contains(&connection)) {
+        let is_of_link =
+            self.peer(id).link.as_ref().is_some_and(|link| link.lanes.all().contains(&connection));
+        if is_of_link {
             self.on_link_lost(id, error);
         } else {
-            let others = self.end_attempt(id);
-            self.try_next(id, others, error);
+            let untried = self.end_attempt(id);
+            self.try_next(id, untried, error);
         }
     }
 
     fn on_link_lost(&mut self, id: NodeId, error: &ConnectionError) {
         if self.local.is_open {
-            return self.remove_peer(id);
+            self.remove_peer(id);
+            return;
         }
         let Some(link) = self.end_link(id) else { return };
-        let (now, peer) = (self.now, self.peer(id));
+
+        let now = self.now;
+        let peer = self.peer(id);
         if link.reached == Reached::Peer {
             info!(peer = peer.address, "disconnected: {error}");
         }
+
         peer.backoff.on_disconnected(now.since(link.since));
         if matches!(peer.attempt, Attempt::Paused { .. }) {
             peer.pause(now);
         }
     }
 
+    /// Pauses before the next attempt. Warns of the error, unless it is the same as last time.
     fn end_failed_attempt(&mut self, id: NodeId, error: &ConnectionError) {
-        let (now, peer) = (self.now, self.peer(id));
+        let now = self.now;
+        let peer = self.peer(id);
         peer.pause(now);
         if peer.link.is_some() {
             return;
         }
-        let (address, error) = (peer.address.clone(), error.to_string());
-        let mut is_news = peer.error.replace(error.clone()) != peer.error;
-        if self.local.is_open {
-            // The next message begins another attempt. Members are expected to fail, and contacts are not.
+
+        let address = peer.address.clone();
+        let error = error.to_string();
+        let previous_error = peer.error.replace(error.clone());
+
+        let deserves_warning = if self.local.is_open {
+            // The next message starts another attempt.
             self.remove_peer(id);
-            is_news = self.book.contacts.contains_key(&id)
-                && self.book.errors.insert(id, error.clone()).as_ref() != Some(&error);
-        }
-        if is_news {
+            self.book.record_error(id, &error)
+        } else {
+            previous_error.as_ref() != Some(&error)
+        };
+        if deserves_warning {
             warn!(code = "Q301", peer = address, "cannot connect: {error}");
         } else {
             debug!(peer = address, "cannot connect: {error}");
@@ -349,17 +444,23 @@ impl Network {
 
     fn end_link(&mut self, id: NodeId) -> Option<Link> {
         let link = self.peer(id).link.take()?;
-        link.lanes.all().into_iter().for_each(|connection| _ = self.close(connection));
+        for connection in link.lanes.all() {
+            self.close(connection);
+        }
         self.has_changed = true;
         Some(link)
     }
 
-    /// Closes the connections of the attempt, and returns the addresses that it has not tried.
+    /// Closes the connections of the attempt, and returns the addresses that were not tried.
     fn end_attempt(&mut self, id: NodeId) -> Vec<SocketAddr> {
-        let Attempt::Dialling { lanes, others, .. } = &mut self.peer(id).attempt else { return Vec::new() };
-        let (lanes, others) = (lanes.all(), std::mem::take(others));
-        lanes.into_iter().for_each(|connection| _ = self.close(connection));
-        others
+        let Attempt::Dialling { lanes, untried, .. } = &mut self.peer(id).attempt else { return Vec::new() };
+        let connections = lanes.all();
+        let untried = mem::take(untried);
+
+        for connection in connections {
+            self.close(connection);
+        }
+        untried
     }
 
     /// The address IDs of the peers that this node can send to.
@@ -369,10 +470,18 @@ impl Network {
 
     /// The addresses to which this node cannot connect at the moment, each with the cause.
     pub(crate) fn connection_errors(&self) -> Vec<(String, String)> {
-        let errors = self.peers.values().filter_map(|peer| Some((peer.address.clone(), peer.error.clone()?)));
-        let of_contact =
-            |(id, error): (_, &String)| Some((self.book.contacts.get(id)?.clone(), error.clone()));
-        Vec::from_iter(BTreeMap::from_iter(errors.chain(self.book.errors.iter().filter_map(of_contact))))
+        let mut errors = BTreeMap::new();
+        for peer in self.peers.values() {
+            if let Some(error) = &peer.error {
+                errors.insert(peer.address.clone(), error.clone());
+            }
+        }
+        for (id, error) in &self.book.errors {
+            if let Some(address) = self.book.contacts.get(id) {
+                errors.insert(address.clone(), error.clone());
+            }
+        }
+        errors.into_iter().collect()
     }
 
     fn peer(&mut self, id: NodeId) -> &mut Peer {

@@ -1,4 +1,4 @@
-//! Frames in a stream. Each follows its length, a little-endian `u32`.
+//! Frames in a stream. Each frame is prefixed with its length, a little-endian `u32`.
 
 use quorate::codec::{self, BufferFull, FrameHeader};
 
@@ -18,12 +18,15 @@ pub(crate) fn take_frame<'b>(
     if length == 0 || length > limit {
         return Err(ConnectionError::BadLength(length));
     }
+
     let Some((frame, rest)) = rest.split_at_checked(length) else { return Ok(None) };
     *bytes = rest;
     Ok(Some(frame))
 }
 
-/// Appends a frame. Returns its size with its length, or the end of a sentence that says why it is dropped.
+/// Appends a frame, and returns its size including the length prefix.
+///
+/// On failure, `bytes` stays unchanged. The error completes the sentence "dropped a message".
 pub(crate) fn append_frame(
     bytes: &mut Vec<u8>,
     header: FrameHeader,
@@ -34,6 +37,7 @@ pub(crate) fn append_frame(
     bytes.extend_from_slice(&[0; LENGTH_BYTES]);
     let encoded = codec::encode_frame_with(crc32fast::hash, bytes, header, encode);
     let length = bytes.len() - start - LENGTH_BYTES;
+
     let cause = match (encoded, u32::try_from(length)) {
         (Ok(()), Ok(number)) if length <= limit => {
             bytes[start..][..LENGTH_BYTES].copy_from_slice(&number.to_le_bytes());

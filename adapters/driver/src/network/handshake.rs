@@ -1,8 +1,9 @@
-//! The handshake: the dialling node says who it is and whom it wants, and the other one accepts or refuses.
+//! The handshake. The dialling node sends a hello that names both ends, and the dialled node accepts or
+//! refuses it.
 //!
-//! It only names the ends of a connection. Whether they belong to one cluster, and whether one has lost data,
-//! is up to the greetings of their [machines](quorate::cluster). `docs/internals/reference/wire-format.md`
-//! describes the bytes.
+//! The handshake only identifies the two ends of a connection. The greetings of their
+//! [machines](quorate::cluster) decide whether the nodes belong to one cluster, and whether one has lost
+//! data. `docs/internals/reference/wire-format.md` describes the bytes.
 
 use std::collections::BTreeMap;
 
@@ -22,21 +23,21 @@ pub(super) const VERSION: u8 = 1;
 /// The start of each message: magic, version, cluster, sender and receiver. Every version has this length.
 const HEAD_BYTES: usize = 7 + 1 + 3 * 8;
 
-/// The rest of a hello: the lane, the length of the sender's address, and that address with zeros behind it.
+/// The rest of a hello: the lane, the length of the sender's address, and that address padded with zeros.
 const TAIL_BYTES: usize = 1 + 1 + 255;
 
-/// Stands in the place of the lane in the hello of a client.
+/// The hello of a client has this byte instead of a lane.
 const CLIENT: u8 = 2;
 /// A head and a verdict. Every version has this length.
 pub(super) const REPLY_BYTES: usize = HEAD_BYTES + 1;
 
-/// A node, as its own connections see it.
+/// The identity of this node in handshakes and frames, and the peers that it accepts.
 #[derive(Debug)]
 pub(crate) struct LocalNode {
     /// The number by which peers name this node: its ID if the members are fixed, and otherwise a hash of its
     /// address.
     pub(super) address_id: NodeId,
-    /// Its address for peers. May be empty if the members are fixed.
+    /// The address that this node advertises to peers. May be empty if the members are fixed.
     pub(super) address: String,
     /// If the members are managed, a number for the application, or zero.
     cluster: ClusterId,
@@ -68,15 +69,15 @@ struct Head {
 pub(super) struct Caller {
     pub(super) address_id: NodeId,
     pub(super) lane: Lane,
-    /// The address ID that it has dialled. It may know this node under several names.
+    /// The address ID that the caller has dialled. A caller may know this node under several names.
     pub(super) dialled: NodeId,
-    /// That address ID is not the one of this node.
+    /// `dialled` is not the address ID of this node.
     pub(super) uses_alias: bool,
-    /// Its address for peers.
+    /// The address that the caller advertises to peers.
     pub(super) address: String,
 }
 
-/// The accepting end's check of a hello, sent as a byte.
+/// The decision of the dialled node about a hello, which is the last byte of the reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 enum Verdict {
@@ -90,19 +91,23 @@ enum Verdict {
 }
 
 impl LocalNode {
-    /// A managed node connects only to those with the same number for their `application`.
+    /// A managed node connects only to nodes with the same number for their `application`.
     pub(crate) fn new(members: &Members, membership: Membership, application: u64) -> Self {
-        let (address_id, address, cluster, fixed_peers) = match members {
+        let is_open = membership == Membership::Open;
+        match members {
             Members::Fixed { cluster, id, peers } => {
                 let mut peers = peers.clone();
-                (*id, peers.remove(id).unwrap_or_default(), *cluster, Some(peers))
+                let address = peers.remove(id).unwrap_or_default();
+                Self { address_id: *id, address, cluster: *cluster, fixed_peers: Some(peers), is_open }
             }
-            Members::Managed(config) => {
-                let address = &config.node.address;
-                (address_id(address), address.clone(), ClusterId::new(application), None)
-            }
-        };
-        Self { address_id, address, cluster, fixed_peers, is_open: membership == Membership::Open }
+            Members::Managed(config) => Self {
+                address_id: address_id(&config.node.address),
+                address: config.node.address.clone(),
+                cluster: ClusterId::new(application),
+                fixed_peers: None,
+                is_open,
+            },
+        }
     }
 
     /// A name for logs, which lasts as long as the node: its ID if that is fixed, or else its address.
@@ -114,23 +119,26 @@ impl LocalNode {
         self.fixed_peers.is_some()
     }
 
-    /// Returns true if nodes need not be listed, and answer under other names than their own.
+    /// Returns true if peers need not be listed, and may be dialled under other names than their own.
     const fn allows_aliases(&self) -> bool {
         self.is_open || !self.has_fixed_peers()
     }
 
-    /// Returns true if an address may be that of a node that is not listed. If the address ID of this node is
-    /// the hash of its address, those of all others have to be.
-    pub(super) fn may_belong(&self, address: &str, to: NodeId) -> bool {
+    /// Returns true if `address` may belong to the unlisted node with the address ID `id`. If the address ID
+    /// of this node is the hash of its address, the same has to hold for all other nodes.
+    pub(super) fn may_belong(&self, address: &str, id: NodeId) -> bool {
+        // A credential covers an address, and not an ID. Without this check, a node could present its own
+        // address together with the ID of another node.
         // Rule handshake.address: An address ID belongs to the address that the credential has to cover.
-        let is_bound = address_id(address) == to || address_id(&self.address) != self.address_id;
-        is_bound && (1..=u8::MAX.into()).contains(&address.len())
+        let is_bound = address_id(address) == id || address_id(&self.address) != self.address_id;
+        let has_valid_length = (1..=u8::MAX.into()).contains(&address.len());
+        is_bound && has_valid_length
     }
 
     /// The first message on a connection to `to`.
     pub(super) fn hello(&self, to: NodeId, lane: Lane) -> Vec<u8> {
         let mut bytes = self.head(to).encode();
-        // The settings of a managed node allow no longer address, and a fixed one needs none.
+        // The settings of a managed node allow no longer address, and a node with fixed members needs none.
         let length = u8::try_from(self.address.len()).unwrap_or_default();
         bytes.extend([lane as u8, length]);
         bytes.extend(self.address.bytes().take(length.into()));
@@ -138,8 +146,8 @@ impl LocalNode {
         bytes
     }
 
-    /// Checks a hello, and returns the reply. That is sent even after an error, so that the caller can log
-    /// the cause.
+    /// Checks the hello of a node. Returns the reply, and the caller if it is accepted. The reply is sent
+    /// even after an error, so that the caller can log the cause.
     ///
     /// `encryption` is `None` if the connection is not encrypted.
     pub(super) fn answer(
@@ -148,29 +156,33 @@ impl LocalNode {
         encryption: Option<&dyn Encryption>,
     ) -> (Vec<u8>, Result<Caller, ConnectionError>) {
         let caller = self.check_hello(hello, encryption);
-        (self.reply(hello, caller.as_ref().map(drop)), caller)
+        let reply = self.reply(hello, caller.as_ref().err());
+        (reply, caller)
     }
 
-    /// The same for the hello of a client. `room` says whether the node can take one.
+    /// Like [`answer`](Self::answer), for the hello of a client. `capacity` is an error if the node cannot
+    /// accept a further client.
     pub(super) fn answer_client(
         &self,
         hello: &Hello<'_>,
-        room: Result<(), ConnectionError>,
+        capacity: Result<(), ConnectionError>,
     ) -> (Vec<u8>, Result<(), ConnectionError>) {
-        let checked = self.check_head(hello.head).and(room);
-        (self.reply(hello, checked.as_ref().copied()), checked)
+        let checked = self.check_head(hello.head).and(capacity);
+        let reply = self.reply(hello, checked.as_ref().err());
+        (reply, checked)
     }
 
-    fn reply(&self, hello: &Hello<'_>, checked: Result<(), &ConnectionError>) -> Vec<u8> {
-        let verdict = match checked {
-            Ok(()) => Verdict::Accepted,
-            Err(ConnectionError::NoClients) => Verdict::NoClients,
-            Err(ConnectionError::Crowded) => Verdict::Crowded,
-            Err(ConnectionError::Version(_)) => Verdict::WrongVersion,
-            Err(ConnectionError::Cluster { .. }) => Verdict::WrongCluster,
-            Err(ConnectionError::Misaddressed { .. }) => Verdict::WrongNode,
-            Err(_) => Verdict::Rejected,
+    fn reply(&self, hello: &Hello<'_>, refusal: Option<&ConnectionError>) -> Vec<u8> {
+        let verdict = match refusal {
+            None => Verdict::Accepted,
+            Some(ConnectionError::NoClients) => Verdict::NoClients,
+            Some(ConnectionError::Crowded) => Verdict::Crowded,
+            Some(ConnectionError::Version(_)) => Verdict::WrongVersion,
+            Some(ConnectionError::Cluster { .. }) => Verdict::WrongCluster,
+            Some(ConnectionError::Misaddressed { .. }) => Verdict::WrongNode,
+            Some(_) => Verdict::Rejected,
         };
+
         let mut reply = self.head(hello.head.from).encode();
         reply.push(verdict as u8);
         reply
@@ -188,10 +200,14 @@ impl LocalNode {
         if !self.allows_aliases() && to != self.address_id {
             return Err(ConnectionError::Misaddressed { from, addressee: to });
         }
+
+        // The address in the settings counts more than the one that the caller claims.
         let listed = self.fixed_peers.as_ref().and_then(|peers| peers.get(&from)).map(String::as_str);
         let claimed = str::from_utf8(&address[..usize::from(*length)]).ok();
         let claimed = claimed.filter(|address| self.allows_aliases() && self.may_belong(address, from));
         let address = listed.or(claimed).ok_or(ConnectionError::UnknownPeer(from))?.to_owned();
+
+        // Otherwise the certificate of one host would be enough to speak for every node of the cluster.
         // Rule handshake.credential: A node speaks only for an address that its credential covers.
         if encryption.is_some_and(|encryption| !encryption.covers(&address)) {
             return Err(ConnectionError::WrongCredential(address));
@@ -215,8 +231,8 @@ impl LocalNode {
 
     /// The header of the frames from this node to another one.
     pub(crate) fn frame_header(&self, to: NodeId) -> FrameHeader {
-        // A managed node may be dialled under another name than its own. Its messages name their receiver
-        // themselves.
+        // A managed node may be dialled under an alias, so the header cannot name it. The messages of managed
+        // nodes name their receiver themselves.
         let to = if self.allows_aliases() { NodeId::default() } else { to };
         FrameHeader { cluster: self.cluster, from: self.address_id, to }
     }
@@ -226,17 +242,17 @@ impl LocalNode {
     }
 
     fn check_head(&self, head: Head) -> Result<Head, ConnectionError> {
-        match head {
-            Head { version, .. } if version != VERSION => Err(ConnectionError::Version(version)),
-            Head { cluster: theirs, .. } if theirs != self.cluster => {
-                Err(ConnectionError::Cluster { theirs, ours: self.cluster })
-            }
-            Head { .. } => Ok(head),
+        if head.version != VERSION {
+            return Err(ConnectionError::Version(head.version));
         }
+        if head.cluster != self.cluster {
+            return Err(ConnectionError::Cluster { theirs: head.cluster, ours: self.cluster });
+        }
+        Ok(head)
     }
 }
 
-/// The first message of a client. It has no address.
+/// The first message of a client, which has neither an ID nor an address.
 pub(super) fn client_hello(cluster: ClusterId) -> Vec<u8> {
     let mut bytes =
         Head { version: VERSION, cluster, from: NodeId::default(), to: NodeId::default() }.encode();
@@ -248,13 +264,18 @@ pub(super) fn client_hello(cluster: ClusterId) -> Vec<u8> {
 pub(super) fn check_client_reply(reply: &[u8; REPLY_BYTES]) -> Result<(), ConnectionError> {
     let [head @ .., verdict] = reply;
     let version = Head::decode(head)?.version;
-    let is = |expected: Verdict| *verdict == expected as u8;
-    match () {
-        () if version != VERSION => Err(ConnectionError::Version(version)),
-        () if is(Verdict::Accepted) => Ok(()),
-        () if is(Verdict::WrongCluster) => Err(ConnectionError::OtherApplication),
-        () if is(Verdict::Crowded) => Err(ConnectionError::Crowded),
-        () => Err(ConnectionError::NoClients),
+    if version != VERSION {
+        return Err(ConnectionError::Version(version));
+    }
+
+    if *verdict == Verdict::Accepted as u8 {
+        Ok(())
+    } else if *verdict == Verdict::WrongCluster as u8 {
+        Err(ConnectionError::OtherApplication)
+    } else if *verdict == Verdict::Crowded as u8 {
+        Err(ConnectionError::Crowded)
+    } else {
+        Err(ConnectionError::NoClients)
     }
 }
 
@@ -263,12 +284,16 @@ impl<'b> Hello<'b> {
         self.tail.is_some_and(|tail| tail[0] == CLIENT)
     }
 
-    /// Decodes the first bytes of a connection. Returns `None` while they are too few.
+    /// Decodes the first bytes of a connection. Returns `None` while the hello is incomplete.
     pub(super) fn decode(bytes: &'b [u8]) -> Result<Option<Self>, ConnectionError> {
         let Some((head, rest)) = bytes.split_first_chunk() else { return Ok(None) };
         let head = Head::decode(head)?;
-        let tail = rest.first_chunk().filter(|_| head.version == VERSION);
-        Ok((tail.is_some() || head.version != VERSION).then_some(Self { head, tail }))
+        if head.version != VERSION {
+            return Ok(Some(Self { head, tail: None }));
+        }
+
+        let Some(tail) = rest.first_chunk() else { return Ok(None) };
+        Ok(Some(Self { head, tail: Some(tail) }))
     }
 
     pub(super) const fn size_bytes(&self) -> usize {
@@ -281,8 +306,12 @@ impl Head {
         let rest = bytes.strip_prefix(MAGIC).and_then(<[u8]>::split_first);
         let (&version, numbers) = rest.ok_or(ConnectionError::NotQuorate)?;
         let number = |at: usize| u64::from_le_bytes(numbers.as_chunks().0[at]);
-        let (from, to) = (NodeId::new(number(1)), NodeId::new(number(2)));
-        Ok(Self { version, cluster: ClusterId::new(number(0)), from, to })
+        Ok(Self {
+            version,
+            cluster: ClusterId::new(number(0)),
+            from: NodeId::new(number(1)),
+            to: NodeId::new(number(2)),
+        })
     }
 
     fn encode(self) -> Vec<u8> {
@@ -334,7 +363,9 @@ mod tests {
     fn hello_encoding_is_stable() {
         let mut golden = b"quorate\x01".to_vec();
         golden.resize(HEAD_BYTES, 0);
-        (golden[8], golden[16], golden[24]) = (7, 1, 2);
+        golden[8] = 7;
+        golden[16] = 1;
+        golden[24] = 2;
         golden.extend(b"\x01\x07host1:1");
         golden.resize(289, 0);
         assert_eq!(fixed(1).hello(NodeId::new(2), Lane::Urgent), golden);
@@ -351,7 +382,8 @@ mod tests {
 
     #[test]
     fn node_cannot_speak_for_the_address_of_another() {
-        let (node, mut hello) = (managed("b:1"), managed("a:1").hello(address_id("b:1"), Lane::Data));
+        let node = managed("b:1");
+        let mut hello = managed("a:1").hello(address_id("b:1"), Lane::Data);
         assert!(matches!(answer(&node, &hello, "c"), Err(ConnectionError::WrongCredential(_))));
         // The address fits the certificate now, and the address ID is still that of the other node.
         hello[HEAD_BYTES + 2] = b'c';

@@ -3,7 +3,7 @@
 use std::ops::{Index, IndexMut};
 
 /// A class of messages with its own buffer and its own connection to each peer. Messages keep their order
-/// within a lane, and do not wait for those of the other.
+/// within a lane, and never wait for messages of the other lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub(crate) enum Lane {

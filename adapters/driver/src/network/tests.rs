@@ -1,4 +1,4 @@
-//! The network of a node, against peers that are played by hand.
+//! Tests of the network of one node. Each test plays the peers by hand.
 
 use std::time::Duration;
 
@@ -29,8 +29,8 @@ fn take_unsent(network: &mut Network, id: ConnectionId) -> Vec<u8> {
     bytes
 }
 
-/// Lets time pass until the next attempt, in which the name has these hosts. `answering` is the node at the
-/// first one that is tried. Returns that, and the connections of both lanes.
+/// Advances the time to the next attempt, and resolves the name to `hosts`. The node `answering` replies at
+/// the first host that is dialled. Returns that host, and the connections of both lanes.
 fn attempt(network: &mut Network, hosts: &[u8], answering: &str) -> (SocketAddr, [ConnectionId; 2]) {
     let mut dialled = Vec::new();
     while dialled.len() < 2 {
@@ -46,6 +46,7 @@ fn attempt(network: &mut Network, hosts: &[u8], answering: &str) -> (SocketAddr,
             }
         }
     }
+
     for (id, _) in &dialled {
         let hello = take_unsent(network, *id);
         let hello = Hello::decode(&hello).ok().flatten().expect("a hello");
@@ -60,7 +61,8 @@ fn send(network: &mut Network, lane: Lane, is_greeting: bool, message: &[u8]) {
 
 /// The messages that a peer would get from the unsent bytes of a connection.
 fn messages(network: &mut Network, id: ConnectionId) -> Vec<Vec<u8>> {
-    let (bytes, header) = (take_unsent(network, id), network.local.frame_header(NodeId::default()));
+    let bytes = take_unsent(network, id);
+    let header = network.local.frame_header(NodeId::default());
     let mut rest = &bytes[..];
     let frames = std::iter::from_fn(|| frames::take_frame(&mut rest, usize::MAX).expect("it is valid"));
     frames
@@ -68,7 +70,7 @@ fn messages(network: &mut Network, id: ConnectionId) -> Vec<Vec<u8>> {
         .collect()
 }
 
-/// Lets a node call under a name. Returns the connection.
+/// Lets the node `from` dial this node under `name`. Returns the connection.
 fn call(network: &mut Network, from: &str, name: &str) -> ConnectionId {
     let id = network.on_accepted(host(9));
     network.on_received(id, &local(from).hello(address_id(name), Lane::Data), &mut |_, _| Ok(()));
@@ -103,6 +105,7 @@ fn link_moves_when_the_peer_answers_at_a_new_address_of_its_name() {
     attempt(&mut network, &[3], "other:1");
     send(&mut network, Lane::Data, false, b"stays");
     assert_eq!((messages(&mut network, old), network.connection_errors()), (vec![b"stays".to_vec()], vec![]));
+
     let (_, [new, _]) = attempt(&mut network, &[3], "b:1");
     send(&mut network, Lane::Data, false, b"moves");
     assert_eq!([old, new].map(|id| messages(&mut network, id).len()), [0, 1]);
@@ -114,11 +117,10 @@ fn only_the_latest_greeting_waits_for_the_link() {
     for (is_greeting, message) in [(true, b"old"), (true, b"new"), (false, b"any")] {
         send(&mut network, Lane::Urgent, is_greeting, message);
     }
+
     let (_, [_, urgent]) = attempt(&mut network, &[2], "b:1");
-    assert_eq!(
-        (messages(&mut network, urgent), network.metrics.dropped_unreachable.read()),
-        (vec![b"new".to_vec()], 1)
-    );
+    assert_eq!(messages(&mut network, urgent), [b"new"]);
+    assert_eq!(network.metrics.dropped_unreachable.read(), 1);
 }
 
 #[test]
@@ -141,21 +143,26 @@ fn call_of_the_peer_shortens_the_pause() {
     let is_soon =
         |network: &Network| network.deadline() <= Some(network.now.after(Duration::from_millis(50)));
     assert!(!is_soon(&network));
+
     call(&mut network, "b:1", "a:1");
     assert!(is_soon(&network));
 }
 
 #[test]
-fn oldest_strangers_and_then_aliases_make_room() {
+fn oldest_strangers_and_then_aliases_are_replaced() {
     let mut network = network(Limits::default());
     let [peer, alias, stranger] =
         [("b:1", "a:1"), ("b:1", "x:1"), ("c:1", "a:1")].map(|(from, name)| call(&mut network, from, name));
     let mut open_after = |aliases: std::ops::Range<usize>| {
-        aliases.for_each(|number| _ = call(&mut network, "b:1", &format!("{number}:1")));
+        for number in aliases {
+            call(&mut network, "b:1", &format!("{number}:1"));
+        }
         [peer, alias, stranger].map(|id| network.is_receiving(id))
     };
+
     assert_eq!(open_after(0..509), [true; 3]);
-    assert_eq!([open_after(509..510), open_after(510..511)], [[true, true, false], [true, false, false]]);
+    assert_eq!(open_after(509..510), [true, true, false]);
+    assert_eq!(open_after(510..511), [true, false, false]);
 }
 
 fn open_node(address: &str) -> LocalNode {
@@ -173,8 +180,13 @@ fn open_network() -> Network {
 fn send_on_demand(network: &mut Network, to: &str, named: &[NodeId]) -> Option<ConnectionId> {
     network.book.learn(network.now, address_id(to), to);
     network.send_on_demand(address_id(to), named, |bytes| quorate::codec::Sink::put(bytes, b"!"));
-    std::iter::from_fn(|| network.poll())
-        .find_map(|it| if let NetworkAction::Connect(id, _) = it { Some(id) } else { None })
+
+    while let Some(action) = network.poll() {
+        if let NetworkAction::Connect(id, _) = action {
+            return Some(id);
+        }
+    }
+    None
 }
 
 fn answer_as(network: &mut Network, id: ConnectionId, address: &str) {
@@ -190,6 +202,7 @@ fn connections_on_demand_carry_introductions_and_end_when_idle() {
     let id = send_on_demand(&mut network, "10.0.0.2:1", &[7, 8].map(NodeId::new)).expect("it dials");
     answer_as(&mut network, id, "10.0.0.2:1");
     assert_eq!(messages(&mut network, id), [b"\x01\x07\x03c:1!"]);
+
     let silent = call(&mut network, "d:1", "a:1");
     assert!(network.is_receiving(silent));
     network.set_time(network.now.after(MAX_SILENCE));
@@ -210,8 +223,7 @@ fn attempts_and_addresses_on_demand_are_bounded() {
     let mut network = open_network();
     let addresses = Vec::from_iter((0..8200).map(|port| format!("10.0.0.2:{port}")));
     let dialled = addresses.iter().filter_map(|to| send_on_demand(&mut network, to, &[])).count();
-    assert_eq!(
-        (dialled, addresses.iter().filter_map(|at| network.address_of(address_id(at))).count()),
-        (256, 8192)
-    );
+    let learned = addresses.iter().filter_map(|at| network.address_of(address_id(at))).count();
+    assert_eq!(dialled, 256);
+    assert_eq!(learned, 8192);
 }
