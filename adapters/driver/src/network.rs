@@ -1,9 +1,11 @@
 //! The connections of a node, without their sockets.
 //!
 //! Each node dials every peer twice, once for each [`Lane`], and sends its messages over the connections that
-//! it has dialled. The peer sends nothing on them but its part of the handshake. So each direction has its
-//! own connections, and either end may drop its own at any time. `docs/internals/reference/wire-format.md`
-//! describes the bytes. A node with open membership dials [on demand](on_demand) instead.
+//! it has dialled. On those connections, the peer sends only its part of the handshake. So each direction has
+//! separate connections, and a node may close the ones that it has dialled at any time. A node with open
+//! membership dials [on demand](on_demand) instead.
+//!
+//! `docs/internals/reference/wire-format.md` describes the bytes.
 
 mod accept;
 pub(crate) mod admission;
@@ -41,7 +43,7 @@ use lane::Lane;
 use on_demand::{AddressBook, MAX_SILENCE};
 use stream::Stream;
 
-/// Names a connection. A node uses no number twice.
+/// Identifies a connection. A node never reuses an ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionId(u64);
 
@@ -55,12 +57,12 @@ pub(crate) enum NetworkAction {
 /// The other end of a connection that carries messages.
 #[derive(Clone, Copy)]
 pub(crate) enum Sender {
-    /// With its address ID.
+    /// The peer with this address ID.
     Peer(NodeId),
     Client(ConnectionId),
 }
 
-/// Takes the message in a frame.
+/// Receives the message of each frame. An error closes the connection.
 pub(crate) type Deliver<'d> = dyn FnMut(Sender, &[u8]) -> Result<(), Malformed> + 'd;
 
 pub(crate) struct Network {
@@ -70,7 +72,7 @@ pub(crate) struct Network {
     security: Option<Arc<dyn Security>>,
     now: Instant,
     rng: Rng,
-    /// By address ID. The machine bounds them, or `MAX_LINKS`.
+    /// The dialled nodes by address ID. The machine limits their number, or `MAX_LINKS` does.
     peers: BTreeMap<NodeId, Peer>,
     /// Empty unless the membership is open.
     book: AddressBook,
@@ -78,11 +80,12 @@ pub(crate) struct Network {
     connections: BTreeMap<ConnectionId, Connection>,
     last_id: u64,
     handshakes: Handshakes,
-    /// The number of clients that the node takes, and of those that it has.
+    /// The number of clients that the node accepts.
     pub(crate) max_clients: usize,
+    /// The number of connections with [`Role::Client`].
     clients: usize,
     intake: clients::Intake,
-    /// The clients that have come, with true, or have gone since the last step.
+    /// The clients that have connected (`true`) or disconnected (`false`) since the service last asked.
     client_changes: Vec<(ConnectionId, bool)>,
     /// The address IDs whose names are being looked up.
     look_ups: BTreeSet<NodeId>,
@@ -98,22 +101,23 @@ struct Connection {
     address: SocketAddr,
     stream: Stream,
     role: Role,
-    /// The end of the handshake's time, or of the silence of a caller that connects on demand.
+    /// The time at which the handshake times out. With open membership, an accepted connection also times out
+    /// when it stays silent.
     deadline: Option<Instant>,
 }
 
 enum Role {
-    /// This node has dialled it, and waits for the reply to its hello.
+    /// This node has dialled the connection, and waits for the reply to its hello.
     Dialling { peer: NodeId, lane: Lane, is_connected: bool },
-    /// It carries messages to this peer.
+    /// The connection carries messages to this peer.
     Sending(NodeId),
-    /// It was accepted, and has not sent its hello.
+    /// This node has accepted the connection, and waits for the hello.
     Unknown,
-    /// It carries the messages of this node.
+    /// The connection carries messages from this caller.
     Receiving(Caller),
-    /// It carries the requests of a client, and their answers.
+    /// The connection carries the requests of a client, and the responses.
     Client,
-    /// The driver makes one attempt to send what is left, such as the reason for a refusal.
+    /// The driver makes one last attempt to send the buffered bytes, such as the reason for a refusal.
     Closed,
 }
 
@@ -153,11 +157,18 @@ impl Network {
         self.now = now;
     }
 
-    /// Ends the handshakes that have taken too long, and begins the attempts that are due.
+    /// Closes the connections that have timed out, and starts the attempts to connect that are due.
     pub(crate) fn on_wake(&mut self) {
-        let is_late = |connection: &Connection| connection.deadline.is_some_and(|at| at <= self.now);
-        let late = Vec::from_iter(self.connections.iter().filter(|(_, one)| is_late(one)).map(|(id, _)| *id));
-        late.into_iter().for_each(|id| self.on_error(id, &ConnectionError::TimedOut));
+        let timed_out: Vec<_> = self
+            .connections
+            .iter()
+            .filter(|(_, connection)| connection.deadline.is_some_and(|at| at <= self.now))
+            .map(|(id, _)| *id)
+            .collect();
+        for id in timed_out {
+            self.on_error(id, &ConnectionError::TimedOut);
+        }
+
         self.begin_due_attempts();
     }
 
@@ -169,18 +180,27 @@ impl Network {
             Role::Client => self.intake.on_received(id, bytes.len()),
             Role::Dialling { .. } | Role::Sending(_) | Role::Receiving(_) => {}
         }
-        let read =
-            connection.stream.begin_reading(bytes).map_err(ConnectionError::from).and_then(|received| {
-                let used = self.read(id, &received, deliver)?;
-                self.connection(id).stream.end_reading(received, used);
-                Ok(())
-            });
-        if let Err(error) = read {
+
+        if let Err(error) = self.receive(id, bytes, deliver) {
             self.on_error(id, &error);
         }
     }
 
-    /// Returns the number of bytes that were used. The others are not complete.
+    /// Decrypts new bytes and handles all that are complete. The stream keeps the rest.
+    fn receive(
+        &mut self,
+        id: ConnectionId,
+        bytes: &[u8],
+        deliver: &mut Deliver<'_>,
+    ) -> Result<(), ConnectionError> {
+        let plain = self.connection(id).stream.begin_reading(bytes)?;
+        let used = self.read(id, &plain, deliver)?;
+        self.connection(id).stream.end_reading(plain, used);
+        Ok(())
+    }
+
+    /// Reads the handshake and then frames. Returns the number of bytes used. The remaining bytes are the
+    /// start of a hello, a reply or a frame.
     fn read(
         &mut self,
         id: ConnectionId,
@@ -192,6 +212,8 @@ impl Network {
             Role::Unknown => self.read_hello(id, bytes)?,
             Role::Sending(_) | Role::Receiving(_) | Role::Client | Role::Closed => 0,
         };
+
+        // A completed handshake has changed the role.
         match self.connection(id).role {
             Role::Receiving(Caller { address_id, .. }) => {
                 self.connection(id).deadline = self.local.is_open.then(|| self.now.after(MAX_SILENCE));
@@ -212,15 +234,19 @@ impl Network {
         bytes: &[u8],
         deliver: &mut Deliver<'_>,
     ) -> Result<usize, ConnectionError> {
-        let (mut rest, header) = (bytes, self.local.frame_header(self.local.address_id));
+        let header = self.local.frame_header(self.local.address_id);
+        let mut rest = bytes;
         while let Some(frame) = frames::take_frame(&mut rest, self.limits.frame_bytes)? {
             self.metrics.bytes_in.add(frames::LENGTH_BYTES + frame.len());
             let (from, mut message) =
                 codec::decode_frame_with(crc32fast::hash, frame, header.cluster, header.to)?;
+
+            // The handshake has checked only the caller, which could otherwise vote in the name of any node.
             // Rule network.sender: A connection carries only the frames of the node that has opened it.
             if from != caller {
                 return Err(Malformed::Recipient(from).into());
             }
+
             if self.local.is_open {
                 self.read_introductions(&mut message)?;
             }
@@ -232,13 +258,15 @@ impl Network {
         Ok(bytes.len() - rest.len())
     }
 
-    /// Ends a connection that has failed.
+    /// Closes a connection that has failed, and counts and logs the error.
     pub(crate) fn on_error(&mut self, id: ConnectionId, error: &ConnectionError) {
         let Some(address) = self.connections.get(&id).map(|connection| connection.address) else { return };
+
         let role = self.close(id);
         if !matches!(role, Role::Closed) {
             error.count(&self.metrics);
         }
+
         match role {
             Role::Dialling { peer, .. } | Role::Sending(peer) => self.on_dialled_error(peer, id, error),
             Role::Unknown => self.log_refusal(address, error),
@@ -251,8 +279,8 @@ impl Network {
     /// Encodes a message into the buffer of its lane.
     ///
     /// Drops and counts the message if the peer is not connected, if the buffer is full, or if the message is
-    /// too long. Machines tolerate lost messages, and repeat those that still matter. The latest greeting
-    /// waits for the connection, so that two nodes meet as soon as they can.
+    /// too long. Machines tolerate lost messages, and repeat those that still matter. Only the latest
+    /// greeting waits for a connection, so that two nodes learn of each other as early as possible.
     pub(crate) fn send(
         &mut self,
         to: NodeId,
@@ -262,15 +290,21 @@ impl Network {
     ) {
         let Self { local, limits, metrics, peers, connections, cuts, .. } = self;
         let Some(peer) = peers.get_mut(&to).filter(|_| !cuts.contains(&to)) else {
-            return metrics.dropped_unreachable.add(1);
+            metrics.dropped_unreachable.add(1);
+            return;
         };
         peer.used_at = self.now;
+
         let may_reach_alias = is_greeting || local.is_open;
+        // A name that is out of date looks like an alias. Other messages would then go to the wrong node.
         // Rule network.alias: A node that may be the wrong one gets only greetings.
         let link = peer.link.as_ref().filter(|link| link.reached == Reached::Peer || may_reach_alias);
-        let buffer = match link.and_then(|link| connections.get_mut(&link.lanes[lane])) {
+        let connection = link.and_then(|link| connections.get_mut(&link.lanes[lane]));
+
+        let buffer = match connection {
             Some(connection) if connection.stream.unsent_bytes() >= limits.outgoing_bytes => {
-                return metrics.dropped_full.add(1);
+                metrics.dropped_full.add(1);
+                return;
             }
             Some(connection) => connection.stream.buffer(),
             None if is_greeting => {
@@ -278,8 +312,12 @@ impl Network {
                 &mut peer.waiting
             }
             None if local.is_open && peer.waiting.len() < limits.outgoing_bytes => &mut peer.waiting,
-            None => return metrics.dropped_unreachable.add(1),
+            None => {
+                metrics.dropped_unreachable.add(1);
+                return;
+            }
         };
+
         match frames::append_frame(buffer, local.frame_header(to), limits.frame_bytes, encode) {
             Ok(bytes) => {
                 metrics.frames_out.add(1);
@@ -289,7 +327,8 @@ impl Network {
                 // The machine repeats the message, which fails each time. So only the 1st, 2nd, 4th, 8th
                 // failure and so on are logged.
                 metrics.dropped_oversize.add(1);
-                if let Some(count) = Some(metrics.dropped_oversize.read()).filter(|it| it.is_power_of_two()) {
+                let count = metrics.dropped_oversize.read();
+                if count.is_power_of_two() {
                     error!(code = "Q306", peer = peer.address, count, "dropped a message{cause}");
                 }
             }
@@ -303,19 +342,31 @@ impl Network {
     pub(crate) fn on_sent(&mut self, id: ConnectionId, bytes: usize) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         connection.stream.on_sent(bytes);
-        if let Role::Dialling { is_connected: is_connected @ false, .. } = &mut connection.role {
-            (*is_connected, connection.deadline) =
-                (true, Some(self.now.after(self.limits.handshake_timeout)));
+
+        // The first write shows that the socket has connected, so the timeout of the handshake starts now.
+        if let Role::Dialling { is_connected, .. } = &mut connection.role
+            && !*is_connected
+        {
+            *is_connected = true;
+            connection.deadline = Some(self.now.after(self.limits.handshake_timeout));
         }
     }
 
     pub(crate) fn set_cut(&mut self, address_id: NodeId, is_cut: bool) {
-        _ = if is_cut { self.cuts.insert(address_id) } else { self.cuts.remove(&address_id) };
+        if is_cut {
+            self.cuts.insert(address_id);
+        } else {
+            self.cuts.remove(&address_id);
+        }
     }
 
     pub(crate) fn close_all(&mut self) {
         self.dial(&BTreeMap::new());
-        Vec::from_iter(self.connections.keys().copied()).into_iter().for_each(|id| _ = self.close(id));
+
+        let remaining: Vec<_> = self.connections.keys().copied().collect();
+        for id in remaining {
+            self.close(id);
+        }
     }
 
     pub(crate) fn poll(&mut self) -> Option<NetworkAction> {
@@ -327,8 +378,9 @@ impl Network {
     }
 
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        let handshakes = self.connections.values().filter_map(|connection| connection.deadline);
-        handshakes.chain(self.peers.values().filter_map(Peer::deadline)).chain(self.accepts_at()).min()
+        let timeouts = self.connections.values().filter_map(|connection| connection.deadline);
+        let attempts = self.peers.values().filter_map(Peer::deadline);
+        timeouts.chain(attempts).chain(self.accepts_at()).min()
     }
 
     /// Returns true if the connection carries messages for the machine.
@@ -338,16 +390,19 @@ impl Network {
 
     fn add(&mut self, connection: Connection) -> ConnectionId {
         self.last_id += 1;
-        self.connections.insert(ConnectionId(self.last_id), connection);
-        ConnectionId(self.last_id)
+        let id = ConnectionId(self.last_id);
+        self.connections.insert(id, connection);
+        id
     }
 
-    /// Returns the role that the connection has had.
+    /// Marks a connection as closed, and returns its previous role. The connection stays in the table until
+    /// `poll` has returned [`NetworkAction::Close`].
     fn close(&mut self, id: ConnectionId) -> Role {
         let Some(connection) = self.connections.get_mut(&id) else { return Role::Closed };
         let role = std::mem::replace(&mut connection.role, Role::Closed);
         connection.deadline = None;
         self.handshakes.remove(id);
+
         if matches!(role, Role::Client) {
             self.clients -= 1;
             self.client_changes.push((id, false));

@@ -7,52 +7,65 @@ use serde::Serialize;
 use super::error::ConnectionError;
 use super::handshake::{Hello, REPLY_BYTES, check_client_reply, client_hello};
 use super::stream::{Encryption, Stream};
-use super::{ConnectionId, Network, Role, frames};
+use super::{Connection, ConnectionId, Network, Role, frames};
 
-/// The longest frame of a client: a command, and what surrounds it.
+/// Maximum size of a frame from a client: a command and its envelope.
 pub(crate) const MAX_REQUEST_BYTES: usize = crate::limits::MAX_COMMAND_BYTES + (4 << 10);
-/// The longest frame of a node.
+/// Maximum size of a frame from a node to a client.
 pub(crate) const MAX_RESPONSE_BYTES: usize = 8 << 20;
-/// The handshake has named the application, and a client has no address ID.
+/// The header of all frames. It is empty, because the handshake has checked the application, and a client has
+/// no address ID.
 const HEADER: FrameHeader =
     FrameHeader { cluster: ClusterId::new(0), from: NodeId::new(0), to: NodeId::new(0) };
 
-/// The bytes of all clients that a node reads between two steps, so that its heartbeats go out in time.
+/// Bytes that a node reads from all clients between two steps. The limit keeps its heartbeats on time.
 const MAX_STEP_BYTES: usize = 1 << 20;
 
-/// Lets clients take turns when they send more than a node reads in a step.
+/// Serves clients round-robin when they send more than a node reads in one step.
 #[derive(Default)]
 pub(super) struct Intake {
+    /// Bytes that were read from clients in this step.
     bytes: usize,
-    /// The last client that was read in this step, and the one after which this step has begun.
-    last: Option<ConnectionId>,
-    after: Option<ConnectionId>,
+    /// The last client that was read in this step.
+    last_read: Option<ConnectionId>,
+    /// The client at which the previous step has reached its limit. This step reads only clients with higher
+    /// IDs.
+    resume_after: Option<ConnectionId>,
 }
 
 impl Intake {
     pub(super) fn on_received(&mut self, id: ConnectionId, bytes: usize) {
-        (self.bytes, self.last) = (self.bytes + bytes, Some(id));
+        self.bytes += bytes;
+        self.last_read = Some(id);
     }
 
     pub(super) fn admits(&self, id: ConnectionId) -> bool {
-        self.bytes < MAX_STEP_BYTES && Some(id) > self.after
+        self.bytes < MAX_STEP_BYTES && Some(id) > self.resume_after
     }
 
-    /// Returns true if some client was not read.
+    /// Prepares the next step. Returns true if this step may have skipped a client.
     pub(super) fn end_step(&mut self) -> bool {
-        let Self { bytes, last, after } = std::mem::take(self);
-        self.after = last.filter(|_| bytes >= MAX_STEP_BYTES);
-        self.after.or(after).is_some()
+        let ended = std::mem::take(self);
+        if ended.bytes >= MAX_STEP_BYTES {
+            self.resume_after = ended.last_read;
+        }
+        self.resume_after.is_some() || ended.resume_after.is_some()
     }
 }
 
 /// The connections of a node to its clients.
 pub struct ClientConnections<'n>(pub(crate) &'n mut Network);
 
+impl Connection {
+    const fn is_client(&self) -> bool {
+        matches!(self.role, Role::Client)
+    }
+}
+
 impl Network {
     /// Returns false while a client has to wait for its turn.
     pub(crate) fn admits_bytes(&self, id: ConnectionId) -> bool {
-        self.intake.admits(id) || !self.connections.get(&id).is_some_and(|it| matches!(it.role, Role::Client))
+        self.intake.admits(id) || !self.connections.get(&id).is_some_and(Connection::is_client)
     }
 
     /// Returns true if a client has had to wait in this step, so that another step is due.
@@ -60,48 +73,54 @@ impl Network {
         self.intake.end_step()
     }
 
-    /// A client is never a peer, whatever it sends.
+    /// Answers the hello of a client. Nothing that a client sends afterwards reaches the machine as the
+    /// message of a peer.
     pub(super) fn admit_client(
         &mut self,
         id: ConnectionId,
         hello: &Hello<'_>,
     ) -> Result<(), ConnectionError> {
-        let room = match self.max_clients {
+        let capacity = match self.max_clients {
             0 => Err(ConnectionError::NoClients),
             limit if self.clients >= limit => Err(ConnectionError::Crowded),
             _ => Ok(()),
         };
-        let (reply, admitted) = self.local.answer_client(hello, room);
+        let (reply, admitted) = self.local.answer_client(hello, capacity);
         self.connection(id).stream.buffer().extend(reply);
         admitted?;
+
         self.handshakes.remove(id);
         self.clients += 1;
         self.client_changes.push((id, true));
+
         let connection = self.connection(id);
-        (connection.role, connection.deadline) = (Role::Client, None);
+        connection.role = Role::Client;
+        connection.deadline = None;
         Ok(())
     }
 }
 
 impl ClientConnections<'_> {
-    /// The clients that have come, with true, or have gone since the last call.
+    /// Returns the clients that have connected (`true`) or disconnected (`false`) since the last call.
     pub(crate) fn take_changes(&mut self) -> Vec<(ConnectionId, bool)> {
         std::mem::take(&mut self.0.client_changes)
     }
 
     pub(crate) fn unsent_bytes(&self, id: ConnectionId) -> usize {
-        self.0
-            .connections
-            .get(&id)
-            .filter(|it| matches!(it.role, Role::Client))
-            .map_or(0, |connection| connection.stream.unsent_bytes())
+        match self.0.connections.get(&id) {
+            Some(connection) if connection.is_client() => connection.stream.unsent_bytes(),
+            Some(_) | None => 0,
+        }
     }
 
-    /// Returns false if the message is too long.
+    /// Returns false if the message is too long. A message for a client that has disconnected is dropped.
     pub(crate) fn send(&mut self, id: ConnectionId, message: &impl Serialize) -> bool {
-        let open =
-            self.0.connections.get_mut(&id).filter(|connection| matches!(connection.role, Role::Client));
-        open.is_none_or(|connection| write_frame(&mut connection.stream, MAX_RESPONSE_BYTES, message))
+        match self.0.connections.get_mut(&id) {
+            Some(connection) if connection.is_client() => {
+                write_frame(&mut connection.stream, MAX_RESPONSE_BYTES, message)
+            }
+            Some(_) | None => true,
+        }
     }
 
     pub(crate) fn close(&mut self, id: ConnectionId) {
@@ -117,7 +136,7 @@ pub(crate) struct NodeConnection {
 }
 
 impl NodeConnection {
-    /// The connection with this number, to a node of an application.
+    /// Starts a connection to a node that runs `application`, and queues the hello. `number` becomes the ID.
     pub(crate) fn new(number: u64, application: u64, encryption: Option<Box<dyn Encryption>>) -> Self {
         let mut stream = Stream::new(encryption);
         stream.buffer().extend(client_hello(ClusterId::new(application)));
@@ -129,16 +148,20 @@ impl NodeConnection {
         bytes: &[u8],
         deliver: impl FnMut(&[u8]) -> Result<(), Malformed>,
     ) -> Result<(), ConnectionError> {
-        let (received, mut used) = (self.stream.begin_reading(bytes)?, 0);
+        let received = self.stream.begin_reading(bytes)?;
+        let mut used = 0;
+
         if !self.is_accepted
             && let Some(reply) = received.first_chunk()
         {
             check_client_reply(reply)?;
-            (self.is_accepted, used) = (true, REPLY_BYTES);
+            self.is_accepted = true;
+            used = REPLY_BYTES;
         }
         if self.is_accepted {
             used += read_frames(&received[used..], MAX_RESPONSE_BYTES, deliver)?;
         }
+
         self.stream.end_reading(received, used);
         Ok(())
     }
@@ -153,7 +176,7 @@ fn write_frame(stream: &mut Stream, limit: usize, message: &impl Serialize) -> b
     frames::append_frame(stream.buffer(), HEADER, limit, |buffer| codec::encode(message, buffer)).is_ok()
 }
 
-/// Passes on the messages of all complete frames, and returns their size.
+/// Delivers the messages of all complete frames. Returns the number of bytes used.
 pub(super) fn read_frames(
     bytes: &[u8],
     limit: usize,
@@ -161,7 +184,8 @@ pub(super) fn read_frames(
 ) -> Result<usize, ConnectionError> {
     let mut rest = bytes;
     while let Some(frame) = frames::take_frame(&mut rest, limit)? {
-        deliver(codec::decode_frame_with(crc32fast::hash, frame, HEADER.cluster, HEADER.to)?.1)?;
+        let (_, message) = codec::decode_frame_with(crc32fast::hash, frame, HEADER.cluster, HEADER.to)?;
+        deliver(message)?;
     }
     Ok(bytes.len() - rest.len())
 }
@@ -172,10 +196,15 @@ mod tests {
 
     #[test]
     fn clients_that_flood_take_turns() {
-        let (mut intake, ids) = (Intake::default(), [1, 2, 3].map(ConnectionId));
+        let mut intake = Intake::default();
         let mut step = || {
-            let read =
-                ids.map(|id| intake.admits(id).then(|| intake.on_received(id, MAX_STEP_BYTES / 2)).is_some());
+            let mut read = [false; 3];
+            for (at, id) in [1, 2, 3].map(ConnectionId).into_iter().enumerate() {
+                if intake.admits(id) {
+                    intake.on_received(id, MAX_STEP_BYTES / 2);
+                    read[at] = true;
+                }
+            }
             (read, intake.end_step())
         };
         assert_eq!(

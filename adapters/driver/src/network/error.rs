@@ -1,4 +1,4 @@
-//! Why a connection has ended.
+//! Reasons why a connection fails.
 
 use std::{fmt, io};
 
@@ -46,11 +46,11 @@ pub(crate) enum ConnectionError {
     NoClients,
     /// The dialled node has `Limits::clients` clients already.
     Crowded,
-    /// The handshake had to make room for a newer connection.
+    /// A newer connection has displaced this one during its handshake.
     Displaced,
     /// The peer did not answer in time.
     TimedOut,
-    /// A newer connection has taken its place after the handshake.
+    /// A newer connection has replaced this one after its handshake.
     Replaced,
     /// The dialled node has sent more than its reply.
     Unasked,
@@ -65,8 +65,11 @@ pub(crate) enum ConnectionError {
 impl ConnectionError {
     /// Returns true if each further attempt fails in the same way, until a person changes a setting.
     pub(crate) fn is_lasting(&self) -> bool {
-        matches!(self, Self::NotQuorate | Self::Version(_) | Self::OtherApplication | Self::NoClients)
-            || matches!(self, Self::Io(error) if error.kind() == io::ErrorKind::InvalidData)
+        let is_incompatible =
+            matches!(self, Self::NotQuorate | Self::Version(_) | Self::OtherApplication | Self::NoClients);
+        // This is how the encryption reports a refused certificate.
+        let is_invalid = matches!(self, Self::Io(error) if error.kind() == io::ErrorKind::InvalidData);
+        is_incompatible || is_invalid
     }
 
     pub(crate) fn count(&self, metrics: &Metrics) {

@@ -8,33 +8,33 @@ const MAX_RETAINED_BYTES: usize = 1 << 20;
 
 /// Encrypts the connections between nodes, and checks who is at the other end. `tls::Tls` implements it.
 pub trait Security: fmt::Debug + Send + Sync {
-    /// Begins to encrypt a connection to the node at `address`, as `host:port`.
+    /// Starts the encryption of a connection to the node at `address`, which is `host:port`.
     ///
     /// # Errors
     /// No node can prove that it has this address.
     fn connect(&self, address: &str) -> io::Result<Box<dyn Encryption>>;
 
-    /// Begins to encrypt an accepted connection.
+    /// Starts the encryption of an accepted connection.
     ///
     /// # Errors
     /// The settings are not usable.
     fn accept(&self) -> io::Result<Box<dyn Encryption>>;
 }
 
-/// The encryption of one connection. It passes no plain byte in either direction before the other end has
-/// proved that it is a node of this cluster, or a client that this node serves.
+/// The encryption of one connection. No plaintext passes in either direction until the other end has proved
+/// that it is a node of this cluster, or a client that this node serves.
 pub trait Encryption: Send {
-    /// Takes received bytes, and appends their content to `plain`.
+    /// Decrypts received bytes, and appends the plaintext to `plain`.
     ///
     /// # Errors
     /// The bytes are not valid, or the other end is refused.
     fn decrypt(&mut self, received: &[u8], plain: &mut Vec<u8>) -> io::Result<()>;
 
-    /// Takes some bytes from the start of `plain`, and returns their number. Appends all that has to be sent
-    /// to `encrypted`.
+    /// Encrypts a prefix of `plain`, and returns the length of that prefix. Appends everything that has to be
+    /// sent to `encrypted`, including the messages of the handshake.
     fn encrypt(&mut self, plain: &[u8], encrypted: &mut Vec<u8>) -> usize;
 
-    /// Returns true if the other end may call this address, `host:port`, its own.
+    /// Returns true if the credential of the other end is valid for `address`, which is `host:port`.
     fn covers(&self, address: &str) -> bool;
 }
 
@@ -47,6 +47,7 @@ pub(crate) struct Stream {
     encrypted: Unsent,
 }
 
+/// A send buffer. The bytes before `start` are consumed.
 #[derive(Default)]
 struct Unsent {
     bytes: Vec<u8>,
@@ -62,7 +63,8 @@ impl Stream {
         self.encryption.as_deref()
     }
 
-    /// Returns all plain bytes that are not used yet. In the usual case they are not copied.
+    /// Returns all plaintext that has not been used yet. Pass it back to [`end_reading`](Self::end_reading).
+    /// The bytes are not copied if there is no encryption and nothing is left from the last read.
     pub(super) fn begin_reading<'b>(&mut self, received: &'b [u8]) -> io::Result<Cow<'b, [u8]>> {
         match &mut self.encryption {
             Some(encryption) => encryption.decrypt(received, &mut self.incomplete)?,
@@ -72,7 +74,7 @@ impl Stream {
         Ok(Cow::Owned(std::mem::take(&mut self.incomplete)))
     }
 
-    /// Keeps what follows the `used` bytes.
+    /// Keeps the plaintext after the first `used` bytes for the next read.
     pub(super) fn end_reading(&mut self, plain: Cow<'_, [u8]>, used: usize) {
         match plain {
             Cow::Borrowed(plain) => self.incomplete.extend_from_slice(&plain[used..]),
@@ -86,7 +88,7 @@ impl Stream {
         }
     }
 
-    /// What is appended to this is sent.
+    /// The send buffer. Append plaintext to it, and leave the bytes that it has unchanged.
     pub(super) const fn buffer(&mut self) -> &mut Vec<u8> {
         &mut self.plain.bytes
     }
@@ -106,7 +108,11 @@ impl Stream {
     }
 
     pub(crate) fn on_sent(&mut self, bytes: usize) {
-        if self.encryption.is_some() { &mut self.encrypted } else { &mut self.plain }.advance(bytes);
+        if self.encryption.is_some() {
+            self.encrypted.advance(bytes);
+        } else {
+            self.plain.advance(bytes);
+        }
     }
 }
 
@@ -117,9 +123,11 @@ impl Unsent {
 
     fn advance(&mut self, bytes: usize) {
         self.start += bytes;
+
         // The buffer is compacted only when half of it is sent, so the copying stays linear.
         if self.start >= self.get().len() {
-            self.bytes.drain(..std::mem::take(&mut self.start));
+            self.bytes.drain(..self.start);
+            self.start = 0;
         }
         if self.bytes.is_empty() {
             self.bytes.shrink_to(MAX_RETAINED_BYTES);

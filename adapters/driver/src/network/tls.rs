@@ -1,11 +1,11 @@
 //! Mutual TLS for the connections of a node to its peers and clients.
 //!
-//! The files are `ca.crt`, `tls.crt` and `tls.key` in one directory. Kubernetes uses these names too. They
-//! are read again when they change. A connection keeps the certificates with which it was opened.
+//! The files are `ca.crt`, `tls.crt` and `tls.key` in one directory, as in Kubernetes. The node reloads them
+//! when they change. A connection keeps the certificates with which it was opened.
 //!
-//! The certificate of a node names its hosts and its cluster. A node accepts as peers only nodes of its
-//! cluster, and only at the addresses for which their certificates are valid. A client may present the
-//! certificate of a user, and is then logged in. An [`Authority`] makes such certificates, and so does
+//! The certificate of a node names its hosts and its cluster. A node accepts only nodes of the same cluster
+//! as peers, and only at addresses for which their certificates are valid. A client that presents the
+//! certificate of a user is logged in as that user. An [`Authority`] issues such certificates, and so does
 //! `quorate certificates`.
 
 mod authority;
@@ -39,10 +39,11 @@ pub const CERTIFICATE_FILE: &str = "tls.crt";
 /// Private key of the owner of the directory.
 pub const KEY_FILE: &str = "tls.key";
 
-/// Time between two looks at the files.
+/// Time between two checks whether the files have changed.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
-/// Remaining time of a certificate from which on a node warns, and the time between two warnings.
+/// A node warns when its certificate expires within this time.
 pub const RENEWAL_TIME: Duration = Duration::from_secs(30 * 86_400);
+/// Time between two warnings about the certificates.
 const WARNING_INTERVAL: Duration = Duration::from_secs(86_400);
 
 /// The certificates of a node. They are read again when the files change.
@@ -56,13 +57,13 @@ pub struct Tls {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
     Node,
-    /// Users may connect to its port for peers, as clients.
+    /// A node that lets users connect as clients to its port for peers.
     NodeWithClients,
-    /// Such a client. It may have the certificate of a user.
+    /// The client of such a node, which may have the certificate of a user.
     Client,
 }
 
-/// The settings for connections that come from one state of the files.
+/// The TLS settings that were built from one version of the files.
 pub struct NodeTls {
     /// For connections to peers.
     connector: Arc<ClientConfig>,
@@ -72,15 +73,22 @@ pub struct NodeTls {
     pub for_clients: Arc<ServerConfig>,
     files: Files,
     cluster: String,
-    ends_at: SystemTime,
+    expires_at: SystemTime,
 }
 
 /// The contents of the files.
 #[derive(Clone, PartialEq, Eq)]
 struct Files {
     authorities: Vec<u8>,
-    /// Certificate and key. A client can do without.
+    /// The certificate and the key. A client may have neither.
     own: Option<(Vec<u8>, Vec<u8>)>,
+}
+
+/// Whether the dialling end of an accepted connection has to present a certificate.
+#[derive(Clone, Copy)]
+enum ClientCertificate {
+    Required,
+    Optional,
 }
 
 impl fmt::Debug for Tls {
@@ -95,15 +103,15 @@ impl fmt::Debug for NodeTls {
     }
 }
 
-/// The cryptography of `ring`, which builds in seconds. It is deprecated because a quantum computer could
-/// decrypt recorded connections. The alternative builds for minutes.
+/// The cryptography of `ring`, which builds in seconds, while the alternative takes minutes. This provider is
+/// deprecated because a quantum computer could decrypt recorded connections.
 #[expect(deprecated, reason = "see above")]
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
-/// Settings of a client that trusts the authorities in a directory. If it has a certificate there, it
-/// presents that.
+/// Settings of a client that trusts the authorities in a directory. If the directory also has a certificate
+/// and a key, the client presents that certificate.
 ///
 /// # Errors
 /// A file is missing or damaged.
@@ -111,7 +119,7 @@ pub fn client_config(directory: &Path) -> Result<Arc<ClientConfig>, String> {
     Files::read(directory)?.connector().map_err(|error| format!("{}: {error}", directory.display()))
 }
 
-/// The name in the certificate of the host of an address, `host:port`.
+/// The host of `address`, which is `host:port`, as the name that its certificate has to contain.
 ///
 /// # Errors
 /// The host is neither a DNS name nor an IP address.
@@ -120,12 +128,13 @@ pub fn server_name(address: &str) -> io::Result<ServerName<'static>> {
     ServerName::try_from(host.to_owned()).map_err(|_| invalid(format!("'{host}' is not the name of a host")))
 }
 
-/// Says what a refused certificate means. The text stays the same while the cause lasts, so that it is logged
-/// once.
+/// Rewords the error for a refused certificate. The new text contains no time, so it stays the same while the
+/// cause lasts, and is logged only once.
 #[must_use]
 pub fn explain_tls_error(error: io::Error) -> io::Error {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
     let Some(Error::InvalidCertificate(reason)) = inner else { return error };
+
     let reason = match reason {
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => "has ended",
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => "is not valid yet",
@@ -159,6 +168,7 @@ impl Files {
                 directory.join(name).display()
             )
         };
+
         let authorities = read(AUTHORITY_FILE)?.ok_or_else(|| missing(AUTHORITY_FILE))?;
         let own = match (read(CERTIFICATE_FILE)?, read(KEY_FILE)?) {
             (Some(certificate), Some(key)) => Some((certificate, key)),
@@ -177,7 +187,7 @@ impl Files {
         Ok(Arc::new(roots))
     }
 
-    /// The own certificate, with those that lead to its authority, and the key.
+    /// The certificate chain and the private key of the directory's owner.
     fn own(&self) -> Result<Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>, String> {
         let Some((chain, key)) = &self.own else { return Ok(None) };
         let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| format!("{KEY_FILE}: {error}"))?;
@@ -195,43 +205,53 @@ impl Files {
             }
             None => builder.with_no_client_auth(),
         };
+
         config.resumption = Resumption::disabled();
         Ok(Arc::new(config))
     }
 
-    fn acceptor(&self, needs_certificate: bool) -> Result<Arc<ServerConfig>, String> {
+    fn acceptor(&self, client_certificate: ClientCertificate) -> Result<Arc<ServerConfig>, String> {
         let (chain, key) = self
             .own()?
             .ok_or_else(|| format!("a node or its client needs {CERTIFICATE_FILE} and {KEY_FILE}"))?;
+
         let verifier = WebPkiClientVerifier::builder_with_provider(self.roots()?, provider());
-        let verifier = if needs_certificate { verifier } else { verifier.allow_unauthenticated() };
+        let verifier = match client_certificate {
+            ClientCertificate::Required => verifier,
+            ClientCertificate::Optional => verifier.allow_unauthenticated(),
+        };
         let verifier = verifier.build().map_err(|error| error.to_string())?;
+
         let mut config = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .map_err(|error| error.to_string())?
             .with_client_cert_verifier(verifier)
             .with_single_cert(chain, key)
             .map_err(|error| error.to_string())?;
-        // A session that is resumed would outlive the certificate of the client.
+
+        // A resumed session would outlive the certificate of the client.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
         Ok(Arc::new(config))
     }
 
-    fn into_node(self, is_client: bool) -> Result<NodeTls, String> {
-        let (connector, for_peers, for_clients) =
-            (self.connector()?, self.acceptor(true)?, self.acceptor(false)?);
+    fn into_node(self, purpose: Purpose) -> Result<NodeTls, String> {
+        let connector = self.connector()?;
+        let for_peers = self.acceptor(ClientCertificate::Required)?;
+        let for_clients = self.acceptor(ClientCertificate::Optional)?;
+
         let own = self.own.as_ref().map_or(&[][..], |(certificate, _)| certificate);
         let own = Certificate::read_all(own)?.swap_remove(0);
         let cluster = match own.owner {
             Some(Owner { cluster, role: Role::Node }) => cluster,
-            Some(Owner { cluster, role: Role::User(_) }) if is_client => cluster,
+            Some(Owner { cluster, role: Role::User(_) }) if purpose == Purpose::Client => cluster,
             other => {
                 let owner = other.map_or_else(|| own.subject, |owner| owner.to_string());
                 return Err(format!("{CERTIFICATE_FILE} belongs to {owner}, and not to a node"));
             }
         };
-        Ok(NodeTls { files: self, cluster, ends_at: own.ends_at, connector, for_peers, for_clients })
+
+        Ok(NodeTls { files: self, cluster, expires_at: own.ends_at, connector, for_peers, for_clients })
     }
 }
 
@@ -243,8 +263,8 @@ fn certificates(pem: &[u8], file: &str) -> Result<Vec<CertificateDer<'static>>, 
 }
 
 impl Tls {
-    /// Reads the certificates of a node. A thread reads them again when they change, and warns before they
-    /// end.
+    /// Reads the certificates of a node. A thread reloads them when they change, and warns before the node's
+    /// certificate expires.
     ///
     /// # Errors
     /// A file is missing or damaged, or the certificate is not that of a node.
@@ -254,23 +274,24 @@ impl Tls {
 
     pub(crate) fn open_for(directory: &Path, purpose: Purpose) -> Result<Arc<Self>, String> {
         let current = Files::read(directory)?
-            .into_node(purpose == Purpose::Client)
+            .into_node(purpose)
             .map_err(|error| format!("cannot use the certificates in {}: {error}", directory.display()))?;
         let tls = Arc::new(Self {
             directory: directory.to_owned(),
             purpose,
             current: RwLock::new(Arc::new(current)),
         });
-        let (watched, thread) =
-            (Arc::downgrade(&tls), std::thread::Builder::new().name("quorate-tls".into()));
+
+        let watched = Arc::downgrade(&tls);
+        let thread = std::thread::Builder::new().name("quorate-tls".into());
         thread.spawn(move || watch(&watched)).map_err(|error| format!("cannot start a thread: {error}"))?;
         Ok(tls)
     }
 
-    /// Time from which the certificate of the node is not valid any more.
+    /// The time at which the certificate of the node expires.
     #[must_use]
     pub fn ends_at(&self) -> SystemTime {
-        self.current().ends_at
+        self.current().expires_at
     }
 
     /// The settings for a new connection.
@@ -282,13 +303,15 @@ impl Tls {
     /// Checks that the certificate is valid for the address of this node.
     ///
     /// # Errors
-    /// It is not, so that all peers would refuse the node.
+    /// The certificate is not valid for the address, so all peers would refuse the node.
     pub fn check_address(&self, address: &str) -> Result<(), String> {
         let own = self.current().files.own()?.and_then(|(chain, _)| chain.into_iter().next());
+        if own.is_some_and(|own| PeerCertificate(own).covers(address)) {
+            return Ok(());
+        }
+
         let directory = self.directory.display();
-        let wrong =
-            || format!("the certificate in {directory} is not valid for {address}: issue one for this host");
-        own.filter(|own| PeerCertificate(own.clone()).covers(address)).map(drop).ok_or_else(wrong)
+        Err(format!("the certificate in {directory} is not valid for {address}: issue one for this host"))
     }
 }
 
@@ -326,14 +349,20 @@ struct TlsEncryption {
 
 impl Encryption for TlsEncryption {
     fn decrypt(&mut self, mut received: &[u8], plain: &mut Vec<u8>) -> io::Result<()> {
-        // After a `close_notify`, `read_tls` takes no more bytes, which ends the loop.
-        while !received.is_empty() && self.connection.read_tls(&mut received)? > 0 {
+        while !received.is_empty() {
+            // After a `close_notify`, `read_tls` consumes no more bytes.
+            let consumed = self.connection.read_tls(&mut received)?;
+            if consumed == 0 {
+                break;
+            }
+
             let state = self.connection.process_new_packets();
             let state =
                 state.map_err(|error| explain_tls_error(io::Error::new(ErrorKind::InvalidData, error)))?;
             if self.peer.is_none() && !self.connection.is_handshaking() {
                 self.peer = Some(self.settings.check_peer(&self.connection, self.admits_users)?);
             }
+
             self.connection.reader().take(state.plaintext_bytes_to_read() as u64).read_to_end(plain)?;
         }
         Ok(())
@@ -341,70 +370,108 @@ impl Encryption for TlsEncryption {
 
     fn encrypt(&mut self, plain: &[u8], encrypted: &mut Vec<u8>) -> usize {
         let may_send = self.peer.is_some() && !plain.is_empty();
-        // Takes 64 KiB at most. Neither call fails, as both write to memory.
+        // The writer accepts at most 64 KiB at a time. Neither `write` nor `write_tls` fails, because both
+        // write to memory.
         let taken = if may_send { self.connection.writer().write(plain).unwrap_or_default() } else { 0 };
-        while self.connection.wants_write() && self.connection.write_tls(encrypted).is_ok() {}
+
+        while self.connection.wants_write() {
+            let Ok(_) = self.connection.write_tls(encrypted) else { break };
+        }
         taken
     }
 
     fn covers(&self, address: &str) -> bool {
-        // Rule tls.user: A user is no member, whatever hosts its certificate names.
-        self.peer.as_ref().is_some_and(|(role, peer)| *role == Role::Node && peer.covers(address))
+        let Some((role, certificate)) = &self.peer else { return false };
+
+        // Users may connect to the port for peers, and must not be able to pose as a node there.
+        // Rule tls.user: A user is not a member, whatever hosts its certificate names.
+        let is_node = *role == Role::Node;
+        is_node && certificate.covers(address)
     }
 }
 
-/// Uses new certificates as soon as they are in the directory, and warns before the present one ends. Returns
-/// when nobody uses them any more.
+/// Checks the files periodically, until the last user of the certificates has dropped them.
 fn watch(tls: &Weak<Tls>) {
-    let (mut failed, mut warned_at) = (None, None::<Instant>);
+    let mut watcher = Watcher::default();
     while let Some(tls) = tls.upgrade() {
-        let (current, directory) = (tls.current(), tls.directory.display());
-        let may_warn = warned_at.is_none_or(|at| at.elapsed() > WARNING_INTERVAL);
-        let left = current.ends_at.duration_since(SystemTime::now()).ok();
-        let read = Files::read(&tls.directory);
-        let new =
-            (read.as_ref() != Ok(&current.files)).then(|| read?.into_node(tls.purpose == Purpose::Client));
-        match (new, failed.take()) {
-            (Some(Ok(new)), _) => {
-                tracing::info!("new certificates in {directory}");
-                *tls.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
-                warned_at = None;
-            }
-            // The files are replaced one after the other, so key and certificate may not match for a moment.
-            // An error is logged only if the next look finds it again.
-            (Some(Err(error)), Some(before)) if error == before && may_warn => {
-                warned_at = Some(Instant::now());
-                tracing::error!(
-                    code = "Q305",
-                    "cannot use the new certificates in {directory}: {error}; using the old ones"
-                );
-            }
-            (Some(Err(error)), _) => failed = Some(error),
-            (None, _) if may_warn && left.is_none_or(|left| left < RENEWAL_TIME) => {
-                warned_at = Some(Instant::now());
-                let ends = left.map_or_else(
-                    || "has ended".to_owned(),
-                    |left| format!("ends in {} days", left.as_secs() / 86_400),
-                );
-                tracing::warn!(
-                    code = "Q304",
-                    "the certificate in {directory} {ends}; replace it (`quorate certificates issue`)"
-                );
-            }
-            (None, _) => {}
-        }
+        watcher.check(&tls);
         drop(tls);
         std::thread::sleep(WATCH_INTERVAL);
     }
 }
 
+/// The state of the thread that reloads the certificates.
+#[derive(Default)]
+struct Watcher {
+    /// Why the previous check could not use the files.
+    last_error: Option<String>,
+    warned_at: Option<Instant>,
+}
+
+impl Watcher {
+    /// Switches to new certificates if the files have changed. Otherwise warns if the current one expires
+    /// soon.
+    fn check(&mut self, tls: &Tls) {
+        let current = tls.current();
+        let last_error = self.last_error.take();
+        let files = Files::read(&tls.directory);
+        if files.as_ref() == Ok(&current.files) {
+            self.warn_of_expiry(&tls.directory, current.expires_at);
+            return;
+        }
+
+        let directory = tls.directory.display();
+        match files.and_then(|files| files.into_node(tls.purpose)) {
+            Ok(new) => {
+                tracing::info!("new certificates in {directory}");
+                *tls.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
+                self.warned_at = None;
+            }
+            // The files are replaced one after the other, so key and certificate may not match for a moment.
+            // An error is logged only if two checks in a row find it.
+            Err(error) if last_error.as_ref() == Some(&error) && self.may_warn() => {
+                self.warned_at = Some(Instant::now());
+                tracing::error!(
+                    code = "Q305",
+                    "cannot use the new certificates in {directory}: {error}; using the old ones"
+                );
+            }
+            Err(error) => self.last_error = Some(error),
+        }
+    }
+
+    fn warn_of_expiry(&mut self, directory: &Path, expires_at: SystemTime) {
+        if !self.may_warn() {
+            return;
+        }
+        let expiry = match expires_at.duration_since(SystemTime::now()) {
+            Ok(left) if left >= RENEWAL_TIME => return,
+            Ok(left) => format!("ends in {} days", left.as_secs() / 86_400),
+            Err(_) => "has ended".to_owned(),
+        };
+
+        self.warned_at = Some(Instant::now());
+        let directory = directory.display();
+        tracing::warn!(
+            code = "Q304",
+            "the certificate in {directory} {expiry}; replace it (`quorate certificates issue`)"
+        );
+    }
+
+    fn may_warn(&self) -> bool {
+        self.warned_at.is_none_or(|at| at.elapsed() > WARNING_INTERVAL)
+    }
+}
+
 impl NodeTls {
-    /// The owner of the certificate of a client, if it has presented one.
+    /// The role that the certificate of a client gives. `None` if the client has presented no certificate, or
+    /// one that names no cluster.
     ///
     /// # Errors
     /// The certificate belongs to another cluster.
     pub fn check_client(&self, connection: &CommonState) -> io::Result<Option<Role>> {
-        peer(connection)?.and_then(|(owner, _)| owner).map(|owner| self.check_cluster(owner)).transpose()
+        let Some((Some(owner), _)) = peer(connection)? else { return Ok(None) };
+        self.check_cluster(owner).map(Some)
     }
 
     fn check_cluster(&self, owner: Owner) -> io::Result<Role> {
@@ -417,8 +484,8 @@ impl NodeTls {
         )))
     }
 
-    /// Returns the certificate of the other end, if it is that of a node of this cluster, or of an admitted
-    /// user.
+    /// Checks that the other end is a node of this cluster, or one of its users if those are admitted.
+    /// Returns the role and the certificate.
     fn check_peer(
         &self,
         connection: &CommonState,
@@ -428,6 +495,7 @@ impl NodeTls {
             peer(connection)?.ok_or_else(|| invalid("the peer has no certificate".to_owned()))?;
         let owner =
             owner.ok_or_else(|| invalid("the certificate of the peer does not name a cluster".to_owned()))?;
+
         match self.check_cluster(owner)? {
             role @ Role::Node => Ok((role, certificate)),
             role @ Role::User(_) if admits_users => Ok((role, certificate)),
@@ -453,10 +521,9 @@ struct PeerCertificate(CertificateDer<'static>);
 
 impl PeerCertificate {
     fn covers(&self, address: &str) -> bool {
-        let parsed = ParsedCertificate::try_from(&self.0);
-        parsed.is_ok_and(|parsed| {
-            server_name(address).is_ok_and(|name| verify_server_name(&parsed, &name).is_ok())
-        })
+        let Ok(parsed) = ParsedCertificate::try_from(&self.0) else { return false };
+        let Ok(name) = server_name(address) else { return false };
+        verify_server_name(&parsed, &name).is_ok()
     }
 }
 
@@ -469,8 +536,8 @@ mod tests {
     fn refused_certificate_has_the_same_reason_at_each_attempt() {
         let reason = |second| {
             let time = |seconds| UnixTime::since_unix_epoch(Duration::from_secs(seconds));
-            let ended = CertificateError::ExpiredContext { time: time(second), not_after: time(1) };
-            let error = io::Error::new(ErrorKind::InvalidData, Error::InvalidCertificate(ended));
+            let expired = CertificateError::ExpiredContext { time: time(second), not_after: time(1) };
+            let error = io::Error::new(ErrorKind::InvalidData, Error::InvalidCertificate(expired));
             explain_tls_error(error).to_string()
         };
         assert_eq!(reason(2), reason(3));
@@ -486,6 +553,7 @@ mod tests {
             Tls::open_for(&files, purpose).expect("they are valid")
         };
         let node = open("a", Role::Node, Purpose::NodeWithClients);
+
         for (role, purpose) in [(Role::Node, Purpose::Node), (Role::User("ann".into()), Purpose::Client)] {
             let mut ends =
                 [open("b", role, purpose).connect("a:1"), node.accept()].map(|end| end.expect("a session"));
@@ -495,6 +563,7 @@ mod tests {
                 ends[at].encrypt(b"hello", &mut bytes);
                 ends[1 - at].decrypt(&bytes, &mut received[1 - at]).expect("it is admitted");
             }
+
             assert!(received[1].starts_with(b"hello"));
             assert_eq!(ends[1].covers("b:1"), purpose == Purpose::Node);
         }

@@ -1,4 +1,4 @@
-//! Makes certificates.
+//! A certificate authority for one cluster.
 
 use std::error::Error;
 use std::fs::{self, OpenOptions};
@@ -18,13 +18,13 @@ pub const AUTHORITY_KEY_FILE: &str = "ca.key";
 
 const DAY: Duration = Duration::from_secs(86_400);
 const AUTHORITY_DAYS: u32 = 3_650;
-/// A certificate is valid for machines whose clocks are late by this much.
+/// Certificates are backdated by this much, so that machines with a slow clock accept them too.
 const CLOCK_SKEW: Duration = Duration::from_secs(3_600);
 
 type BoxError = Box<dyn Error + Send + Sync>;
 
-/// Signs the certificates of one cluster. Its directory has a subdirectory for each node, which is copied to
-/// that node.
+/// Signs the certificates of one cluster. The authority writes the files for each node into a subdirectory of
+/// its own directory. Copy that subdirectory to the node.
 ///
 /// ```
 /// use quorate_driver::tls::{Authority, Tls};
@@ -38,60 +38,71 @@ type BoxError = Box<dyn Error + Send + Sync>;
 pub struct Authority {
     directory: PathBuf,
     cluster: String,
-    /// Its certificate, and those of earlier authorities that are still trusted.
+    /// The certificates of this authority, and of earlier authorities that are still trusted.
     trusted: Vec<u8>,
     issuer: Issuer<'static, KeyPair>,
 }
 
 impl Authority {
-    /// Opens the authority in a directory. If there is none, makes one for ten years. Nodes reject those of a
-    /// `cluster` with another name.
+    /// Opens the authority in a directory. If there is none, creates one for `cluster` that is valid for ten
+    /// years. Nodes reject the certificates of a cluster with another name.
     ///
     /// # Errors
     /// The files cannot be read or written, or the directory has a certificate without its key.
     pub fn open(directory: impl AsRef<Path>, cluster: &str) -> Result<Self, BoxError> {
         let directory = directory.as_ref();
         if !directory.join(AUTHORITY_KEY_FILE).exists() {
-            if directory.join(AUTHORITY_FILE).exists() {
-                return Err(format!(
-                    "{} has no {AUTHORITY_KEY_FILE}, so it cannot sign",
-                    directory.display()
-                )
-                .into());
-            }
-            fs::create_dir_all(directory)?;
-            write_file(&directory.join(AUTHORITY_FILE), &Self::replace_key(directory, cluster)?, false)?;
+            Self::create(directory, cluster)?;
         }
+
         let read = |file| {
             let path = directory.join(file);
             fs::read_to_string(&path).map_err(|error| format!("cannot read {}: {error}", path.display()))
         };
-        let (trusted, key) = (read(AUTHORITY_FILE)?, KeyPair::from_pem(&read(AUTHORITY_KEY_FILE)?)?);
+        let trusted = read(AUTHORITY_FILE)?;
+        let key = KeyPair::from_pem(&read(AUTHORITY_KEY_FILE)?)?;
+
         let owner = Certificate::read_all(trusted.as_bytes())?.swap_remove(0).owner;
         let cluster = owner.ok_or("the authority was not made by quorate")?.cluster;
         let issuer = Issuer::from_ca_cert_pem(&trusted, key)?;
         Ok(Self { directory: directory.into(), cluster, trusted: trusted.into(), issuer })
     }
 
-    /// Writes the key of a new authority into a directory. Returns its certificate, which belongs at the
+    /// Writes the key and the certificate of a new authority into a directory that has no key.
+    fn create(directory: &Path, cluster: &str) -> Result<(), BoxError> {
+        if directory.join(AUTHORITY_FILE).exists() {
+            let directory = directory.display();
+            return Err(format!("{directory} has no {AUTHORITY_KEY_FILE}, so it cannot sign").into());
+        }
+
+        fs::create_dir_all(directory)?;
+        let certificate = Self::replace_key(directory, cluster)?;
+        write_file(&directory.join(AUTHORITY_FILE), &certificate, false)?;
+        Ok(())
+    }
+
+    /// Writes the key of a new authority into a directory. Returns the new certificate, which belongs at the
     /// start of `ca.crt`.
     ///
     /// # Errors
     /// The file cannot be written.
     pub fn replace_key(directory: &Path, cluster: &str) -> Result<Vec<u8>, BoxError> {
-        let (mut params, key) = (CertificateParams::default(), KeyPair::generate()?);
+        let key = KeyPair::generate()?;
+
+        let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let made_at = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis();
         let owner = Owner { cluster: cluster.to_owned(), role: Role::Authority };
-        // Each authority has a name of its own, so that certificates tell which one has signed them.
+        // Each authority has a unique name, so that a certificate shows which authority has signed it.
         describe(&mut params, &owner, &format!("{cluster} CA {made_at}"), AUTHORITY_DAYS)?;
+
         let certificate = params.self_signed(&key)?;
         write_file(&directory.join(AUTHORITY_KEY_FILE), key.serialize_pem().as_bytes(), true)?;
         Ok(certificate.pem().into_bytes())
     }
 
-    /// Makes or renews the certificate for the nodes on a host, for a year. `host` is a name or an IP
+    /// Issues or renews the certificate for the nodes on a host, for a year. `host` is a name or an IP
     /// address, without a port. Returns the subdirectory with the files.
     ///
     /// # Errors
@@ -102,19 +113,21 @@ impl Authority {
         self.issue(&host.replace(':', "-"), vec![host.to_owned()], Role::Node, 365)
     }
 
-    /// Makes or renews the certificate for a client, for a year. It gives no rights of a member. Returns the
-    /// subdirectory with the files.
+    /// Issues or renews the certificate for a client, for a year. The certificate does not let the client act
+    /// as a member. Returns the subdirectory with the files.
     ///
     /// # Errors
     /// `name` has other characters than letters, digits, `-` and `_`, or the files cannot be written.
     pub fn issue_client(&self, name: &str) -> Result<PathBuf, BoxError> {
-        if name.is_empty() || !name.chars().all(|it| it.is_ascii_alphanumeric() || "-_".contains(it)) {
+        let is_allowed = |character: char| character.is_ascii_alphanumeric() || "-_".contains(character);
+        if name.is_empty() || !name.chars().all(is_allowed) {
             return Err(format!("'{name}' is no name for a client: use letters, digits, - and _").into());
         }
         self.issue(&format!("client-{name}"), Vec::new(), Role::User(name.into()), 365)
     }
 
-    /// Makes or renews any certificate, in a subdirectory. Returns its path.
+    /// Issues or renews a certificate for any role, valid for `days`. Writes the files into `subdirectory`,
+    /// and returns its path.
     ///
     /// # Errors
     /// A host is not valid, or the files cannot be written.
@@ -125,7 +138,9 @@ impl Authority {
         role: Role,
         days: u32,
     ) -> Result<PathBuf, BoxError> {
-        let (mut params, key) = (CertificateParams::new(hosts)?, KeyPair::generate()?);
+        let mut params = CertificateParams::new(hosts)?;
+        let key = KeyPair::generate()?;
+
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         if role == Role::Node {
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
@@ -133,8 +148,9 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.use_authority_key_identifier_extension = true;
         describe(&mut params, &Owner { cluster: self.cluster.clone(), role }, subdirectory, days)?;
-        let (certificate, directory) =
-            (params.signed_by(&key, &self.issuer)?, self.directory.join(subdirectory));
+        let certificate = params.signed_by(&key, &self.issuer)?;
+
+        let directory = self.directory.join(subdirectory);
         fs::create_dir_all(&directory)?;
         write_file(&directory.join(AUTHORITY_FILE), &self.trusted, false)?;
         write_file(&directory.join(KEY_FILE), key.serialize_pem().as_bytes(), true)?;
@@ -149,28 +165,33 @@ impl std::fmt::Debug for Authority {
     }
 }
 
+/// Sets the owner, the subject and the period of validity.
 fn describe(params: &mut CertificateParams, owner: &Owner, subject: &str, days: u32) -> Result<(), BoxError> {
     params.subject_alt_names.push(SanType::URI(owner.to_string().try_into()?));
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, subject);
+
     let now = rcgen::date_time_ymd(1970, 1, 1) + SystemTime::now().duration_since(UNIX_EPOCH)?;
-    (params.not_before, params.not_after) = (now - CLOCK_SKEW, now + DAY * days);
+    params.not_before = now - CLOCK_SKEW;
+    params.not_after = now + DAY * days;
     Ok(())
 }
 
-/// Replaces a file as a whole, so that a running node reads no part of it. On Unix, only the owner can read a
-/// private one. On Windows, it inherits the permissions of its directory.
+/// Replaces a file atomically, so that a running node never reads half of it. On Unix, only the owner can
+/// read a private file. On Windows, the file inherits the permissions of its directory.
 ///
 /// # Errors
 /// The file cannot be written.
 pub fn write_file(path: &Path, bytes: &[u8], is_private: bool) -> io::Result<()> {
     let new = path.with_extension("new");
     let _ = fs::remove_file(&new);
+
     let mut options = OpenOptions::new();
     #[cfg(unix)]
     std::os::unix::fs::OpenOptionsExt::mode(&mut options, if is_private { 0o600 } else { 0o644 });
     #[cfg(not(unix))]
     let _ = is_private;
+
     options.write(true).create_new(true).open(&new)?.write_all(bytes)?;
     fs::rename(new, path)
 }

@@ -3,12 +3,13 @@
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use std::fmt;
+use std::net::IpAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 const SCHEME: &str = "quorate://";
 
-/// The owner of a certificate. It is one of its alternative names, as a URI: `quorate://CLUSTER/node`,
+/// The owner of a certificate, stored as a URI among its subject alternative names: `quorate://CLUSTER/node`,
 /// `quorate://CLUSTER/user/NAME` or `quorate://CLUSTER/ca`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Owner {
@@ -56,15 +57,15 @@ impl fmt::Display for Owner {
 /// The readable part of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate {
-    /// `None` if it was not made for quorate.
+    /// `None` if the certificate was not issued for quorate.
     pub owner: Option<Owner>,
     /// Host names and IP addresses of the owner.
     pub hosts: Vec<String>,
     /// Name of the owner.
     pub subject: String,
-    /// Name of the authority that has signed it.
+    /// Name of the authority that has signed the certificate.
     pub issuer: String,
-    /// Time from which it is not valid any more.
+    /// The time at which the certificate expires.
     pub ends_at: SystemTime,
 }
 
@@ -88,13 +89,14 @@ impl Certificate {
             GeneralName::URI(uri) => Owner::parse(uri),
             _ => None,
         });
-        let ends_at = u64::try_from(parsed.validity().not_after.timestamp()).unwrap_or(0);
+        let expiry_seconds = u64::try_from(parsed.validity().not_after.timestamp()).unwrap_or(0);
+
         Ok(Self {
             owner,
             hosts: names.iter().filter_map(host).collect(),
             subject: parsed.subject().to_string(),
             issuer: parsed.issuer().to_string(),
-            ends_at: UNIX_EPOCH + Duration::from_secs(ends_at),
+            ends_at: UNIX_EPOCH + Duration::from_secs(expiry_seconds),
         })
     }
 }
@@ -103,11 +105,9 @@ fn host(name: &GeneralName<'_>) -> Option<String> {
     match name {
         GeneralName::DNSName(name) => Some((*name).to_owned()),
         GeneralName::IPAddress(bytes) => {
-            let v4 = <[u8; 4]>::try_from(*bytes).map(|address| std::net::IpAddr::from(address).to_string());
-            v4.or_else(|_| {
-                <[u8; 16]>::try_from(*bytes).map(|address| std::net::IpAddr::from(address).to_string())
-            })
-            .ok()
+            let v4 = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
+            let v6 = <[u8; 16]>::try_from(*bytes).map(IpAddr::from);
+            v4.or(v6).ok().map(|address| address.to_string())
         }
         _ => None,
     }
