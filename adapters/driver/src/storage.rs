@@ -26,9 +26,10 @@ pub use memory::MemoryDisk;
 /// returns. After an error, the driver stops the node and calls no further method, because the state of the
 /// storage is unknown.
 ///
-/// There are exceptions. A call that failed with [`StorageError::full`] or [`StorageError::transient`] had no
-/// effect, and the node repeats it; `sync` fails in neither way. After a read that failed with
-/// [`StorageError::damaged`], the node notes its loss in the log.
+/// Three kinds of errors do not stop the node. A call that failed with [`StorageError::full`] or
+/// [`StorageError::transient`] had no effect, and the node repeats it. `sync` must not return either of
+/// these. After a read that failed with [`StorageError::damaged`], a node with managed members records its
+/// loss in the log.
 ///
 /// [`check_storage`] tests an implementation.
 ///
@@ -38,7 +39,7 @@ pub trait Storage: Send + 'static {
     /// identity.
     ///
     /// # Errors
-    /// The device failed. Damage is no error, because other nodes may have the data: see
+    /// The device failed. Damage is not an error, because other nodes may have the data: see
     /// [`Contents::damage`].
     fn load(&mut self) -> Result<Contents, StorageError>;
 
@@ -68,8 +69,8 @@ pub trait Storage: Send + 'static {
         keep: Option<SnapshotId>,
     ) -> Result<(), StorageError>;
 
-    /// Appends a checkpoint that leaves some entries and snapshots of its group in the storage. [`load`]
-    /// begins with it, as with any checkpoint.
+    /// Appends a checkpoint that retains some entries and snapshots of its group in the storage. As with any
+    /// checkpoint, [`load`] returns no earlier records of the group.
     ///
     /// # Errors
     /// The disk is full, or the device failed.
@@ -82,9 +83,11 @@ pub trait Storage: Send + 'static {
         retained: Retained,
     ) -> Result<(), StorageError>;
 
-    /// Reads the durable record with an entry: the last one whose entries begin with `index` or before it. It
-    /// may come with other records of the group that have entries, in order, and should with about 4 MiB of
-    /// later ones. The result may be empty if no checkpoint retains the entry.
+    /// Reads the durable record that holds the entry `index`. That is the last record of the group whose
+    /// entries start at or before `index`.
+    ///
+    /// The result may include other records of the group that have entries, in order, and should include
+    /// about 4 MiB of later ones. It may be empty if no checkpoint retains the entry.
     ///
     /// # Errors
     /// The record is damaged, or the device failed.
@@ -100,7 +103,7 @@ pub trait Storage: Send + 'static {
     }
 
     /// Writes a chunk of a snapshot from a peer. Chunks arrive in order, but may be repeated. A chunk at
-    /// offset 0 starts an incomplete snapshot again: its stored bytes are dropped.
+    /// offset 0 restarts an incomplete snapshot, and drops the bytes that were stored for it.
     ///
     /// # Errors
     /// The disk is full, or the device failed.
@@ -116,7 +119,7 @@ pub trait Storage: Send + 'static {
     /// Opens the durable part of a snapshot. Returns `None` if it does not exist.
     ///
     /// # Errors
-    /// It is damaged, or the device failed.
+    /// The snapshot is damaged, or the device failed.
     fn open_snapshot(&mut self, of: SnapshotId) -> Result<Option<Box<dyn SnapshotReader>>, StorageError>;
 
     /// Opens a snapshot, and [reads](SnapshotReader::read) once.
@@ -129,17 +132,18 @@ pub trait Storage: Send + 'static {
         offset: u64,
         len: usize,
     ) -> Result<Option<Vec<u8>>, StorageError> {
-        self.open_snapshot(of)?.map(|reader| reader.read(offset, len)).transpose()
+        let Some(reader) = self.open_snapshot(of)? else { return Ok(None) };
+        reader.read(offset, len).map(Some)
     }
 
-    /// Measures the disk, with the stored snapshots as the size of the state. Returns `None` if that fails at
-    /// the moment. By default there is no limit.
+    /// Measures the disk. The size of the stored snapshots counts as the size of the state. Returns `None` if
+    /// the measurement fails. The default reports unlimited space.
     fn space(&mut self) -> Option<DiskSpace> {
         Some(DiskSpace { total_bytes: u64::MAX, free_bytes: u64::MAX, ..DiskSpace::default() })
     }
 
-    /// Begins a new snapshot of the state of a group after the entry `last_included`. It has at least
-    /// `min_bytes`.
+    /// Starts a new snapshot of the state of a group after the entry `last_included`. The snapshot will have
+    /// at least `min_bytes`.
     ///
     /// # Errors
     /// The disk is full, or the device failed.
@@ -150,37 +154,40 @@ pub trait Storage: Send + 'static {
         min_bytes: u64,
     ) -> Result<Box<dyn SnapshotWriter>, StorageError>;
 
-    /// Replaces the file of identity, atomically and durably. Only a node with managed members has one.
+    /// Replaces the identity file, atomically and durably. Only a node with managed members has one.
     ///
     /// # Errors
-    /// The file may have the old or the new content. The node goes on, because its log has a copy.
+    /// The file may have the old or the new content. The node continues, because its log has a copy.
     fn store_identity(&mut self, file: &IdentityFile) -> Result<(), StorageError>;
 
     /// Gives the storage a new identity, in the order that [`Stop::Restart`](quorate::cluster::Stop::Restart)
-    /// describes. Afterwards it has no records and no snapshots.
+    /// describes. Afterwards the storage has no records and no snapshots.
     ///
     /// # Errors
     /// The disk is full, or the device failed.
     fn reset(&mut self, file: &IdentityFile) -> Result<(), StorageError>;
 
-    /// Makes an empty storage that of a first voter of a new cluster. This is the explicit act that
-    /// [`Identity::first`] describes, so call it when a person asks for it, and not at each start.
+    /// Prepares an empty storage for one of the first voters of a new cluster. This is the explicit bootstrap
+    /// that [`Identity::first`] describes, so call it only when an operator asks for it, and not at each
+    /// start.
     ///
     /// # Errors
     /// The storage has the data of a node, or cannot be written.
     fn init(&mut self, identity: Identity) -> Result<(), StorageError> {
         let contents = self.load()?;
         let is_member = matches!(contents.identity, Some(IdentityFile::Member(_)));
-        if is_member || contents.damage.is_some() || !contents.records.is_empty() {
+        let has_data = is_member || contents.damage.is_some() || !contents.records.is_empty();
+        if has_data {
             return Err(StorageError::new(
                 "this storage has the data of a node: start that node, or choose another one",
             ));
         }
+
         self.reset(&IdentityFile::Member(identity))
     }
 }
 
-/// Reads a snapshot, on any thread, also after the storage has deleted it.
+/// Reads a snapshot on any thread. The reader keeps working after the storage has deleted the snapshot.
 pub trait SnapshotReader: Send {
     /// Reads `len` bytes, or fewer at the end.
     ///
@@ -196,8 +203,8 @@ impl SnapshotReader for Arc<Vec<u8>> {
     }
 }
 
-/// Writes a new snapshot, on a thread of its own while the log continues. If it is dropped, the snapshot does
-/// not exist.
+/// Writes a new snapshot on a separate thread, while the log continues. Dropping the writer discards the
+/// snapshot.
 pub trait SnapshotWriter: Send {
     /// Appends bytes.
     ///
@@ -215,13 +222,12 @@ pub trait SnapshotWriter: Send {
 /// Durable content of a storage.
 #[derive(Clone, Debug, Default)]
 pub struct Contents {
-    /// The file of identity, unless it is missing, cannot be read, or belongs to another log.
+    /// The identity file, unless it is missing, cannot be read, or belongs to another log.
     pub identity: Option<IdentityFile>,
-    /// Why the log cannot be read, or that the file of identity names one that is missing. There are no
+    /// Set if the log cannot be read, or if the identity file names a log that is missing. There are no
     /// records then.
     pub damage: Option<StorageError>,
-    /// Records of each group since its last checkpoint, including it, in the order in which they were
-    /// written.
+    /// The last checkpoint of each group and all its later records, in the order in which they were written.
     pub records: Vec<Vec<u8>>,
     /// Snapshots, each with the number of bytes that are durable.
     pub snapshots: Vec<(SnapshotId, u64)>,
@@ -253,8 +259,8 @@ impl StorageError {
         Self { kind: Kind::Full, ..Self::new(error) }
     }
 
-    /// A call that had no effect, because the process has lacked something for a moment, such as a file
-    /// descriptor.
+    /// A call that had no effect, because the process was briefly out of a resource, such as file
+    /// descriptors.
     pub fn transient(error: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         Self { kind: Kind::Transient, ..Self::new(error) }
     }

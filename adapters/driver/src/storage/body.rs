@@ -1,7 +1,7 @@
 //! Snapshots of a state that lives outside its machine, and may be larger than memory.
 //!
 //! Such a snapshot is [`MAGIC`], the length of its *head* (u32, little-endian), the head, and the *body* as
-//! an LZ4 frame. The machine writes and loads the head. The body is streamed from the application and to it.
+//! an LZ4 frame. The machine writes and loads the head. The application streams the body in both directions.
 
 use std::io::{self, BufRead, Cursor, ErrorKind, Read, Write};
 
@@ -11,13 +11,14 @@ use quorate::SnapshotId;
 use super::compression::{frame_info, unpack};
 use super::{SnapshotReader, SnapshotWriter, StorageError};
 
-/// Marks a snapshot with a body. Any other one begins with a small version number, or is an LZ4 frame.
+/// Marks a snapshot with a body. A snapshot without one starts with a small version number, or is an LZ4
+/// frame.
 const MAGIC: &[u8; 4] = b"qbdy";
 const PREFIX_BYTES: usize = MAGIC.len() + 4;
 /// Bytes of a body that are read at once.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// Writes a body. It may take long.
+/// A function that writes the application's part of a snapshot. It may block for a long time.
 pub type Body = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + Send>;
 
 /// Why a snapshot was not written.
@@ -28,7 +29,8 @@ pub(crate) enum WriteError {
     Body(io::Error),
 }
 
-/// Writes a snapshot, whose ID begins as `empty`. Without a body, it is only the head.
+/// Writes a snapshot, and returns its ID. `empty` is the ID before the first byte. A snapshot without a body
+/// consists of just the head, with no prefix.
 pub(crate) fn write(
     writer: Box<dyn SnapshotWriter>,
     empty: SnapshotId,
@@ -36,42 +38,61 @@ pub(crate) fn write(
     body: Option<impl FnOnce(&mut dyn Write) -> io::Result<()>>,
     is_cancelled: &dyn Fn() -> bool,
 ) -> Result<SnapshotId, WriteError> {
-    let mut stored = Stored { writer, written: empty, is_cancelled, failure: None };
-    let write = || {
-        let Some(body) = body else { return stored.write_all(head) };
-        let length = u32::try_from(head.len()).map_err(io::Error::other)?;
-        stored.write_all(&[MAGIC, &length.to_le_bytes(), head].concat())?;
-        let mut frame = FrameEncoder::with_frame_info(frame_info(), &mut stored);
-        body(&mut frame)?;
-        frame.finish().map(drop).map_err(io::Error::other)
+    let mut file = SnapshotFile { writer, written: empty, is_cancelled, failure: None };
+    let result = match body {
+        Some(body) => file.write_with_body(head, body),
+        None => file.write_all(head),
     };
-    match (write(), stored.failure) {
-        (_, Some(failure)) => Err(WriteError::Storage(failure)),
-        (Ok(()), None) => {
-            stored.writer.finish(stored.written).map(|()| stored.written).map_err(WriteError::Storage)
-        }
-        (Err(error), None) => Err(WriteError::Body(error)),
+
+    // The body may have ignored or wrapped an error of the storage, so that error is checked first.
+    if let Some(failure) = file.failure {
+        return Err(WriteError::Storage(failure));
     }
+    result.map_err(WriteError::Body)?;
+
+    file.writer.finish(file.written).map_err(WriteError::Storage)?;
+    Ok(file.written)
 }
 
-/// Computes the ID of what passes through.
-struct Stored<'c> {
+/// Passes bytes to a [`SnapshotWriter`], and computes their ID.
+struct SnapshotFile<'c> {
     writer: Box<dyn SnapshotWriter>,
+    /// The ID of the bytes that were written so far.
     written: SnapshotId,
     is_cancelled: &'c dyn Fn() -> bool,
+    /// The first error of the storage. All later writes fail too.
     failure: Option<StorageError>,
 }
 
-impl Write for Stored<'_> {
+impl SnapshotFile<'_> {
+    fn write_with_body(
+        &mut self,
+        head: &[u8],
+        body: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let length = u32::try_from(head.len()).map_err(io::Error::other)?;
+        self.write_all(&[MAGIC, &length.to_le_bytes(), head].concat())?;
+
+        let mut frame = FrameEncoder::with_frame_info(frame_info(), self);
+        body(&mut frame)?;
+        frame.finish().map_err(io::Error::other)?;
+        Ok(())
+    }
+}
+
+impl Write for SnapshotFile<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.failure.is_none() && !(self.is_cancelled)() {
-            self.failure = self.writer.write(bytes).err();
-            self.written = self.written.followed_by(bytes);
-            if self.failure.is_none() {
-                return Ok(bytes.len());
-            }
+        let aborted = || io::Error::new(ErrorKind::BrokenPipe, "the snapshot is given up");
+        if self.failure.is_some() || (self.is_cancelled)() {
+            return Err(aborted());
         }
-        Err(io::Error::new(ErrorKind::BrokenPipe, "the snapshot is given up"))
+
+        if let Err(failure) = self.writer.write(bytes) {
+            self.failure = Some(failure);
+            return Err(aborted());
+        }
+        self.written = self.written.followed_by(bytes);
+        Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -79,23 +100,42 @@ impl Write for Stored<'_> {
     }
 }
 
-/// What the machine has encoded, and the body if there is one.
+/// The head of a snapshot, and its body if it has one.
 pub(crate) type Loaded = (Vec<u8>, Option<StoredBody>);
 
 /// Reads the head of a snapshot. Returns `None` if bytes are missing.
 pub(crate) fn load(of: SnapshotId, reader: Box<dyn SnapshotReader>) -> Result<Option<Loaded>, StorageError> {
     let size = usize::try_from(of.size_bytes).unwrap_or(usize::MAX);
-    let read = |offset, len| reader.read(offset, len).map(|bytes| Some(bytes).filter(|it| it.len() == len));
-    let Some(prefix) = read(0, PREFIX_BYTES.min(size))? else { return Ok(None) };
-    let length = prefix.strip_prefix(MAGIC).and_then(|length| length.try_into().ok());
-    match length.map(|length| u32::from_le_bytes(length) as usize) {
-        Some(len) if len <= size - PREFIX_BYTES => {
-            let head = read(PREFIX_BYTES as u64, len)?;
-            Ok(head.map(|head| (head, Some(StoredBody { of, offset: PREFIX_BYTES + len, reader }))))
-        }
-        Some(_) => Err(StorageError::damaged("the head of a snapshot is longer than the snapshot")),
-        None => read(0, size)?.map(|stored| Ok((unpack(of, stored)?, None))).transpose(),
+    let Some(prefix) = read_exactly(&*reader, 0, PREFIX_BYTES.min(size))? else { return Ok(None) };
+
+    let Some(head_bytes) = head_length(&prefix) else {
+        // The snapshot has no body, so all of it is the head.
+        let Some(stored) = read_exactly(&*reader, 0, size)? else { return Ok(None) };
+        return Ok(Some((unpack(of, stored)?, None)));
+    };
+    if head_bytes > size - PREFIX_BYTES {
+        return Err(StorageError::damaged("the head of a snapshot is longer than the snapshot"));
     }
+
+    let Some(head) = read_exactly(&*reader, PREFIX_BYTES as u64, head_bytes)? else { return Ok(None) };
+    let body = StoredBody { of, offset: PREFIX_BYTES + head_bytes, reader };
+    Ok(Some((head, Some(body))))
+}
+
+/// Decodes the prefix of a snapshot. Returns `None` if the snapshot has no body.
+fn head_length(prefix: &[u8]) -> Option<usize> {
+    let length = prefix.strip_prefix(MAGIC)?.try_into().ok()?;
+    Some(u32::from_le_bytes(length) as usize)
+}
+
+/// Reads `len` bytes, or returns `None` if the snapshot ends before.
+fn read_exactly(
+    reader: &dyn SnapshotReader,
+    offset: u64,
+    len: usize,
+) -> Result<Option<Vec<u8>>, StorageError> {
+    let bytes = reader.read(offset, len)?;
+    Ok((bytes.len() == len).then_some(bytes))
 }
 
 /// The body of a snapshot, which stays readable as long as this value exists.
@@ -106,21 +146,29 @@ pub struct StoredBody {
 }
 
 impl StoredBody {
-    /// Lets a function read the body. Its reads fail before the end if the snapshot is damaged.
+    /// Calls `read` with a reader of the body. If the snapshot is damaged, that reader fails before it
+    /// reaches the end.
     ///
     /// # Errors
-    /// Such a read has failed or `is_cancelled`, whatever the function has made of that.
+    /// The reader has failed or was cancelled. This is reported even if `read` has ignored the error.
     pub fn read<T>(
         &self,
         is_cancelled: &dyn Fn() -> bool,
         read: impl FnOnce(&mut dyn Read) -> T,
     ) -> Result<T, StorageError> {
-        let passed = SnapshotId::new(self.of.last_included, 0).in_group(self.of.group);
-        let mut chunks = Chunks { body: self, is_cancelled, passed, chunk: Cursor::default(), failure: None };
-        // `chunks` keeps the failure.
+        let empty = SnapshotId::new(self.of.last_included, 0).in_group(self.of.group);
+        let mut chunks =
+            Chunks { body: self, is_cancelled, passed: empty, chunk: Cursor::default(), failure: None };
+
+        // The digest also covers the prefix and the head, so they are read and discarded. `chunks` keeps any
+        // failure.
         let _ = io::copy(&mut chunks.by_ref().take(self.offset as u64), &mut io::sink());
         let result = read(&mut FrameDecoder::new(&mut chunks));
-        chunks.failure.map_or(Ok(result), Err)
+
+        match chunks.failure {
+            Some(failure) => Err(failure),
+            None => Ok(result),
+        }
     }
 }
 
@@ -130,6 +178,7 @@ impl std::fmt::Debug for StoredBody {
     }
 }
 
+/// Reads a whole snapshot chunk by chunk, and verifies its digest.
 struct Chunks<'b> {
     body: &'b StoredBody,
     is_cancelled: &'b dyn Fn() -> bool,
@@ -144,13 +193,21 @@ impl Chunks<'_> {
         if (self.is_cancelled)() {
             return Err(StorageError::new("the snapshot is given up"));
         }
-        let (of, chunk) = (self.body.of, self.body.reader.read(self.passed.size_bytes, len)?);
+
+        let chunk = self.body.reader.read(self.passed.size_bytes, len)?;
         let passed = self.passed.followed_by(&chunk);
+        let is_truncated = chunk.is_empty();
+        let is_last = passed.size_bytes >= self.body.of.size_bytes;
+
+        // The digest is known only at the end. Withholding the last chunk keeps the application from
+        // completing a restore from damaged bytes.
         // Rule storage.body.digest: The last bytes of a body are read only if the snapshot matches its ID.
-        if chunk.is_empty() || passed.size_bytes >= of.size_bytes && passed != of {
+        if is_truncated || (is_last && passed != self.body.of) {
             return Err(StorageError::damaged("the snapshot does not match its digest"));
         }
-        (self.passed, self.chunk) = (passed, Cursor::new(chunk));
+
+        self.passed = passed;
+        self.chunk = Cursor::new(chunk);
         Ok(())
     }
 }
@@ -158,10 +215,15 @@ impl Chunks<'_> {
 impl Read for Chunks<'_> {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         let left = self.body.of.size_bytes.saturating_sub(self.passed.size_bytes);
-        if self.failure.is_none() && left > 0 && self.chunk.fill_buf()?.is_empty() {
+        let is_chunk_used_up = self.chunk.fill_buf()?.is_empty();
+        if self.failure.is_none() && left > 0 && is_chunk_used_up {
             self.failure = self.read_next(left.min(CHUNK_BYTES as u64) as usize).err();
         }
-        self.failure.clone().map_or_else(|| self.chunk.read(bytes), |failure| Err(io::Error::other(failure)))
+
+        match &self.failure {
+            Some(failure) => Err(io::Error::other(failure.clone())),
+            None => self.chunk.read(bytes),
+        }
     }
 }
 
@@ -176,7 +238,8 @@ mod tests {
     fn store(body: &[u8], is_cancelled: bool) -> Option<(SnapshotId, Vec<u8>)> {
         let mut storage = MemoryDisk::default().open();
         let writer = storage.begin_snapshot(GroupId::default(), Position::ORIGIN, 0).expect("there is space");
-        let (empty, body) = (SnapshotId::new(Position::ORIGIN, 0), |to: &mut dyn Write| to.write_all(body));
+        let empty = SnapshotId::new(Position::ORIGIN, 0);
+        let body = |to: &mut dyn Write| to.write_all(body);
         let of = write(writer, empty, b"head", Some(body), &|| is_cancelled).ok()?;
         Some((of, storage.read_snapshot(of, 0, usize::MAX >> 1).expect("it is intact")?))
     }
@@ -184,10 +247,10 @@ mod tests {
     fn read_body(of: SnapshotId, stored: &[u8]) -> Result<Vec<u8>, StorageError> {
         let (head, body) = load(of, Box::new(Arc::new(stored.to_vec())))?.expect("it is complete");
         assert_eq!(head, b"head");
+
         let mut bytes = Vec::new();
-        body.expect("it has a body")
-            .read(&|| false, |body| drop(body.read_to_end(&mut bytes)))
-            .map(|()| bytes)
+        body.expect("it has a body").read(&|| false, |body| drop(body.read_to_end(&mut bytes)))?;
+        Ok(bytes)
     }
 
     #[test]
@@ -203,6 +266,7 @@ mod tests {
         let body: Vec<u8> = (0..CHUNK_BYTES + 9).map(|_| rng.next() as u8).collect();
         let (of, mut stored) = store(&body, false).expect("it is written");
         assert!(read_body(of, &stored).expect("it is intact") == body);
+
         stored[1000] ^= 1;
         assert!(read_body(of, &stored).is_err_and(|error| error.is_damaged()));
     }

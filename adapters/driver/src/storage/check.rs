@@ -10,15 +10,15 @@ use super::{Contents, Storage, StorageError};
 const GROUPS: [GroupId; 3] = [GroupId::new(0), GroupId::new(1), quorate::cluster::NODE_GROUP];
 const ROUNDS: usize = 40;
 
-type Check<S> = fn(&mut Subject<'_, S>) -> Result<(), StorageError>;
+type Check<S> = fn(&mut Checker<'_, S>) -> Result<(), StorageError>;
 
 /// Checks a storage against requirements 9 to 14, 17 and 18 of
 /// `docs/library/reference/drivers-and-storage.md`.
 ///
 /// `open(place)` opens the storage in one of a few numbered places, such as directories, which are empty at
 /// first. The checks drop the storage without a sync and open it again. To test a power failure too, let
-/// `open` first discard what is not durable in that place. While a storage is open, a second `open` has to
-/// fail or to shut the first one out.
+/// `open` first discard the data that are not durable in that place. While a storage is open, a second `open`
+/// has to either fail or make the first storage fail.
 ///
 /// # Errors
 /// The first requirement that is not met, and how.
@@ -33,43 +33,58 @@ pub fn check_storage<S: Storage>(
     mut open: impl FnMut(usize) -> Result<S, StorageError>,
 ) -> Result<(), String> {
     let checks: [(&str, Check<S>); 7] = [
-        ("9 and 10: synced records stay in order, and no others appear", |subject| subject.check_log(false)),
-        ("11: a checkpoint replaces the records of its group", |subject| subject.check_log(true)),
-        ("12: chunks of a snapshot are durable after a sync", |subject| subject.check_chunks()),
-        ("11: a partial checkpoint retains entries and snapshots", |subject| subject.check_entries()),
-        ("13: a finished snapshot is durable", |subject| subject.check_writer()),
-        ("14: one process at a time uses a storage", |subject| subject.check_exclusion()),
-        ("17 and 18: the identity is durable, and a new one has no data", |subject| subject.check_identity()),
+        ("9 and 10: synced records stay in order, and no others appear", |checker| checker.check_log(false)),
+        ("11: a checkpoint replaces the records of its group", |checker| checker.check_log(true)),
+        ("12: chunks of a snapshot are durable after a sync", |checker| checker.check_chunks()),
+        ("11: a partial checkpoint retains entries and snapshots", |checker| checker.check_entries()),
+        ("13: a finished snapshot is durable", |checker| checker.check_writer()),
+        ("14: one process at a time uses a storage", |checker| checker.check_exclusion()),
+        ("17 and 18: the identity is durable, and a new one has no data", |checker| checker.check_identity()),
     ];
+
     for (place, (requirement, check)) in checks.into_iter().enumerate() {
-        let mut subject = Subject { open: &mut || open(place), storage: None, rng: Rng::new(7) };
-        let checked = subject
-            .reopen()
-            .and_then(|_| subject.storage()?.init(identity(1)))
-            .and_then(|()| check(&mut subject));
-        checked.map_err(|error| format!("requirement {requirement}: {error}"))?;
+        let mut checker = Checker { open: &mut || open(place), storage: None, rng: Rng::new(7) };
+        checker.run(check).map_err(|error| format!("requirement {requirement}: {error}"))?;
     }
     Ok(())
 }
 
-struct Subject<'o, S> {
+/// The storage under test.
+struct Checker<'o, S> {
     open: &'o mut dyn FnMut() -> Result<S, StorageError>,
     storage: Option<S>,
     rng: Rng,
 }
 
-/// A record, and whether it is a checkpoint. Its first byte is the position of its group.
-type Written = (Vec<u8>, bool);
+/// A record that was passed to the storage.
+struct Written {
+    /// The first byte is the position of the record's group in [`GROUPS`].
+    record: Vec<u8>,
+    is_checkpoint: bool,
+}
 
-impl<S: Storage> Subject<'_, S> {
+impl<S: Storage> Checker<'_, S> {
+    /// Runs a check on a storage that is newly initialized.
+    fn run(&mut self, check: Check<S>) -> Result<(), StorageError> {
+        self.reopen()?;
+        self.storage()?.init(identity(1))?;
+        check(self)
+    }
+
     fn storage(&mut self) -> Result<&mut S, StorageError> {
         self.storage.as_mut().ok_or_else(|| StorageError::new("it is not open"))
     }
 
+    /// Drops the storage without a sync, opens it again, and loads it.
     fn reopen(&mut self) -> Result<Contents, StorageError> {
         self.storage = None;
-        let contents = self.storage.insert((self.open)()?).load()?;
-        contents.damage.clone().map_or(Ok(contents), Err)
+        self.storage = Some((self.open)()?);
+
+        let contents = self.storage()?.load()?;
+        match contents.damage {
+            Some(damage) => Err(damage),
+            None => Ok(contents),
+        }
     }
 
     fn bytes(&mut self, len: usize) -> Vec<u8> {
@@ -81,62 +96,81 @@ impl<S: Storage> Subject<'_, S> {
         for _ in 0..ROUNDS {
             let mut synced = written.len();
             for _ in 0..self.rng.next() % 12 {
-                let (group, len) = (self.rng.next() as usize % GROUPS.len(), 1 << (self.rng.next() % 12));
-                let record = [vec![group as u8], self.bytes(8 + len)].concat();
-                let is_checkpoint = has_checkpoints && self.rng.next().is_multiple_of(5);
-                if is_checkpoint {
-                    self.storage()?.checkpoint(GROUPS[group], &record, None)?;
-                } else {
-                    self.storage()?.append(GROUPS[group], &record)?;
-                }
-                written.push((record, is_checkpoint));
-                if self.rng.next().is_multiple_of(3) {
+                written.push(self.write_random_record(has_checkpoints)?);
+
+                let syncs = self.rng.next().is_multiple_of(3);
+                if syncs {
                     self.storage()?.sync()?;
                     synced = written.len();
                 }
             }
+
+            // All synced records have to survive the restart, and any prefix of the later ones may.
             let found = self.reopen()?.records;
             let kept = (synced..=written.len()).find(|&count| live_records(&written[..count]) == found);
-            let (found, due) = (found.len(), live_records(&written[..synced]).len());
-            let problem =
-                format!("its {found} records are not the {due} synced ones and the first of the later ones");
-            written.truncate(kept.ok_or_else(|| StorageError::new(problem))?);
+            let Some(kept) = kept else {
+                let found = found.len();
+                let due = live_records(&written[..synced]).len();
+                return Err(StorageError::new(format!(
+                    "its {found} records are not the {due} synced ones and the first of the later ones"
+                )));
+            };
+            written.truncate(kept);
         }
         Ok(())
     }
 
+    fn write_random_record(&mut self, may_be_checkpoint: bool) -> Result<Written, StorageError> {
+        let group = self.rng.next() as usize % GROUPS.len();
+        let len = 1 << (self.rng.next() % 12);
+        let record = [vec![group as u8], self.bytes(8 + len)].concat();
+        let is_checkpoint = may_be_checkpoint && self.rng.next().is_multiple_of(5);
+
+        if is_checkpoint {
+            self.storage()?.checkpoint(GROUPS[group], &record, None)?;
+        } else {
+            self.storage()?.append(GROUPS[group], &record)?;
+        }
+        Ok(Written { record, is_checkpoint })
+    }
+
     fn check_entries(&mut self) -> Result<(), StorageError> {
-        let (group, bytes) = (GROUPS[1], self.bytes(9000));
+        let group = GROUPS[1];
+        let bytes = self.bytes(9000);
         let of = SnapshotId::of(at(4), &bytes).in_group(group);
         self.storage()?.write_snapshot_chunk(of, 0, &bytes)?;
+
         // The third record replaces the second, and the end of the first.
         for (first, record) in [(1, b"1-6"), (7, b"7-9"), (5, b"5-8")] {
             self.storage()?.append_entries(group, Index::new(first), record)?;
             self.storage()?.append_entries(GROUPS[0], Index::new(first), b"other")?;
             self.storage()?.sync()?;
         }
-        let [entries_from, entries_until, snapshots_from] = [3, 8, 4].map(Index::new);
-        self.storage()?.partial_checkpoint(
-            group,
-            b"8-9",
-            Retained { entries_from, entries_until, snapshots_from },
-        )?;
+
+        let retained = Retained {
+            entries_from: Index::new(3),
+            entries_until: Index::new(8),
+            snapshots_from: Index::new(4),
+        };
+        self.storage()?.partial_checkpoint(group, b"8-9", retained)?;
         self.storage()?.sync()?;
+
         self.expect_snapshot(of, &bytes)?;
         expect(self.reopen()?.records.len() == 4, "it loads records before the checkpoint")?;
-        [(3, b"1-6"), (4, b"1-6"), (5, b"5-8"), (7, b"5-8"), (8, b"8-9")].into_iter().try_for_each(
-            |(index, record)| {
-                let read = self.storage()?.read_entries(group, Index::new(index))?;
-                expect(read.iter().all(|read| read != b"other"), "it returns the entries of another group")?;
-                expect(read.iter().any(|read| read == record), &format!("it does not find entry {index}"))
-            },
-        )
+        for (index, record) in [(3, b"1-6"), (4, b"1-6"), (5, b"5-8"), (7, b"5-8"), (8, b"8-9")] {
+            let read = self.storage()?.read_entries(group, Index::new(index))?;
+            expect(read.iter().all(|read| read != b"other"), "it returns the entries of another group")?;
+            expect(read.iter().any(|read| read == record), &format!("it does not find entry {index}"))?;
+        }
+        Ok(())
     }
 
     fn check_chunks(&mut self) -> Result<(), StorageError> {
-        let (bytes, junk) = (self.bytes(100_000), self.bytes(70_000));
+        let bytes = self.bytes(100_000);
+        let junk = self.bytes(70_000);
         let of = SnapshotId::of(at(9), &bytes).in_group(GROUPS[1]);
-        // A transfer that begins again, a repeated chunk, and a restart in the middle.
+
+        // The transfer starts over once, repeats a chunk, and is interrupted by a restart of the node.
         for (offset, chunk) in [(0, &junk[..]), (0, &bytes[..20_000]), (20_000, &bytes[20_000..30_001])] {
             self.storage()?.write_snapshot_chunk(of, offset, chunk)?;
             self.storage()?.sync()?;
@@ -144,14 +178,14 @@ impl<S: Storage> Subject<'_, S> {
         self.storage()?.write_snapshot_chunk(of, 20_000, &bytes[20_000..30_001])?;
         self.storage()?.sync()?;
         self.expect_snapshot(of, &bytes[..30_001])?;
+
         self.storage()?.write_snapshot_chunk(of, 30_001, &bytes[30_001..])?;
         self.storage()?.sync()?;
         self.expect_snapshot(of, &bytes)?;
+
         let other = SnapshotId { digest: !of.digest, ..of };
-        expect(
-            self.storage()?.read_snapshot(other, 0, 9)?.is_none(),
-            "it confuses snapshots with different digests",
-        )
+        let read = self.storage()?.read_snapshot(other, 0, 9)?;
+        expect(read.is_none(), "it confuses snapshots with different digests")
     }
 
     fn check_writer(&mut self) -> Result<(), StorageError> {
@@ -159,18 +193,25 @@ impl<S: Storage> Subject<'_, S> {
         for (group, index) in [(GROUPS[0], 5), (GROUPS[1], 5), (GROUPS[0], 8)] {
             let bytes = self.bytes(50_000);
             let of = SnapshotId::of(at(index), &bytes).in_group(group);
+
             let mut writer = self.storage()?.begin_snapshot(group, at(index), 0)?;
-            bytes.chunks(7000).try_for_each(|chunk| writer.write(chunk))?;
-            self.storage()?.append(group, b"the log goes on")?;
+            for chunk in bytes.chunks(7000) {
+                writer.write(chunk)?;
+            }
+            self.storage()?.append(group, b"the log continues")?;
             self.storage()?.sync()?;
             writer.finish(of)?;
+
             kept.insert(group, (of, bytes.clone()));
             self.expect_snapshot(of, &bytes)?;
             self.storage()?.checkpoint(group, b"checkpoint", Some(of))?;
             self.storage()?.sync()?;
         }
-        self.storage()?.begin_snapshot(GROUPS[0], at(11), 0)?.write(b"given up")?;
-        kept.values().try_for_each(|(of, bytes)| self.expect_snapshot(*of, bytes))?;
+
+        self.storage()?.begin_snapshot(GROUPS[0], at(11), 0)?.write(b"abandoned")?;
+        for (of, bytes) in kept.values() {
+            self.expect_snapshot(*of, bytes)?;
+        }
         let is_listed = self.reopen()?.snapshots.iter().any(|(of, _)| of.last_included == at(11));
         expect(!is_listed, "it lists a snapshot that was not finished")
     }
@@ -180,6 +221,7 @@ impl<S: Storage> Subject<'_, S> {
         let listed = self.reopen()?.snapshots;
         let problem = format!("it lists {listed:?}, and not {of:?} with {} bytes", bytes.len());
         expect(listed.contains(&(of, bytes.len() as u64)), &problem)?;
+
         for (offset, len) in [(0, bytes.len()), (1234, 4321)] {
             let read = self.storage()?.read_snapshot(of, offset as u64, len)?;
             expect(read.as_deref() == Some(&bytes[offset..][..len]), "it returns other bytes of a snapshot")?;
@@ -189,11 +231,10 @@ impl<S: Storage> Subject<'_, S> {
 
     fn check_exclusion(&mut self) -> Result<(), StorageError> {
         let Ok(_second) = (self.open)() else { return Ok(()) };
+
         let first = self.storage()?;
-        expect(
-            first.append(GROUPS[0], b"record").and_then(|()| first.sync()).is_err(),
-            "two can write at once",
-        )
+        let written = first.append(GROUPS[0], b"record").and_then(|()| first.sync());
+        expect(written.is_err(), "two can write at once")
     }
 
     fn check_identity(&mut self) -> Result<(), StorageError> {
@@ -203,9 +244,13 @@ impl<S: Storage> Subject<'_, S> {
         self.storage()?.write_snapshot_chunk(SnapshotId::of(at(1), b"state"), 0, b"state")?;
         self.storage()?.sync()?;
         expect(self.reopen()?.identity == Some(file), "it has lost the file of identity")?;
+
         for file in [IdentityFile::Empty { nonce: 7, list: 8 }, IdentityFile::Member(identity(4))] {
             self.storage()?.reset(&file)?;
-            for Contents { identity, records, snapshots, .. } in [self.storage()?.load()?, self.reopen()?] {
+            let before_restart = self.storage()?.load()?;
+            let after_restart = self.reopen()?;
+
+            for Contents { identity, records, snapshots, .. } in [before_restart, after_restart] {
                 expect(identity.as_ref() == Some(&file), "it has not stored the new identity")?;
                 expect(
                     records.is_empty() && snapshots.is_empty(),
@@ -220,8 +265,10 @@ impl<S: Storage> Subject<'_, S> {
 /// The records of each group from its last checkpoint on.
 fn live_records(written: &[Written]) -> Vec<Vec<u8>> {
     let mut live = Vec::<Vec<u8>>::new();
-    for (record, is_checkpoint) in written {
-        live.retain(|earlier| !is_checkpoint || earlier[0] != record[0]);
+    for Written { record, is_checkpoint } in written {
+        if *is_checkpoint {
+            live.retain(|earlier| earlier[0] != record[0]);
+        }
         live.push(record.clone());
     }
     live

@@ -8,7 +8,7 @@ use quorate::{Snapshot, SnapshotId};
 
 use super::StorageError;
 
-/// The first bytes of a frame. The encoding of a state begins with its version, a smaller number.
+/// The first bytes of an LZ4 frame. An uncompressed state starts with its version, which is a smaller number.
 const MAGIC: [u8; 4] = 0x184D_2204_u32.to_le_bytes();
 
 struct Compressor(FrameEncoder<Vec<u8>>);
@@ -23,7 +23,7 @@ pub(crate) fn frame_info() -> FrameInfo {
     FrameInfo::new().block_mode(BlockMode::Independent).block_size(BlockSize::Max256KB)
 }
 
-/// Encodes a state without a copy of the uncompressed bytes.
+/// Encodes and compresses a state, without holding all its uncompressed bytes in memory.
 ///
 /// # Errors
 /// The state cannot be encoded.
@@ -33,11 +33,12 @@ pub(crate) fn compress(state: &dyn Snapshot) -> Result<Vec<u8>, BufferFull> {
     frame.0.finish().map_err(|_| BufferFull)
 }
 
-/// Returns the encoding of a state from the stored bytes of its snapshot, which are compressed or not.
+/// Verifies the stored bytes of a snapshot, and decompresses them if they are compressed.
 ///
 /// # Errors
 /// The bytes are not those of this snapshot, or the frame is invalid.
 pub(crate) fn unpack(of: SnapshotId, stored: Vec<u8>) -> Result<Vec<u8>, StorageError> {
+    // Damaged bytes may still decode, and the node would then continue with a different state than its peers.
     // Rule storage.snapshot.digest: A snapshot is loaded only if its bytes match its ID.
     if !of.matches(&stored) {
         return Err(StorageError::damaged(format!(
@@ -53,6 +54,7 @@ fn decompress(snapshot: Vec<u8>) -> Result<Vec<u8>, StorageError> {
     if !snapshot.starts_with(&MAGIC) {
         return Ok(snapshot);
     }
+
     let mut state = Vec::new();
     match FrameDecoder::new(&*snapshot).read_to_end(&mut state) {
         Ok(_) => Ok(state),
@@ -83,7 +85,7 @@ mod tests {
     fn compressed_state_is_smaller_and_the_same_after_decompression() {
         let state: Vec<u8> =
             std::iter::once(1).chain((0..1_000_000_u32).map(|at| (at / 1000) as u8)).collect();
-        let compressed = compress(&State(state.clone())).expect("a vector has room");
+        let compressed = compress(&State(state.clone())).expect("a vector is never full");
         assert!(compressed.len() < state.len() / 50, "{}", compressed.len());
         assert_eq!(decompress(compressed.clone()).expect("it is valid"), state);
         assert_eq!(decompress(state.clone()).expect("it is not compressed"), state);

@@ -13,13 +13,13 @@ use tracing::info;
 
 use super::{Contents, SnapshotReader, SnapshotWriter, Storage, StorageError};
 
-/// Name of the file of identity in a data directory.
+/// Name of the identity file in a data directory.
 pub const IDENTITY_FILE: &str = "identity.json";
 
 /// Storage in a data directory. [`Builder::start_in`](crate::Builder::start_in) opens one.
 ///
 /// The [`cause`](StorageError::cause) of its errors is a [`quorate_disk::Error`]. When a node gets a new ID,
-/// the data of its previous one move to a subdirectory such as `node-3`. Nothing deletes them.
+/// the data of its previous ID move to a subdirectory such as `node-3`. The node never deletes them.
 pub struct DiskStorage {
     directory: Box<dyn DataDirectory>,
     options: Options,
@@ -67,8 +67,8 @@ impl DiskStorage {
         Ok(Self { directory: Box::new(directory), options, state })
     }
 
-    /// Opens the data directory of a node with managed members, whatever its ID is. Creates the directory if
-    /// it does not exist, and a log once the node has an ID.
+    /// Opens the data directory of a node with managed members, whatever the node's ID is. Creates the
+    /// directory if it does not exist. The log is created later, when the node gets an ID.
     ///
     /// # Errors
     /// The directory is in use, has another version, or cannot be read.
@@ -84,13 +84,14 @@ impl DiskStorage {
         let lock = directory.lock()?;
         let owner = directory.owner();
         drop(lock);
+
+        let opened =
+            owner.and_then(|owner| owner.map(|owner| State::open(&directory, owner, options)).transpose());
         let closed = |damage| directory.lock().map(|lock| State::Closed { _lock: Some(lock), damage });
-        let state = match owner
-            .and_then(|owner| owner.map(|owner| State::open(&directory, owner, options)).transpose())
-        {
+        let state = match opened {
             Ok(Some(state)) => state,
             Ok(None) => closed(None)?,
-            // The files of two logs are mixed.
+            // A mismatch means that the directory has files of two different logs.
             Err(error @ (Error::Corrupt { .. } | Error::IdentityMismatch { .. })) => {
                 closed(Some(StorageError::damaged(error)))?
             }
@@ -99,8 +100,9 @@ impl DiskStorage {
         Ok(Self { directory: Box::new(directory), options, state })
     }
 
-    /// Options for a machine whose largest log has this many bytes in memory. A checkpoint may have all of it
-    /// in one record. Only such a record gets a segment of that size. A new directory takes 44 MiB.
+    /// Options for a machine that keeps up to `window_bytes` of a log in memory. A checkpoint may hold all
+    /// these bytes in one record. A segment grows to that size only for such a record. A new directory takes
+    /// 44 MiB.
     #[must_use]
     pub fn options_for(window_bytes: u64) -> Options {
         const FRAMING_BYTES: u64 = 16 << 20;
@@ -141,7 +143,7 @@ impl State {
     }
 }
 
-/// Reads the file of identity in a data directory. `None` if it is missing or damaged.
+/// Reads the identity file in a data directory. Returns `None` if the file is missing or damaged.
 ///
 /// # Errors
 /// The device failed, or this process may not read the file.
@@ -158,21 +160,51 @@ fn read_identity_in(directory: &dyn DataDirectory) -> Result<Option<IdentityFile
     }
 }
 
+/// Moves the data of the previous ID to a subdirectory. The caller holds the lock on the directory.
+fn set_data_aside(directory: &dyn DataDirectory) -> Result<(), StorageError> {
+    let stored = read_identity_in(directory)?;
+    let previous = directory.owner().ok().flatten().or(stored.as_ref().and_then(named_owner));
+    let name = match previous {
+        Some(previous) => format!("node-{}", previous.node),
+        None => "damaged".to_owned(),
+    };
+
+    // The identity file moves first, so that no crash leaves an ID without its log. The file of an empty
+    // directory stays, because its nonce has to survive a crash during the reset.
+    let is_empty = matches!(stored, Some(IdentityFile::Empty { .. }));
+    let moves_first = if is_empty { None } else { Some(IDENTITY_FILE) };
+
+    let failed =
+        |error| explain(format_args!("cannot set the log in {} aside", directory.path().display()), &error);
+    let moved = directory.set_aside(&name, moves_first).map_err(failed)?;
+    if let Some(moved) = moved {
+        info!("the data of the previous ID are in {}; delete them when you like", moved.display());
+    }
+    Ok(())
+}
+
 impl Storage for DiskStorage {
     fn load(&mut self) -> Result<Contents, StorageError> {
         let identity = read_identity_in(&*self.directory)?;
         let named = identity.as_ref().and_then(named_owner);
+
         let (log, owner, snapshots) = match &self.state {
             State::Open { log, owner, snapshots } => (log, *owner, snapshots.clone()),
             State::Closed { damage, .. } => {
-                // Rule storage.log.missing: An ID whose log is missing does not start with an empty one.
-                let missing = named
-                    .map(|_| StorageError::damaged(format!("{} has no log", self.directory().display())));
+                // With an empty log, the node would have forgotten its votes and its acknowledged entries.
+                // Rule storage.log.missing: A node whose log is missing does not start with an empty one.
+                let is_log_missing = named.is_some();
+                let missing = is_log_missing
+                    .then(|| StorageError::damaged(format!("{} has no log", self.directory().display())));
                 return Ok(Contents { identity, damage: damage.clone().or(missing), ..Contents::default() });
             }
         };
-        // Rule storage.log.foreign: An ID does not start with the log of another one.
-        let identity = identity.filter(|_| named.is_none_or(|named| named == owner));
+
+        // An identity file that was copied from another directory would give this log the ID of another node.
+        // Rule storage.log.foreign: A node does not start with the log of another node.
+        let is_foreign = named.is_some_and(|named| named != owner);
+        let identity = if is_foreign { None } else { identity };
+
         match log.records().map(|found| found.map(|(_, record)| record)).collect() {
             Ok(records) => Ok(Contents { identity, damage: None, records, snapshots }),
             Err(error @ Error::Corrupt { .. }) => {
@@ -191,20 +223,12 @@ impl Storage for DiskStorage {
     }
 
     fn reset(&mut self, file: &IdentityFile) -> Result<(), StorageError> {
+        // Closing the log releases its lock on the directory.
         self.state = State::Closed { _lock: None, damage: None };
-        let (directory, lock) = (&*self.directory, self.directory.lock()?);
-        let stored = read_identity_in(directory)?;
-        let previous = directory.owner().ok().flatten().or(stored.as_ref().and_then(named_owner));
-        let name =
-            previous.map_or_else(|| "damaged".to_owned(), |previous| format!("node-{}", previous.node));
-        // The nonce of an empty directory has to outlast a crash in between.
-        let first = (!matches!(stored, Some(IdentityFile::Empty { .. }))).then_some(IDENTITY_FILE);
-        let failed = |error| {
-            explain(format_args!("cannot set the log in {} aside", directory.path().display()), &error)
-        };
-        if let Some(moved) = directory.set_aside(&name, first).map_err(failed)? {
-            info!("the data of the previous ID are in {}; delete them when you like", moved.display());
-        }
+        let directory = &*self.directory;
+        let lock = directory.lock()?;
+        set_data_aside(directory)?;
+
         self.state = match named_owner(file) {
             None => State::Closed { _lock: Some(lock), damage: None },
             Some(owner) => {
@@ -248,12 +272,8 @@ impl Storage for DiskStorage {
     }
 
     fn checkpoint_candidates(&mut self) -> Vec<GroupId> {
-        self.log()
-            .map(RecordLog::checkpoint_candidates)
-            .unwrap_or_default()
-            .into_iter()
-            .map(GroupId::new)
-            .collect()
+        let Ok(log) = self.log() else { return Vec::new() };
+        log.checkpoint_candidates().into_iter().map(GroupId::new).collect()
     }
 
     fn write_snapshot_chunk(
@@ -367,7 +387,7 @@ const fn to_owner(cluster: ClusterId, node: NodeId) -> Identity {
     Identity { cluster: cluster.get(), node: node.get() }
 }
 
-/// The owner of the log that belongs to a file of identity.
+/// The owner of the log that an identity file belongs to. `None` if the node has no ID yet.
 const fn named_owner(file: &IdentityFile) -> Option<Identity> {
     match file {
         IdentityFile::Member(identity) => Some(to_owner(identity.cluster, identity.id)),
@@ -430,10 +450,12 @@ mod tests {
     #[test]
     fn new_identity_sets_the_log_aside() {
         let directory = used_directory();
-        let (mut storage, file) = (open(directory.path()), IdentityFile::Member(member(4)));
+        let mut storage = open(directory.path());
+        let file = IdentityFile::Member(member(4));
         assert!(storage.init(member(4)).is_err(), "the directory has a node");
         storage.reset(&file).expect("the disk works");
         drop(storage);
+
         let Contents { identity, damage, records, .. } = load(directory.path());
         assert_eq!((identity, damage.is_some(), records.len()), (Some(file), false, 0));
         let Contents { identity, records, .. } = load(&directory.path().join("node-3"));
@@ -450,10 +472,12 @@ mod tests {
 
     #[test]
     fn identity_without_its_own_log_is_no_member() {
-        let (ours, other) = (used_directory(), tempfile::tempdir().expect("a temporary directory"));
+        let ours = used_directory();
+        let other = tempfile::tempdir().expect("a temporary directory");
         let copy = || std::fs::copy(ours.path().join(IDENTITY_FILE), other.path().join(IDENTITY_FILE));
         copy().expect("it is there");
         assert!(load(other.path()).damage.is_some(), "the log is missing");
+
         open(other.path()).reset(&IdentityFile::Member(member(4))).expect("the disk works");
         copy().expect("it is there");
         assert_eq!(load(other.path()).identity, None, "the log is that of another node");
@@ -473,16 +497,19 @@ mod tests {
         let open = || DiskStorage::open(directory.path(), ClusterId::new(7), NodeId::new(1), options());
         let of = SnapshotId::of(Position { term: Term::new(1), index: Index::new(5) }, b"abcdef");
         let mut storage = open().expect("the log opens");
+
         storage.write_snapshot_chunk(of, 0, b"xyz").expect("the chunk is new");
         storage.write_snapshot_chunk(of, 0, b"ab").expect("the snapshot starts again");
         storage.write_snapshot_chunk(of, 1, b"b").expect("the chunk is repeated");
         storage.write_snapshot_chunk(of, 1, b"bcd").expect("a part of the chunk is repeated");
         assert!(storage.write_snapshot_chunk(of, 5, b"f").is_err(), "the chunk leaves a gap");
         storage.write_snapshot_chunk(of, 4, b"ef").expect("the chunk is new");
+
         // The snapshot was not synced yet. The sync of the checkpoint makes both durable.
         storage.checkpoint(GroupId::default(), b"checkpoint", Some(of)).expect("the snapshot is complete");
         storage.sync().expect("the disk works");
         assert_eq!(storage.read_snapshot(of, 1, 3).expect("the disk works"), Some(b"bcd".to_vec()));
+
         drop(storage);
         let contents = open().and_then(|mut storage| storage.load()).expect("the log opens");
         assert_eq!((contents.records, contents.snapshots), (vec![b"checkpoint".to_vec()], vec![(of, 6)]));

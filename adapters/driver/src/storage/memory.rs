@@ -1,4 +1,4 @@
-//! The real record log on a disk in memory, for tests. It outlives its node.
+//! The real record log on a disk in memory, for tests.
 
 use std::fmt;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
@@ -11,10 +11,10 @@ use quorate_disk::memory::MemoryDisk as Files;
 use super::{Contents, DiskStorage, SnapshotReader, SnapshotWriter, Storage, StorageError};
 use crate::sync::lock;
 
-/// The largest log in memory that a checkpoint may have, as for a replica.
+/// Maximum bytes of log entries in one checkpoint. A replica has the same limit.
 const WINDOW_BYTES: u64 = 64 << 20;
 
-/// A simulated disk in memory, which outlives its node. It has the same log as a data directory.
+/// A simulated disk in memory, which outlives its node. It runs the same record log as a data directory.
 ///
 /// Each [`open`](Self::open) simulates a restart: writes that were not synced are lost, and storage that was
 /// opened before fails.
@@ -44,7 +44,7 @@ struct SharedDisk {
 
 #[derive(Default)]
 struct DiskState {
-    /// Each `open` replaces them by a copy of what is durable.
+    /// Each `open` replaces the files by a copy of their durable bytes.
     files: Arc<Files>,
     incarnation: u64,
     is_failing: bool,
@@ -70,8 +70,8 @@ impl MemoryDisk {
     /// Copies the durable content to a new disk, like a backup.
     #[must_use]
     pub fn copy(&self) -> Self {
-        let state =
-            DiskState { files: lock(&self.0.state).files.without_unsynced_bytes(), ..DiskState::default() };
+        let files = lock(&self.0.state).files.without_unsynced_bytes();
+        let state = DiskState { files, ..DiskState::default() };
         Self(Arc::new(SharedDisk { state: Mutex::new(state), resumed: Condvar::default() }))
     }
 
@@ -89,8 +89,8 @@ impl MemoryDisk {
 
     /// Pauses all syncs and writes of snapshots, or resumes them.
     ///
-    /// So a test can check what a node does during a sync. Paused operations fail if the disk is set to fail
-    /// or opened again. A node that starts or shuts down waits for them.
+    /// This lets a test check what a node does during a sync. Paused operations fail if the disk is set to
+    /// fail or opened again. A node that starts or shuts down waits for them.
     ///
     /// ```
     /// use quorate::GroupId;
@@ -138,7 +138,7 @@ impl fmt::Debug for MemoryDisk {
     }
 }
 
-/// Segments begin small, because their zeros take memory.
+/// Segments start small, because their preallocated zeros take memory.
 fn options() -> Options {
     Options { first_segment_bytes: 64 << 10, reserve_bytes: 0, ..DiskStorage::options_for(WINDOW_BYTES) }
 }
@@ -184,21 +184,23 @@ impl Access {
         if state.is_full { Err(StorageError::full("the memory disk is full")) } else { Ok(()) }
     }
 
-    /// Makes data durable, but not in the midst of an `open`, whose copy would lack them.
+    /// Runs a write that makes data durable. The lock excludes a concurrent `open`, whose copy of the files
+    /// would lack those data.
     fn persist(&self, write: impl FnOnce() -> Result<(), StorageError>) -> Result<(), StorageError> {
         let state = lock(&self.disk.state);
         self.check_state(&state)?;
         write()
     }
 
-    /// The same, once the disk is not paused.
+    /// Like [`persist`](Self::persist), but first waits while the disk is paused.
     fn persist_when_resumed(
         &self,
         write: impl FnOnce() -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
         let mut state = lock(&self.disk.state);
         self.check_state(&state)?;
-        // Bounded by `set_paused`, `set_failing` and `open`.
+
+        // `set_paused`, `set_failing` and `open` end this wait.
         while state.is_paused {
             state.waiting += 1;
             state = self.disk.resumed.wait(state).unwrap_or_else(PoisonError::into_inner);
@@ -217,8 +219,8 @@ struct MemoryStorage {
 }
 
 impl MemoryStorage {
-    /// A node with managed members creates its log with `reset`. One with fixed members just writes, and
-    /// never tells the storage its ID, so its log gets an arbitrary owner.
+    /// Returns the log, and creates it if there is none. A node with managed members has created its log with
+    /// `reset`. A node with fixed members never tells the storage its ID, so its log gets an arbitrary owner.
     fn log(&mut self) -> Result<&mut DiskStorage, StorageError> {
         self.access.check()?;
         if !self.storage.has_log() {
@@ -350,6 +352,7 @@ mod tests {
             let of = SnapshotId::new(quorate::Position::default(), 5);
             let mut writer = storage.begin_snapshot(of.group, of.last_included, 5).expect("the disk works");
             writer.write(b"state").expect("the disk works");
+
             disk.set_paused(true);
             let paused =
                 [std::thread::spawn(move || storage.sync()), std::thread::spawn(move || writer.finish(of))];
@@ -358,6 +361,7 @@ mod tests {
             }
             let Contents { records, snapshots, .. } = disk.contents();
             assert_eq!((records.len(), snapshots.len()), (0, 0));
+
             end(&disk);
             for operation in paused {
                 let result = operation.join().expect("no panic");

@@ -1,4 +1,4 @@
-//! Reads the directory of a stopped node, to begin a new cluster from it.
+//! Reads the directory of a stopped node, to bootstrap a new cluster from its data.
 
 use std::path::{Path, PathBuf};
 
@@ -8,7 +8,7 @@ use quorate_disk::{Error, LogReader, owner};
 use super::{from_disk, read_identity, to_disk};
 use crate::storage::{Contents, SnapshotReader, StorageError, body};
 
-/// The stored state of a node that does not run. Its data directory stays as it is.
+/// The stored state of a node that is not running. The reader never changes the data directory.
 #[derive(Debug)]
 pub(crate) struct DiskReader {
     directory: PathBuf,
@@ -19,20 +19,21 @@ impl DiskReader {
     /// Opens the data directory of a node.
     ///
     /// # Errors
-    /// The directory does not exist, is in use, has no log, or one that is damaged from its start.
+    /// The directory does not exist, is in use, or has no log. Or the log is damaged from its start.
     pub(crate) fn open(directory: &Path) -> Result<Self, StorageError> {
         let no_log = || StorageError::new(format!("{} has no data of a node", directory.display()));
-        let log = LogReader::open(directory, owner(directory)?.ok_or_else(no_log)?)?;
+        let owner = owner(directory)?.ok_or_else(no_log)?;
+        let log = LogReader::open(directory, owner)?;
         Ok(Self { directory: directory.into(), log })
     }
 
-    /// The damage after which no records are read.
+    /// The first damage in the log, if there is any. The records after it are not read.
     #[must_use]
     pub(crate) fn damage(&self) -> Option<&Error> {
         self.log.damage()
     }
 
-    /// Reads the file of identity, all intact records, and the sizes of the snapshots.
+    /// Reads the identity file, all intact records, and the sizes of the snapshots.
     ///
     /// # Errors
     /// The content is damaged, or the device failed.
@@ -46,7 +47,7 @@ impl DiskReader {
     /// Reads a complete snapshot, as the machine encoded it.
     ///
     /// # Errors
-    /// It does not exist or is damaged, or the device failed.
+    /// The snapshot does not exist or is damaged, or the device failed.
     pub(crate) fn read_snapshot(&self, of: SnapshotId) -> Result<Vec<u8>, StorageError> {
         let loaded = body::load(of, self.open_snapshot(of)?)?;
         loaded.map(|(head, _)| head).ok_or_else(|| StorageError::damaged("a snapshot is incomplete"))
@@ -55,7 +56,7 @@ impl DiskReader {
     /// Reads records like `Storage::read_entries`.
     ///
     /// # Errors
-    /// The same.
+    /// The record is damaged, or the device failed.
     pub(crate) fn read_entries(&self, group: GroupId, index: Index) -> Result<Vec<Vec<u8>>, StorageError> {
         Ok(self.log.read_entries(group.get(), index.get())?)
     }
