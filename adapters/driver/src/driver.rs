@@ -1,4 +1,5 @@
-//! Runs a node with the sockets, the timer and the threads of a runtime. It decides nothing.
+//! Runs a node with the sockets, the timer and the threads of a runtime. The driver makes no decisions: it
+//! only carries out those of the node.
 
 mod builder;
 mod clock;
@@ -18,7 +19,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
-use std::{fmt, io};
+use std::{fmt, io, mem};
 
 use futures_channel::oneshot;
 use futures_util::StreamExt;
@@ -31,29 +32,31 @@ use crate::network::ConnectionId;
 use crate::node::{Action, Queue, StopReason, Work};
 use handle::Shared;
 
-/// Bytes that are read at once, and the reads of one connection in one turn.
+/// Size of the buffer for one read.
 const READ_BYTES: usize = 64 << 10;
+/// Maximum number of reads from one connection in one turn.
 const MAX_READS: usize = 16;
-/// Connections that are accepted, and requests that are taken, in one turn.
+/// Maximum number of connections that are accepted in one turn.
 const MAX_ACCEPTS: usize = 16;
+/// Maximum number of requests that are passed to the node in one turn.
 const MAX_REQUESTS: usize = 4096;
 /// Pause after an accept or the start of a thread has failed. The usual cause is a limit of the process.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The sockets, the timer and the threads of one node. No method blocks. One that returns `Pending` wakes the
-/// context when it can go on.
+/// The sockets, the timer and the threads of one node. No method blocks. A method that returns `Pending`
+/// wakes the context when it can make progress.
 #[allow(clippy::missing_errors_doc, reason = "they are those of the system")]
 pub trait Io {
     /// A TCP connection. Dropping it closes it.
     type Socket;
 
-    /// Takes a connection from the listener, with the address of its other end.
+    /// Accepts a connection from the listener. Returns it with the address of the other end.
     fn poll_accept(&mut self, context: &mut Context<'_>) -> Poll<io::Result<(Self::Socket, SocketAddr)>>;
 
-    /// Begins to connect. Reads and writes are pending until that has succeeded or failed.
+    /// Starts to connect. Reads and writes return `Pending` until the attempt has succeeded or failed.
     fn connect(&mut self, address: SocketAddr) -> io::Result<Self::Socket>;
 
-    /// Reads some bytes, or none at the end.
+    /// Reads some bytes, and returns their number. Zero means that the other end has closed the connection.
     fn poll_read(
         &mut self,
         socket: &mut Self::Socket,
@@ -61,7 +64,7 @@ pub trait Io {
         into: &mut [u8],
     ) -> Poll<io::Result<usize>>;
 
-    /// Writes some bytes.
+    /// Writes some bytes, and returns their number.
     fn poll_write(
         &mut self,
         socket: &mut Self::Socket,
@@ -69,22 +72,23 @@ pub trait Io {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>>;
 
-    /// Sets the timer, in the place of its earlier time.
+    /// Sets the timer to expire after `delay`. This replaces any earlier setting.
     fn set_timer(&mut self, delay: Duration);
 
-    /// Returns `Ready` once the time of the timer has come.
+    /// Returns `Ready` once the timer has expired.
     fn poll_timer(&mut self, context: &mut Context<'_>) -> Poll<()>;
 
-    /// Runs a task on another thread, as [`system::Workers`] do. Returns it if that is not possible now.
+    /// Runs a task on another thread, as [`system::Workers`] do. Returns the task if no thread is available
+    /// now.
     fn run(&mut self, task: Task) -> Result<(), Task>;
 
-    /// Wakes the context for another turn, which has to see what the sockets have received meanwhile.
+    /// Wakes the context for another turn. That turn has to see the bytes that have arrived in the meantime.
     fn yield_turn(&mut self, context: &mut Context<'_>) {
         context.waker().wake_by_ref();
     }
 }
 
-/// A [`Job`](crate::Job), and the way back to its driver.
+/// A [`Job`](crate::Job), together with the channel that returns its result to the driver.
 pub struct Task {
     /// Tasks of different queues must not wait for each other.
     pub queue: Queue,
@@ -97,7 +101,8 @@ impl Task {
         self.run_and_hold()();
     }
 
-    /// Runs the job, and returns the call that passes its result on. A simulator lets time pass in between.
+    /// Runs the job, and returns a function that passes the result to the driver. A simulator lets time pass
+    /// before it calls that function.
     #[must_use = "the node waits for the result"]
     pub fn run_and_hold(self) -> Box<dyn FnOnce()> {
         (self.run)()
@@ -109,28 +114,32 @@ pub(crate) enum Input<N: Drivable> {
     Control(N::Control),
     Done(<N::Job as Work>::Done),
     Timer(Instant, oneshot::Sender<()>),
-    /// Runs between the steps of the node, and is dropped when the node stops.
+    /// A future that the driver polls between the steps of the node, and drops when the node stops.
     Future(BoxFuture<'static, ()>),
 }
 
-/// Moves bytes, time, requests and jobs between a [`RawNode`](crate::RawNode) or a client and an [`Io`]. One
-/// task or thread polls it, and so serves all sockets of the node. Dropping it stops the node as a crash
-/// would.
+/// Moves bytes, time, requests and jobs between an [`Io`] and a [`RawNode`](crate::RawNode) or a client. One
+/// task or thread polls the driver, and so serves all sockets of the node. Dropping the driver stops the node
+/// as a crash would.
 pub struct Driver<N: Drivable, I: Io> {
-    // The fields are dropped in this order, so the node is reported as stopped when all its files are closed.
+    // Fields are dropped in order. `end` is last, so the node is reported as stopped only after its files and
+    // sockets are closed.
     node: N,
     sockets: BTreeMap<ConnectionId, I::Socket>,
     io: I,
     futures: FuturesUnordered<BoxFuture<'static, ()>>,
     timers: Timers,
-    /// The tasks that have found no thread, and the number of those that have.
+    /// The tasks for which no thread could be started yet.
     deferred: Vec<Task>,
+    /// Number of tasks whose result has not arrived, including the deferred ones.
     running_tasks: usize,
-    /// Nothing is accepted or started before this time.
+    /// No connection is accepted and no deferred task is retried before this time.
     retry_at: Option<Instant>,
-    /// The time of the timer, unless it has fired.
+    /// The time for which the timer is set, or `None` if it has expired.
     wake_at: Option<Instant>,
+    /// The last turn has written to a socket.
     has_written: bool,
+    /// The reason, if an earlier turn has panicked.
     panic: Option<StopReason>,
     buffer: Vec<u8>,
     inputs: Vec<Input<N>>,
@@ -138,13 +147,13 @@ pub struct Driver<N: Drivable, I: Io> {
     end: End<N>,
 }
 
-/// Tells the handles that the node has stopped, when it is dropped.
+/// A guard that tells the handles that the node has stopped. It does so when it is dropped.
 struct End<N: Drivable> {
     shared: Arc<Shared<N>>,
     reason: Option<StopReason>,
 }
 
-/// The sleeps of the handles.
+/// The timers that the handles wait for.
 #[derive(Default)]
 struct Timers {
     due: BTreeMap<Instant, Vec<oneshot::Sender<()>>>,
@@ -173,15 +182,17 @@ impl<N: Drivable, I: Io> Driver<N, I> {
         }
     }
 
-    /// Takes one turn. Returns `Ready` when the node has stopped. Drop the driver then.
+    /// Runs one turn: reads the inputs, steps the node, and carries out its actions. Returns `Ready` when the
+    /// node has stopped. Drop the driver then.
     pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        let has_more = catch_unwind(AssertUnwindSafe(|| self.turn(context))).unwrap_or_else(|panic| {
-            let reason = StopReason::of_panic(&*panic);
-            // After a second panic, the node cannot even close its files in order.
-            self.end.reason = self.panic.take();
-            self.node.stop(self.panic.insert(reason).clone());
-            true
-        });
+        let has_more = match catch_unwind(AssertUnwindSafe(|| self.turn(context))) {
+            Ok(has_more) => has_more,
+            Err(panic) => {
+                self.on_panic(StopReason::of_panic(&*panic));
+                true
+            }
+        };
+
         if self.end.reason.is_some() {
             return Poll::Ready(());
         }
@@ -191,12 +202,21 @@ impl<N: Drivable, I: Io> Driver<N, I> {
         Poll::Pending
     }
 
-    /// Returns true if a job runs, or the last turn has sent bytes. A clock that skips idle time has to wait.
+    /// After a first panic, further turns let the node close its files. After a second panic, the driver ends
+    /// at once, with the reason of the first.
+    fn on_panic(&mut self, reason: StopReason) {
+        self.end.reason = self.panic.take();
+        self.panic = Some(reason.clone());
+        self.node.stop(reason);
+    }
+
+    /// Returns true if a job is running, or the last turn has sent bytes. A simulated clock must not skip
+    /// idle time then.
     pub const fn is_busy(&self) -> bool {
         self.running_tasks > 0 || self.has_written
     }
 
-    /// The node or the client, for a look at its state between two turns.
+    /// The node or the client, whose state can be inspected between two turns.
     pub const fn node(&self) -> &N {
         &self.node
     }
@@ -209,29 +229,41 @@ impl<N: Drivable, I: Io> Driver<N, I> {
     /// Returns true if another turn is due at once.
     fn turn(&mut self, context: &mut Context<'_>) -> bool {
         let mut now = self.end.shared.clock.set_time_of(&mut self.node);
-        self.retry_at.take_if(|at| *at <= now);
-        let has_requests = self.take_inputs(context, &mut now);
-        let mut has_more = self.accept(context, now) | self.receive(context, &mut now);
+        if self.retry_at.is_some_and(|at| at <= now) {
+            self.retry_at = None;
+        }
+
+        let has_requests_left = self.take_inputs(context, &mut now);
+        let mut has_more = self.accept(context, now);
+        has_more |= self.receive(context, &mut now);
+
         has_more |= self.node.step(|| self.end.shared.clock.now());
-        // A peer needs a round trip and a sync to answer, so messages go out before the own jobs begin.
+
+        // A peer needs a round trip and a sync to answer, so messages go out before this node's jobs start.
         self.send(context);
         has_more |= self.act(now);
         self.timers.fire(now);
-        while !self.futures.is_empty() && self.futures.poll_next_unpin(context).is_ready() {}
-        has_more | (has_requests && self.node.capacity() > 0) | self.sleep(context, now)
+        self.poll_futures(context);
+
+        has_more |= has_requests_left && self.node.capacity() > 0;
+        has_more |= self.arm_timer(context, now);
+        has_more
     }
 
-    /// Returns true if requests are left in the inbox.
+    /// Passes the contents of the inbox to the node. Returns true if requests are left in the inbox.
     fn take_inputs(&mut self, context: &Context<'_>, now: &mut Instant) -> bool {
         let limit = self.node.capacity().min(MAX_REQUESTS);
-        let is_left =
+        let has_requests_left =
             self.end.shared.inbox.take(context.waker(), &mut self.inputs, &mut self.requests, limit);
-        // Rule driver.clock.request: A lease is compared with a time after the read was requested. The
-        // process may have been paused since the turn began.
+
+        // The process may have been paused since the turn started, and a lease may have expired meanwhile.
+        // With the old time, the node would serve a stale read to a request that has arrived after the pause.
+        // Rule driver.clock.request: A lease is compared with a time after the read was requested.
         if !self.requests.is_empty() {
             *now = self.end.shared.clock.set_time_of(&mut self.node);
         }
-        // Taken one by one, so that a panic loses no other one.
+
+        // Inputs and requests are removed one by one. If one causes a panic, the others are not lost.
         self.inputs.reverse();
         while let Some(input) = self.inputs.pop() {
             match input {
@@ -244,11 +276,12 @@ impl<N: Drivable, I: Io> Driver<N, I> {
                 Input::Future(future) => self.futures.push(future),
             }
         }
+
         self.requests.reverse();
         while let Some(request) = self.requests.pop() {
             self.node.request(request);
         }
-        is_left
+        has_requests_left
     }
 
     /// Returns true if more connections may be waiting.
@@ -257,9 +290,11 @@ impl<N: Drivable, I: Io> Driver<N, I> {
             if self.retry_at.is_some() || !self.node.can_accept() {
                 return false;
             }
+
             match self.io.poll_accept(context) {
                 Poll::Ready(Ok((socket, from))) => {
-                    _ = self.sockets.insert(self.node.on_accepted(from), socket)
+                    let id = self.node.on_accepted(from);
+                    self.sockets.insert(id, socket);
                 }
                 Poll::Ready(Err(error)) => {
                     warn!(code = "Q303", "cannot accept a connection: {error}");
@@ -276,24 +311,28 @@ impl<N: Drivable, I: Io> Driver<N, I> {
         let Self { node, sockets, io, buffer, end, .. } = self;
         let mut has_more = false;
         for (&id, socket) in sockets {
-            has_more |= (0..MAX_READS).all(|_| {
-                let read =
-                    if node.can_receive(id) { io.poll_read(socket, context, buffer) } else { Poll::Pending };
-                match read {
-                    Poll::Ready(Ok(0)) => node.on_disconnected(id, io::ErrorKind::UnexpectedEof.into()),
+            let mut reads = 0;
+            while reads < MAX_READS && node.can_receive(id) {
+                match io.poll_read(socket, context, buffer) {
+                    Poll::Ready(Ok(0)) => {
+                        node.on_disconnected(id, io::ErrorKind::UnexpectedEof.into());
+                        break;
+                    }
                     Poll::Ready(Ok(bytes)) => {
-                        // The process may have been paused since the turn began. These bytes may have the
-                        // read of a follower, or a heartbeat that starts a lease, so they need the present
-                        // time.
+                        // The process may have been paused since the turn started. The bytes may contain a
+                        // follower's read, or a heartbeat that starts a lease. Both need the current time.
                         *now = end.shared.clock.set_time_of(node);
                         node.on_received(id, &buffer[..bytes]);
-                        return true;
+                        reads += 1;
                     }
-                    Poll::Ready(Err(error)) => node.on_disconnected(id, error),
-                    Poll::Pending => {}
+                    Poll::Ready(Err(error)) => {
+                        node.on_disconnected(id, error);
+                        break;
+                    }
+                    Poll::Pending => break,
                 }
-                false
-            });
+            }
+            has_more |= reads == MAX_READS;
         }
         has_more
     }
@@ -302,13 +341,15 @@ impl<N: Drivable, I: Io> Driver<N, I> {
         self.has_written = false;
         for (&id, socket) in &mut self.sockets {
             // Bounded by the buffer of the connection.
-            while let unsent @ [_, ..] = self.node.unsent(id)
-                && let Poll::Ready(written) = self.io.poll_write(socket, context, unsent)
-            {
+            while let unsent @ [_, ..] = self.node.unsent(id) {
+                let Poll::Ready(written) = self.io.poll_write(socket, context, unsent) else { break };
                 self.has_written = true;
-                match written.and_then(|bytes| {
-                    if bytes == 0 { Err(io::ErrorKind::WriteZero.into()) } else { Ok(bytes) }
-                }) {
+
+                match written {
+                    Ok(0) => {
+                        self.node.on_disconnected(id, io::ErrorKind::WriteZero.into());
+                        break;
+                    }
                     Ok(bytes) => self.node.on_sent(id, bytes),
                     Err(error) => {
                         self.node.on_disconnected(id, error);
@@ -321,32 +362,46 @@ impl<N: Drivable, I: Io> Driver<N, I> {
 
     /// Carries out the actions of the node. Returns true if there is a new socket to poll.
     fn act(&mut self, now: Instant) -> bool {
-        let mut has_connected = false;
         if self.retry_at.is_none() {
-            std::mem::take(&mut self.deferred).into_iter().for_each(|task| self.start(task, now));
+            for task in mem::take(&mut self.deferred) {
+                self.start(task, now);
+            }
         }
+
+        let mut has_new_socket = false;
         while let Some(action) = self.node.poll() {
             match action {
                 Action::Connect(id, address) => match self.io.connect(address) {
-                    Ok(socket) => has_connected = self.sockets.insert(id, socket).is_none(),
+                    Ok(socket) => {
+                        self.sockets.insert(id, socket);
+                        has_new_socket = true;
+                    }
                     Err(error) => self.node.on_disconnected(id, error),
                 },
-                Action::Close(id) => _ = self.sockets.remove(&id),
+                Action::Close(id) => {
+                    self.sockets.remove(&id);
+                }
                 Action::Run(queue, job) => {
-                    let shared = Arc::clone(&self.end.shared);
-                    let run = Box::new(move || {
-                        let done = Input::Done(job.run());
-                        // If the node has ended, the inbox returns the result. Dropping it closes its files.
-                        Box::new(move || drop(shared.inbox.send(done))) as _
-                    });
+                    let task = self.task_for(queue, job);
                     self.running_tasks += 1;
-                    self.start(Task { queue, run }, now);
+                    self.start(task, now);
                 }
                 Action::Show(view) => self.end.shared.state.update(|state| state.view = *view),
                 Action::Stopped(reason) => self.end.reason = Some(reason),
             }
         }
-        has_connected
+        has_new_socket
+    }
+
+    /// Wraps a job in a task that sends the result to the inbox of this driver.
+    fn task_for(&self, queue: Queue, job: N::Job) -> Task {
+        let shared = Arc::clone(&self.end.shared);
+        let run = move || -> Box<dyn FnOnce()> {
+            let done = Input::Done(job.run());
+            // If the driver has ended, the inbox returns the result. Dropping the result closes its files.
+            Box::new(move || drop(shared.inbox.send(done)))
+        };
+        Task { queue, run: Box::new(run) }
     }
 
     fn start(&mut self, task: Task, now: Instant) {
@@ -357,32 +412,71 @@ impl<N: Drivable, I: Io> Driver<N, I> {
         }
     }
 
-    /// Sets the timer, unless it fires before the deadline anyway: most deadlines are postponed before they
-    /// are reached, and an early turn is harmless. Returns true if the deadline has passed meanwhile.
-    fn sleep(&mut self, context: &mut Context<'_>, now: Instant) -> bool {
-        self.wake_at.take_if(|_| self.io.poll_timer(context).is_ready());
+    /// Polls the futures of the handles until none of them can make progress.
+    fn poll_futures(&mut self, context: &mut Context<'_>) {
+        while !self.futures.is_empty() {
+            let Poll::Ready(_) = self.futures.poll_next_unpin(context) else { break };
+        }
+    }
+
+    /// Sets the timer for the next deadline. Returns true if that deadline has passed already.
+    ///
+    /// A timer that is set for an earlier time stays as it is. Most deadlines are postponed before they are
+    /// reached, and an early turn is harmless.
+    fn arm_timer(&mut self, context: &mut Context<'_>, now: Instant) -> bool {
+        if self.wake_at.is_some() {
+            self.poll_timer(context);
+        }
+
         let deadlines = [self.node.deadline(), self.timers.due.keys().next().copied(), self.retry_at];
-        let deadline = deadlines.into_iter().flatten().min();
-        let Some(at) = deadline.filter(|at| self.wake_at.is_none_or(|set| *at < set)) else { return false };
-        self.io.set_timer(at.since(now));
-        self.wake_at = Some(at).filter(|_| self.io.poll_timer(context).is_pending());
+        let Some(deadline) = deadlines.into_iter().flatten().min() else { return false };
+        if self.wake_at.is_some_and(|wake_at| wake_at <= deadline) {
+            return false;
+        }
+
+        self.io.set_timer(deadline.since(now));
+        self.wake_at = Some(deadline);
+        self.poll_timer(context);
         self.wake_at.is_none()
+    }
+
+    /// Clears `wake_at` if the timer has expired. Otherwise the timer will wake the context.
+    fn poll_timer(&mut self, context: &mut Context<'_>) {
+        let has_expired = self.io.poll_timer(context).is_ready();
+        if has_expired {
+            self.wake_at = None;
+        }
     }
 }
 
 impl Timers {
     fn add(&mut self, at: Instant, timer: oneshot::Sender<()>) {
         self.due.entry(at).or_default().push(timer);
-        self.until_sweep = self.until_sweep.checked_sub(1).unwrap_or_else(|| {
-            self.due.values_mut().for_each(|timers| timers.retain(|timer| !timer.is_canceled()));
-            self.due.retain(|_, timers| !timers.is_empty());
-            self.due.values().map(Vec::len).sum()
-        });
+        if self.until_sweep == 0 {
+            self.sweep();
+        } else {
+            self.until_sweep -= 1;
+        }
+    }
+
+    /// Removes the cancelled timers. The next sweep follows after as many new timers as remain now, so the
+    /// amortized cost of a timer is constant.
+    fn sweep(&mut self) {
+        for timers in self.due.values_mut() {
+            timers.retain(|timer| !timer.is_canceled());
+        }
+        self.due.retain(|_, timers| !timers.is_empty());
+        self.until_sweep = self.due.values().map(Vec::len).sum();
     }
 
     fn fire(&mut self, now: Instant) {
-        while let Some(due) = self.due.first_entry().filter(|first| *first.key() <= now) {
-            due.remove().into_iter().for_each(|timer| _ = timer.send(()));
+        while let Some(first) = self.due.first_entry()
+            && *first.key() <= now
+        {
+            for timer in first.remove() {
+                // This fails only if the timer was cancelled.
+                let _ = timer.send(());
+            }
         }
     }
 }
@@ -396,9 +490,15 @@ impl<N: Drivable, I: Io> Drop for Driver<N, I> {
 impl<N: Drivable> Drop for End<N> {
     fn drop(&mut self) {
         let reason = self.reason.take().unwrap_or(StopReason::Killed);
+
+        // The handles keep the inbox alive, so the caller of a request that stayed in it would wait forever.
         // Rule driver.stop.requests: No request is left without an answer.
         let (inputs, requests) = self.shared.inbox.close();
-        requests.into_iter().for_each(|request| N::refuse(request, &reason));
+        for request in requests {
+            N::refuse(request, &reason);
+        }
+
+        // The result of a job may hold open files, which are closed before the stop is reported.
         drop(inputs);
         self.shared.state.update(|state| state.stopped = Some(reason));
     }

@@ -16,12 +16,13 @@ use std::sync::Mutex;
 pub use inbox::Inbox;
 pub use monitor::Monitor;
 
-/// Locks a mutex, even if a thread has panicked with it. The data must be valid whenever the lock is free.
+/// Locks a mutex, even if it is poisoned. The data must be valid whenever the lock is free, also after a
+/// panic.
 pub fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The same for the mutex of a channel.
+/// Like [`lock`], for the mutex of a channel, which may be that of loom.
 fn enter<T>(mutex: &Mutex<T>) -> impl std::ops::DerefMut<Target = T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

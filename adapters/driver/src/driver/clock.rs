@@ -8,7 +8,7 @@ use quorate::{Instant, WallTime};
 
 /// Two clocks that are read one after the other always differ a little. A difference below this does not
 /// count as a suspension, and leases allow for that error.
-const SHORTEST_SLEEP: Duration = quorate::raft::MAX_CLOCK_ERROR;
+const SHORTEST_SUSPENSION: Duration = quorate::raft::MAX_CLOCK_ERROR;
 
 /// The clock of a node. Any thread can read it.
 #[derive(Clone)]
@@ -18,38 +18,44 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// A clock that calls this function. Its time of day is that of the system.
+    /// A clock that reads its monotonic time from `now`, and its time of day from the system.
     pub fn new(now: impl Fn() -> Instant + Send + Sync + 'static) -> Self {
         let wall_time = || WallTime::from_unix(UNIX_EPOCH.elapsed().unwrap_or_default());
         Self { now: Arc::new(now), wall_time: Arc::new(wall_time) }
     }
 
-    /// The same clock with another time of day.
+    /// Replaces the source of the time of day.
     #[must_use]
     pub fn with_wall_time(self, wall_time: impl Fn() -> WallTime + Send + Sync + 'static) -> Self {
         Self { wall_time: Arc::new(wall_time), ..self }
     }
 
-    /// Counts the time of a runtime from now on, and the time for which the machine is suspended. A lease
-    /// ends meanwhile, although `std::time::Instant` may stand still.
+    /// A clock that adds the time for which the computer was suspended to the `elapsed` time of a runtime.
+    /// Leases expire during a suspension, although `std::time::Instant` may stand still.
     pub fn with_suspensions(elapsed: impl Fn() -> Duration + Send + Sync + 'static) -> Self {
-        // In this order, a pause between two readings only makes the difference smaller.
-        let (awake, booted) = (std::time::Instant::now(), since_boot());
+        // The clocks are read in this order here, and in the opposite order below. A pause between two
+        // readings then only makes the difference smaller, and is never mistaken for a suspension.
+        let awake_start = std::time::Instant::now();
+        let boot_start = since_boot();
+
         Self::new(move || {
-            let (elapsed, all) = (elapsed(), since_boot().saturating_sub(booted));
-            let slept = Some(all.saturating_sub(awake.elapsed())).filter(|slept| *slept >= SHORTEST_SLEEP);
-            Instant::default().after(elapsed + slept.unwrap_or_default())
+            let elapsed = elapsed();
+            let total = since_boot().saturating_sub(boot_start);
+            let difference = total.saturating_sub(awake_start.elapsed());
+
+            let suspended = if difference >= SHORTEST_SUSPENSION { difference } else { Duration::ZERO };
+            Instant::default().after(elapsed + suspended)
         })
     }
 
-    /// Passes the present time to a node, and returns it.
+    /// Passes the current time to a node, and returns that time.
     pub(super) fn set_time_of(&self, node: &mut impl crate::driver::Drivable) -> Instant {
         let now = self.now();
         node.set_time(now, (self.wall_time)());
         now
     }
 
-    /// The time since the clock began. It cannot be compared with that of another node.
+    /// The time since the clock was started. It cannot be compared with the time of another node.
     #[must_use]
     pub fn now(&self) -> Instant {
         (self.now)()
@@ -62,7 +68,7 @@ impl Clock {
     }
 }
 
-/// Reads a clock that goes on while the machine is suspended.
+/// Reads a clock that keeps running while the computer is suspended.
 #[cfg(any(target_os = "linux", target_os = "android", target_vendor = "apple"))]
 fn since_boot() -> Duration {
     use rustix::time::{ClockId, clock_gettime};
@@ -85,10 +91,10 @@ impl fmt::Debug for Clock {
     }
 }
 
-/// A seed for a node or a client, from which all its IDs follow.
+/// A seed for a node or a client, which derives all its IDs from it.
 ///
 /// Each call asks the operating system. A generator in this process would be copied by `fork`, and two
-/// workers would then be one client.
+/// child processes would then have the same client ID.
 #[must_use]
 pub(crate) fn random_seed() -> u64 {
     getrandom::u64().expect("the operating system has random numbers")

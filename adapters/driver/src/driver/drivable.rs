@@ -8,8 +8,8 @@ use quorate::{Instant, WallTime};
 use crate::network::ConnectionId;
 use crate::node::{Action, Control, Done, Job, RawNode, Service, StopReason, Work};
 
-/// A value without I/O that has connections, requests, jobs and a deadline: a [`RawNode`], which describes
-/// each method, or a client of a cluster.
+/// A value without I/O that has connections, requests, jobs and a deadline. It is either a [`RawNode`] or the
+/// client of a cluster. `RawNode` documents each method.
 #[allow(missing_docs, reason = "`RawNode` has them")]
 pub trait Drivable: fmt::Debug + Send + 'static {
     type Request: Send;
@@ -19,7 +19,7 @@ pub trait Drivable: fmt::Debug + Send + 'static {
     fn set_time(&mut self, now: Instant, wall_time: WallTime);
     fn capacity(&self) -> usize;
     fn request(&mut self, request: Self::Request);
-    /// Answers a request that has come after the end.
+    /// Answers a request that was still in the inbox when the driver ended.
     fn refuse(request: Self::Request, reason: &StopReason);
     fn control(&mut self, control: Self::Control);
     fn on_done(&mut self, done: <Self::Job as Work>::Done);
@@ -36,39 +36,76 @@ pub trait Drivable: fmt::Debug + Send + 'static {
     fn stop(&mut self, reason: StopReason);
 }
 
-macro_rules! forward {
-    ($(fn $name:ident(&$($mut:ident)?; $($argument:ident: $type:ty),*) $(-> $result:ty)?;)*) => {$(
-        fn $name(&$($mut)? self, $($argument: $type),*) $(-> $result)? {
-            Self::$name(self, $($argument),*)
-        }
-    )*};
-}
-
 impl<S: Service> Drivable for RawNode<S> {
     type Request = S::Request;
     type Control = Control<S::Machine>;
     type Job = Job<S>;
 
+    fn set_time(&mut self, now: Instant, wall_time: WallTime) {
+        Self::set_time(self, now, wall_time);
+    }
+
+    fn capacity(&self) -> usize {
+        Self::capacity(self)
+    }
+
+    fn request(&mut self, request: S::Request) {
+        Self::request(self, request);
+    }
+
     fn refuse(request: S::Request, reason: &StopReason) {
         S::refuse(request, reason);
     }
 
-    forward! {
-        fn set_time(&mut; now: Instant, wall_time: WallTime);
-        fn capacity(&;) -> usize;
-        fn request(&mut; request: S::Request);
-        fn control(&mut; control: Self::Control);
-        fn on_done(&mut; done: Done<S>);
-        fn can_accept(&;) -> bool;
-        fn on_accepted(&mut; from: SocketAddr) -> ConnectionId;
-        fn can_receive(&; connection: ConnectionId) -> bool;
-        fn on_received(&mut; connection: ConnectionId, bytes: &[u8]);
-        fn on_sent(&mut; connection: ConnectionId, bytes: usize);
-        fn on_disconnected(&mut; connection: ConnectionId, error: io::Error);
-        fn step(&mut; read_clock: impl Fn() -> Instant) -> bool;
-        fn unsent(&mut; connection: ConnectionId) -> &[u8];
-        fn poll(&mut;) -> Option<Action<Job<S>>>;
-        fn deadline(&;) -> Option<Instant>;
-        fn stop(&mut; reason: StopReason);
+    fn control(&mut self, control: Self::Control) {
+        Self::control(self, control);
+    }
+
+    fn on_done(&mut self, done: Done<S>) {
+        Self::on_done(self, done);
+    }
+
+    fn can_accept(&self) -> bool {
+        Self::can_accept(self)
+    }
+
+    fn on_accepted(&mut self, from: SocketAddr) -> ConnectionId {
+        Self::on_accepted(self, from)
+    }
+
+    fn can_receive(&self, connection: ConnectionId) -> bool {
+        Self::can_receive(self, connection)
+    }
+
+    fn on_received(&mut self, connection: ConnectionId, bytes: &[u8]) {
+        Self::on_received(self, connection, bytes);
+    }
+
+    fn on_sent(&mut self, connection: ConnectionId, bytes: usize) {
+        Self::on_sent(self, connection, bytes);
+    }
+
+    fn on_disconnected(&mut self, connection: ConnectionId, error: io::Error) {
+        Self::on_disconnected(self, connection, error);
+    }
+
+    fn step(&mut self, read_clock: impl Fn() -> Instant) -> bool {
+        Self::step(self, read_clock)
+    }
+
+    fn unsent(&mut self, connection: ConnectionId) -> &[u8] {
+        Self::unsent(self, connection)
+    }
+
+    fn poll(&mut self) -> Option<Action<Job<S>>> {
+        Self::poll(self)
+    }
+
+    fn deadline(&self) -> Option<Instant> {
+        Self::deadline(self)
+    }
+
+    fn stop(&mut self, reason: StopReason) {
+        Self::stop(self, reason);
     }
 }

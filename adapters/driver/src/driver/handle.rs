@@ -21,6 +21,7 @@ use crate::sync::{Inbox, Monitor};
 /// handle does not keep its node running.
 pub struct Handle<S: Service>(pub(crate) Arc<Shared<RawNode<S>>>);
 
+/// The state that a driver shares with its handles.
 pub(crate) struct Shared<N: Drivable> {
     pub(crate) inbox: Inbox<Input<N>, N::Request>,
     pub(super) state: Monitor<State>,
@@ -52,7 +53,7 @@ pub(crate) fn reply<T: Send + 'static>() -> (Reply<T>, oneshot::Receiver<T>) {
 }
 
 impl<N: Drivable> Shared<N> {
-    /// For a node that shows `view`, and listens at `address`.
+    /// Creates the state of a node that starts with `view`, and listens at `address`.
     pub(crate) fn new(
         view: View,
         limits: &Limits,
@@ -60,8 +61,8 @@ impl<N: Drivable> Shared<N> {
         metrics: Arc<Metrics>,
         address: Option<SocketAddr>,
     ) -> Arc<Self> {
-        let (inbox, state) =
-            (Inbox::new(limits.queued_requests), Monitor::new(State { view, stopped: None }));
+        let inbox = Inbox::new(limits.queued_requests);
+        let state = Monitor::new(State { view, stopped: None });
         Arc::new(Self { inbox, state, clock, metrics, address })
     }
 }
@@ -77,7 +78,10 @@ impl<S: Service> Handle<S> {
         inspect: impl FnOnce(&S::Machine) -> T + Send + 'static,
     ) -> Result<T, StopReason> {
         let (reply, result) = reply();
-        self.control(Control::Inspect(Box::new(|machine| _ = reply.answer(machine.map(inspect)))));
+        self.control(Control::Inspect(Box::new(|machine| {
+            reply.answer(machine.map(inspect));
+        })));
+
         match result.await {
             Ok(result) => result.ok_or(StopReason::NotMember),
             Err(_) => Err(self.stopped().await),
@@ -91,16 +95,18 @@ impl<S: Service> Handle<S> {
     }
 
     /// Changes the members of a managed cluster, or its version. Returns when a majority has stored the
-    /// change. The groups follow after that, and [`status`](Self::status) shows how far they are.
+    /// change. The groups apply it after that, and [`status`](Self::status) shows their progress.
     ///
     /// # Errors
-    /// The change is not allowed, or no majority has confirmed it. Only after [`Rejection::Unconfirmed`] may
-    /// it still take effect.
+    /// The change is not allowed, or no majority has confirmed it. After [`Rejection::Unconfirmed`], the
+    /// change may still take effect. After any other error, it has no effect.
     pub async fn operate(&self, operation: Operation) -> Result<(), Reason> {
         let (reply, result) = reply();
-        if !self.control(Control::Operate(operation, reply)) {
+        let is_running = self.control(Control::Operate(operation, reply));
+        if !is_running {
             return Err(Reason::NotMember);
         }
+
         result.await.unwrap_or(Err(Reason::Rejected(Rejection::Unconfirmed)))
     }
 
@@ -109,13 +115,14 @@ impl<S: Service> Handle<S> {
         self.control(Control::Report(fact));
     }
 
-    /// Begins to transfer the leaderships of this node to a voter, as far as that one is ready.
+    /// Starts to transfer the leaderships of this node to a voter, in the groups in which that voter is
+    /// ready.
     pub fn transfer_leaderships(&self, to: NodeId) {
         self.control(Control::Transfer(to));
     }
 
-    /// Transfers the leaderships of this node to others, and waits for that, for six election timeouts at
-    /// most. The node goes on serving, but refuses to take over [for a while](quorate::Raft::resign).
+    /// Transfers the leaderships of this node to other voters, and waits up to six election timeouts for
+    /// that. The node continues to serve, but refuses to become leader [for a while](quorate::Raft::resign).
     pub async fn hand_over(&self) {
         let (reply, result) = reply();
         self.control(Control::HandOver(reply));
@@ -125,10 +132,12 @@ impl<S: Service> Handle<S> {
 
     /// Shuts the node down, and waits until it has stopped.
     ///
-    /// The node refuses further requests, [hands over](Self::hand_over), and answers the requests that it has
-    /// taken, for [`Limits::shutdown_timeout`] at most. Then it makes queued records durable, and closes its
-    /// connections and files. Returns another reason than [`StopReason::Shutdown`] if the node had already
-    /// stopped, or if its disk or its application hangs.
+    /// The node refuses further requests, [hands over](Self::hand_over), and answers the requests in flight.
+    /// It waits up to [`Limits::shutdown_timeout`] for that. Then the node makes queued records durable, and
+    /// closes its connections and files.
+    ///
+    /// Returns [`StopReason::Shutdown`], unless the node had already stopped, or its disk or its application
+    /// hangs.
     pub async fn shutdown(&self) -> StopReason {
         self.control(Control::Shutdown);
         self.stopped().await
@@ -139,16 +148,20 @@ impl<S: Service> Handle<S> {
         self.0.state.until(|state| state.stopped.clone()).await
     }
 
-    /// Waits until the node has an ID, and returns it with that of the cluster. A node with fixed members
-    /// always has one. Until then, [`Status::problems`] says what the node waits for.
+    /// Waits until the node has an ID. Returns the IDs of the cluster and the node. A node with fixed members
+    /// always has an ID. Until a node has one, [`Status::problems`] says what it waits for.
     ///
     /// # Errors
-    /// The node has stopped, for example because its cluster does not take it.
+    /// The node has stopped, for example because its cluster has rejected it.
     pub async fn joined(&self) -> Result<(ClusterId, NodeId), StopReason> {
-        self.0.state.until(|state| state.stopped.clone().map(Err).or(state.view.status.member.map(Ok))).await
+        let outcome = |state: &mut State| match &state.stopped {
+            Some(reason) => Some(Err(reason.clone())),
+            None => state.view.status.member.map(Ok),
+        };
+        self.0.state.until(outcome).await
     }
 
-    /// The cluster as this node sees it: its members, its version and its problems.
+    /// The members, the version and the problems of the cluster, as this node sees them.
     #[must_use]
     pub fn status(&self) -> Status {
         self.0.state.read(|state| state.view.status.clone())
@@ -190,8 +203,8 @@ impl<S: Service> Handle<S> {
         self.0.state.read(|state| state.view.connected.contains(&peer))
     }
 
-    /// Begins or stops to drop all messages to and from a peer, like a network partition. Connections stay
-    /// open. For tests and drills.
+    /// Drops all messages to and from a peer while `is_cut` is set, like a network partition. Connections
+    /// stay open. This is meant for tests and drills.
     pub fn set_cut(&self, peer: NodeId, is_cut: bool) {
         self.control(Control::Cut(peer, is_cut));
     }
@@ -234,10 +247,10 @@ impl<S: Service> Handle<S> {
 pub(crate) trait Tasks: Send + Sync {
     fn now(&self) -> Instant;
 
-    /// Runs a future on the task of the driver. It is dropped when that ends.
+    /// Runs a future on the task of the driver. The future is dropped when the driver ends.
     fn spawn(&self, future: BoxFuture<'static, ()>);
 
-    /// Ends at a time, or with the driver.
+    /// Returns a future that completes at the given time, or earlier if the driver ends.
     fn timer(&self, at: Instant) -> oneshot::Receiver<()>;
 }
 
@@ -258,12 +271,12 @@ impl<N: Drivable> Tasks for Shared<N> {
 }
 
 impl dyn Tasks + '_ {
-    /// Waits for a while, or until the driver has ended.
+    /// Waits for `span`, or until the driver has ended.
     pub(crate) async fn sleep(&self, span: Duration) {
         let _ = self.timer(self.now().after(span)).await;
     }
 
-    /// Returns `None` if a time or the end of the driver comes before the output of the future.
+    /// Waits for a future. Returns `None` if the time `at` is reached first, or if the driver ends.
     pub(crate) async fn until<T>(&self, at: Instant, future: impl Future<Output = T>) -> Option<T> {
         match select(pin!(future), pin!(async { self.timer(at).await })).await {
             Either::Left((output, _)) => Some(output),

@@ -1,4 +1,4 @@
-//! What all runtimes take from the operating system: threads for jobs, and sockets with their options.
+//! The parts of the operating system that all runtimes use: threads for jobs, and sockets with their options.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -15,12 +15,12 @@ use crate::node::{Queue, StartError};
 
 /// The time for which a port may be in use after its node has stopped. A child process has a copy of each
 /// socket until it has loaded its program.
-const BIND_PATIENCE: Duration = Duration::from_millis(500);
+const BIND_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The threads that run the jobs of one node. When this value is dropped, each thread finishes its jobs and
 /// ends.
 ///
-/// The log and the application each keep one thread. Other jobs are rare, and get a new one.
+/// The log and the application each keep one thread. Other jobs are rare, and each gets a new thread.
 #[derive(Debug, Default)]
 pub struct Workers(BTreeMap<Queue, Sender<Task>>);
 
@@ -31,15 +31,23 @@ impl Workers {
     /// No thread can be started at the moment.
     pub fn run(&mut self, task: Task) -> Result<(), Task> {
         let queue = task.queue;
-        let Some(thread) = self.0.remove(&queue).or_else(|| start(queue)) else { return Err(task) };
-        let sent = thread.send(task).map_err(|returned| returned.0);
-        if sent.is_ok() && matches!(queue, Queue::Log | Queue::Application) {
+        let thread = match self.0.remove(&queue) {
+            Some(thread) => thread,
+            None => match start(queue) {
+                Some(thread) => thread,
+                None => return Err(task),
+            },
+        };
+        thread.send(task).map_err(|returned| returned.0)?;
+
+        if matches!(queue, Queue::Log | Queue::Application) {
             self.0.insert(queue, thread);
         }
-        sent
+        Ok(())
     }
 }
 
+/// Starts a thread that runs tasks until the returned sender is dropped.
 fn start(queue: Queue) -> Option<Sender<Task>> {
     let name = match queue {
         Queue::Log => "quorate-log",
@@ -47,26 +55,33 @@ fn start(queue: Queue) -> Option<Sender<Task>> {
         Queue::Snapshot => "quorate-snapshot",
         Queue::LookUp => "quorate-look-up",
     };
-    let (sender, tasks) = channel();
-    let thread = std::thread::Builder::new().name(name.into());
-    thread.spawn(move || tasks.into_iter().for_each(Task::run)).ok().map(|_| sender)
+
+    let (sender, tasks) = channel::<Task>();
+    let run_tasks = move || {
+        for task in tasks {
+            task.run();
+        }
+    };
+    std::thread::Builder::new().name(name.into()).spawn(run_tasks).ok()?;
+    Some(sender)
 }
 
-/// Begins to connect, without blocking. The socket becomes writable when that has succeeded or failed.
+/// Starts to connect, without blocking. The socket becomes writable when the attempt has succeeded or failed.
 ///
 /// # Errors
-/// It has failed at once.
+/// The attempt has failed at once.
 pub fn connect(address: SocketAddr, limits: &Limits) -> io::Result<TcpStream> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     socket.set_nonblocking(true)?;
     set_options(SockRef::from(&socket), limits);
+
     match socket.connect(&address.into()) {
         Err(error) if has_failed(&error) => Err(error),
         Ok(()) | Err(_) => Ok(socket.into()),
     }
 }
 
-/// Tells an attempt to connect that has failed from one that is in progress.
+/// Returns true if an attempt to connect has failed, and false if it is still in progress.
 fn has_failed(error: &io::Error) -> bool {
     use ErrorKind::{AddrNotAvailable, ConnectionRefused, HostUnreachable, NetworkUnreachable};
     if cfg!(windows) {
@@ -78,19 +93,23 @@ fn has_failed(error: &io::Error) -> bool {
     }
 }
 
-/// Passes on the result of a read or a write, with the cause if the connection has ended. On Windows, neither
-/// call says why an attempt to connect has failed.
+/// Returns the result of a read or a write. If the connection has ended, returns the socket's pending error
+/// instead, if there is one. On Windows, neither call reports why an attempt to connect has failed.
 ///
 /// # Errors
 /// The socket has an error, or the call has failed.
 pub fn with_cause<'s>(socket: impl Into<SockRef<'s>>, result: io::Result<usize>) -> io::Result<usize> {
     match result {
         Ok(1..) => result,
-        Ok(0) | Err(_) => socket.into().take_error().ok().flatten().map_or(result, Err),
+        Ok(0) | Err(_) => match socket.into().take_error() {
+            Ok(Some(cause)) => Err(cause),
+            Ok(None) | Err(_) => result,
+        },
     }
 }
 
-/// Sets the options of a connection. It also works without them, so errors are ignored.
+/// Sets the options of a connection. Errors are ignored, because the connection works without the options
+/// too.
 pub fn set_options<'s>(socket: impl Into<SockRef<'s>>, limits: &Limits) {
     let socket = socket.into();
     let _ = socket.set_tcp_nodelay(true);
@@ -116,22 +135,24 @@ impl Listen {
             Self::Socket(listener) => (Ok(Some(listener)), "a socket".into()),
             Self::Address(address) => (R::bind(&address), address),
         };
+
         let failed = |source| StartError::Listen { address: address.clone(), source };
         let Some(listener) = listener.map_err(failed)? else { return Ok(None) };
         listener.set_nonblocking(true).map_err(failed)?;
-        // A longer queue than the usual one. The listener also works without it.
+
+        // The default queue is shorter. An error is ignored, because the listener works with that one too.
         let _ = SockRef::from(&listener).listen(BACKLOG);
         Ok(Some(listener))
     }
 }
 
-/// Binds an address. Blocks for a moment if it is in use.
+/// Binds an address. While the address is in use, retries for up to [`BIND_TIMEOUT`].
 pub(super) fn bind(address: &str) -> io::Result<TcpListener> {
     let began = Instant::now();
     loop {
         match TcpListener::bind(address) {
-            Err(error) if error.kind() == ErrorKind::AddrInUse && began.elapsed() < BIND_PATIENCE => {
-                std::thread::sleep(BIND_PATIENCE / 100);
+            Err(error) if error.kind() == ErrorKind::AddrInUse && began.elapsed() < BIND_TIMEOUT => {
+                std::thread::sleep(BIND_TIMEOUT / 100);
             }
             bound => return bound,
         }

@@ -1,4 +1,4 @@
-//! The one channel from all threads to a driver.
+//! The only channel from other threads to a driver.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -7,36 +7,40 @@ use std::task::Waker;
 use super::monitor::Monitor;
 use super::{Mutex, enter};
 
-/// Requests `R`, which wait while the node is busy, and other inputs `I`, which never do. Each is either
-/// taken by the driver, or returned to its sender.
+/// A queue of requests `R` and of other inputs `I`. Requests wait while the node is busy, and other inputs
+/// never wait. Each item is either taken by the driver, or returned to its sender.
 ///
-/// The requests are bounded here. Each other input is the result of a job, or stands for a caller.
+/// Only the requests have a limit here. The other inputs are limited by their sources: each is the result of
+/// a job, or belongs to a caller.
 pub struct Inbox<I, R> {
     queues: Mutex<Queues<I, R>>,
     capacity: usize,
-    room: Monitor<()>,
+    /// Wakes the senders that wait for space in a full inbox.
+    space: Monitor<()>,
 }
 
 struct Queues<I, R> {
     inputs: Vec<I>,
     requests: VecDeque<R>,
-    /// The first sender takes it, since waking a thread costs a system call.
+    /// The first sender removes this waker. Later senders save the system call of waking the driver again.
     driver: Option<Waker>,
     is_closed: bool,
 }
 
 impl<I, R> Inbox<I, R> {
-    /// An inbox for this many requests.
+    /// Creates an inbox that holds up to `capacity` requests.
     #[must_use]
     pub fn new(capacity: usize) -> Self {
         let queues = Queues { inputs: Vec::new(), requests: VecDeque::new(), driver: None, is_closed: false };
-        Self { queues: Mutex::new(queues), capacity, room: Monitor::default() }
+        Self { queues: Mutex::new(queues), capacity, space: Monitor::default() }
     }
 
     /// Makes the driver take a step.
     pub fn wake(&self) {
         let driver = enter(&self.queues).driver.take();
-        driver.into_iter().for_each(Waker::wake);
+        if let Some(driver) = driver {
+            driver.wake();
+        }
     }
 
     /// Adds an input, even if the inbox is full of requests, and wakes the driver.
@@ -53,8 +57,8 @@ impl<I, R> Inbox<I, R> {
     /// The inbox is full or closed.
     pub fn try_request(&self, request: R) -> Result<(), R> {
         // Rule inbox.full: A full inbox returns the request.
-        let has_room = |queues: &Queues<I, R>| queues.requests.len() < self.capacity;
-        self.add(request, has_room, |queues, request| queues.requests.push_back(request))
+        let has_space = |queues: &Queues<I, R>| queues.requests.len() < self.capacity;
+        self.add(request, has_space, |queues, request| queues.requests.push_back(request))
     }
 
     /// Adds a request, and waits while the inbox is full.
@@ -63,57 +67,73 @@ impl<I, R> Inbox<I, R> {
     /// The inbox is closed.
     pub async fn request(&self, request: R) -> Result<(), R> {
         let Err(request) = self.try_request(request) else { return Ok(()) };
-        let mut request = Some(request);
-        let try_again = |(): &mut ()| match self.try_request(request.take()?) {
-            Err(returned) if !self.is_closed() => request.replace(returned).and(None),
-            result => Some(result),
+
+        let mut waiting = Some(request);
+        let try_again = |(): &mut ()| {
+            let request = waiting.take()?;
+            match self.try_request(request) {
+                Err(request) if !self.is_closed() => {
+                    waiting = Some(request);
+                    None
+                }
+                result => Some(result),
+            }
         };
-        self.room.until(try_again).await
+        self.space.until(try_again).await
     }
 
     fn add<T>(
         &self,
         item: T,
-        has_room: impl FnOnce(&Queues<I, R>) -> bool,
-        add: impl FnOnce(&mut Queues<I, R>, T),
+        has_space: impl FnOnce(&Queues<I, R>) -> bool,
+        push: impl FnOnce(&mut Queues<I, R>, T),
     ) -> Result<(), T> {
         let mut queues = enter(&self.queues);
-        // Rule inbox.closed: A closed inbox returns what it gets.
-        if queues.is_closed || !has_room(&queues) {
+        // No driver would take the item any more, so its sender would wait forever.
+        // Rule inbox.closed: A closed inbox returns each item to its sender.
+        if queues.is_closed || !has_space(&queues) {
             return Err(item);
         }
-        add(&mut queues, item);
+
+        push(&mut queues, item);
         let driver = queues.driver.take();
         drop(queues);
+
         // Rule inbox.wake: An input wakes the driver.
-        driver.into_iter().for_each(Waker::wake);
+        if let Some(driver) = driver {
+            driver.wake();
+        }
         Ok(())
     }
 
-    /// Moves all inputs and up to `limit` requests to the driver, which is woken for the next one. Returns
-    /// true if requests are left.
+    /// Moves all inputs and up to `limit` requests into the given vectors. The next item that arrives wakes
+    /// `driver`. Returns true if requests are left.
     pub fn take(&self, driver: &Waker, inputs: &mut Vec<I>, requests: &mut Vec<R>, limit: usize) -> bool {
         let mut queues = enter(&self.queues);
         let waiting = queues.requests.len();
         inputs.append(&mut queues.inputs);
         requests.extend(queues.requests.drain(..waiting.min(limit)));
-        if !queues.driver.as_ref().is_some_and(|earlier| earlier.will_wake(driver)) {
+
+        let is_registered = queues.driver.as_ref().is_some_and(|earlier| earlier.will_wake(driver));
+        if !is_registered {
             queues.driver = Some(driver.clone());
         }
         drop(queues);
-        // Rule inbox.room: Room in a full inbox wakes the senders.
+
+        // Rule inbox.space: Taking requests from a full inbox wakes the senders.
         if waiting >= self.capacity && limit > 0 {
-            self.room.update(|()| ());
+            self.space.update(|()| ());
         }
         waiting > limit
     }
 
-    /// Refuses all that follows. Returns what the driver has not taken.
+    /// Refuses all further items. Returns the items that the driver has not taken.
     pub fn close(&self) -> (Vec<I>, VecDeque<R>) {
         let closed = Queues { inputs: Vec::new(), requests: VecDeque::new(), driver: None, is_closed: true };
         let Queues { inputs, requests, .. } = std::mem::replace(&mut *enter(&self.queues), closed);
+
         // Rule inbox.close.wake: Closing the inbox wakes the senders.
-        self.room.update(|()| ());
+        self.space.update(|()| ());
         (inputs, requests)
     }
 

@@ -7,23 +7,27 @@ use std::task::{Poll, Waker};
 
 use super::{Mutex, enter};
 
-/// A value under a mutex, with a condition variable for futures. A future that is dropped leaves nothing in
-/// it.
+/// A value under a mutex, with a condition variable for futures. A future that is dropped removes its waker.
 pub struct Monitor<T>(Mutex<State<T>>);
 
 struct State<T> {
     value: T,
+    /// The keys rise in the order in which the futures have started to wait.
     waiters: BTreeMap<u64, Waker>,
-    last_waiter: u64,
+    last_key: u64,
 }
 
-/// The place of a future among the waiters.
-struct Waiter<'m, T>(&'m Monitor<T>, Option<u64>);
+/// The registration of a future among the waiters.
+struct Waiter<'m, T> {
+    monitor: &'m Monitor<T>,
+    /// `None` until the future has to wait for the first time.
+    key: Option<u64>,
+}
 
 impl<T> Monitor<T> {
     /// A monitor without waiters.
     pub fn new(value: T) -> Self {
-        Self(Mutex::new(State { value, waiters: BTreeMap::new(), last_waiter: 0 }))
+        Self(Mutex::new(State { value, waiters: BTreeMap::new(), last_key: 0 }))
     }
 
     /// Calls a function with the value, under the lock. No waiter is woken.
@@ -31,28 +35,34 @@ impl<T> Monitor<T> {
         read(&enter(&self.0).value)
     }
 
-    /// Changes the value, and wakes all waiters in their order.
+    /// Changes the value, and wakes all waiters in the order of their arrival.
     pub fn update<R>(&self, update: impl FnOnce(&mut T) -> R) -> R {
         let mut state = enter(&self.0);
-        let (result, waiters) = (update(&mut state.value), std::mem::take(&mut state.waiters));
+        let result = update(&mut state.value);
+        let waiters = std::mem::take(&mut state.waiters);
         drop(state);
+
         // Rule monitor.wake: A change wakes all waiters.
-        waiters.into_values().for_each(Waker::wake);
+        for waker in waiters.into_values() {
+            waker.wake();
+        }
         result
     }
 
-    /// Calls a function now and after each update, until it has a result. The function may change the value,
-    /// but that wakes no other waiter.
+    /// Calls `check` now and after each update, until it returns a result. `check` may change the value, but
+    /// that wakes no other waiter.
     pub async fn until<R>(&self, mut check: impl FnMut(&mut T) -> Option<R>) -> R {
-        let mut waiter = Waiter(self, None);
+        let mut waiter = Waiter { monitor: self, key: None };
         poll_fn(|context| {
-            // One lock covers the look and the registration, so no update comes between them.
+            // One lock covers the check and the registration. An update between the two would wake nobody.
             let state = &mut *enter(&self.0);
             if let Some(result) = check(&mut state.value) {
                 return Poll::Ready(result);
             }
-            state.last_waiter += 1;
-            state.waiters.insert(*waiter.1.get_or_insert(state.last_waiter), context.waker().clone());
+
+            state.last_key += 1;
+            let key = *waiter.key.get_or_insert(state.last_key);
+            state.waiters.insert(key, context.waker().clone());
             Poll::Pending
         })
         .await
@@ -61,8 +71,12 @@ impl<T> Monitor<T> {
 
 impl<T> Drop for Waiter<'_, T> {
     fn drop(&mut self) {
-        // Rule monitor.dropped: A future that is dropped takes its waker back.
-        let _waker = self.1.and_then(|place| enter(&self.0.0).waiters.remove(&place));
+        let Some(key) = self.key else { return };
+
+        // Otherwise the wakers of cancelled futures would pile up until the next update. The binding keeps
+        // the waker alive until the lock is released.
+        // Rule monitor.dropped: A future that is dropped removes its waker.
+        let _waker = enter(&self.monitor.0).waiters.remove(&key);
     }
 }
 
