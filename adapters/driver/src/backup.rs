@@ -1,9 +1,9 @@
-//! Backups, and the first node of a new cluster. `Replica` has methods for both: `backup`, `restore` and
-//! `recover`.
+//! Writes and reads backups, and bootstraps a new cluster from old data. `Replica` offers this through its
+//! methods `backup`, `restore` and `recover`.
 //!
-//! A backup is a series of blocks, each after its length (u32, little-endian). The first one is a header in
-//! JSON. States follow, each as its blocks and an empty one. A file has them compressed, and encrypted if
-//! there is a key.
+//! A backup is a series of blocks, each prefixed with its length (u32, little-endian). The first block is a
+//! header in JSON. The states follow, and each ends with an empty block. In a file, the blocks are
+//! compressed, and also encrypted if there is a key.
 
 mod file;
 mod recovery;
@@ -18,7 +18,7 @@ use std::path::Path;
 /// Maximum length of a block.
 pub const BLOCK_BYTES: usize = 256 << 10;
 
-/// Reads the blocks of a backup. The errors say what is wrong with it.
+/// Reads the blocks of a backup. Pass an error to [`explain`] to get a message for the user.
 #[derive(Debug)]
 pub struct BlockReader<R>(R);
 
@@ -28,36 +28,39 @@ impl<R: Read> BlockReader<R> {
         Self(blocks)
     }
 
-    /// Reads the next block, of up to [`BLOCK_BYTES`]. An empty one ends a state.
+    /// Reads the next block, of up to [`BLOCK_BYTES`]. An empty block marks the end of a state.
     ///
     /// # Errors
     /// The file is truncated or damaged, or cannot be read.
     pub fn next_block(&mut self) -> io::Result<Vec<u8>> {
-        let (mut length, mut block) = ([0; 4], Vec::new());
+        let mut length = [0; 4];
         self.0.read_exact(&mut length)?;
         let length = u32::from_le_bytes(length) as usize;
         if length > BLOCK_BYTES {
             return Err(io::Error::new(ErrorKind::InvalidData, "a block is too long"));
         }
-        if self.0.by_ref().take(length as u64).read_to_end(&mut block)? < length {
+
+        let mut block = Vec::new();
+        self.0.by_ref().take(length as u64).read_to_end(&mut block)?;
+        if block.len() < length {
             return Err(ErrorKind::UnexpectedEof.into());
         }
         Ok(block)
     }
 
-    /// Passes the next state to `to`. The state may have up to `max_bytes`.
+    /// Copies the next state to `to`. The state may have up to `max_bytes`.
     ///
     /// # Errors
     /// As [`next_block`](Self::next_block), or the state is larger, or `to` fails.
     pub fn copy_state(&mut self, max_bytes: u64, to: &mut dyn io::Write) -> io::Result<()> {
-        let mut left = Some(max_bytes);
-        while let Some(bytes) = left {
+        let mut copied_bytes = 0;
+        while copied_bytes <= max_bytes {
             let block = self.next_block()?;
             if block.is_empty() {
                 return Ok(());
             }
             to.write_all(&block)?;
-            left = bytes.checked_sub(block.len() as u64);
+            copied_bytes += block.len() as u64;
         }
         Err(io::Error::new(ErrorKind::InvalidData, "a state is too large"))
     }
@@ -67,14 +70,15 @@ impl<R: Read> BlockReader<R> {
     /// # Errors
     /// Something follows, or the file is damaged.
     pub fn finish(mut self) -> io::Result<()> {
-        let has_ended = self.0.read(&mut [0])? == 0;
-        has_ended
-            .then_some(())
-            .ok_or_else(|| io::Error::new(ErrorKind::InvalidData, "something follows the last state"))
+        let extra_bytes = self.0.read(&mut [0])?;
+        if extra_bytes > 0 {
+            return Err(io::Error::new(ErrorKind::InvalidData, "something follows the last state"));
+        }
+        Ok(())
     }
 }
 
-/// Says what is wrong with the backup at `path`.
+/// Turns an error from reading the backup at `path` into a message for the user.
 #[must_use]
 pub fn explain(path: &Path, error: &io::Error) -> String {
     let path = path.display();

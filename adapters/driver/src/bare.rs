@@ -9,7 +9,7 @@ use std::convert::Infallible;
 use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use futures_channel::oneshot;
 use futures_util::FutureExt;
@@ -22,12 +22,12 @@ use crate::limits::Limits;
 use crate::monitoring::Metrics;
 use crate::node::{Driven, Event, Reply, Service, Setup, StopReason};
 
-/// Gets the events of a machine that are neither requests for snapshots nor outcomes.
+/// Receives the events of a machine that are neither outcomes nor requests for snapshots.
 type Observer<M> = Box<dyn FnMut(<M as Machine>::Event<'_>) + Send>;
 
 /// The service that passes requests to the machine `M` unchanged.
 pub struct Bare<M: Driven> {
-    /// Bounded by `Limits::in_flight_requests`.
+    /// The callers of the requests in flight. Bounded by `Limits::in_flight_requests`.
     pending: HashMap<M::Ticket, Reply<RequestResult<M>>>,
     observer: Observer<M>,
     metrics: Arc<Metrics>,
@@ -50,30 +50,35 @@ impl<M: Driven> Service for Bare<M> {
 
     fn on_request(&mut self, now: Instant, (request, reply): Self::Request, machine: &mut Cluster<M>) {
         if !reply.is_waiting() {
-            return self.metrics.abandoned.add(1);
+            self.metrics.abandoned.add(1);
+            return;
         }
+
         self.metrics.requests.add(1);
         let result = match machine.request(now, Request::Machine(request)) {
             Ok(Ticket::Machine(ticket)) => match M::immediate_outcome(&ticket) {
                 Some(outcome) => Ok(outcome),
                 None => {
                     let earlier = self.pending.insert(ticket, reply);
-                    return assert!(
-                        earlier.is_none(),
-                        "the machine gave {ticket:?} to two requests in flight"
-                    );
+                    assert!(earlier.is_none(), "the machine gave {ticket:?} to two requests in flight");
+                    return;
                 }
             },
             Err(Refusal::Machine(refusal)) => Err(RequestError::Refused(refusal)),
             Err(Refusal::Cluster(quorate::Refusal { request: Request::Machine(request), reason })) => {
-                Err(match reason {
-                    Reason::Version(version) => RequestError::Version { request, version },
-                    _ => RequestError::NotTaken { request, reason: StopReason::NotMember },
-                })
+                match reason {
+                    Reason::Version(version) => Err(RequestError::Version { request, version }),
+                    _ => Err(RequestError::NotTaken { request, reason: StopReason::NotMember }),
+                }
             }
             Ok(_) | Err(Refusal::Cluster(_)) => unreachable!("the request was for the machine"),
         };
-        if result.is_ok() { &self.metrics.outcomes } else { &self.metrics.refused }.add(1);
+
+        if result.is_ok() {
+            self.metrics.outcomes.add(1);
+        } else {
+            self.metrics.refused.add(1);
+        }
         reply.answer(result);
     }
 
@@ -86,7 +91,11 @@ impl<M: Driven> Service for Bare<M> {
         match M::outcome(event) {
             Ok((ticket, outcome)) => {
                 self.metrics.outcomes.add(1);
-                if !self.pending.remove(&ticket).is_some_and(|reply| reply.answer(Ok(outcome))) {
+                let is_delivered = match self.pending.remove(&ticket) {
+                    Some(reply) => reply.answer(Ok(outcome)),
+                    None => false,
+                };
+                if !is_delivered {
                     self.metrics.unclaimed.add(1);
                 }
             }
@@ -96,9 +105,9 @@ impl<M: Driven> Service for Bare<M> {
     }
 
     fn on_stop(&mut self, reason: &StopReason, _: bool) {
-        self.pending
-            .drain()
-            .for_each(|(_, reply)| _ = reply.answer(Err(RequestError::Stopped(reason.clone()))));
+        for (_, reply) in self.pending.drain() {
+            reply.answer(Err(RequestError::Stopped(reason.clone())));
+        }
     }
 
     fn is_idle(&self) -> bool {
@@ -107,16 +116,17 @@ impl<M: Driven> Service for Bare<M> {
 }
 
 impl<M: Driven, R: Runtime> Node<Bare<M>, R> {
-    /// Configures a node with a fixed ID. `settings` are those of the machine, whose
-    /// [`Membership`](quorate::Membership) decides which peers it takes, and what follows if it loses its
-    /// data.
+    /// Configures a node with a fixed ID, and with the `settings` of its machine. The machine's
+    /// [`Membership`](quorate::Membership) decides which peers the node accepts, and what happens if the node
+    /// loses its data.
     pub fn builder(cluster: ClusterId, id: NodeId, settings: M::Settings) -> Builder<Bare<M>, R> {
         Builder::new(Settings::fixed(cluster, id, [].into(), settings))
     }
 
-    /// Configures a node of a cluster that manages its members: it bootstraps or joins as `config` says, and
-    /// gets a new ID and the data of the others if it loses its own. The ID and the voters in `settings` do
-    /// not matter. The node starts at once, and refuses requests until it has [joined](Handle::joined).
+    /// Configures a node of a cluster that manages its members. The node bootstraps or joins as `config`
+    /// says. If it loses its data, it gets a new ID and a copy from its peers. The ID and the voters in
+    /// `settings` are ignored. The node starts at once, and refuses requests until it has
+    /// [joined](Handle::joined).
     pub fn managed(config: Config, settings: M::Settings) -> Builder<Bare<M>, R>
     where
         M::Settings: Configure,
@@ -134,7 +144,8 @@ impl<M: Driven, R: Runtime> Builder<Bare<M>, R> {
         Self::with_service(setup, service)
     }
 
-    /// Sets a callback for events other than outcomes. The node waits for it, so it must return quickly.
+    /// Sets a callback for events other than outcomes. The callback blocks the node, so it must return
+    /// quickly.
     pub fn observe(mut self, observer: impl FnMut(M::Event<'_>) + Send + 'static) -> Self {
         self.service.observer = Box::new(observer);
         self
@@ -175,10 +186,10 @@ impl<M: Driven> Handle<Bare<M>> {
         match self.0.inbox.try_request((request, reply)) {
             Ok(()) => Ok(PendingOutcome(outcome)),
             Err((request, _)) if !self.0.inbox.is_closed() => Err(RequestError::Full(request)),
-            Err((request, _)) => Err(RequestError::NotTaken {
-                request,
-                reason: self.stop_reason().unwrap_or(StopReason::Killed),
-            }),
+            Err((request, _)) => {
+                let reason = self.stop_reason().unwrap_or(StopReason::Killed);
+                Err(RequestError::NotTaken { request, reason })
+            }
         }
     }
 }
@@ -194,10 +205,15 @@ impl<M: Driven> Future for PendingOutcome<M> {
     type Output = RequestResult<M>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let panicked = || StopReason::Panicked("the machine has panicked in this request".into());
-        self.0
-            .poll_unpin(context)
-            .map(|result| result.unwrap_or_else(|_| Err(RequestError::Stopped(panicked()))))
+        let result = match ready!(self.0.poll_unpin(context)) {
+            Ok(result) => result,
+            // The node answers every request, so only a panic drops a reply.
+            Err(oneshot::Canceled) => {
+                let reason = StopReason::Panicked("the machine has panicked in this request".into());
+                Err(RequestError::Stopped(reason))
+            }
+        };
+        Poll::Ready(result)
     }
 }
 
@@ -258,16 +274,24 @@ mod tests {
 
     #[test]
     fn step_ends_after_two_milliseconds_of_commands() {
-        let (id, mut storage) = (NodeId::new(1), MemoryDisk::default().open());
-        let (peers, machine) = ([(id, "a:1".into())].into(), replicated::Settings::new(id, &[id]));
+        let id = NodeId::new(1);
+        let peers = [(id, "a:1".into())].into();
+        let machine = replicated::Settings::new(id, &[id]);
         let setup = Setup::new(Settings::fixed(ClusterId::new(1), id, peers, machine));
-        let (service, contents) = (Bare::new(Arc::default()), storage.load().expect("it is empty"));
+        let service = Bare::new(Arc::default());
+        let mut storage = MemoryDisk::default().open();
+        let contents = storage.load().expect("it is empty");
         let mut node =
             RawNode::new(setup, service, (Box::new(storage), contents), 1, NOW.get()).expect("it is new");
-        (0..100).for_each(|_| _ = step(&mut node));
+        for _ in 0..100 {
+            step(&mut node);
+        }
 
         let (replies, _outcomes): (Vec<_>, Vec<_>) = (0..10).map(|_| reply()).unzip();
-        replies.into_iter().for_each(|reply| node.request((replicated::Request::Command(()), reply)));
+        for reply in replies {
+            node.request((replicated::Request::Command(()), reply));
+        }
+
         let busy_steps: Vec<_> = (0..100).map(|_| step(&mut node)).filter(|millis| *millis > 0).collect();
         assert_eq!(busy_steps, [2; 5]);
     }

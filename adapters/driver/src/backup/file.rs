@@ -1,8 +1,8 @@
-//! Files of backups: an LZ4 frame with a checksum, encrypted if there is a key.
+//! The file format of a backup: an LZ4 frame with a checksum, which is encrypted if there is a key.
 //!
-//! An encrypted file begins with [`MAGIC`] and a random nonce. Segments of 64 KiB follow, each with its tag,
-//! in the STREAM construction with XChaCha20-Poly1305. It detects segments that are altered, moved or
-//! missing.
+//! An encrypted file starts with [`MAGIC`] and a random nonce. Segments of 64 KiB follow, each with its tag.
+//! They use the STREAM construction with XChaCha20-Poly1305, which detects segments that are altered, moved
+//! or missing.
 
 use super::{BLOCK_BYTES, BlockReader};
 use aead_stream::{DecryptorBE32, EncryptorBE32, Nonce, StreamBE32};
@@ -13,7 +13,7 @@ use std::io::{self, BufRead, BufReader, BufWriter, ErrorKind, Read, Write};
 use std::path::{Path, PathBuf};
 use tempfile::NamedTempFile;
 
-/// The first bytes of an encrypted backup. An LZ4 frame begins otherwise.
+/// The first bytes of an encrypted backup. They differ from [`LZ4_MAGIC`].
 const MAGIC: &[u8; 8] = b"qrt-bkup";
 /// The first bytes of an LZ4 frame.
 const LZ4_MAGIC: &[u8; 4] = &[0x04, 0x22, 0x4D, 0x18];
@@ -30,7 +30,7 @@ pub type BackupKey = [u8; 32];
 pub struct BackupWriter<W: Write>(FrameEncoder<EncryptedFile<W>>);
 
 impl<W: Write> BackupWriter<W> {
-    /// Begins a file, which is encrypted if there is a key.
+    /// Starts a backup in `file`. The backup is encrypted if there is a key.
     ///
     /// # Errors
     /// The file cannot be written.
@@ -44,11 +44,10 @@ impl<W: Write> BackupWriter<W> {
             }
             None => None,
         };
+
         let file = EncryptedFile { file, encryptor, segment: Vec::with_capacity(SEGMENT_BYTES) };
-        Ok(Self(FrameEncoder::with_frame_info(
-            FrameInfo::new().block_checksums(true).content_checksum(true),
-            file,
-        )))
+        let frame_info = FrameInfo::new().block_checksums(true).content_checksum(true);
+        Ok(Self(FrameEncoder::with_frame_info(frame_info, file)))
     }
 
     /// Appends a block of at most [`BLOCK_BYTES`].
@@ -61,7 +60,7 @@ impl<W: Write> BackupWriter<W> {
         self.0.write_all(block)
     }
 
-    /// Appends the blocks of the bytes that `write` produces, and an empty one.
+    /// Appends the bytes that `write` produces as a series of blocks, followed by an empty block.
     ///
     /// # Errors
     /// The file cannot be written, or `write` fails.
@@ -71,10 +70,12 @@ impl<W: Write> BackupWriter<W> {
     ) -> io::Result<()> {
         let mut blocks = BufWriter::with_capacity(BLOCK_BYTES, Blocks(self));
         write(&mut blocks)?;
-        blocks.into_inner().map_err(io::IntoInnerError::into_error)?.0.write_block(&[])
+
+        let Blocks(writer) = blocks.into_inner().map_err(io::IntoInnerError::into_error)?;
+        writer.write_block(&[])
     }
 
-    /// Writes the end, and returns the file.
+    /// Writes the checksum and any buffered bytes, and returns the file.
     ///
     /// # Errors
     /// The file cannot be written.
@@ -83,13 +84,15 @@ impl<W: Write> BackupWriter<W> {
     }
 }
 
-/// Makes a block of each write.
+/// Turns each write into one block.
 struct Blocks<'w, W: Write>(&'w mut BackupWriter<W>);
 
 impl<W: Write> Write for Blocks<'_, W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let block = bytes.chunks(BLOCK_BYTES).next();
-        block.map_or(Ok(0), |block| self.0.write_block(block).map(|()| block.len()))
+        // An empty block would end the state.
+        let Some(block) = bytes.chunks(BLOCK_BYTES).next() else { return Ok(0) };
+        self.0.write_block(block)?;
+        Ok(block.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -97,7 +100,7 @@ impl<W: Write> Write for Blocks<'_, W> {
     }
 }
 
-/// A backup that is being written under a temporary name. If it is dropped, nothing remains.
+/// A backup that is being written under a temporary name. Dropping it deletes the temporary file.
 pub struct NewBackup {
     /// The writer for the header and the states.
     pub blocks: BackupWriter<BufWriter<NamedTempFile>>,
@@ -105,26 +108,27 @@ pub struct NewBackup {
 }
 
 impl NewBackup {
-    /// Begins the backup that will replace the file at `path`.
+    /// Starts the backup that will replace the file at `path`.
     ///
     /// # Errors
-    /// No file can be created in its directory.
+    /// No file can be created in the directory of `path`.
     pub fn create(path: &Path, key: Option<&BackupKey>) -> io::Result<Self> {
         let file = BufWriter::new(NamedTempFile::new_in(directory(path))?);
         Ok(Self { path: path.into(), blocks: BackupWriter::new(file, key)? })
     }
 
-    /// Makes the file durable under its name. Returns its size in bytes.
+    /// Renames the file to its final path, and makes it durable. Returns its size in bytes.
     ///
     /// # Errors
     /// The file cannot be written.
     pub fn finish(self) -> io::Result<u64> {
         let file = self.blocks.finish()?.into_inner()?;
         file.as_file().sync_all()?;
+
         let file = file.persist(&self.path)?;
         match quorate_disk::sync_directory(directory(&self.path)) {
-            // A directory for backups may allow writing only. On journaling file systems, a sync of the file
-            // includes its new name.
+            // A directory for backups may be write-only, and then cannot be opened for a sync. On journaling
+            // file systems, a sync of the file also makes its new name durable.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => file.sync_all()?,
             synced => synced?,
         }
@@ -136,7 +140,7 @@ fn directory(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// Encrypts what is written to it, if there is a key.
+/// Encrypts the bytes on their way to a file, if there is a key.
 struct EncryptedFile<W> {
     file: W,
     encryptor: Option<EncryptorBE32<XChaCha20Poly1305>>,
@@ -146,7 +150,8 @@ struct EncryptedFile<W> {
 impl<W: Write> EncryptedFile<W> {
     fn finish(mut self) -> io::Result<W> {
         if let Some(encryptor) = self.encryptor {
-            self.file.write_all(&encryptor.encrypt_last(&*self.segment).map_err(|_| too_long())?)?;
+            let sealed = encryptor.encrypt_last(&*self.segment).map_err(|_| too_long())?;
+            self.file.write_all(&sealed)?;
         }
         Ok(self.file)
     }
@@ -155,10 +160,15 @@ impl<W: Write> EncryptedFile<W> {
 impl<W: Write> Write for EncryptedFile<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let Some(encryptor) = &mut self.encryptor else { return self.file.write(bytes) };
+
+        // A full segment is sealed only when more bytes follow, because the last segment is sealed
+        // differently.
         if self.segment.len() == SEGMENT_BYTES {
-            self.file.write_all(&encryptor.encrypt_next(&*self.segment).map_err(|_| too_long())?)?;
+            let sealed = encryptor.encrypt_next(&*self.segment).map_err(|_| too_long())?;
+            self.file.write_all(&sealed)?;
             self.segment.clear();
         }
+
         let taken = bytes.len().min(SEGMENT_BYTES - self.segment.len());
         self.segment.extend_from_slice(&bytes[..taken]);
         Ok(taken)
@@ -181,15 +191,16 @@ struct DecryptedFile<R> {
     segment: io::Cursor<Vec<u8>>,
 }
 
-impl<R: Read> Read for DecryptedFile<R> {
-    fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
-        let read = self.segment.read(bytes)?;
-        let Some(mut decryptor) = self.decryptor.take_if(|_| read == 0 && !bytes.is_empty()) else {
-            return Ok(read);
-        };
+impl<R: Read> DecryptedFile<R> {
+    /// Replaces the current segment by the next one. Does nothing after the last segment.
+    fn decrypt_next_segment(&mut self) -> io::Result<()> {
+        let Some(mut decryptor) = self.decryptor.take() else { return Ok(()) };
+
         let mut sealed = Vec::new();
         self.file.by_ref().take((SEGMENT_BYTES + TAG_BYTES) as u64).read_to_end(&mut sealed)?;
-        let segment = if self.file.fill_buf()?.is_empty() {
+        let is_last = self.file.fill_buf()?.is_empty();
+
+        let segment = if is_last {
             decryptor.decrypt_last(&*sealed)
         } else {
             let segment = decryptor.decrypt_next(&*sealed);
@@ -199,13 +210,29 @@ impl<R: Read> Read for DecryptedFile<R> {
         let segment = segment.map_err(|_| {
             io::Error::new(ErrorKind::InvalidData, "it has another key, or was truncated or altered")
         })?;
+
         self.segment = io::Cursor::new(segment);
+        Ok(())
+    }
+}
+
+impl<R: Read> Read for DecryptedFile<R> {
+    fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
+        let read = self.segment.read(bytes)?;
+        if read > 0 || bytes.is_empty() {
+            return Ok(read);
+        }
+
+        self.decrypt_next_segment()?;
         self.segment.read(bytes)
     }
 }
 
-/// Fails at the end of the file. The decoder never reads beyond a whole frame, and would take an
-/// `UnexpectedEof` between two of its blocks for the end mark, without checking the checksum.
+/// Reports the end of the file as invalid data.
+///
+/// The LZ4 decoder never reads beyond a complete frame, so it reaches the end only of a truncated file. If
+/// that happened between two blocks, the decoder would mistake `UnexpectedEof` for the end mark, and would
+/// skip the checksum.
 struct WholeFrame<R>(R);
 
 impl<R: Read> Read for WholeFrame<R> {
@@ -230,11 +257,15 @@ pub fn open_blocks<'f, F: Read + 'f>(
 
 fn decrypt<'f>(file: impl Read + 'f, key: Option<&BackupKey>) -> io::Result<Box<dyn Read + 'f>> {
     let mut file = BufReader::new(file);
-    let begin = file.fill_buf()?;
-    let is_encrypted = begin.starts_with(MAGIC);
-    let is_backup = is_encrypted || begin.starts_with(&LZ4_MAGIC[..begin.len().min(LZ4_MAGIC.len())]);
+    let start = file.fill_buf()?;
+    let is_encrypted = start.starts_with(MAGIC);
+    // A file that ends within the magic bytes of LZ4 counts as a truncated backup.
+    let is_plain = start.starts_with(&LZ4_MAGIC[..start.len().min(LZ4_MAGIC.len())]);
+    if !is_encrypted && !is_plain {
+        return Err(io::Error::new(ErrorKind::InvalidData, "it is not a backup of quorate"));
+    }
+
     match key {
-        _ if !is_backup => Err(io::Error::new(ErrorKind::InvalidData, "it is not a backup of quorate")),
         Some(key) if is_encrypted => {
             let mut nonce = StreamNonce::default();
             file.consume(MAGIC.len());
@@ -270,12 +301,14 @@ mod tests {
             std::fs::set_permissions(&directory, PermissionsExt::from_mode(mode)).expect("it is ours");
         };
         set_mode(0o333);
+
         let write = || {
             // Root reads any directory. The call fails for other users, and affects only this thread.
             let _ = rustix::thread::set_thread_uid(rustix::thread::Uid::from_raw(65534));
             NewBackup::create(&directory.path().join("backup"), None)?.finish()
         };
         let written = std::thread::scope(|scope| scope.spawn(write).join().expect("no panic"));
+
         set_mode(0o700);
         written.expect("the directory can be written");
     }

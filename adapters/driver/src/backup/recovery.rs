@@ -1,5 +1,6 @@
-//! Starts a new cluster from the data of an old one: from nodes that have lost their majority for good, or
-//! from a backup. Replicas have one group and the server has many, and both follow the rules here.
+//! Bootstraps a new cluster from the data of an old one. The data come from a backup, or from the survivors
+//! of a cluster that has lost its majority for good. The same rules apply to a replica, which has one group,
+//! and to the server, which has many.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -20,31 +21,31 @@ use quorate::{
 use crate::storage::body::{self, WriteError};
 use crate::storage::{Contents, DiskReader, DiskStorage, Storage, StorageError};
 
-/// The state of a cluster as far as some of its nodes have it. `G` is the machine of a group.
+/// The state of a cluster, as far as its surviving nodes have stored it. `G` is the machine of one group.
 #[derive(Debug)]
 pub struct Survivors<G> {
-    /// At least one, all of the same cluster.
+    /// There is at least one node, and all nodes belong to the same cluster.
     nodes: Vec<Rc<Survivor>>,
-    /// The highest ID that any of them has or knows of.
+    /// The highest ID that any survivor has or knows of.
     highest_id: NodeId,
-    /// For each group the most up-to-date log, the node that has it, and the snapshot that it has loaded.
+    /// For each group: the most up-to-date log, the node that has this log, and the snapshot that was loaded.
     pub(crate) groups: BTreeMap<GroupId, (G, Rc<Survivor>, Option<SnapshotId>)>,
-    /// For each group the last entry that each survivor knows to be committed.
+    /// For each group: the last entry that each survivor knows to be committed.
     committed: BTreeMap<GroupId, Vec<Position>>,
 }
 
-/// A node that does not run.
+/// A stopped node whose data directory has survived.
 #[derive(Debug)]
 pub(crate) struct Survivor {
     pub(crate) directory: PathBuf,
     pub(crate) reader: DiskReader,
     pub(crate) identity: Identity,
-    /// The groups in which its state has differed from that of other nodes.
+    /// The groups in which the state of this node has differed from that of other nodes.
     doubted: Vec<GroupId>,
     unwrap: Unwrap,
 }
 
-/// Finds the record of a group in that of its machine.
+/// Extracts the record of a group from a record of the machine that contains the group.
 type Unwrap = fn(&[u8]) -> Result<&[u8], Malformed>;
 
 impl Survivor {
@@ -52,14 +53,16 @@ impl Survivor {
         !self.doubted.contains(&group)
     }
 
-    /// Fails if this node would give a new cluster a state that has differed, while there is a better one.
+    /// Fails if the state of this node has differed in the group, and another survivor's state has not. Only
+    /// warns if there is no such survivor.
     fn check_trust(&self, group: GroupId, all: &[Rc<Self>]) -> Result<(), StorageError> {
         if self.is_trusted(group) {
             return Ok(());
         }
 
         let directory = self.directory.display();
-        // Rule recover.differs: A new cluster does not start from a state that has differed, if it has
+        // The state may be corrupt, and every node of the new cluster would inherit it.
+        // Rule recover.differs: A new cluster does not start from a state that has differed, if there is
         // another.
         if all.iter().any(|other| other.is_trusted(group)) {
             return Err(StorageError::new(format!(
@@ -67,11 +70,12 @@ impl Survivor {
                  leave it out to lose these entries, or name it alone to accept its state"
             )));
         }
+
         tracing::warn!(code = "Q402", "the state in {directory} has differed from that of other nodes");
         Ok(())
     }
 
-    /// Applies the whole log of a group of this node, with the entries that are only on its disk.
+    /// Applies the whole log of a group of this node, including the entries that are only on its disk.
     pub(crate) fn apply_log<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>(
         &self,
         group: GroupId,
@@ -80,23 +84,20 @@ impl Survivor {
     ) -> Result<(), StorageError> {
         let mut last_read = None;
         while let Some(first) = DetachedState::apply_log(log, &mut notify) {
-            if last_read.replace(first) == Some(first) {
-                return Err(StorageError::damaged(format!(
-                    "{} lacks entry {first}",
-                    self.directory.display()
-                )));
+            // The log asks for the same entry again if the last read has not found it.
+            if last_read == Some(first) {
+                let directory = self.directory.display();
+                return Err(StorageError::damaged(format!("{directory} lacks entry {first}")));
             }
+            last_read = Some(first);
+
             for stored in self.reader.read_entries(group, first)? {
-                let StoredRecord::Machine(record) =
-                    StoredRecord::decode(&stored).map_err(StorageError::new)?
-                else {
-                    continue;
-                };
-                let read = SnapshotResult::Entries {
-                    group,
-                    record: (self.unwrap)(record).map_err(StorageError::new)?,
-                };
-                log.handle_snapshot_result(Instant::default(), read).map_err(StorageError::new)?;
+                let decoded = StoredRecord::decode(&stored).map_err(StorageError::new)?;
+                let StoredRecord::Machine(record) = decoded else { continue };
+
+                let record = (self.unwrap)(record).map_err(StorageError::new)?;
+                let entries = SnapshotResult::Entries { group, record };
+                log.handle_snapshot_result(Instant::default(), entries).map_err(StorageError::new)?;
             }
         }
         Ok(())
@@ -106,21 +107,27 @@ impl Survivor {
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     Survivors<Replicated<A, S, SESSIONS, REPLIES>>
 {
-    /// Reads the directories of nodes that ran the machine `M`, which `split` divides into its groups.
-    /// `unwrap` finds the record of a group in one of `M`. For each group, it keeps the most up-to-date log,
-    /// which would win an election. Among equal ones, it prefers a node whose state has not differed.
+    /// Reads the directories of nodes that ran the machine `M`. `split` divides that machine into its groups,
+    /// and `unwrap` extracts the record of a group from a record of `M`.
+    ///
+    /// For each group, this keeps the most up-to-date log, which would win an election. Among equal logs, it
+    /// prefers that of a node whose state has not differed.
     ///
     /// # Errors
-    /// There is no directory, or one is in use or has no intact state, or they belong to different clusters.
-    /// Or the most up-to-date node has a state that has differed, and another one has not.
+    /// No directory is given, a directory is in use or has no intact state, or the directories belong to
+    /// different clusters. Or the state of the most up-to-date node has differed, and that of another has
+    /// not.
     pub fn read<M: DurableMachine, I: IntoIterator<Item = (GroupId, Replicated<A, S, SESSIONS, REPLIES>)>>(
         directories: &[PathBuf],
         split: impl Fn(M) -> I,
         unwrap: Unwrap,
         settings: impl Fn(&Identity) -> M::Settings,
     ) -> Result<Self, StorageError> {
-        let (mut nodes, mut ids, mut groups) = (Vec::<Rc<Survivor>>::new(), Vec::new(), BTreeMap::new());
+        let mut nodes = Vec::<Rc<Survivor>>::new();
+        let mut ids = Vec::new();
+        let mut groups = BTreeMap::new();
         let mut committed = BTreeMap::<_, Vec<_>>::new();
+
         for directory in directories {
             let unreadable =
                 |error| StorageError::new(format!("cannot read {}: {error}", directory.display()));
@@ -128,9 +135,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             if nodes.iter().any(|other| other.identity.cluster != node.identity.cluster) {
                 return Err(StorageError::new("the directories belong to different clusters"));
             }
+
             for (group, log) in split(machine) {
                 ids.extend(log.members().iter().map(|member| member.id));
                 committed.entry(group).or_default().push(log.last_known_committed());
+
                 let rank = |log: &Replicated<A, S, SESSIONS, REPLIES>, node: &Survivor| {
                     (log.last_entry(), node.is_trusted(group))
                 };
@@ -139,20 +148,23 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
                     groups.insert(group, (log, Rc::clone(&node), None));
                 }
             }
+
             ids.push(node.identity.id);
             nodes.push(node);
         }
+
         for (group, (log, node, snapshot)) in &mut groups {
             node.check_trust(*group, &nodes)?;
             *snapshot = load_snapshot(log, |of| node.reader.read_snapshot(of.in_group(*group)))?;
             // The snapshot may name members that the log does not.
             ids.extend(log.members().iter().map(|member| member.id));
         }
+
         let highest_id = ids.into_iter().max().ok_or_else(|| StorageError::new("name a directory"))?;
         Ok(Self { nodes, highest_id, groups, committed })
     }
 
-    /// Each directory whose log is not intact, with the damage. What followed it is lost.
+    /// Each directory whose log is damaged, with the error. The records after the damage are lost.
     pub fn damages(&self) -> impl Iterator<Item = (&Path, &quorate_disk::Error)> {
         self.nodes.iter().filter_map(|node| Some((&*node.directory, node.reader.damage()?)))
     }
@@ -165,12 +177,13 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// The index up to which the chosen log of a group is
     /// [known to be committed](DetachedState::known_commit).
     pub(crate) fn known_commit(&self, group: GroupId) -> Index {
+        let Some((log, ..)) = self.groups.get(&group) else { return Index::default() };
         let claims = self.committed.get(&group).into_iter().flatten().copied();
-        self.groups.get(&group).map_or(Index::default(), |(log, ..)| DetachedState::known_commit(log, claims))
+        DetachedState::known_commit(log, claims)
     }
 
-    /// The identity of the [`FirstNode`]. Its ID and version follow from all survivors, also from those whose
-    /// logs were not chosen. `successor` derives the ID of the new cluster from that of the old one.
+    /// The identity of the [`FirstNode`]. Its ID and version are derived from all survivors, including those
+    /// whose logs were not chosen. `successor` derives the ID of the new cluster from that of the old one.
     pub fn first_identity(&self, successor: impl FnOnce(ClusterId) -> ClusterId, address: &str) -> Identity {
         let cluster = successor(self.nodes[0].identity.cluster);
         let version = self.nodes.iter().map(|node| node.identity.version).max().unwrap_or_default();
@@ -181,13 +194,14 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     pub fn into_logs(
         self,
     ) -> impl Iterator<Item = Result<(GroupId, Replicated<A, S, SESSIONS, REPLIES>), StorageError>> {
-        self.groups
-            .into_iter()
-            .map(|(group, (mut log, node, _))| node.apply_log(group, &mut log, drop).map(|()| (group, log)))
+        self.groups.into_iter().map(|(group, (mut log, node, _))| {
+            node.apply_log(group, &mut log, drop)?;
+            Ok((group, log))
+        })
     }
 }
 
-/// A node, and its machine without the snapshots.
+/// Reads a data directory, and restores the machine from its records. No snapshot is loaded yet.
 fn read_node<M: DurableMachine>(
     directory: &Path,
     unwrap: Unwrap,
@@ -195,13 +209,17 @@ fn read_node<M: DurableMachine>(
 ) -> Result<(Rc<Survivor>, M), StorageError> {
     let reader = DiskReader::open(directory)?;
     let Contents { identity, records, mut snapshots, .. } = reader.load()?;
-    let mut identity =
-        if let Some(IdentityFile::Member(identity)) = identity { Some(identity) } else { None };
-    let mut of_machine = Vec::new();
+
+    // The copy of the identity in the log takes precedence over the identity file.
+    let mut identity = match identity {
+        Some(IdentityFile::Member(identity)) => Some(identity),
+        Some(IdentityFile::Empty { .. }) | None => None,
+    };
+    let mut machine_records = Vec::new();
     let mut doubted = Vec::new();
     for record in &records {
         match StoredRecord::decode(record).map_err(StorageError::new)? {
-            StoredRecord::Machine(record) => of_machine.push(record),
+            StoredRecord::Machine(record) => machine_records.push(record),
             StoredRecord::Node(record) => {
                 doubted = record.doubted_groups().collect();
                 identity = Some(record.identity);
@@ -211,37 +229,46 @@ fn read_node<M: DurableMachine>(
         }
     }
     let identity = identity.ok_or_else(|| StorageError::new("the identity of the node is lost"))?;
+
     snapshots.retain(|(snapshot, _)| snapshot.group != TABLE_GROUP);
-    let stored = StoredState { records: of_machine.into_iter(), snapshots: &snapshots };
+    let stored = StoredState { records: machine_records.into_iter(), snapshots: &snapshots };
     // The machine sends nothing, so any seed will do.
-    let machine = M::restore(&settings(&identity), 1, Instant::default(), stored);
+    let machine =
+        M::restore(&settings(&identity), 1, Instant::default(), stored).map_err(StorageError::new)?;
+
     let node = Rc::new(Survivor { directory: directory.into(), reader, identity, doubted, unwrap });
-    Ok((node, machine.map_err(StorageError::new)?))
+    Ok((node, machine))
 }
 
-/// Lets a restored machine load its snapshot, and no further. Returns that snapshot, if it has one.
+/// Loads the snapshot of a restored machine, and applies no entries. Returns the snapshot, if there is one.
 fn load_snapshot<M: DurableMachine>(
     machine: &mut M,
     read: impl FnOnce(SnapshotId) -> Result<Vec<u8>, StorageError>,
 ) -> Result<Option<SnapshotId>, StorageError> {
-    let mut wanted = None;
-    // These polls apply no entry. A machine with a snapshot asks for that first, and a machine without one
-    // has no committed entry in memory.
-    while wanted.is_none()
-        && let Some(output) = machine.poll()
-    {
+    let Some(snapshot) = poll_load_request(machine) else { return Ok(None) };
+
+    let bytes = read(snapshot)?;
+    let loaded = SnapshotResult::Loaded { snapshot, bytes: &bytes };
+    machine.handle_snapshot_result(Instant::default(), loaded).map_err(StorageError::new)?;
+    Ok(Some(snapshot))
+}
+
+/// Polls a restored machine until it asks to load a snapshot, and discards all other outputs.
+///
+/// These polls apply no entry. A machine with a snapshot asks for that first, and a machine without one has
+/// no committed entry in memory.
+fn poll_load_request<M: DurableMachine>(machine: &mut M) -> Option<SnapshotId> {
+    while let Some(output) = machine.poll() {
         if let Output::Event(event) = output
             && let Some(SnapshotRequest::Load { snapshot }) = M::snapshot_request(&event)
         {
-            wanted = Some(snapshot);
+            return Some(snapshot);
         }
     }
-    let Some(snapshot) = wanted else { return Ok(None) };
-    let loaded = SnapshotResult::Loaded { snapshot, bytes: &read(snapshot)? };
-    machine.handle_snapshot_result(Instant::default(), loaded).map(|()| wanted).map_err(StorageError::new)
+    None
 }
 
-/// A group in a state that a node had after its entry `last`.
+/// Restores the machine of a group from the encoded `state` that a node had after the entry `last`.
 ///
 /// # Errors
 /// The state cannot be decoded.
@@ -250,26 +277,30 @@ pub fn from_snapshot<A: Application, S: Space, const SESSIONS: usize, const REPL
     last: Position,
     state: Vec<u8>,
 ) -> Result<Replicated<A, S, SESSIONS, REPLIES>, StorageError> {
-    let (snapshot, mut record) = (SnapshotId::new(last, state.len() as u64), Vec::new());
+    let snapshot = SnapshotId::new(last, state.len() as u64);
     let checkpoint =
         Record::Checkpoint { term: last.term, vote: None, snapshot: Some(snapshot), entries: Batch::empty() };
+    let mut record = Vec::new();
     Replicated::<A, S, SESSIONS, REPLIES>::encode_record(&checkpoint, &mut record)
         .map_err(StorageError::new)?;
+
     let stored =
         StoredState { records: std::iter::once(&*record), snapshots: &[(snapshot, snapshot.size_bytes)] };
     let mut machine =
         Replicated::restore(settings, 1, Instant::default(), stored).map_err(StorageError::new)?;
-    load_snapshot(&mut machine, |_| Ok(state)).map(|_| machine)
+    load_snapshot(&mut machine, |_| Ok(state))?;
+    Ok(machine)
 }
 
-/// The clock of this machine, for data that were written at a time since 1970, or at an unknown one (zero).
+/// Pairs the current time of day with the time at which the old data were written. `written_at` counts from
+/// the Unix epoch, and is zero if it is unknown.
 #[must_use]
 pub fn wall_clock(written_at: Duration) -> WallClock {
     WallClock { now: SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default(), written_at }
 }
 
-/// The identity of the only node of a new cluster. Its ID is greater than those of the `old` nodes, which the
-/// state may name.
+/// The identity of the only node of a new cluster. The new ID is greater than all `old` IDs, because the
+/// state may still refer to those nodes.
 pub fn first_identity(
     old: impl IntoIterator<Item = NodeId>,
     cluster: ClusterId,
@@ -296,7 +327,7 @@ impl<M: DurableMachine + 'static> FirstNode<M> {
     /// Creates the directory.
     ///
     /// # Errors
-    /// It is in use, has the log of another node, or cannot be written.
+    /// The directory is in use, has the log of another node, or cannot be written.
     pub fn create(
         identity: Identity,
         directory: &Path,
@@ -306,8 +337,8 @@ impl<M: DurableMachine + 'static> FirstNode<M> {
         Ok(Self { identity, disk, machine: PhantomData })
     }
 
-    /// Writes a group with this node as its only member: a snapshot, and a checkpoint that names it. `wrap`
-    /// turns a record of the group into one of `M`.
+    /// Writes a group that has this node as its only member. The group is stored as a snapshot, and a
+    /// checkpoint that refers to the snapshot. `wrap` turns a record of the group into a record of `M`.
     ///
     /// # Errors
     /// The disk is full, or the device or the `body` failed.
@@ -318,29 +349,35 @@ impl<M: DurableMachine + 'static> FirstNode<M> {
         body: Option<Body<'_>>,
         wrap: impl FnOnce(Record<'s, StampedOperation<A::Command>>) -> M::Record<'s>,
     ) -> Result<(), StorageError> {
-        let (at, mut head, mut record) = (state.last_included(), Vec::new(), Vec::new());
+        let last_included = state.last_included();
+        let mut head = Vec::new();
         state.snapshot(self.identity.id).write(&mut head).map_err(StorageError::new)?;
-        let writer = self.disk.begin_snapshot(group, at, head.len() as u64)?;
-        let empty = SnapshotId::new(at, 0).in_group(group);
+
+        let writer = self.disk.begin_snapshot(group, last_included, head.len() as u64)?;
+        let empty = SnapshotId::new(last_included, 0).in_group(group);
         let stored = match body::write(writer, empty, &head, body, &|| false) {
             Ok(stored) => stored,
             Err(WriteError::Storage(error)) => return Err(error),
             Err(WriteError::Body(error)) => return Err(StorageError::new(error)),
         };
-        // The machine of a group does not know which group it is.
+
+        // The machine of a group does not know its group ID, so its own records use the default one.
         let checkpoint = wrap(state.checkpoint(stored.in_group(GroupId::default())));
+        let mut record = Vec::new();
         Cluster::<M>::encode_record(&cluster::Record::Machine(checkpoint), &mut record)
             .map_err(StorageError::new)?;
         self.disk.checkpoint(group, &record, Some(stored))
     }
 
-    /// Stores the identity last, so that no directory starts after an interrupted recovery. Returns the ID.
+    /// Syncs the log, stores the identity file, and returns the ID of the node. The identity comes last, so
+    /// that no node starts from the directory of an interrupted recovery.
     ///
     /// # Errors
     /// The disk is full, or the device failed.
     pub fn finish(mut self) -> Result<NodeId, StorageError> {
         let id = self.identity.id;
         self.disk.sync()?;
-        self.disk.store_identity(&IdentityFile::Member(self.identity)).map(|()| id)
+        self.disk.store_identity(&IdentityFile::Member(self.identity))?;
+        Ok(id)
     }
 }

@@ -11,7 +11,7 @@ use crate::node::{Driven, StopReason};
 /// The outcome that the machine has reported, or the reason why there is none.
 pub type RequestResult<M> = Result<<M as DurableMachine>::Outcome, RequestError<M>>;
 
-/// A request without an outcome.
+/// The reason why a request has no outcome.
 #[non_exhaustive]
 pub enum RequestError<M: Driven> {
     /// The machine refused the request and returned it. The request has no effect. The driver does not retry
@@ -32,7 +32,7 @@ pub enum RequestError<M: Driven> {
     NotTaken {
         /// The unchanged request, which is safe to send again.
         request: M::Request,
-        /// [`StopReason::NotMember`] if the node runs, and waits for an ID.
+        /// [`StopReason::NotMember`] if the node is running, and waits for an ID.
         reason: StopReason,
     },
     /// The node stopped or lost its data while the machine may have been working on the request. The request

@@ -11,7 +11,7 @@ use portable_atomic::{AtomicU64, AtomicUsize, Ordering};
 pub const BUCKETS: usize = 18;
 /// Upper limit of the first bucket.
 const FIRST_LIMIT_MICROS: u64 = 100;
-/// Parts of a histogram. Threads that use different ones do not slow each other down.
+/// Number of shards of a histogram. Threads that use different shards do not contend for a cache line.
 const SHARDS: usize = 8;
 
 /// Counts durations from any number of threads, without a lock.
@@ -20,7 +20,7 @@ pub struct Histogram {
     shards: [Shard; SHARDS],
 }
 
-/// Fills cache lines of its own.
+/// The alignment keeps two shards from sharing a cache line.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 struct Shard {
@@ -38,8 +38,8 @@ pub struct Durations {
 }
 
 impl Durations {
-    /// The longest duration of a bucket: 100 µs in the first one, and twice as much in each further one. The
-    /// last one has no limit.
+    /// The inclusive upper limit of a bucket. It is 100 µs for the first bucket, and doubles with each
+    /// further one. The last bucket has no limit.
     #[must_use]
     pub fn limit(bucket: usize) -> Option<Duration> {
         (bucket + 1 < BUCKETS).then(|| Duration::from_micros(FIRST_LIMIT_MICROS << bucket))
@@ -61,8 +61,10 @@ impl Histogram {
 
         let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         let doublings = micros.div_ceil(FIRST_LIMIT_MICROS).next_power_of_two().trailing_zeros();
+        let bucket = (doublings as usize).min(BUCKETS - 1);
+
         let shard = &self.shards[SHARD.with(|shard| *shard)];
-        shard.counts[(doublings as usize).min(BUCKETS - 1)].fetch_add(1, Ordering::Relaxed);
+        shard.counts[bucket].fetch_add(1, Ordering::Relaxed);
         shard.sum_micros.fetch_add(micros, Ordering::Relaxed);
     }
 
@@ -83,7 +85,7 @@ impl Histogram {
 /// Measures an operation that one thread repeats.
 #[derive(Debug, Default)]
 pub struct OperationTimer {
-    /// Durations of the finished ones.
+    /// Durations of the finished operations.
     pub finished: Histogram,
     started_at: Mutex<Option<Instant>>,
 }
@@ -95,6 +97,7 @@ impl OperationTimer {
         self.set_started_at(Some(started_at));
         let result = operation();
         self.set_started_at(None);
+
         let duration = started_at.elapsed();
         self.finished.record(duration);
         (result, duration)
@@ -125,6 +128,7 @@ mod tests {
                 scope.spawn(move || histogram.record(Duration::from_micros(micros)));
             }
         });
+
         let Durations { counts, .. } = histogram.read();
         assert_eq!((&counts[..4], &counts[15..]), (&[2, 2, 1, 0][..], &[0, 1, 2][..]));
         assert_eq!(Durations::limit(16), Some(Duration::from_micros(6_553_600)));

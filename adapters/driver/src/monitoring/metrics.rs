@@ -18,7 +18,7 @@ macro_rules! counters {
         #[derive(Debug, Default)]
         pub struct Metrics {
             $($(#[$doc])* pub $name: Counter,)*
-            /// Syncs of the log, which write the records too.
+            /// Durations of the syncs of the log. A sync includes writing the records.
             pub sync_timer: OperationTimer,
         }
 
@@ -73,7 +73,8 @@ counters! {
     refused_cluster,
     /// Handshakes that failed because an address led to the wrong node, or a node is not a configured peer.
     refused_node,
-    /// Handshakes that had to make room for a newer connection.
+    /// Handshakes that a newer connection displaced, and clients that were refused because there were too
+    /// many.
     refused_busy,
     /// Durable records.
     records,

@@ -25,30 +25,44 @@ pub(crate) fn log_problem(problem: &Problem) {
 
 /// Logs the changes from one status to the next.
 pub(crate) fn log_changes(before: &Status, now: &Status) {
-    if let Some((cluster, node)) = now.member.filter(|_| now.member != before.member) {
+    if now.member != before.member
+        && let Some((cluster, node)) = now.member
+    {
         info!(%node, cluster = format_args!("{:016x}", cluster.get()), "started as a member");
     }
-    for NodeStatus { row, state, is_in_groups, .. } in &now.nodes {
-        let earlier = before.nodes.iter().find(|earlier| earlier.row.id == row.id);
-        // The first status of a node that restarts has all earlier changes.
-        let is_news = earlier
-            .map_or(*state == NodeState::Joining && row.joining.is_some(), |earlier| earlier.state != *state);
-        match (is_news, state, row.removal) {
-            (false, ..) => {}
-            (true, NodeState::Leaving, Some(Removal::Silent)) if *is_in_groups => {
-                warn!(code = "Q102", node = %row.id, "a spare replaces a silent node");
-            }
-            (true, ..) => {
-                let address = &row.node.address;
-                info!(node = %row.id, address, role = ?row.role, ?state, "a member has changed")
-            }
-        }
+
+    for node in &now.nodes {
+        log_node_change(before, node);
     }
-    match (before.disk == DiskState::Ample, now.disk == DiskState::Ample) {
-        (true, false) => {
-            warn!(code = "Q201", "the disk is almost full: delete data, or free space on the disk")
-        }
-        (false, true) => info!("the disk has enough space again"),
-        (true, true) | (false, false) => {}
+
+    let was_ample = before.disk == DiskState::Ample;
+    let is_ample = now.disk == DiskState::Ample;
+    if was_ample && !is_ample {
+        warn!(code = "Q201", "the disk is almost full: delete data, or free space on the disk");
+    } else if is_ample && !was_ample {
+        info!("the disk has enough space again");
+    }
+}
+
+/// Logs the state of a node if it differs from the state in the status `before`.
+fn log_node_change(before: &Status, node: &NodeStatus) {
+    let NodeStatus { row, state, is_in_groups, .. } = node;
+    let has_changed = match before.nodes.iter().find(|earlier| earlier.row.id == row.id) {
+        Some(earlier) => earlier.state != *state,
+        // After a restart, all members are missing from the earlier status. Only a join in progress is logged
+        // then, so that old changes are not repeated.
+        None => *state == NodeState::Joining && row.joining.is_some(),
+    };
+    if !has_changed {
+        return;
+    }
+
+    let is_being_replaced =
+        *state == NodeState::Leaving && matches!(row.removal, Some(Removal::Silent)) && *is_in_groups;
+    if is_being_replaced {
+        warn!(code = "Q102", node = %row.id, "a spare replaces a silent node");
+    } else {
+        let address = &row.node.address;
+        info!(node = %row.id, address, role = ?row.role, ?state, "a member has changed");
     }
 }

@@ -1,4 +1,4 @@
-//! Metrics for `prometheus-client`: a table of them, and the rows that every node has.
+//! Describes metrics for `prometheus-client`, and defines the ones that every node has.
 
 use std::fmt;
 
@@ -13,7 +13,7 @@ use super::{Counters, Durations};
 pub struct Metric<T> {
     /// Name in Prometheus.
     pub name: &'static str,
-    /// Name of its label, or empty.
+    /// Name of the label, or empty if the metric has none.
     pub label: &'static str,
     /// The text of its `# HELP` line.
     pub help: &'static str,
@@ -21,23 +21,24 @@ pub struct Metric<T> {
     read: fn(&T) -> Samples,
 }
 
-/// The values of a metric, each with that of its label.
+/// The samples of a metric, each paired with the value of the label.
 pub type Samples = Vec<(String, Sample)>;
 
 /// A value of a metric.
 #[derive(Clone, Copy, Debug)]
 #[allow(clippy::large_enum_variant, reason = "there are few, and only during a scrape")]
 pub enum Sample {
-    /// Of a counter or a gauge.
+    /// The value of a counter or a gauge.
     Number(f64),
-    /// Of a histogram.
+    /// The buckets of a histogram.
     Durations(Durations),
 }
 
-/// What every node knows about itself at one moment.
+/// An observation of the figures that every node has.
 #[derive(Clone, Debug, Default)]
 pub struct NodeFigures {
-    /// Each group, whether this node leads it, and its committed entries that are not applied.
+    /// For each group: its ID, whether this node leads it, and the number of committed entries that are not
+    /// applied yet.
     pub groups: Vec<(u64, bool, u64)>,
     /// Changes of the leaders of all groups.
     pub leader_changes: u64,
@@ -49,7 +50,7 @@ pub struct NodeFigures {
     pub syncs: Durations,
     /// The size and the free space of the disk in bytes, and whether it is almost full.
     pub disk: Option<(u64, u64, bool)>,
-    /// Unix time in seconds at which the certificate ends.
+    /// Unix time in seconds at which the certificate expires.
     pub certificate_ends_at: Option<u64>,
 }
 
@@ -162,13 +163,16 @@ impl<T> Metric<T> {
         // The encoder appends the suffix of counters.
         let name = self.name.strip_suffix("_total").unwrap_or(self.name);
         let mut encoder = encoder.encode_descriptor(name, self.help, None, self.kind)?;
-        (self.read)(observation).into_iter().try_for_each(|(value, sample)| {
+
+        for (label_value, sample) in (self.read)(observation) {
             if self.label.is_empty() {
-                sample.encode(self.kind, &mut encoder)
+                sample.encode(self.kind, &mut encoder)?;
             } else {
-                sample.encode(self.kind, &mut encoder.encode_family(&[(self.label, value)])?)
+                let labels = [(self.label, label_value)];
+                sample.encode(self.kind, &mut encoder.encode_family(&labels)?)?;
             }
-        })
+        }
+        Ok(())
     }
 }
 
@@ -189,7 +193,7 @@ impl Sample {
     }
 }
 
-/// A value without a label.
+/// The samples of a metric that has a single value and no label.
 #[must_use]
 pub fn one(value: u64) -> Samples {
     optional(Some(value))
