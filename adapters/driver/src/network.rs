@@ -388,6 +388,21 @@ impl Network {
         self.connections.get(&id).is_some_and(|connection| matches!(connection.role, Role::Receiving(_)))
     }
 
+    /// Returns true if this node has a peer to dial, whether or not it is connected.
+    pub(crate) fn has_peers(&self) -> bool {
+        !self.peers.is_empty()
+    }
+
+    pub(crate) fn assert_invariants(&self) {
+        let handshakes = self.handshakes.count();
+        assert!(handshakes <= self.limits.handshakes.max(1), "the handshakes are limited");
+        assert!(self.clients <= self.max_clients, "the clients are limited");
+        assert!(
+            handshakes + self.clients <= self.connections.len(),
+            "each handshake and each client has its own connection"
+        );
+    }
+
     fn add(&mut self, connection: Connection) -> ConnectionId {
         self.last_id += 1;
         let id = ConnectionId(self.last_id);

@@ -159,6 +159,7 @@ impl<S: Service> RawNode<S> {
             None => self.outputs.service.on_request(self.now, request, &mut self.machine),
             Some(reason) => S::refuse(request, &reason),
         }
+        self.assert_invariants();
     }
 
     /// Handles a request to the node itself or to its cluster. Drops the request if the machine has stopped.
@@ -178,6 +179,7 @@ impl<S: Service> RawNode<S> {
             Control::Shutdown => self.shut_down(),
             Control::Kill => self.stop(StopReason::Killed),
         }
+        self.assert_invariants();
     }
 
     /// Passes a request to the cluster. The `reply` is answered when the request completes.
@@ -216,7 +218,9 @@ impl<S: Service> RawNode<S> {
     /// Registers a connection that the listener has accepted. Call this only while the node
     /// [`can_accept`](Self::can_accept).
     pub fn on_accepted(&mut self, from: SocketAddr) -> ConnectionId {
-        self.outputs.network.on_accepted(from)
+        let connection = self.outputs.network.on_accepted(from);
+        self.assert_invariants();
+        connection
     }
 
     /// Handles bytes that a connection has received. Call this only while the node
@@ -239,16 +243,19 @@ impl<S: Service> RawNode<S> {
                 }
             }
         });
+        self.assert_invariants();
     }
 
     /// Reports that this many of the [`unsent`](Self::unsent) bytes were written to the socket.
     pub fn on_sent(&mut self, connection: ConnectionId, bytes: usize) {
         self.outputs.network.on_sent(connection, bytes);
+        self.assert_invariants();
     }
 
     /// Reports that a connection has failed or was closed by the other end. [`Action::Close`] follows.
     pub fn on_disconnected(&mut self, connection: ConnectionId, error: io::Error) {
         self.outputs.network.on_error(connection, &error.into());
+        self.assert_invariants();
     }
 
     /// Handles the result of a job. The node stops if the job has panicked, or has failed beyond repair.
@@ -274,6 +281,7 @@ impl<S: Service> RawNode<S> {
         if let Err(reason) = handled {
             self.stop(reason);
         }
+        self.assert_invariants();
     }
 
     fn on_log_done(&mut self, done: LogDone) -> Result<(), StopReason> {
@@ -392,6 +400,7 @@ impl<S: Service> RawNode<S> {
 
         self.stop_if_drained();
         let has_waiting_clients = self.outputs.network.end_step();
+        self.assert_invariants();
         has_more || has_waiting_clients
     }
 
@@ -432,6 +441,12 @@ impl<S: Service> RawNode<S> {
 
     /// Returns the next action. Call this until it returns `None`.
     pub fn poll(&mut self) -> Option<Action<Job<S>>> {
+        let action = self.next_action();
+        self.assert_invariants();
+        action
+    }
+
+    fn next_action(&mut self) -> Option<Action<Job<S>>> {
         if let Some(action) = self.outputs.network.poll() {
             return Some(match action {
                 NetworkAction::Connect(id, address) => Action::Connect(id, address),
@@ -564,6 +579,23 @@ impl<S: Service> RawNode<S> {
     fn address_id(&self, peer: NodeId) -> NodeId {
         let listed = self.machine.status().nodes.iter().find(|node| node.row.id == peer);
         listed.map_or(peer, |node| cluster::address_id(&node.row.node.address))
+    }
+
+    /// Checks, in constant time, what only a bug in the node can break.
+    ///
+    /// This runs after each input, step and poll, but not after [`stop`](Self::stop). A driver calls `stop`
+    /// to handle a panic and when it is dropped, where a further panic would not be caught.
+    fn assert_invariants(&self) {
+        let Outputs { network, store, .. } = &self.outputs;
+        network.assert_invariants();
+        store.assert_invariants();
+
+        if self.phase.has_machine() {
+            assert!(store.has_storage(), "the storage stays open while the machine runs");
+        } else {
+            assert!(!network.has_peers(), "a stopped machine has no peers");
+            assert!(!store.snapshots.is_writing(), "the snapshot of a stopped machine is cancelled");
+        }
     }
 }
 

@@ -66,6 +66,10 @@ impl Handshakes {
         self.current.retain(|handshake| handshake.id != id);
     }
 
+    pub(super) const fn count(&self) -> usize {
+        self.current.len()
+    }
+
     pub(super) fn on_peer_reached(&mut self, host: IpAddr) {
         let host = host.to_canonical();
         self.peer_hosts.retain(|known| *known != host);

@@ -333,6 +333,15 @@ impl Snapshots {
     pub(super) const fn has_job(&self) -> bool {
         self.running_job.is_some()
     }
+
+    pub(super) fn assert_invariants(&self) {
+        assert!(self.reads.len() <= MAX_READS, "the reads in progress are limited");
+        if self.next_job.is_some() {
+            assert!(self.running_job.is_none(), "only one snapshot job runs at a time");
+            let is_working = matches!(self.writing, Some(Writing { stage: Stage::Working, .. }));
+            assert!(is_working, "the next job belongs to the snapshot that is being written");
+        }
+    }
 }
 
 impl Writing {

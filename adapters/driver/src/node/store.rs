@@ -352,6 +352,18 @@ impl Store {
     pub(super) const fn is_closed(&self) -> bool {
         matches!(self.storage, Place::Closed) && !self.snapshots.has_job()
     }
+
+    /// Returns true if the storage is here, or lent to a job.
+    pub(super) const fn has_storage(&self) -> bool {
+        !matches!(self.storage, Place::Closed)
+    }
+
+    pub(super) fn assert_invariants(&self) {
+        assert!(self.ready_tasks <= self.tasks.len(), "only queued tasks are ready");
+        assert!(self.spare.is_empty(), "no record waits in the spare batch");
+        self.writes.assert_invariants();
+        self.snapshots.assert_invariants();
+    }
 }
 
 impl LogJob {

@@ -243,6 +243,15 @@ impl WriteBatch {
         self.bytes.len()
     }
 
+    pub(crate) fn assert_invariants(&self) {
+        assert!(
+            self.records.is_empty() == self.pending.is_empty(),
+            "records and their receipts wait together"
+        );
+        let end = self.records.last().map_or(0, |record| record.end);
+        assert!(end == self.bytes.len(), "each byte belongs to a record");
+    }
+
     fn add_pending(&mut self, group: GroupId, pending: Pending) {
         let pending = match self.pending.remove(&group) {
             Some(earlier) => earlier.merge(pending),
