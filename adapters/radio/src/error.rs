@@ -9,15 +9,16 @@ use quorate::codec::BufferFull;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "defmt", derive(defmt::Format))]
 #[non_exhaustive]
-#[repr(u32)] // Whole words are passed on with less code.
+#[repr(u32)] // A word-sized tag takes less code to pass around.
 pub enum Error<E> {
     /// The store failed, or refused to open.
     Flash(FlashError<E>),
     /// A setting is invalid. The text names it.
     InvalidConfig(&'static str),
-    /// Records or a snapshot have valid checksums, but make no sense to this firmware.
+    /// Records or a snapshot have valid checksums, but this firmware cannot restore them.
     InvalidRecords,
-    /// Another board remembers more of this one than its flash holds. It must not vote under its ID again.
+    /// This board has lost data: a peer remembers state that its flash does not hold. The board must not vote
+    /// under its ID again.
     DataLost,
     /// The cluster has finished an upgrade to a later version. Firmware of that version continues from this
     /// flash.

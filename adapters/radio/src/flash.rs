@@ -1,10 +1,10 @@
 //! Records and snapshots in NOR flash.
 //!
 //! The pages of a region form a ring. All data are *entries* of one *segment*: a header, and the pages that
-//! follow it. When the segment is full, and at each boot, the entries that are still needed move to a new
-//! segment behind it. So the pages wear evenly, and an incarnation never writes near data that a power cut
-//! may have torn. `docs/internals/reference/flash-format.md` has the format, and
-//! `docs/internals/decisions/0007-flash-log.md` its reasons.
+//! follow it. When the segment is full, and at each boot, the live entries are copied to a new segment that
+//! follows the old one. The pages therefore wear evenly, and an incarnation never writes near data that a
+//! power cut may have torn. `docs/internals/reference/flash-format.md` describes the format, and
+//! `docs/internals/decisions/0007-flash-log.md` gives the reasons.
 //!
 //! ```text
 //! | erased or old | header entry entry en|try entry   | header entry entry     | erased or old |
@@ -29,8 +29,8 @@ use segment::{Body, Segment};
 const MIN_CHUNK_BYTES: u32 = 64;
 /// The longest record and the longest snapshot.
 const MAX_ITEM_BYTES: u32 = 1 << 22;
-/// A segment is at most this many times as long as its live data can be. That limits the time to check it at
-/// a boot.
+/// A segment is at most this many times as long as the largest possible live data. The limit bounds the time
+/// that a boot takes to check the segment.
 const SEGMENT_FACTOR: u32 = 8;
 /// The longest [note](Flash::write_note).
 pub(crate) const MAX_NOTE_BYTES: u32 = 288;
@@ -38,7 +38,7 @@ pub(crate) const MAX_NOTE_BYTES: u32 = 288;
 /// The owner, the region and the limits of a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FlashOptions {
-    /// With `node`, the owner. A store that was made for another owner refuses to open.
+    /// The cluster of the board. A store that was created for another cluster or node refuses to open.
     pub cluster: ClusterId,
     /// The ID of the board.
     pub node: NodeId,
@@ -48,12 +48,12 @@ pub struct FlashOptions {
     pub pages: u32,
     /// Length of the longest record in bytes, at most 4 MiB. A later firmware may raise it.
     pub record_bytes: u32,
-    /// Length of the longest snapshot in bytes, at most 4 MiB. It is received in chunks of 64 bytes or more.
+    /// Length of the longest snapshot in bytes, at most 4 MiB. Received chunks have 64 bytes or more.
     pub snapshot_bytes: u32,
 }
 
 impl FlashOptions {
-    /// The smallest number of pages that these options need, which is at least two. More pages last longer.
+    /// The smallest number of pages that these options need, which is at least two. More pages wear slower.
     #[must_use]
     pub const fn min_pages<F: NorFlash>(&self) -> u32 {
         2 * self.live_pages::<F>()
@@ -68,6 +68,7 @@ impl FlashOptions {
         (Ring::<F>::FIRST_ENTRY + entries + Ring::<F>::LOOKAHEAD).div_ceil(Ring::<F>::PAGE - Ring::<F>::WORD)
     }
 
+    /// The space that a received snapshot takes if it arrives in the smallest chunks.
     const fn received_bytes<F: NorFlash>(&self) -> u32 {
         let chunks = self.snapshot_bytes.div_ceil(MIN_CHUNK_BYTES);
         Ring::<F>::entry_bytes(NAME_BYTES) + chunks * Ring::<F>::entry_bytes(MIN_CHUNK_BYTES)
@@ -76,14 +77,15 @@ impl FlashOptions {
 
 /// The durable state of one node in NOR flash. The effect of a call is durable when it returns.
 ///
-/// It writes only to pages that it has erased since it was opened, and each word once. So it suits flash with
-/// error correction, where a word that a power cut tore is a read error. After an error, open the store
-/// again.
+/// The store writes only to pages that it has erased since it was opened, and writes each word once. It
+/// therefore suits flash with error correction, where reading a word that a power cut has torn is an error.
+/// After an error, open the store again.
 pub struct Flash<F> {
     ring: Ring<F>,
     segment: Segment,
-    /// The most that a segment takes.
+    /// The size limit of a segment.
     segment_bytes: u32,
+    /// A write has started, and has not succeeded.
     is_poisoned: bool,
 }
 
@@ -92,8 +94,8 @@ impl<F: NorFlash> Flash<F> {
     /// empty store.
     ///
     /// # Errors
-    /// The region is invalid or too small, holds other data or those of another node, or is damaged; or the
-    /// device failed.
+    /// The region is invalid or too small, holds foreign data or the store of another node, or is damaged; or
+    /// the device failed.
     pub fn open(flash: F, options: FlashOptions) -> Result<Self, F> {
         let ring = Ring::new(flash, options)?;
         if options.record_bytes.max(options.snapshot_bytes) > MAX_ITEM_BYTES {
@@ -102,10 +104,15 @@ impl<F: NorFlash> Flash<F> {
         if options.pages < options.min_pages::<F>() {
             return Err(FlashError::TooSmall { pages: options.min_pages::<F>() });
         }
-        let (pages, live) = (options.pages, options.live_pages::<F>());
-        // Rule flash.reserve: A segment leaves room for its successor.
+
+        let pages = options.pages;
+        let live = options.live_pages::<F>();
+        // The live entries are copied before the old segment may be erased. Without spare pages for that
+        // copy, a full store could neither write nor boot.
+        // Rule flash.reserve: A segment leaves space for its successor.
         let segment_bytes = (pages - live).min(SEGMENT_FACTOR * live) * Ring::<F>::PAGE;
         let mut store = Self { ring, segment: Segment::default(), segment_bytes, is_poisoned: false };
+
         store.ring.recover(&mut store.segment)?;
         store.segment.incarnation = store.segment.incarnation.saturating_add(1);
         store.write(None)?;
@@ -137,6 +144,7 @@ impl<F: NorFlash> Flash<F> {
         if self.segment.contents.log_bytes + bytes > 2 * Ring::<F>::entry_bytes(limit) {
             return Err(FlashError::Full);
         }
+
         self.write(Some((Kind::Record, record)))
     }
 
@@ -146,11 +154,16 @@ impl<F: NorFlash> Flash<F> {
     /// The record is too long, the snapshot is not complete, or the device failed.
     pub fn checkpoint(&mut self, record: &[u8], keep: Option<SnapshotId>) -> Result<(), F> {
         checked_len(record.len() as u64, self.ring.options.record_bytes)?;
-        let slot = keep.map(|id| self.segment.contents.complete(&id).ok_or(FlashError::MissingSnapshot));
-        self.write(Some((Kind::Checkpoint(slot.transpose()?), record)))
+        let slot = match keep {
+            Some(id) => Some(self.segment.contents.complete(&id).ok_or(FlashError::MissingSnapshot)?),
+            None => None,
+        };
+
+        self.write(Some((Kind::Checkpoint(slot), record)))
     }
 
-    /// Stores a whole snapshot of this node. It replaces an earlier one, unless a checkpoint keeps that.
+    /// Stores a whole snapshot that this node has taken. It replaces the previous such snapshot, unless a
+    /// checkpoint keeps the previous one.
     ///
     /// # Errors
     /// The snapshot is too long, or the device failed.
@@ -159,6 +172,7 @@ impl<F: NorFlash> Flash<F> {
         if self.segment.contents.complete(&id).is_some() {
             return Ok(());
         }
+
         let slot = self.segment.contents.local_slot();
         self.write(Some((Kind::Name(slot), &encode_name(&id))))?;
         self.write(Some((Kind::Chunk(slot), bytes)))
@@ -173,15 +187,18 @@ impl<F: NorFlash> Flash<F> {
         if self.segment.contents.complete(&id).is_some() {
             return Ok(());
         }
-        let (slot, name) = (self.segment.contents.incoming_slot(), encode_name(&id));
-        let begun = self.segment.contents.slot(slot).filter(|stored| stored.name == name && offset > 0);
-        let (stored, used) = begun.map_or((0, 0), |begun| (begun.stored_bytes, begun.flash_bytes));
+
+        let slot = self.segment.contents.incoming_slot();
+        let name = encode_name(&id);
+        let partial = self.segment.contents.slot(slot).filter(|stored| stored.name == name && offset > 0);
+        let (stored, used) = partial.map_or((0, 0), |partial| (partial.stored_bytes, partial.flash_bytes));
         if offset > stored.into() || offset + bytes.len() as u64 > size.into() {
             return Err(FlashError::OutOfOrder { next_offset: stored });
         }
+
         // A part of the chunk may be stored already.
         let new = bytes.get((stored - offset as u32) as usize..).unwrap_or_default();
-        if begun.is_none() {
+        if partial.is_none() {
             self.write(Some((Kind::Name(slot), &name)))?;
         } else if used + Ring::<F>::entry_bytes(new.len() as u32) > self.ring.options.received_bytes::<F>() {
             return Err(FlashError::Full);
@@ -189,7 +206,7 @@ impl<F: NorFlash> Flash<F> {
         self.write(Some((Kind::Chunk(slot), new)))
     }
 
-    /// Replaces a few bytes that belong to the driver, and outlast checkpoints.
+    /// Replaces the *note*: a few bytes of the driver's own state, which checkpoints do not delete.
     pub(crate) fn write_note(&mut self, note: &[u8]) -> Result<(), F> {
         checked_len(note.len() as u64, MAX_NOTE_BYTES)?;
         self.write(Some((Kind::Note, note)))
@@ -202,9 +219,11 @@ impl<F: NorFlash> Flash<F> {
         into.get(..entry.len as usize).map(Some).ok_or(FlashError::BufferTooSmall)
     }
 
-    /// Reads all records from the last checkpoint on. They take at most twice the longest record and 72
-    /// bytes, or one plain record more than the longest if [`needs_checkpoint`](Self::needs_checkpoint) was
-    /// heeded.
+    /// Reads all records from the last checkpoint on.
+    ///
+    /// A buffer of twice the longest record plus 72 bytes is always enough. If the caller writes a checkpoint
+    /// whenever [`needs_checkpoint`](Self::needs_checkpoint) asks for one, the longest record plus one
+    /// appended record and 72 bytes are enough.
     ///
     /// # Errors
     /// The buffer is too small, the log is damaged, or the device failed.
@@ -212,18 +231,21 @@ impl<F: NorFlash> Flash<F> {
         &mut self,
         buffer: &'b mut [u8],
     ) -> Result<impl Iterator<Item = &'b [u8]> + use<'b, F>, F> {
-        let (mut at, mut used) = (self.segment.contents.log_start, 0);
+        // Each record goes into the buffer behind its length, which takes four bytes.
+        let mut at = self.segment.contents.log_start;
+        let mut used = 0;
         while at < self.segment.end {
             let entry = self.ring.read_entry(at, 0, buffer.get_mut(used + 4..).unwrap_or_default())?;
             if let Kind::Record | Kind::Checkpoint(_) = entry.kind {
-                let room = buffer.get_mut(used..used + 4 + entry.len as usize);
+                let framed = buffer.get_mut(used..used + 4 + entry.len as usize);
                 let (len, _) =
-                    room.and_then(<[u8]>::split_first_chunk_mut).ok_or(FlashError::BufferTooSmall)?;
+                    framed.and_then(<[u8]>::split_first_chunk_mut).ok_or(FlashError::BufferTooSmall)?;
                 *len = entry.len.to_le_bytes();
                 used += 4 + entry.len as usize;
             }
             at = entry.next;
         }
+
         let mut rest = buffer.get(..used).unwrap_or_default();
         Ok(core::iter::from_fn(move || {
             let len = rest.split_off(..4)?.first_chunk()?;
@@ -238,9 +260,12 @@ impl<F: NorFlash> Flash<F> {
     pub fn read_snapshot(&mut self, id: SnapshotId, offset: u64, into: &mut [u8]) -> Result<bool, F> {
         let end = offset.saturating_add(into.len() as u64);
         let Some((slot, mut at)) = self.segment.contents.find(&id, end) else { return Ok(false) };
-        let (offset, mut passed) = (offset as u32, 0_u32);
+
+        let offset = offset as u32;
+        // Bytes of the snapshot in the chunks before `at`.
+        let mut passed = 0_u32;
         while passed < end as u32 {
-            // Other entries between the chunks write to the same place, and the next chunk replaces that.
+            // An unrelated entry between two chunks is read into `rest` too. The next chunk overwrites it.
             let rest = into.get_mut(passed.saturating_sub(offset) as usize..).unwrap_or_default();
             let entry = self.ring.read_entry(at, offset.saturating_sub(passed), rest)?;
             if entry.kind == Kind::Chunk(slot) {
@@ -251,37 +276,49 @@ impl<F: NorFlash> Flash<F> {
         Ok(true)
     }
 
-    /// Writes an entry. Begins a segment if it does not fit, or if there is none to write.
+    /// Writes an entry. Starts a new segment if the entry does not fit, or if `entry` is `None`.
     fn write(&mut self, entry: Option<(Kind, &[u8])>) -> Result<(), F> {
-        // Rule flash.poisoned: Nothing is written after a write that has not ended well.
-        if core::mem::replace(&mut self.is_poisoned, true) {
+        // A failed write may have left torn words, which must not be written again.
+        // Rule flash.poisoned: Nothing is written after a failed write.
+        if self.is_poisoned {
             return Err(FlashError::Poisoned);
         }
-        let fits = entry.is_some_and(|(_, body)| self.segment.has_room::<F>(body.len() as u32));
+        self.is_poisoned = true;
+
+        let fits = entry.is_some_and(|(_, body)| self.segment.has_space::<F>(body.len() as u32));
         let previous = self.segment.start;
         if !fits {
+            // Entries that the new entry replaces are not copied.
             let mut live = self.segment.contents;
             if let Some((kind, body)) = entry {
                 live.track::<F>(kind, self.segment.end, 0, body);
             }
             self.copy_to_new_segment(&live)?;
         }
+
         if let Some((kind, body)) = entry {
             self.segment.append(&mut self.ring, kind, body.len() as u32, Body::New(body))?;
         }
+
         if !fits {
             self.segment.commit(&mut self.ring)?;
+            // Without the seal, a boot that finds the new segment damaged would fall back to the old one, and
+            // silently lose acknowledged entries.
             // Rule flash.seal: A segment is sealed before its successor acknowledges anything.
             self.ring.write_mark(previous + Ring::<F>::SEAL)?;
             self.segment.limit = self.segment.start + self.segment_bytes;
         }
+
         self.is_poisoned = false;
         Ok(())
     }
 
+    /// Starts the next segment, and copies the entries that `live` needs into it.
     fn copy_to_new_segment(&mut self, live: &Contents) -> Result<(), F> {
-        let (mut at, end) = (self.segment.start + Ring::<F>::FIRST_ENTRY, self.segment.end);
+        let mut at = self.segment.start + Ring::<F>::FIRST_ENTRY;
+        let end = self.segment.end;
         self.segment.advance(&self.ring);
+
         while at < end {
             let mut name = [0; NAME_BYTES as usize];
             let entry = self.ring.read_entry(at, 0, &mut name)?;

@@ -14,7 +14,7 @@ pub enum MachineOutput<'o, M: DurableMachine + 'o> {
     Send {
         /// The peer to pass to [`Link::enqueue`](crate::Link::enqueue).
         to: NodeId,
-        /// It borrows from the machine, so encode it before the next call.
+        /// The message borrows from the machine, so encode it before the next call.
         message: M::Message<'o>,
     },
     /// An event for the application.
@@ -22,8 +22,8 @@ pub enum MachineOutput<'o, M: DurableMachine + 'o> {
 }
 
 /// A machine with its flash. [`Member`](crate::Member) contains one for a replicated application. For another
-/// machine, pass it the messages of a [`Link`](crate::Link), and call [`poll`](Self::poll) after each and at
-/// its deadline.
+/// machine, pass it the messages of a [`Link`](crate::Link), and call [`poll`](Self::poll) after each
+/// message and at the machine's deadline.
 ///
 /// The caller keeps the machine, which is too large to be moved, and a buffer for the logs and for a whole
 /// snapshot.
@@ -51,11 +51,15 @@ impl<'n, M: DurableMachine, F: NorFlash, const LOGS: usize> StoredMachine<'n, M,
         seed: u64,
     ) -> Result<Self, Error<F::Error>> {
         const { assert!(LOGS > 0, "a node needs a store") };
+
         let mut logs = [const { None }; LOGS];
-        let (part_bytes, mut rest) = (buffer.len() / LOGS, &mut *buffer);
+        let part_bytes = buffer.len() / LOGS;
+        let mut rest = &mut *buffer;
         for (log, store) in logs.iter_mut().zip(&mut stores) {
-            *log = Some(store.read_log(rest.split_off_mut(..part_bytes).ok_or(BufferFull)?)?);
+            let part = rest.split_off_mut(..part_bytes).ok_or(BufferFull)?;
+            *log = Some(store.read_log(part)?);
         }
+
         let records = core::iter::from_fn(move || logs.iter_mut().find_map(|log| log.as_mut()?.next()));
         let snapshots = &stores.first().map(Flash::snapshots).unwrap_or_default();
         let machine = memory.restore(seed, StoredState { records, snapshots })?;
@@ -80,8 +84,10 @@ impl<'n, M: DurableMachine, F: NorFlash, const LOGS: usize> StoredMachine<'n, M,
         if self.machine.deadline().is_some_and(|deadline| deadline <= now) {
             self.machine.handle(now, Input::Wake);
         }
-        // The machine gets these once its output no longer borrows it.
-        let (mut receipt, mut result) = (None, None);
+
+        // The output borrows the machine, so these two inputs have to wait until after the match.
+        let mut receipt = None;
+        let mut result = None;
         match self.machine.poll() {
             None => return Ok(false),
             Some(Output::Save(write)) => {
@@ -94,6 +100,7 @@ impl<'n, M: DurableMachine, F: NorFlash, const LOGS: usize> StoredMachine<'n, M,
                 _ => on_output(MachineOutput::Event(event)),
             },
         }
+
         if let Some(receipt) = receipt {
             self.machine.handle(now, Input::Saved(receipt));
         } else if let Some(result) = result {
@@ -113,25 +120,30 @@ fn save<M: DurableMachine, F: NorFlash>(
     let log = M::record_group(record).get() as usize;
     let missing = "the machine has several logs: give the node a store for each";
     let flash = stores.get_mut(log).ok_or(Error::InvalidConfig(missing))?;
-    let (kind, mut encoded) = (M::record_kind(record), MessageBuffer::new(buffer));
+
+    let kind = M::record_kind(record);
+    let mut encoded = MessageBuffer::new(buffer);
     if !matches!(kind, RecordKind::SnapshotChunk { .. }) {
         M::encode_record(record, &mut encoded)?;
     }
-    Ok(match kind {
+
+    let written = match kind {
         RecordKind::Log | RecordKind::Entries { .. } | RecordKind::PartialCheckpoint(_) => {
             flash.append(encoded.filled())
         }
         RecordKind::Checkpoint { snapshot } => flash.checkpoint(encoded.filled(), snapshot),
         RecordKind::SnapshotChunk { snapshot, offset, bytes } => flash.write_chunk(snapshot, offset, bytes),
-    }?)
+    };
+    Ok(written?)
 }
 
-/// Writes or reads a snapshot. There is no result if the store lacks what is to be read.
+/// Writes or reads a snapshot. Returns `None` if the store does not have the requested bytes.
 fn serve<'b, F: NorFlash>(
     request: SnapshotRequest<'_>,
     flash: &mut Flash<F>,
     buffer: &'b mut [u8],
 ) -> Result<Option<SnapshotResult<'b>>, Error<F::Error>> {
+    // `Read` and `Load` share the code below. `to` is the follower that gets the chunk, or `None` for a load.
     let (to, snapshot, offset, len) = match request {
         SnapshotRequest::Write { last_included, snapshot, .. } => {
             let mut encoded = MessageBuffer::new(buffer);
@@ -147,10 +159,13 @@ fn serve<'b, F: NorFlash>(
         // The log of a board is in its memory.
         SnapshotRequest::ReadEntries { .. } => return Ok(None),
     };
+
     let bytes = buffer.get_mut(..len).ok_or(BufferFull)?;
-    if !flash.read_snapshot(snapshot, offset, bytes)? {
+    let is_stored = flash.read_snapshot(snapshot, offset, bytes)?;
+    if !is_stored {
         return Ok(None);
     }
+
     match to {
         Some(to) => Ok(Some(SnapshotResult::Read { to, snapshot, offset, bytes })),
         None if snapshot.matches(bytes) => Ok(Some(SnapshotResult::Loaded { snapshot, bytes })),

@@ -1,4 +1,4 @@
-//! What the entries of a segment add up to: the log, the snapshots and the note.
+//! The index of a segment in memory: where the log, the snapshots and the note are.
 
 use super::ring::Ring;
 use embedded_storage::nor_flash::NorFlash;
@@ -10,8 +10,8 @@ pub(super) const NAME_BYTES: u32 = 32;
 /// The encoded ID of a snapshot.
 pub(super) type Name = [u8; NAME_BYTES as usize];
 
-/// One of three places for a snapshot: the one that the log starts from, one that is received, and one of
-/// this node. The last two follow the first, in this order.
+/// One of three slots for snapshots. One slot holds the snapshot that the log starts from. The next slot, in
+/// cyclic order, takes a snapshot that is being received, and the last takes a snapshot of this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Slot(u8);
 
@@ -63,10 +63,10 @@ impl Kind {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StoredSnapshot {
     pub(super) name: Name,
-    /// The position of its name.
+    /// The position of the entry with the name.
     start: u32,
     pub(super) stored_bytes: u32,
-    /// The room that its entries take.
+    /// The space that the entries of the snapshot take.
     pub(super) flash_bytes: u32,
 }
 
@@ -74,10 +74,11 @@ pub(super) struct StoredSnapshot {
 pub(super) struct Contents {
     /// The position of the last checkpoint, or of the first entry.
     pub(super) log_start: u32,
-    /// The room that the records from there on take.
+    /// The space that the records from `log_start` on take.
     pub(super) log_bytes: u32,
     /// The position of the last note.
     pub(super) note: Option<u32>,
+    /// The slot of the snapshot that the last checkpoint keeps.
     kept: Slot,
     slots: [Option<StoredSnapshot>; 3],
 }
@@ -88,19 +89,24 @@ impl Contents {
         *self = Self { log_start, ..Self::default() };
     }
 
-    /// Takes in the entry of `len` bytes at `at`. Only a name needs its `body`.
+    /// Updates the index for the entry of `len` bytes at `at`. `body` is read only for a name.
     pub(super) fn track<F: NorFlash>(&mut self, kind: Kind, at: u32, len: u32, body: &[u8]) {
         let bytes = Ring::<F>::entry_bytes(len);
         match kind {
             Kind::Record => self.log_bytes += bytes,
             Kind::Checkpoint(keep) => {
-                (self.log_start, self.log_bytes, self.kept) = (at, bytes, keep.unwrap_or_default());
-                let others = (0..).zip(&mut self.slots).filter(|(slot, _)| Some(Slot(*slot)) != keep);
-                others.for_each(|(_, stored)| *stored = None);
+                self.log_start = at;
+                self.log_bytes = bytes;
+                self.kept = keep.unwrap_or_default();
+                for (slot, stored) in (0..).zip(&mut self.slots) {
+                    if Some(Slot(slot)) != keep {
+                        *stored = None;
+                    }
+                }
             }
             Kind::Name(slot) => {
-                if let (Some(stored), Some(&name)) =
-                    (self.slots.get_mut(usize::from(slot.0)), body.first_chunk())
+                if let Some(stored) = self.slots.get_mut(usize::from(slot.0))
+                    && let Some(&name) = body.first_chunk()
                 {
                     *stored = Some(StoredSnapshot { name, start: at, stored_bytes: 0, flash_bytes: bytes });
                 }
@@ -145,6 +151,7 @@ impl Contents {
         })
     }
 
+    /// The slot of a snapshot, if all of its bytes are stored.
     pub(super) fn complete(&self, id: &SnapshotId) -> Option<Slot> {
         self.find(id, id.size_bytes).map(|(slot, _)| slot)
     }
@@ -153,7 +160,7 @@ impl Contents {
         let mut snapshots = heapless::Vec::new();
         for stored in self.slots.iter().flatten() {
             let id = decode_name(&stored.name);
-            // A name alone is what a power cut has left.
+            // A power cut can leave a name without any chunk.
             if stored.stored_bytes > 0 || id.size_bytes == 0 {
                 let _ = snapshots.push((id, stored.stored_bytes.into()));
             }
@@ -165,7 +172,9 @@ impl Contents {
 pub(super) fn encode_name(id: &SnapshotId) -> Name {
     let numbers = [id.last_included.term.get(), id.last_included.index.get(), id.size_bytes, id.digest];
     let mut name = [0; NAME_BYTES as usize];
-    name.as_chunks_mut().0.iter_mut().zip(numbers).for_each(|(to, number)| *to = number.to_le_bytes());
+    for (bytes, number) in name.as_chunks_mut().0.iter_mut().zip(numbers) {
+        *bytes = number.to_le_bytes();
+    }
     name
 }
 

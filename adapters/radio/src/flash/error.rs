@@ -6,13 +6,13 @@ use core::fmt;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[cfg_attr(feature = "defmt", derive(defmt::Format))]
 #[non_exhaustive]
-#[repr(u32)] // Whole words are passed on with less code.
+#[repr(u32)] // A word-sized tag takes less code to pass around.
 pub enum FlashError<E> {
-    /// The device failed. The data of a write may or may not be there.
+    /// The device failed. The data of a write may or may not be stored.
     Device(E),
-    /// A page does not hold what was written to it: it is worn out, or its power supply is unstable.
+    /// A page does not hold the data written to it. The page is worn out, or the power supply is unstable.
     Worn {
-        /// The page that has read back wrongly after a write.
+        /// The page that failed verification after a write.
         page: u32,
     },
     /// The log needs a checkpoint, or a snapshot has come in too many chunks. Nothing changed.

@@ -1,8 +1,8 @@
 //! Finds the current segment when the store is opened.
 //!
-//! A torn word may read differently each time, so no decision may be fatal if the next boot makes the other
-//! one. A mark that is torn says that all before it is complete, and that nothing after it was acknowledged.
-//! Either reading of it is right.
+//! A torn word may read differently at each boot, so recovery must be correct for both readings. A torn mark
+//! means that everything before the mark is complete, and that nothing after it was acknowledged. It is
+//! therefore safe to treat the mark as set, and also as blank.
 
 use super::FlashError;
 use super::contents::NAME_BYTES;
@@ -10,49 +10,66 @@ use super::ring::{Piece, Result, Ring};
 use super::segment::Segment;
 use embedded_storage::nor_flash::NorFlash;
 
-/// The order in which segments are tried, from the greatest: their serial, and above it [`CONFIRMED`].
+/// The priority of a segment in recovery: its serial number, plus [`CONFIRMED`] if that applies. The highest
+/// rank is tried first.
 type Rank = u64;
-/// The header has its mark. One without may be torn, and is the last resort.
+/// The header of the segment has its mark. A header without a mark may be torn, so it is tried last.
 const CONFIRMED: Rank = 1 << u32::BITS;
 
 impl<F: NorFlash> Ring<F> {
-    /// Reads the segment with all acknowledged entries, and gives it the greatest serial of any segment.
-    /// Formats blank flash.
+    /// Loads the segment that holds all acknowledged entries. Its serial number is raised to the highest one
+    /// in the region, so that the next segment outranks all others. Blank flash is formatted.
     #[inline(never)]
     pub(super) fn recover(&mut self, segment: &mut Segment) -> Result<(), F> {
-        let (mut tried, mut last_serial, mut damage) = (Rank::MAX, 0, None);
+        let mut tried_rank = Rank::MAX;
+        let mut last_serial = 0;
+        let mut first_error = None;
+
         for attempt in 0..=self.options.pages {
-            let (mut best, mut best_rank) = (None, 0);
+            // Find the segment with the highest rank that has not been tried.
+            let mut best = None;
+            let mut best_rank = 0;
             for start in (0..self.options.pages).map(|page| page * Self::PAGE) {
-                if !segment.read(self, start)? {
+                let has_header = segment.read(self, start)?;
+                if !has_header {
                     continue;
                 }
-                let rank = Rank::from(segment.serial)
-                    + CONFIRMED * Rank::from(self.is_marked(start + Self::CONFIRMATION));
-                if (best_rank..tried).contains(&rank) {
-                    (best, best_rank) = (Some(start), rank);
+                let is_confirmed = self.is_marked(start + Self::CONFIRMATION);
+                let rank = Rank::from(segment.serial) + if is_confirmed { CONFIRMED } else { 0 };
+                if (best_rank..tried_rank).contains(&rank) {
+                    best = Some(start);
+                    best_rank = rank;
                 }
                 last_serial = last_serial.max(segment.serial);
             }
+
+            // Without any confirmed segment, the region may be blank, or hold foreign data.
             if attempt == 0 && best_rank < CONFIRMED {
                 let Some(page) = self.first_used_page() else { return self.format(segment) };
-                best.ok_or(FlashError::NotEmpty { page })?;
+                if best.is_none() {
+                    return Err(FlashError::NotEmpty { page });
+                }
             }
+
             let Some(start) = best else { break };
-            tried = best_rank;
+            tried_rank = best_rank;
             match self.scan(segment, start) {
-                // Rule flash.sealed: A segment whose successor is lost does not take its place.
+                // A sealed segment had a successor, which may have acknowledged further entries.
+                // Rule flash.sealed: A segment does not replace its lost successor.
                 Ok(()) if self.is_marked(start + Self::SEAL) => {
-                    return Err(damage.unwrap_or(FlashError::Corrupt { page: self.page_of(start) }));
+                    return Err(first_error.unwrap_or(FlashError::Corrupt { page: self.page_of(start) }));
                 }
                 Ok(()) => {
                     segment.serial = last_serial;
                     return Ok(());
                 }
-                Err(error) => _ = damage.get_or_insert(error),
+                Err(error) => {
+                    first_error.get_or_insert(error);
+                }
             }
         }
-        Err(damage.unwrap_or(FlashError::Corrupt { page: 0 }))
+
+        Err(first_error.unwrap_or(FlashError::Corrupt { page: 0 }))
     }
 
     /// Reads a segment up to its first entry without a mark.
@@ -67,23 +84,28 @@ impl<F: NorFlash> Ring<F> {
                     segment.end = entry.next;
                     continue;
                 }
+                // Treating this entry as the torn end of the log would drop acknowledged data.
                 // Rule flash.damaged: An entry with a mark was complete, so it is damaged and not torn.
                 Err(error) if is_marked => return Err(error),
-                // Rule flash.mark.lost: An entry that another follows has had a mark.
+                // Rule flash.mark.lost: An entry before a marked one has lost its mark, which is damage.
                 Ok(entry) if self.is_marked(entry.next) => break,
-                // Its mark may be torn, and be seen at the next boot. So the next segment must spare it.
+                // The mark of this entry may be torn, and read as set at the next boot. So the next segment
+                // must not erase the entry.
                 Ok(entry) => entry.next,
                 Err(_) => segment.end,
             };
+
             segment.erased = ((used + Self::LOOKAHEAD) / Self::PAGE + 1) * Self::PAGE;
             return Ok(());
         }
+
         Err(FlashError::Corrupt { page: self.page_of(start) })
     }
 
-    /// The first page with more than a power cut during [`format`](Self::format) leaves.
+    /// The first page with data, apart from a header that an interrupted [`format`](Self::format) has left.
     fn first_used_page(&mut self) -> Option<u32> {
-        let (mut piece, mut at) = (Piece::BLANK, Self::SEAL);
+        let mut piece = Piece::BLANK;
+        let mut at = Self::SEAL;
         while at < self.bytes() {
             let bytes = piece.first(self.piece_len(at, Self::PAGE - at % Self::PAGE));
             let is_blank = match self.read(at, bytes) {
@@ -98,10 +120,11 @@ impl<F: NorFlash> Ring<F> {
         None
     }
 
-    /// Writes an empty segment. Data only ever go to its successors, so a store with data never looks blank.
+    /// Writes an empty segment. Only later segments hold data, so a store with data never looks blank.
     fn format(&mut self, segment: &mut Segment) -> Result<(), F> {
         segment.clear::<F>(0);
-        (segment.incarnation, segment.serial) = (0, 0);
+        segment.incarnation = 0;
+        segment.serial = 0;
         segment.commit(self)
     }
 }

@@ -4,8 +4,8 @@
 //! entry: mark | [blank word] | length u24, kind u8 | body | ones | crc32
 //! ```
 //!
-//! The mark is a word of zeros, and is written last. A *position* is an offset in the region, and may go on
-//! beyond its end, which is its start again.
+//! The mark is a word of zeros, and is written last. A *position* is an offset in the region. Positions
+//! beyond the end of the region wrap around to its start.
 
 use super::contents::Kind;
 use super::{FlashError, FlashOptions};
@@ -19,7 +19,7 @@ const PIECE_BYTES: usize = 64;
 /// Length of the header of a segment.
 pub(super) const HEADER_BYTES: usize = 44;
 
-/// Bytes that some drivers need to be aligned.
+/// The buffer for one call of the flash driver. Some drivers need it to be aligned.
 #[repr(align(4))]
 pub(super) struct Piece(pub(super) [u8; PIECE_BYTES]);
 
@@ -49,7 +49,7 @@ pub(super) struct Entry {
     pub(super) kind: Kind,
     /// Length of the body.
     pub(super) len: u32,
-    /// The position of its length.
+    /// The position of the length field.
     pub(super) content: u32,
     /// The position of the next entry.
     pub(super) next: u32,
@@ -61,7 +61,7 @@ pub(super) struct Ring<F> {
 }
 
 impl<F: NorFlash> Ring<F> {
-    /// The unit of reading and writing. It has at least four bytes, so that no single bit decides.
+    /// The unit of reading and writing. It has at least four bytes, so that no mark depends on a single bit.
     pub(super) const WORD: u32 = {
         let word = if F::WRITE_SIZE > F::READ_SIZE { F::WRITE_SIZE } else { F::READ_SIZE };
         assert!(word.is_power_of_two() && word <= 32, "a word of flash has 1, 2, 4, 8, 16 or 32 bytes");
@@ -75,11 +75,13 @@ impl<F: NorFlash> Ring<F> {
         );
         page as u32
     };
-    /// Offsets in a segment: the mark of its header, the mark that it has a successor, and its first entry.
+    /// The offset in a segment of the mark that confirms its header.
     pub(super) const CONFIRMATION: u32 = (HEADER_BYTES as u32).next_multiple_of(Self::WORD);
+    /// The offset in a segment of the mark that is set once the segment has a successor.
     pub(super) const SEAL: u32 = Self::CONFIRMATION + Self::WORD;
+    /// The offset in a segment of its first entry.
     pub(super) const FIRST_ENTRY: u32 = Self::SEAL + Self::WORD;
-    /// The farthest offset from the mark of an entry at which its length is looked for.
+    /// The largest distance between the mark of an entry and its length field.
     pub(super) const LOOKAHEAD: u32 = 2 * Self::WORD;
 
     pub(super) fn new(flash: F, options: FlashOptions) -> Result<Self, F> {
@@ -93,11 +95,12 @@ impl<F: NorFlash> Ring<F> {
         Ok(Self { flash, options })
     }
 
-    /// The room that an entry with a body of `len` bytes takes.
+    /// The space that an entry with a body of `len` bytes takes.
     pub(super) const fn entry_bytes(len: u32) -> u32 {
         Self::WORD + Self::content_bytes(len)
     }
 
+    /// The space for the length field, a body of `len` bytes and the checksum, rounded up to whole words.
     pub(super) const fn content_bytes(len: u32) -> u32 {
         (len + 8 + Self::WORD - 1) & !(Self::WORD - 1)
     }
@@ -128,10 +131,11 @@ impl<F: NorFlash> Ring<F> {
     /// Writes a piece, and verifies it.
     pub(super) fn write(&mut self, at: u32, bytes: &[u8]) -> Result<(), F> {
         self.flash.write(self.options.start_bytes + self.wrap(at), bytes).map_err(FlashError::Device)?;
+
         let mut piece = Piece::BLANK;
         let stored = piece.first(bytes.len() as u32);
         self.read(at, stored)?;
-        // Rule flash.verify: A write is read back.
+        // Rule flash.verify: A write is read back, so that data in a worn page are never acknowledged.
         if stored != bytes {
             return Err(FlashError::Worn { page: self.page_of(at) });
         }
@@ -147,7 +151,7 @@ impl<F: NorFlash> Ring<F> {
         self.write(at, Piece([0; PIECE_BYTES]).first(Self::WORD))
     }
 
-    /// Returns true if the write of a mark has begun. So all that precedes it is complete.
+    /// Returns true if the write of a mark has begun. Everything before the mark is then complete.
     pub(super) fn is_marked(&mut self, at: u32) -> bool {
         let mut word = Piece::BLANK;
         // With error correction, a torn word cannot be read.
@@ -156,19 +160,28 @@ impl<F: NorFlash> Ring<F> {
         is_torn || word.0.iter().map(|byte| byte.count_zeros()).sum::<u32>() > 1
     }
 
-    /// Reads and checks the entry at `at`, whatever its mark is. Its body from `skip` on is copied to `into`,
-    /// as far as it fits.
+    /// Reads and checks the entry at `at`, with or without a mark. Copies the body from byte `skip` on to
+    /// `into`, as far as it fits.
     pub(super) fn read_entry(&mut self, at: u32, skip: u32, into: &mut [u8]) -> Result<Entry, F> {
-        let (mut piece, mut content, mut head) = (Piece::BLANK, at, u32::MAX);
+        // Find the length field. A blank word may lie between it and the mark.
+        let mut piece = Piece::BLANK;
+        let mut content = at;
+        let mut head = u32::MAX;
         while head == u32::MAX && content < at + Self::LOOKAHEAD {
             content += Self::WORD;
             self.read(content, piece.first(Self::WORD))?;
             head = piece.word(0);
         }
-        let (len, page) = (head & 0xFF_FFFF, self.page_of(at));
+
+        let len = head & 0xFF_FFFF;
+        let page = self.page_of(at);
         let kind = Kind::decode((head >> 24) as u8).filter(|_| len < self.bytes());
         let kind = kind.ok_or(FlashError::Corrupt { page })?;
-        let (total, mut done, mut sum, mut stored_sum) = (Self::content_bytes(len), 0, CRC.digest(), 0_u32);
+
+        let total = Self::content_bytes(len);
+        let mut done = 0;
+        let mut sum = CRC.digest();
+        let mut stored_sum = 0_u32;
         while done < total {
             let bytes = piece.first(self.piece_len(content + done, total - done));
             self.read(content + done, bytes)?;
@@ -179,9 +192,12 @@ impl<F: NorFlash> Ring<F> {
                         *to = byte;
                     }
                 }
-                (stored_sum, done) = (stored_sum >> 8 | u32::from(byte) << 24, done + 1);
+                // Every byte is shifted in, so the last four remain: the checksum.
+                stored_sum = stored_sum >> 8 | u32::from(byte) << 24;
+                done += 1;
             }
         }
+
         // Rule flash.checksum: An entry with a wrong checksum is not used.
         if sum.finalize() != stored_sum {
             return Err(FlashError::Corrupt { page });

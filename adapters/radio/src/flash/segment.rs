@@ -13,14 +13,14 @@ const VERSION: u32 = 1;
 #[derive(Clone, Copy)]
 pub(super) enum Body<'b> {
     New(&'b [u8]),
-    /// That of the entry whose content is at `at`, with its first bytes.
+    /// A copy of the entry whose content is at `at`. `name` holds the first bytes of its body.
     Stored {
         at: u32,
         name: &'b [u8],
     },
 }
 
-/// `start`, `end`, `erased` and `limit` are positions in the ring.
+/// The state of one segment. `start`, `end`, `erased` and `limit` are positions in the ring.
 #[derive(Debug, Default)]
 pub(super) struct Segment {
     pub(super) incarnation: u32,
@@ -31,7 +31,7 @@ pub(super) struct Segment {
     pub(super) end: u32,
     /// The end of the pages that were erased for this segment.
     pub(super) erased: u32,
-    /// The end of the pages that it may take.
+    /// The end of the pages that the segment may use.
     pub(super) limit: u32,
     pub(super) contents: Contents,
 }
@@ -39,18 +39,22 @@ pub(super) struct Segment {
 impl Segment {
     /// Makes this an empty segment at `start`.
     pub(super) fn clear<F: NorFlash>(&mut self, start: u32) {
-        (self.start, self.end, self.erased) = (start, start + Ring::<F>::FIRST_ENTRY, start);
+        self.start = start;
+        self.end = start + Ring::<F>::FIRST_ENTRY;
+        self.erased = start;
         self.contents.clear(self.end);
     }
 
-    /// Makes this its own successor, which is empty and may take all other pages.
+    /// Moves on to the next segment, which is empty and may use all pages that this one does not.
     pub(super) fn advance<F: NorFlash>(&mut self, ring: &Ring<F>) {
         let free = ring.bytes().saturating_sub(self.erased - self.start);
         self.clear::<F>(ring.wrap(self.erased));
-        (self.serial, self.limit) = (self.serial.saturating_add(1), self.start + free);
+        self.serial = self.serial.saturating_add(1);
+        self.limit = self.start + free;
     }
 
-    pub(super) const fn has_room<F: NorFlash>(&self, len: u32) -> bool {
+    /// Returns true if an entry with a body of `len` bytes fits.
+    pub(super) const fn has_space<F: NorFlash>(&self, len: u32) -> bool {
         self.end + Ring::<F>::entry_bytes(len) + Ring::<F>::LOOKAHEAD < self.limit
     }
 
@@ -62,36 +66,48 @@ impl Segment {
         len: u32,
         body: Body<'_>,
     ) -> Result<(), F> {
-        if !self.has_room::<F>(len) {
+        if !self.has_space::<F>(len) {
             return Err(FlashError::Full);
         }
-        let (total, mut content) = (Ring::<F>::content_bytes(len), self.end + Ring::<F>::WORD);
-        // Rule flash.page.end: No entry ends with a page. So the loss of the next page is noticed.
+
+        let total = Ring::<F>::content_bytes(len);
+        let mut content = self.end + Ring::<F>::WORD;
+        // If an entry ended at a page boundary, the loss of the next page would look like the end of the log.
+        // Rule flash.page.end: No entry ends at a page boundary.
         if (content + total).is_multiple_of(Ring::<F>::PAGE) {
             content += Ring::<F>::WORD;
         }
-        // Rule flash.lookahead: A boot finds no old entry behind the last one, where it looks for a lost
-        // mark.
+        // A boot reads beyond the last entry to detect a lost mark. Old data there could look like an entry.
+        // Rule flash.lookahead: The words that a boot reads after the last entry are erased.
         self.erase_through(ring, content + total + Ring::<F>::LOOKAHEAD)?;
+
+        // A copied entry brings its own head and checksum, so these two are used only for a new one.
         let (Body::New(bytes) | Body::Stored { name: bytes, .. }) = body;
-        let (head, mut sum) = ((u32::from(kind.encode()) << 24 | len).to_le_bytes(), CRC.digest());
+        let head = (u32::from(kind.encode()) << 24 | len).to_le_bytes();
+        let mut sum = CRC.digest();
         sum.update(&head);
         sum.update(bytes);
-        let (sum, mut piece, mut done) = (sum.finalize().to_le_bytes(), Piece::BLANK, 0);
+        let sum = sum.finalize().to_le_bytes();
+
+        let mut piece = Piece::BLANK;
+        let mut done = 0;
         while done < total {
             let mut count = ring.piece_len(content + done, total - done);
             if let Body::Stored { at, .. } = body {
                 count = ring.piece_len(at + done, count);
                 ring.read(at + done, piece.first(count))?;
             } else {
+                // The content is the head, the body, ones as padding, and the checksum.
                 for (at, to) in (done as usize..).zip(piece.first(count)) {
-                    let of_sum = || sum.get(at.checked_sub(total as usize - 4)?);
-                    *to = *head.get(at).or_else(|| bytes.get(at - 4)).or_else(of_sum).unwrap_or(&0xFF);
+                    let sum_byte = || sum.get(at.checked_sub(total as usize - 4)?);
+                    let byte = head.get(at).or_else(|| bytes.get(at - 4)).or_else(sum_byte);
+                    *to = *byte.unwrap_or(&0xFF);
                 }
             }
             ring.write(content + done, piece.first(count))?;
             done += count;
         }
+
         // The mark comes last, so that a torn entry differs from a damaged one.
         ring.write_mark(self.end)?;
         self.contents.track::<F>(kind, self.end, len, bytes);
@@ -106,7 +122,7 @@ impl Segment {
         ring.write_mark(self.start + Ring::<F>::CONFIRMATION)
     }
 
-    /// Makes this the segment at `start`, without its entries. Returns false if there is no header.
+    /// Loads the header of the segment at `start`, but not its entries. Returns false if there is no header.
     pub(super) fn read<F: NorFlash>(&mut self, ring: &mut Ring<F>, start: u32) -> Result<bool, F> {
         let mut header = Piece::BLANK;
         // A torn header cannot be read on flash with error correction.
@@ -114,8 +130,12 @@ impl Segment {
         if !is_read || header.word(0) != MAGIC || header.word(10) != checksum(&header) {
             return Ok(false);
         }
+
         self.clear::<F>(start);
-        (self.incarnation, self.serial) = (header.word(8), header.word(9));
+        self.incarnation = header.word(8);
+        self.serial = header.word(9);
+
+        // The first eight words depend only on the format, the options and the page.
         let ours = self.header(ring);
         // Rule flash.owner: The flash of another node, cluster, format or region is refused.
         match (0..8).find(|&at| header.word(at) != ours.word(at)) {
@@ -129,27 +149,32 @@ impl Segment {
     fn header<F: NorFlash>(&self, ring: &Ring<F>) -> Piece {
         let FlashOptions { cluster, node, pages, .. } = ring.options;
         let halves = |number: u64| (number as u32, (number >> 32) as u32);
-        let (cluster, node, page) = (halves(cluster.get()), halves(node.get()), ring.page_of(self.start));
+        let (cluster_low, cluster_high) = halves(cluster.get());
+        let (node_low, node_high) = halves(node.get());
+        let page = ring.page_of(self.start);
         let words = [
             MAGIC,
             VERSION,
-            cluster.0,
-            cluster.1,
-            node.0,
-            node.1,
+            cluster_low,
+            cluster_high,
+            node_low,
+            node_high,
             pages,
             page,
             self.incarnation,
             self.serial,
         ];
+
         let mut header = Piece::BLANK;
-        words.iter().enumerate().for_each(|(at, &word)| header.set_word(at, word));
+        for (at, &word) in words.iter().enumerate() {
+            header.set_word(at, word);
+        }
         header.set_word(10, checksum(&header));
         header
     }
 
-    /// Erases pages up to the one that holds `at`. One that looks blank is no exception: its erase may have
-    /// been cut.
+    /// Erases pages up to the one that holds `at`. A page that looks blank is erased too, because a power cut
+    /// may have interrupted its last erase.
     fn erase_through<F: NorFlash>(&mut self, ring: &mut Ring<F>, at: u32) -> Result<(), F> {
         while self.erased <= at {
             ring.erase(self.erased)?;
