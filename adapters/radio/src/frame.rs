@@ -17,7 +17,7 @@ use quorate::{ClusterId, NodeId};
 pub(crate) const CHECKSUM_BYTES: usize = 4;
 
 // Computed bit by bit, without a table of a kilobyte: on the slowest chip this still takes less time than the
-// frame is on the air.
+// airtime of the frame.
 pub(crate) static CRC: Crc<u32, Table<0>> = Crc::<u32, Table<0>>::new(&CRC_32_ISO_HDLC);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +42,7 @@ pub(crate) struct FrameHeader {
 pub enum MessageKind {
     /// A message between the machines of two peers.
     Peer,
-    /// A heartbeat of a leader. It goes before other messages, and without a random wait.
+    /// A heartbeat of a leader. It is sent before other messages, and without a random backoff.
     Heartbeat,
     /// A heartbeat after which its leader has nothing to send. The receiver may sleep until the next one.
     Beacon,
@@ -58,7 +58,7 @@ pub enum MessageKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Receivers {
     One(NodeId),
-    /// Nodes with IDs from 1 to 64, as the bits of a number from the lowest on. No bits stand for all nodes.
+    /// A bit set of the IDs from 1 to 64, with the lowest bit for ID 1. The empty set stands for all nodes.
     Several(u64),
 }
 
@@ -69,9 +69,10 @@ impl Receivers {
         self == Self::ALL || self == Self::One(node) || self.rank(node).is_some()
     }
 
-    /// The number of listed receivers before this one, if there are several.
+    /// The number of receivers in the bit set with a lower ID than `node`. `None` if no bit set has `node`.
     pub fn rank(self, node: NodeId) -> Option<u32> {
-        let (Self::Several(bits), bit) = (self, Self::One(node).bits()?) else { return None };
+        let bit = Self::One(node).bits()?;
+        let Self::Several(bits) = self else { return None };
         (bits & bit != 0).then(|| Self::Several(bits & (bit - 1)).slots())
     }
 
@@ -81,7 +82,7 @@ impl Receivers {
         if let Self::Several(bits) = self { bits.count_ones() } else { 0 }
     }
 
-    /// Both sets as one, if all their IDs have a bit.
+    /// The union of both sets. `None` if either is `ALL`, or has an ID outside 1 to 64.
     pub fn union(self, other: Self) -> Option<Self> {
         Some(Self::Several(self.bits()? | other.bits()?))
     }
@@ -94,7 +95,7 @@ impl Receivers {
         }
     }
 
-    /// A flag for the first byte of a frame, and a number.
+    /// Returns the flag for the first byte of a frame, and the value of the field `to`.
     pub const fn encode(self) -> (u8, u64) {
         match self {
             Self::One(node) => (0, node.get()),
@@ -138,25 +139,28 @@ const SEVERAL_FLAG: u8 = 0x04;
 const VERSION_MASK: u8 = 0x03;
 const LAST_FRAGMENT_FLAG: u8 = 0x80;
 
-/// Returns true if the first byte marks the frame as authenticated. Noise can do so too.
+/// Returns true if the first byte marks the frame as authenticated. The flag is not verified yet.
 pub(crate) fn claims_sealed(frame: &[u8]) -> bool {
-    frame.first().is_some_and(|what| what & SEALED_FLAG != 0)
+    frame.first().is_some_and(|flags| flags & SEALED_FLAG != 0)
 }
 
 impl FrameHeader {
     #[inline(never)]
     pub fn put(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
         let sealed = if self.sealed { SEALED_FLAG } else { 0 };
-        let piece = if self.fragment.is_some() { FRAGMENT_FLAG } else { 0 };
+        let fragment = if self.fragment.is_some() { FRAGMENT_FLAG } else { 0 };
         let (several, to) = self.to.encode();
-        sink.put(&[sealed | piece | self.kind.bits() | several | (VERSION & VERSION_MASK)])?;
+        sink.put(&[sealed | fragment | self.kind.bits() | several | (VERSION & VERSION_MASK)])?;
+
         let numbers = [self.cluster.get(), self.from.get(), to, u64::from(self.incarnation), self.counter];
         for number in &numbers {
             codec::encode(number, sink)?;
         }
+
         if let Some(Fragment { frames_since_first, index, is_last }) = self.fragment {
             codec::encode(&frames_since_first, sink)?;
-            sink.put(&[if is_last { LAST_FRAGMENT_FLAG } else { 0 } | (index & Fragment::MAX_INDEX)])?;
+            let last = if is_last { LAST_FRAGMENT_FLAG } else { 0 };
+            sink.put(&[last | (index & Fragment::MAX_INDEX)])?;
         }
         Ok(())
     }
@@ -169,35 +173,39 @@ impl FrameHeader {
         counter.0
     }
 
-    /// Decodes the header and advances `frame` behind it.
+    /// Decodes the header and advances `frame` past it.
     pub fn take(frame: &mut &[u8]) -> Result<Self, FrameError> {
-        let what = take_byte(frame)?;
+        let flags = take_byte(frame)?;
         // Rule radio.frame.version: A frame of another version is dropped.
-        if what & VERSION_MASK != VERSION & VERSION_MASK {
+        if flags & VERSION_MASK != VERSION & VERSION_MASK {
             return Err(FrameError::Version);
         }
-        let kind = MessageKind::from_bits(what).ok_or(FrameError::Damaged)?;
+        let kind = MessageKind::from_bits(flags).ok_or(FrameError::Damaged)?;
+
         let mut numbers = [0; 5];
         take_numbers(&mut numbers, frame).map_err(|_| FrameError::Damaged)?;
         let [cluster, from, to, incarnation, counter] = numbers;
-        let (cluster, from, to) = (ClusterId::new(cluster), NodeId::new(from), Receivers::decode(what, to));
+        let cluster = ClusterId::new(cluster);
+        let from = NodeId::new(from);
+        let to = Receivers::decode(flags, to);
         let incarnation = u32::try_from(incarnation).map_err(|_| FrameError::Damaged)?;
-        let fragment = if what & FRAGMENT_FLAG == 0 { None } else { Some(take_fragment(frame, counter)?) };
-        Ok(Self { sealed: what & SEALED_FLAG != 0, kind, cluster, from, to, incarnation, counter, fragment })
+
+        let fragment = if flags & FRAGMENT_FLAG == 0 { None } else { Some(take_fragment(frame, counter)?) };
+        Ok(Self { sealed: flags & SEALED_FLAG != 0, kind, cluster, from, to, incarnation, counter, fragment })
     }
 }
 
 fn take_fragment(frame: &mut &[u8], counter: u64) -> Result<Fragment, FrameError> {
     let frames_since_first = codec::decode::<u64>(frame).map_err(|_| FrameError::Damaged)?;
-    let slot = take_byte(frame)?;
+    let index_byte = take_byte(frame)?;
     // Rule radio.fragment.range: A fragment cannot refer to a frame before its sender's first.
     if frames_since_first > counter {
         return Err(FrameError::Damaged);
     }
     Ok(Fragment {
         frames_since_first,
-        index: slot & Fragment::MAX_INDEX,
-        is_last: slot & LAST_FRAGMENT_FLAG != 0,
+        index: index_byte & Fragment::MAX_INDEX,
+        is_last: index_byte & LAST_FRAGMENT_FLAG != 0,
     })
 }
 
@@ -274,11 +282,9 @@ mod tests {
 
     fn frame(header: FrameHeader, message: &[u8]) -> heapless::Vec<u8, 127> {
         let mut frame = heapless::Vec::new();
-        header
-            .put(&mut frame)
-            .and_then(|()| frame.put(message))
-            .and_then(|()| append_checksum(&mut frame))
-            .expect("it fits");
+        header.put(&mut frame).expect("the header fits");
+        frame.put(message).expect("the message fits");
+        append_checksum(&mut frame).expect("the checksum fits");
         frame
     }
 

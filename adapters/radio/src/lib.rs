@@ -1,17 +1,18 @@
 //! [`quorate`] on a microcontroller: frames over a lossy radio and records in flash, without an allocator.
 //!
-//! With embassy, use `quorate-embassy`, which runs these types. They have no clock, radio or executor of
-//! their own, so a main loop or another runtime can run them too. Nothing is `async`: a call that writes to
-//! flash returns when the flash is done.
+//! With embassy, use `quorate-embassy`, which runs these types. The types have no clock, radio or executor,
+//! so a main loop or another runtime can run them too. Nothing is `async`: a call that writes to flash blocks
+//! until the write is complete.
 //!
 //! - [`Member`] is a voter or a learner of a replicated application, and [`Client`] a board that only sends
 //!   commands.
 //! - [`RegisterMember`] keeps one value on Paxos, for chips that cannot afford a log.
-//! - [`Link`] turns messages into frames. It checks and splits them, drops duplicates, and decides when to
-//!   send. [`Phy`] computes their airtime. `docs/internals/reference/radio-format.md` describes the bytes.
-//! - [`Flash`] is a log that survives power cuts, and [`StoredMachine`] keeps the records of any machine in
-//!   it.
-//! - [`Fence`] checks the tokens of a lock at the resource that it protects.
+//! - [`Link`] turns messages into frames. It adds checksums, fragments long messages, drops duplicates, and
+//!   decides when to send. `docs/internals/reference/radio-format.md` describes the bytes.
+//! - [`Phy`] computes the airtime of a frame.
+//! - [`Flash`] is a log that survives power cuts. [`StoredMachine`] stores the records of any machine in that
+//!   log.
+//! - [`Fence`] checks fencing tokens at the resource that a lock protects.
 //!
 //! # Features
 //!

@@ -32,12 +32,12 @@ use reassembly::Reassembler;
 use send_queue::{EnqueueError, HEADER_BYTES, QueuedMessage, SendQueue};
 use transmit::FragmentProgress;
 
-/// Whether the receiver keeps enough of a sender to detect a replayed frame.
+/// Whether the receiver keeps enough state about a sender to detect a replayed frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Sender {
     /// The sender is known, and the frame is new.
     Peer,
-    /// Nothing is kept of the sender, so the frame may be a recording. It takes no place that a peer needs.
+    /// No state is kept about the sender, so the frame may be a replay. A guest never evicts a peer.
     Guest,
 }
 
@@ -61,20 +61,23 @@ pub struct Received<'a> {
 ///
 /// # Guarantees
 ///
-/// A message arrives complete, unchanged, from the sender it names, for this node and at most once; or it
-/// does not arrive. Messages can overtake each other. There are two exceptions. Damage can match the checksum
-/// (one damaged frame in 2^32; practically none with a key). A duplicate is accepted if the link has
-/// forgotten its sender, after a restart or after a long silence. A [`Member`](crate::Member) has no such
-/// exception, since it challenges its peers.
+/// A message may be lost. If it arrives, it is complete, unchanged, from the sender that it names, addressed
+/// to this node, and no duplicate. Messages can be reordered. There are two exceptions:
+///
+/// - Damage can match the checksum: in one damaged frame of 2^32, and practically never with a key.
+/// - A duplicate is accepted if the link has forgotten its sender, after a restart or after a long silence. A
+///   [`Member`](crate::Member) does not have this exception, because it challenges its peers.
 ///
 /// # Queueing
 ///
-/// The link sends one frame at a time, after a random wait. Messages that fit a frame go first, but every
-/// fifth frame is a fragment of a longer message. A queued message is never replaced while there is room,
-/// since the link cannot know whether a newer one makes it obsolete. If the queue is full, the link drops the
-/// oldest message between peers, preferably one to the same node: machines resend what still matters.
-/// Requests and replies of clients are never dropped, so the link refuses new ones while they fill half of
-/// the queue. A message that is queued already, byte for byte, is not queued again.
+/// The link sends one frame at a time, after a random backoff. Messages that fit into one frame are sent
+/// first, but every fifth frame is a fragment of a longer message.
+///
+/// A queued message is never replaced while the queue has space, because the link cannot know whether a newer
+/// message makes it obsolete. If the queue is full, the link drops the oldest message between peers,
+/// preferably one to the same node. Machines retransmit the messages that still matter. Requests and replies
+/// of clients are never evicted, so the link refuses new ones while they take half of the queue. A message
+/// that is queued already, byte for byte, is not queued again.
 ///
 /// Equal messages for several nodes with IDs from 1 to 64 share a frame. Each of these nodes gets a slot for
 /// its reply, in the order of their IDs.
@@ -88,9 +91,10 @@ pub struct Received<'a> {
 /// type SmallLink = Link<4, 512, 256>;
 ///
 /// let config = |id| LinkConfig::new(ClusterId::new(7), NodeId::new(id), 1, Phy::IEEE_802_15_4);
-/// let (mut one, mut two) = (SmallLink::new(config(1), 11)?, SmallLink::new(config(2), 22)?);
+/// let mut one = SmallLink::new(config(1), 11)?;
+/// let mut two = SmallLink::new(config(2), 22)?;
 ///
-/// one.enqueue(Instant::default(), NodeId::new(2), MessageKind::Peer, |room| room.put(b"hello"));
+/// one.enqueue(Instant::default(), NodeId::new(2), MessageKind::Peer, |buffer| buffer.put(b"hello"));
 /// let now = one.deadline().expect("a message is queued");
 /// let transmission = one.transmit(now, 127).expect("it is due");
 /// let mut frame = transmission.frame().to_vec();
@@ -123,13 +127,14 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
     /// # Errors
     /// The configuration is contradictory.
     pub fn new(config: LinkConfig, seed: u64) -> Result<Self, ConfigError> {
-        let (incarnation, mut link) = (config.incarnation, Self::unchecked(config));
+        let incarnation = config.incarnation;
+        let mut link = Self::unchecked(config);
         link.begin(incarnation, seed)?;
         Ok(link)
     }
 
-    /// A link that can be built in its place, since that cannot fail. Call [`begin`](Self::begin) before it
-    /// is used.
+    /// Creates a link without validating the configuration. This cannot fail, so the link can be constructed
+    /// in place. Call [`begin`](Self::begin) before using the link.
     #[inline(never)]
     pub(crate) fn unchecked(config: LinkConfig) -> Self {
         const {
@@ -152,8 +157,11 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         }
     }
 
+    /// Sets the incarnation and the seed, and validates the configuration.
     pub(crate) fn begin(&mut self, incarnation: u32, seed: u64) -> Result<(), ConfigError> {
-        (self.config.incarnation, self.channel.rng) = (incarnation, Rng::new(seed));
+        self.config.incarnation = incarnation;
+        self.channel.rng = Rng::new(seed);
+
         if self.config.duty_cycle.permille == 0
             || !self.channel.fits_budget(self.config.phy.airtime_micros(FRAME))
         {
@@ -190,8 +198,11 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
 
     fn enqueue_for(&mut self, now: u64, to: Receivers, kind: MessageKind, put: Encoder<'_>) -> bool {
         self.drop_expired(now);
+
         let was_empty = self.queue.is_empty();
-        let accepted = to != Receivers::One(self.config.id) && self.try_enqueue(now, to, kind, put);
+        let is_for_self = to == Receivers::One(self.config.id);
+        let accepted = if is_for_self { false } else { self.try_enqueue(now, to, kind, put) };
+
         if !accepted {
             increment(&mut self.counters.rejected);
         } else if let MessageKind::Heartbeat | MessageKind::Beacon = kind {
@@ -203,12 +214,15 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
     }
 
     fn try_enqueue(&mut self, now: u64, to: Receivers, kind: MessageKind, put: Encoder<'_>) -> bool {
-        // Rule radio.queue.clients: Messages to clients fill at most half of the queue.
+        // Messages of clients are never evicted, so without a limit they could keep Raft's messages out.
+        // Rule radio.queue.clients: Messages to clients take at most half of the queue.
         if kind.is_of_client() && self.queue.client_bytes() >= QUEUE / 2 {
             return false;
         }
+
         for _ in 0..=SendQueue::<QUEUE>::MAX_MESSAGES {
-            match self.queue.push((to, kind, after(now, self.config.lifetime_micros)), MESSAGE, put) {
+            let expires_at = after(now, self.config.lifetime_micros);
+            match self.queue.push(to, kind, expires_at, MESSAGE, put) {
                 Ok(added) => {
                     self.queue.merge(&added);
                     return true;
@@ -218,7 +232,8 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
                     return false;
                 }
                 Err(EnqueueError::QueueFull) => {
-                    if !self.evict_oldest(to) {
+                    let has_evicted = self.evict_oldest(to);
+                    if !has_evicted {
                         return false;
                     }
                 }
@@ -227,7 +242,8 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         false
     }
 
-    /// Drops the oldest message to a peer that was not sent in part, preferably one for `to`.
+    /// Drops the oldest message to a peer, preferably one for `to`. A message that is partly sent is kept.
+    /// Returns false if no message can be dropped.
     fn evict_oldest(&mut self, to: Receivers) -> bool {
         // Rule radio.queue.drop: Only an unsent message to a peer may be dropped for a newer one.
         let is_evictable = |waiting: &QueuedMessage| !waiting.kind.is_of_client() && !waiting.is_started;
@@ -239,13 +255,14 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
             }
             oldest.get_or_insert(waiting.offset);
         }
+
         let Some(oldest) = oldest.and_then(|offset| self.queue.get(offset)) else { return false };
         self.queue.remove(&oldest);
         increment(&mut self.counters.evicted);
         true
     }
 
-    /// Takes in a frame. Returns the message that it holds or completes. Dropped frames are counted.
+    /// Handles a received frame. Returns the message that it holds or completes. Dropped frames are counted.
     ///
     /// The frame is decrypted in place.
     #[inline(never)]
@@ -253,14 +270,19 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         const { assert!(PEERS > 0, "a link without peers cannot detect duplicates") };
         let (header, payload) = self.open(frame)?;
         let FrameHeader { from, incarnation, counter, kind, .. } = header;
+
         let accepted = self.peers.accept(now.as_micros(), from, incarnation, counter);
-        accepted.map_err(|why| self.count_drop(why)).ok()?;
+        if let Err(why) = accepted {
+            self.count_drop(why);
+            return None;
+        }
+
         let message = self.deliver(now, &header, payload, Sender::Peer)?;
         Some(Received { from, kind, message })
     }
 
-    /// Keeps off the channel while others reply to a frame of this cluster, and returns its header. That is
-    /// not verified, so its effect is bounded.
+    /// Defers sending while other nodes reply to a frame of this cluster, and returns the frame's header. The
+    /// header is not verified, so the number and the length of deferrals are limited.
     pub(crate) fn overhear(&mut self, now: Instant, mut frame: &[u8]) -> Option<FrameHeader> {
         let header =
             FrameHeader::take(&mut frame).ok().filter(|header| header.cluster == self.config.cluster)?;
@@ -271,7 +293,13 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
     /// Returns the header and the payload of a frame that is intact and for this node. It may be a duplicate.
     pub(crate) fn open<'f>(&mut self, frame: &'f mut [u8]) -> Option<(FrameHeader, &'f [u8])> {
         increment(&mut self.counters.frames_received);
-        self.verify(frame).map_err(|why| self.count_drop(why)).ok()
+        match self.verify(frame) {
+            Ok(opened) => Some(opened),
+            Err(why) => {
+                self.count_drop(why);
+                None
+            }
+        }
     }
 
     /// Returns the message that an [opened](Self::open) frame holds or completes.
@@ -282,11 +310,21 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         payload: &'a [u8],
         sender: Sender,
     ) -> Option<&'a [u8]> {
-        let (now, Counters { incomplete, dropped, .. }) = (now.as_micros(), &mut self.counters);
-        let accepted = self.reassembler.accept(now, header, payload, sender, incomplete);
-        let message = accepted.map_err(|why| dropped.count(why)).ok()??;
+        let now = now.as_micros();
+        let Counters { incomplete, dropped, .. } = &mut self.counters;
+        let message = match self.reassembler.accept(now, header, payload, sender, incomplete) {
+            Ok(Some(message)) => message,
+            Ok(None) => return None,
+            Err(why) => {
+                dropped.count(why);
+                return None;
+            }
+        };
+
         increment(&mut self.counters.messages_received);
-        if let (Sender::Peer, Some(rank)) = (sender, header.to.rank(self.config.id)) {
+        if let Some(rank) = header.to.rank(self.config.id)
+            && sender == Sender::Peer
+        {
             self.channel.on_shared_message(now, rank);
         }
         Some(message)
@@ -296,10 +334,12 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         self.counters.dropped.count(why);
     }
 
+    /// Checks the checksum or the tag of a frame, and its addresses. Returns the header and the payload.
     fn verify<'f>(&self, frame: &'f mut [u8]) -> Result<(FrameHeader, &'f [u8]), DropReason> {
         let claims_sealed = frame::claims_sealed(frame);
         let content =
             if claims_sealed { &*frame } else { frame::verify_checksum(frame).ok_or(DropReason::Damaged)? };
+
         let mut rest = content;
         let header = FrameHeader::take(&mut rest).map_err(|why| match why {
             FrameError::Damaged => DropReason::Damaged,
@@ -308,6 +348,7 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         let start = content.len().saturating_sub(rest.len());
         let end = content.len();
         self.check_recipient(&header)?;
+
         let payload = if claims_sealed { self.open_sealed(&header, start, frame)? } else { start..end };
         Ok((header, frame.get(payload).unwrap_or_default()))
     }
@@ -341,11 +382,13 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
     ) -> Result<Range<usize>, DropReason> {
         let mut why = DropReason::OtherKey;
         for key in [&self.config.key, &self.config.second_key] {
-            match key.as_ref().map(|key| key.open_frame(header, start, frame)) {
-                Some(Ok(message)) => return Ok(message),
-                Some(Err(DropReason::OtherKey)) | None => {}
-                // Both keys may have the same hint. A wrong tag has left the frame as it was.
-                Some(Err(other)) => why = other,
+            let Some(key) = key else { continue };
+            match key.open_frame(header, start, frame) {
+                Ok(message) => return Ok(message),
+                Err(DropReason::OtherKey) => {}
+                // Both keys may have the same hint, so try the other one. A wrong tag leaves the frame
+                // unchanged.
+                Err(reason) => why = reason,
             }
         }
         Err(why)

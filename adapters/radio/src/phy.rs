@@ -69,7 +69,7 @@ impl Phy {
         self.airtime_micros(bytes) as u64 * milliwatts as u64
     }
 
-    /// Saturates above an hour.
+    /// The airtime in microseconds. It saturates at `u32::MAX`, a little over an hour.
     #[inline(never)]
     pub(crate) const fn airtime_micros(&self, bytes: usize) -> u32 {
         // No frame is longer, and a product of two 16-bit numbers is cheap on small cores.

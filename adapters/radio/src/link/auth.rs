@@ -8,14 +8,14 @@
 //! # Nonces are never reused
 //!
 //! A counter is used once per incarnation, and the incarnation is kept in flash. A node that loses its flash
-//! does not know which nonces it used, and sends a few claims before it learns of the loss. So the counters
-//! of a member or a client begin at a random number of 48 bits.
+//! does not know which nonces it used, and sends a few claims before it learns of the loss. The counters of a
+//! member or a client therefore start at a random number of 48 bits.
 //!
 //! # Limits
 //!
-//! A recorded frame has a valid tag. Members detect it by a challenge, and commands by their sessions. A bare
-//! [`Link`](crate::Link) that has just started accepts the first frame of each peer, even a recorded one. Any
-//! holder of the key can send as any node.
+//! A replayed frame has a valid tag. Members detect replayed frames by a challenge, and replayed commands by
+//! their sessions. A bare [`Link`](crate::Link) that has just started accepts the first frame of each peer,
+//! even a replayed one. Any holder of the key can send as any node.
 
 use super::DropReason;
 use crate::frame::FrameHeader;
@@ -70,7 +70,7 @@ impl Key {
         ChaCha20Poly1305::new(&self.derive(from))
     }
 
-    /// Encrypts a message behind its header, and appends the tag that authenticates both.
+    /// Appends the key hint, the encrypted message and the tag to `frame`, which holds the header already.
     pub(crate) fn append_sealed<const FRAME: usize>(
         &self,
         header: &FrameHeader,
@@ -80,6 +80,7 @@ impl Key {
         frame.put(&[self.key_hint()])?;
         let start = frame.len();
         frame.put(message)?;
+
         let (before, message) = frame.split_at_mut_checked(start).ok_or(BufferFull)?;
         let tag = self.seal(header, before, message).ok_or(BufferFull)?;
         frame.put(&tag)
@@ -95,15 +96,13 @@ impl Key {
         if frame.get(start) != Some(&self.key_hint()) {
             return Err(DropReason::OtherKey);
         }
+
         let start = start.saturating_add(KEY_HINT_BYTES);
         let (before, rest) = frame.split_at_mut_checked(start).ok_or(DropReason::Damaged)?;
         let (message, tag) = rest.split_last_chunk_mut::<TAG_BYTES>().ok_or(DropReason::Damaged)?;
+        let is_authentic = self.open(header, before, message, *tag);
         // Rule radio.auth.tag: A frame with a wrong authentication tag is dropped.
-        if self.open(header, before, message, *tag) {
-            Ok(start..start.saturating_add(message.len()))
-        } else {
-            Err(DropReason::Forged)
-        }
+        if is_authentic { Ok(start..start.saturating_add(message.len())) } else { Err(DropReason::Forged) }
     }
 
     /// Encrypts a message, and returns the tag over it and over the bytes `before` it.

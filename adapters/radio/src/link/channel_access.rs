@@ -5,12 +5,12 @@ use quorate::Rng;
 
 /// The largest exponent of a backoff.
 pub(crate) const MAX_EXPONENT: u8 = 16;
-/// The followers in the largest cluster.
+/// The most reply slots that an overheard frame can reserve: one for each follower of the largest cluster.
 const MAX_OVERHEARD_REPLIES: u32 = 9;
-/// Overheard frames for whose replies a queued frame waits.
+/// How often a queued frame may be deferred for the replies to overheard frames.
 const MAX_DEFERRALS: u8 = 8;
 
-/// Decides when the next frame may be sent. Times are microseconds.
+/// Decides when the next frame may be sent. Times are in microseconds.
 pub(crate) struct ChannelAccess {
     pub rng: Rng,
     slot_micros: u32,
@@ -26,8 +26,9 @@ pub(crate) struct ChannelAccess {
     reserved_until: u64,
     /// The last time at which a reply can still use the slot of this node.
     own_slot_until: u64,
+    /// The length of one reply slot.
     reply_micros: u32,
-    /// At least 1, so that time passes even with a radio that takes none.
+    /// At least 1, so that time advances between frames even if the radio turns around instantly.
     turnaround_micros: u32,
     budget: Budget,
 }
@@ -61,34 +62,39 @@ impl ChannelAccess {
         if now < self.own_slot_until {
             return;
         }
-        // Rule radio.air.random: A node waits for a random time before it sends, so that two nodes rarely
+
+        let after_backoff = self.after_backoff(self.end_of_replies(now, 0));
+        // Rule radio.channel.random: A node waits for a random time before it sends, so that two nodes rarely
         // collide.
-        self.next_attempt = self.next_attempt.max(self.after_backoff(self.end_of_replies(now, 0)));
+        self.next_attempt = self.next_attempt.max(after_backoff);
     }
 
-    /// A heartbeat was queued. It does not wait at random, because sleeping followers wake up for it.
+    /// A heartbeat was queued. It has no random backoff, because sleeping followers wake up just in time.
     pub fn on_heartbeat(&mut self, now: u64) {
         self.next_attempt = self.reserved_until.max(now);
     }
 
-    /// A message for several nodes was received, of which `rank` reply before this one.
+    /// A message for several nodes was received. `rank` of those nodes reply before this one.
     pub fn on_shared_message(&mut self, now: u64, rank: u32) {
-        // Rule radio.air.slots: Each receiver of a frame replies in a slot of its own. The first one is left
-        // empty for their writes to flash.
+        // Rule radio.channel.slots: Each receiver of a frame replies in a slot of its own. The first slot
+        // stays empty, which gives the receivers time to write to flash.
         self.next_attempt = after(now, self.reply_micros.saturating_mul(rank + 1));
         self.own_slot_until = after(self.next_attempt, self.reply_micros / 4);
     }
 
-    /// A frame for other nodes has ended, of which `replies` have a slot.
+    /// A frame for other nodes has ended. `replies` of those nodes have a reply slot.
     pub fn on_overheard(&mut self, now: u64, replies: u32, has_queued: bool) {
-        // Rule radio.air.deferrals: Forged headers do not keep a client off the channel.
+        // Rule radio.channel.deferrals: Forged headers do not keep a client off the channel.
         if self.deferrals == MAX_DEFERRALS {
             return;
         }
+
         let end = self.end_of_replies(now, replies.min(MAX_OVERHEARD_REPLIES));
-        // Rule radio.air.reserved: A client leaves the slots of members free.
+        // Rule radio.channel.reserved: A client does not send in the reply slots of members.
         if self.next_attempt < end {
-            self.deferrals += u8::from(has_queued && replies > 0);
+            if has_queued && replies > 0 {
+                self.deferrals += 1;
+            }
             self.next_attempt = self.after_backoff(end);
         }
     }
@@ -105,22 +111,24 @@ impl ChannelAccess {
         if earliest > now {
             self.next_attempt = earliest;
         }
-        // Rule radio.air.duty-cycle: A node keeps to its duty cycle.
+        // Rule radio.channel.duty-cycle: A node keeps to its duty cycle.
         earliest <= now
     }
 
-    /// A frame was sent, which has ended at `end`. `replies` nodes have a slot after it.
+    /// A frame was sent, and ends at `end`. `replies` nodes have a reply slot after it.
     pub fn on_sent(&mut self, end: u64, airtime: u32, replies: u32) {
         self.budget.spend(end, airtime);
-        (self.exponent, self.deferrals) = (self.min_exponent, 0);
-        // Rule radio.air.gap: The next frame waits for the end of this one, and for its replies.
+        self.exponent = self.min_exponent;
+        self.deferrals = 0;
+
+        // Rule radio.channel.gap: The next frame waits for the end of this one, and for its replies.
         self.reserved_until = self.end_of_replies(end, replies);
         self.next_attempt = self.after_backoff(self.reserved_until);
     }
 
     /// Another node is sending, or the radio failed.
     pub fn on_busy(&mut self, now: u64) {
-        // Rule radio.air.backoff: Waits grow while the channel is busy.
+        // Rule radio.channel.backoff: Waits grow while the channel is busy.
         self.exponent = self.exponent.saturating_add(1).min(self.max_exponent);
         self.next_attempt = self.after_backoff(after(now, self.slot_micros.max(1)));
     }
@@ -138,7 +146,8 @@ impl ChannelAccess {
     }
 }
 
-/// Not inlined, because each saturating addition of 64 bits takes many instructions on a small chip.
+/// Adds microseconds to a time. It is not inlined, because a saturating addition of 64 bits takes many
+/// instructions on a small chip.
 #[inline(never)]
 pub(crate) const fn after(time: u64, micros: u32) -> u64 {
     time.saturating_add(micros as u64)
@@ -148,8 +157,8 @@ pub(crate) const fn after(time: u64, micros: u32) -> u64 {
 /// refills at 8/9 of the average rate. A full bucket and its refill over any period stay within the limit of
 /// the period.
 ///
-/// It is stored as the time when the bucket will be full (the generic cell rate algorithm, ITU-T I.371). That
-/// takes one number and no division.
+/// The state is the time at which the bucket will be full (the generic cell rate algorithm, ITU-T I.371).
+/// That form needs one number and no division.
 struct Budget {
     /// Time to refill a microsecond of airtime, in 1/256 microseconds; 0 means no limit.
     refill_cost: u32,
@@ -172,7 +181,7 @@ impl Budget {
         self.full_at = self.refilled(self.full_at.max(now), airtime);
     }
 
-    /// The end of a refill of this airtime, rounded up.
+    /// The time at which a refill of `airtime` ends if it starts at `from`, rounded up.
     #[inline(never)]
     fn refilled(&self, from: u64, airtime: u32) -> u64 {
         from.saturating_add((u64::from(airtime) * u64::from(self.refill_cost) + 0xFF) >> 8)
@@ -181,8 +190,8 @@ impl Budget {
 
 fn refill_cost(duty: DutyCycle) -> u32 {
     match duty.permille {
-        // Rule radio.air.budget: The duty cycle includes the budget that a node starts with.
-        // 256 x 1000 x 9/8
+        // The constant is 256 x 1000 x 9/8. The factor 9/8 slows the refill to make up for a full bucket.
+        // Rule radio.channel.budget: The duty cycle includes the budget that a node starts with.
         share @ 1..1000 => 288_000_u32.div_ceil(share.into()),
         _ => 0,
     }
@@ -214,17 +223,19 @@ mod tests {
                 permille: permille % 999 + 1,
                 period: Duration::from_millis(u64::from(period) + 60_000),
             };
-            let mut air = channel(duty);
-            let (mut rng, mut now) = (Rng::new(seed), 0);
+            let mut access = channel(duty);
+            let mut rng = Rng::new(seed);
+            let mut now = 0;
             let mut sent = Vec::new();
             for pause in idle.iter().copied().chain(core::iter::repeat_n(0, 200)) {
-                now = (now + u64::from(pause) * 1_000).max(air.next_attempt());
+                now = (now + u64::from(pause) * 1_000).max(access.next_attempt());
                 let airtime = rng.below(5_000) as u32 + 1;
-                if air.may_send(now, 5_000) {
-                    air.on_sent(now + u64::from(airtime), airtime, 0);
+                if access.may_send(now, 5_000) {
+                    access.on_sent(now + u64::from(airtime), airtime, 0);
                     sent.push((now, u64::from(airtime)));
                 }
             }
+
             let period = to_micros(duty.period);
             let allowed = period * u64::from(duty.permille) / 1000;
             sent.iter().all(|&(start, _)| {
@@ -237,44 +248,47 @@ mod tests {
 
     #[test]
     fn exhausted_duty_cycle_defers_frames_until_refilled() {
-        let mut air = channel(DutyCycle { permille: 10, period: Duration::from_secs(3600) });
-        let (mut now, mut airtime) = (0, 0);
-        while air.may_send(now, 10_000) {
-            air.on_sent(now + 10_000, 10_000, 0);
+        let mut access = channel(DutyCycle { permille: 10, period: Duration::from_secs(3600) });
+        let mut now = 0;
+        let mut airtime = 0;
+        while access.may_send(now, 10_000) {
+            access.on_sent(now + 10_000, 10_000, 0);
             airtime += 10_000;
-            now = air.next_attempt();
+            now = access.next_attempt();
         }
+
         // Almost 1/8 of 36 s can be sent at once.
         assert!((3_900_000..=4_500_000).contains(&airtime), "{airtime}");
         assert!(
-            air.next_attempt() > now && air.next_attempt() < now + 2_000_000,
+            access.next_attempt() > now && access.next_attempt() < now + 2_000_000,
             "{}",
-            air.next_attempt() - now
+            access.next_attempt() - now
         );
-        assert!(air.may_send(air.next_attempt(), 10_000));
+        assert!(access.may_send(access.next_attempt(), 10_000));
     }
 
     #[test]
     fn backoff_grows_up_to_its_maximum() {
-        let mut air = channel(DutyCycle::UNLIMITED);
-        let slot = u64::from(air.slot_micros);
+        let mut access = channel(DutyCycle::UNLIMITED);
+        let slot = u64::from(access.slot_micros);
         let mut longest = 0;
         for _ in 0..200 {
-            air.on_busy(0);
-            longest = longest.max(air.next_attempt());
-            assert!(air.next_attempt() <= slot * 129 && air.next_attempt() >= slot);
+            access.on_busy(0);
+            longest = longest.max(access.next_attempt());
+            assert!(access.next_attempt() <= slot * 129 && access.next_attempt() >= slot);
         }
         assert!(longest > slot * 64, "{longest}");
-        air.on_sent(500, 500, 0);
-        assert!((1_500..1_500 + slot * 8).contains(&air.next_attempt()));
+
+        access.on_sent(500, 500, 0);
+        assert!((1_500..1_500 + slot * 8).contains(&access.next_attempt()));
     }
 
     #[test]
     fn overheard_frame_reserves_the_slots_of_its_replies() {
-        let mut air = channel(DutyCycle::UNLIMITED);
-        air.on_overheard(0, 6, false);
-        air.on_queued(0);
-        assert!(air.next_attempt() > 7 * u64::from(air.reply_micros));
+        let mut access = channel(DutyCycle::UNLIMITED);
+        access.on_overheard(0, 6, false);
+        access.on_queued(0);
+        assert!(access.next_attempt() > 7 * u64::from(access.reply_micros));
     }
 
     #[test]
@@ -282,13 +296,14 @@ mod tests {
         let config = LinkConfig::new(ClusterId::new(1), NodeId::new(1), 1, Phy::IEEE_802_15_4);
         let collides = |seed| {
             let waits = [seed, seed + 1].map(|seed| {
-                let mut air = ChannelAccess::new(&config, seed);
-                air.on_queued(0);
-                air.next_attempt()
+                let mut access = ChannelAccess::new(&config, seed);
+                access.on_queued(0);
+                access.next_attempt()
             });
             waits[0].abs_diff(waits[1]) < 320
         };
         let collisions = (0..1000).filter(|&seed| collides(seed)).count();
-        assert!(collisions < 300, "{collisions}"); // of 8 slots, the same one or a part of its neighbours
+        // Two frames collide if they start less than one of the 8 backoff slots apart.
+        assert!(collisions < 300, "{collisions}");
     }
 }

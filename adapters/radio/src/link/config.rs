@@ -23,7 +23,7 @@ pub struct LinkConfig {
     /// The ID of this node or client. A small number makes frames shorter.
     pub id: NodeId,
     /// This node's incarnation: a number in flash that grows with each boot. Peers drop frames of an earlier
-    /// incarnation. So a node that lost its flash needs a new ID, as it does without its records.
+    /// incarnation. A node that has lost its flash therefore needs a new ID.
     pub incarnation: u32,
     /// The counter of the first frame. The default is 0. A random one keeps nonces apart if an incarnation is
     /// repeated.
@@ -36,7 +36,7 @@ pub struct LinkConfig {
     pub backoff: Backoff,
     /// The length of a usual reply with its header, for which each receiver of a shared frame gets a slot.
     pub(crate) reply_bytes: usize,
-    /// Messages that were queued for longer are dropped. Machines resend what still matters.
+    /// Messages that were queued for longer are dropped. Machines retransmit the messages that still matter.
     pub lifetime_micros: u32,
     /// Time within which all fragments of a message must arrive.
     pub reassembly_micros: u32,
@@ -45,7 +45,7 @@ pub struct LinkConfig {
     /// The key of the cluster, if frames are authenticated.
     #[cfg(feature = "auth")]
     pub key: Option<crate::Key>,
-    /// A further key whose frames are accepted: see [`Config::second_key`](crate::Config::second_key).
+    /// A second key whose frames are accepted: see [`Config::second_key`](crate::Config::second_key).
     #[cfg(feature = "auth")]
     pub second_key: Option<crate::Key>,
 }
@@ -135,6 +135,7 @@ impl LinkConfig {
         if min_exponent > max_exponent || max_exponent > MAX_EXPONENT {
             return Err(ConfigError("the exponents of the back-off are not in order, or above 16"));
         }
+
         // The header after a year with a frame per second, to a receiver whose ID is as long as this node's.
         let fragment = Some(Fragment { frames_since_first: 200, index: 0, is_last: false });
         let header =
@@ -150,8 +151,8 @@ impl LinkConfig {
 
 /// A legal duty cycle: a node sends at most `permille` of any `period`.
 ///
-/// After a pause or a boot, 1/8 of the allowed airtime may be used at once, since airtime before a boot is
-/// not remembered.
+/// After a pause, the node may use 1/8 of the allowed airtime in one burst. The same holds after a boot,
+/// because airtime before the boot is not remembered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DutyCycle {
     /// Share of the period in 1/1000; 1000 means no limit.

@@ -20,7 +20,7 @@ pub struct Counters {
 
     /// Messages that were not queued: too long, addressed to this node, or the queue was full.
     pub rejected: u32,
-    /// Those of them that are longer than `MESSAGE`, or need too many fragments. They fail each time.
+    /// Rejected messages that are longer than `MESSAGE`, or need too many fragments. A retry fails too.
     pub too_long: u32,
     /// Queued messages that were dropped for a newer one.
     pub evicted: u32,
@@ -59,7 +59,7 @@ pub struct DroppedFrames {
     pub other_key: u32,
     /// The authentication tag does not match: the frame was forged or damaged.
     pub forged: u32,
-    /// The frame or its command was received before, or is too old to tell.
+    /// The frame or its command was received before, or is too old to be checked.
     pub replayed: u32,
     /// The frame comes from a former incarnation of its sender.
     pub stale_incarnation: u32,

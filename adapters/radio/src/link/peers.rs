@@ -38,6 +38,7 @@ impl<const PEERS: usize> PeerTable<PEERS> {
             last_seen: now,
         };
         let Some(peer) = self.peers.iter_mut().find(|peer| peer.id == from) else { return self.insert(new) };
+
         // Rule radio.replay.incarnation: A frame of its sender's former incarnation is dropped.
         if incarnation < peer.incarnation {
             return Err(DropReason::StaleIncarnation);
@@ -47,16 +48,20 @@ impl<const PEERS: usize> PeerTable<PEERS> {
         } else if peer.window.contains(counter) {
             return Err(DropReason::Replayed);
         }
+
         peer.window.insert(counter);
         peer.last_seen = now;
         Ok(())
     }
 
+    /// Adds a sender. If the table is full, the sender replaces a peer that has timed out.
     fn insert(&mut self, new: Peer) -> Result<(), DropReason> {
         let Err(new) = self.peers.push(new) else { return Ok(()) };
+
         let oldest =
             self.peers.iter_mut().min_by_key(|peer| peer.last_seen).ok_or(DropReason::PeerTableFull)?;
-        // Rule radio.peers.recent: A peer that was heard recently does not make room for a new one.
+        // An evicted peer loses its replay window, so its duplicates would be accepted.
+        // Rule radio.peers.recent: A peer that was heard recently is not evicted for a new one.
         if new.last_seen.saturating_sub(oldest.last_seen) < self.timeout {
             return Err(DropReason::PeerTableFull);
         }
@@ -112,14 +117,21 @@ mod tests {
         fn property(counters: Vec<u8>, base: u64) -> bool {
             let base = base >> 1;
             let mut nodes = PeerTable::<2>::new(0);
-            let (mut seen, mut highest) = (BTreeSet::new(), None);
-            counters.into_iter().all(|counter| {
+            let mut seen = BTreeSet::new();
+            let mut highest = None;
+            for counter in counters {
                 let counter = base + u64::from(counter);
-                let old = highest.is_some_and(|highest| counter + 64 <= highest);
-                let taken = nodes.accept(0, NODE, 1, counter).is_ok();
+                let is_too_old = highest.is_some_and(|highest| counter + 64 <= highest);
+                let is_new = !is_too_old && !seen.contains(&counter);
+                let is_accepted = nodes.accept(0, NODE, 1, counter).is_ok();
+                if is_accepted != is_new {
+                    return false;
+                }
+
+                seen.insert(counter);
                 highest = highest.max(Some(counter));
-                taken == (!old && seen.insert(counter))
-            })
+            }
+            true
         }
         quickcheck(property as fn(Vec<u8>, u64) -> bool);
     }

@@ -43,7 +43,8 @@ impl<const MESSAGE: usize> Reassembler<MESSAGE> {
         Self { slots: [const { Slot { reassembly: None, bytes: heapless::Vec::new() } }; SLOTS], timeout }
     }
 
-    /// Takes in the payload of a frame. Returns its message if that is complete.
+    /// Handles the payload of a frame, and returns the message once it is complete. Each partial message that
+    /// is discarded increments `incomplete`.
     pub fn accept<'a>(
         &'a mut self,
         now: u64,
@@ -60,8 +61,9 @@ impl<const MESSAGE: usize> Reassembler<MESSAGE> {
         if (index == 0) != (frames_since_first == 0) {
             return Err(DropReason::Damaged);
         }
-        let (first_counter, expires_at) =
-            (counter.wrapping_sub(frames_since_first), after(now, self.timeout));
+
+        let first_counter = counter.wrapping_sub(frames_since_first);
+        let expires_at = after(now, self.timeout);
         let slot = self.slot(now, header, sender, incomplete).ok_or(DropReason::ReassemblyFull)?;
         if let Some(partial) = &slot.reassembly {
             // Rule radio.fragment.late: A late fragment does not disturb the message after it.
@@ -69,6 +71,7 @@ impl<const MESSAGE: usize> Reassembler<MESSAGE> {
                 return Err(DropReason::OrphanedFragment);
             }
         }
+
         if index == 0 {
             slot.discard(incomplete);
             slot.bytes.clear();
@@ -82,18 +85,24 @@ impl<const MESSAGE: usize> Reassembler<MESSAGE> {
                 expires_at,
             });
         }
+
         let partial = slot.reassembly.as_mut().filter(|partial| partial.is_from(from, sender));
         let partial = partial.ok_or(DropReason::OrphanedFragment)?;
+        // The frames are checked one by one, so nothing else would detect a message with a missing fragment,
+        // or with fragments of two messages.
         // Rule radio.fragment.order: The fragments of a message have one kind and arrive in order.
         if (first_counter, kind, index) != (partial.first_counter, partial.kind, partial.next_index) {
             slot.discard(incomplete);
             return Err(DropReason::OrphanedFragment);
         }
+
         partial.next_index = index + 1;
-        if slot.bytes.extend_from_slice(payload).is_err() {
+        let appended = slot.bytes.extend_from_slice(payload);
+        if appended.is_err() {
             slot.discard(incomplete);
             return Err(DropReason::TooLong);
         }
+
         if !is_last {
             return Ok(None);
         }
@@ -101,7 +110,7 @@ impl<const MESSAGE: usize> Reassembler<MESSAGE> {
         Ok(Some(&slot.bytes))
     }
 
-    /// The slot that the sender has, or else a free one, or else that of a guest.
+    /// Returns the sender's own slot, or else a free slot, or else the slot of a guest.
     fn slot(
         &mut self,
         now: u64,
@@ -115,6 +124,7 @@ impl<const MESSAGE: usize> Reassembler<MESSAGE> {
             if slot.reassembly.as_ref().is_some_and(|partial| partial.expires_at < now) {
                 slot.discard(incomplete);
             }
+
             match &slot.reassembly {
                 Some(partial) if partial.is_from(header.from, sender) => {
                     // Rule radio.fragment.incarnation: The fragments of two incarnations never mix.
@@ -134,13 +144,14 @@ impl<const MESSAGE: usize> Reassembler<MESSAGE> {
 
 impl Reassembly {
     fn is_from(&self, from: NodeId, sender: Sender) -> bool {
-        (self.from, self.sender) == (from, sender)
+        self.from == from && self.sender == sender
     }
 }
 
 impl<const MESSAGE: usize> Slot<MESSAGE> {
     fn discard(&mut self, incomplete: &mut u32) {
-        if self.reassembly.take().is_some() {
+        let discarded = self.reassembly.take();
+        if discarded.is_some() {
             increment(incomplete);
         }
     }
@@ -153,10 +164,16 @@ mod tests {
 
     /// The header of the first or the second half of a message.
     fn half(from: u64, index: u8) -> FrameHeader {
-        let (cluster, from, to) = (ClusterId::new(7), NodeId::new(from), crate::frame::Receivers::ALL);
-        let fragment = Some(Fragment { frames_since_first: index.into(), index, is_last: index == 1 });
-        let (kind, counter) = (MessageKind::Peer, 5 + u64::from(index));
-        FrameHeader { sealed: false, kind, cluster, from, to, incarnation: 1, counter, fragment }
+        FrameHeader {
+            sealed: false,
+            kind: MessageKind::Peer,
+            cluster: ClusterId::new(7),
+            from: NodeId::new(from),
+            to: crate::frame::Receivers::ALL,
+            incarnation: 1,
+            counter: 5 + u64::from(index),
+            fragment: Some(Fragment { frames_since_first: index.into(), index, is_last: index == 1 }),
+        }
     }
 
     /// Returns whether each fragment completes a message.

@@ -38,7 +38,7 @@ pub(crate) struct QueuedMessage {
     /// True if a fragment of it was sent.
     pub is_started: bool,
     pub to: Receivers,
-    /// The end of its lifetime, in microseconds.
+    /// The time at which the message expires, in microseconds.
     pub expires_at: u64,
 }
 
@@ -62,13 +62,13 @@ pub(crate) enum EnqueueError {
     TooLong,
 }
 
-/// Messages in one buffer, oldest first, each behind a header, so that short messages take little room.
+/// Messages in one buffer, oldest first, each after a header. Short messages therefore take little space.
 pub(crate) struct SendQueue<const BYTES: usize> {
     bytes: [u8; BYTES],
     used: usize,
 }
 
-/// Length, kind and started flag, receiver, time.
+/// The header of a queued message holds its length, its kind and flags, its receivers, and its expiry.
 pub(crate) const HEADER_BYTES: usize = 2 + 1 + 8 + 8;
 
 const STARTED_FLAG: u8 = 0x80;
@@ -88,19 +88,24 @@ impl<const BYTES: usize> SendQueue<BYTES> {
     /// Appends a message of up to `max_bytes` bytes that `put` encodes.
     pub fn push(
         &mut self,
-        (to, kind, expires_at): (Receivers, MessageKind, u64),
+        to: Receivers,
+        kind: MessageKind,
+        expires_at: u64,
         max_bytes: usize,
         put: impl Fn(&mut MessageBuffer<'_>) -> Result<(), BufferFull>,
     ) -> Result<QueuedMessage, EnqueueError> {
         let offset = self.used;
         let rest = self.bytes.get_mut(offset..).unwrap_or_default();
-        let (head, room) = rest.split_first_chunk_mut::<HEADER_BYTES>().ok_or(EnqueueError::QueueFull)?;
-        let enough = room.len() >= max_bytes;
-        let most = room.len().min(max_bytes);
-        let mut room = MessageBuffer::new(room.get_mut(..most).unwrap_or_default());
-        put(&mut room)
-            .map_err(|BufferFull| if enough { EnqueueError::TooLong } else { EnqueueError::QueueFull })?;
-        let len = u16::try_from(room.used).map_err(|_| EnqueueError::TooLong)?;
+        let (head, free) = rest.split_first_chunk_mut::<HEADER_BYTES>().ok_or(EnqueueError::QueueFull)?;
+        let fits_longest = free.len() >= max_bytes;
+        let capacity = free.len().min(max_bytes);
+
+        let mut buffer = MessageBuffer::new(free.get_mut(..capacity).unwrap_or_default());
+        if let Err(BufferFull) = put(&mut buffer) {
+            return Err(if fits_longest { EnqueueError::TooLong } else { EnqueueError::QueueFull });
+        }
+        let len = u16::try_from(buffer.used).map_err(|_| EnqueueError::TooLong)?;
+
         let waiting = QueuedMessage { offset, len, kind, is_started: false, to, expires_at };
         waiting.write(head);
         self.used = waiting.end();
@@ -125,20 +130,23 @@ impl<const BYTES: usize> SendQueue<BYTES> {
 
     /// Bytes of requests and replies of clients.
     pub fn client_bytes(&self) -> usize {
-        let theirs = self.iter().filter(|waiting| waiting.kind.is_of_client());
-        theirs.map(|waiting| HEADER_BYTES + waiting.len()).sum()
+        let of_clients = self.iter().filter(|waiting| waiting.kind.is_of_client());
+        of_clients.map(|waiting| HEADER_BYTES + waiting.len()).sum()
     }
 
     /// The bytes of a message.
-    pub fn message(&self, of: &QueuedMessage) -> &[u8] {
-        self.bytes.get(of.offset + HEADER_BYTES..of.end()).unwrap_or_default()
+    pub fn message(&self, queued: &QueuedMessage) -> &[u8] {
+        self.bytes.get(queued.offset + HEADER_BYTES..queued.end()).unwrap_or_default()
     }
 
-    /// If an earlier message has the same bytes, adds the receiver of `new` to that one, and removes `new`.
+    /// Merges `new` into an earlier message with the same bytes, if there is one. The earlier message gains
+    /// the receiver of `new`, and `new` is removed.
     pub fn merge(&mut self, new: &QueuedMessage) {
+        // The offset of the message that carries both, and its receivers after the merge.
         let mut carrier = None;
         for earlier in self.iter().take_while(|earlier| earlier.offset < new.offset) {
-            let is_same = (earlier.kind, earlier.is_started) == (new.kind, false)
+            let is_same = earlier.kind == new.kind
+                && !earlier.is_started
                 && self.message(&earlier) == self.message(new);
             let is_receiver = match new.to {
                 Receivers::One(node) => earlier.to.contains(node),
@@ -154,6 +162,7 @@ impl<const BYTES: usize> SendQueue<BYTES> {
                 carrier = earlier.to.union(new.to).map(|to| (earlier.offset, to));
             }
         }
+
         if let Some((offset, to)) = carrier
             && let Some(earlier) = self.get(offset)
         {
@@ -163,15 +172,16 @@ impl<const BYTES: usize> SendQueue<BYTES> {
     }
 
     /// Stores the changed header of a message.
-    pub fn update(&mut self, of: &QueuedMessage) {
-        if let Some(head) = self.bytes.get_mut(of.offset..).and_then(<[u8]>::first_chunk_mut) {
-            of.write(head);
+    pub fn update(&mut self, queued: &QueuedMessage) {
+        if let Some(head) = self.bytes.get_mut(queued.offset..).and_then(<[u8]>::first_chunk_mut) {
+            queued.write(head);
         }
     }
 
-    pub fn remove(&mut self, of: &QueuedMessage) {
-        let len = HEADER_BYTES + of.len();
-        if let Some(rest) = self.bytes.get_mut(of.offset..self.used).filter(|rest| rest.len() >= len) {
+    /// Removes a message. The offsets of all later messages change.
+    pub fn remove(&mut self, queued: &QueuedMessage) {
+        let len = HEADER_BYTES + queued.len();
+        if let Some(rest) = self.bytes.get_mut(queued.offset..self.used).filter(|rest| rest.len() >= len) {
             rest.copy_within(len.., 0);
             self.used -= len;
         }
@@ -180,25 +190,26 @@ impl<const BYTES: usize> SendQueue<BYTES> {
 
 impl QueuedMessage {
     fn write(&self, head: &mut [u8; HEADER_BYTES]) {
-        let begun = if self.is_started { STARTED_FLAG } else { 0 };
+        let started = if self.is_started { STARTED_FLAG } else { 0 };
         let [low, high] = self.len.to_le_bytes();
         let (several, to) = self.to.encode();
-        head[..3].copy_from_slice(&[low, high, self.kind.bits() | several | begun]);
+
+        head[..3].copy_from_slice(&[low, high, self.kind.bits() | several | started]);
         head[3..11].copy_from_slice(&to.to_le_bytes());
         head[11..].copy_from_slice(&self.expires_at.to_le_bytes());
     }
 
     fn read(offset: usize, bytes: &[u8; HEADER_BYTES]) -> Option<Self> {
-        let (&[low, high, what], rest) = bytes.split_first_chunk()?;
+        let (&[low, high, flags], rest) = bytes.split_first_chunk()?;
         let (&to, rest) = rest.split_first_chunk()?;
-        let (&end, _) = rest.split_first_chunk()?;
+        let (&expires_at, _) = rest.split_first_chunk()?;
         Some(Self {
             offset,
             len: u16::from_le_bytes([low, high]),
-            kind: MessageKind::from_bits(what)?,
-            is_started: what & STARTED_FLAG != 0,
-            to: Receivers::decode(what, u64::from_le_bytes(to)),
-            expires_at: u64::from_le_bytes(end),
+            kind: MessageKind::from_bits(flags)?,
+            is_started: flags & STARTED_FLAG != 0,
+            to: Receivers::decode(flags, u64::from_le_bytes(to)),
+            expires_at: u64::from_le_bytes(expires_at),
         })
     }
 }
@@ -210,7 +221,7 @@ mod tests {
     use std::vec::Vec;
 
     fn add(queue: &mut SendQueue<128>, to: u64, message: &[u8]) -> Result<QueuedMessage, EnqueueError> {
-        queue.push((Receivers::Several(to), MessageKind::Request, to), 60, |room| room.put(message))
+        queue.push(Receivers::Several(to), MessageKind::Request, to, 60, |buffer| buffer.put(message))
     }
 
     #[test]
@@ -246,6 +257,7 @@ mod tests {
                     }
                 }
             }
+
             let seen: Vec<_> =
                 queue.iter().map(|w| (w.to.encode().1, queue.message(&w).to_vec(), w.is_started)).collect();
             seen == model && queue.is_empty() == model.is_empty()

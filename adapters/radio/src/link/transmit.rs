@@ -22,16 +22,17 @@ pub(super) struct FragmentProgress {
 
 /// Small messages that may be sent between two fragments.
 const MAX_MESSAGES_BETWEEN_FRAGMENTS: u8 = 4;
-/// Replies to clients that may overtake the oldest message. Behind a shared frame, they would have to wait
-/// until all its receivers have answered.
+/// Replies to clients that may overtake the oldest message. A reply behind a shared frame would otherwise
+/// wait until all receivers of that frame have answered.
 const MAX_OVERTAKING_REPLIES: u8 = 2;
 
-/// A frame that is due. Send it, and say how that went. If it is dropped instead, its message stays queued.
+/// A frame that is due. Send it, then call [`sent`](Self::sent) or [`not_sent`](Self::not_sent). If this
+/// value is dropped instead, the message stays queued.
 #[must_use]
 pub struct Transmission<'l, const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: usize>
 {
     link: &'l mut Link<PEERS, QUEUE, MESSAGE, FRAME>,
-    /// The message counts as started if the frame is a fragment, and not the last.
+    /// The message of the frame. `is_started` is set if further fragments follow.
     message: QueuedMessage,
     /// The progress once the frame is sent.
     progress: FragmentProgress,
@@ -48,24 +49,24 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         &self.frame
     }
 
-    /// The radio has taken the frame. It may still be on the air.
+    /// Reports that the radio has accepted the frame. The transmission may still be in progress.
     pub fn sent(self, now: Instant) {
         let Link { config, channel, queue, counters, fragment_progress, overtaking_replies, .. } = self.link;
         let airtime = config.phy.airtime_micros(self.frame.len());
-        channel.on_sent(
-            now.as_micros().max(after(self.started_at, airtime)),
-            airtime,
-            self.message.to.slots(),
-        );
+        let end = now.as_micros().max(after(self.started_at, airtime));
+        channel.on_sent(end, airtime, self.message.to.slots());
+
         increment(&mut counters.frames_sent);
         counters.bytes_sent += self.frame.len() as u64;
         counters.airtime_micros += u64::from(airtime);
+
         *fragment_progress = self.progress;
         if self.message.offset == 0 {
             *overtaking_replies = 0;
         } else if self.message.kind == MessageKind::Reply {
             *overtaking_replies = overtaking_replies.saturating_add(1);
         }
+
         if self.message.is_started {
             queue.update(&self.message);
         } else {
@@ -74,7 +75,7 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         }
     }
 
-    /// The channel was busy, or the radio has failed. The link tries again after a backoff.
+    /// Reports that the channel was busy, or that the radio failed. The link retries after a backoff.
     pub fn not_sent(self, now: Instant) {
         increment(&mut self.link.counters.channel_busy);
         self.link.channel.on_busy(now.as_micros());
@@ -91,31 +92,40 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         now: Instant,
         mtu: usize,
     ) -> Option<Transmission<'_, PEERS, QUEUE, MESSAGE, FRAME>> {
-        let (now, mtu) = (now.as_micros(), mtu.min(FRAME));
+        let now = now.as_micros();
+        let mtu = mtu.min(FRAME);
         if now < self.channel.next_attempt() {
             return None;
         }
+
         self.drop_expired(now);
         let mut message = self.next_message(mtu)?;
-        if !self.channel.may_send(now, self.config.phy.airtime_micros(mtu)) {
+        let is_within_budget = self.channel.may_send(now, self.config.phy.airtime_micros(mtu));
+        if !is_within_budget {
             increment(&mut self.counters.duty_cycle_exceeded);
             return None;
         }
-        let (mut progress, mut frame) = (self.fragment_progress, heapless::Vec::new());
-        if self.encode_frame(&mut message, &mut progress, mtu, &mut frame).is_err() {
+
+        let mut progress = self.fragment_progress;
+        let mut frame = heapless::Vec::new();
+        let encoded = self.encode_frame(&mut message, &mut progress, mtu, &mut frame);
+        if encoded.is_err() {
             // A message that cannot be sent in frames of this length must not block the queue.
             self.queue.remove(&message);
             increment(&mut self.counters.rejected);
             increment(&mut self.counters.too_long);
             return None;
         }
+
+        // The counter is part of the nonce. It advances even if the radio then reports a failure, because the
+        // frame may have been sent all the same.
         // Rule radio.auth.counter: A frame counter is used once.
         self.next_counter = self.next_counter.wrapping_add(1);
         Some(Transmission { link: self, message, progress, frame, started_at: now })
     }
 
     pub(super) fn drop_expired(&mut self, now: u64) {
-        // Messages are queued oldest first, so an expired one is never behind one that is not.
+        // Messages are queued oldest first, so they expire in the order of the queue.
         while let Some(oldest) = self.queue.get(0) {
             // Rule radio.message.timeout: A message that waits too long is dropped.
             if now <= oldest.expires_at {
@@ -126,12 +136,14 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         }
     }
 
-    /// Chooses the message for the next frame.
+    /// Chooses the message for the next frame: the oldest of those with the lowest rank.
     fn next_message(&self, mtu: usize) -> Option<QueuedMessage> {
-        let (mut best, mut best_rank) = (0, u8::MAX);
         // Rule radio.fragment.delay: Small messages delay a large one only a few times.
-        let large_rank =
-            if self.fragment_progress.messages_between < MAX_MESSAGES_BETWEEN_FRAGMENTS { 6 } else { 0 };
+        let may_delay_large = self.fragment_progress.messages_between < MAX_MESSAGES_BETWEEN_FRAGMENTS;
+        let large_rank = if may_delay_large { 6 } else { 0 };
+
+        let mut best_offset = 0;
+        let mut best_rank = u8::MAX;
         for waiting in self.queue.iter() {
             let rank = match waiting.kind {
                 // Rule radio.fragment.finish: A message that is partly sent is finished before another large
@@ -139,15 +151,17 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
                 _ if !self.fits_one_frame(&waiting, mtu) => large_rank + u8::from(!waiting.is_started),
                 MessageKind::Beacon => 2,
                 MessageKind::Heartbeat => 3,
-                // Rule radio.queue.replies: Answers to recorded requests do not take all airtime.
+                // Rule radio.queue.replies: Replies to replayed requests do not take all airtime.
                 MessageKind::Reply if self.overtaking_replies < MAX_OVERTAKING_REPLIES => 4,
                 MessageKind::Peer | MessageKind::Claim | MessageKind::Request | MessageKind::Reply => 5,
             };
             if rank < best_rank {
-                (best, best_rank) = (waiting.offset, rank);
+                best_offset = waiting.offset;
+                best_rank = rank;
             }
         }
-        self.queue.get(best)
+
+        self.queue.get(best_offset)
     }
 
     fn fits_one_frame(&self, message: &QueuedMessage, mtu: usize) -> bool {
@@ -155,7 +169,7 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         !message.is_started && message.len() + self.config.overhead_bytes(&header) <= mtu
     }
 
-    /// Encodes the next frame of a message, and advances the message and the progress behind it.
+    /// Encodes the next frame of a message, and updates `message` and `progress` as if it were sent.
     fn encode_frame(
         &self,
         message: &mut QueuedMessage,
@@ -165,26 +179,32 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
     ) -> Result<(), BufferFull> {
         let mut header = self.config.header(message.kind, message.to, self.next_counter);
         let mut payload = self.queue.message(message);
+
         if self.fits_one_frame(message, mtu) {
             progress.messages_between = progress.messages_between.saturating_add(1);
         } else {
             if !message.is_started {
                 *progress = FragmentProgress { first_counter: header.counter, ..FragmentProgress::default() };
             }
-            let (frames_since_first, index) =
-                (header.counter.wrapping_sub(progress.first_counter), progress.fragments_sent);
+            let frames_since_first = header.counter.wrapping_sub(progress.first_counter);
+            let index = progress.fragments_sent;
+
+            // The length of the header does not depend on `is_last`, which is corrected below.
             header.fragment = Some(Fragment { frames_since_first, index, is_last: true });
-            let room = mtu.saturating_sub(self.config.overhead_bytes(&header));
+            let capacity = mtu.saturating_sub(self.config.overhead_bytes(&header));
             payload = payload.get(progress.bytes_sent..).unwrap_or_default();
-            message.is_started = payload.len() > room;
-            if room == 0 || message.is_started && index == Fragment::MAX_INDEX {
+            message.is_started = payload.len() > capacity;
+            if capacity == 0 || message.is_started && index == Fragment::MAX_INDEX {
                 return Err(BufferFull);
             }
+
             header.fragment = Some(Fragment { frames_since_first, index, is_last: !message.is_started });
-            payload = payload.get(..room).unwrap_or(payload);
-            (progress.fragments_sent, progress.messages_between) = (index + 1, 0);
+            payload = payload.get(..capacity).unwrap_or(payload);
+            progress.fragments_sent = index + 1;
+            progress.messages_between = 0;
             progress.bytes_sent += payload.len();
         }
+
         header.put(frame)?;
         #[cfg(feature = "auth")]
         if let Some(key) = &self.config.key {
