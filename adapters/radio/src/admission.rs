@@ -1,14 +1,15 @@
 //! Exchanges the claims of a [`Lineage`], so that a board which has lost its flash does not vote again.
 //!
-//! A *claim* says which boots of itself and of its receiver a board remembers. Two boards admit each other
-//! once their claims agree.
+//! A *claim* names the current boot of its sender, and the boot of its receiver that the sender remembers.
+//! Two boards admit each other once their claims agree.
 //!
-//! There is no timer. A message to or from a peer that is not admitted is dropped, and causes a claim
-//! instead. Raft repeats its messages, and so the claims.
+//! There is no timer. A message to or from a peer that is not admitted is dropped, and triggers a claim
+//! instead. Raft retransmits its messages, so lost claims are retransmitted too.
 //!
-//! The same exchange keeps recorded frames out. A claim counts only if it echoes a random challenge of its
-//! receiver, so it was sent after every frame that the receiver has accepted in an earlier boot. From that
-//! claim on, the counters of the peer's frames must rise. Clients have no place here.
+//! The same exchange protects against replayed frames. A claim is accepted only if it echoes a random
+//! challenge of its receiver. The echo proves that the claim is newer than every frame that the receiver
+//! accepted in an earlier boot. From that claim on, the peer's frame counters must increase. Clients take no
+//! part in the exchange.
 
 use crate::frame::FrameHeader;
 use crate::link::{DropReason, Sender};
@@ -20,55 +21,66 @@ use quorate::codec::Sink;
 use quorate::{Instant, NodeId, Rng, codec};
 use serde::{Deserialize, Serialize};
 
-/// Incarnations of this board that it can list for a peer that was away.
+/// The number of its own incarnations that a board remembers, to recognise the claim of a peer that was away.
 const RUNS: usize = 8;
 
-/// Frame counters can begin at a random number. So a greater jump comes from another board with the same ID,
-/// such as the peer before it was erased.
+/// The largest accepted step between two frame counters of a peer. Counters can start at a random number, so
+/// a larger step comes from another board with the same ID, such as the peer before it was erased.
 const MAX_COUNTER_GAP: u64 = u32::MAX as u64;
 
-/// A claim on the air.
+/// The message that carries a claim.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Greeting {
     claim: Claim,
     /// The sender waits for an answer.
     asks: bool,
+    /// The number that the receiver has to echo.
     challenge: u32,
-    /// The last challenge of the receiver.
+    /// The last challenge that the sender has received from the receiver.
     echo: u32,
+}
+
+/// A claim that waits to be sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum DueClaim {
+    /// The claim answers one of the peer, and needs no reply.
+    Answer,
+    /// The claim asks the peer for a claim in return.
+    Question,
 }
 
 #[derive(Debug)]
 struct Peer {
     id: NodeId,
-    /// Both boards are among the first voters, so a new one waits for the other.
+    /// This board and the peer are both among the first voters. A new board waits for all such peers.
     is_founder: bool,
-    /// Its latest claim, once one has echoed the challenge.
+    /// The latest accepted claim of the peer.
     latest: Option<Claim>,
-    /// The incarnation of the link that sent it, and the counter of the last frame of that link.
+    /// The incarnation in the frame header of that claim.
     incarnation: u32,
+    /// The counter of the last accepted frame of that incarnation.
     counter: u64,
-    /// The challenge for the peer, which no accepted claim has echoed.
+    /// The challenge for the peer. No accepted claim has echoed it yet.
     challenge: u32,
-    /// Its frames are dropped until it has echoed that.
+    /// The peer's frames are dropped until it has answered the challenge.
     is_challenged: bool,
-    /// The challenge of the peer.
+    /// The peer's challenge, which the next claim to the peer echoes.
     echo: u32,
-    /// A claim is due, and whether it asks for an answer.
-    due: Option<bool>,
+    due: Option<DueClaim>,
 }
 
+/// Decides which peers this board exchanges messages with.
 #[derive(Debug, Default)]
 pub(crate) struct Admission<const NODES: usize> {
     pub(crate) lineage: Lineage<NODES, RUNS>,
-    /// The version of the application that is known to be in force. It is stored with the lineage.
+    /// The highest application version that is known to be active. It is stored with the lineage.
     pub(crate) version: u8,
     /// The lineage has changed. Nothing is sent or admitted until it is stored.
     is_unsaved: bool,
-    /// The random bits of this boot's incarnation, until it begins. Claims before that answer nobody, so they
-    /// admit nothing.
+    /// The random bits for the incarnation of this boot, until that incarnation begins. Claims that are sent
+    /// earlier answer no peer, so they lead to no admission.
     next_incarnation: Option<u32>,
-    /// The last challenge for a new peer.
+    /// The first challenge of the peer that was added last. It seeds the first challenge of the next peer.
     random: u32,
     peers: Vec<Peer, NODES>,
 }
@@ -86,24 +98,27 @@ impl<const NODES: usize> Admission<NODES> {
             self.lineage = codec::decode_exact(note).map_err(|_| Error::InvalidRecords)?;
         }
         self.random = random;
+
         // Rule radio.lineage.new: The boots of a new board count as one. Otherwise an erased board could boot
         // until it seems merely to be far ahead of what its peers remember.
         if !self.lineage.is_new() || self.lineage.incarnation() == Default::default() {
             self.next_incarnation = Some(random);
         }
-        // Rule radio.lineage.alone: Any other boot counts only once a peer has sent a claim. So an old copy
-        // cannot get ahead by booting alone.
+
+        // Rule radio.lineage.alone: Any other boot counts only once a peer has sent a claim. Otherwise a
+        // board with an old copy of its flash could get far ahead by booting alone.
         if self.lineage.is_new() {
             self.begin();
         }
         Ok(())
     }
 
-    /// Greets the other first voters, of which the board `id` is one.
+    /// Schedules a claim for each of the other first voters. `id` is the ID of this board.
     pub(crate) fn meet_founders(&mut self, id: NodeId, founders: &[u64]) {
         for id in founders.iter().map(|&id| NodeId::new(id)).filter(|&other| other != id) {
             if let Some(peer) = self.peer(id) {
-                (peer.is_founder, peer.due) = (true, Some(true));
+                peer.is_founder = true;
+                peer.due = Some(DueClaim::Question);
             }
         }
         self.confirm();
@@ -123,16 +138,19 @@ impl<const NODES: usize> Admission<NODES> {
             flash.write_note(note.filled())?;
             self.is_unsaved = false;
         }
+
         if self.lineage.has_lost_data() { Err(Error::DataLost) } else { Ok(()) }
     }
 
-    /// Records that `version` is in force. The next `save` stores it.
+    /// Records that `version` is active. The next `save` stores it.
     pub(crate) const fn raise_version(&mut self, version: u8) {
         if version > self.version {
-            (self.version, self.is_unsaved) = (version, true);
+            self.version = version;
+            self.is_unsaved = true;
         }
     }
 
+    /// Begins the incarnation of this boot, unless it has begun already.
     fn begin(&mut self) {
         if let Some(random) = self.next_incarnation.take() {
             self.lineage.begin(random);
@@ -140,9 +158,13 @@ impl<const NODES: usize> Admission<NODES> {
         }
     }
 
-    /// Returns true if a message for a peer may be sent. If not, a claim is due.
+    /// Returns true if a message for a peer may be sent. If not, schedules a claim for the peer.
     pub(crate) fn may_send(&mut self, to: NodeId) -> bool {
-        self.is_settled(to) || self.greet(to)
+        if self.is_settled(to) {
+            return true;
+        }
+        self.greet(to);
+        false
     }
 
     /// Returns true if this board and a peer admit each other.
@@ -150,12 +172,13 @@ impl<const NODES: usize> Admission<NODES> {
         self.latest(peer).is_some_and(|claim| self.lineage.is_settled(peer, claim))
     }
 
-    /// Checks a frame. Only an admitted peer can send a message to the machine, and only once.
+    /// Checks a frame. Only frames of admitted peers reach the machine, and each at most once.
     pub(crate) fn on_frame(&mut self, header: &FrameHeader) -> Result<Sender, DropReason> {
         let &FrameHeader { from, kind, incarnation, counter, .. } = header;
         if kind == MessageKind::Claim {
             return Ok(Sender::Guest);
         }
+
         if let Some(peer) = self.peers.iter_mut().find(|peer| peer.id == from && !peer.is_challenged)
             && peer.latest.as_ref().is_some_and(|claim| !self.is_unsaved && self.lineage.admits(from, claim))
         {
@@ -167,7 +190,7 @@ impl<const NODES: usize> Admission<NODES> {
                     Err(DropReason::StaleIncarnation)
                 };
             }
-            // Rule radio.replay.counter: The counters of a peer's frames rise.
+            // Rule radio.replay.counter: A peer's frame counters increase, so a replayed frame is dropped.
             if counter <= peer.counter {
                 return Err(DropReason::Replayed);
             }
@@ -176,6 +199,8 @@ impl<const NODES: usize> Admission<NODES> {
                 return Ok(Sender::Peer);
             }
         }
+
+        // The sender is not admitted. Requests and replies of clients need no admission.
         if kind.is_of_client() {
             return Ok(Sender::Guest);
         }
@@ -183,46 +208,55 @@ impl<const NODES: usize> Admission<NODES> {
         Err(DropReason::NotAdmitted)
     }
 
-    /// Takes in a claim. One that may be a recording is only answered, with the challenge.
+    /// Handles a claim. A claim that may be a replay is not accepted, and is answered with the challenge.
     pub(crate) fn on_greeting(
         &mut self,
         header: &FrameHeader,
         greeting: &Greeting,
     ) -> Result<Finding, DropReason> {
-        let (claim, is_disputed) = (&greeting.claim, self.lineage.is_disputed_by(&greeting.claim));
+        let claim = &greeting.claim;
+        let is_disputed = self.lineage.is_disputed_by(claim);
         let peer = self.peer(header.from).ok_or(DropReason::PeerTableFull)?;
+
         let earlier = peer.latest.as_ref().filter(|_| peer.incarnation == header.incarnation);
         let is_later = header.counter > peer.counter;
-        // Rule radio.replay.late: A claim that was held back does not turn the counter of its sender back.
+        // Accepting an older claim would lower the peer's counter, and the frames since then could be
+        // replayed.
+        // Rule radio.replay.late: A delayed claim does not lower the counter of its sender.
         if !is_later && earlier.is_some_and(|earlier| earlier.incarnation() == claim.incarnation()) {
             return Err(DropReason::Replayed);
         }
+
         let is_echo = greeting.echo == peer.challenge;
-        // The peer may not have heard the new challenge yet.
+        // The peer may not have received the new challenge yet.
         let continues = earlier.is_some() && is_later && greeting.echo == peer.challenge.wrapping_sub(1);
         // Rule radio.replay.claim: A claim counts only if it echoes the challenge, or follows one that did.
         if !is_echo && !continues {
-            // The sender of a disputed claim may remember another board with this ID. An echo would make it
-            // accept our claim, which could stop it.
+            // The sender of a disputed claim may remember another board with this ID. An echo would make the
+            // sender accept our claim, and that claim could stop the sender.
             if !is_disputed {
                 peer.echo = greeting.challenge;
             }
-            // Rule radio.lineage.disputed: A peer that has rejected this board gets the challenge, to prove
-            // that.
+            // Rule radio.lineage.disputed: A peer that has rejected this board gets the challenge, so that it
+            // can prove that the rejection is no replay.
             if !is_disputed || greeting.asks {
-                peer.due.get_or_insert(false);
+                peer.due.get_or_insert(DueClaim::Answer);
             }
             return Err(DropReason::NotAdmitted);
         }
+
         // Rule radio.replay.challenge: A challenge is used once.
         peer.challenge = greeting.echo.wrapping_add(1);
-        (peer.incarnation, peer.counter, peer.echo) =
-            (header.incarnation, header.counter, greeting.challenge);
+        peer.incarnation = header.incarnation;
+        peer.counter = header.counter;
+        peer.echo = greeting.challenge;
         if greeting.asks || peer.latest.as_ref() != Some(claim) {
-            peer.due.get_or_insert(false);
+            peer.due.get_or_insert(DueClaim::Answer);
         }
-        (peer.latest, peer.is_challenged) = (Some(*claim), false);
+        peer.latest = Some(*claim);
+        peer.is_challenged = false;
         let is_founder = peer.is_founder;
+
         self.begin();
         let finding = self.lineage.on_claim(header.from, claim);
         self.is_unsaved |= finding != Finding::Nothing;
@@ -235,25 +269,31 @@ impl<const NODES: usize> Admission<NODES> {
     /// Drops the frames of a peer until it has echoed a new challenge.
     pub(crate) fn challenge(&mut self, id: NodeId) {
         if let Some(peer) = self.peer(id) {
-            (peer.is_challenged, peer.challenge) = (true, peer.challenge.wrapping_add(2));
+            peer.is_challenged = true;
+            // `on_greeting` also accepts the challenge minus one, which a recorded claim must not match.
+            peer.challenge = peer.challenge.wrapping_add(2);
         }
     }
 
-    /// Ends the wait of a new board, unless a founder has not answered it yet.
+    /// Lets a new board take part, once all other founders have answered it.
     pub(crate) fn confirm(&mut self) {
         let founders = self.peers.iter().filter(|peer| peer.is_founder);
-        if self.lineage.confirm(founders.map(|peer| peer.latest.as_ref())) {
+        let has_changed = self.lineage.confirm(founders.map(|peer| peer.latest.as_ref()));
+        if has_changed {
             self.is_unsaved = true;
-            self.peers.iter_mut().for_each(|peer| peer.due = Some(true));
+            for peer in &mut self.peers {
+                peer.due = Some(DueClaim::Question);
+            }
         }
     }
 
-    /// Shuts out a peer that has lost what it had acknowledged.
+    /// Stops admitting a peer that has lost data which it had acknowledged.
     pub(crate) fn reject(&mut self, peer: NodeId) {
-        self.is_unsaved |= self.lineage.reject(peer);
+        let has_changed = self.lineage.reject(peer);
+        self.is_unsaved |= has_changed;
     }
 
-    /// Makes room by forgetting former members.
+    /// Forgets former members, to free space for new ones.
     pub(crate) fn forget(&mut self, has_left: impl Fn(NodeId) -> bool) {
         self.lineage.forget(&has_left);
         self.peers.retain(|peer| !has_left(peer.id));
@@ -270,8 +310,10 @@ impl<const NODES: usize> Admission<NODES> {
         if self.is_unsaved {
             return true;
         }
+
         for peer in &mut self.peers {
-            let Some(asks) = peer.due.take() else { continue };
+            let Some(due) = peer.due.take() else { continue };
+            let asks = due == DueClaim::Question;
             let claim = self.lineage.claim(peer.id, peer.latest.as_ref());
             let greeting = Greeting { claim, asks, challenge: peer.challenge, echo: peer.echo };
             link.enqueue(now, peer.id, MessageKind::Claim, |buffer| {
@@ -281,12 +323,11 @@ impl<const NODES: usize> Admission<NODES> {
         false
     }
 
-    /// Makes a claim due. Returns false, for the message that it replaces.
-    fn greet(&mut self, to: NodeId) -> bool {
+    /// Schedules a claim that asks the peer for an answer.
+    fn greet(&mut self, to: NodeId) {
         if let Some(peer) = self.peer(to) {
-            peer.due = Some(true);
+            peer.due = Some(DueClaim::Question);
         }
-        false
     }
 
     pub(crate) fn knows(&self, id: NodeId) -> bool {
@@ -297,7 +338,7 @@ impl<const NODES: usize> Admission<NODES> {
         self.peers.iter().find(|peer| peer.id == id)?.latest.as_ref()
     }
 
-    /// The place of a peer, which it gets if it has none.
+    /// Returns the entry of a peer, and adds one for an unknown peer. Returns `None` if the table is full.
     fn peer(&mut self, id: NodeId) -> Option<&mut Peer> {
         if !self.knows(id) {
             // Rule radio.replay.random: No challenge of an earlier boot is used again.
@@ -314,22 +355,29 @@ impl<const NODES: usize> Admission<NODES> {
                 due: None,
             };
             if let Err(new) = self.peers.push(new) {
-                // The table is full. A peer that has never answered may be a former member, so it gives up
-                // its place. Only a new board keeps its silent founders, since it has to meet them all.
-                let is_new = self.lineage.is_new();
-                let mut place = None::<&mut Peer>;
-                for peer in
-                    self.peers.iter_mut().filter(|peer| peer.latest.is_none() && !(is_new && peer.is_founder))
-                {
-                    // Founders go first, or two members would take the last place from each other.
-                    if place.insert(peer).is_founder {
-                        break;
-                    }
-                }
-                *place? = new;
+                *self.replaceable_peer()? = new;
             }
         }
+
         self.peers.iter_mut().find(|peer| peer.id == id)
+    }
+
+    /// Chooses the entry to evict from a full table: a peer that has never answered, and so may be a former
+    /// member. A new board keeps its silent founders, because it has to meet them all.
+    fn replaceable_peer(&mut self) -> Option<&mut Peer> {
+        let is_new = self.lineage.is_new();
+        let mut candidate = None;
+        for peer in &mut self.peers {
+            if peer.latest.is_some() || is_new && peer.is_founder {
+                continue;
+            }
+            // Evict founders first. Otherwise two members would keep evicting each other from the last entry.
+            if peer.is_founder {
+                return Some(peer);
+            }
+            candidate = Some(peer);
+        }
+        candidate
     }
 }
 
@@ -341,10 +389,10 @@ mod tests {
 
     const PEER: NodeId = NodeId::new(2);
 
-    /// A greeting of the peer, which echoes the present challenge.
+    /// A greeting of the peer, which echoes the current challenge.
     fn greeting(admission: &mut Admission<2>) -> Greeting {
-        let (claim, echo) =
-            (Lineage::<1>::default().claim(NodeId::new(1), None), admission.peer(PEER).unwrap().challenge);
+        let claim = Lineage::<1>::default().claim(NodeId::new(1), None);
+        let echo = admission.peer(PEER).unwrap().challenge;
         Greeting { claim, asks: true, challenge: 300, echo }
     }
 
@@ -356,11 +404,11 @@ mod tests {
     #[test]
     fn claim_of_an_earlier_boot_is_not_accepted_again() {
         let mut admission = Admission::default();
-        let [first, _] = [1, 2].map(|boot| {
-            let greeting = greeting(&mut admission);
-            assert!(admission.on_greeting(&header(boot, 5), &greeting).is_ok());
-            greeting
-        });
+        let first = greeting(&mut admission);
+        assert!(admission.on_greeting(&header(1, 5), &first).is_ok());
+        let second = greeting(&mut admission);
+        assert!(admission.on_greeting(&header(2, 5), &second).is_ok());
+
         assert_eq!(admission.on_greeting(&header(1, 5), &first), Err(DropReason::NotAdmitted));
     }
 
@@ -369,6 +417,7 @@ mod tests {
         let mut admission = Admission::default();
         let first = greeting(&mut admission);
         assert!(admission.on_greeting(&header(1, 5), &first).is_ok());
+
         let held = greeting(&mut admission);
         assert!(admission.on_greeting(&header(1, 7), &first).is_ok());
         assert_eq!(admission.on_greeting(&header(1, 6), &held), Err(DropReason::Replayed));
@@ -376,9 +425,11 @@ mod tests {
 
     #[test]
     fn silent_founders_keep_their_places_only_on_a_new_board() {
-        let (mut admission, members) = (Admission::<3>::default(), [5, 6].map(NodeId::new));
+        let mut admission = Admission::<3>::default();
+        let members = [5, 6].map(NodeId::new);
         admission.meet_founders(NodeId::new(1), &[1, 2, 3, 4]);
         assert!(admission.peer(members[0]).is_none());
+
         admission.lineage.confirm([]);
         assert!(members.iter().all(|&id| admission.peer(id).is_some()));
         assert!(members.iter().all(|&id| admission.knows(id)));

@@ -1,17 +1,18 @@
-//! Requests of a board, one at a time, which it repeats until it has a response.
+//! Sends the requests of a board, one at a time, and retries each until it has a response.
 //!
 //! ```text
 //!  board                               leader
-//!    | -- hello, n ----------------------> |   writes nothing, and answers only if it has room
+//!    | -- hello, n ----------------------> |   writes nothing, and answers only if it has capacity
 //!    | <--------- invitation, n, index --- |
 //!    | -- command, n + 1, index ---------> |   one entry in the log
 //!    | <-------------- response, n + 1 --- |
 //! ```
 //!
 //! The number and the index make the command a [`Call`], which takes effect once. The leader drops a call
-//! whose index is too old, and the caller cannot tell that from a lost response. So a busy leader delays its
-//! invitations: a command that was never sent is known to have had no effect. A board that has the log to
-//! itself takes the index for its next command from the last response.
+//! whose index is too old, and the caller cannot distinguish that from a lost response. A busy leader
+//! therefore delays its invitations: a command that was never sent is known to have had no effect. A board
+//! that is the only writer of the log skips the hello, and takes the index for its next command from the last
+//! response.
 
 use crate::config::Timing;
 use crate::frame::FrameHeader;
@@ -21,22 +22,23 @@ use quorate::codec::{self, Malformed};
 use quorate::replicated::Call;
 use quorate::{Application, Index, Instant, NodeId, Rng};
 
-/// Requests of other boards that may postpone one attempt.
+/// The most requests of other boards that may postpone one attempt.
 const MAX_OVERHEARD: u8 = 128;
-/// A round trip covers a short request. Waits double with each such length.
+/// The request length that one round trip allows for. Waits double for each multiple of this length.
 const ROUND_TRIP_BYTES: usize = 48;
 
-/// The pending request of a board, and when to repeat it. Times are microseconds.
+/// The pending request of a board, and when to retry it. Times are in microseconds.
 pub(crate) struct Caller<A: Application> {
     call: Call,
-    /// The index of the call is recent.
+    /// The index of the call is recent, so the request can be sent without a hello.
     is_invited: bool,
     /// The last reply on the channel during this request was for another board.
     is_passed_over: bool,
     /// Requests of other boards since the last attempt.
     overheard: u8,
     attempts: u32,
-    /// The next attempt. After a response, the end of the invitation, or of the pause for other boards.
+    /// The time of the next attempt. After a response, the time at which the invitation expires. Without an
+    /// invitation, the next request waits until then, so that other boards get a turn.
     retry_at: u64,
     expires_at: u64,
     round_trip: u64,
@@ -49,8 +51,9 @@ pub(crate) struct Caller<A: Application> {
 impl<A: Application> Caller<A> {
     pub(crate) const fn new(id: NodeId, incarnation: u32, timing: &Timing, seed: u64) -> Self {
         let mut rng = Rng::new(seed);
-        // Rule radio.client.erased: An erased board does not get the replies of its former self. An
-        // incarnation still has more numbers than its flash has writes.
+        // An erased board counts its incarnations from 1 again, so the first call number has 31 random bits.
+        // That still leaves an incarnation more numbers than its flash survives writes.
+        // Rule radio.client.erased: An erased board does not get the replies to its calls before the erase.
         let number = (incarnation as u64) << 32 | rng.next() >> 33;
         Self {
             call: Call { client: id.get(), number, since: Index::new(0) },
@@ -68,59 +71,87 @@ impl<A: Application> Caller<A> {
         }
     }
 
-    /// A call with a number that no request uses, for a board that has made none yet.
+    /// A call with a number that no request uses. Valid only before the first request.
     pub(crate) const fn spare_call(&self) -> Call {
         self.call
     }
 
+    /// Starts a request, and abandons the pending one.
     pub(crate) fn request(&mut self, now: Instant, request: Request<A::Command>) {
-        let (now, was_pending) = (now.as_micros(), self.request.replace(request).is_some());
-        // Rule radio.client.recent: A command uses the index of a response only right after it.
-        self.is_invited &= !was_pending && now < self.retry_at;
+        let now = now.as_micros();
+        let was_pending = self.request.is_some();
+        self.request = Some(request);
+
+        // The leader drops a call with a stale index, and the command would then time out in doubt.
+        // Rule radio.client.recent: A command reuses the index of a response only right after that response.
+        let is_index_recent = now < self.retry_at;
+        self.is_invited &= !was_pending && is_index_recent;
         if self.is_invited || was_pending {
             self.retry_at = now;
         }
+
         self.call.number += 1;
-        (self.attempts, self.expires_at) = (0, now + self.timeout);
-        (self.response, self.is_passed_over) = (None, false);
+        self.attempts = 0;
+        self.expires_at = now + self.timeout;
+        self.response = None;
+        self.is_passed_over = false;
+
+        // The first attempt waits until the leader has forgotten the firmware of members that are silent.
         // Rule radio.upgrade.delay: A member that was off when the call began prevents the upgrade.
         if A::VERSION > 1 && matches!(self.request, Some(Request::FinishUpgrade)) {
-            (self.is_invited, self.retry_at) = (false, now + self.timeout / 2);
+            self.is_invited = false;
+            self.retry_at = now + self.timeout / 2;
             self.expires_at = self.retry_at + self.timeout;
         }
     }
 
-    /// Encodes the next attempt, if one is due. Returns whether one was.
+    /// Encodes the next attempt into `packet` if one is due, and returns whether it did.
     pub(crate) fn poll(&mut self, now: Instant, packet: &mut Packet) -> bool {
-        let (Some(request), now) = (&self.request, now.as_micros()) else { return false };
+        let Some(request) = &self.request else { return false };
+        let now = now.as_micros();
         if self.expires_at <= now {
             // Rule radio.client.busy: Only a command that was never sent is known to have had no effect.
-            let is_refused = !self.is_invited && self.is_passed_over;
-            return self.fail(if is_refused { CommandError::Busy } else { CommandError::TimedOut });
+            let was_never_sent = !self.is_invited;
+            let is_refused = was_never_sent && self.is_passed_over;
+            self.fail(if is_refused { CommandError::Busy } else { CommandError::TimedOut });
+            return false;
         }
         if now < self.retry_at {
             return false;
         }
+
+        // A packet with only the call is a hello.
         put_call(&self.call, packet);
-        if (self.is_invited || !self.needs_leader()) && put_request::<A>(request, packet).is_err() {
-            return self.fail(CommandError::Invalid);
+        if self.is_invited || !self.needs_leader() {
+            let encoded = put_request::<A>(request, packet);
+            if encoded.is_err() {
+                self.fail(CommandError::Invalid);
+                return false;
+            }
         }
-        // The wait grows slowly, since most attempts fail by chance. Boards that began together do not stay
-        // so.
-        let round_trips = 1 + u32::from(self.is_invited) + self.attempts / 4;
+
+        // The backoff grows slowly, because most attempts fail through random loss. The jitter separates
+        // boards that started together.
+        let first_round_trips = if self.is_invited { 2 } else { 1 };
+        let round_trips: u32 = first_round_trips + self.attempts / 4;
         let wait = self.round_trip * u64::from(round_trips << (packet.len() / ROUND_TRIP_BYTES));
         self.retry_at = now + wait + self.rng.below(wait / 4);
-        (self.attempts, self.overheard) = (self.attempts + 1, 0);
+        self.attempts += 1;
+        self.overheard = 0;
         true
     }
 
-    /// Takes in the call of a response, and the rest of its packet. Returns whether it was awaited.
+    /// Handles a response or an invitation. `rest` is the packet after the call. Returns false if the packet
+    /// is stale.
     pub(crate) fn on_response(&mut self, now: Instant, call: &Call, rest: &[u8]) -> Result<bool, Malformed> {
         // Rule radio.client.number: A response to an earlier request does not answer this one.
-        if call.number != self.call.number || self.request.is_none() {
+        let is_for_other_call = call.number != self.call.number;
+        if is_for_other_call || self.request.is_none() {
             return Ok(false);
         }
-        if !rest.is_empty() {
+
+        let is_invitation = rest.is_empty();
+        if !is_invitation {
             self.response = Some(codec::decode_exact(rest)?);
             let is_write = self.needs_leader();
             // Rule radio.client.turns: A board that shares the log with others waits for its next turn.
@@ -128,38 +159,46 @@ impl<A: Application> Caller<A> {
             self.retry_at = if is_write { now.as_micros() + 2 * self.round_trip } else { 0 };
             self.request = None;
         } else if !self.is_invited {
+            // The command gets another number than its hello. Otherwise a late invitation could move the
+            // index past an entry that has applied the command, and the command could be applied twice.
             // Rule radio.client.hello: A late answer to a hello does not renew the index of a sent command.
             self.call.number += 1;
-            (self.is_invited, self.attempts, self.retry_at) = (true, 0, 0);
+            self.is_invited = true;
+            self.attempts = 0;
+            self.retry_at = 0;
             // The invitation may have come just before the timeout, so the command gets a timeout of its own.
             self.expires_at = now.as_micros() + self.timeout;
         } else if call.since < self.call.since {
             return Ok(false);
         }
+
         self.call.since = call.since;
         Ok(true)
     }
 
-    /// Takes note of a frame on the channel, for whichever board.
+    /// Observes a frame on the channel, whichever board it is for.
     pub(crate) fn on_overheard(&mut self, header: &FrameHeader, bytes: usize) {
         if header.kind == MessageKind::Reply {
-            // A board that cannot open its replies has the wrong key, and no busy leader.
+            // A reply for this board clears the flag even if it cannot be decrypted. The cause of a timeout
+            // is then a wrong key, and not a busy leader.
             self.is_passed_over = !header.to.contains(NodeId::new(self.call.client));
         }
+
         let is_waiting = self.request.is_some() && !self.is_invited;
         // Rule radio.client.crowd: Each request postpones the waiting clients by about a round trip, so that
-        // a crowd sends no more than one in that time.
+        // all of them together send about one request per round trip.
         if header.kind == MessageKind::Request && is_waiting && self.overheard < MAX_OVERHEARD {
             self.overheard += 1;
-            self.retry_at +=
-                self.rng.below(self.round_trip * (2 << (bytes.min(FRAME_BYTES) / ROUND_TRIP_BYTES)));
+            let max_delay = self.round_trip * (2 << (bytes.min(FRAME_BYTES) / ROUND_TRIP_BYTES));
+            self.retry_at += self.rng.below(max_delay);
         }
     }
 
-    /// Ends the request. Returns false, for the attempt that it replaces.
-    fn fail(&mut self, error: CommandError) -> bool {
-        (self.request, self.response, self.is_invited) = (None, Some(Response::Failed(error)), false);
-        false
+    /// Completes the pending request with an error.
+    fn fail(&mut self, error: CommandError) {
+        self.request = None;
+        self.response = Some(Response::Failed(error));
+        self.is_invited = false;
     }
 
     pub(crate) const fn take_response(&mut self) -> Option<Response<A::Reply>> {

@@ -7,7 +7,7 @@ use crate::{BoardLink, Config, ConfigError, MessageBuffer, MessageKind, Phy, Rec
 use quorate::codec::Sink;
 use quorate::{Application, Instant, NodeId};
 
-/// Unanswered attempts after which every other one asks a single member to relay it.
+/// After this many unanswered attempts, every second attempt asks one member to relay the request.
 const LEADER_ATTEMPTS: usize = 8;
 
 /// A board that sends commands, and has no copy of the state. Run it like a [`Member`](crate::Member).
@@ -17,19 +17,23 @@ pub struct Client<'c, A: Application> {
     members: &'c [u64],
     /// The member that has sent the last response.
     contact: NodeId,
-    /// Attempts since then.
+    /// Attempts since the last response.
     unanswered: usize,
 }
 
 impl<'c, A: Application> Client<'c, A> {
-    /// A client in its `incarnation`, which [`Flash`](crate::Flash) counts. It finds the leader by itself,
-    /// and asks `members` only if it cannot reach that.
+    /// Creates a client. `incarnation` is the number of this boot, which [`Flash`](crate::Flash) counts.
+    ///
+    /// The client finds the leader by broadcast. It asks `members` to relay a request only if the leader does
+    /// not answer.
     ///
     /// # Errors
-    /// An ID is too great, or the settings contradict each other.
+    /// An ID is too large, or the settings contradict each other.
     pub fn new(config: &Config, incarnation: u32, phy: Phy, members: &'c [u64]) -> Result<Self, ConfigError> {
         config.check_ids(members)?;
-        let (mut link, mut rng) = (config.link(incarnation, phy), config.rng(incarnation));
+
+        let mut link = config.link(incarnation, phy);
+        let mut rng = config.rng(incarnation);
         let timing = config.timing(&mut link, members.len());
 
         Ok(Self {
@@ -41,33 +45,43 @@ impl<'c, A: Application> Client<'c, A> {
         })
     }
 
-    /// Starts a request, and gives up the pending one.
+    /// Starts a request, and abandons the pending one.
     pub fn request(&mut self, now: Instant, request: Request<A::Command>) {
         self.caller.request(now, request);
     }
 
-    /// Takes in a frame.
+    /// Handles a received frame.
     pub fn receive(&mut self, now: Instant, frame: &mut [u8]) {
         let Some(heard) = self.link.overhear(now, frame) else { return };
         self.caller.on_overheard(&heard, frame.len());
-        if heard.kind == MessageKind::Reply
-            && let Some((header, payload)) = self.link.open(frame)
-            && let Some(mut packet) = self.link.deliver(now, &header, payload, Sender::Guest)
-        {
-            match take_call(&mut packet).and_then(|call| self.caller.on_response(now, &call, packet)) {
-                Ok(true) => (self.contact, self.unanswered) = (header.from, 0),
-                Ok(false) => self.link.count_drop(DropReason::Replayed),
-                Err(_) => self.link.count_drop(DropReason::Damaged),
+        if heard.kind != MessageKind::Reply {
+            return;
+        }
+
+        let Some((header, payload)) = self.link.open(frame) else { return };
+        let Some(mut packet) = self.link.deliver(now, &header, payload, Sender::Guest) else { return };
+        let was_awaited = match take_call(&mut packet) {
+            Ok(call) => self.caller.on_response(now, &call, packet),
+            Err(malformed) => Err(malformed),
+        };
+        match was_awaited {
+            Ok(true) => {
+                self.contact = header.from;
+                self.unanswered = 0;
             }
+            Ok(false) => self.link.count_drop(DropReason::Replayed),
+            Err(_) => self.link.count_drop(DropReason::Damaged),
         }
     }
 
     /// Queues the request if it is due.
     pub fn poll(&mut self, now: Instant) {
         let mut packet = Packet::new();
-        if !self.caller.poll(now, &mut packet) {
+        let is_due = self.caller.poll(now, &mut packet);
+        if !is_due {
             return;
         }
+
         let put = |buffer: &mut MessageBuffer<'_>| buffer.put(&packet);
         match self.addressee() {
             Some(member) => self.link.enqueue(now, member, MessageKind::Request, put),
@@ -76,16 +90,18 @@ impl<'c, A: Application> Client<'c, A> {
         self.unanswered = self.unanswered.wrapping_add(1);
     }
 
-    /// The member that gets the next attempt; `None` for whichever leads.
+    /// The member that gets the next attempt; `None` for a broadcast, which only the leader answers.
     fn addressee(&self) -> Option<NodeId> {
         if self.unanswered < LEADER_ATTEMPTS {
             return self.caller.is_invited().then_some(self.contact);
         }
+
+        // Broadcasts alternate with attempts through each member in turn.
         let turn = (self.unanswered / 2).checked_rem(self.members.len())?;
         self.members.get(turn).filter(|_| self.unanswered % 2 == 1).map(|&id| NodeId::new(id))
     }
 
-    /// The response to the last request, once.
+    /// Takes the response to the last request, if it has arrived.
     pub fn take_response(&mut self) -> Option<Response<A::Reply>> {
         self.caller.take_response()
     }
@@ -95,7 +111,7 @@ impl<'c, A: Application> Client<'c, A> {
         &mut self.link
     }
 
-    /// The time of the next call, and whether to listen until then. A client listens only for a response.
+    /// When to poll next, and whether to listen until then. A client listens only while a request is pending.
     #[must_use]
     pub fn receiver(&self) -> Receiver {
         let until = self.caller.deadline().into_iter().chain(self.link.deadline()).min();

@@ -12,14 +12,14 @@ use quorate::{Bounded, ClusterId, NodeId, Replicated, Rng};
 pub const MAX_COMMAND_BYTES: usize = 128;
 /// Length of the longest frame that a board sends or receives.
 pub const FRAME_BYTES: usize = 127;
-/// The least that the frames of a radio must hold: a claim with its header and its authentication.
+/// The smallest frame length that a radio must support. It holds a claim with its header and authentication.
 pub const MIN_FRAME_BYTES: usize = 80;
 
 /// Entries of the log in memory.
 pub(crate) const WINDOW: usize = 16;
 /// The longest encoding of an entry without its command. Its numbers are varints, which grow over time.
 const ENTRY_BYTES: usize = 40;
-/// The same for a message or a record without its entries.
+/// The longest encoding of a message or a record without its entries.
 const HEADER_BYTES: usize = 64;
 pub(crate) const MESSAGE_BYTES: usize = HEADER_BYTES + Sizes::batch_bytes(MAX_COMMAND_BYTES);
 
@@ -31,37 +31,38 @@ const SESSIONS: usize = 12;
 pub type Machine<A, const NODES: usize, const CHANGES: bool> =
     Replicated<A, Fixed<NODES, WINDOW, 64, 1, CHANGES, { parts::UPGRADES | parts::PACING }, 32>, SESSIONS, 1>;
 
-/// The link of a [`Member`](crate::Member) or a [`Client`](crate::Client). These detect duplicates
-/// themselves.
+/// The link of a [`Member`](crate::Member) or a [`Client`](crate::Client). It has no peer table, because
+/// members and clients detect duplicates themselves.
 pub type BoardLink = Link<0, 512, MESSAGE_BYTES, FRAME_BYTES>;
 
 /// The identity and the settings of a board. All but `id` and `seed` are the same in a whole cluster.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Config {
-    /// The cluster. Frames of others are dropped.
+    /// The cluster. Frames of other clusters are dropped.
     pub cluster: ClusterId,
-    /// The board, below `u32::MAX`. IDs from 1 to 64 share frames, and so save airtime. An erased member
-    /// needs a new one.
+    /// The ID of the board, below `u32::MAX`. Equal messages to IDs from 1 to 64 share a frame, which saves
+    /// airtime. An erased member needs a new ID.
     pub id: NodeId,
-    /// Random bits that differ at each boot, from the chip's generator. They tell an erased board from its
-    /// former self.
+    /// Random bits from the chip's generator, which differ at each boot. They distinguish the boots of a
+    /// board after an erase from those before.
     pub seed: u64,
     /// If set, heartbeats come at this interval, and an idle follower switches its receiver off between them.
-    /// A command then waits for the next heartbeat, and a failed leader is replaced after 7 to 14. The
-    /// default is `None`.
+    /// A command then waits for the next heartbeat, and a failed leader is replaced after 7 to 14
+    /// intervals. The default is `None`.
     pub sleep_interval: Option<Duration>,
-    /// The longest time without a write while the application has a deadline. Each time that all voters have
-    /// restarted, also one after the other, deadlines are late by up to this. The default is two minutes.
+    /// The longest time without a write while the application has a deadline. Whenever all voters have
+    /// restarted, together or one after the other, deadlines are late by up to this interval. The default is
+    /// two minutes.
     pub tick_interval: Duration,
-    /// The share of the time in which a board may send. Heartbeats take at most half of it. The default is no
-    /// limit.
+    /// The share of the time in which a board may send. Heartbeats take at most half of that share. The
+    /// default is no limit.
     pub duty_cycle: DutyCycle,
     /// The key of the cluster, if frames are authenticated and encrypted.
     #[cfg(feature = "auth")]
     pub key: Option<crate::Key>,
-    /// A further key whose frames are accepted while `key` is being replaced: first the new one, then the old
-    /// one. The board never sends with it.
+    /// A second key that is accepted while `key` is being rotated: first the new key, then the old one. The
+    /// board never sends with the second key.
     #[cfg(feature = "auth")]
     pub second_key: Option<crate::Key>,
 }
@@ -107,14 +108,15 @@ impl Config {
         #[cfg(feature = "auth")]
         if self.key.is_some() {
             // Rule radio.auth.erased: A board whose flash was erased or restored does not repeat a nonce.
-            (link.key, link.first_counter) = (self.key.clone(), self.rng(0).next() >> 16);
+            link.first_counter = self.rng(0).next() >> 16;
+            link.key = self.key.clone();
             link.second_key.clone_from(&self.second_key);
         }
         link
     }
 
-    /// Checks the IDs of this board and of `others`. With `--cfg quorate_narrow`, greater ones become
-    /// `u32::MAX`.
+    /// Checks that the IDs of this board and of `others` are below `u32::MAX`. With `--cfg quorate_narrow`,
+    /// larger IDs saturate to that value.
     pub(crate) fn check_ids(&self, others: &[u64]) -> Result<(), ConfigError> {
         let fits = |id: &u64| *id < u32::MAX.into();
         if fits(&self.id.get()) && others.iter().all(fits) {
@@ -124,11 +126,12 @@ impl Config {
         }
     }
 
-    /// The timing for a cluster of up to `nodes` members. The timeouts of the link follow from it.
+    /// Computes the timing for a cluster of up to `nodes` members, and sets the timeouts of `link` to match.
     pub(crate) fn timing(&self, link: &mut LinkConfig, nodes: usize) -> Timing {
         let timing = Timing::new(link, nodes, self.sleep_interval);
         let lifetime = u32::try_from(timing.election_timeout).unwrap_or(u32::MAX).max(link.lifetime_micros);
-        (link.lifetime_micros, link.reassembly_micros) = (lifetime, lifetime);
+        link.lifetime_micros = lifetime;
+        link.reassembly_micros = lifetime;
         timing
     }
 }
@@ -148,8 +151,8 @@ impl Sizes {
     /// The sizes of a [`Client`](crate::Client), which stores only the number of its boots.
     pub const CLIENT: Self = Self { record_bytes: 0, snapshot_bytes: 0, buffer_bytes: 0 };
 
-    /// The sizes of a [`Member`](crate::Member). It does not compile for a command or a reply that is too
-    /// long.
+    /// The sizes of a [`Member`](crate::Member). The call does not compile if a command or a reply is
+    /// too long.
     #[must_use]
     pub const fn of<A: Bounded, const NODES: usize>() -> Self {
         const {
@@ -157,10 +160,11 @@ impl Sizes {
             assert!(A::REPLY_BYTES <= MAX_COMMAND_BYTES, "a reply has at most 128 bytes: shorten it");
             assert!(NODES >= 1 && NODES <= 10, "a cluster of boards has 1 to 10 members");
         }
+
         let record_bytes = HEADER_BYTES + WINDOW * (ENTRY_BYTES + A::COMMAND_BYTES);
         let snapshot_bytes = Machine::<A, NODES, false>::SNAPSHOT_BYTES;
-        // One more record follows the longest before a checkpoint replaces both. Each has up to 72 bytes
-        // around it.
+        // The log holds the longest record and one more before a checkpoint replaces both. The 72 bytes are
+        // the overhead that `Flash::read_log` documents.
         let log_bytes = record_bytes + 72 + HEADER_BYTES + Self::batch_bytes(A::COMMAND_BYTES);
         Self {
             record_bytes,
@@ -187,13 +191,13 @@ impl Sizes {
         }
     }
 
-    /// The limit for the entries in a message or a record, as Raft counts them: with room for the longest
-    /// command.
+    /// The size limit for the entries in one message or record, as Raft counts them. The longest command
+    /// fits.
     pub(crate) const fn append_bytes(command_bytes: usize) -> usize {
         64 + if command_bytes > 48 { command_bytes } else { 48 }
     }
 
-    /// The encoded length of that many bytes of entries. Raft counts at least 4/5 of the real length.
+    /// The encoded length of entries up to that limit. Raft counts at least 4/5 of the real length.
     const fn batch_bytes(command_bytes: usize) -> usize {
         Self::append_bytes(command_bytes) * 5 / 4
     }
@@ -212,19 +216,23 @@ pub(crate) struct Timing {
 }
 
 impl Timing {
-    /// No round trip is shorter: boards write to flash, and have other work.
+    /// The lower bound of a round trip, which leaves boards time to write to flash and for other work.
     const MIN_ROUND_TRIP: u64 = 10_000;
     /// Missed heartbeats before an election. At 40 % loss, one in 600 silences is that long by chance.
     const MISSED_HEARTBEATS: u64 = 7;
 
     fn new(link: &LinkConfig, nodes: usize, sleep_interval: Option<Duration>) -> Self {
-        let (slot, command) = (u64::from(link.reply_slot_micros()), u64::from(link.phy.airtime_micros(64)));
-        let round_trip = (2 * command + slot * (nodes as u64 + 1)).max(Self::MIN_ROUND_TRIP);
-        let legal = command * u64::from(2_000 / link.duty_cycle.permille.max(1));
-        // An hour is beyond any use, and keeps the products below from overflowing.
-        let heartbeat =
-            (4 * round_trip).max(legal).max(sleep_interval.map_or(0, to_micros)).min(3_600_000_000);
+        let slot = u64::from(link.reply_slot_micros());
+        let command_airtime = u64::from(link.phy.airtime_micros(64));
+        let round_trip = (2 * command_airtime + slot * (nodes as u64 + 1)).max(Self::MIN_ROUND_TRIP);
+
+        // At this interval, heartbeats take half of the duty cycle.
+        let duty_interval = command_airtime * u64::from(2_000 / link.duty_cycle.permille.max(1));
+        let heartbeat = (4 * round_trip).max(duty_interval).max(sleep_interval.map_or(0, to_micros));
+        // No cluster needs more than an hour, and the limit keeps the products below from overflowing.
+        let heartbeat = heartbeat.min(3_600_000_000);
         let election_timeout = Self::MISSED_HEARTBEATS * heartbeat;
+
         Self {
             slot,
             round_trip,
@@ -238,11 +246,13 @@ impl Timing {
 /// The first `NODES` of these IDs.
 pub(crate) fn node_ids<const NODES: usize>(ids: &[u64]) -> heapless::Vec<NodeId, NODES> {
     let mut nodes = heapless::Vec::new();
-    ids.iter().for_each(|&id| _ = nodes.push(NodeId::new(id)));
+    for &id in ids {
+        let _ = nodes.push(NodeId::new(id));
+    }
     nodes
 }
 
-/// One division for all conversions, since it is a long routine on a small chip.
+/// Converts microseconds. It is not inlined, because its division takes much flash on a small chip.
 #[inline(never)]
 pub(crate) const fn micros(micros: u64) -> Duration {
     Duration::from_micros(micros)

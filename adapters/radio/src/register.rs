@@ -1,8 +1,9 @@
 //! A board that keeps one register on Paxos, without a leader or a log.
 //!
-//! The admission notices flash that was erased, or copied before an earlier boot. A copy from the last boot
-//! shows in the ballot that the board has promised, which never falls. Each message begins with that ballot,
-//! and each claim ends with the one that the board has found in its flash.
+//! The admission detects flash that was erased, or restored from a copy of an earlier boot. A copy that was
+//! taken during the last boot is detected by the board's promised ballot, which never decreases. Each message
+//! starts with the sender's current promise. Each claim ends with the promise that the sender has restored
+//! from its flash.
 
 use crate::admission::{Admission, Greeting};
 use crate::config::{MESSAGE_BYTES, micros, node_ids};
@@ -24,7 +25,7 @@ use quorate::space::{Fixed, parts};
 use quorate::{DurableMachine, Input, Instant, Machine as _, NodeId, Unrestored};
 
 const MAX_NODES: usize = 7;
-/// A value, a ballot for each board and two more, and three short numbers.
+/// The longest record has a value, a ballot for each board and two more, and three short numbers.
 const RECORD_BYTES: usize = MAX_COMMAND_BYTES + (MAX_NODES + 2) * u64::POSTCARD_MAX_SIZE + 3;
 /// See [`Flash::read_log`].
 const BUFFER_BYTES: usize = 2 * RECORD_BYTES + 72;
@@ -55,8 +56,8 @@ impl<C: Change<Value: MaxSize>, const NODES: usize> RegisterMemory<C, NODES> {
         Sizes { record_bytes: RECORD_BYTES, snapshot_bytes: 0, buffer_bytes: BUFFER_BYTES }
     };
 
-    /// The slot for an answer with the value. A link reassembles only two messages at a time, so a slot also
-    /// has room for all fragments, and the waits between them.
+    /// The length of the reply slot for an answer with the value. A link reassembles only two messages at a
+    /// time, so the slot also covers all fragments of the answer, and the backoffs between them.
     const ANSWER_BYTES: usize = {
         let bytes = 40 + 4 * NODES + C::Value::POSTCARD_MAX_SIZE;
         if NODES > 3 && bytes > 100 { 2 * bytes } else { bytes }
@@ -64,13 +65,14 @@ impl<C: Change<Value: MaxSize>, const NODES: usize> RegisterMemory<C, NODES> {
 
     /// The memory of one of the `boards`, which has not started.
     #[must_use]
-    #[inline(never)] // So that it is built in its place.
+    #[inline(never)] // So that the value is constructed in place.
     pub fn new(config: &Config, phy: Phy, boards: &[u64; NODES], now: Instant) -> Self {
         let mut link = config.link(0, phy);
-        // Boards that were switched on together do not stay in step.
+        // The jitter separates boards that were switched on together.
         let claim_interval_micros = 2 * config.timing(&mut link, NODES).heartbeat + config.seed % 4_096;
         link.reply_bytes = Self::ANSWER_BYTES;
         let timing = config.timing(&mut link, NODES);
+
         let mut nodes = node_ids::<NODES>(boards);
         // Rule radio.register.first: A board asks itself first, so its requests carry the promise that it has
         // made.
@@ -83,6 +85,7 @@ impl<C: Change<Value: MaxSize>, const NODES: usize> RegisterMemory<C, NODES> {
             retry_interval: micros(timing.heartbeat / 2),
             request_timeout: micros(timing.request_timeout),
         };
+
         Self {
             admission: Admission::default(),
             link: BoardLink::unchecked(link),
@@ -109,6 +112,7 @@ impl<C: Change<Value: MaxSize>, const NODES: usize> RegisterMemory<C, NODES> {
         region: Range<u32>,
     ) -> Result<RegisterMember<'_, C, F, NODES>, Error<F::Error>> {
         config.check_ids(boards)?;
+
         let mut flash =
             Flash::open(flash, Self::SIZES.flash_options::<F>(config.cluster, config.id, region))?;
         let mut rng = config.rng(flash.incarnation());
@@ -116,6 +120,7 @@ impl<C: Change<Value: MaxSize>, const NODES: usize> RegisterMemory<C, NODES> {
         self.admission.restore(&mut flash, &mut self.buffer, rng.next() as u32)?;
         let stored = StoredMachine::restore(&mut self.machine, [flash], &mut self.buffer, rng.next())?;
         self.admission.meet_founders(config.id, boards);
+
         Ok(RegisterMember {
             admission: &mut self.admission,
             link: &mut self.link,
@@ -134,21 +139,21 @@ impl<C: Change<Value: MaxSize>, const NODES: usize> RegisterMemory<C, NODES> {
 
 /// One of `NODES` boards that keep a register with the changes `C`. [`RegisterMemory::start`] returns one.
 ///
-/// Run it like a [`Member`](crate::Member), except that one call of [`poll`](Self::poll) does all that is
-/// due.
+/// Run it like a [`Member`](crate::Member), except that one call of [`poll`](Self::poll) performs all steps
+/// that are due.
 pub struct RegisterMember<'m, C: Change, F, const NODES: usize> {
     admission: &'m mut Admission<NODES>,
     link: &'m mut BoardLink,
-    /// The promise that this board has found in its flash.
+    /// The promise that this board has restored from its flash.
     restored: Ballot,
-    /// The highest promise that it has heard of each board, in the order of the machine.
+    /// The highest promise that each board has reported, in the order of the machine's nodes.
     promises: [Ballot; NODES],
-    /// When claims are repeated, while a board has not answered.
+    /// The time of the next claim, while some board has not admitted this one.
     claims_at: Option<Instant>,
-    /// The place of the board whose turn for a claim it was.
+    /// The index of the board that was last considered for a claim.
     claimed: usize,
     claim_interval_micros: u64,
-    /// The latest request, until the machine has room for it.
+    /// The latest request, until the machine accepts it.
     waiting: Option<Request<C>>,
     response: Option<Outcome<C::Value>>,
     malformed: u32,
@@ -158,12 +163,14 @@ pub struct RegisterMember<'m, C: Change, F, const NODES: usize> {
 impl<C: Change, F: NorFlash, const NODES: usize> RegisterMember<'_, C, F, NODES> {
     /// Changes the register, or reads it. A request that is still running ends first, and gets no response.
     pub fn request(&mut self, change: Option<C>) {
-        let request =
-            change.map_or(Request::Get { register: 0 }, |change| Request::Change { register: 0, change });
-        (self.waiting, self.response) = (Some(request), None);
+        self.waiting = Some(match change {
+            Some(change) => Request::Change { register: 0, change },
+            None => Request::Get { register: 0 },
+        });
+        self.response = None;
     }
 
-    /// Takes in a frame.
+    /// Handles a received frame.
     #[inline(never)]
     pub fn receive(&mut self, now: Instant, frame: &mut [u8]) {
         let Some((header, payload)) = self.link.open(frame) else { return };
@@ -174,14 +181,19 @@ impl<C: Change, F: NorFlash, const NODES: usize> RegisterMember<'_, C, F, NODES>
         }
     }
 
-    /// Does all that is due. So every promise is durable before a frame with it can be sent.
+    /// Performs all steps that are due. Every promise is therefore durable before a frame can report it.
     ///
     /// # Errors
     /// The board has stopped. Drop it.
     #[inline(never)]
     pub fn poll(&mut self, now: Instant) -> Result<(), Error<F::Error>> {
         self.admission.save(&mut self.stored.stores[0], self.stored.buffer)?;
-        while self.poll_machine(now)? {}
+
+        let mut is_busy = true;
+        while is_busy {
+            is_busy = self.poll_machine(now)?;
+        }
+
         if self.claims_at.is_none_or(|at| at <= now) {
             self.repeat_claim(now);
         }
@@ -189,12 +201,12 @@ impl<C: Change, F: NorFlash, const NODES: usize> RegisterMember<'_, C, F, NODES>
         Ok(())
     }
 
-    /// The outcome of the last request, once.
+    /// Takes the outcome of the last request, if the request has completed.
     pub const fn take_response(&mut self) -> Option<Outcome<C::Value>> {
         self.response.take()
     }
 
-    /// The time of the next call. The receiver stays on, since any board may ask at any time.
+    /// When to poll next. The receiver stays on, since any board may ask at any time.
     pub fn receiver(&self) -> Receiver {
         let deadlines = [self.stored.machine.deadline(), self.link.deadline(), self.claims_at];
         Receiver { is_on: true, until: deadlines.iter().flatten().min().copied() }
@@ -210,15 +222,15 @@ impl<C: Change, F: NorFlash, const NODES: usize> RegisterMember<'_, C, F, NODES>
         self.stored.stores[0].incarnation()
     }
 
-    /// The number of messages that were dropped because they do not decode, as those of another firmware.
+    /// The number of messages that were dropped because they do not decode, such as those of other firmware.
     pub const fn malformed_messages(&self) -> u32 {
         self.malformed
     }
 
     fn on_frame(&mut self, now: Instant, header: &FrameHeader, payload: &[u8]) -> Result<(), Refusal> {
         let at = self.stored.machine.config().nodes.iter().position(|&id| id == header.from);
-        // Rule radio.register.guest: A request of a client, which needs no admission, is no message of a
-        // board.
+        // Requests and replies of clients bypass the admission, so they could be replays.
+        // Rule radio.register.guest: A frame of a client is never handled as a message of a board.
         let is_for_register = matches!(header.kind, MessageKind::Peer | MessageKind::Claim);
         let heard = at
             .filter(|_| is_for_register)
@@ -226,10 +238,14 @@ impl<C: Change, F: NorFlash, const NODES: usize> RegisterMember<'_, C, F, NODES>
             .ok_or(DropReason::NotAdmitted)?;
         let sender = self.admission.on_frame(header)?;
         let Some(mut message) = self.link.deliver(now, header, payload, sender) else { return Ok(()) };
+
         if header.kind == MessageKind::Claim {
             let (greeting, restored): (Greeting, Ballot) = codec::decode_exact(message)?;
-            let has_booted = self.admission.on_greeting(header, &greeting)? == Finding::Recorded;
-            // Rule radio.register.copy: A board that boots with a lower promise than it has made is shut out.
+            let finding = self.admission.on_greeting(header, &greeting)?;
+            let has_booted = finding == Finding::Recorded;
+            // Such a board runs on an old copy of its flash, and could accept a ballot that it has promised
+            // to refuse.
+            // Rule radio.register.copy: A board that boots with a lower promise than it has made is rejected.
             if has_booted && restored < *heard {
                 self.admission.reject(header.from);
             }
@@ -242,20 +258,18 @@ impl<C: Change, F: NorFlash, const NODES: usize> RegisterMember<'_, C, F, NODES>
         Ok(())
     }
 
-    /// Repeats one claim at a time, and none behind a request: a board that has more to send misses answers.
+    /// Schedules a claim for the next board that has not admitted this one. Claims are sent one at a time,
+    /// and are not queued along with a request, because a board that has more frames to send misses answers.
     fn repeat_claim(&mut self, now: Instant) {
         self.claims_at = None;
         for _ in 1..NODES {
+            // Index 0 is this board.
             self.claimed = if self.claimed + 1 < NODES { self.claimed + 1 } else { 1 };
+            let Some(&peer) = self.stored.machine.config().nodes.get(self.claimed) else { continue };
+
             // Rule radio.register.claims: A board repeats its claim until each other one has admitted it.
-            if self
-                .stored
-                .machine
-                .config()
-                .nodes
-                .get(self.claimed)
-                .is_some_and(|&peer| !self.admission.may_send(peer))
-            {
+            let is_settled = self.admission.may_send(peer);
+            if !is_settled {
                 self.claims_at = Some(Instant::from_micros(now.as_micros() + self.claim_interval_micros));
                 return;
             }
@@ -265,8 +279,10 @@ impl<C: Change, F: NorFlash, const NODES: usize> RegisterMember<'_, C, F, NODES>
     /// Carries out the next output of the machine. Returns whether there was one.
     fn poll_machine(&mut self, now: Instant) -> Result<bool, Error<F::Error>> {
         if let Some(request) = self.waiting.take() {
-            self.waiting = self.stored.machine.request(now, request).err().map(|refusal| refusal.request);
+            let accepted = self.stored.machine.request(now, request);
+            self.waiting = accepted.err().map(|refusal| refusal.request);
         }
+
         let mut outgoing: Option<(NodeId, _)> = None;
         let is_busy = self.stored.poll(now, |output| match output {
             MachineOutput::Send { to, message } => outgoing = Some((to, message)),
@@ -278,6 +294,7 @@ impl<C: Change, F: NorFlash, const NODES: usize> RegisterMember<'_, C, F, NODES>
                 }
             }
         })?;
+
         if let Some((to, message)) = &outgoing
             && self.admission.is_settled(*to)
         {

@@ -20,12 +20,12 @@ pub enum Request<C> {
     IsNew,
     /// Makes the sender a member. Only a [`Member`](crate::Member) sends it, and only a refusal answers it.
     Join {
-        /// The voter whose place the sender takes; `None` for a learner.
+        /// The voter that the sender replaces; `None` for a learner.
         replaces: Option<NodeId>,
         /// The version of the sender's firmware.
         firmware: u8,
     },
-    /// Puts the version of the sender's firmware in force, if all members have it.
+    /// Activates the version of the sender's firmware, if all members run that version.
     FinishUpgrade,
 }
 
@@ -40,7 +40,7 @@ pub enum Response<R> {
     Joining(Result<(), JoinRefusal>),
     /// The request has no result.
     Failed(CommandError),
-    /// The version of the sender of [`Request::FinishUpgrade`] is in force, or a later one.
+    /// The version of the sender of [`Request::FinishUpgrade`] is active, or a later one.
     Upgraded,
 }
 
@@ -51,9 +51,9 @@ pub enum JoinRefusal {
     IdUsed,
     /// A member has or had a greater ID.
     IdTooSmall,
-    /// The cluster has no place for another member.
+    /// The cluster has no capacity for another member.
     NoRoom,
-    /// Its firmware is older than the version in force.
+    /// Its firmware is older than the active version.
     Outdated,
 }
 
@@ -72,7 +72,7 @@ pub enum CommandError {
     Busy,
     /// The command has had no effect: the log has used all of its 2³² indexes or terms.
     Exhausted,
-    /// The request has had no effect. A command needs a version that is not in force, or an upgrade cannot be
+    /// The request has had no effect. A command needs a version that is not active, or an upgrade cannot be
     /// finished, because a member is off or runs older firmware.
     Outdated,
 }
@@ -106,7 +106,7 @@ impl core::error::Error for CommandError {}
 /// send the request with the index that it names.
 pub(crate) type Packet = heapless::Vec<u8, { 48 + MAX_COMMAND_BYTES }>;
 
-/// Begins a packet.
+/// Encodes the call at the start of a packet.
 #[inline(never)]
 pub(crate) fn put_call(call: &Call, packet: &mut Packet) {
     for number in &[call.client, call.number, call.since.get()] {
@@ -115,7 +115,8 @@ pub(crate) fn put_call(call: &Call, packet: &mut Packet) {
     }
 }
 
-/// Encodes a request behind the version that it needs, which older firmware can read too.
+/// Encodes the version that a request needs, and then the request. Older firmware can read the version even
+/// if it cannot decode the request.
 pub(crate) fn put_request<A: Application>(
     request: &Request<A::Command>,
     sink: &mut impl Sink,
@@ -129,7 +130,7 @@ pub(crate) fn put_request<A: Application>(
     codec::encode(request, sink)
 }
 
-/// Decodes the call, and advances `packet` behind it.
+/// Decodes the call, and advances `packet` past it.
 pub(crate) fn take_call(packet: &mut &[u8]) -> Result<Call, Malformed> {
     let mut numbers = [0; 3];
     take_numbers(&mut numbers, packet)?;
