@@ -27,16 +27,21 @@ use serve::{MAX_SERVED, Origin};
 use sleep::Sleep;
 use upgrade::Roster;
 
-/// Heartbeats at which a follower repeats its open claims, after it has got a claim or has joined.
+/// After a follower has received a claim or has joined, it retransmits its unanswered claims at this many
+/// heartbeats.
 const MEETINGS: u8 = 16;
+
 /// A voter or a learner: a machine with its flash and its link. [`Memory::start`] returns one.
 ///
-/// The cluster has at most `NODES` members. If `CHANGES` is true, boards can join it, and one place stays
-/// free.
+/// The cluster has at most `NODES` members. If `CHANGES` is true, boards can join the cluster, and one
+/// of the `NODES` is kept free for that.
 ///
-/// A driver repeats four steps. It calls [`poll`](Self::poll) until that returns false, and takes the
-/// [response](Self::take_response). It sends a frame of the [link](Self::link) if one is due. It waits as
-/// [`receiver`](Self::receiver) says. It passes on the frame or the request that has ended the wait.
+/// A driver repeats four steps:
+///
+/// 1. Call [`poll`](Self::poll) until it returns false, and take the [response](Self::take_response).
+/// 2. Send a frame of the [link](Self::link) if one is due.
+/// 3. Wait as [`receiver`](Self::receiver) says.
+/// 4. Pass the frame or the request that has ended the wait to the member.
 pub struct Member<'m, A: Bounded, F, const NODES: usize, const CHANGES: bool> {
     id: NodeId,
     admission: &'m mut Admission<NODES>,
@@ -46,13 +51,14 @@ pub struct Member<'m, A: Bounded, F, const NODES: usize, const CHANGES: bool> {
     /// The last entry that may have caused a notification.
     notified: Index,
     joining: Joining,
-    /// On a leader, no later entry has begun a change of the members.
+    /// On a leader, no entry after this index has started a membership change.
     members_changed: Index,
     /// The leader that this board follows.
     leader: Option<NodeId>,
-    /// Until then, followers stay awake for a board that has sent a claim, and may need their answers too.
+    /// Until this time, a leader sends no beacons. A board has sent a claim, and may need answers from the
+    /// followers too, so they must not sleep.
     wakeful_until: Instant,
-    /// Remaining heartbeats at which open claims are repeated, up to [`MEETINGS`].
+    /// Remaining heartbeats at which unanswered claims are retransmitted, up to [`MEETINGS`].
     meetings: u8,
     malformed: u32,
     caller: Caller<A>,
@@ -63,44 +69,60 @@ pub struct Member<'m, A: Bounded, F, const NODES: usize, const CHANGES: bool> {
 }
 
 impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_, A, F, NODES, CHANGES> {
-    /// Starts a request of this board, and gives up the pending one.
+    /// Starts a request of this board, and abandons the pending one.
     pub fn request(&mut self, now: Instant, request: Request<A::Command>) {
         self.caller.request(now, request);
     }
 
-    /// Takes in a frame.
+    /// Handles a received frame.
     #[inline(never)]
     pub fn receive(&mut self, now: Instant, frame: &mut [u8]) {
         self.sleep.on_frame(now);
         let Some((header, payload)) = self.link.open(frame) else { return };
         let FrameHeader { from, kind, .. } = header;
-        if !(CHANGES || kind.is_of_client() || self.admission.knows(from)) {
-            return self.link.count_drop(DropReason::NotAdmitted);
+
+        // If the members are fixed, only founders and clients may send to this board.
+        let may_be_admitted = CHANGES || kind.is_of_client() || self.admission.knows(from);
+        if !may_be_admitted {
+            self.link.count_drop(DropReason::NotAdmitted);
+            return;
         }
         let sender = match self.admission.on_frame(&header) {
             Ok(sender) => sender,
-            Err(why) => return self.on_refused(why),
+            Err(why) => {
+                self.on_refused(why);
+                return;
+            }
         };
+
         let Some(message) = self.link.deliver(now, &header, payload, sender) else { return };
         let decoded = match kind {
             MessageKind::Peer | MessageKind::Heartbeat | MessageKind::Beacon => {
                 self.sleep.on_message(now, kind == MessageKind::Beacon);
                 self.roster.on_message(now, from, message, self.admission, self.stored.machine)
             }
-            MessageKind::Claim => codec::decode_exact(message)
-                .map(|(greeting, version)| self.on_greeting(now, &header, &greeting, version)),
+            MessageKind::Claim => match codec::decode_exact(message) {
+                Ok((greeting, version)) => {
+                    self.on_greeting(now, &header, &greeting, version);
+                    Ok(())
+                }
+                Err(malformed) => Err(malformed),
+            },
             MessageKind::Request | MessageKind::Reply => match &Packet::from_slice(message) {
                 Ok(packet) => self.on_packet(now, &header, sender, packet),
                 Err(_) => Err(Malformed::Content),
             },
         };
+
         if matches!(kind, MessageKind::Heartbeat | MessageKind::Beacon) {
             self.meet_members();
         }
-        self.malformed = self.malformed.saturating_add(decoded.is_err().into());
+        if decoded.is_err() {
+            self.malformed = self.malformed.saturating_add(1);
+        }
     }
 
-    /// Does the next thing that is due. Returns whether there was one.
+    /// Performs the next step that is due. Returns true if the caller has to poll again before it waits.
     ///
     /// # Errors
     /// The member has stopped. Drop it.
@@ -111,28 +133,33 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         if CHANGES && let Joining::Refused(refusal) = self.joining {
             return Err(refusal.error());
         }
+
         self.poll_leader();
         self.poll_request(now);
         if CHANGES {
             self.poll_joining(now);
         }
-        let (last, mut has_notified) = (self.stored.machine.last_entry().index, false);
+
+        let last = self.stored.machine.last_entry().index;
+        let mut has_notified = false;
         let on_output = |output: MachineOutput<'_, Machine<A, NODES, CHANGES>>| match output {
-            MachineOutput::Send { to, message } if self.admission.may_send(to) => {
+            MachineOutput::Send { to, message } => {
+                let is_admitted = self.admission.may_send(to);
+                if !is_admitted {
+                    // A claim is sent in place of the message. Listen for the answer.
+                    self.sleep.stay_awake();
+                    return;
+                }
+
                 let put = |buffer: &mut MessageBuffer<'_>| {
                     buffer.put(&[upgrade::prefix::<A>(&message, self.admission.version)])?;
                     Machine::<A, NODES, CHANGES>::encode_message(&message, buffer)
                 };
-                self.link.enqueue(
-                    now,
-                    to,
-                    kind_of(&message, Some(last).filter(|_| now >= self.wakeful_until)),
-                    put,
-                );
+                let beacon_index = (now >= self.wakeful_until).then_some(last);
+                self.link.enqueue(now, to, kind_of(&message, beacon_index), put);
             }
-            MachineOutput::Send { .. } => self.sleep.stay_awake(),
             MachineOutput::Event(Event::Notification(_) | Event::SnapshotLoaded { .. }) => {
-                has_notified = true
+                has_notified = true;
             }
             MachineOutput::Event(_) => {}
         };
@@ -140,22 +167,27 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         if has_notified {
             self.notified = self.stored.machine.applied();
         }
+
         self.poll_served(now);
-        Ok(is_busy || self.stored.machine.is_outdated() || self.poll_claims(now))
+        if is_busy || self.stored.machine.is_outdated() {
+            return Ok(true);
+        }
+        Ok(self.poll_claims(now))
     }
 
-    /// The response to the last request of this board, once.
+    /// Takes the response to the last request of this board, if it has arrived.
     pub fn take_response(&mut self) -> Option<Response<A::Reply>> {
         self.caller.take_response()
     }
 
-    /// The time of the next call, and whether to listen until then.
+    /// When to poll next, and whether to listen until then.
     #[inline(never)]
     pub fn receiver(&self, now: Instant) -> Receiver {
         let is_idle = self.served.is_empty()
             && self.caller.deadline().is_none()
             && self.stored.machine.status().role == Role::Follower;
         let Receiver { is_on, until } = self.sleep.receiver(now, self.timing);
+
         let joining =
             if CHANGES && let Joining::Asking { next_at, .. } = self.joining { Some(next_at) } else { None };
         let until = earlier(until, self.stored.machine.deadline());
@@ -178,23 +210,29 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         self.stored.stores[0].incarnation()
     }
 
-    /// The number of messages that were dropped because they do not decode, as those of another firmware.
+    /// The number of messages that were dropped because they do not decode, such as those of other firmware.
     pub const fn malformed_messages(&self) -> u32 {
         self.malformed
     }
 
+    /// Handles a claim. `version` is the application version that follows the claim in its message.
     fn on_greeting(&mut self, now: Instant, header: &FrameHeader, greeting: &Greeting, version: u8) {
         if CHANGES {
-            self.make_room_for(header.from);
+            self.make_space_for(header.from);
         }
+
         let is_new = self.admission.lineage.is_new();
         if let Err(why) = self.admission.on_greeting(header, greeting) {
-            return self.on_refused(why);
+            self.on_refused(why);
+            return;
         }
-        // Rule radio.upgrade.founders: The version of a new cluster is the least of all its founders.
+
+        // A higher version would stop the founders that run older firmware.
+        // Rule radio.upgrade.founders: The version of a new cluster is the lowest among its founders.
         if A::VERSION > 1 && is_new {
             self.admission.version = self.admission.version.min(version);
         }
+
         self.meetings = MEETINGS;
         self.wakeful_until = Instant::from_micros(now.as_micros() + 2 * self.timing.heartbeat);
         self.sleep.stay_awake();
@@ -208,22 +246,31 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         }
     }
 
-    /// Exchanges claims with the other followers. They send each other nothing until an election, which would
-    /// otherwise have to wait for that exchange.
+    /// Exchanges claims with the other followers. Followers send each other nothing until an election,
+    /// so the election would otherwise have to wait for that exchange.
     fn meet_members(&mut self) {
         let Some(meetings) = self.meetings.checked_sub(1) else { return };
         self.meetings = meetings;
+
         for member in self.stored.machine.members() {
             if member.id != self.id && member.role.is_member() {
+                // This schedules a claim, unless the two boards admit each other already.
                 self.admission.may_send(member.id);
             }
         }
     }
 
+    /// Tracks the leader that this board follows, and challenges a leader that has timed out.
     fn poll_leader(&mut self) {
         let raft::Status { role, leader, .. } = self.stored.machine.status();
-        let former = core::mem::replace(&mut self.leader, leader.filter(|_| role == Role::Follower));
-        if let (Some(silent), Role::PreCandidate) = (former, role) {
+        let former = self.leader;
+        self.leader = leader.filter(|_| role == Role::Follower);
+
+        if let Some(silent) = former
+            && role == Role::PreCandidate
+        {
+            // An attacker can record heartbeats while jamming this board. Their counters are still new here,
+            // so replaying them would delay the election.
             // Rule radio.replay.leader: Heartbeats that were jammed and recorded do not revive a silent
             // leader.
             self.admission.challenge(silent);
@@ -240,15 +287,17 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     }
 }
 
+/// The earlier of two deadlines, where `None` means never.
 #[inline(never)]
-fn earlier(one: Option<Instant>, other: Option<Instant>) -> Option<Instant> {
-    match (one, other) {
-        (Some(one), Some(other)) => Some(one.min(other)),
-        _ => one.or(other),
+fn earlier(first: Option<Instant>, second: Option<Instant>) -> Option<Instant> {
+    match (first, second) {
+        (Some(first), Some(second)) => Some(first.min(second)),
+        _ => first.or(second),
     }
 }
 
-/// A heartbeat is a beacon if its follower has the leader's `last` entry, and learns that it is committed.
+/// Classifies a message for the link. A heartbeat is a beacon if the follower has the leader's `last` entry,
+/// and the heartbeat reports that entry as committed. No heartbeat is a beacon if `last` is `None`.
 fn kind_of<C>(message: &Message<'_, C>, last: Option<Index>) -> MessageKind {
     let &Message::Raft(raft::Message::Heartbeat { matched, leader_commit, .. }) = message else {
         return MessageKind::Peer;

@@ -1,7 +1,8 @@
 //! How a board joins a running cluster.
 //!
-//! It first asks whether its ID is new, and stores the answer. Only then does it ask to become a member. So a
-//! board with blank flash whose ID is known has been erased, even if it meets no board that remembers it.
+//! The board first asks whether its ID is new, and stores the answer. Only then does it ask to become a
+//! member. A board with blank flash and a known ID must therefore have been erased. The leader detects that
+//! even if no reachable board remembers the erased one.
 
 use super::serve::Origin;
 use super::{MEETINGS, Member};
@@ -22,7 +23,7 @@ pub(super) enum Joining {
     Asking {
         replaces: Option<NodeId>,
         next_at: Instant,
-        /// Its number differs after each boot, so that no recorded response answers it.
+        /// The call number differs at each boot, so that no replayed response matches.
         call: Call,
     },
     Refused(JoinRefusal),
@@ -44,14 +45,17 @@ impl JoinRefusal {
 }
 
 impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_, A, F, NODES, CHANGES> {
+    /// Retries the request of this board to join, until the applied membership includes the board.
     pub(super) fn poll_joining(&mut self, now: Instant) {
         if !self.stored.machine.accepts_calls() {
             self.members_changed = self.stored.machine.last_entry().index;
         }
+
         let Joining::Asking { replaces, next_at, call } = self.joining else { return };
         if now < next_at {
             return;
         }
+
         let members = self.stored.machine.applied_members();
         let role_of = |id| {
             members.iter().find(|member| member.id == id).map_or(MemberRole::Stranger, |member| member.role)
@@ -61,9 +65,11 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             None => role_of(self.id).is_member(),
         };
         if has_joined {
-            (self.joining, self.meetings) = (Joining::Done, MEETINGS);
+            self.joining = Joining::Done;
+            self.meetings = MEETINGS;
             return;
         }
+
         self.joining =
             Joining::Asking { replaces, call, next_at: now.after(micros(2 * self.timing.heartbeat)) };
         let request = if self.admission.lineage.is_new() {
@@ -77,22 +83,28 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             buffer.put(&packet)?;
             put_request::<A>(&request, buffer)
         });
-        // It may have become the leader before the old voter has left.
+
+        // This board may have become the leader before the old voter has left. It then serves its own
+        // request.
         if self.stored.machine.accepts_calls() {
             let origin = Origin { call, via: self.id, sender: Sender::Peer, version: 1, refusal: None };
             self.on_join(now, &origin, replaces, A::VERSION);
         }
     }
 
-    /// Takes in a response. Returns whether it answers the request of this board to join.
+    /// Handles a response. Returns whether it answers the request of this board to join.
     pub(super) fn on_joining(&mut self, answered: &Call, rest: &[u8]) -> bool {
         let Joining::Asking { call, next_at, .. } = &mut self.joining else { return false };
         if answered.number != call.number {
             return false;
         }
+
+        // Retry at once with the newer index.
         if answered.since > call.since {
-            (call.since, *next_at) = (answered.since, Instant::default());
+            call.since = answered.since;
+            *next_at = Instant::default();
         }
+
         match codec::decode_exact::<Response<A::Reply>>(rest) {
             Ok(Response::Joining(Ok(()))) => {
                 // Once this board has joined, a late copy of `IsNew` is answered with `IdUsed`. Another call
@@ -106,8 +118,8 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         true
     }
 
-    /// On a leader, begins to check the ID of a board. The question has no effect, so a stale one may be
-    /// renewed.
+    /// On a leader, starts to check the ID of a board. The check has no effect, so a stale call may safely
+    /// get a new index.
     pub(super) fn on_is_new(&mut self, now: Instant, origin: &Origin) {
         match self.stored.machine.call_status(&origin.call) {
             CallStatus::Stale => self.respond(now, origin, None),
@@ -118,9 +130,11 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     /// Checks the ID of a board that is to join.
     pub(super) fn check_id(&self, board: NodeId) -> Result<(), JoinRefusal> {
         let known = self.stored.machine.members().iter().filter(|member| member.role != MemberRole::Stranger);
+        // An erased board has forgotten its votes and entries, so it must not return under its old ID.
         // Rule radio.join.new: A board with blank flash joins only under an ID that no member has had.
         match known.map(|member| member.id).filter(|&id| id >= board).min() {
-            Some(id) => Err(if id == board { JoinRefusal::IdUsed } else { JoinRefusal::IdTooSmall }),
+            Some(id) if id == board => Err(JoinRefusal::IdUsed),
+            Some(_) => Err(JoinRefusal::IdTooSmall),
             None => Ok(()),
         }
     }
@@ -131,26 +145,34 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         // members.
         if origin.call.since < self.members_changed {
             self.link.count_drop(DropReason::Replayed);
-            return self.respond(now, origin, None);
+            self.respond(now, origin, None);
+            return;
         }
-        let (board, last) = (NodeId::new(origin.call.client), self.stored.machine.last_entry());
+
+        let board = NodeId::new(origin.call.client);
+        let last = self.stored.machine.last_entry();
         let members = self.stored.machine.members().iter().filter(|member| member.role.is_member());
         let is_member = members.clone().any(|member| member.id == board);
         let is_full = members.filter(|member| Some(member.id) != replaces).count() + 1 >= NODES;
-        // Rule radio.join.version: A board that would have to stop takes no place.
+        // Rule radio.join.version: A board with outdated firmware does not join, because it would stop at
+        // once.
         let is_outdated = firmware < self.stored.machine.version();
-        let refusal = self
-            .check_id(board)
-            .err()
-            .or(is_outdated.then_some(JoinRefusal::Outdated))
-            .or(is_full.then_some(JoinRefusal::NoRoom));
-        if let Some(refusal) = refusal.filter(|_| !is_member) {
-            return self.respond(now, origin, Some(Response::Joining(Err(refusal))));
+        let refusal = match self.check_id(board) {
+            Err(refusal) => Some(refusal),
+            Ok(()) if is_outdated => Some(JoinRefusal::Outdated),
+            Ok(()) if is_full => Some(JoinRefusal::NoRoom),
+            Ok(()) => None,
+        };
+        if !is_member && let Some(refusal) = refusal {
+            self.respond(now, origin, Some(Response::Joining(Err(refusal))));
+            return;
         }
         if A::VERSION > 1 && self.stored.machine.is_upgrading() {
             return;
         }
-        let (wanted, machine) = (|id, role| WantedMember { id, role }, &mut *self.stored.machine);
+
+        let wanted = |id, role| WantedMember { id, role };
+        let machine = &mut *self.stored.machine;
         match replaces {
             Some(old) => machine
                 .change_towards(now, &[wanted(board, WantedRole::Voter), wanted(old, WantedRole::Removed)]),
@@ -161,13 +183,17 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         }
     }
 
-    /// Makes room for a board that is not known yet, by forgetting those that have left.
-    pub(super) fn make_room_for(&mut self, board: NodeId) {
-        if self.admission.lineage.remembered(board).is_none() {
-            let members = self.stored.machine.applied_members();
-            let is_member = |id| members.iter().any(|member| member.id == id && member.role.is_member());
-            self.admission
-                .forget(|id| id != board && !is_member(id) && members.iter().any(|later| later.id > id));
+    /// Frees space in the admission for a board that is not known yet, by forgetting boards that have left.
+    pub(super) fn make_space_for(&mut self, board: NodeId) {
+        if self.admission.lineage.remembered(board).is_some() {
+            return;
         }
+
+        // New members have increasing IDs, so a non-member with a lower ID than a listed board has left for
+        // good.
+        let members = self.stored.machine.applied_members();
+        let is_member = |id| members.iter().any(|member| member.id == id && member.role.is_member());
+        let has_left = |id| id != board && !is_member(id) && members.iter().any(|later| later.id > id);
+        self.admission.forget(has_left);
     }
 }

@@ -1,7 +1,7 @@
-//! A member's side of the requests of boards, its own included.
+//! Serves the requests of boards, including those of this member.
 //!
-//! Only the leader appends commands. Another member relays the requests that are addressed to it, and their
-//! responses, and keeps nothing of them.
+//! Only the leader appends commands. Any other member relays the requests that are addressed to it, and their
+//! responses. A relay keeps no state.
 
 use super::Member;
 use crate::frame::{FrameHeader, Receivers};
@@ -17,7 +17,8 @@ use quorate::{Bounded, Instant, NodeId};
 pub(super) const MAX_SERVED: usize = 4;
 /// Commands of clients that a leader works on at a time.
 const MAX_GUESTS: usize = 3;
-/// With this many, the leader invites no further client: others may be invited already.
+/// With this many commands of clients in progress, the leader invites no further client. The limit is below
+/// [`MAX_GUESTS`], because other clients may hold an invitation already.
 const INVITED_GUESTS: usize = 2;
 /// Bytes of queued responses at which a member ignores clients.
 const MAX_BACKLOG_BYTES: usize = 48;
@@ -32,21 +33,22 @@ pub(super) struct Origin {
     pub(super) sender: Sender,
     /// The version that the request needs.
     pub(super) version: u8,
-    /// The error if the entry of the call has no command; `None` for a board that joins.
+    /// The error to return if the call is logged without a command; `None` for a board that joins.
     pub(super) refusal: Option<CommandError>,
 }
 
 impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_, A, F, NODES, CHANGES> {
-    /// Repeats the request of this board.
+    /// Submits the request of this board, if an attempt is due.
     #[inline(never)]
     pub(super) fn poll_request(&mut self, now: Instant) {
         let mut packet = Packet::new();
-        if self.caller.poll(now, &mut packet) {
+        let is_due = self.caller.poll(now, &mut packet);
+        if is_due {
             let _ = self.on_request(now, self.id, Sender::Peer, &packet);
         }
     }
 
-    /// Takes in a request or a response from the air.
+    /// Handles a request or a response from the radio. Only the leader handles a broadcast request.
     pub(super) fn on_packet(
         &mut self,
         now: Instant,
@@ -63,6 +65,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         }
     }
 
+    /// Serves a request, or relays it to the leader. `via` is the board that has sent the packet.
     #[inline(never)]
     fn on_request(
         &mut self,
@@ -75,10 +78,12 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         let call = take_call(&mut rest)?;
         let version = rest.split_off_first().map_or(1, |version| *version);
         let is_direct = call.client == via.get();
-        let (request, is_early) = (codec::decode_exact(rest), version > self.stored.machine.version());
+        let request = codec::decode_exact(rest);
+        let is_early = version > self.stored.machine.version();
+
         let refusal = match request {
             Ok(Request::IsNew) => None,
-            // It may have been refused before its version came in force.
+            // An earlier copy of the request may have been refused before its version became active.
             Ok(_) if version > 1 => Some(CommandError::Outdated),
             Err(_) if is_early => Some(CommandError::Outdated),
             Ok(_) | Err(_) => Some(CommandError::Invalid),
@@ -88,17 +93,21 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         if origin.sender == Sender::Guest && self.link.client_bytes() >= MAX_BACKLOG_BYTES {
             return Ok(());
         }
+
         match request {
             Ok(Request::LastNotification) => {
                 self.respond(now, origin, Some(Response::LastNotification(self.notified)))
             }
             _ if !self.stored.machine.accepts_calls() => {
-                // Rule radio.serve.relay: A member relays a request to its leader, unless another has done
-                // so.
-                if let Some(leader) = self.leader.filter(|_| is_direct) {
+                // Rule radio.serve.relay: A member relays a request to its leader, unless the request has
+                // been relayed already.
+                if let Some(leader) = self.leader
+                    && is_direct
+                {
                     self.send(now, leader, MessageKind::Request, packet);
                     if via != self.id {
-                        // A command may wait for the next heartbeat, and the client may have another.
+                        // Stay awake to relay the response. The command may wait for the next heartbeat, and
+                        // the client may send another command after it.
                         self.sleep.listen(now, 2 * self.timing.heartbeat);
                     }
                 }
@@ -122,23 +131,34 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         Ok(())
     }
 
+    /// Answers a hello with an invitation, if this leader could append the command now.
     fn on_hello(&mut self, now: Instant, origin: &Origin) {
-        // The index of a board that is invited too early would grow stale.
-        if self.has_room(origin.sender, INVITED_GUESTS) && !self.stored.machine.delays_calls() {
+        // The index of a board that is invited too early would become stale.
+        if self.has_capacity(origin.sender, INVITED_GUESTS) && !self.stored.machine.delays_calls() {
             self.respond(now, origin, None);
         }
     }
 
+    /// Passes a response to the request of this board that awaits it, or relays the response to its client.
     #[inline(never)]
     fn on_response(&mut self, now: Instant, sender: Sender, packet: &[u8]) -> Result<(), Malformed> {
         let mut rest = packet;
         let call = take_call(&mut rest)?;
+
         let is_own = call.client == self.id.get();
         if !is_own && sender == Sender::Peer {
             self.send(now, NodeId::new(call.client), MessageKind::Reply, packet);
-        } else if !(is_own
-            && (CHANGES && self.on_joining(&call, rest) || self.caller.on_response(now, &call, rest)?))
-        {
+            return Ok(());
+        }
+
+        let mut was_awaited = false;
+        if is_own && CHANGES {
+            was_awaited = self.on_joining(&call, rest);
+        }
+        if is_own && !was_awaited {
+            was_awaited = self.caller.on_response(now, &call, rest)?;
+        }
+        if !was_awaited {
             self.link.count_drop(DropReason::Replayed);
         }
         Ok(())
@@ -150,34 +170,45 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         let Call { client, number, .. } = origin.call;
         let is_served =
             self.served.iter().any(|served| (served.call.client, served.call.number) == (client, number));
-        // Rule radio.serve.once: A repeated or recorded request causes no write.
-        if is_served || self.finish(now, origin) {
+        // Rule radio.serve.once: A retransmitted or replayed request causes no write.
+        if is_served {
             return;
         }
-        let has_room = self.has_room(origin.sender, MAX_GUESTS);
-        let error = match has_room.then(|| self.stored.machine.propose_call(now, &origin.call, command)) {
-            Some(Ok(())) => {
-                let _ = self.served.push(*origin);
-                return;
+        let is_finished = self.finish(now, origin);
+        if is_finished {
+            return;
+        }
+
+        let mut error = None;
+        if self.has_capacity(origin.sender, MAX_GUESTS) {
+            match self.stored.machine.propose_call(now, &origin.call, command) {
+                Ok(()) => {
+                    let _ = self.served.push(*origin);
+                    return;
+                }
+                Err(Reason::TooLarge { .. }) => {
+                    self.submit(now, &Origin { refusal: Some(CommandError::Invalid), ..*origin }, None);
+                    return;
+                }
+                Err(Reason::Exhausted) => error = Some(CommandError::Exhausted),
+                Err(_) => {}
             }
-            Some(Err(Reason::TooLarge { .. })) => {
-                return self.submit(now, &Origin { refusal: Some(CommandError::Invalid), ..*origin }, None);
-            }
-            Some(Err(Reason::Exhausted)) => Some(CommandError::Exhausted),
-            // The call has had no effect so far. An invitation renews its index, so it stays fresh while it
-            // waits.
-            Some(Err(_)) | None => None,
-        };
+        }
+
+        // Without an error, the response is an invitation. The call has had no effect so far, and the
+        // invitation renews its index, so that the call does not become stale while it waits.
         self.respond(now, origin, error.map(Response::Failed));
     }
 
-    /// Responds to the calls that were applied, in their order. After a change of leader, boards repeat
-    /// theirs.
+    /// Responds to the calls that were applied, in order. A member that has lost its leadership forgets the
+    /// remaining calls, and their boards retry them.
     #[inline(never)]
     pub(super) fn poll_served(&mut self, now: Instant) {
-        while let Some(&origin) = self.served.first()
-            && (self.finish(now, &origin) || !self.stored.machine.accepts_calls())
-        {
+        while let Some(&origin) = self.served.first() {
+            let is_finished = self.finish(now, &origin);
+            if !is_finished && self.stored.machine.accepts_calls() {
+                return;
+            }
             self.served.remove(0);
         }
     }
@@ -201,9 +232,9 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         true
     }
 
-    fn has_room(&self, sender: Sender, max_guests: usize) -> bool {
+    fn has_capacity(&self, sender: Sender, max_guests: usize) -> bool {
         let guests = self.served.iter().filter(|served| served.sender == Sender::Guest).count();
-        // Clients leave a place for the commands of members.
+        // The limit on clients reserves capacity for the commands of members.
         !self.served.is_full() && (sender == Sender::Peer || guests < max_guests)
     }
 
@@ -212,9 +243,13 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     pub(super) fn respond(&mut self, now: Instant, origin: &Origin, response: Option<Response<A::Reply>>) {
         let mut packet = Packet::new();
         put_call(&Call { since: self.stored.machine.applied(), ..origin.call }, &mut packet);
-        if response.is_some_and(|response| codec::encode(&response, &mut packet).is_err()) {
-            return;
+        if let Some(response) = response {
+            let encoded = codec::encode(&response, &mut packet);
+            if encoded.is_err() {
+                return;
+            }
         }
+
         if origin.via == self.id {
             let _ = self.on_response(now, Sender::Peer, &packet);
         } else {

@@ -1,10 +1,10 @@
 //! When an idle follower switches its receiver off.
 //!
 //! A *beacon* is a heartbeat after which the leader has nothing to send. The follower then listens only
-//! around the times of the next heartbeats. Any other message keeps it awake until the next beacon. So do
-//! several missed heartbeats, so all voters listen before the first one starts an election.
+//! around the times of the next heartbeats. Any other message keeps the follower awake until the next beacon.
+//! Several missed heartbeats do the same, so that all voters listen before the first one starts an election.
 //!
-//! This only loses frames, so safety does not depend on it.
+//! Sleeping can only lose frames, so safety does not depend on this module.
 
 use crate::config::Timing;
 use quorate::Instant;
@@ -23,7 +23,7 @@ pub struct Receiver {
     pub until: Option<Instant>,
 }
 
-/// Times are microseconds.
+/// The sleep schedule of a follower. Times are in microseconds.
 #[derive(Debug)]
 pub(super) struct Sleep {
     is_enabled: bool,
@@ -31,7 +31,7 @@ pub(super) struct Sleep {
     beacon_at: Option<u64>,
     /// The arrival of the last frame for any board. A heartbeat for this follower may be right behind it.
     overheard_at: u64,
-    /// The end of the wait for an answer, which no beacon cuts short.
+    /// The receiver stays on until this time to hear an answer, even if a beacon arrives.
     listens_until: u64,
 }
 
@@ -58,23 +58,31 @@ impl Sleep {
 
     pub(super) fn receiver(&self, now: Instant, timing: &Timing) -> Receiver {
         let until = |is_on, micros| Receiver { is_on, until: Some(Instant::from_micros(micros)) };
-        let (now, mut expected, mut margin) = (now.as_micros(), self.beacon_at, timing.slot);
+        let now = now.as_micros();
         if self.is_enabled && now < self.listens_until {
             return until(true, self.listens_until);
         }
-        for _ in 0..MAX_MISSED {
-            let Some(expected) = &mut expected else { break };
-            *expected += timing.heartbeat;
-            margin += timing.heartbeat / DRIFT_DIVISOR;
-            // A frame arrives at its end, and a heartbeat is about as long as a slot.
-            let (from, mut to) = (*expected - margin - timing.slot, *expected + margin);
-            if (from..to).contains(&self.overheard_at) {
-                to += timing.round_trip;
-            }
-            if now < to {
-                return if now < from { until(false, from) } else { until(true, to) };
+
+        // Find the first listening window that has not ended. Each is wider than the last, to allow for
+        // drift.
+        if let Some(mut expected) = self.beacon_at {
+            let mut margin = timing.slot;
+            for _ in 0..MAX_MISSED {
+                expected += timing.heartbeat;
+                margin += timing.heartbeat / DRIFT_DIVISOR;
+
+                // The arrival time of a frame is its end, and a heartbeat is about as long as a slot.
+                let from = expected - margin - timing.slot;
+                let mut to = expected + margin;
+                if (from..to).contains(&self.overheard_at) {
+                    to += timing.round_trip;
+                }
+                if now < to {
+                    return if now < from { until(false, from) } else { until(true, to) };
+                }
             }
         }
+
         Receiver { is_on: true, until: None }
     }
 }

@@ -14,15 +14,16 @@ use heapless::Vec;
 use quorate::replicated::{Call, Settings};
 use quorate::{Bounded, Index, Instant, NodeId, Unrestored, raft};
 
-/// How a board becomes a member. It stays the same for the life of the board.
+/// How a board becomes a member. Pass the same value at every boot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Membership<'m> {
-    /// It is one of these first voters. The cluster begins once they have all met.
+    /// The board is one of these first voters. The cluster bootstraps once they have all met.
     Founder(&'m [u64]),
-    /// It joins a running cluster in the place of this voter. Its own ID is greater than that of any earlier
-    /// member.
+    /// The board joins a running cluster, and replaces this voter. The board's own ID is greater than that of
+    /// any earlier member.
     Replaces(u64),
-    /// It joins a running cluster with such an ID, and gets the state without voting.
+    /// The board joins a running cluster, and receives the state without voting. Its ID is greater than that
+    /// of any earlier member.
     Learner,
 }
 
@@ -52,22 +53,27 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
 
     /// The memory of a member that has not started.
     #[must_use]
-    #[inline(never)] // So that it is built in its place.
+    #[inline(never)] // So that the value is constructed in place.
     pub fn new(config: &Config, phy: Phy, membership: Membership<'_>, now: Instant) -> Self {
         let mut link = config.link(0, phy);
         let timing = config.timing(&mut link, NODES);
+
         let mut raft = match membership {
             Membership::Founder(ids) => raft::Config::new(config.id, &node_ids::<NODES>(ids)),
             Membership::Replaces(_) | Membership::Learner => raft::Config::joining(config.id),
         };
-        (raft.heartbeat_interval, raft.election_timeout) =
-            (micros(timing.heartbeat), micros(timing.election_timeout));
+        raft.heartbeat_interval = micros(timing.heartbeat);
+        raft.election_timeout = micros(timing.election_timeout);
+
         let bytes = Sizes::append_bytes(A::COMMAND_BYTES);
-        (raft.append_bytes, raft.record_bytes, raft.inflight_bytes) = (bytes, bytes, 2 * bytes as u64);
+        raft.append_bytes = bytes;
+        raft.record_bytes = bytes;
+        raft.inflight_bytes = 2 * bytes as u64;
         // Keep the entries before a snapshot. Otherwise a follower that has missed one needs the whole state.
         raft.trailing_entries = WINDOW as u32;
-        // The number of entries is what limits the log.
+        // This limit is generous, so that only the number of entries limits the log.
         raft.window_bytes = (4 * WINDOW * bytes) as u64;
+
         let settings = Settings {
             request_timeout: micros(timing.request_timeout),
             tick_interval: config.tick_interval,
@@ -102,11 +108,14 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
     ) -> Result<Member<'_, A, F, NODES, CHANGES>, Error<F::Error>> {
         config.check_ids(if let Membership::Founder(founders) = membership { founders } else { &[] })?;
         membership.check::<NODES, CHANGES>(config.id.get()).map_err(Error::InvalidConfig)?;
+
         let mut flash =
             Flash::open(flash, Self::SIZES.flash_options::<F>(config.cluster, config.id, region))?;
-        let (incarnation, mut rng) = (flash.incarnation(), config.rng(flash.incarnation()));
+        let incarnation = flash.incarnation();
+        let mut rng = config.rng(incarnation);
         self.link.begin(incarnation, rng.next())?;
         self.admission.restore(&mut flash, &mut self.buffer, rng.next() as u32)?;
+
         if self.admission.lineage.is_new() {
             self.admission.version = if let Membership::Founder(_) = membership { A::VERSION } else { 1 };
         }
@@ -114,14 +123,17 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
         if self.admission.version > A::VERSION {
             return Err(Error::Outdated);
         }
+
         let stored = StoredMachine::restore(&mut self.machine, [flash], &mut self.buffer, rng.next())?;
         if let Membership::Founder(founders) = membership {
             self.admission.meet_founders(config.id, founders);
         }
+
         // All members may have a request at once, and their retries must leave airtime to the leader.
         let timing = Timing { round_trip: self.timing.round_trip * NODES.div_ceil(4) as u64, ..self.timing };
         let caller = Caller::new(config.id, incarnation, &timing, rng.next());
         let joining = if CHANGES { membership.joining(caller.spare_call()) } else { Joining::Done };
+
         Ok(Member {
             id: config.id,
             admission: &mut self.admission,
@@ -153,7 +165,7 @@ impl Membership<'_> {
         }
     }
 
-    /// Returns the reason why the board `id` cannot begin in this way.
+    /// Checks that the board `id` can become a member in this way.
     fn check<const NODES: usize, const CHANGES: bool>(self, id: u64) -> Result<(), &'static str> {
         match self {
             Self::Founder(ids) if !ids.contains(&id) => Err("the ID of this board is not among the founders"),

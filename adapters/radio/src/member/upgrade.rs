@@ -1,11 +1,12 @@
 //! Members that run different versions of the application, and the end of an upgrade.
 //!
-//! The log decides which version is in force. Firmware that is older cannot even decode what follows, so each
-//! member also keeps that version beside its lineage, and sends it before each message. A member thus learns
-//! a version before it stores anything of it, and older firmware stops before it reads anything of it.
+//! The log decides which version is active. Older firmware cannot even decode the data of a later version.
+//! Each member therefore also stores the active version beside its lineage, and sends it as a prefix of each
+//! message. A member learns a version before it stores any data of that version, and older firmware stops
+//! before it reads any such data.
 //!
-//! A reply to a heartbeat has the version of its sender's firmware instead. The leader finishes an upgrade
-//! only if all members have recently named the new one.
+//! The prefix of a heartbeat reply is the version of the sender's firmware instead. The leader finishes an
+//! upgrade only if all members have recently reported the new version.
 
 use super::serve::Origin;
 use super::{Machine, Member};
@@ -21,7 +22,7 @@ use quorate::{Application, Bounded, DurableMachine, Input, Instant, Machine as _
 /// Marks the version before a message as that of the sender's firmware.
 pub(super) const FIRMWARE_FLAG: u8 = 0x80;
 
-/// The firmware of a follower, by its last reply to a heartbeat.
+/// The firmware of a follower, according to its last reply to a heartbeat.
 struct Firmware {
     id: u32,
     version: u8,
@@ -34,18 +35,18 @@ const fn ticks(micros: u64) -> u32 {
     (micros >> 16) as u32
 }
 
-/// The byte before a message.
-pub(super) const fn prefix<A: Application>(message: &Message<'_, A::Command>, in_force: u8) -> u8 {
+/// The version byte before a message.
+pub(super) const fn prefix<A: Application>(message: &Message<'_, A::Command>, active: u8) -> u8 {
     if let Message::Raft(raft::Message::HeartbeatReply { .. }) = message {
         FIRMWARE_FLAG | A::VERSION
     } else {
-        in_force
+        active
     }
 }
 
 /// The firmware of the followers that were heard recently.
 pub(super) struct Roster<const NODES: usize> {
-    /// In [`ticks`].
+    /// How long a reply of a follower counts, in [`ticks`].
     max_age: u32,
     /// The last time at which this board did not lead, in [`ticks`].
     followed_at: u32,
@@ -54,11 +55,11 @@ pub(super) struct Roster<const NODES: usize> {
 
 impl<const NODES: usize> Roster<NODES> {
     pub(super) const fn new(timing: &Timing) -> Self {
-        // A caller waits twice as long before it asks.
+        // A caller waits twice as long before it asks to finish an upgrade, so older replies have expired.
         Self { max_age: ticks(timing.request_timeout / 4), followed_at: 0, followers: Vec::new() }
     }
 
-    /// Takes in the version before a message, and passes the message to the machine.
+    /// Handles the version prefix of a message, and passes the message to the machine.
     pub(super) fn on_message<A: Bounded, const CHANGES: bool>(
         &mut self,
         now: Instant,
@@ -69,20 +70,22 @@ impl<const NODES: usize> Roster<NODES> {
     ) -> Result<(), Malformed> {
         let (&prefix, bytes) = bytes.split_first().ok_or(Malformed::Content)?;
         if prefix < FIRMWARE_FLAG {
-            // Rule radio.upgrade.heard: A member learns the version in force before any data of it.
+            // Rule radio.upgrade.heard: A member learns the active version before any data of that version.
             admission.raise_version(prefix);
         } else if A::VERSION > 1 {
             self.on_firmware(now, from, prefix - FIRMWARE_FLAG);
         }
 
         let terms = |machine: &Machine<A, NODES, CHANGES>| (machine.status().term, machine.last_entry().term);
-        let can_go_back = A::VERSION > 1 && admission.version < A::VERSION;
-        let before = if can_go_back { Some(terms(machine)) } else { None };
+        let can_roll_back = A::VERSION > 1 && admission.version < A::VERSION;
+        let before = if can_roll_back { Some(terms(machine)) } else { None };
         let message = Machine::<A, NODES, CHANGES>::decode_message(bytes)?;
         machine.handle(now, Input::Message { from, message });
+
         // The older firmware has to read this log after a rollback, perhaps into a smaller buffer. Only a new
-        // term leaves obsolete records in the log, so a checkpoint then keeps it short enough.
-        if can_go_back && Some(terms(machine)) != before {
+        // term leaves obsolete records in the log, so a checkpoint at each new term keeps the log short
+        // enough.
+        if can_roll_back && Some(terms(machine)) != before {
             machine.checkpoint(now);
         }
         Ok(())
@@ -91,46 +94,47 @@ impl<const NODES: usize> Roster<NODES> {
     fn on_firmware(&mut self, now: Instant, from: NodeId, version: u8) {
         let Ok(id) = u32::try_from(from.get()) else { return };
         self.forget_silent(now);
-        self.followers.retain(|other| other.id != id);
+        self.followers.retain(|firmware| firmware.id != id);
         let _ = self.followers.push(Firmware { id, version, heard_at: ticks(now.as_micros()) });
     }
 
     fn forget_silent(&mut self, now: Instant) {
         let now = ticks(now.as_micros());
-        // Rule radio.upgrade.silent: A member that is silent may have gone back, and prevents an upgrade.
+        // Rule radio.upgrade.silent: A silent member may have been rolled back, so it prevents an upgrade.
         self.followers.retain(|firmware| now.wrapping_sub(firmware.heard_at) <= self.max_age);
     }
 }
 
 impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_, A, F, NODES, CHANGES> {
-    /// Takes in a request that needs a later version than the one in force: a command, or one to finish the
-    /// upgrade.
+    /// Handles a request that needs a later version than the active one. `finishes` is true for a request to
+    /// finish the upgrade, and false for a command.
     pub(super) fn on_early_request(&mut self, now: Instant, origin: &Origin, finishes: bool) {
         if A::VERSION > 1 && self.stored.machine.is_upgrading() {
-            // The board repeats its request, and may then find its version in force.
+            // The board retries its request, and its version may be active by then.
             return;
         }
         if A::VERSION > 1 && finishes && self.may_finish(now, origin) {
             return self.stored.machine.upgrade(now, origin.version);
         }
-        // A new leader may not have heard each member yet.
-        if A::VERSION > 1
-            && finishes
-            && ticks(now.as_micros()).wrapping_sub(self.roster.followed_at) <= self.roster.max_age
-        {
+
+        // A new leader may not have heard each member yet, so it does not refuse the upgrade.
+        let leading_ticks = ticks(now.as_micros()).wrapping_sub(self.roster.followed_at);
+        if A::VERSION > 1 && finishes && leading_ticks <= self.roster.max_age {
             return;
         }
-        // The refusal uses the call up, so that no copy of it takes effect after the upgrade.
+
+        // The refusal is logged under the call's number, so that no copy of the request takes effect after
+        // the upgrade.
         self.submit(now, origin, None);
     }
 
+    /// Returns true if this leader may activate the version that the request names.
     fn may_finish(&mut self, now: Instant, origin: &Origin) -> bool {
         self.roster.forget_silent(now);
+
         let is_updated = |id: NodeId| {
-            self.roster
-                .followers
-                .iter()
-                .any(|it| u64::from(it.id) == id.get() && it.version >= origin.version)
+            let mut followers = self.roster.followers.iter();
+            followers.any(|firmware| u64::from(firmware.id) == id.get() && firmware.version >= origin.version)
         };
         origin.version <= A::VERSION
             // Rule radio.upgrade.all: An upgrade needs the new firmware on all members.
@@ -140,12 +144,13 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             && self.served.iter().all(|served| served.call.client != origin.call.client)
     }
 
-    /// Brings the stored version and that of the log to the greater of the two.
+    /// Raises the stored version and the version of the log to the higher of the two.
     pub(super) fn poll_version(&mut self, now: Instant) -> Result<(), Error<F::Error>> {
-        // Rule radio.upgrade.stop: Firmware stops when it learns that a later version is in force.
+        // Rule radio.upgrade.stop: Firmware stops when it learns that a later version is active.
         if self.admission.version > A::VERSION || self.stored.machine.is_outdated() {
             return Err(Error::Outdated);
         }
+
         if A::VERSION > 1 {
             if !self.stored.machine.accepts_calls() {
                 self.roster.followed_at = ticks(now.as_micros());
