@@ -6,9 +6,10 @@ use embedded_storage_async::nor_flash as asynchronous;
 
 /// Gives a driver of `embedded-storage-async` the traits of `embedded-storage`, by polling it in a loop.
 ///
-/// Meanwhile the processor does not sleep, and no other task of the same executor runs. So the driver must
-/// get along with interrupts alone: it hangs if it waits for such a task, for example to get a shared bus.
-/// If it awaits a timer, embassy-time needs one of its `generic-queue` features.
+/// Meanwhile the processor does not sleep, and no other task of the same executor runs. The driver must
+/// therefore make progress through interrupts alone. It hangs if it waits for another task, for example to
+/// get a shared bus. If the driver awaits a timer, enable one of the `generic-queue` features of
+/// embassy-time.
 #[derive(Debug)]
 pub struct BlockOn<F>(pub F);
 

@@ -7,16 +7,16 @@ use embassy_time::{Duration, Timer, with_timeout};
 use embedded_storage::nor_flash::NorFlash;
 use quorate_radio::{BoardLink, Config, FRAME_BYTES, MIN_FRAME_BYTES, Receiver, Sizes};
 
-/// A radio that needs this much longer than its frame has hung.
+/// A send is abandoned if it takes this much longer than the airtime of the longest frame.
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause after a radio has failed to receive.
 const RECEIVE_PAUSE: Duration = Duration::from_millis(2);
 
-/// The bytes of flash from offset `START` to before `END`, in whole pages. Keep them out of the linker
-/// script.
+/// The bytes of flash from offset `START` to before `END`, in whole pages. The linker script must not
+/// place the program there.
 ///
-/// A region that is too small for its application does not compile. A larger one lasts longer, and cannot be
-/// changed later.
+/// A region that is too small for its application does not compile. A larger region wears more slowly. The
+/// region of a board cannot be changed later.
 #[derive(Clone, Copy, Debug)]
 pub struct Region<const START: u32, const END: u32>;
 
@@ -30,20 +30,22 @@ pub struct Board<R, F, const START: u32, const END: u32> {
     /// The flash, whose writes and erases block the executor. Wrap a driver that is only `async` in
     /// [`BlockOn`](crate::BlockOn).
     pub flash: F,
-    /// The part of the flash that the store may use. It is blank at first.
+    /// The part of the flash that the store may use. It must be blank at the first boot.
     pub region: Region<START, END>,
 }
 
 impl<R: Radio, F: NorFlash, const START: u32, const END: u32> Board<R, F, START, END> {
-    /// Checks the hardware, when the firmware is compiled.
+    /// Checks the radio and the region at compile time.
     pub(crate) const fn check(sizes: Sizes) {
         assert!(R::MTU >= MIN_FRAME_BYTES, "the frames of a radio must hold at least 80 bytes");
         assert!(START < END, "the second number of a region is its end, not its length");
+
         let page = F::ERASE_SIZE as u32;
         assert!(
             START.is_multiple_of(page) && END.is_multiple_of(page),
             "a region starts and ends with a page of flash"
         );
+
         let options =
             sizes.flash_options::<F>(quorate::ClusterId::new(0), quorate::NodeId::new(0), START..END);
         assert!(
@@ -56,12 +58,14 @@ impl<R: Radio, F: NorFlash, const START: u32, const END: u32> Board<R, F, START,
 
 /// The reason why a wait has ended.
 pub(crate) enum Wake<Q> {
+    /// A frame of this length is in the buffer.
     Frame(usize),
     Request(Q),
+    /// There is no input, and the board has to be polled again.
     Time,
 }
 
-/// Sends a frame if one is due. If not, waits for a frame, a request or the time.
+/// Sends a frame if one is due. If not, waits for a frame, a request or the deadline in `receiver`.
 pub(crate) async fn exchange<R: Radio, Q, A>(
     radio: &mut R,
     link: &mut BoardLink,
@@ -77,11 +81,13 @@ pub(crate) async fn exchange<R: Radio, Q, A>(
         }
         return Wake::Time;
     }
+
     if !receiver.is_on {
         radio.sleep(on_clock(receiver.until)).await;
     }
     // A flood of frames must not keep other tasks from running.
     embassy_futures::yield_now().await;
+
     let receive =
         async { if receiver.is_on { radio.receive(frame).await } else { core::future::pending().await } };
     match select3(mailbox.next_request(), receive, Timer::at(on_clock(receiver.until))).await {

@@ -10,7 +10,7 @@ use quorate_radio::{CommandError, Error, FRAME_BYTES, Flash, Sizes};
 /// A board that sends commands to the voters of the state `A`. Its receiver is on only while it waits for a
 /// reply.
 ///
-/// It counts its boots in its region of flash, for which two pages of 1 kB are enough.
+/// A client uses flash only to count its boots. Two pages of 1 kB are enough.
 pub struct Client<A: Bounded> {
     handle: Handle<A>,
 }
@@ -26,8 +26,8 @@ impl<A: Bounded> Client<A> {
 
     /// Runs the client, in one task. It returns only if it cannot start.
     ///
-    /// The client finds the leader by itself, also if that is none of the `voters`. It asks them if it cannot
-    /// reach it.
+    /// The client finds the leader by broadcast, even if the leader is not among the `voters`. If the leader
+    /// does not answer, the client asks the `voters` to relay its request.
     pub async fn run<R: Radio, F: NorFlash, const START: u32, const END: u32>(
         &self,
         board: Board<R, F, START, END>,
@@ -70,10 +70,12 @@ impl<A: Bounded> Client<A> {
         let mut client =
             quorate_radio::Client::<A>::new(&board.config, incarnation, board.radio.phy(), voters)?;
         self.handle.mailbox.on_started(board.config.rng(incarnation));
+
         let mut frame = [0; FRAME_BYTES];
         loop {
             client.poll(now());
             self.handle.mailbox.respond(client.take_response());
+
             let receiver = client.receiver();
             match exchange(&mut board.radio, client.link(), receiver, &self.handle.mailbox, &mut frame).await
             {

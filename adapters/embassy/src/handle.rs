@@ -17,14 +17,15 @@ impl<A: Application> Handle<A> {
 
     /// Applies a command on all members, once, and returns its reply.
     ///
-    /// The commands of a board take turns in order, and wait until it runs. If the future is dropped, the
-    /// command may take effect all the same, but not after a later one.
+    /// A board sends its commands one at a time, in order. Commands wait until the board runs. If the future
+    /// is dropped, the command may still take effect, but not after a later command of this board.
     ///
-    /// A command waits for its turn at the leader, and then for its reply. Each wait has the timeout below.
+    /// A command first waits until the leader has capacity, and then for its reply. Each of the two waits
+    /// times out after 28 heartbeats or 5 s, whichever is longer.
     ///
     /// # Errors
-    /// No majority has answered within 28 heartbeats or 5 s, whichever is more; the leader was busy with
-    /// other boards for that long; the command is invalid; or the board has stopped.
+    /// No majority has answered in time, the leader was busy with other boards until the timeout, the command
+    /// is invalid, or the board has stopped.
     pub async fn command(&self, command: A::Command) -> Result<A::Reply, CommandError> {
         match self.call(Request::Command(command)).await {
             Response::Applied(_, reply) => Ok(reply),
@@ -35,12 +36,12 @@ impl<A: Application> Handle<A> {
         }
     }
 
-    /// Puts the [version](quorate::State::VERSION) of this firmware in force, and returns when the leader has
-    /// run its [migrations](quorate::State::migrate). From then on, no voter runs with older firmware.
-    /// Repeating it is safe.
+    /// Activates the [version](quorate::State::VERSION) of this firmware, and returns when the leader has run
+    /// its [migrations](quorate::State::migrate). From then on, no voter runs with older firmware. It is safe
+    /// to repeat the call.
     ///
-    /// It first waits for half the timeout of a command, so that the leader notices a member that is off.
-    /// Other commands of this board wait meanwhile.
+    /// The call first waits for half the timeout of a command, so that the leader notices a member that is
+    /// off. Other commands of this board wait meanwhile.
     ///
     /// # Errors
     /// [`Outdated`](CommandError::Outdated) if a member is off or runs older firmware, or as

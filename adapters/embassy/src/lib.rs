@@ -1,8 +1,9 @@
 //! Replicated state and locks for microcontrollers with embassy, without an allocator.
 //!
 //! A [`Voter`] holds a copy of a [`State`], and a [`Client`] only sends commands. Each is a `static` whose
-//! `run` takes a [`Board`]: a [`Radio`], a region of flash and an ID. Any task then sends commands, or takes
-//! a [`Lock`]. Chips that cannot afford a log keep a [`Register`] instead, which can have a [`RegisterLock`].
+//! `run` takes a [`Board`]: a [`Radio`], a region of flash and an ID. Any task can then send commands, or
+//! acquire a [`Lock`]. Chips that cannot afford a log keep a [`Register`] instead, which can have a
+//! [`RegisterLock`].
 //!
 //! ```
 //! use postcard::experimental::max_size::MaxSize;
@@ -24,7 +25,8 @@
 //! static LAMP: Voter<Lamp, 3> = Voter::new();
 //!
 //! async fn vote(id: u64, seed: u64, radio: impl Radio, flash: impl NorFlash, mut switch: impl FnMut(bool)) {
-//!     let (config, region) = (Config::new(7, id, seed), Region::<0xC_0000, 0x10_0000>);
+//!     let config = Config::new(7, id, seed);
+//!     let region = Region::<0xC_0000, 0x10_0000>;
 //!     let board = Board { config, radio, flash, region };
 //!     let _error = LAMP.run(board, Membership::Founder(&[1, 2, 3]), |lamp| switch(lamp.0)).await;
 //! }
@@ -82,7 +84,7 @@ fn now() -> quorate::Instant {
     quorate::Instant::from_micros(embassy_time::Instant::now().as_micros())
 }
 
-/// A time on embassy's clock, rounded up to a tick. `None` is never.
+/// Converts a deadline to embassy's clock, rounded up to a tick. `None` becomes a time that is never reached.
 fn on_clock(time: Option<quorate::Instant>) -> embassy_time::Instant {
     let since_boot = time.and_then(|time| embassy_time::Duration::try_from_micros(time.as_micros()));
     embassy_time::Instant::from_ticks(since_boot.map_or(u64::MAX, |span| span.as_ticks()))

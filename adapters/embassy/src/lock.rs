@@ -15,7 +15,7 @@ use quorate::space::Fixed;
 use quorate::{Application, Instant};
 use quorate_radio::{Request, Response};
 
-/// The shortest pause before a request is repeated.
+/// The shortest pause before a request is retried.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// The state of a cluster that serves locks: four locks with names of up to 16 bytes, and eight holders or
@@ -60,14 +60,15 @@ struct Shared {
 
 impl<'h, A: Application<Command = Command<NAME>, Reply = Reply>, const NAME: usize> Lock<'h, A, NAME> {
     /// A lock with a lease of `ttl`. If its holder fails, the next board waits that long. Each voter writes
-    /// to its flash about three times in a lease, so choose a minute rather than a second.
+    /// to its flash about three times per lease, so choose a minute rather than a second.
     ///
     /// # Panics
-    /// The name has more than `NAME` bytes, or `ttl` is not between a millisecond and a day. A `static` does
-    /// not compile then.
+    /// The name has more than `NAME` bytes, or `ttl` is not between a millisecond and a day. In a `static`,
+    /// that is a compile error.
     pub const fn new(handle: &'h Handle<A>, name: &'h str, ttl: Duration) -> Self {
         assert!(name.len() <= NAME, "the name of the lock is too long for its table");
         let Some(ttl) = Ttl::new(ttl) else { panic!("a lease lasts between a millisecond and a day") };
+
         let holder = CriticalSectionMutex::new(RefCell::new(None));
         let shared = Shared { holder, requested: Signal::new(), owner: AtomicWaker::new() };
         Self { handle, name, ttl, turns: Turns::new(), shared }
@@ -78,20 +79,25 @@ impl<'h, A: Application<Command = Command<NAME>, Reply = Reply>, const NAME: usi
         let shared = &self.shared;
         let mut guard = Guard { _turn: self.turns.take().await, token: Token::new(0), shared };
         loop {
+            // Wait until the session of the previous attempt or guard is over.
             shared.until(|status| matches!(status, Status::Closed(_) | Status::Abandoned(_))).await;
             let Some(client) = self.handle.mailbox.unique() else {
+                // The board does not run.
                 wait_until(now().after(PAUSE)).await;
                 continue;
             };
+
             let holder = LeaseHolder::new(now(), client, self.ttl, self.ttl.duration()).renewing_rarely();
             shared.holder.lock(|latest| latest.replace(Some(holder)));
             shared.requested.signal(());
+
             if let Status::Held { token, .. } = shared.until(|status| status != Status::Pending).await {
                 guard.token = token;
                 if guard.is_held() {
                     return guard;
                 }
             }
+
             // The table may be full. Each attempt is a write on all voters, so pause before the next.
             wait_until(now().after(PAUSE.max(self.ttl.duration() / 16))).await;
         }
@@ -100,8 +106,12 @@ impl<'h, A: Application<Command = Command<NAME>, Reply = Reply>, const NAME: usi
     /// Acquires, renews and releases the lock for [`acquire`](Self::acquire). Call it in one task.
     pub async fn run(&self) -> ! {
         let Some(name) = Name::new(self.name) else { unreachable!("`new` has checked its length") };
-        // When the session was opened, and the entry that has last found its request in the queue.
-        let (shared, mut opened_at, mut queued_by) = (&self.shared, now(), None);
+        let shared = &self.shared;
+        // The time at which the current session was opened.
+        let mut opened_at = now();
+        // The last entry whose reply has reported the request as queued.
+        let mut queued_by = None;
+
         loop {
             if let Some(call) = shared.with(LeaseHolder::poll).flatten() {
                 let command = Request::Command(call.command(&name, Wait::Unlimited));
@@ -109,24 +119,30 @@ impl<'h, A: Application<Command = Command<NAME>, Reply = Reply>, const NAME: usi
                     shared.with(|holder, now| holder.handle(now, Input::InDoubt(call)));
                     continue;
                 };
+
                 if let Reply::Opened { .. } = reply {
-                    (opened_at, queued_by) = (now(), None);
+                    opened_at = now();
+                    queued_by = None;
                 } else if let Reply::Queued { .. } = reply {
                     queued_by = Some(index);
                 }
                 shared.with(|holder, now| holder.handle(now, Input::Replied(call, reply)));
                 continue;
             }
+
             let mut deadline = shared.with(|holder, _| holder.deadline()).flatten();
             if queued_by.is_some() && shared.status() == Status::Pending {
                 // Asking for the lock again is a write on all voters. So first ask, without a write, whether
                 // any lock has changed hands since the request was queued.
                 if let Response::LastNotification(index) = self.handle.call(Request::LastNotification).await
-                    && queued_by.take_if(|queued_by| index > *queued_by).is_some()
+                    && queued_by.is_some_and(|queued_by| index > queued_by)
                 {
+                    queued_by = None;
                     shared.with(|holder, now| holder.handle(now, Input::NotificationsMissed));
                     continue;
                 }
+
+                // The pause grows with the time in the queue, up to a 16th of the lease.
                 let pause = (now().since(opened_at) / 8).min(self.ttl.duration() / 16).max(PAUSE);
                 deadline = deadline.min(Some(now().after(pause)));
             }
@@ -136,17 +152,20 @@ impl<'h, A: Application<Command = Command<NAME>, Reply = Reply>, const NAME: usi
 }
 
 impl Shared {
-    /// Calls the holder. The clock is read in the critical section, so no renewal revives a lease whose end a
-    /// guard has seen.
+    /// Calls the holder, if there is one, and wakes the owner if the status changes.
+    ///
+    /// The clock is read inside the critical section. Otherwise a renewal with an earlier time could revive a
+    /// lease that a guard has already seen expire.
     fn with<T>(&self, call: impl FnOnce(&mut LeaseHolder, Instant) -> T) -> Option<T> {
         let (result, has_changed) = self.holder.lock(|holder| {
-            let holder = &mut *holder.borrow_mut();
-            let before = holder.as_ref().map(LeaseHolder::status);
-            (
-                holder.as_mut().map(|holder| call(holder, now())),
-                before != holder.as_ref().map(LeaseHolder::status),
-            )
+            let mut holder = holder.borrow_mut();
+            let Some(holder) = holder.as_mut() else { return (None, false) };
+
+            let before = holder.status();
+            let result = call(holder, now());
+            (Some(result), before != holder.status())
         });
+
         if has_changed {
             self.owner.wake();
         }
@@ -157,11 +176,12 @@ impl Shared {
         self.with(|holder, _| holder.status()).unwrap_or(Status::Closed(Reason::Released))
     }
 
-    /// Waits for a status.
+    /// Waits until the status satisfies `is_awaited`, and returns that status.
     async fn until(&self, is_awaited: impl Fn(Status) -> bool) -> Status {
         poll_fn(|context| {
             self.owner.register(context.waker());
-            Some(self.status()).filter(|status| is_awaited(*status)).map_or(Poll::Pending, Poll::Ready)
+            let status = self.status();
+            if is_awaited(status) { Poll::Ready(status) } else { Poll::Pending }
         })
         .await
     }
@@ -183,8 +203,8 @@ impl Guard<'_> {
         self.token
     }
 
-    /// Returns true while no other board can hold the lock, if clocks differ by less than 1 %. Once false, it
-    /// stays so.
+    /// Returns true while no other board can hold the lock, if clocks differ by less than 1 %. Once the
+    /// result is false, it stays false.
     #[must_use]
     pub fn is_held(&self) -> bool {
         self.shared.with(|holder, now| !holder.status().remaining(now).is_zero()) == Some(true)

@@ -1,4 +1,4 @@
-//! Passes the requests of other tasks to the one that runs a board, one at a time.
+//! Passes the requests of other tasks to the task that runs a board, one at a time.
 
 use crate::turns::Turns;
 use core::cell::RefCell;
@@ -31,7 +31,8 @@ enum Slot<Q, R> {
     Empty,
     Request(Q),
     Response(R),
-    /// The board has stopped with the request, and may run again before the caller looks.
+    /// The board has stopped after it took the request. `has_stopped` alone would not tell the caller,
+    /// because the board may run again before the caller is polled.
     Abandoned,
 }
 
@@ -45,18 +46,24 @@ impl<Q, R> Mailbox<Q, R> {
         Self { turns: Turns::new(), shared, board: AtomicWaker::new(), caller: AtomicWaker::new() }
     }
 
-    /// Waits for its turn, and for the response. Returns `None` if the board has stopped.
+    /// Waits for all earlier calls, and then for the response. Returns `None` if the board has stopped.
     pub(crate) async fn call(&self, request: Q) -> Option<R> {
         let _turn = self.turns.take().await;
         self.with(|shared| shared.slot = Slot::Request(request));
         self.board.wake();
+
         poll_fn(|context| {
             self.caller.register(context.waker());
             self.with(|shared| {
-                if !matches!(shared.slot, Slot::Response(_) | Slot::Abandoned) && !shared.has_stopped {
+                let is_over =
+                    matches!(shared.slot, Slot::Response(_) | Slot::Abandoned) || shared.has_stopped;
+                if !is_over {
                     return Poll::Pending;
                 }
-                Poll::Ready(if let Slot::Response(response) = shared.take() { Some(response) } else { None })
+                match shared.take() {
+                    Slot::Response(response) => Poll::Ready(Some(response)),
+                    Slot::Empty | Slot::Request(_) | Slot::Abandoned => Poll::Ready(None),
+                }
             })
         })
         .await
@@ -73,6 +80,7 @@ impl<Q, R> Mailbox<Q, R> {
         Running(self)
     }
 
+    /// Seeds [`unique`](Self::unique), once the board knows its incarnation.
     pub(crate) fn on_started(&self, mut rng: Rng) {
         // The board draws from an equal generator, so derive another sequence.
         let rng = Rng::new(!rng.next());
@@ -83,12 +91,13 @@ impl<Q, R> Mailbox<Q, R> {
         poll_fn(|context| {
             self.board.register(context.waker());
             self.with(|shared| {
-                if let Slot::Request(_) = shared.slot
-                    && let Slot::Request(request) = shared.take()
-                {
-                    Poll::Ready(request)
-                } else {
-                    Poll::Pending
+                // A response stays in the slot for its caller.
+                if !matches!(shared.slot, Slot::Request(_)) {
+                    return Poll::Pending;
+                }
+                match shared.take() {
+                    Slot::Request(request) => Poll::Ready(request),
+                    Slot::Empty | Slot::Response(_) | Slot::Abandoned => Poll::Pending,
                 }
             })
         })
@@ -98,7 +107,7 @@ impl<Q, R> Mailbox<Q, R> {
     pub(crate) fn respond(&self, response: Option<R>) {
         let Some(response) = response else { return };
         self.with(|shared| {
-            // If the next request is there already, this one was cancelled.
+            // If the slot holds the next request already, the caller of this response was cancelled.
             if let Slot::Empty = shared.slot {
                 shared.slot = Slot::Response(response);
             }
@@ -117,12 +126,14 @@ impl<Q, R> Shared<Q, R> {
     }
 }
 
+/// Marks the board as stopped when it is dropped, and fails the pending call.
 pub(crate) struct Running<'m, Q, R>(&'m Mailbox<Q, R>);
 
 impl<Q, R> Drop for Running<'_, Q, R> {
     fn drop(&mut self) {
         self.0.with(|shared| {
-            (shared.has_stopped, shared.rng) = (true, None);
+            shared.has_stopped = true;
+            shared.rng = None;
             if let Slot::Empty = shared.slot {
                 shared.slot = Slot::Abandoned;
             }
@@ -153,11 +164,11 @@ mod tests {
     #[test]
     fn call_ends_if_the_board_restarts_before_its_caller_runs() {
         let mailbox = Mailbox::<u8, u8>::new();
-        let (running, mut call) = (mailbox.start(), pin!(mailbox.call(1)));
-        assert_eq!(
-            (poll_once(&mut call), poll_once(mailbox.next_request())),
-            (Poll::Pending, Poll::Ready(1))
-        );
+        let running = mailbox.start();
+        let mut call = pin!(mailbox.call(1));
+        assert_eq!(poll_once(&mut call), Poll::Pending);
+        assert_eq!(poll_once(mailbox.next_request()), Poll::Ready(1));
+
         drop(running);
         let _again = mailbox.start();
         assert_eq!(poll_once(call), Poll::Ready(None));
@@ -166,13 +177,13 @@ mod tests {
     #[test]
     fn response_to_a_cancelled_call_does_not_answer_the_next() {
         let mailbox = Mailbox::<u8, u8>::new();
-        assert_eq!(
-            (poll_once(mailbox.call(1)), poll_once(mailbox.next_request())),
-            (Poll::Pending, Poll::Ready(1))
-        );
+        assert_eq!(poll_once(mailbox.call(1)), Poll::Pending);
+        assert_eq!(poll_once(mailbox.next_request()), Poll::Ready(1));
+
         let mut call = pin!(mailbox.call(2));
         assert_eq!(poll_once(&mut call), Poll::Pending);
         mailbox.respond(Some(1));
-        assert_eq!((poll_once(call), poll_once(mailbox.next_request())), (Poll::Pending, Poll::Ready(2)));
+        assert_eq!(poll_once(call), Poll::Pending);
+        assert_eq!(poll_once(mailbox.next_request()), Poll::Ready(2));
     }
 }

@@ -26,10 +26,10 @@ use quorate_radio::Phy;
 /// Broadcasts short frames, any of which may be lost or damaged. All voters must hear each other.
 ///
 /// A radio needs no addresses, queue, retry or backoff of its own. With the feature `esp-now`, `EspNow` of
-/// `esp-radio` is one.
+/// `esp-radio` implements this trait.
 #[expect(async_fn_in_trait, reason = "a radio stays in its task")]
 pub trait Radio {
-    /// Length of the longest frame in bytes: at least 80. No more than 127 are used.
+    /// Length of the longest frame in bytes: at least 80. No more than 127 bytes are used.
     const MTU: usize;
 
     /// The timing of frames, from which heartbeats and timeouts follow. It must be the same in a whole
@@ -39,18 +39,18 @@ pub trait Radio {
     /// Sends a frame once, if the channel is free.
     ///
     /// # Errors
-    /// The frame was not sent. It is tried again after a backoff.
+    /// The frame was not sent. The board retries after a backoff.
     async fn send(&mut self, frame: &[u8]) -> Result<(), RadioError>;
 
     /// Listens until a frame that fits `buffer` has arrived, and returns its length. The future is often
-    /// dropped before.
+    /// dropped before it completes.
     ///
     /// # Errors
-    /// The hardware failed. It is tried again after a pause.
+    /// The hardware failed. The board retries after a pause.
     async fn receive(&mut self, buffer: &mut [u8]) -> Result<usize, RadioError>;
 
-    /// Switches the receiver off until the next call. That comes at `until`, or when a task has a command. It
-    /// may be off already.
+    /// Switches the receiver off until the next call, which comes at `until` or when a task has a command.
+    /// The receiver may be off already.
     async fn sleep(&mut self, _until: Instant) {}
 }
 

@@ -29,7 +29,7 @@ impl<T: Clone + Debug + Default + PartialEq + MaxSize + Serialize + DeserializeO
 {
 }
 
-/// Gives a [`Register`] room for a [`RegisterLock`].
+/// Adds the state of a [`RegisterLock`] to a [`Register`].
 pub type WithLock = quorate::paxos::lock::LockChange;
 
 /// Leaves the lock out of a [`Register`].
@@ -49,16 +49,16 @@ impl Change for WithoutLock {
 #[cfg_attr(feature = "defmt", derive(defmt::Format))]
 #[non_exhaustive]
 pub struct RegisterStatus {
-    /// The frames that it has sent, received and dropped since its boot.
+    /// The frames that the board has sent, received and dropped since its boot.
     pub link: Counters,
-    /// Messages that it could not decode, such as values of another firmware.
+    /// Messages that the board could not decode, such as values of another firmware.
     pub malformed_messages: u32,
 }
 
 /// A value that `NODES` fixed boards keep on Paxos, in about half the code of a [`Voter`](crate::Voter).
 ///
-/// It begins as the default of `T`. Reads and changes are linearizable, and need a majority of the boards.
-/// The calls of a board take turns in order, and wait until it runs.
+/// The initial value is the default of `T`. Reads and changes are linearizable, and need a majority of the
+/// boards. A board executes its calls one at a time, in order. Calls wait until the board runs.
 ///
 /// ```
 /// use quorate_embassy::{CommandError, Register};
@@ -86,7 +86,7 @@ type Request<T, L> = Option<Edit<T, L>>;
 /// The value and the lock.
 type Contents<T, L> = (T, <L as Change>::Value);
 
-/// A change of one of the two.
+/// A change of the value or of the lock.
 #[derive(Debug)]
 enum Edit<T, L> {
     Value(Update<T>),
@@ -117,7 +117,7 @@ impl<T: RegisterValue, const NODES: usize, L: Change<Value: MaxSize>> Register<T
 
     /// Runs one of the `boards` until it has to stop, and returns why. Call it in one task.
     ///
-    /// The IDs are at most 65,535, and never change. The register begins once all boards have met.
+    /// The IDs are at most 65,535, and never change. The register is available once all boards have met.
     pub async fn run<R: Radio, F: NorFlash, const START: u32, const END: u32>(
         &self,
         mut board: Board<R, F, START, END>,
@@ -125,24 +125,26 @@ impl<T: RegisterValue, const NODES: usize, L: Change<Value: MaxSize>> Register<T
     ) -> Error<F::Error> {
         const { Board::<R, F, START, END>::check(Self::SIZES) };
         let _running = self.mailbox.start();
+
         let mut memory = RegisterMemory::new(&board.config, board.radio.phy(), boards, now());
         let mut member = match memory.start(&board.config, boards, board.flash, START..END) {
             Ok(member) => member,
             Err(error) => return error,
         };
         self.mailbox.on_started(board.config.rng(member.incarnation()));
+
         let mut frame = [0; FRAME_BYTES];
         loop {
             if let Err(error) = member.poll(now()) {
                 return error;
             }
+
             self.status.lock(|status| {
-                status.set(Some(RegisterStatus {
-                    link: *member.link().counters(),
-                    malformed_messages: member.malformed_messages(),
-                }))
+                let link = *member.link().counters();
+                status.set(Some(RegisterStatus { link, malformed_messages: member.malformed_messages() }));
             });
             self.mailbox.respond(member.take_response());
+
             let receiver = member.receiver();
             match exchange(&mut board.radio, member.link(), receiver, &self.mailbox, &mut frame).await {
                 Wake::Frame(len) => member.receive(now(), frame.get_mut(..len).unwrap_or_default()),
@@ -152,7 +154,7 @@ impl<T: RegisterValue, const NODES: usize, L: Change<Value: MaxSize>> Register<T
         }
     }
 
-    /// Reads the value. That writes nothing, unless it meets an unfinished change.
+    /// Reads the value. A read writes nothing, unless it finds an unfinished change.
     ///
     /// # Errors
     /// See [`Register`].
@@ -169,8 +171,8 @@ impl<T: RegisterValue, const NODES: usize, L: Change<Value: MaxSize>> Register<T
         self.call(Some(Update::Set(value))).await.map(drop)
     }
 
-    /// Replaces the value if it is the expected one. The inner result has the new value, or else the present
-    /// one.
+    /// Replaces the value if it is the expected one. The inner result is `Ok` with the new value, or `Err`
+    /// with the current one.
     ///
     /// # Errors
     /// See [`Register`].
@@ -182,8 +184,8 @@ impl<T: RegisterValue, const NODES: usize, L: Change<Value: MaxSize>> Register<T
         self.call(Some(Update::CompareAndSet { expected, new }))
     }
 
-    /// Computes the new value from the present one, possibly several times. The inner result has the new
-    /// value, or the present one if `update` has returned `None`.
+    /// Computes the new value from the current one, possibly several times. The inner result is `Ok` with
+    /// the new value, or `Err` with the current one if `update` has returned `None`.
     ///
     /// # Errors
     /// See [`Register`].

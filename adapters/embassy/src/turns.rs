@@ -1,7 +1,7 @@
 //! Lets tasks take turns, in the order in which they have asked.
 //!
 //! The mutex of embassy-sync has one waker, so two waiting tasks wake each other without end, and a busy one
-//! starves the others. Its fair semaphore loses a wake-up if the first in line is cancelled.
+//! starves the others. Its fair semaphore loses a wake-up if the first waiter is cancelled.
 
 use core::cell::RefCell;
 use core::future::poll_fn;
@@ -9,19 +9,26 @@ use core::task::{Poll, Waker};
 use embassy_sync::blocking_mutex::CriticalSectionMutex;
 use embassy_time::{Duration, Timer};
 
-/// Places in the line. Further tasks look for one at intervals.
-const PLACES: usize = 8;
-const INTERVAL: Duration = Duration::from_millis(20);
+/// The capacity of the wait queue.
+const MAX_WAITERS: usize = 8;
+/// A task that finds the queue full retries at this interval.
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-pub(crate) struct Turns(CriticalSectionMutex<RefCell<Line>>);
+/// A fair mutex without data.
+pub(crate) struct Turns(CriticalSectionMutex<RefCell<WaitQueue>>);
 
-struct Line {
+struct WaitQueue {
     last_number: u32,
-    /// The first one has its turn.
-    places: heapless::Vec<(u32, Option<Waker>), PLACES>,
+    /// The first waiter has its turn.
+    waiters: heapless::Vec<Waiter, MAX_WAITERS>,
 }
 
-/// A place in the line, which is left when this is dropped.
+struct Waiter {
+    number: u32,
+    waker: Option<Waker>,
+}
+
+/// An entry in the wait queue. Dropping it removes the entry, and wakes the first remaining waiter.
 pub(crate) struct Turn<'t> {
     turns: &'t Turns,
     /// Differs from the numbers of all recent turns.
@@ -30,47 +37,55 @@ pub(crate) struct Turn<'t> {
 
 impl Turns {
     pub(crate) const fn new() -> Self {
-        Self(CriticalSectionMutex::new(RefCell::new(Line { last_number: 0, places: heapless::Vec::new() })))
+        let queue = WaitQueue { last_number: 0, waiters: heapless::Vec::new() };
+        Self(CriticalSectionMutex::new(RefCell::new(queue)))
     }
 
     /// Waits until all earlier turns have ended.
     pub(crate) async fn take(&self) -> Turn<'_> {
         let turn = loop {
-            match self.with_line(Line::enter) {
+            match self.with_queue(WaitQueue::enter) {
                 Some(number) => break Turn { turns: self, number },
-                None => Timer::after(INTERVAL).await,
+                None => Timer::after(RETRY_INTERVAL).await,
             }
         };
-        poll_fn(|context| self.with_line(|line| line.poll(turn.number, context.waker()))).await;
+
+        poll_fn(|context| self.with_queue(|queue| queue.poll(turn.number, context.waker()))).await;
         turn
     }
 
-    fn with_line<T>(&self, access: impl FnOnce(&mut Line) -> T) -> T {
-        self.0.lock(|line| access(&mut line.borrow_mut()))
+    fn with_queue<T>(&self, access: impl FnOnce(&mut WaitQueue) -> T) -> T {
+        self.0.lock(|queue| access(&mut queue.borrow_mut()))
     }
 }
 
-impl Line {
+impl WaitQueue {
+    /// Appends a waiter, and returns its number. Returns `None` if the queue is full.
     fn enter(&mut self) -> Option<u32> {
         self.last_number = self.last_number.wrapping_add(1);
-        self.places.push((self.last_number, None)).ok().map(|()| self.last_number)
+        self.waiters.push(Waiter { number: self.last_number, waker: None }).ok()?;
+        Some(self.last_number)
     }
 
+    /// Is ready once the waiter with this number is the first.
     fn poll(&mut self, number: u32, waker: &Waker) -> Poll<()> {
-        let Some(place) = self.places.iter_mut().skip(1).find(|place| place.0 == number) else {
+        let Some(waiter) = self.waiters.iter_mut().skip(1).find(|waiter| waiter.number == number) else {
             return Poll::Ready(());
         };
-        place.1 = Some(waker.clone());
+        waiter.waker = Some(waker.clone());
         Poll::Pending
     }
 }
 
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
-        let next = self.turns.with_line(|line| {
-            line.places.remove(line.places.iter().position(|place| place.0 == self.number)?);
-            line.places.first_mut()?.1.take()
+        let next = self.turns.with_queue(|queue| {
+            let position = queue.waiters.iter().position(|waiter| waiter.number == self.number)?;
+            queue.waiters.remove(position);
+            queue.waiters.first_mut()?.waker.take()
         });
-        next.into_iter().for_each(Waker::wake);
+        if let Some(waker) = next {
+            waker.wake();
+        }
     }
 }

@@ -12,15 +12,15 @@ use quorate_radio::{CommandError, Counters, Error, FRAME_BYTES, Member, Membersh
 #[derive(Clone, Copy, Debug)]
 #[non_exhaustive]
 pub struct Status {
-    /// Its role, the leader, and the progress of its log.
+    /// The member's role, the leader, and the progress of the log.
     pub raft: raft::Status,
     /// False for a learner, and for a board that has not joined yet or was replaced.
     pub is_voter: bool,
-    /// The version of the state that is in force, as far as this member has applied the log.
+    /// The active version of the state, as far as this member has applied the log.
     pub version: u8,
-    /// The frames that it has sent, received and dropped since its boot.
+    /// The frames that the member has sent, received and dropped since its boot.
     pub link: Counters,
-    /// Messages that it could not decode, such as those of another application.
+    /// Messages that the member could not decode, such as those of another application.
     pub malformed_messages: u32,
 }
 
@@ -28,7 +28,8 @@ pub struct Status {
 impl defmt::Format for Status {
     fn format(&self, f: defmt::Formatter<'_>) {
         let Self { raft, version, is_voter, link, malformed_messages } = self;
-        let (leader, applied) = (raft.leader.map(quorate::NodeId::get), raft.applied.get());
+        let leader = raft.leader.map(quorate::NodeId::get);
+        let applied = raft.applied.get();
         defmt::write!(
             f,
             "version {}, leader {}, applied {}, votes {}, malformed {}, {}",
@@ -42,7 +43,7 @@ impl defmt::Format for Status {
     }
 }
 
-/// An `Option` that begins as zeros, so that a `static` takes no flash.
+/// An `Option` whose empty variant is all zeros, so that a `static` takes no flash.
 #[derive(Clone, Copy)]
 #[repr(u8)]
 enum Published {
@@ -94,8 +95,8 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
     /// Runs the voter until it has to stop, and returns why. Call it in one task.
     ///
     /// `on_change` gets the state after new entries were applied, for example to set pins. That state may be
-    /// behind the leader's. After a boot there may be no call until a majority is reached, and then earlier
-    /// states until the voter has caught up. It must not block.
+    /// behind the leader's. After a boot, there may be no call until a majority is reachable. The calls may
+    /// then show earlier states until the voter has caught up. `on_change` must not block.
     pub async fn run<R: Radio, F: NorFlash, const START: u32, const END: u32>(
         &self,
         mut board: Board<R, F, START, END>,
@@ -104,6 +105,7 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
     ) -> Error<F::Error> {
         const { Board::<R, F, START, END>::check(Self::SIZES) };
         let _running = self.handle.mailbox.start();
+
         let mut memory =
             Memory::<A, NODES, CHANGES, BUFFER>::new(&board.config, board.radio.phy(), membership, now());
         let mut member = match memory.start(&board.config, membership, board.flash, START..END) {
@@ -111,17 +113,22 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
             Err(error) => return error,
         };
         self.handle.mailbox.on_started(board.config.rng(member.incarnation()));
-        let (mut applied, mut frame) = (Index::default(), [0; FRAME_BYTES]);
+
+        let mut applied = Index::default();
+        let mut frame = [0; FRAME_BYTES];
         loop {
             match member.poll(now()) {
                 Ok(true) => continue,
                 Ok(false) => self.publish(&mut member),
                 Err(error) => return error,
             }
-            if core::mem::replace(&mut applied, member.machine().applied()) != applied {
+
+            if member.machine().applied() != applied {
+                applied = member.machine().applied();
                 on_change(member.machine().application());
             }
             self.handle.mailbox.respond(member.take_response());
+
             let receiver = member.receiver(now());
             match exchange(&mut board.radio, member.link(), receiver, &self.handle.mailbox, &mut frame).await
             {
@@ -158,9 +165,11 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
         self.status.lock(Cell::get).status()
     }
 
+    /// Updates the status that other tasks read. With `defmt`, logs a new leader, and that this board votes.
     #[inline(never)]
     fn publish<F: NorFlash>(&self, member: &mut Member<'_, A, F, NODES, CHANGES>) {
-        let (raft, malformed_messages) = (member.machine().status(), member.malformed_messages());
+        let raft = member.machine().status();
+        let malformed_messages = member.malformed_messages();
         let is_voter =
             member.machine().members().contains(&raft::Member { id: raft.id, role: raft::MemberRole::Voter });
         let status = Status {
@@ -170,11 +179,12 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
             link: *member.link().counters(),
             malformed_messages,
         };
+
         let _earlier = self.status.lock(|cell| cell.replace(Published::Status(status))).status();
         #[cfg(feature = "defmt")]
         {
             let (earlier_leader, was_voter) =
-                _earlier.map_or((None, true), |it| (it.raft.leader, it.is_voter));
+                _earlier.map_or((None, true), |earlier| (earlier.raft.leader, earlier.is_voter));
             if let Some(leader) = raft.leader.filter(|&leader| Some(leader) != earlier_leader) {
                 defmt::info!("board {=u64} leads in term {=u64}", leader.get(), raft.term.get());
             }

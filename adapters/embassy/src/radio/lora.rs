@@ -38,7 +38,8 @@ impl<K: RadioKind, D: DelayNs> Lora<K, D> {
             chip.create_tx_packet_params(PREAMBLE_SYMBOLS.into(), false, true, false, &modulation)?;
         let receiving =
             chip.create_rx_packet_params(PREAMBLE_SYMBOLS.into(), false, MTU, true, false, &modulation)?;
-        // Airtime grows in steps of a few bytes. This line lies above them.
+
+        // LoRa's airtime grows in steps of a few bytes, but `Phy` is linear. Choose a line above all steps.
         let airtime = |bytes| rate.time_on_air_us(Some(PREAMBLE_SYMBOLS), true, bytes);
         let byte_micros = (airtime(255) - airtime(0)).div_ceil(255);
         let preamble_micros =
@@ -65,6 +66,7 @@ impl<K: RadioKind, D: DelayNs> Radio for Lora<K, D> {
         if self.chip.cad(&self.modulation).await? {
             return Err(RadioError);
         }
+
         self.chip.prepare_for_tx(&self.modulation, &mut self.sending, self.power_dbm, frame).await?;
         Ok(self.chip.tx().await?)
     }
@@ -75,7 +77,7 @@ impl<K: RadioKind, D: DelayNs> Radio for Lora<K, D> {
     }
 
     async fn sleep(&mut self, _: embassy_time::Instant) {
-        // A chip that stays awake only costs energy.
+        // An error is ignored, because a chip that stays awake only costs energy.
         let _ = self.chip.sleep(true).await;
     }
 }

@@ -44,7 +44,7 @@ impl Radio for Ieee802154<'_> {
     }
 
     async fn sleep(&mut self, _: embassy_time::Instant) {
-        // After `receive`, the driver leaves the receiver powered. It starts again from any state.
+        // After `receive`, the driver leaves the receiver powered. The driver can start again from any state.
         if RADIO.state().read().state() != State::Disabled {
             RADIO.tasks_disable().write_value(1);
         }

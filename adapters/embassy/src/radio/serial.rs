@@ -8,9 +8,9 @@ const ENCODED_BYTES: usize = cobs::max_encoding_length(FRAME_BYTES);
 
 /// Frames over a serial line: to a modem that broadcasts them, or on a shared bus.
 ///
-/// Each frame is encoded with COBS (Cheshire and Baker, SIGCOMM 1997) and lies between two zeros. So a
-/// receiver that starts in the middle of one, or hears noise, finds the next. The port must buffer what it
-/// receives.
+/// Each frame is encoded with COBS (Cheshire and Baker, SIGCOMM 1997) and lies between two zeros. A receiver
+/// that starts in the middle of a frame, or hears noise, therefore finds the next frame. The port must buffer
+/// received bytes.
 pub struct Serial<P> {
     port: P,
     phy: Phy,
@@ -46,15 +46,30 @@ impl<P: Read + Write> Radio for Serial<P> {
             let mut byte = [0];
             self.port.read_exact(&mut byte).await.map_err(|_| RadioError)?;
             if byte != [0] {
-                self.received.get_mut(self.len).into_iter().for_each(|place| *place = byte[0]);
+                if let Some(place) = self.received.get_mut(self.len) {
+                    *place = byte[0];
+                }
                 self.len = self.len.saturating_add(1);
-            } else if let Some(encoded @ [_, ..]) = self.received.get_mut(..core::mem::take(&mut self.len))
-                && let Ok(len) = cobs::decode_in_place(encoded)
-                && let Some(len) = encoded.get(..len).and_then(|frame| super::copy_frame(frame, buffer))
-            {
+                continue;
+            }
+
+            // A zero ends the frame. A frame that has overflowed `received` is dropped.
+            let encoded_len = core::mem::take(&mut self.len);
+            let Some(encoded) = self.received.get_mut(..encoded_len) else { continue };
+            if let Some(len) = decode_frame(encoded, buffer) {
                 return Ok(len);
             }
         }
         Err(RadioError)
     }
+}
+
+/// Decodes the bytes between two zeros into `buffer`, and returns the length of the frame. Returns `None` if
+/// there are no bytes, if they are not valid COBS, or if the frame does not fit.
+fn decode_frame(encoded: &mut [u8], buffer: &mut [u8]) -> Option<usize> {
+    if encoded.is_empty() {
+        return None;
+    }
+    let len = cobs::decode_in_place(encoded).ok()?;
+    super::copy_frame(encoded.get(..len)?, buffer)
 }

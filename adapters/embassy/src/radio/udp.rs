@@ -7,10 +7,10 @@ use quorate_radio::Phy;
 
 /// Frames as UDP datagrams of embassy-net.
 pub struct Udp<'s> {
-    /// A socket that is bound to its port, with room for a few datagrams of 127 bytes.
+    /// A socket that is bound to its port, with buffers for a few datagrams of 127 bytes.
     pub socket: UdpSocket<'s>,
     /// Where each frame goes: a broadcast or multicast address, or the addresses of all other boards. Prefer
-    /// the first, because an address that does not answer ARP holds up the whole socket.
+    /// broadcast or multicast, because an address that does not answer ARP blocks the whole socket.
     pub peers: &'s [IpEndpoint],
 }
 
@@ -22,9 +22,12 @@ impl Radio for Udp<'_> {
     }
 
     async fn send(&mut self, frame: &[u8]) -> Result<(), RadioError> {
+        // The frame counts as sent if the socket accepts it for any peer.
         let mut result = Err(RadioError);
         for &peer in self.peers {
-            result = self.socket.send_to(frame, peer).await.map_err(|_| RadioError).or(result);
+            if self.socket.send_to(frame, peer).await.is_ok() {
+                result = Ok(());
+            }
         }
         result
     }

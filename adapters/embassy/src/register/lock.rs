@@ -16,11 +16,11 @@ use quorate::lock_service::{Token, Ttl};
 use quorate::paxos::lock::{Lease, LockChange, Observer};
 use quorate::paxos::register::Outcome;
 
-/// The shortest pause before a request is repeated.
+/// The shortest pause before a request is retried.
 const PAUSE_MILLIS: u32 = 50;
 
-/// The one lock of a [`Register`], which does not restrict changes of its value. It is used like a
-/// [`Lock`](crate::Lock), but serves the boards in no order.
+/// The lock of a [`Register`]. It does not restrict changes of the register's value. Use it like a
+/// [`Lock`](crate::Lock), but note that it has no wait queue: boards get it in no particular order.
 ///
 /// ```
 /// use core::time::Duration;
@@ -47,7 +47,9 @@ pub struct RegisterLock<'r, T: RegisterValue, const NODES: usize> {
 /// State shared between the task that runs a lock and the task that has its turn.
 struct Shared {
     state: CriticalSectionMutex<Cell<State>>,
+    /// Wakes the task that runs the lock.
     runner: AtomicWaker,
+    /// Wakes the task that has its turn.
     owner: AtomicWaker,
 }
 
@@ -60,21 +62,22 @@ enum State {
 
 impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
     /// A lock with a lease of `ttl`. If its holder fails, a board takes over once it has watched the lock for
-    /// that long. The boards write to their flash three times in a lease, and a waiter only reads.
+    /// that long. The boards write to their flash three times per lease, and a waiter only reads.
     ///
     /// # Panics
-    /// `ttl` is not between a millisecond and a day. A `static` does not compile then.
+    /// `ttl` is not between a millisecond and a day. In a `static`, that is a compile error.
     pub const fn new(register: &'r Register<T, NODES, WithLock>, ttl: Duration) -> Self {
         assert!(Ttl::new(ttl).is_some(), "a lease lasts between a millisecond and a day");
+
         let state = CriticalSectionMutex::new(Cell::new(State::Idle));
         let shared = Shared { state, runner: AtomicWaker::new(), owner: AtomicWaker::new() };
         Self { register, ttl_millis: ttl.as_millis() as u32, turns: Turns::new(), shared }
     }
 
-    /// Waits for the lock, however long that takes. Dropping the future gives up.
+    /// Waits for the lock, however long that takes. Dropping the future cancels the wait.
     ///
-    /// A board looks at the lock about 100 times in a lease. After it has held the lock, it lets the others
-    /// look first, for a 64th of a lease and some round trips.
+    /// A waiting board reads the lock about 100 times per lease. A board that has held the lock pauses for a
+    /// 64th of a lease and some round trips, so that other boards can acquire it first.
     pub async fn acquire(&self) -> RegisterGuard<'_> {
         let shared = &self.shared;
         let mut guard = RegisterGuard { _turn: self.turns.take().await, token: Token::new(0), shared };
@@ -92,16 +95,20 @@ impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
 
     /// Acquires, renews and releases the lock for [`acquire`](Self::acquire). Call it in one task.
     pub async fn run(&self) -> ! {
-        let (mut observer, pause) = (Observer::default(), PAUSE_MILLIS.max(self.ttl_millis / 128));
+        let mut observer = Observer::default();
+        let pause = PAUSE_MILLIS.max(self.ttl_millis / 128);
+
         loop {
             self.shared.until(&self.shared.runner, |state| state == State::Wanted).await;
+
             let asked = embassy_time::Instant::now();
             // Unlike an attempt to acquire, a read writes nothing, and does not delay the holder.
             let millis = match self.register.mailbox.call(None).await {
+                // The lock is free, or its lease has expired.
                 Some(Outcome::Current((_, lock))) if observer.expired(now(), &lock) == lock.lease => {
                     let read_millis = (asked.elapsed().as_millis() as u32).min(self.ttl_millis / 32);
                     self.serve(lock.lease).await;
-                    // A waiter needs a pause and some round trips to go first.
+                    // Another waiter needs a pause and some round trips to acquire the lock first.
                     2 * pause + 8 * read_millis
                 }
                 _ => pause + self.random() as u32 % (pause / 2),
@@ -110,25 +117,28 @@ impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
         }
     }
 
-    /// Tries to take the lock, keeps it while a guard holds it, and frees it.
+    /// Tries to acquire the lock, renews it while a guard holds it, and releases it.
     async fn serve(&self, expired: Option<Lease>) {
         let lease = Lease { holder: self.random(), nonce: 0, ttl_millis: self.ttl_millis };
-        // A lease counts from before its request, since others may see it from then on.
+        // A lease counts from before its request, because other boards may see the lease from then on.
         let ends = lease.ends(now());
+
         match self.register.mailbox.call(Some(Edit::Lock(LockChange::Acquire { lease, expired }))).await {
             Some(Outcome::Applied((_, lock))) => {
                 self.shared
                     .set_if(State::Granted { token: lock.token, ends }, |state| state == State::Wanted);
                 self.renew(lock.token, lease).await;
             }
+            // The lock may have been acquired, so withdraw the lease.
             Some(Outcome::Unknown) => {}
             Some(Outcome::Current(_) | Outcome::TimedOut | Outcome::Refused(_)) | None => return,
         }
+
         // If this fails, the lease expires.
         self.register.mailbox.call(Some(Edit::Lock(LockChange::Withdraw { holder: lease.holder }))).await;
     }
 
-    /// Renews a lease whenever a third of its rest has passed, until its guard is lost or dropped.
+    /// Renews a lease whenever a third of its remaining time has passed, until its guard is lost or dropped.
     async fn renew(&self, token: u64, mut lease: Lease) {
         let shared = &self.shared;
         while let Some(ends) = shared.held_until() {
@@ -137,20 +147,19 @@ impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
             if select(dropped, Timer::after_millis(millis.max(PAUSE_MILLIS.into()))).await.is_first() {
                 return;
             }
-            // Rule embassy.lease.nonce: Each renewal changes the lease, so that waiters begin to count again.
+
+            // A waiter that sees the same lease for its whole duration takes the lock over.
+            // Rule embassy.lease.nonce: Each renewal changes the lease, so that waiters restart their timers.
             lease.nonce += 1;
             let renewed = State::Granted { token, ends: lease.ends(now()) };
-            let next = match self
-                .register
-                .mailbox
-                .call(Some(Edit::Lock(LockChange::Renew { token, lease })))
-                .await
-            {
+            let renewal = LockChange::Renew { token, lease };
+            let next = match self.register.mailbox.call(Some(Edit::Lock(renewal))).await {
                 Some(Outcome::Applied(_)) => renewed,
                 Some(Outcome::Current(_)) => State::Idle,
                 Some(Outcome::TimedOut | Outcome::Unknown | Outcome::Refused(_)) | None => continue,
             };
-            // Rule embassy.lease.lost: No renewal revives a lease whose end a guard may have seen.
+
+            // Rule embassy.lease.lost: No renewal revives a lease that a guard may have seen expire.
             shared.set_if(next, |state| state.held_until().is_some());
         }
     }
@@ -162,7 +171,7 @@ impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
 }
 
 impl State {
-    /// The end of the lease, if that is still to come.
+    /// The expiry of the lease, unless the lease has expired already.
     fn held_until(self) -> Option<Instant> {
         if let Self::Granted { ends, .. } = self
             && now() < ends
@@ -175,18 +184,20 @@ impl State {
 }
 
 impl Shared {
-    /// The clock is read in the critical section, so no renewal comes between the state and the time.
+    /// The expiry of the lease, if the lock is held. The clock is read inside the critical section, so that
+    /// no renewal happens between reading the state and reading the time.
     fn held_until(&self) -> Option<Instant> {
         self.state.lock(|state| state.get().held_until())
     }
 
+    /// Changes the state if the current one satisfies `is_allowed`, and wakes both tasks.
     fn set_if(&self, next: State, is_allowed: fn(State) -> bool) {
         self.state.lock(|cell| cell.update(|state| if is_allowed(state) { next } else { state }));
         self.runner.wake();
         self.owner.wake();
     }
 
-    /// Waits for a state.
+    /// Waits until the state satisfies `is_awaited`, and returns that state.
     async fn until(&self, waker: &AtomicWaker, is_awaited: fn(State) -> bool) -> State {
         poll_fn(|context| {
             waker.register(context.waker());
@@ -213,8 +224,8 @@ impl RegisterGuard<'_> {
         self.token
     }
 
-    /// Returns true while no other board can hold the lock, if clocks differ by less than 3 %. Once false, it
-    /// stays so.
+    /// Returns true while no other board can hold the lock, if clocks differ by less than 3 %. Once the
+    /// result is false, it stays false.
     #[must_use]
     pub fn is_held(&self) -> bool {
         self.shared.held_until().is_some()
