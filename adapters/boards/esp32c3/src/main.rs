@@ -40,14 +40,17 @@ async fn main(_spawner: embassy_executor::Spawner) {
     // Only the driver of Wi-Fi allocates.
     esp_alloc::heap_allocator!(size: 72 * 1024);
     esp_rtos::start(TimerGroup::new(chip.TIMG0).timer0, chip.FROM_CPU_INTR0);
+
     let wifi = WifiController::new(chip.WIFI, Default::default()).expect("Wi-Fi starts");
     let radio = wifi.esp_now();
     radio.set_channel(11).expect("the channel exists");
+
     // The generator is truly random while Wi-Fi runs.
     let seed = u64::from(Rng::new().random()) << 32 | u64::from(Rng::new().random());
     let flash = FlashStorage::new(chip.FLASH);
     let config = Config::new(site::CLUSTER, ID, seed).with_keys(site::KEY, site::SECOND_KEY);
     let board = Board { config, radio, flash, region: RECORDS };
+
     let mut button = Input::new(chip.GPIO9, InputConfig::default().with_pull(Pull::Up));
     let mut relay = Output::new(chip.GPIO7, Level::Low, OutputConfig::default());
 
@@ -65,6 +68,7 @@ async fn main(_spawner: embassy_executor::Spawner) {
             relay.set_low();
         }
     };
+
     select3(vote, PUMP.run(), pump).await;
     relay.set_low();
 }

@@ -36,9 +36,12 @@ impl Radio for Udp {
     }
 
     async fn send(&mut self, frame: &[u8]) -> Result<(), RadioError> {
+        // The frame counts as sent if the socket accepts it for any peer.
         let mut result = Err(RadioError);
         for &peer in &self.peers {
-            result = self.socket.send_to(frame, peer).await.map(drop).or(result);
+            if self.socket.send_to(frame, peer).await.is_ok() {
+                result = Ok(());
+            }
         }
         result
     }
@@ -48,7 +51,8 @@ impl Radio for Udp {
     }
 }
 
-/// Flash in a file, which is synced after each change. Its bits are inverted, so that a new file is blank.
+/// Flash in a file, which is synced after each change. The file stores all bits inverted, so that a new file
+/// of zeros reads as blank flash.
 pub struct FileFlash(File);
 
 impl FileFlash {
@@ -56,6 +60,7 @@ impl FileFlash {
     pub fn open(path: &Path) -> io::Result<Self> {
         let file = File::options().read(true).write(true).create(true).truncate(false).open(path)?;
         file.try_lock().map_err(|_| io::Error::other("another process uses it"))?;
+
         match file.metadata()?.len() {
             0 => file.set_len(STORE_BYTES.into())?,
             len if len != u64::from(STORE_BYTES) => {
@@ -63,6 +68,7 @@ impl FileFlash {
             }
             _ => {}
         }
+
         file.sync_all()?;
         match File::open(path.canonicalize()?.with_file_name("")) {
             // The directory may belong to another user. On journaling file systems, the sync of a new file
@@ -74,7 +80,8 @@ impl FileFlash {
     }
 
     fn store(&self, offset: u32, bytes: &[u8]) -> Result<(), FileError> {
-        self.0.write_all_at(bytes, offset.into()).and_then(|()| self.0.sync_data()).map_err(FileError)
+        self.0.write_all_at(bytes, offset.into()).map_err(FileError)?;
+        self.0.sync_data().map_err(FileError)
     }
 }
 
@@ -96,7 +103,9 @@ impl ReadNorFlash for FileFlash {
 
     fn read(&mut self, offset: u32, bytes: &mut [u8]) -> Result<(), FileError> {
         self.0.read_exact_at(bytes, offset.into()).map_err(FileError)?;
-        bytes.iter_mut().for_each(|byte| *byte = !*byte);
+        for byte in bytes {
+            *byte = !*byte;
+        }
         Ok(())
     }
 

@@ -1,4 +1,4 @@
-//! Votes in a cluster of boards, and takes their lock on command.
+//! Votes in a cluster of boards, and acquires their lock on command.
 
 use clap::Parser;
 use embassy_futures::select::{Either, Either3, select, select3};
@@ -51,6 +51,7 @@ async fn run(
     let seed = getrandom::u64().map_err(|error| format!("cannot get a random seed: {error}"))?;
     let config = Config::new(site.cluster, id, seed).with_keys(site.key, site.second_key());
     let board = Board { config, radio, flash, region: Region::<0, STORE_BYTES> };
+
     let input = input().map_err(|error| error.to_string())?;
     let operate = async {
         loop {
@@ -63,6 +64,7 @@ async fn run(
             }
         }
     };
+
     let Either3::<_, _, std::convert::Infallible>::First(error) =
         select3(LOCKS.run(board, Membership::Founder(&[1, 2, 3]), |_| {}), PUMP.run(), operate).await;
     Err(error.to_string())
@@ -75,7 +77,7 @@ fn input() -> std::io::Result<async_io::Async<UnixStream>> {
     async_io::Async::new(reader)
 }
 
-/// Waits for the end of a line. After the last one, the gateway only votes.
+/// Waits for the end of a line. At the end of the input it waits for ever, and the gateway only votes.
 async fn next_line(input: &async_io::Async<UnixStream>) {
     let mut byte = [0];
     while input.read_with(|mut input| input.read_exact(&mut byte)).await.is_ok() {

@@ -20,7 +20,7 @@ mod site {
     include!(concat!(env!("OUT_DIR"), "/site.rs"));
 }
 
-/// The records are in the flash from here to its end. The program must end before: see memory.x.
+/// The records take the flash from this offset to the end. The program must end before it: see memory.x.
 pub const RECORDS: u32 = 0xC_0000;
 static FOUNDERS: [u64; 7] = [1, 2, 3, 4, 5, 6, 7];
 
@@ -37,23 +37,31 @@ pub struct Parts {
     pub board: Board,
     pub membership: Membership<'static>,
     pub button: Input<'static>,
-    /// It is lit while the pin is low.
+    /// The LED is lit while the pin is low.
     pub led: Output<'static>,
 }
 
-/// Starts the chip. All boards run the same image, and read who they are from the first words of
-/// UICR.CUSTOMER: the ID; the number of first voters, if that is not 3; and the ID that a later board
-/// replaces.
+/// Starts the chip. All boards run the same image, and read their identity from the first words of
+/// UICR.CUSTOMER:
+///
+/// - word 0: the ID of the board;
+/// - word 1: the number of first voters, if that is not 3;
+/// - word 2: the ID of the voter that this board replaces, if it joins later.
 pub fn init() -> Parts {
     let mut clocks = Clocks::default();
-    (clocks.hfclk_source, clocks.lfclk_source) = (HfclkSource::ExternalXtal, LfclkSource::ExternalXtal);
+    clocks.hfclk_source = HfclkSource::ExternalXtal;
+    clocks.lfclk_source = LfclkSource::ExternalXtal;
     let chip = embassy_nrf::init(clocks);
+
+    // A word that was never written reads as all ones.
     let word = |at| Some(UICR.customer(at).read()).filter(|&word| word != u32::MAX);
     let Some(id) = word(0) else { defmt::panic!("give this board an ID: probe-rs write b32 0x10001080 ID") };
     let founders = FOUNDERS.get(..word(1).unwrap_or(3) as usize).unwrap_or_default();
+
     let config = Config::new(site::CLUSTER, id.into(), Rng::new_blocking(chip.RNG).blocking_next_u64());
     #[cfg(feature = "auth")]
     let config = config.with_keys(site::KEY, site::SECOND_KEY);
+
     let radio = Ieee802154::new(radio::ieee802154::Radio::new(chip.RADIO, Irqs));
     Parts {
         board: Board { config, radio, flash: Nvmc::new(chip.NVMC), region: Region },
@@ -63,7 +71,7 @@ pub fn init() -> Parts {
     }
 }
 
-/// The number in a variable of the build, or else a default.
+/// Parses an environment variable of the build. Returns `default` if it is missing or no number.
 pub const fn number_or(variable: Option<&str>, default: u64) -> u64 {
     match variable {
         Some(text) if let Ok(number) = u64::from_str_radix(text, 10) => number,

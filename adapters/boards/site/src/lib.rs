@@ -22,11 +22,12 @@ pub type Key = [u8; 32];
 
 /// The content of the file.
 pub struct Site {
-    /// The cluster ID. A new one takes two bytes of each frame. It is the key that keeps other sites out.
+    /// The cluster ID. A generated ID takes two bytes of each frame. It need not be unique, because the key
+    /// keeps other sites out.
     pub cluster: u64,
     /// The key with which boards send.
     pub key: Key,
-    /// The progress of its replacement.
+    /// The progress of the key's rotation.
     pub rotation: Rotation,
 }
 
@@ -46,6 +47,7 @@ impl Site {
     /// # Errors
     /// The file exists, or cannot be written.
     pub fn create(path: &Path) -> io::Result<Self> {
+        // These are the numbers whose varint has two bytes.
         let cluster = (1 << 7) + getrandom::u64()? % ((1 << 14) - (1 << 7));
         let site = Self { cluster, key: random_key()?, rotation: Rotation::Done };
         site.write(path).map_err(|error| failure("create", path, &error))?;
@@ -67,23 +69,28 @@ impl Site {
     /// Takes the next step of a [`Rotation`] in a file. Every board needs the result before the next step.
     ///
     /// # Errors
-    /// The file cannot be read or replaced. It is unchanged then.
+    /// The file cannot be read or replaced. The file is then unchanged.
     pub fn rotate(path: &Path) -> io::Result<Self> {
         let mut site = Self::read(path)?;
-        (site.key, site.rotation) = match site.rotation {
-            Rotation::Done => (site.key, Rotation::Next(random_key()?)),
-            Rotation::Next(next) => (next, Rotation::Previous(site.key)),
-            Rotation::Previous(_) => (site.key, Rotation::Done),
-        };
+        match site.rotation {
+            Rotation::Done => site.rotation = Rotation::Next(random_key()?),
+            Rotation::Next(next) => {
+                site.rotation = Rotation::Previous(site.key);
+                site.key = next;
+            }
+            Rotation::Previous(_) => site.rotation = Rotation::Done,
+        }
+
+        // Write a new file and rename it, so that a failure cannot destroy the key.
         let path = &path.canonicalize()?;
         let new = path.with_extension(format!("{}.secret", process::id()));
-        site.write(&new)
-            .and_then(|()| fs::rename(&new, path))
-            .map_err(|error| failure("replace", path, &error))?;
+        let cannot_replace = |error: io::Error| failure("replace", path, &error);
+        site.write(&new).map_err(cannot_replace)?;
+        fs::rename(&new, path).map_err(cannot_replace)?;
         Ok(site)
     }
 
-    /// The further key that boards accept.
+    /// The second key that boards accept during a rotation.
     #[must_use]
     pub const fn second_key(&self) -> Option<Key> {
         match self.rotation {
@@ -111,6 +118,7 @@ impl Site {
             Rotation::Next(key) => format!("next {}\n", hex(key)),
             Rotation::Previous(key) => format!("previous {}\n", hex(key)),
         };
+
         let mut options = File::options();
         #[cfg(unix)]
         std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
@@ -133,10 +141,12 @@ pub fn embed() {
 fn try_embed() -> io::Result<()> {
     let named = env::var_os("QUORATE_SITE").map(PathBuf::from);
     let path = named.as_deref().unwrap_or(Path::new(FILE_NAME));
-    // Cargo would miss a file that is replaced by an older one. For a missing path, it runs the script in
-    // each build.
+
+    // Cargo would miss a file that is replaced by an older one. So name a path that does not exist, which
+    // makes Cargo run the script in each build.
     println!("cargo::rerun-if-changed=always");
-    // A mistake in the variable must not make another site.
+
+    // Only the default file is created. Otherwise a typo in the variable would create another site.
     if named.is_none() && !path.try_exists()? {
         Site::create(path)?;
         println!(
@@ -144,6 +154,7 @@ fn try_embed() -> io::Result<()> {
              of this site need it"
         );
     }
+
     let site = Site::read(path)?;
     let constants = format!(
         "pub const CLUSTER: u64 = {};\n\
@@ -196,7 +207,10 @@ mod tests {
         let path = folder.path().join(FILE_NAME);
         let first = Site::create(&path)?;
         for step in 1..=3 {
-            let (before, _, after) = (Site::read(&path)?, Site::rotate(&path)?, Site::read(&path)?);
+            let before = Site::read(&path)?;
+            Site::rotate(&path)?;
+            let after = Site::read(&path)?;
+
             assert!(accepts(&before, after.key) && accepts(&after, before.key), "step {step}");
             assert_eq!((after.cluster, accepts(&after, first.key)), (first.cluster, step < 3));
         }

@@ -28,9 +28,15 @@ fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    match &result {
-        Ok(advice) => println!("{advice}"),
-        Err(error) => eprintln!("quorate-site: {error}"),
+
+    match result {
+        Ok(advice) => {
+            println!("{advice}");
+            ExitCode::SUCCESS
+        }
+        Err(error) => {
+            eprintln!("quorate-site: {error}");
+            ExitCode::FAILURE
+        }
     }
-    ExitCode::from(u8::from(result.is_err()))
 }

@@ -9,6 +9,7 @@ static PRESSES: Register<u64, 3> = Register::new();
 #[embassy_executor::main]
 async fn main(_spawner: embassy_executor::Spawner) {
     let boards::Parts { board, mut button, mut led, .. } = boards::init();
+
     let count = async {
         loop {
             button.wait_for_falling_edge().await;
@@ -21,6 +22,7 @@ async fn main(_spawner: embassy_executor::Spawner) {
             }
         }
     };
+
     embassy_futures::select::select(async { boards::report(PRESSES.run(board, &[1, 2, 3]).await) }, count)
         .await;
 }

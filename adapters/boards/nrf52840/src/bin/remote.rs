@@ -19,6 +19,7 @@ async fn client(board: boards::Board) {
 async fn main(spawner: embassy_executor::Spawner) {
     let boards::Parts { board, mut button, mut led, .. } = boards::init();
     spawner.spawn(defmt::unwrap!(client(board).ok()));
+
     loop {
         button.wait_for_low().await;
         let guard = PUMP.acquire().await;

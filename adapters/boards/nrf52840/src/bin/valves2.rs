@@ -7,8 +7,8 @@ use postcard::experimental::max_size::MaxSize;
 use quorate::codec::{self, BufferFull, Malformed, Sink};
 use quorate_embassy::{EntryMeta, State, Voter};
 
-/// Board 1 finishes the upgrade when it has run for this long, so update it last. Emulated boards take less
-/// than a day.
+/// Board 1 finishes the upgrade when it has run for this long, so update it last. The tests on emulated
+/// boards set a shorter time.
 const TRIAL_SECONDS: u64 = boards::number_or(option_env!("TRIAL_SECONDS"), 24 * 3600);
 
 /// The board whose valve is open, and the openings since the upgrade.
@@ -48,6 +48,7 @@ async fn main(_spawner: embassy_executor::Spawner) {
         led.set_level((valves.0 != Some(me)).into());
         defmt::info!("{=u64} openings", valves.1);
     };
+
     embassy_futures::select::select3(
         async { boards::report(VALVES.run(board, membership, show).await) },
         async {

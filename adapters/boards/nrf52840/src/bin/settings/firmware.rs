@@ -20,7 +20,7 @@ use quorate_radio::{
 };
 
 const BOARDS: [NodeId; 3] = [NodeId::new(1), NodeId::new(2), NodeId::new(3)];
-/// A log holds twice this. With room for two transactions, the machine writes a checkpoint after 16 short
+/// A log holds twice this. With capacity for two transactions, the machine writes a checkpoint after 16 short
 /// records.
 const RECORD_BYTES: u32 = 768;
 const LOG_BYTES: usize = 2 * RECORD_BYTES as usize + 72;
@@ -45,11 +45,11 @@ impl quorate::Command for Settings {}
 
 /// The rest of a board.
 pub trait Device {
-    /// Waits until a user asks for another sample interval. The future is often dropped before.
+    /// Waits until a user asks for another sample interval. The future is often dropped before it completes.
     async fn next_interval_ms(&mut self) -> u32;
     /// Returns true if this board can run with these settings.
     fn supports(&self, settings: Settings) -> bool;
-    /// Puts the settings in force, at each boot and after each change. They are in flash by then.
+    /// Activates the settings, at each boot and after each change. A change is in flash by then.
     fn apply(&mut self, settings: Settings);
     /// Shows the outcome of a change that this board has proposed. A reset loses this report.
     fn show(&mut self, proposed: Settings, outcome: Outcome);
@@ -70,7 +70,9 @@ pub async fn run<R: Radio, F: NorFlash>(
     [first, second, third]: [F; 3],
     mut device: impl Device,
 ) -> Result<Infallible, Error<F::Error>> {
-    let (mut buffer, mut frame) = ([0; 2 * LOG_BYTES], [0; FRAME_BYTES]);
+    let mut buffer = [0; 2 * LOG_BYTES];
+    let mut frame = [0; FRAME_BYTES];
+
     let mut store = open(&config, third)?;
     let stored = store.read_log(&mut buffer)?.last().map(postcard::from_bytes);
     let mut settings = stored.unwrap_or(Ok(Settings::FACTORY)).map_err(|_| Error::InvalidRecords)?;
@@ -90,8 +92,8 @@ pub async fn run<R: Radio, F: NorFlash>(
                     vote(node.machine, tx, new.version == settings.version + 1 && device.supports(new));
                 }
                 Some(Event::Commit(tx, new)) => {
-                    // The decision comes again after a reset, until it is acknowledged. So that is the last
-                    // step.
+                    // After a reset, the machine repeats the decision until it is acknowledged. So
+                    // acknowledge last, or a reset could lose the new settings.
                     let mut bytes = [0; 16];
                     let bytes = postcard::to_slice(&new, &mut bytes).map_err(|_| BufferFull)?;
                     store.checkpoint(bytes, None)?;
@@ -100,19 +102,24 @@ pub async fn run<R: Radio, F: NorFlash>(
                     answer(node.machine, participant::Request::Acknowledge(tx));
                 }
                 Some(Event::Ended(tx, outcome)) => {
-                    if let Some((_, proposed)) = proposal.take_if(|(own, _)| *own == tx) {
+                    if let Some((own, proposed)) = proposal
+                        && tx == own
+                    {
+                        proposal = None;
                         device.show(proposed, outcome);
                     }
                 }
                 None => {}
             }
         }
+
         if let Some(transmission) = link.transmit(now(), R::MTU) {
             match radio.send(transmission.frame()).await {
                 Ok(()) => transmission.sent(now()),
                 Err(_) => transmission.not_sent(now()),
             }
         }
+
         let wish =
             async { if proposal.is_none() { device.next_interval_ms().await } else { pending().await } };
         let deadline = node.machine.deadline().into_iter().chain(link.deadline()).min();
@@ -142,9 +149,14 @@ fn timing(id: NodeId) -> two_phase::Config<Space> {
 }
 
 fn open<F: NorFlash>(config: &Config, partition: F) -> Result<Flash<F>, Error<F::Error>> {
-    let (cluster, node, pages) = (config.cluster, config.id, (partition.capacity() / F::ERASE_SIZE) as u32);
-    let options =
-        FlashOptions { cluster, node, start_bytes: 0, pages, record_bytes: RECORD_BYTES, snapshot_bytes: 0 };
+    let options = FlashOptions {
+        cluster: config.cluster,
+        node: config.id,
+        start_bytes: 0,
+        pages: (partition.capacity() / F::ERASE_SIZE) as u32,
+        record_bytes: RECORD_BYTES,
+        snapshot_bytes: 0,
+    };
     Ok(Flash::open(partition, options)?)
 }
 
@@ -156,13 +168,14 @@ fn propose(machine: &mut Commit, new: Settings) -> Option<TxId> {
 }
 
 fn vote(machine: &mut Commit, tx: TxId, is_acceptable: bool) {
-    // This is the lock on the settings. It outlasts a reset, because the machine restores its yes votes.
+    // Another open transaction acts as a lock on the settings. The lock survives a reset, because the machine
+    // restores its yes votes.
     let is_locked = machine.participant().transactions().any(|other| other != tx);
     let is_yes = is_acceptable && !is_locked;
-    answer(
-        machine,
-        if is_yes { participant::Request::VotePrepared(tx) } else { participant::Request::VoteAbort(tx) },
-    );
+
+    let request =
+        if is_yes { participant::Request::VotePrepared(tx) } else { participant::Request::VoteAbort(tx) };
+    answer(machine, request);
 }
 
 fn answer(machine: &mut Commit, request: participant::Request) {

@@ -42,10 +42,12 @@ impl Device for Panel {
 #[embassy_executor::main]
 async fn main(_spawner: embassy_executor::Spawner) {
     let boards::Parts { board, button, led, .. } = boards::init();
+
     let flash = NoopMutex::new(RefCell::new(board.flash));
     let partition =
         |at| BlockingPartition::new(&flash, boards::RECORDS + at * PARTITION_BYTES, PARTITION_BYTES);
     let partitions = [0, 1, 2].map(partition);
+
     let Err(error) = firmware::run(board.config, board.radio, partitions, Panel { button, led }).await;
     defmt::error!("stopped: {}", error);
 }
