@@ -47,7 +47,7 @@ impl Client {
         Self { client: self.client.with_ttl(ttl), ..self }
     }
 
-    /// Acquires a lock, and waits for it in the order of the requests.
+    /// Acquires a lock. Waiting clients get it in the order of their requests.
     ///
     /// # Errors
     /// Another client held the lock for the whole [wait](Request::wait), or no node answered for 5 to 60 s.
@@ -78,7 +78,7 @@ impl Lock {
         self.lock.as_ref().map_or(0, crate::Lock::token)
     }
 
-    /// True until the lease may have expired. Ask before each step, and stop if the lock is lost.
+    /// True until the lease may have expired. Check this before each step, and stop if the lock is lost.
     #[must_use]
     pub fn holds(&self) -> bool {
         !self.remaining().is_zero()
@@ -95,17 +95,19 @@ impl Lock {
     /// one, as [`crate::Lock::set_value`] explains.
     ///
     /// # Errors
-    /// The lock is lost, or no node answers before the lease ends.
+    /// The lock is lost, or no node answers before the lease expires.
     pub fn set_value(&self, value: &str) -> Result<(), Error> {
-        self.lock.as_ref().map_or(Err(Error::Expired), |lock| self.runtime.block_on(lock.set_value(value)))
+        let Some(lock) = &self.lock else { return Err(Error::Expired) };
+        self.runtime.block_on(lock.set_value(value))
     }
 
     /// Releases the lock.
     ///
     /// # Errors
-    /// The lock was lost before, or no node answers. Others get it when its lease expires.
+    /// The lock was lost before, or no node answers. Other clients then get the lock when its lease expires.
     pub fn release(mut self) -> Result<(), Error> {
-        self.lock.take().map_or(Ok(()), |lock| self.runtime.block_on(lock.release()))
+        let Some(lock) = self.lock.take() else { return Ok(()) };
+        self.runtime.block_on(lock.release())
     }
 }
 

@@ -17,10 +17,10 @@ pub fn now() -> Duration {
     clock_gettime(CLOCK).try_into().unwrap_or_default()
 }
 
-/// Waits until a time of this clock.
+/// Waits until [`now`] reaches `time`.
 pub async fn sleep_until(time: Duration) {
     while let Some(left) = time.checked_sub(now()).filter(|left| !left.is_zero()) {
-        // Timers stand still while the machine sleeps.
+        // Tokio's timers stop while the machine sleeps, so check this clock at intervals.
         tokio::time::sleep(left.min(CHECK_INTERVAL)).await;
     }
 }

@@ -11,7 +11,7 @@ pub enum Error {
     NotAcquired,
     /// The lease has expired, and other clients may hold the lock.
     Expired,
-    /// No node executed the request in time. Contains the address and the last error of each.
+    /// No node executed the request in time. Contains the address and the last error of each node.
     Unavailable(String),
     /// The nodes refuse the request.
     Refused(String),
@@ -30,7 +30,7 @@ impl Error {
         Self::Refused(format!("unexpected reply: {reply:?}; is this a quorate node?"))
     }
 
-    /// The error of a request that the other nodes would refuse, too.
+    /// Converts an error that a retry at another node would not fix.
     pub(crate) fn refused(error: &RedisError) -> Self {
         match error.code() {
             Some("NOSESSION") => Self::Expired,
@@ -55,7 +55,7 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
-/// An error as the server wrote it, or that of the connection.
+/// The text of an error reply, or of a connection error.
 pub(crate) fn describe(error: &RedisError) -> String {
     match (error.code(), error.detail()) {
         (Some(code), Some(detail)) => format!("{code} {detail}"),

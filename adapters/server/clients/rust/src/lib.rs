@@ -16,11 +16,11 @@
 //!
 //! A lock is held for the duration of a lease, which a task renews. If a node fails, the client continues
 //! with the next one, and keeps its locks. A program that is paused for longer than its lease loses the lock,
-//! and does not notice it before it goes on. Only the resource that the lock protects can reject its late
-//! writes: send [`Lock::token`] with each of them, and let the resource reject a token lower than the highest
-//! it has seen.
+//! and notices that only after it resumes. Only the resource that the lock protects can reject the late
+//! writes of such a program. Send [`Lock::token`] with each write, and let the resource reject a token that
+//! is lower than the highest it has seen.
 //!
-//! [`blocking`] has the same without async.
+//! [`blocking`] has a client without async.
 
 pub mod blocking;
 pub mod clock;
@@ -87,8 +87,8 @@ impl Client {
         self
     }
 
-    /// Acquires a lock, and waits for it in the order of the requests. Dropping the future withdraws the
-    /// request.
+    /// Acquires a lock. Waiting clients get it in the order of their requests. Dropping the future withdraws
+    /// the request.
     ///
     /// Two requests of one client compete like those of two clients.
     ///
@@ -96,7 +96,9 @@ impl Client {
     /// Another client held the lock for the whole [wait](Request::wait), or no node answered for 5 to 60 s.
     pub async fn lock(&self, request: impl Into<Request>) -> Result<Lock, Error> {
         let acquisition = Acquisition::new(&self.nodes, request.into(), self.ttl)?;
-        // A session ends before the grant if the machine sleeps or no node answers: wait in another one.
+
+        // A session can expire before the grant, if the machine sleeps or no node answers. The wait then
+        // continues in a new session.
         loop {
             let session = Session::start(&acquisition);
             if let Some(token) = session.granted().await? {
@@ -106,7 +108,7 @@ impl Client {
     }
 
     /// Waits until this program leads: it holds a lock whose `value` [observers](Self::observe) see. To
-    /// resign, release it.
+    /// resign, release the lock.
     ///
     /// # Errors
     /// No node has answered for 5 to 60 s.
@@ -132,7 +134,7 @@ impl Client {
         Observer { nodes: Arc::clone(&self.nodes), name: name.into(), revision: 0 }
     }
 
-    /// The held locks whose names begin with `prefix`, by name: at most 1,000.
+    /// The held locks whose names begin with `prefix`, sorted by name. At most 1,000 are returned.
     ///
     /// # Errors
     /// No node has answered for a minute.
@@ -142,14 +144,14 @@ impl Client {
         parse_locks(&locks).ok_or_else(|| Error::unexpected(&locks))
     }
 
-    /// Waits until all locks of this client and its clones are released, also those that were dropped. A
-    /// program that ends its runtime without this may leave them to others only when their leases expire.
+    /// Waits until all locks of this client and its clones are released, including dropped ones. If a
+    /// program shuts its runtime down without this call, its locks may stay held until their leases expire.
     pub async fn released(&self) {
         self.nodes.sessions.closed().await;
     }
 }
 
-/// A lock that this program holds. Dropping it releases it in the background, if the runtime goes on.
+/// A lock that this program holds. Dropping it releases it in the background, while the runtime is running.
 #[derive(Debug)]
 pub struct Lock {
     session: Session,
@@ -165,16 +167,16 @@ impl Lock {
 
     /// Replaces the [value](Request::value) that observers see.
     ///
-    /// If a node hangs, another one gets the same request. The first one may execute it later, even after the
-    /// next value was set. Where this matters, set the value again from time to time.
+    /// If a node hangs, the client sends the same request to another node. The hanging node may execute it
+    /// later, even after the next value was set. Where this matters, set the value again from time to time.
     ///
     /// # Errors
-    /// The lock is lost, or no node answers before the lease ends.
+    /// The lock is lost, or no node answers before the lease expires.
     pub async fn set_value(&self, value: &str) -> Result<(), Error> {
         self.session.set_value(value).await
     }
 
-    /// True until the lease may have expired. Ask before each step, and stop if the lock is lost.
+    /// True until the lease may have expired. Check this before each step, and stop if the lock is lost.
     #[must_use]
     pub fn holds(&self) -> bool {
         !self.remaining().is_zero()
@@ -194,8 +196,8 @@ impl Lock {
     /// Waits until less than `margin` of the lease is left, because it could not be renewed. Returns the
     /// reason.
     ///
-    /// The lock is still held then, so that there is time to stop. It is renewed after a quarter of its
-    /// lease.
+    /// The lock is still held at that point, so the program has time to stop. Renewal starts after a quarter
+    /// of the lease.
     pub async fn jeopardy(&self, margin: Duration) -> Error {
         self.session.jeopardy(margin).await
     }
@@ -203,7 +205,7 @@ impl Lock {
     /// Releases the lock.
     ///
     /// # Errors
-    /// The lock was lost before, or no node answers. Others get it when its lease expires.
+    /// The lock was lost before, or no node answers. Other clients then get the lock when its lease expires.
     pub async fn release(self) -> Result<(), Error> {
         self.session.close().await
     }

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 /// Time limit for a new connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Pause between two tests of a node.
+/// Pause between two pings of a node.
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 /// Pause after all nodes have failed.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -35,18 +35,26 @@ pub(crate) struct Nodes {
 }
 
 impl Nodes {
-    /// Selects the first node that accepts a connection. Waits for a slow name server if none does.
+    /// Selects the first node that accepts a connection. If no node does while a name lookup is slow, waits
+    /// for the lookups and tries again.
     pub(crate) async fn connect(clients: Vec<Client>) -> Result<Self, Error> {
-        let (current, sessions) = (watch::Sender::new(0), watch::Sender::new(()));
-        let nodes =
-            Self { clients, resolver: Resolver::default(), current, idle: Mutex::default(), sessions };
+        let nodes = Self {
+            clients,
+            resolver: Resolver::default(),
+            current: watch::Sender::new(0),
+            idle: Mutex::default(),
+            sessions: watch::Sender::new(()),
+        };
+
         let mut lookups = JoinSet::new();
         for at in 0..nodes.clients.len() {
-            let (resolver, name) = (nodes.resolver.clone(), nodes.address(at).to_string());
+            let resolver = nodes.resolver.clone();
+            let name = nodes.address(at).to_string();
             lookups.spawn(async move { resolver.look_up(&name).await });
         }
         let mut lookups = std::pin::pin!(lookups.join_all());
         let is_slow = timeout(FAST_LOOKUP, &mut lookups).await.is_err();
+
         let ping = || nodes.request_once(CONNECT_TIMEOUT, || redis::cmd("PING"));
         match ping().await {
             Err(Error::Unavailable(_)) if is_slow => {
@@ -62,8 +70,8 @@ impl Nodes {
         u32::try_from(self.clients.len()).unwrap_or(u32::MAX - 1)
     }
 
-    /// Sends a request until a node replies or `deadline` is over. Several nodes may execute the request, so
-    /// it must be idempotent.
+    /// Sends a request until a node replies or `deadline` has passed. Several nodes may execute the request,
+    /// so it must be idempotent.
     pub(crate) async fn request(
         &self,
         deadline: Duration,
@@ -90,22 +98,25 @@ impl Nodes {
         node_timeout: Duration,
         command: impl Fn() -> Cmd,
     ) -> Result<Value, Error> {
-        let (mut current, mut errors) = (self.current.subscribe(), Vec::new());
+        let mut current = self.current.subscribe();
+        let mut errors = Vec::new();
         let mut at = *current.borrow();
+
         while errors.len() < self.clients.len() {
             let is_current = *current.borrow() == at;
             let value = tokio::select! {
                 value = timeout(node_timeout, self.send(at, command())) => value,
-                // Another request got no reply from this node.
+                // Another request got no reply from this node, and has selected the next one.
                 Ok(next) = current.wait_for(|current| *current != at), if is_current => {
                     at = *next;
                     continue;
                 }
                 error = self.failure(at), if !is_current => Ok(Err(error)),
             };
+
             let error = match value.unwrap_or_else(|_| Err(timed_out())) {
                 Ok(value) => return Ok(value),
-                // The address has passed to another cluster. The other nodes may still have the session.
+                // The address now belongs to another cluster. The other nodes may still have the session.
                 Err(error) if error.code() == Some("WRONGCLUSTER") => error,
                 Err(error) if matches!(error.retry_method(), RetryMethod::NoRetry) => {
                     return Err(Error::refused(&error));
@@ -113,7 +124,9 @@ impl Nodes {
                 Err(error) => error,
             };
             errors.push(format!("{}: {}", self.address(at), describe(&error)));
-            // A node at capacity still serves what it has accepted, such as waits for locks.
+
+            // Keep using a node at capacity: it still serves the requests that it has accepted, such as waits
+            // for locks.
             let is_busy = error.code() == Some("TRYAGAIN");
             if !is_busy {
                 self.idle().retain(|(node, _)| *node != at);
@@ -122,10 +135,11 @@ impl Nodes {
             let next = (at + 1) % self.clients.len();
             at = if is_busy || !is_current { next } else { *current.borrow() };
         }
+
         Err(Error::Unavailable(errors.join("; ")))
     }
 
-    /// Waits until a node does not answer. Renewals test only the current node. A request that waits at
+    /// Pings a node until it fails. Renewals test only the current node. A request that waits at
     /// another node needs these pings to notice a failure.
     async fn failure(&self, at: usize) -> RedisError {
         loop {
@@ -151,6 +165,7 @@ impl Nodes {
             }
         };
         let value = command.query_async(&mut connection).await?;
+
         let mut idle = self.idle();
         if idle.len() < MAX_IDLE {
             idle.push((at, connection));
@@ -158,7 +173,7 @@ impl Nodes {
         Ok(value)
     }
 
-    /// Selects the next node, unless another request has already left the one at `at`.
+    /// Selects the next node, unless another request has already failed over from the node `at`.
     fn fail_over_from(&self, at: usize) {
         let next = (at + 1) % self.clients.len();
         self.current.send_if_modified(|current| {
@@ -186,7 +201,7 @@ impl Nodes {
 }
 
 impl fmt::Debug for Nodes {
-    /// Without passwords.
+    /// Lists only the addresses, because the URLs may contain passwords.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_list().entries((0..self.clients.len()).map(|at| self.address(at))).finish()
     }
@@ -202,7 +217,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
-    /// A node with the same reply to all requests, except for those by which a connection begins.
+    /// A node with the same reply to all requests, except for the handshake of a connection.
     async fn node(reply: &'static str) -> Client {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let url = format!("redis://{}", listener.local_addr().expect("an address"));
@@ -228,7 +243,8 @@ mod tests {
         let nodes = Nodes::connect(nodes).await.expect("one answers");
         nodes.fail_over_from(0);
         let reply = nodes.request_once(Duration::MAX, || redis::cmd("LOCK.RENEW")).await;
-        assert_eq!((reply.expect("one answers"), *nodes.current.borrow()), (Value::Int(7), 0));
+        assert_eq!(reply.expect("one answers"), Value::Int(7));
+        assert_eq!(*nodes.current.borrow(), 0);
     }
 
     #[tokio::test]

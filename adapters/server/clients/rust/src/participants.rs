@@ -18,20 +18,21 @@ pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Participant {
-    /// Number of its session; `None` if that has expired, and the lock stays unavailable for a while.
+    /// ID of the client's session; `None` if the session has expired, and the lock stays unavailable for a
+    /// while.
     pub session: Option<u64>,
-    /// Fencing token; `None` while it waits.
+    /// Fencing token; `None` while the client waits.
     pub token: Option<u64>,
-    /// Largest number of holders that it tolerates: 1 if it wants the lock exclusively, `None` if it shares
-    /// the lock.
+    /// Largest number of holders that the client accepts: 1 for an exclusive request, `None` for a shared
+    /// one.
     pub limit: Option<u64>,
-    /// The value of its [request](crate::Request::value).
+    /// The value of the client's [request](crate::Request::value).
     pub value: String,
-    /// Time since it got the lock, or since it began to wait, if known.
+    /// Time since the client got the lock, or since it began to wait, if known.
     pub age: Option<Duration>,
 }
 
-/// A lock that somebody holds.
+/// A lock with at least one holder.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HeldLock {
@@ -43,7 +44,7 @@ pub struct HeldLock {
     pub holders: Vec<Participant>,
     /// Number of waiting clients.
     pub waiter_count: u64,
-    /// The first 16 of them, in the order of their requests.
+    /// The first 16 waiters, in the order of their requests.
     pub waiters: Vec<Participant>,
 }
 
@@ -52,13 +53,13 @@ pub struct HeldLock {
 pub struct Observer {
     pub(crate) nodes: Arc<Nodes>,
     pub(crate) name: String,
-    /// The state that was returned last.
+    /// The revision of the holders that were returned last.
     pub(crate) revision: u64,
 }
 
 impl Observer {
     /// Waits until the holders differ from those that were returned last, and returns them, oldest grant
-    /// first. The first call returns the present ones.
+    /// first. The first call returns the current holders.
     ///
     /// # Errors
     /// No node has answered for a minute. The next call continues where this one stopped.
@@ -82,7 +83,7 @@ fn parse_change(change: &Value) -> Option<(u64, Vec<Participant>)> {
     Some((number(revision)?, participants(holders)?))
 }
 
-/// The reply to `LOCK.LIST`.
+/// Parses the reply to `LOCK.LIST`.
 pub(crate) fn parse_locks(locks: &Value) -> Option<Vec<HeldLock>> {
     let lock = |lock| {
         let [name, holder_count, holders, waiter_count, waiters, ..] = items(lock)? else { return None };
@@ -100,8 +101,13 @@ pub(crate) fn parse_locks(locks: &Value) -> Option<Vec<HeldLock>> {
 fn participants(participants: &Value) -> Option<Vec<Participant>> {
     let participant = |participant| {
         let [session, token, limit, value, age, ..] = items(participant)? else { return None };
-        let [session, token, limit, age] = [session, token, limit, age].map(number);
-        Some(Participant { session, token, limit, value: text(value)?, age: age.map(Duration::from_millis) })
+        Some(Participant {
+            session: number(session),
+            token: number(token),
+            limit: number(limit),
+            value: text(value)?,
+            age: number(age).map(Duration::from_millis),
+        })
     };
     items(participants)?.iter().map(participant).collect()
 }
@@ -113,12 +119,12 @@ fn items(value: &Value) -> Option<&[Value]> {
     }
 }
 
-/// `None` for a null, too.
+/// Returns `None` for a null, and for a value that is no number.
 fn number(value: &Value) -> Option<u64> {
     from_redis_value_ref::<Option<u64>>(value).ok().flatten()
 }
 
-/// Names and values can be any bytes.
+/// Names and values can be any bytes, so invalid UTF-8 is replaced.
 fn text(value: &Value) -> Option<String> {
     from_redis_value_ref::<Vec<u8>>(value).ok().map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
 }

@@ -36,8 +36,9 @@ impl Request {
     /// One client holds the lock.
     #[must_use]
     pub fn exclusive(name: impl Into<String>) -> Self {
-        Self { name: name.into(), mode: Mode::Exclusive, value: String::new(), wait: Duration::MAX }
-            .program(std::env::args_os().next().unwrap_or_default())
+        let request =
+            Self { name: name.into(), mode: Mode::Exclusive, value: String::new(), wait: Duration::MAX };
+        request.program(std::env::args_os().next().unwrap_or_default())
     }
 
     /// Any number of clients hold the lock, while none holds it exclusively.
@@ -52,7 +53,7 @@ impl Request {
         Self { mode: Mode::Semaphore(limit), ..Self::exclusive(name) }
     }
 
-    /// Waits for the lock no longer than this. Zero takes it only if it is free.
+    /// Waits for the lock no longer than this. With zero, the lock is acquired only if it is free.
     #[must_use]
     pub fn wait(mut self, wait: Duration) -> Self {
         self.wait = wait;
@@ -71,8 +72,10 @@ impl Request {
     /// `web1: backup.sh (pid 4242)`.
     #[must_use]
     pub fn program(self, path: impl AsRef<Path>) -> Self {
-        let (system, name) = (rustix::system::uname(), path.as_ref().file_name().unwrap_or_default());
-        let (host, name) = (system.nodename().to_string_lossy(), name.to_string_lossy());
+        let system = rustix::system::uname();
+        let host = system.nodename().to_string_lossy();
+        let name = path.as_ref().file_name().unwrap_or_default().to_string_lossy();
+
         let mut value = format!("{host}: {name} (pid {})", std::process::id());
         while value.len() > VALUE_BYTES {
             value.pop();
@@ -80,14 +83,18 @@ impl Request {
         self.value(value)
     }
 
-    /// The command that waits up to `wait`. A time beyond the integers of the protocol is no limit.
+    /// The command that waits up to `wait`. A wait that exceeds the protocol's integers is sent as unlimited.
     pub(crate) fn command(&self, session: u64, wait: Duration) -> Cmd {
         let mut command = cmd("LOCK.ACQUIRE");
         command.arg(session).arg(&self.name).arg(i64::try_from(wait.as_millis()).ok());
         match self.mode {
             Mode::Exclusive => {}
-            Mode::Shared => _ = command.arg("SHARED"),
-            Mode::Semaphore(limit) => _ = command.arg("LIMIT").arg(limit),
+            Mode::Shared => {
+                command.arg("SHARED");
+            }
+            Mode::Semaphore(limit) => {
+                command.arg("LIMIT").arg(limit);
+            }
         }
         command.arg(("VALUE", &self.value));
         command

@@ -14,7 +14,7 @@ pub(crate) const FAST_LOOKUP: Duration = Duration::from_millis(50);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Remembers the addresses of each name, so a slow name server delays only the first connection. Clones
-/// share them.
+/// share the addresses.
 #[derive(Clone, Debug, Default)]
 pub struct Resolver(Arc<Mutex<BTreeMap<String, watch::Sender<Lookup>>>>);
 
@@ -34,27 +34,43 @@ impl Resolver {
         if let Ok(address) = name.parse() {
             return Ok(vec![address]);
         }
+
         let mut lookup = self.start(name.to_owned());
         let limit = if lookup.borrow().addresses.is_empty() { LOOKUP_TIMEOUT } else { FAST_LOOKUP };
         drop(timeout(limit, lookup.wait_for(|lookup| !lookup.is_running)).await);
+
         let Lookup { addresses, error, .. } = &*lookup.borrow();
+        if !addresses.is_empty() {
+            return Ok(addresses.clone());
+        }
         match error {
-            _ if !addresses.is_empty() => Ok(addresses.clone()),
             Some(error) => Err(io::Error::new(error.kind(), error.to_string())),
             None => Err(io::Error::new(io::ErrorKind::TimedOut, "the name server does not answer")),
         }
     }
 
-    /// Starts a lookup, unless one runs. It outlasts a request that gives up.
+    /// Starts a lookup, unless one is running. The lookup continues even if its caller is cancelled.
     fn start(&self, name: String) -> watch::Receiver<Lookup> {
         let mut names = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let sender = names.entry(name.clone()).or_default().clone();
         let receiver = sender.subscribe();
-        if sender.send_if_modified(|lookup| !std::mem::replace(&mut lookup.is_running, true)) {
+
+        let is_new = sender.send_if_modified(|lookup| {
+            let was_idle = !lookup.is_running;
+            lookup.is_running = true;
+            was_idle
+        });
+        if is_new {
             tokio::task::spawn_blocking(move || {
                 let found = name.to_socket_addrs();
                 sender.send_modify(|lookup| {
-                    lookup.error = found.map(|found| lookup.addresses = found.collect()).err();
+                    match found {
+                        Ok(addresses) => {
+                            lookup.addresses = addresses.collect();
+                            lookup.error = None;
+                        }
+                        Err(error) => lookup.error = Some(error),
+                    }
                     lookup.is_running = false;
                 });
             });
@@ -69,6 +85,9 @@ impl redis::io::AsyncDNSResolver for Resolver {
         host: &'b str,
         port: u16,
     ) -> redis::RedisFuture<'a, Box<dyn Iterator<Item = SocketAddr> + Send + 'a>> {
-        Box::pin(async move { Ok(Box::new(self.look_up(&format!("{host}:{port}")).await?.into_iter()) as _) })
+        Box::pin(async move {
+            let addresses = self.look_up(&format!("{host}:{port}")).await?;
+            Ok(Box::new(addresses.into_iter()) as _)
+        })
     }
 }

@@ -11,14 +11,17 @@ use redis::{Value, cmd};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::JoinSet;
 
-/// Shortest and longest time for which a client tries to open a session. Between them, it is the wait for the
-/// lock.
-const OPEN_TIMEOUT_RANGE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(60));
-/// Shortest and longest time limit for one node before the next is used.
-const NODE_TIMEOUT_RANGE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(2));
-/// Time for which a program waits until a session is closed. Its task tries for longer.
+/// A client tries to open a session for as long as it waits for the lock, but at least for this time.
+const MIN_OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+/// The longest time for which a client tries to open a session.
+const MAX_OPEN_TIMEOUT: Duration = Duration::from_secs(60);
+/// The shortest time limit for one node before the next is used.
+const MIN_NODE_TIMEOUT: Duration = Duration::from_millis(200);
+/// The longest time limit for one node before the next is used.
+const MAX_NODE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for which a program waits until a session is closed. The session's task keeps trying after that.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Extra time for the reply to `LOCK.ACQUIRE` after the end of the wait.
 const REPLY_GRACE: Duration = Duration::from_secs(2);
@@ -29,7 +32,8 @@ pub(crate) struct Acquisition {
     nodes: Arc<Nodes>,
     request: Request,
     ttl: Ttl,
-    /// The end of the wait. A node that hangs when the session is opened does not shorten it.
+    /// The end of the wait. It is set at the first `LOCK.ACQUIRE`, so that a node that hangs while the
+    /// session is opened does not shorten the wait.
     deadline: OnceLock<Duration>,
 }
 
@@ -40,7 +44,7 @@ struct State {
     error: Option<Error>,
 }
 
-/// A session. Its task closes it when this is dropped.
+/// A session. Dropping this value makes the session's task close the session.
 #[derive(Debug)]
 pub(crate) struct Session {
     acquisition: Arc<Acquisition>,
@@ -58,20 +62,32 @@ impl Acquisition {
 
     /// Executes the calls of a holder until it has finished.
     async fn drive(self: Arc<Self>, state: &watch::Sender<State>) {
-        let (mut calls, mut changes) = (JoinSet::new(), state.subscribe());
+        let mut calls = JoinSet::new();
+        let mut changes = state.subscribe();
+        // The calls that wait for the lock.
         let mut waits = Vec::new();
+
         loop {
             state.send_modify(|state| {
                 while let Some(call) = state.holder.poll(now()) {
-                    let this = Arc::clone(&self);
-                    let task = calls.spawn(async move { (call, this.execute(call.action).await) });
-                    waits.extend(matches!(call.action, Action::Acquire(_)).then_some(task));
+                    let acquisition = Arc::clone(&self);
+                    let task = calls.spawn(async move { (call, acquisition.execute(call.action).await) });
+                    if let Action::Acquire(_) = call.action {
+                        waits.push(task);
+                    }
                 }
-                // Closing its connection cancels a wait, also while the session cannot be closed.
+
+                // Aborting a wait closes its connection. That cancels the wait at the node, even if the
+                // session cannot be closed.
                 let has_ended = state.holder.status().reason().is_some();
-                waits.iter().filter(|_| has_ended).for_each(AbortHandle::abort);
+                if has_ended {
+                    for task in &waits {
+                        task.abort();
+                    }
+                }
                 waits.retain(|task| !task.is_finished());
             });
+
             let Some(deadline) = changes.borrow_and_update().holder.deadline() else { return };
             tokio::select! {
                 Some(joined) = calls.join_next() => {
@@ -86,13 +102,14 @@ impl Acquisition {
     }
 
     async fn execute(&self, action: Action) -> Result<Reply, Error> {
-        let (nodes, ttl) = (&self.nodes, self.ttl.duration());
-        let node_timeout = node_timeout(ttl, nodes.count());
+        let nodes = &self.nodes;
+        let node_timeout = node_timeout(self.ttl.duration(), nodes.count());
+
         match action {
             Action::Open(client, _) => {
                 let open = || cmd("LOCK.OPEN").arg(client).arg(u64::from(self.ttl) / 1_000).take();
-                let session = SessionId::new(number(&nodes.request_once(node_timeout, open).await?)?);
-                Ok(Reply::Opened { session })
+                let reply = nodes.request_once(node_timeout, open).await?;
+                Ok(Reply::Opened { session: SessionId::new(number(&reply)?) })
             }
             Action::Acquire(session) => self.acquire(session).await,
             Action::Renew(session) => {
@@ -110,7 +127,8 @@ impl Acquisition {
     async fn acquire(&self, session: SessionId) -> Result<Reply, Error> {
         let deadline = *self.deadline.get_or_init(|| clock::now().saturating_add(self.request.wait));
         let left = || deadline.saturating_sub(clock::now());
-        // Each node has time to reply, also if one hangs until the end of the wait.
+
+        // Each node has time to reply, even if one hangs until the end of the wait.
         let reply = self.nodes.request(
             deadline.saturating_add(REPLY_GRACE * self.nodes.count()),
             left().saturating_add(REPLY_GRACE),
@@ -118,7 +136,7 @@ impl Acquisition {
         );
         Ok(match reply.await? {
             Value::Nil if left().is_zero() => Reply::Held,
-            // Somebody has cancelled the wait, or its time was over earlier at the node than here.
+            // The wait was cancelled, or it timed out earlier at the node than here.
             Value::Nil => Reply::Cancelled,
             token => Reply::Granted { token: Token::new(number(&token)?) },
         })
@@ -126,6 +144,7 @@ impl Acquisition {
 }
 
 impl State {
+    /// Passes the result of a call to the holder, and releases the holder after an error that is final.
     fn on_result(&mut self, call: Call, result: Result<Reply, Error>) {
         let is_acquire = matches!(call.action, Action::Acquire(_));
         let (input, is_final) = match &result {
@@ -136,11 +155,13 @@ impl State {
             Err(Error::Unavailable(_)) => (Input::InDoubt(call), is_acquire),
             Err(_) => (Input::Refused(call), true),
         };
-        // A closing holder keeps the error for which it has ended.
+
+        // Once the holder has ended, keep the error that has caused that.
         let is_first_of_close = matches!(call.action, Action::Close(_)) && self.error.is_none();
         if self.holder.status().reason().is_none() || is_first_of_close {
             self.error = result.err();
         }
+
         self.holder.handle(now(), input);
         if is_final {
             self.holder.release(now());
@@ -158,31 +179,37 @@ impl State {
 }
 
 impl Session {
-    /// Begins to open a session, and to acquire the lock in it.
+    /// Spawns the task that opens a session, and acquires the lock in it.
     pub(crate) fn start(acquisition: &Arc<Acquisition>) -> Self {
         // Integers of the protocol are signed.
         let client = getrandom::u64().expect("the operating system has random numbers") >> 1;
-        let open_timeout = acquisition.request.wait.clamp(OPEN_TIMEOUT_RANGE.0, OPEN_TIMEOUT_RANGE.1);
+        let open_timeout = acquisition.request.wait.clamp(MIN_OPEN_TIMEOUT, MAX_OPEN_TIMEOUT);
         let holder = LeaseHolder::new(now(), client, acquisition.ttl, open_timeout);
         let state = watch::Sender::new(State { holder, error: None });
-        let (driven, shared, open) =
-            (Arc::clone(acquisition), state.clone(), acquisition.nodes.sessions.subscribe());
+
+        let driven = Arc::clone(acquisition);
+        let shared = state.clone();
+        // `Client::released` waits until this receiver is dropped.
+        let open = acquisition.nodes.sessions.subscribe();
         tokio::spawn(async move {
-            tokio::join!(driven.drive(&shared), async {
+            let report_closed = async {
                 closed(&shared).await;
                 drop(open);
-            })
+            };
+            tokio::join!(driven.drive(&shared), report_closed)
         });
+
         Self { acquisition: Arc::clone(acquisition), state }
     }
 
     /// Waits for the lock. Returns its fencing token, or `None` if the session has ended first.
     pub(crate) async fn granted(&self) -> Result<Option<u64>, Error> {
         let _ = self.state.subscribe().wait_for(|state| state.holder.status() != Status::Pending).await;
+
         let state = self.state.borrow();
         match state.holder.status() {
-            // Rule client.late: A grant is refused if this program was paused until after its lease before
-            // it read it.
+            // If this program was paused after the grant arrived, another client may hold the lock by now.
+            // Rule client.late: A grant is refused if its lease has expired before the program reads it.
             status @ Status::Held { .. } if status.remaining(now()).is_zero() => Ok(None),
             Status::Held { token, .. } => Ok(Some(token.get())),
             status if matches!(status.reason(), Some(Reason::Lapsed | Reason::SessionEnded)) => Ok(None),
@@ -192,16 +219,15 @@ impl Session {
 
     /// Replaces the value of the lock that the session holds.
     pub(crate) async fn set_value(&self, value: &str) -> Result<(), Error> {
-        let (holder, Acquisition { nodes, request, .. }) =
-            (self.state.borrow().holder.clone(), &*self.acquisition);
-        let (Some(id), Status::Held { token, valid_until }) = (holder.session(), holder.status()) else {
-            return Err(Error::Expired);
-        };
+        let holder = self.state.borrow().holder.clone();
+        let Acquisition { nodes, request, .. } = &*self.acquisition;
+        let Some(id) = holder.session() else { return Err(Error::Expired) };
+        let Status::Held { token, valid_until } = holder.status() else { return Err(Error::Expired) };
+
         let update = || {
             cmd("LOCK.UPDATE").arg(id.get()).arg(&request.name).arg(token.get()).arg(("VALUE", value)).take()
         };
-        let reply =
-            nodes.request(valid_until.since(Instant::default()), NODE_TIMEOUT_RANGE.1, update).await?;
+        let reply = nodes.request(valid_until.since(Instant::default()), MAX_NODE_TIMEOUT, update).await?;
         if number(&reply)? == 1 { Ok(()) } else { Err(Error::Expired) }
     }
 
@@ -214,10 +240,12 @@ impl Session {
     pub(crate) async fn jeopardy(&self, margin: Duration) -> Error {
         let mut changes = self.state.subscribe();
         loop {
-            let (start, left) = (clock::now(), self.remaining().saturating_sub(margin));
+            let start = clock::now();
+            let left = self.remaining().saturating_sub(margin);
             if left.is_zero() {
                 return self.state.borrow().error();
             }
+
             tokio::select! {
                 () = clock::sleep_until(start + left) => (),
                 _ = changes.changed() => (),
@@ -225,11 +253,16 @@ impl Session {
         }
     }
 
-    /// Closes the session, which releases its lock. Fails if it has ended before, or if no node answers.
+    /// Closes the session, which releases its lock. Fails if the session has ended before, or if no node
+    /// answers.
     pub(crate) async fn close(self) -> Result<(), Error> {
-        let (was_held, state) = (!self.remaining().is_zero(), self.state.clone());
+        let was_held = !self.remaining().is_zero();
+        let state = self.state.clone();
+
+        // Dropping the session releases the holder.
         drop(self);
         closed(&state).await;
+
         let state = state.borrow();
         if was_held && state.holder.status() == Status::Closed(Reason::Released) {
             Ok(())
@@ -258,10 +291,10 @@ fn now() -> Instant {
 }
 
 /// Time limit for one node. Even if a minority hangs, a session is renewed in the second quarter of its
-/// lease. The other half is for a holder that needs time to stop.
+/// lease. The second half of the lease is left for a holder that needs time to stop.
 fn node_timeout(ttl: Duration, node_count: u32) -> Duration {
     let majority = node_count / 2 + 1;
-    (ttl / 4 / majority).clamp(NODE_TIMEOUT_RANGE.0, NODE_TIMEOUT_RANGE.1)
+    (ttl / 4 / majority).clamp(MIN_NODE_TIMEOUT, MAX_NODE_TIMEOUT)
 }
 
 fn number(value: &Value) -> Result<u64, Error> {
@@ -315,7 +348,8 @@ mod tests {
 
     /// Waits for the next change of the lease. Returns its new end.
     async fn next_lease_end(session: &Session) -> Duration {
-        let (seen, mut state) = (session.state.borrow().holder.status(), session.state.subscribe());
+        let seen = session.state.borrow().holder.status();
+        let mut state = session.state.subscribe();
         let status =
             state.wait_for(|state| state.holder.status() != seen).await.expect("open").holder.status();
         status.remaining(Instant::default())
@@ -358,7 +392,8 @@ mod tests {
 
     #[tokio::test]
     async fn session_is_renewed_in_half_of_its_lease_if_a_node_hangs() {
-        let ((hanging, first), (listener, second)) = (listen().await, listen().await);
+        let (hanging, first) = listen().await;
+        let (listener, second) = listen().await;
         let _hanging = tokio::spawn(serve(hanging, "LOCK.RENEW", Duration::ZERO, ""));
         tokio::spawn(serve(listener, "none", Duration::ZERO, ""));
         let session = open(vec![first, second.clone(), second], 8 * TTL).await;
@@ -370,8 +405,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn short_wait_goes_on_at_another_node_if_one_hangs() {
-        let ((hanging, first), (listener, second)) = (listen().await, listen().await);
+    async fn short_wait_continues_at_another_node_if_one_hangs() {
+        let (hanging, first) = listen().await;
+        let (listener, second) = listen().await;
         let _hanging = tokio::spawn(serve(hanging, "LOCK.ACQUIRE", Duration::ZERO, ""));
         tokio::spawn(serve(listener, "none", Duration::ZERO, ""));
         open(vec![first, second], Duration::from_secs(60)).await;
@@ -379,7 +415,8 @@ mod tests {
 
     #[tokio::test]
     async fn session_is_closed_at_another_node_if_one_hangs() {
-        let ((hanging, first), (listener, second)) = (listen().await, listen().await);
+        let (hanging, first) = listen().await;
+        let (listener, second) = listen().await;
         // Its connection is open as long as this handle exists.
         let _hanging = tokio::spawn(serve(hanging, "LOCK.CLOSE", Duration::ZERO, ""));
         tokio::spawn(serve(listener, "none", Duration::ZERO, ""));
