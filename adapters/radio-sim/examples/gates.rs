@@ -74,7 +74,7 @@ impl Document for Hall {
                 self.free_places.transfer(gate, poorest, surplus as u32)
             }
         };
-        changed.expect("the tables have room for five gates");
+        changed.expect("the tables have capacity for five gates");
         Reply::Done
     }
 

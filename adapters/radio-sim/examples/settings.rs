@@ -30,7 +30,7 @@ struct Board {
     shortest_ms: u32,
     wish: Signal<NoopRawMutex, u32>,
     is_on: Cell<bool>,
-    /// All settings that were in force, in order.
+    /// All settings that were active, in order.
     history: RefCell<Vec<Settings>>,
     outcomes: RefCell<Vec<(Settings, Outcome)>>,
 }

@@ -19,7 +19,7 @@ const RAMP_UP: Duration = Duration::from_micros(170);
 
 /// The channel, and the receivers on it.
 #[derive(Debug)]
-pub struct Air {
+pub struct Channel {
     /// Has the conditions, which a test may change at any time, and counts the frames.
     pub medium: Medium,
     /// The last frame that was sent, for somebody who replays it.
@@ -38,7 +38,7 @@ struct Receiver {
     frame: Option<Vec<u8>>,
 }
 
-impl Air {
+impl Channel {
     pub(crate) fn new(medium: Medium) -> Self {
         Self {
             medium,
@@ -97,7 +97,7 @@ const fn station_of(board: usize) -> Station {
 /// The radio of a board.
 #[derive(Debug)]
 pub struct Antenna {
-    pub(crate) air: Rc<RefCell<Air>>,
+    pub(crate) channel: Rc<RefCell<Channel>>,
     pub(crate) station: Station,
 }
 
@@ -111,17 +111,17 @@ impl Radio for Antenna {
     async fn send(&mut self, frame: &[u8]) -> Result<(), RadioError> {
         end_of_stall().await;
         let airtime = {
-            let air = &mut *self.air.borrow_mut();
-            air.power_off(self.station);
-            air.receivers[self.station.0].powered_before += RAMP_UP;
-            air.last_frame = frame.to_vec();
-            let end = air.medium.send(air.now, self.station, frame).map_err(|_| RadioError)?;
-            if let Some(recording) = &mut air.recording
+            let channel = &mut *self.channel.borrow_mut();
+            channel.power_off(self.station);
+            channel.receivers[self.station.0].powered_before += RAMP_UP;
+            channel.last_frame = frame.to_vec();
+            let end = channel.medium.send(channel.now, self.station, frame).map_err(|_| RadioError)?;
+            if let Some(recording) = &mut channel.recording
                 && self.station != station_of(World::INTERFERENCE)
             {
                 recording.push(frame.to_vec());
             }
-            end.since(air.now)
+            end.since(channel.now)
         };
         Timer::after_micros(airtime.as_micros() as u64).await;
         Ok(())
@@ -131,13 +131,13 @@ impl Radio for Antenna {
         end_of_stall().await;
         let listening = Listening(self);
         poll_fn(|context| {
-            let air = &mut *listening.0.air.borrow_mut();
-            let receiver = &mut air.receivers[listening.0.station.0];
+            let channel = &mut *listening.0.channel.borrow_mut();
+            let receiver = &mut channel.receivers[listening.0.station.0];
             if let Some(frame) = receiver.frame.take().filter(|frame| frame.len() <= buffer.len()) {
                 buffer[..frame.len()].copy_from_slice(&frame);
                 return Poll::Ready(Ok(frame.len()));
             }
-            let ready = receiver.powered_since.get_or_insert(air.now).after(RAMP_UP).max(air.now);
+            let ready = receiver.powered_since.get_or_insert(channel.now).after(RAMP_UP).max(channel.now);
             receiver.listener.get_or_insert_with(|| (ready, context.waker().clone()));
             Poll::Pending
         })
@@ -146,22 +146,22 @@ impl Radio for Antenna {
 
     async fn sleep(&mut self, _: embassy_time::Instant) {
         end_of_stall().await;
-        self.air.borrow_mut().power_off(self.station);
+        self.channel.borrow_mut().power_off(self.station);
     }
 }
 
 impl Drop for Antenna {
     fn drop(&mut self) {
-        self.air.borrow_mut().power_off(self.station);
+        self.channel.borrow_mut().power_off(self.station);
     }
 }
 
-/// A call of `receive`. The frame on the air is lost if it is dropped.
+/// A call of `receive`. Dropping it loses the frame that is being received.
 struct Listening<'a>(&'a Antenna);
 
 impl Drop for Listening<'_> {
     fn drop(&mut self) {
-        let receiver = &mut self.0.air.borrow_mut().receivers[self.0.station.0];
+        let receiver = &mut self.0.channel.borrow_mut().receivers[self.0.station.0];
         (receiver.listener, receiver.frame) = (None, None);
     }
 }

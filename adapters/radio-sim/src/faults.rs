@@ -87,8 +87,8 @@ impl Workload for Locks {
                 // The more boards there are, the less each asks of the channel.
                 let boards = history.borrow().boards;
                 Timer::after_millis(rng.below(boards * boards * 200)).await;
-                let patience = embassy_time::Duration::from_millis(rng.below(60_000) >> rng.below(3).pow(3));
-                let Ok(guard) = embassy_time::with_timeout(patience, lock.acquire()).await else { continue };
+                let timeout = embassy_time::Duration::from_millis(rng.below(60_000) >> rng.below(3).pow(3));
+                let Ok(guard) = embassy_time::with_timeout(timeout, lock.acquire()).await else { continue };
                 let _holding = Holding::new(board, guard.token().get(), &history);
                 let millis = if rng.below(4) == 0 { 8_000 } else { rng.below(500) };
                 select(Timer::after_millis(millis), guard.lost()).await;
@@ -288,13 +288,13 @@ impl<A: Workload, const NODES: usize> Run<A, NODES> {
 
 /// Replays, cuts and makes up frames, until [`World::INTERFERENCE`] is switched off.
 fn interfere(world: &mut World) {
-    let (mut antenna, air, mut rng) =
+    let (mut antenna, channel, mut rng) =
         (world.antenna(World::INTERFERENCE), world.air.clone(), Rng::new(world.rng.next()));
     world.spawn(World::INTERFERENCE, async move {
         let mut recorded = Vec::new();
         loop {
             Timer::after_millis(rng.below(30)).await;
-            recorded.push(air.borrow().last_frame.clone());
+            recorded.push(channel.borrow().last_frame.clone());
             let mut frame = recorded[rng.below(recorded.len() as u64) as usize].clone();
             if rng.below(2) == 0 {
                 frame.truncate(rng.below(frame.len() as u64) as usize);

@@ -20,8 +20,8 @@ const FAULTS: usize = 6;
 
 /// A firmware to try: its voter, its region of flash, its commands and its invariant.
 ///
-/// A run has as many voters as the voter has room for, and three clients. All of them send commands. It fails
-/// if
+/// A run has as many voters as the voter has capacity for, and three clients. All of them send commands. It
+/// fails if
 ///
 /// - the invariant does not hold, or two boards encode different states or replies for the same entry;
 /// - a deadline stays due after its `tick`;

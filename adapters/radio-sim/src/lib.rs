@@ -23,7 +23,7 @@ pub mod figures;
 #[doc(hidden)]
 pub mod updates;
 
-pub use antenna::{Air, Antenna};
+pub use antenna::{Antenna, Channel};
 pub use cluster::{Cluster, Ledger, OnChange, SimulatedBoard};
 pub use firmware::{Firmware, Violation};
 pub use flash::{Chip, Nor, NorError};

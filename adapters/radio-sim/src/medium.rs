@@ -87,7 +87,7 @@ pub(crate) struct Arrival {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ChannelBusy;
 
-/// A frame on the air.
+/// A frame that is being sent.
 #[derive(Debug)]
 struct Transmission {
     from: Station,

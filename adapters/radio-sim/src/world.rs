@@ -1,7 +1,7 @@
 //! Boards with tasks, in virtual time. This is the driver of embassy's clock.
 
 use crate::medium::{Conditions, Medium, Station};
-use crate::{Air, Antenna};
+use crate::{Antenna, Channel};
 use quorate::{Instant, Rng};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -69,7 +69,7 @@ struct Task {
 /// with its power.
 pub struct World {
     /// The shared channel, with its conditions, counters and recorded frames.
-    pub air: Rc<RefCell<Air>>,
+    pub air: Rc<RefCell<Channel>>,
     /// Draw a test's random choices from this, so that its seed repeats them.
     pub rng: Rng,
     /// When the clock of each board has started, and its rate in parts per million.
@@ -86,9 +86,9 @@ impl World {
     /// A world without tasks.
     #[must_use]
     pub fn new(conditions: Conditions, seed: u64) -> Self {
-        let (air, rng, clocks) =
-            (Air::new(Medium::new(conditions, 0, seed)), Rng::new(seed), BTreeMap::new());
-        Self { air: Rc::new(RefCell::new(air)), rng, clocks, stalls: BTreeMap::new(), tasks: Vec::new() }
+        let (channel, rng, clocks) =
+            (Channel::new(Medium::new(conditions, 0, seed)), Rng::new(seed), BTreeMap::new());
+        Self { air: Rc::new(RefCell::new(channel)), rng, clocks, stalls: BTreeMap::new(), tasks: Vec::new() }
     }
 
     /// The virtual time since this world was made. The clock of each board differs from it.
@@ -100,7 +100,7 @@ impl World {
     /// The radio of a board.
     #[must_use]
     pub fn antenna(&self, board: usize) -> Antenna {
-        Antenna { air: self.air.clone(), station: self.station(board) }
+        Antenna { channel: self.air.clone(), station: self.station(board) }
     }
 
     /// Puts a board into a partition; all begin in partition 0.

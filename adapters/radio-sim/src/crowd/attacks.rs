@@ -145,10 +145,10 @@ impl Site {
     pub(super) fn hold_join(&mut self) -> Checked {
         let spare = self.add_replacement(9, 1);
         let frames = self.record(|site| {
-            let air = site.cluster.world.air.clone();
+            let channel = site.cluster.world.air.clone();
             site.cluster
                 .world
-                .run_until(SECOND, || header(&air.borrow().last_frame).is_some_and(|it| it.1 == 9));
+                .run_until(SECOND, || header(&channel.borrow().last_frame).is_some_and(|it| it.1 == 9));
             // Its next write is the answer that its ID is new.
             let flash = site.cluster.boards[spare].flash.clone();
             let cells = flash.0.borrow().cells.clone();
@@ -170,15 +170,15 @@ impl Site {
         self.expect_no_entry(frames)
     }
 
-    /// Starts a command on a client, and returns its frame while that is on the air.
+    /// Starts a command on a client, and returns its frame while that is being sent.
     fn send_command(&mut self, client: usize) -> Vec<u8> {
         self.command(client);
-        let (air, id) = (self.cluster.world.air.clone(), self.cluster.boards[client].config.id.get());
-        air.borrow_mut().last_frame.clear();
+        let (channel, id) = (self.cluster.world.air.clone(), self.cluster.boards[client].config.id.get());
+        channel.borrow_mut().last_frame.clear();
         let is_command =
-            || header(&air.borrow().last_frame).is_some_and(|(_, from, to)| from == id && to != 0);
+            || header(&channel.borrow().last_frame).is_some_and(|(_, from, to)| from == id && to != 0);
         self.cluster.world.run_until(SECOND, is_command);
-        air.borrow().last_frame.clone()
+        channel.borrow().last_frame.clone()
     }
 
     fn expect_no_entry(&mut self, frames: Vec<Vec<u8>>) -> Checked {

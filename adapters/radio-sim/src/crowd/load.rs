@@ -1,4 +1,4 @@
-//! Scenarios in which the cluster has to go on serving.
+//! Scenarios in which the cluster has to continue to serve.
 
 use super::{Checked, KEY, SECOND, Site, ensure};
 use quorate_embassy::{CommandError, Key};

@@ -1,4 +1,4 @@
-//! A state that records its replies, since only one board's reply goes on the air.
+//! A state that records its replies, since only one board's reply is sent.
 
 use quorate::codec::{BufferFull, Malformed, Sink};
 use quorate::{Application, Bounded, EntryMeta, Timestamp};

@@ -133,7 +133,7 @@ impl<'f> Site<'f> {
     /// Waits until so many more entries are applied.
     pub(crate) fn advance(&mut self, entries: u64) -> Result<Duration, Violation> {
         let end = self.seen.borrow().applied() + entries;
-        self.expect("the commands go on", |seen| seen.applied() >= end)
+        self.expect("the commands continue", |seen| seen.applied() >= end)
     }
 
     /// Each voter takes a copy of the last state with a timer through its deadlines. They may be days away,

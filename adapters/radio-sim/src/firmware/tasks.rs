@@ -20,7 +20,7 @@ const DEADLINES: usize = 100;
 #[derive(Default)]
 pub(crate) struct Seen {
     pub(crate) boards: Vec<Boot>,
-    /// The greatest version that is known to be in force.
+    /// The greatest version that is known to be active.
     pub(super) version: u8,
     /// The greatest one that may be.
     pub(super) allowed_version: u8,
@@ -115,7 +115,7 @@ impl Probe {
 
     async fn send<A: Bounded>(&self, handle: &Handle<A>, command: A::Command) -> Result<(), String> {
         check_value("command", &command, A::COMMAND_BYTES)?;
-        let (needed, in_force) = (A::version_of(&command), self.seen.borrow().version);
+        let (needed, active) = (A::version_of(&command), self.seen.borrow().version);
         if let Some(Update { old_version, old_decodes_command, .. }) = self.seen.borrow().update
             && needed <= old_version
             && !old_decodes_command(&encode(&command))
@@ -126,11 +126,11 @@ impl Probe {
         let seen = &mut *self.seen.borrow_mut();
         let applied_version = seen.states.last_key_value().map_or(0, |(_, (version, _))| *version);
         match result {
-            Ok(_) if applied_version < needed.max(in_force) => {
+            Ok(_) if applied_version < needed.max(active) => {
                 return Err(format!("{command:?} was applied under version {applied_version}"));
             }
             Ok(reply) => check_value("reply", &reply, A::REPLY_BYTES)?,
-            Err(CommandError::Outdated) if needed > in_force && needed <= A::VERSION => {}
+            Err(CommandError::Outdated) if needed > active && needed <= A::VERSION => {}
             Err(error @ (CommandError::Outdated | CommandError::Invalid)) => {
                 return Err(format!("{command:?} was refused: {error}"));
             }
@@ -250,7 +250,7 @@ impl Probe {
     }
 }
 
-/// The air builds the core as a chip does, without the feature `alloc` and its sinks.
+/// The radio simulator builds the core as a chip does, without the feature `alloc` and its sinks.
 struct Bytes(Vec<u8>);
 
 impl codec::Sink for Bytes {

@@ -67,7 +67,7 @@ fn forged_headers_do_not_keep_a_client_off_the_channel() {
 
 #[test]
 fn client_that_shares_the_log_waits_for_its_next_turn() {
-    for (entries_of_others, may_go_on) in [(0, true), (1, false)] {
+    for (entries_of_others, may_continue) in [(0, true), (1, false)] {
         let (mut client, mut leader, mut now) = (lone_client(), common::link(1, 1), common::instant(0));
         client.request(now, Request::Command((1, 0)));
         let index = 6 + entries_of_others;
@@ -88,7 +88,7 @@ fn client_that_shares_the_log_waits_for_its_next_turn() {
         assert!(client.take_response().is_some());
         client.request(now, Request::Command((1, 0)));
         client.poll(now);
-        assert_eq!(client.link().deadline().is_some(), may_go_on);
+        assert_eq!(client.link().deadline().is_some(), may_continue);
     }
 }
 

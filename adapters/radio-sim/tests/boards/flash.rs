@@ -239,7 +239,7 @@ fn flipped_bit_is_detected_or_harmless() {
 fn with_records(records: &[&[u8]]) -> Small {
     let mut device = Small::new(32, 1);
     let mut store = Flash::open(&mut device, OPTIONS).expect("it is blank");
-    records.iter().for_each(|record| store.append(record).expect("there is room"));
+    records.iter().for_each(|record| store.append(record).expect("there is space"));
     device
 }
 
@@ -264,7 +264,7 @@ fn old_entries_behind_the_last_page_are_no_damage() {
         let mut store =
             Flash::open(&mut device, OPTIONS).unwrap_or_else(|error| panic!("boot {boot}: {error}"));
         for _ in 0..rng.below(40) {
-            store.checkpoint(&[1; 8][rng.below(9) as usize..], None).expect("there is room");
+            store.checkpoint(&[1; 8][rng.below(9) as usize..], None).expect("there is space");
         }
     }
 }
@@ -416,7 +416,7 @@ fn boot<const LOGS: usize>(
     let restored = node.machine.participant().in_doubt().count();
 
     let begin = coordinator::Request::Begin(Transaction::of([(nodes[1], 1)]).expect("it is valid"));
-    node.machine.request(now, ByRole::Coordinator(begin)).expect("it has room");
+    node.machine.request(now, ByRole::Coordinator(begin)).expect("it has capacity");
     let tx = TxId { coordinator: nodes[1], number: 1 };
     let (timestamp, participants) = (TxTimestamp::new(1), Participants::of(&nodes));
     let (ended_below, is_one_phase, write_set) = (1, false, Batch::from_slice(&[2]));

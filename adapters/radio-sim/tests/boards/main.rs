@@ -55,7 +55,7 @@ fn run_repeats() {
 }
 
 #[test]
-fn command_with_seven_voters_takes_less_than_ten_milliseconds_of_air() {
+fn command_with_seven_voters_takes_less_than_ten_milliseconds_of_airtime() {
     let airtime = figures::measure::<7>(0.0, None, 1).expect("a leader").command_airtime;
     assert!(airtime < Duration::from_millis(10), "{airtime:?}");
 }

@@ -221,11 +221,11 @@ fn erased_board_repeats_no_nonce() {
     let [first, second] = [(); 2].map(|()| {
         cluster.erase(0);
         cluster.boot(0);
-        let air = cluster.world.air.clone();
-        air.borrow_mut().last_frame.clear();
-        cluster.world.run_until(SECOND, || !air.borrow().last_frame.is_empty()).expect("a claim");
+        let channel = cluster.world.air.clone();
+        channel.borrow_mut().last_frame.clear();
+        cluster.world.run_until(SECOND, || !channel.borrow().last_frame.is_empty()).expect("a claim");
         // Kind, cluster, sender, receiver, incarnation and counter.
-        codec::decode::<(u8, [u64; 5])>(&mut air.borrow().last_frame.as_slice()).expect("a header").1
+        codec::decode::<(u8, [u64; 5])>(&mut channel.borrow().last_frame.as_slice()).expect("a header").1
     });
     assert!(first[3] == second[3] && first[4].abs_diff(second[4]) > 1 << 32, "{first:?} {second:?}");
 }

@@ -21,8 +21,8 @@ impl<const NODES: usize> Run<NODES> {
         self.ensure(is_held, "a lease renews itself");
         self.overtake(TTL / 4, "a dropped guard frees the lock");
 
-        let patience = self.world.rng.below(ACQUIRE_MILLIS * NODES as u64);
-        self.compete(0, TTL, patience, 0, 1);
+        let timeout_millis = self.world.rng.below(ACQUIRE_MILLIS * NODES as u64);
+        self.compete(0, TTL, timeout_millis, 0, 1);
         self.wait(TTL / 8);
         self.overtake(TTL / 4, "a dropped `acquire` leaves the lock free");
 
@@ -59,14 +59,14 @@ impl<const NODES: usize> Run<NODES> {
         self.wait(TTL / 4);
     }
 
-    fn compete(&mut self, at: usize, ttl: Duration, patience_millis: u64, hold_millis: u64, turns: usize) {
+    fn compete(&mut self, at: usize, ttl: Duration, timeout_millis: u64, hold_millis: u64, turns: usize) {
         let (register, history) = (self.registers[at].clone(), self.history.clone());
         self.world.spawn(at, async move {
             let lock = RegisterLock::new(&register, ttl);
             let take_turns = async {
                 for _ in 0..turns {
                     if let Either::First(guard) =
-                        select(lock.acquire(), Timer::after_millis(patience_millis)).await
+                        select(lock.acquire(), Timer::after_millis(timeout_millis)).await
                     {
                         let _holding = Holding::new(at, guard.token().get(), &history);
                         select(guard.lost(), Timer::after_millis(hold_millis)).await;

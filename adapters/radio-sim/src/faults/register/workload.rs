@@ -78,8 +78,8 @@ pub(super) async fn use_value<const NODES: usize>(
                 _ => register.compare_and_set(before, new).await,
             }
         };
-        let patience = Duration::from_millis(if rng.below(6) == 0 { rng.below(20) } else { 60_000 });
-        let Ok(result) = with_timeout(patience, call).await else { continue };
+        let timeout = Duration::from_millis(if rng.below(6) == 0 { rng.below(20) } else { 60_000 });
+        let Ok(result) = with_timeout(timeout, call).await else { continue };
         if let Ok(result) = result {
             let (versions, history) = (&mut *versions.borrow_mut(), &mut *history.borrow_mut());
             let is_own = match (kind, result) {
@@ -111,8 +111,8 @@ pub(super) async fn use_lock<const NODES: usize>(
 ) {
     loop {
         Timer::after_millis(rng.below(NODES as u64 * 600) >> rng.below(12)).await;
-        let patience = Duration::from_millis(if rng.below(4) == 0 { rng.below(200) } else { 60_000 });
-        let Ok(guard) = with_timeout(patience, lock.acquire()).await else { continue };
+        let timeout = Duration::from_millis(if rng.below(4) == 0 { rng.below(200) } else { 60_000 });
+        let Ok(guard) = with_timeout(timeout, lock.acquire()).await else { continue };
         let holding = Holding::new(board, guard.token().get(), history);
         let millis = if rng.below(4) == 0 { 3 * TTL_MILLIS } else { rng.below(500) };
         if select(guard.lost(), Timer::after_millis(millis)).await.is_first() {
