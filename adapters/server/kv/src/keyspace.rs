@@ -4,9 +4,9 @@
 //! entry at or after the deadline. The fencing token of a key is the index of the entry that created it, so
 //! each creation gets a higher one.
 //!
-//! The keyspace participates in transactions across groups with a [`WriteSet`], in two steps. It makes the
-//! assumptions of [`Application`]: entries come in order, each after a `tick` with its time. A value is a
-//! string of bytes or a collection ([`ValueKind`]).
+//! The keyspace participates in transactions across groups by preparing a [`WriteSet`], and then committing
+//! or aborting it. Like any [`Application`], the keyspace assumes that entries arrive in order, each after a
+//! `tick` with the time of that entry. A value is a string of bytes or a collection ([`ValueKind`]).
 //!
 //! ```
 //! use quorate::{Application, EntryMeta, Index, Timestamp};
@@ -93,12 +93,12 @@ pub(crate) type IsHeld<'l> = &'l dyn Fn(&[u8]) -> bool;
 pub struct Keyspace<const BYTES: u64 = STATE_BYTES> {
     store: ValueStore,
     prepared: PreparedTransactions,
-    /// Notifications of the last entry. They are no part of the state.
+    /// Notifications of the last entry. They are not part of the replicated state.
     notifications: VecDeque<Notification>,
 }
 
 impl<const BYTES: u64> Application for Keyspace<BYTES> {
-    /// The state can take hundreds of megabytes, too much to check as it runs. Tests cover its encoding.
+    /// The state can take hundreds of megabytes, too much to check at run time. Tests cover the encoding.
     const CHECKS_SNAPSHOTS: bool = false;
 
     type Command = Command;
@@ -136,19 +136,22 @@ impl<const BYTES: u64> Application for Keyspace<BYTES> {
     }
 
     fn freeze(&self) -> Option<FrozenSnapshot> {
-        let (values, prepared) = (self.store.values().clone(), self.prepared.clone());
+        let values = self.store.values().clone();
+        let prepared = self.prepared.clone();
         Some(Box::new(FrozenKeyspace { values, prepared }))
     }
 
     fn load_snapshot(&mut self, bytes: &[u8]) -> Result<(), Malformed> {
-        (self.store, self.prepared) = snapshot::decode(bytes, BYTES)?;
+        let (store, prepared) = snapshot::decode(bytes, BYTES)?;
+        self.store = store;
+        self.prepared = prepared;
         Ok(())
     }
 }
 
 impl<const BYTES: u64> Keyspace<BYTES> {
-    /// Like [`query`](Application::query), for a read that may be stale: a key whose transaction is in doubt
-    /// has the value from before it.
+    /// Like [`query`](Application::query), for a read that may be stale. A key that an undecided transaction
+    /// locks has the value that it had before that transaction.
     pub fn query_committed(&self, now: Timestamp, query: &Query) -> OperationReply {
         match query.check_limits() {
             Ok(()) => query_within_limits(&self.store, now, query),
@@ -156,20 +159,27 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         }
     }
 
-    /// Executes the first queries of a batch, as many as take little time and memory together. These
-    /// are none if the first reply is large.
+    /// Executes a prefix of a batch of queries, within [`BATCH_SEARCHED_BYTES`] and [`BATCH_REPLY_BYTES`].
+    /// Returns no replies if even the first reply is too large.
     pub(crate) fn query_batch(&self, now: Timestamp, queries: &[Query]) -> Vec<OperationReply> {
-        let (mut replies, mut searched, mut copied) = (Vec::with_capacity(queries.len()), 0, 0);
+        let mut replies = Vec::with_capacity(queries.len());
+        let mut searched = 0;
+        let mut copied = 0;
+
         for query in queries {
             searched += searched_bytes(&self.store, query);
             if searched > BATCH_SEARCHED_BYTES && !replies.is_empty() {
                 break;
             }
+
             let reply = self.query(now, query);
-            copied += if query.shares_values() { 0 } else { memory_bytes(&reply) };
+            if !query.shares_values() {
+                copied += memory_bytes(&reply);
+            }
             if copied > BATCH_REPLY_BYTES || reply == OperationReply::Error(OperationError::ReplyTooLarge) {
                 break;
             }
+
             replies.push(reply);
         }
         replies
@@ -192,18 +202,16 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         self.store.get(key).is_some() || self.prepared.puts(key)
     }
 
-    /// The locks that expire, among the first `max_keys` keys: each with its fencing token and its deadline.
+    /// The locks that have a deadline, among the first `max_keys` keys. Each comes with its fencing token and
+    /// its deadline.
     pub fn leases(&self, max_keys: usize) -> impl Iterator<Item = (&Blob, quorate::Index, Timestamp)> {
-        let locks = self
-            .store
-            .values()
-            .iter()
-            .take(max_keys)
-            .filter(|(key, stored)| stored.is_fenced() && self.store.get(key).is_some());
+        let first_keys = self.store.values().iter().take(max_keys);
+        let locks = first_keys.filter(|(key, stored)| stored.is_fenced() && self.store.get(key).is_some());
         locks.filter_map(|(key, stored)| Some((key, stored.created, stored.deadline?.time)))
     }
 
-    /// Like [`apply`](Application::apply), but bills `account`, and creates no key whose name `is_held`.
+    /// Like [`apply`](Application::apply), but bills `account`, and creates no key for which `is_held` is
+    /// true.
     pub(crate) fn apply_beside(
         &mut self,
         now: EntryMeta,
@@ -219,21 +227,18 @@ impl<const BYTES: u64> Keyspace<BYTES> {
             // Rule keyspace.command: A command does not access keys that a prepared transaction locks.
             command.keys(&mut |key, mode| self.assert_unlocked(key, mode));
         }
-        // Rule keyspace.room: Commands leave the room that prepared transactions have reserved.
+
+        // A prepared transaction must be able to commit. If commands used the space that it has reserved, the
+        // commit would push the keyspace beyond its limit.
+        // Rule keyspace.reserved: Commands leave the space that prepared transactions have reserved.
         let limit_bytes = BYTES - self.prepared.reserved_bytes();
         let reply = match command {
             Command::Write(write) if account.is_tenant() => {
-                let mut buffer = WriteBuffer::of(&self.store);
-                let reply = Executor { store: &mut buffer, limit_bytes, is_held }.execute_write(now, write);
-                Reply::Operation(self.bill(buffer, account).map_or_else(OperationReply::Error, |writes| {
-                    self.store.write_all(writes);
-                    self.notify(write);
-                    reply
-                }))
+                Reply::Operation(self.apply_tenant_write(now, write, account, limit_bytes, is_held))
             }
             Command::Write(write) => {
-                let reply =
-                    Executor { store: &mut self.store, limit_bytes, is_held }.execute_write(now, write);
+                let mut executor = Executor { store: &mut self.store, limit_bytes, is_held };
+                let reply = executor.execute_write(now, write);
                 self.notify(write);
                 Reply::Operation(reply)
             }
@@ -241,13 +246,35 @@ impl<const BYTES: u64> Keyspace<BYTES> {
                 self.apply_transaction(now, transaction, account, limit_bytes, is_held)
             }
         };
+
         self.assert_size_limit();
         reply
     }
 
-    /// The digest of a part of the state. The parts take turns with `round`.
+    /// The digest of the part of the state that `round` selects.
     pub(crate) fn digest(&self, round: u64) -> u64 {
         self.store.digest(round)
+    }
+
+    /// Executes the write in a buffer, and applies the result only if it fits into the share of the tenant.
+    fn apply_tenant_write(
+        &mut self,
+        now: EntryMeta,
+        write: &WriteOperation,
+        account: Account,
+        limit_bytes: u64,
+        is_held: IsHeld<'_>,
+    ) -> OperationReply {
+        let mut buffer = WriteBuffer::of(&self.store);
+        let mut executor = Executor { store: &mut buffer, limit_bytes, is_held };
+        let reply = executor.execute_write(now, write);
+
+        match self.bill(buffer, account) {
+            Ok(writes) => self.store.write_all(writes),
+            Err(error) => return OperationReply::Error(error),
+        }
+        self.notify(write);
+        reply
     }
 
     fn apply_transaction(
@@ -261,19 +288,18 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         if !self.are_watched_unchanged(transaction) {
             return Reply::Conflict;
         }
+
         let mut buffer = WriteBuffer::of(&self.store);
-        let replies = Executor { store: &mut buffer, limit_bytes, is_held }.execute_all(
-            now,
-            &transaction.operations,
-            false,
-            account,
-        );
+        let mut executor = Executor { store: &mut buffer, limit_bytes, is_held };
+        let replies = executor.execute_all(now, &transaction.operations, ReplyLimit::ExceptRemoved, account);
+
         let mut results = transaction.operations.iter().zip(&replies);
         let refusal = results.find_map(|(operation, reply)| exceeded_limit(operation, reply));
         // Rule keyspace.whole: A transaction changes nothing if one of its writes exceeds a limit.
         if let Some(error) = refusal {
             return Reply::Operation(OperationReply::Error(error));
         }
+
         match self.bill(buffer, account) {
             Ok(writes) => self.store.write_all(writes),
             Err(error) => return Reply::Operation(OperationReply::Error(error)),
@@ -294,30 +320,34 @@ impl<const BYTES: u64> Keyspace<BYTES> {
     /// The watched keys that have changed.
     fn changed_keys<'t>(&self, transaction: &'t Transaction) -> impl Iterator<Item = &'t Blob> {
         let modified = |key: &Blob| self.store.get(key).map(|item| item.modified);
-        transaction.watched.iter().filter(move |(key, was)| modified(key) != *was).map(|(key, _)| key)
+        let changed = transaction.watched.iter().filter(move |(key, revision)| modified(key) != *revision);
+        changed.map(|(key, _)| key)
     }
 
     /// Emits the notifications of a transaction that has taken effect.
     fn notify_all(&mut self, transaction: &Transaction) {
-        transaction.writes().for_each(|write| self.notify(write));
+        for write in transaction.writes() {
+            self.notify(write);
+        }
     }
 
     fn notify(&mut self, write: &WriteOperation) {
-        self.notifications.extend(match write {
-            WriteOperation::Publish(message) => Some(Notification::Published(message.clone())),
+        let notification = match write {
+            WriteOperation::Publish(message) => Notification::Published(message.clone()),
             WriteOperation::Collection { key, command, .. } if command.ends_waits() => {
-                Some(Notification::ElementsAdded { key: key.clone() })
+                Notification::ElementsAdded { key: key.clone() }
             }
             WriteOperation::Restore {
                 key,
                 kind: ValueKind::List | ValueKind::SortedSet | ValueKind::Stream,
                 ..
-            } => Some(Notification::ElementsAdded { key: key.clone() }),
+            } => Notification::ElementsAdded { key: key.clone() },
             WriteOperation::Move(ListMove { to, .. }) | WriteOperation::Copy { to, .. } => {
-                Some(Notification::ElementsAdded { key: to.clone() })
+                Notification::ElementsAdded { key: to.clone() }
             }
-            _ => None,
-        });
+            _ => return,
+        };
+        self.notifications.push_back(notification);
     }
 
     fn assert_unlocked(&self, key: &Blob, mode: Mode) {
@@ -333,65 +363,86 @@ impl<const BYTES: u64> Keyspace<BYTES> {
     }
 }
 
+/// The replies of a transaction that count towards [`REPLY_BYTES`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReplyLimit {
+    /// Every reply counts. This suits a transaction that aborts if a reply is refused.
+    All,
+    /// A write that returns what it has removed, such as a pop, is exempt.
+    ExceptRemoved,
+}
+
 impl<I: StoreView> Executor<'_, I> {
-    /// Executes the operations of a transaction. Their replies share [`REPLY_BYTES`]. A write that returns
-    /// what it has removed, such as a pop, is exempt unless `limits_writes` is set.
+    /// Executes the operations of a transaction, within the limits on work and on the size of the replies.
     fn execute_all(
         &mut self,
         now: EntryMeta,
         operations: &[Operation],
-        limits_writes: bool,
+        reply_limit: ReplyLimit,
         account: Account,
     ) -> Vec<OperationReply> {
-        let (mut room, mut is_full, mut searched_bytes, mut returned_bytes) = (REPLY_BYTES, false, 0, 0);
         let max_bytes = if account.is_tenant() { limits::TENANT_COLLECTION_BYTES } else { SEARCHED_BYTES };
-        let replies = operations.iter().map(|operation| {
-            let (searched, rebuilt) = (self.searched_bytes(operation), self.rebuilt_bytes(operation));
-            searched_bytes += searched;
+        let mut total_searched_bytes = 0;
+        let mut total_removed_bytes = 0;
+        let mut remaining_reply_bytes = REPLY_BYTES;
+        let mut are_replies_full = false;
+        let mut replies = Vec::with_capacity(operations.len());
+
+        for operation in operations {
+            let searched_bytes = self.searched_bytes(operation);
+            let rebuilt_bytes = self.rebuilt_bytes(operation);
+            total_searched_bytes += searched_bytes;
+
             // A rate limiter removes its old entries and then adds one. The removal may use up the budget, so
             // operations that search nothing still run. Otherwise that transaction would always fail.
-            let is_refused =
-                searched_bytes > max_bytes && searched + rebuilt > 0 || returned_bytes > max_bytes;
+            let searches_too_much = total_searched_bytes > max_bytes && searched_bytes + rebuilt_bytes > 0;
+            let is_refused = searches_too_much || total_removed_bytes > max_bytes;
             let reply = match operation {
                 _ if is_refused => OperationReply::Error(OperationError::TooMuchWork),
                 Operation::Write(write) => self.execute_write(now, write),
-                // The reply would be dropped, after all nodes have spent time on the query.
-                Operation::Query(_) if is_full => OperationReply::Error(OperationError::ReplyTooLarge),
+                // Skip the query: every node would spend time on a reply that is then dropped.
+                Operation::Query(_) if are_replies_full => {
+                    OperationReply::Error(OperationError::ReplyTooLarge)
+                }
                 Operation::Query(query) => execute_query(self.store, now.time, query),
             };
             if let Operation::Write(WriteOperation::Collection { command, .. }) = operation {
-                searched_bytes += collection::removal_bytes(*command, &reply).min(2 * rebuilt);
+                total_searched_bytes += collection::removal_bytes(*command, &reply).min(2 * rebuilt_bytes);
             }
-            // Rule keyspace.reply: A write that takes effect returns what it has removed, since this exists
-            // nowhere else.
-            if let Operation::Write(write) = operation
-                && !limits_writes
-                && returns_removed(write, &reply)
-            {
+
+            // The reply is the only copy of a removed value. If an error replaced that reply while the write
+            // took effect, the value would be lost.
+            // Rule keyspace.reply: A write that takes effect returns the values that it has removed.
+            let is_exempt = reply_limit == ReplyLimit::ExceptRemoved
+                && matches!(operation, Operation::Write(write) if returns_removed(write, &reply));
+            if is_exempt {
                 // The removed values take memory until the transaction ends.
-                returned_bytes += reply_bytes(&reply);
-                return reply;
+                total_removed_bytes += reply_bytes(&reply);
+                replies.push(reply);
+            } else {
+                let reply = cap_reply_bytes(reply, &mut remaining_reply_bytes);
+                if reply == OperationReply::Error(OperationError::ReplyTooLarge) {
+                    are_replies_full = true;
+                }
+                replies.push(reply);
             }
-            let reply = cap_reply_bytes(reply, &mut room);
-            is_full |= reply == OperationReply::Error(OperationError::ReplyTooLarge);
-            reply
-        });
-        replies.collect()
+        }
+        replies
     }
 
-    /// Bytes of a collection that an operation may rebuild. That takes as long as two searches.
+    /// Bytes of a collection that an operation may rebuild. A rebuild takes as long as two searches.
     fn rebuilt_bytes(&self, operation: &Operation) -> usize {
-        let Operation::Write(WriteOperation::Collection { key, command, arguments }) = operation else {
-            return 0;
-        };
-        command
-            .removes_many(arguments)
-            .then(|| self.store.get(key))
-            .flatten()
-            .map_or(0, |item| item.value.len())
+        match operation {
+            Operation::Write(WriteOperation::Collection { key, command, arguments })
+                if command.removes_many(arguments) =>
+            {
+                self.store.get(key).map_or(0, |item| item.value.len())
+            }
+            Operation::Write(_) | Operation::Query(_) => 0,
+        }
     }
 
-    /// Bytes of collections that an operation may go through.
+    /// Bytes of collections that an operation may search.
     fn searched_bytes(&self, operation: &Operation) -> usize {
         match operation {
             Operation::Write(WriteOperation::Collection { key, command, arguments }) => self
@@ -404,14 +455,14 @@ impl<I: StoreView> Executor<'_, I> {
     }
 }
 
-/// Bytes of collections that a query may go through.
+/// Bytes of collections that a query may search.
 fn searched_bytes(store: &impl StoreView, query: &Query) -> usize {
     let Query::Collection { key, command, arguments } = query else { return 0 };
     store.get(key).map_or(0, |item| collection::searched_bytes(*command, arguments, &item.value))
 }
 
-/// The limit or the lock that has refused a write. Unlike an error such as a wrong type, it fails the whole
-/// transaction: the client could not foresee it.
+/// The error of a write that a limit or a session's lock has refused. Unlike an error such as a wrong type,
+/// this error fails the whole transaction, because the client could not foresee it.
 const fn exceeded_limit(operation: &Operation, reply: &OperationReply) -> Option<OperationError> {
     use OperationError::{CollectionTooLarge, Full, HeldBySession, TooMuchWork, ValueTooLong};
     match (operation, reply) {
@@ -445,12 +496,15 @@ fn query_within_limits(store: &impl StoreView, now: Timestamp, query: &Query) ->
     match reply {
         // An item shares its value with the keyspace, so it takes no memory.
         OperationReply::Item(_) => reply,
-        reply => cap_reply_bytes(reply, &mut REPLY_BYTES.clone()),
+        reply => {
+            let mut remaining_bytes = REPLY_BYTES;
+            cap_reply_bytes(reply, &mut remaining_bytes)
+        }
     }
 }
 
 impl Query {
-    /// Returns true if the values in the reply are those of the keyspace, and no copies.
+    /// Returns true if the reply shares its values with the keyspace instead of copying them.
     #[must_use]
     pub const fn shares_values(&self) -> bool {
         matches!(self, Self::Get { .. } | Self::GetAll { .. })
@@ -461,6 +515,7 @@ fn execute_query(store: &impl StoreView, now: Timestamp, query: &Query) -> Opera
     let get = |key: &Blob| store.get(key);
     let remaining = |item: Option<&StoredValue>| item.map_or(Remaining::Absent, |item| item.remaining(now));
     let value = |key: &Blob| get(key).and_then(|item| item.value.string().cloned());
+
     match query {
         Query::Get { key } | Query::RemainingIfEqual { key, .. }
             if get(key).is_some_and(|item| item.value.string().is_none()) =>

@@ -13,10 +13,10 @@ use alloc::string::ToString;
 use core::slice;
 use quorate::{EntryMeta, Index, Timestamp};
 
-/// The previous value that a client gets for a name whose lock a session holds.
+/// The placeholder that `SET NX GET` returns as the previous value while a session holds the name.
 const HELD_BY_SESSION: &str = "held by a session";
 
-/// Deadline of a key with this time to live, or `None` if it expires at once.
+/// Deadline of a key with this time to live, or `None` if the key would expire at once.
 fn expires_at(now: Timestamp, millis: u64) -> Option<Deadline> {
     Some(Deadline::after(now, millis)).filter(|deadline| now < deadline.time)
 }
@@ -42,6 +42,10 @@ struct PreviousValue {
     is_fenced: bool,
 }
 
+fn keeps_fencing_token(previous: Option<PreviousValue>) -> bool {
+    previous.is_some_and(|previous| previous.is_fenced)
+}
+
 /// Applies operations to a store.
 pub(super) struct Executor<'i, I> {
     pub(super) store: &'i mut I,
@@ -52,22 +56,12 @@ pub(super) struct Executor<'i, I> {
 
 impl<I: StoreView> Executor<'_, I> {
     pub(super) fn execute_write(&mut self, now: EntryMeta, write: &WriteOperation) -> OperationReply {
-        let done = match write {
-            WriteOperation::Set { key, value, condition, expiry, return_previous } => {
-                let before = if *return_previous { self.string(key).map(Some) } else { Ok(None) };
-                before.and_then(|before| {
-                    Ok(match (self.set(now, key, value, *condition, *expiry)?, before) {
-                        (reply, None) => reply,
-                        // The key is absent, but a session holds its name. A client takes the reply "no
-                        // previous value" for success, so it gets a placeholder.
-                        (OperationReply::ConditionFailed, Some(None))
-                            if *condition == Condition::IfAbsent =>
-                        {
-                            OperationReply::Value(Some(HELD_BY_SESSION.into()))
-                        }
-                        (_, Some(before)) => OperationReply::Value(before),
-                    })
-                })
+        let result = match write {
+            WriteOperation::Set { key, value, condition, expiry, return_previous: false } => {
+                self.set(now, key, value, *condition, *expiry)
+            }
+            WriteOperation::Set { key, value, condition, expiry, return_previous: true } => {
+                self.set_and_get(now, key, value, *condition, *expiry)
             }
             WriteOperation::Delete { keys } => Ok(self.delete(keys)),
             WriteOperation::Add { key, delta } => self.add(now, key, *delta),
@@ -106,7 +100,7 @@ impl<I: StoreView> Executor<'_, I> {
             WriteOperation::Copy { from, to } => self.copy(now, from, to),
             WriteOperation::Publish(_) => Ok(OperationReply::Done),
         };
-        done.unwrap_or_else(OperationReply::Error)
+        result.unwrap_or_else(OperationReply::Error)
     }
 
     fn set(
@@ -126,42 +120,69 @@ impl<I: StoreView> Executor<'_, I> {
         if !is_met {
             return Ok(OperationReply::ConditionFailed);
         }
+
         let deadline = match expiry {
             Expiry::Never => None,
-            Expiry::Keep => previous.and_then(|before| before.deadline),
+            Expiry::Keep => previous.and_then(|previous| previous.deadline),
             Expiry::In { millis } => Some(Deadline::after(now.time, millis)),
             Expiry::At(time) => Some(Deadline::at(now.time, time)),
         };
-        if expiry != Expiry::Keep && deadline.is_some_and(|deadline| deadline.time <= now.time) {
+        let expires_at_once =
+            expiry != Expiry::Keep && deadline.is_some_and(|deadline| deadline.time <= now.time);
+        if expires_at_once {
             self.store.remove(key);
             return Ok(OperationReply::Done);
         }
-        let is_fenced = condition == Condition::IfAbsent || previous.is_some_and(|before| before.is_fenced);
+
+        let is_fenced = condition == Condition::IfAbsent || keeps_fencing_token(previous);
         self.put_within_limit(now, key, value, previous, deadline, is_fenced)?;
         Ok(OperationReply::Done)
     }
 
-    fn delete(&mut self, keys: &[Blob]) -> OperationReply {
-        OperationReply::Integer(saturating_i64(keys.iter().filter(|key| self.store.remove(key)).count()))
+    /// Like [`set`](Self::set), but returns the previous value, even if the condition fails.
+    fn set_and_get(
+        &mut self,
+        now: EntryMeta,
+        key: &Blob,
+        value: &Blob,
+        condition: Condition,
+        expiry: Expiry,
+    ) -> Result<OperationReply, OperationError> {
+        let previous = self.string(key)?;
+        let reply = self.set(now, key, value, condition, expiry)?;
+
+        // If the key is absent and still cannot be created, a session holds its name. A client would take the
+        // reply "no previous value" to mean that it has acquired the lock, so it gets a placeholder.
+        let is_held_by_session = condition == Condition::IfAbsent
+            && previous.is_none()
+            && reply == OperationReply::ConditionFailed;
+        if is_held_by_session {
+            return Ok(OperationReply::Value(Some(HELD_BY_SESSION.into())));
+        }
+        Ok(OperationReply::Value(previous))
     }
 
-    fn add(&mut self, now: EntryMeta, key: &Blob, by: i64) -> Result<OperationReply, OperationError> {
+    fn delete(&mut self, keys: &[Blob]) -> OperationReply {
+        let mut deleted = 0;
+        for key in keys {
+            if self.store.remove(key) {
+                deleted += 1;
+            }
+        }
+        OperationReply::Integer(deleted)
+    }
+
+    fn add(&mut self, now: EntryMeta, key: &Blob, delta: i64) -> Result<OperationReply, OperationError> {
         let number = match self.string(key)? {
             Some(value) => parse_canonical_integer(&value).ok_or(OperationError::NotAnInteger)?,
             None => 0,
         };
-        let sum = number.checked_add(by).ok_or(OperationError::Overflow)?;
+        let sum = number.checked_add(delta).ok_or(OperationError::Overflow)?;
+
         let value = Blob::from(sum.to_string().as_str());
         let previous = self.previous_value(key, &value);
-        let deadline = previous.and_then(|before| before.deadline);
-        self.put_within_limit(
-            now,
-            key,
-            &value,
-            previous,
-            deadline,
-            previous.is_some_and(|before| before.is_fenced),
-        )?;
+        let deadline = previous.and_then(|previous| previous.deadline);
+        self.put_within_limit(now, key, &value, previous, deadline, keeps_fencing_token(previous))?;
         Ok(OperationReply::Integer(sum))
     }
 
@@ -172,13 +193,13 @@ impl<I: StoreView> Executor<'_, I> {
         new: Deadline,
         condition: Option<DeadlineCondition>,
     ) -> OperationReply {
-        let is_met =
-            |item: &StoredValue| condition.is_none_or(|condition| condition.is_met(item.deadline, new));
-        let is_met = self.store.get(key).is_some_and(is_met);
-        if is_met {
-            self.set_deadline_or_remove(now, key, new);
+        let Some(item) = self.store.get(key) else { return OperationReply::Integer(0) };
+        if condition.is_some_and(|condition| !condition.is_met(item.deadline, new)) {
+            return OperationReply::Integer(0);
         }
-        OperationReply::Integer(is_met.into())
+
+        self.set_deadline_or_remove(now, key, new);
+        OperationReply::Integer(1)
     }
 
     fn persist(&mut self, now: EntryMeta, key: &Blob) -> OperationReply {
@@ -192,11 +213,19 @@ impl<I: StoreView> Executor<'_, I> {
     }
 
     fn compare_delete(&mut self, keys: &[Blob], value: &Blob) -> Result<OperationReply, OperationError> {
-        keys.iter().try_for_each(|key| self.string(key).map(drop))?;
-        let (mut equal, mut absent) = (0, 0);
+        // Check all types first, so that an error leaves every key in place.
+        for key in keys {
+            self.string(key)?;
+        }
+
+        let mut equal = 0;
+        let mut absent = 0;
         for key in keys {
             match self.string(key)? {
-                Some(stored) if stored == *value => equal += u32::from(self.store.remove(key)),
+                Some(stored) if stored == *value => {
+                    self.store.remove(key);
+                    equal += 1;
+                }
                 Some(_) => (),
                 None => absent += 1,
             }
@@ -213,11 +242,13 @@ impl<I: StoreView> Executor<'_, I> {
         extension: Extension,
     ) -> Result<OperationReply, OperationError> {
         for key in keys {
-            let suits = extension == Extension::Replace || self.deadline(key).is_some();
-            if self.string(key)?.as_ref() != Some(value) || !suits {
+            let is_extensible = extension == Extension::Replace || self.deadline(key).is_some();
+            let has_value = self.string(key)?.as_ref() == Some(value);
+            if !has_value || !is_extensible {
                 return Ok(OperationReply::Integer(0));
             }
         }
+
         for key in keys {
             let from = match extension {
                 Extension::Replace | Extension::ReplaceExpiring => now.time,
@@ -239,17 +270,12 @@ impl<I: StoreView> Executor<'_, I> {
             return Ok(OperationReply::Integer(0));
         }
         let added_bytes: u64 = keys.iter().map(|key| entry_bytes(key, value.len())).sum();
-        self.check_room(added_bytes)?;
+        self.check_space(added_bytes)?;
+
         if let Some(deadline) = expires_at(now.time, millis) {
             for key in keys {
-                self.put_within_limit(
-                    now,
-                    key,
-                    value,
-                    self.previous_value(key, value),
-                    Some(deadline),
-                    true,
-                )?;
+                let previous = self.previous_value(key, value);
+                self.put_within_limit(now, key, value, previous, Some(deadline), true)?;
             }
         }
         Ok(OperationReply::Integer(saturating_i64(keys.len())))
@@ -257,15 +283,21 @@ impl<I: StoreView> Executor<'_, I> {
 
     fn set_all(&mut self, now: EntryMeta, items: &[(Blob, Blob)]) -> Result<OperationReply, OperationError> {
         // The last value of a repeated key counts.
-        let last: BTreeMap<_, _> = items.iter().map(|(key, value)| (key, value)).collect();
-        let after: u64 = last.iter().map(|(key, value)| entry_bytes(key, value.len())).sum();
-        let old = |key: &Blob| self.store.get(key).map_or(0, |item| entry_bytes(key, item.value.len()));
-        let previous: u64 = last.keys().map(|key| old(key)).sum();
-        last.keys().try_for_each(|key| self.check_name(key))?;
-        self.check_room(after.saturating_sub(previous))?;
-        for (key, value) in last {
-            let before = self.previous_value(key, value);
-            self.put(now, key, value, before, None, before.is_some_and(|before| before.is_fenced));
+        let last_values: BTreeMap<_, _> = items.iter().map(|(key, value)| (key, value)).collect();
+
+        // Check all keys first, so that an error leaves every key unchanged.
+        let mut old_bytes: u64 = 0;
+        let mut new_bytes: u64 = 0;
+        for (key, value) in &last_values {
+            self.check_name(key)?;
+            old_bytes += self.store.get(key).map_or(0, |item| entry_bytes(key, item.value.len()));
+            new_bytes += entry_bytes(key, value.len());
+        }
+        self.check_space(new_bytes.saturating_sub(old_bytes))?;
+
+        for (key, value) in last_values {
+            let previous = self.previous_value(key, value);
+            self.put(now, key, value, previous, None, keeps_fencing_token(previous));
         }
         Ok(OperationReply::Done)
     }
@@ -275,7 +307,8 @@ impl<I: StoreView> Executor<'_, I> {
         self.store.get(key).is_none() && self.check_name(key).is_ok()
     }
 
-    /// Fails if a key must not be created. Any write may be the one with which a client takes a lock.
+    /// Fails if a session holds the lock with this name. Redis clients take a lock by creating a key with any
+    /// command, so a write that created this key would give the lock a second holder.
     fn check_name(&self, key: &Blob) -> Result<(), OperationError> {
         // Rule service.name.key: No key is created while a session holds its name.
         if (self.is_held)(key) {
@@ -288,7 +321,7 @@ impl<I: StoreView> Executor<'_, I> {
         self.store.get(key)?.deadline
     }
 
-    /// The value of a key if that is a string.
+    /// The string value of a key. Fails if the key holds a collection.
     fn string(&self, key: &Blob) -> Result<Option<Blob>, OperationError> {
         let Some(item) = self.store.get(key) else { return Ok(None) };
         item.value.string().cloned().map(Some).ok_or(OperationError::WrongType)
@@ -306,13 +339,16 @@ impl<I: StoreView> Executor<'_, I> {
         if reply_bytes(&reply) > REPLY_BYTES {
             return Err(OperationError::ReplyTooLarge);
         }
-        if old.map_or_else(|| value.is_empty(), |item| item.value == value) {
+
+        let is_unchanged = old.map_or_else(|| value.is_empty(), |item| item.value == value);
+        if is_unchanged {
             return Ok(reply);
         }
         if value.is_empty() {
             self.store.remove(key);
             return Ok(reply);
         }
+
         if value.len() > COLLECTION_BYTES {
             return Err(OperationError::CollectionTooLarge);
         }
@@ -320,8 +356,10 @@ impl<I: StoreView> Executor<'_, I> {
             self.check_name(key)?;
         }
         let old_bytes = old.map_or(0, |item| entry_bytes(key, item.value.len()));
-        self.check_room(entry_bytes(key, value.len()).saturating_sub(old_bytes))?;
-        let (created, deadline) = old.map_or((now.index, None), |item| (item.created, item.deadline));
+        self.check_space(entry_bytes(key, value.len()).saturating_sub(old_bytes))?;
+
+        let created = old.map_or(now.index, |item| item.created);
+        let deadline = old.and_then(|item| item.deadline);
         self.store.put(key.clone(), StoredValue::new(value, created, now.index, deadline));
         Ok(reply)
     }
@@ -334,16 +372,15 @@ impl<I: StoreView> Executor<'_, I> {
         let get = CollectionCommand::List(ListCommand::Get);
         let list = self.store.get(from).map(|item| &item.value);
         let (_, reply) = collection::execute(get, list, &[source.index().into()])?;
+
         if let OperationReply::Value(Some(element)) = &reply {
-            // Rule keyspace.move: An element leaves its list after the other one has got it, so an error
-            // loses none.
-            self.change_collection(
-                now,
-                to,
-                CollectionCommand::List(target.push()),
-                slice::from_ref(element),
-            )?;
-            self.change_collection(now, from, CollectionCommand::List(source.pop()), &[])?;
+            let push = CollectionCommand::List(target.push());
+            let pop = CollectionCommand::List(source.pop());
+            // The push can fail, for example because `to` is not a list. If the pop came first, that error
+            // would lose the element.
+            // Rule keyspace.move: An element is added to the target before it is removed from the source.
+            self.change_collection(now, to, push, slice::from_ref(element))?;
+            self.change_collection(now, from, pop, &[])?;
         }
         Ok(reply)
     }
@@ -362,6 +399,9 @@ impl<I: StoreView> Executor<'_, I> {
         if !restored.is_ordered() {
             return Err(OperationError::Malformed);
         }
+
+        // Setting the encoded bytes checks the limits and the expiry. The decoded value then replaces the
+        // bytes.
         self.set(now, key, value, Condition::Always, expiry)?;
         if let Some(item) = self.store.get(key) {
             let item = StoredValue { value: restored, ..item.clone() };
@@ -374,16 +414,19 @@ impl<I: StoreView> Executor<'_, I> {
         let Some(item) = self.store.get(from) else { return Ok(OperationReply::Integer(0)) };
         // Only a conditional creation gives a key a fencing token, so the copy has none.
         let value = item.value.string().map_or_else(|| item.value.clone(), |bytes| bytes.clone().into());
+        let deadline = item.deadline;
+
         self.check_name(to)?;
-        let (deadline, before) = (item.deadline, self.store.get(to));
-        let old_bytes = before.map_or(0, |before| entry_bytes(to, before.value.len()));
-        self.check_room(entry_bytes(to, value.len()).saturating_sub(old_bytes))?;
-        let created = before.map_or(now.index, |before| before.created);
+        let old = self.store.get(to);
+        let old_bytes = old.map_or(0, |old| entry_bytes(to, old.value.len()));
+        self.check_space(entry_bytes(to, value.len()).saturating_sub(old_bytes))?;
+
+        let created = old.map_or(now.index, |old| old.created);
         self.store.put(to.clone(), StoredValue::new(value, created, now.index, deadline));
         Ok(OperationReply::Integer(1))
     }
 
-    /// Sets the deadline of an existing key, or removes the key if that has passed.
+    /// Sets the deadline of an existing key, or removes the key if the deadline has passed.
     fn set_deadline_or_remove(&mut self, now: EntryMeta, key: &Blob, deadline: Deadline) {
         if now.time < deadline.time {
             self.set_deadline(now, key, Some(deadline));
@@ -421,9 +464,9 @@ impl<I: StoreView> Executor<'_, I> {
             self.check_name(key)?;
         }
         // A full keyspace accepts writes that do not grow it.
-        self.check_room(
-            entry_bytes(key, value.len()).saturating_sub(previous.map_or(0, |before| before.bytes)),
-        )?;
+        let old_bytes = previous.map_or(0, |previous| previous.bytes);
+        self.check_space(entry_bytes(key, value.len()).saturating_sub(old_bytes))?;
+
         self.put(now, key, value, previous, deadline, is_fenced);
         Ok(())
     }
@@ -437,14 +480,14 @@ impl<I: StoreView> Executor<'_, I> {
         deadline: Option<Deadline>,
         is_fenced: bool,
     ) {
-        let created = previous.map_or(now.index, |before| before.created);
+        let created = previous.map_or(now.index, |previous| previous.created);
         let content = if is_fenced { Content::FencedString } else { Content::String };
         let value = Value(content(value.clone()));
         let item = StoredValue::new(value, created, now.index, deadline);
         self.store.put(key.clone(), item);
     }
 
-    fn check_room(&self, added_bytes: u64) -> Result<(), OperationError> {
+    fn check_space(&self, added_bytes: u64) -> Result<(), OperationError> {
         if self.store.stats().bytes.saturating_add(added_bytes) <= self.limit_bytes {
             Ok(())
         } else {

@@ -67,8 +67,9 @@ pub struct OptimisticTransaction {
     /// Names whose locks sessions hold.
     held: BTreeSet<Blob>,
     writes: Vec<Operation>,
-    /// Size of the writes, and of the replies to them.
+    /// Size of `writes` as commands.
     bytes: usize,
+    /// Size of the replies that the commit will produce for writes to collections.
     reply_bytes: usize,
 }
 
@@ -77,6 +78,7 @@ impl OptimisticTransaction {
     pub fn load(&mut self, key: Blob, item: Option<Item>) {
         self.watched.insert(key.clone(), item.as_ref().map(|item| item.modified));
         let Some(Item { value, modified, remaining }) = item else { return };
+
         let deadline = match remaining {
             Remaining::Millis(millis) => Some(Deadline::after(Timestamp::default(), millis)),
             Remaining::Until(time) => Some(Deadline::at(Timestamp::default(), time)),
@@ -86,12 +88,12 @@ impl OptimisticTransaction {
         self.copies.put(key, copy);
     }
 
-    /// Notes that a session holds the lock with this name, so that its key does not count as absent.
+    /// Records that a session holds the lock with this name, so that the key cannot be created.
     pub fn hold(&mut self, name: Blob) {
         self.held.insert(name);
     }
 
-    /// The entry that had last changed a loaded key, if that existed.
+    /// The entry that last changed a key before it was loaded. `None` if the key was absent or is not loaded.
     #[must_use]
     pub fn revision(&self, key: &[u8]) -> Option<Index> {
         *self.watched.get(key)?
@@ -108,7 +110,7 @@ impl OptimisticTransaction {
         self.copies.values().iter().map(|(key, item)| (key, item.value.kind()))
     }
 
-    /// Executes an operation on the copies. The time stands still: keys do not expire meanwhile.
+    /// Executes an operation on the copies. Time does not advance, so no key expires during the transaction.
     ///
     /// # Errors
     /// The keys of the operation that are not loaded. Nothing has changed.
@@ -122,31 +124,37 @@ impl OptimisticTransaction {
         if !missing.is_empty() {
             return Err(missing);
         }
+
         let now = EntryMeta::new(Index::default(), Timestamp::default());
         let write = match operation {
             Operation::Write(write) => write,
             Operation::Query(query) => return Ok(query_within_limits(&self.copies, now.time, &query)),
         };
+
         let command = Command::Write(write);
         if let Err(error) = command.check_limits() {
             return Ok(OperationReply::Error(error));
         }
-        // The writes are too large to commit already, so the others need no memory.
+        // The buffered writes are already too large to commit, so further writes would only waste memory.
         if self.bytes > COMMAND_BYTES {
             return Ok(OperationReply::Error(OperationError::CommandTooLarge));
         }
         let Command::Write(write) = command else { unreachable!("it was made above") };
+
         let mut execute = |is_held: IsHeld<'_>| {
             Executor { store: &mut self.copies, limit_bytes: STATE_BYTES, is_held }.execute_write(now, &write)
         };
         let reply = match execute(&|name| self.held.contains(name)) {
-            // The commit refuses all writes together. An error here would let the earlier ones take effect.
+            // Buffer the write anyway, so that the commit refuses the whole transaction. An error here would
+            // let the earlier writes take effect without this one.
             OperationReply::Error(OperationError::HeldBySession) => execute(&|_| false),
             reply => reply,
         };
-        // A write with an error or an unmet condition changes nothing, so the commit leaves it out.
-        if !matches!(reply, OperationReply::Error(_)) && is_condition_met(&write, &reply) {
-            for write in self.steps(write, &reply) {
+
+        // A write with an error or a failed condition changes nothing, so the commit leaves it out.
+        let has_effect = !matches!(reply, OperationReply::Error(_)) && is_condition_met(&write, &reply);
+        if has_effect {
+            for write in self.writes_to_commit(write, &reply) {
                 let command = Command::Write(write);
                 self.bytes += command.size_bytes();
                 let Command::Write(write) = command else { unreachable!("it was made above") };
@@ -162,24 +170,27 @@ impl OptimisticTransaction {
         Transaction { watched: self.watched.into_iter().collect(), operations: self.writes }
     }
 
-    /// The operations that repeat a write with this reply.
-    fn steps(&mut self, write: WriteOperation, reply: &OperationReply) -> Vec<WriteOperation> {
-        let mut steps = split_move(write, reply);
+    /// The operations that repeat, in the commit, the effect of a write that returned `reply`.
+    fn writes_to_commit(&mut self, write: WriteOperation, reply: &OperationReply) -> Vec<WriteOperation> {
+        let mut writes = split_move(write, reply);
+        let Some(WriteOperation::Collection { key, command, arguments }) = writes.last_mut() else {
+            return writes;
+        };
+
         // The replies to a commit are limited in size, though nobody reads them. A pop whose reply no longer
         // fits is replaced by a write that has the same effect and returns no elements.
-        if let Some(WriteOperation::Collection { key, command, arguments }) = steps.last_mut() {
-            let bytes = self.reply_bytes + reply_bytes(reply);
-            if bytes <= REPLY_BYTES {
-                self.reply_bytes = bytes;
-            } else if let Some(removal) = removal(*command, arguments) {
-                (*command, *arguments) = removal;
-            } else {
-                let restore = self.restore(key.clone());
-                steps.pop();
-                steps.push(restore);
-            }
+        let bytes = self.reply_bytes + reply_bytes(reply);
+        if bytes <= REPLY_BYTES {
+            self.reply_bytes = bytes;
+        } else if let Some((silent_command, silent_arguments)) = silent_removal(*command, arguments) {
+            *command = silent_command;
+            *arguments = silent_arguments;
+        } else {
+            let restore = self.restore(key.clone());
+            writes.pop();
+            writes.push(restore);
         }
-        steps
+        writes
     }
 
     /// The operation that gives a key the value of its copy.
@@ -196,22 +207,24 @@ impl OptimisticTransaction {
     }
 }
 
-/// A command with the effect of one that removes and returns elements, which does not return them.
-fn removal(command: CollectionCommand, arguments: &[Blob]) -> Option<(CollectionCommand, Vec<Blob>)> {
+/// A command that removes the same elements as a pop, but does not return them. `None` if there is none.
+fn silent_removal(command: CollectionCommand, arguments: &[Blob]) -> Option<(CollectionCommand, Vec<Blob>)> {
     let number = arguments.first().map_or(Some(1), |number| parse_canonical_integer(number))?;
     let trim = CollectionCommand::List(ListCommand::Trim);
     let remove = CollectionCommand::SortedSet(SortedSetCommand::RemoveRange);
+
     let (command, first, last) = match command {
         CollectionCommand::List(ListCommand::PopFront) => (trim, number, -1),
         CollectionCommand::List(ListCommand::PopBack) => (trim, 0, -1 - number),
         CollectionCommand::SortedSet(SortedSetCommand::PopMin) => (remove, 0, number - 1),
         _ => return None,
     };
+
     Some((command, [first, last].map(|position| position.to_string().as_str().into()).into()))
 }
 
-/// Replaces a write by others with the same effect. The element that a move has found is known, so the groups
-/// of both lists can execute their parts.
+/// Replaces a write by others with the same effect. A move becomes a push and a pop: the moved element is
+/// already known, so the two lists can be in different groups.
 fn split_move(write: WriteOperation, reply: &OperationReply) -> Vec<WriteOperation> {
     match (write, reply) {
         (
@@ -225,7 +238,7 @@ fn split_move(write: WriteOperation, reply: &OperationReply) -> Vec<WriteOperati
             };
             vec![change(to, target.push(), vec![element.clone()]), change(from, source.pop(), Vec::new())]
         }
-        // The previous value was returned, and it may be too large for a reply together with others.
+        // The client already has the previous value. Returning it again could exceed the size of a reply.
         (WriteOperation::Set { key, value, condition, expiry, .. }, _) => {
             vec![WriteOperation::Set { key, value, condition, expiry, return_previous: false }]
         }

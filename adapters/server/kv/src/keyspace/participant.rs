@@ -5,8 +5,9 @@
 //! revisions and deadlines included: they belong to the entry that *prepared* the transaction. Fencing tokens
 //! still increase, because no other command can write a locked key in between.
 //!
-//! Locked keys do not expire until the transaction ends: they may live too long, never too short. No new
-//! transaction is prepared on a key whose deadline has passed, so that the key can expire.
+//! Locked keys do not expire until the transaction ends, so a key may expire late but never early. No new
+//! transaction is prepared on a key whose deadline has passed. Otherwise overlapping readers could keep the
+//! key alive forever.
 
 use super::executor::Executor;
 use super::limits::OperationError;
@@ -15,7 +16,7 @@ use super::store::StoreView;
 use super::write_buffer::{WriteBuffer, Writes};
 use super::{
     Blob, CollectionCommand, Command, Condition, IsHeld, Keyspace, ListCommand, Notification, Operation,
-    OperationReply, Query, Transaction, WriteOperation, exceeded_limit,
+    OperationReply, Query, ReplyLimit, Transaction, WriteOperation, exceeded_limit,
 };
 use crate::account::Account;
 use alloc::collections::BTreeMap;
@@ -95,9 +96,10 @@ impl<const BYTES: u64> Transactional for Keyspace<BYTES> {
     fn apply_decision(&mut self, now: EntryMeta, tx: TxId, write_set: &WriteSet, commit: bool) {
         let transaction = self.prepared.remove(tx, &mut self.store);
         assert!(transaction.is_some() || !commit, "only a prepared transaction commits");
+
         // Rule keyspace.abort: An aborted transaction changes nothing.
-        if let Some(outcome) = transaction.filter(|_| commit) {
-            outcome.commit(&mut self.store);
+        if let Some(transaction) = transaction.filter(|_| commit) {
+            transaction.commit(&mut self.store);
             self.notify_all(&write_set.transaction);
             if write_set.requires_all {
                 let mut keys = Vec::new();
@@ -105,6 +107,7 @@ impl<const BYTES: u64> Transactional for Keyspace<BYTES> {
                 self.notifications.push_back(Notification::Committed(keys));
             }
         }
+
         // Rule keyspace.expire.late: A key that reaches its deadline while it is locked expires after the
         // transaction.
         self.store.expire(now.time);
@@ -126,7 +129,7 @@ impl<const BYTES: u64> Transactional for Keyspace<BYTES> {
 }
 
 impl<const BYTES: u64> Keyspace<BYTES> {
-    /// Like [`prepare`](Transactional::prepare), but creates no key whose name `is_held`.
+    /// Like [`prepare`](Transactional::prepare), but creates no key for which `is_held` is true.
     pub(crate) fn prepare_beside(
         &mut self,
         now: EntryMeta,
@@ -135,6 +138,7 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         is_held: IsHeld<'_>,
     ) -> Result<Vec<OperationReply>, AbortReason> {
         let prepared = self.try_prepare(now, tx, write_set, is_held);
+
         if write_set.requires_all
             && let Err(AbortReason::Conflict | AbortReason::ConditionFailed(_)) = prepared
         {
@@ -157,6 +161,7 @@ impl<const BYTES: u64> Keyspace<BYTES> {
             "tick comes before prepare"
         );
         assert!(!self.prepared.contains(tx), "a transaction is prepared once");
+
         let WriteSet { transaction, requires_all, account } = write_set;
         // Rule keyspace.limits: A transaction is prepared only within the limits for commands.
         transaction.check_limits().map_err(AbortReason::Error)?;
@@ -165,70 +170,83 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         if !self.are_watched_unchanged(transaction) {
             return Err(AbortReason::Conflict);
         }
-        let mut buffer = WriteBuffer::of(&self.store);
-        // Rule keyspace.room.prepare: Two prepared transactions do not reserve the same room.
+
+        // A prepared transaction must be able to commit. If two transactions counted on the same free space,
+        // their commits would push the keyspace beyond its limit.
+        // Rule keyspace.reserved.prepare: Two prepared transactions do not reserve the same space.
         let limit_bytes = BYTES - self.prepared.reserved_bytes();
-        let replies = Executor { store: &mut buffer, limit_bytes, is_held }.execute_all(
-            now,
-            &transaction.operations,
-            *requires_all,
-            *account,
-        );
+        let reply_limit = if *requires_all { ReplyLimit::All } else { ReplyLimit::ExceptRemoved };
+        let mut buffer = WriteBuffer::of(&self.store);
+        let mut executor = Executor { store: &mut buffer, limit_bytes, is_held };
+        let replies = executor.execute_all(now, &transaction.operations, reply_limit, *account);
         for (operation, reply) in transaction.operations.iter().zip(&replies) {
             // Rule keyspace.condition: A failed operation aborts the transaction.
             check_operation(operation, reply, *requires_all)?;
         }
+
         let writes = self.bill(buffer, *account).map_err(AbortReason::Error)?;
-        let outcome = PreparedTransaction::of(write_intents(keys, writes), *account, &self.store);
-        if !self.prepared.has_share_for(&outcome) {
+        let prepared = PreparedTransaction::of(write_intents(keys, writes), *account, &self.store);
+        if !self.prepared.has_share_for(&prepared) {
             return Err(AbortReason::Error(OperationError::PreparedShareFull));
         }
         // Rule keyspace.prepared.limit: Prepared transactions are limited in size.
-        if !self.prepared.has_room_for(&outcome) {
+        if !self.prepared.has_space_for(&prepared) {
             return Err(AbortReason::Error(OperationError::Full));
         }
-        self.prepared.insert(tx, outcome, &mut self.store);
+
+        self.prepared.insert(tx, prepared, &mut self.store);
         self.assert_size_limit();
         Ok(replies)
     }
 
-    /// Returns the keys of a transaction with their lock modes, unless the deadline of one has passed.
+    /// Returns the keys of a transaction with their lock modes. Fails if the deadline of a key has passed.
     fn keys_to_prepare(
         &self,
         now: EntryMeta,
         transaction: &Transaction,
     ) -> Result<BTreeMap<Blob, Mode>, AbortReason> {
-        let (mut keys, mut expiring) = (BTreeMap::new(), false);
+        let mut keys = BTreeMap::new();
+        let mut is_expiring = false;
         transaction.keys(&mut |key, mode| {
             assert!(!self.prepared.conflicts(key, mode), "the keys of prepared transactions do not conflict");
+
             let deadline = self.store.get(key).and_then(|item| item.deadline);
-            expiring |= deadline.is_some_and(|deadline| deadline.time <= now.time);
+            if deadline.is_some_and(|deadline| deadline.time <= now.time) {
+                is_expiring = true;
+            }
+
             let strictest = keys.entry(key.clone()).or_insert(mode);
             // Rule keyspace.mode: A key that is read and written is locked exclusively.
             *strictest = mode.max(*strictest);
         });
+
         // Rule keyspace.expire.prepare: A transaction is not prepared on a key that has reached its deadline.
-        if expiring { Err(AbortReason::Error(OperationError::Expiring)) } else { Ok(keys) }
+        if is_expiring {
+            return Err(AbortReason::Error(OperationError::Expiring));
+        }
+        Ok(keys)
     }
 }
 
 /// Returns the write intent for each key.
 fn write_intents(keys: BTreeMap<Blob, Mode>, mut changed: Writes) -> Vec<(Blob, WriteIntent)> {
-    let intent = |(key, mode): (Blob, Mode)| {
-        let effect = match changed.remove(&key) {
+    let mut intents = Vec::with_capacity(keys.len());
+    for (key, mode) in keys {
+        let written = changed.remove(&key);
+        let intent = match written {
             Some(Some(item)) => WriteIntent::Put(item),
             Some(None) => WriteIntent::Delete,
             None if mode == Mode::Shared => WriteIntent::Read,
             None => WriteIntent::Unchanged,
         };
-        (key, effect)
-    };
-    let intents = keys.into_iter().map(intent).collect();
+        intents.push((key, intent));
+    }
+
     assert!(changed.is_empty(), "an operation changes only its own keys");
     intents
 }
 
-/// The list from which an operation takes an element that others may have taken.
+/// The list from which this operation takes a specific element, for which other clients may compete.
 const fn taken_from(operation: &Operation) -> Option<&Blob> {
     match operation {
         Operation::Write(WriteOperation::Collection {
@@ -250,10 +268,11 @@ fn check_operation(
     if let Some(error) = exceeded_limit(operation, reply) {
         return Err(AbortReason::Error(error));
     }
+
     match (operation, reply) {
-        (_, OperationReply::Error(refused)) if requires_all => Err(AbortReason::Error(*refused)),
-        (Operation::Write(write), answer) if requires_all && !is_condition_met(write, answer) => {
-            Err(AbortReason::ConditionFailed(answer.clone()))
+        (_, OperationReply::Error(error)) if requires_all => Err(AbortReason::Error(*error)),
+        (Operation::Write(write), _) if requires_all && !is_condition_met(write, reply) => {
+            Err(AbortReason::ConditionFailed(reply.clone()))
         }
         (Operation::Write(_) | Operation::Query(_), _) => Ok(()),
     }
@@ -272,6 +291,8 @@ pub(super) fn is_condition_met(write: &WriteOperation, reply: &OperationReply) -
             keys.is_empty() || *reply != OperationReply::Integer(0)
         }
         WriteOperation::CompareOrCreate { .. } => *reply != OperationReply::Integer(0),
+        // A move between groups is a take in one group and a push in the other. If the push committed after a
+        // failed take, two clients would get the same element.
         // Rule keyspace.take: An element moves to another list only if nobody else has taken it.
         WriteOperation::Collection {
             command: CollectionCommand::List(ListCommand::TakeFirst | ListCommand::TakeLast),

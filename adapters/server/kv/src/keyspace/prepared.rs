@@ -35,7 +35,7 @@ impl WriteIntent {
     }
 }
 
-/// Write intents of one transaction, in the order of the keys, each key once.
+/// Write intents of one transaction, sorted by key, with one intent for each key.
 #[derive(Clone, Debug)]
 pub(super) struct PreparedTransaction {
     intents: Vec<(Blob, WriteIntent)>,
@@ -51,27 +51,33 @@ pub(super) struct PreparedTransaction {
 impl PreparedTransaction {
     /// Measures the write intents against the current values.
     pub(super) fn of(intents: Vec<(Blob, WriteIntent)>, account: Account, store: &ValueStore) -> Self {
-        let (mut before, mut after, mut bytes) = (0, 0, ITEM_BYTES as u64);
+        let mut before: u64 = 0;
+        let mut after: u64 = 0;
+        let mut bytes = ITEM_BYTES as u64;
         for (key, intent) in &intents {
             let old = store.get(key).map_or(0, |item| entry_bytes(key, item.value.len()));
             let new = match intent {
                 WriteIntent::Put(item) => entry_bytes(key, item.value.len()),
                 WriteIntent::Read | WriteIntent::Unchanged | WriteIntent::Delete => 0,
             };
-            // A larger collection shares most of its content with the stored one.
+            // The size is capped, because a large collection shares most of its memory with the stored
+            // version.
             bytes += new.clamp(entry_bytes(key, 0), entry_bytes(key, VALUE_BYTES));
             if matches!(intent, WriteIntent::Put(_) | WriteIntent::Delete) {
                 before += old;
                 after += new;
             }
         }
+        let growth_bytes = after.saturating_sub(before);
+
         let writes = intents.iter().filter_map(|(key, intent)| match intent {
             WriteIntent::Put(item) => Some((key, Some(item))),
             WriteIntent::Delete => Some((key, None)),
             WriteIntent::Read | WriteIntent::Unchanged => None,
         });
         let billed_bytes = if account.is_tenant() { store.billed_growth(account, writes) } else { 0 };
-        Self { intents, growth_bytes: u64::saturating_sub(after, before), account, billed_bytes, bytes }
+
+        Self { intents, growth_bytes, account, billed_bytes, bytes }
     }
 
     /// Applies the write intents.
@@ -104,9 +110,10 @@ pub(super) struct PreparedTransactions {
     key_locks: BTreeMap<Blob, KeyLock>,
     reserved_bytes: u64,
     bytes: u64,
-    /// The growth by commits that counts towards the share of each tenant in the keyspace.
+    /// Bytes that commits will add to the usage of each tenant. They already count towards the tenant's
+    /// share.
     pub(super) reserved: Usage,
-    /// The part of each tenant in `bytes`.
+    /// How much of `bytes` each tenant uses.
     pub(super) usage: Usage,
 }
 
@@ -124,22 +131,19 @@ impl PreparedTransactions {
     }
 
     /// Returns whether the transaction is prepared with exactly these keys and lock modes, in order.
-    pub(super) fn has_locked<'k>(&self, tx: TxId, mut keys: impl Iterator<Item = (&'k Blob, Mode)>) -> bool {
+    pub(super) fn has_locked<'k>(&'k self, tx: TxId, keys: impl Iterator<Item = (&'k Blob, Mode)>) -> bool {
         let Some(transaction) = self.transactions.get(&tx) else { return false };
-        let mut intents = transaction.intents.iter();
-        let is_next = |(key, mode): (&Blob, Mode)| {
-            intents.next().is_some_and(|(locked_key, intent)| locked_key == key && intent.lock_mode() == mode)
-        };
-        keys.all(is_next) && intents.next().is_none()
+        let locked = transaction.intents.iter().map(|(key, intent)| (key, intent.lock_mode()));
+        locked.eq(keys)
     }
 
-    /// Bytes that the keyspace reserves for the growth by commits.
+    /// Bytes that the keyspace reserves, so that all prepared transactions can commit.
     pub(super) const fn reserved_bytes(&self) -> u64 {
         self.reserved_bytes
     }
 
     /// Returns whether the transaction fits within [`PREPARED_BYTES`].
-    pub(super) const fn has_room_for(&self, transaction: &PreparedTransaction) -> bool {
+    pub(super) const fn has_space_for(&self, transaction: &PreparedTransaction) -> bool {
         self.bytes.saturating_add(transaction.bytes) <= PREPARED_BYTES
     }
 
@@ -153,7 +157,7 @@ impl PreparedTransactions {
 
     /// Returns whether a prepared transaction locks the key in a conflicting mode.
     pub(super) fn conflicts(&self, key: &[u8], mode: Mode) -> bool {
-        self.key_locks.get(key).is_some_and(|hold| match hold {
+        self.key_locks.get(key).is_some_and(|lock| match lock {
             KeyLock::Shared(_) => mode == Mode::Exclusive,
             KeyLock::Exclusive => true,
         })
@@ -165,7 +169,7 @@ impl PreparedTransactions {
             **written == *key && matches!(intent, WriteIntent::Put(_))
         };
         self.conflicts(key, Mode::Shared)
-            && self.transactions.values().any(|one| one.intents.iter().any(is_put))
+            && self.transactions.values().any(|transaction| transaction.intents.iter().any(is_put))
     }
 
     /// Adds a prepared transaction. Its keys do not expire until [`remove`](Self::remove).
@@ -187,6 +191,7 @@ impl PreparedTransactions {
                 }
             }
         }
+
         self.reserved_bytes += transaction.growth_bytes;
         self.bytes += transaction.bytes;
         self.reserved.add(transaction.account, transaction.billed_bytes);
@@ -197,6 +202,7 @@ impl PreparedTransactions {
     /// Removes a prepared transaction and unlocks its keys, which can expire again.
     pub(super) fn remove(&mut self, tx: TxId, store: &mut ValueStore) -> Option<PreparedTransaction> {
         let transaction = self.transactions.remove(&tx)?;
+
         for (key, _) in &transaction.intents {
             if let Some(KeyLock::Shared(count @ 2..)) = self.key_locks.get_mut(key) {
                 *count -= 1;
@@ -205,6 +211,7 @@ impl PreparedTransactions {
                 store.resume_expiry(key);
             }
         }
+
         self.reserved_bytes -= transaction.growth_bytes;
         self.bytes -= transaction.bytes;
         self.reserved.subtract(transaction.account, transaction.billed_bytes);
@@ -214,9 +221,10 @@ impl PreparedTransactions {
 
     pub(super) fn encode(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
         codec::encode(&(self.transactions.len() as u64), sink)?;
-        self.transactions.iter().try_for_each(|(tx, transaction)| {
-            codec::encode(&(tx, &transaction.intents, transaction.account), sink)
-        })
+        for (tx, transaction) in &self.transactions {
+            codec::encode(&(tx, &transaction.intents, transaction.account), sink)?;
+        }
+        Ok(())
     }
 
     /// Decodes the prepared transactions of a store, which may have at most `limit_bytes` after all commits.
@@ -227,43 +235,51 @@ impl PreparedTransactions {
     ) -> Result<Self, Malformed> {
         let mut prepared = Self::default();
         let count: u64 = codec::decode(input)?;
-        // Each transaction takes bytes, so a wrong count ends with the input.
+
+        // Each transaction consumes input, so a corrupt count cannot make this loop run for long.
         for _ in 0..count {
             let tx: TxId = codec::decode(input)?;
             let intents = prepared.decode_intents(input)?;
-            let ascending = prepared.transactions.last_key_value().is_none_or(|(last, _)| *last < tx);
-            let transaction = PreparedTransaction::of(intents, codec::decode(input)?, store);
-            let after = prepared
+            let account = codec::decode(input)?;
+            let transaction = PreparedTransaction::of(intents, account, store);
+
+            let is_ascending = prepared.transactions.last_key_value().is_none_or(|(last, _)| *last < tx);
+            let bytes_after_commits = prepared
                 .reserved_bytes
                 .saturating_add(transaction.growth_bytes)
                 .saturating_add(store.stats().bytes);
-            if !ascending || !prepared.has_room_for(&transaction) || after > limit_bytes {
+            if !is_ascending || !prepared.has_space_for(&transaction) || bytes_after_commits > limit_bytes {
                 return Err(Malformed::Content);
             }
+
             prepared.insert(tx, transaction, store);
         }
         Ok(prepared)
     }
 
-    /// Decodes the write intents of one transaction. Its keys must not conflict with those before.
+    /// Decodes the write intents of one transaction. Its keys must not conflict with the transactions in
+    /// `self`.
     fn decode_intents(&self, input: &mut &[u8]) -> Result<Vec<(Blob, WriteIntent)>, Malformed> {
         let mut intents: Vec<(Blob, WriteIntent)> = Vec::new();
-        let mut room = PREPARED_BYTES;
+        let mut remaining_bytes = PREPARED_BYTES;
         let count: u64 = codec::decode(input)?;
+
         for _ in 0..count {
             let (key, intent): (Blob, WriteIntent) = codec::decode(input)?;
+            // This bounds the memory that a corrupt count can take.
+            remaining_bytes = remaining_bytes.checked_sub(entry_bytes(&key, 0)).ok_or(Malformed::Content)?;
+
             let is_valid = match &intent {
                 WriteIntent::Put(item) => is_valid(&key, Some(item)),
                 WriteIntent::Read | WriteIntent::Unchanged | WriteIntent::Delete => is_valid(&key, None),
             };
-            let ascending = intents.last().is_none_or(|(last, _)| *last < key);
-            let locked_key = self.conflicts(&key, intent.lock_mode());
-            // A wrong count ends here.
-            room = room.checked_sub(entry_bytes(&key, 0)).ok_or(Malformed::Content)?;
+            let is_ascending = intents.last().is_none_or(|(last, _)| *last < key);
             // Rule keyspace.snapshot: A snapshot with conflicting prepared transactions is rejected.
-            if !is_valid || !ascending || locked_key {
+            let is_conflicting = self.conflicts(&key, intent.lock_mode());
+            if !is_valid || !is_ascending || is_conflicting {
                 return Err(Malformed::Content);
             }
+
             intents.push((key, intent));
         }
         Ok(intents)

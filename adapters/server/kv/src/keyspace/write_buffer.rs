@@ -27,16 +27,21 @@ impl<'i> WriteBuffer<'i> {
 
     /// Subtracts the current value of a key from the statistics. Returns whether the key exists.
     fn subtract_bytes(&mut self, key: &[u8]) -> bool {
-        let cost = self.get(key).map(|item| entry_bytes(key, item.value.len()));
-        self.stats.keys -= u64::from(cost.is_some());
-        self.stats.bytes -= cost.unwrap_or_default();
-        cost.is_some()
+        let Some(item) = self.get(key) else { return false };
+        let bytes = entry_bytes(key, item.value.len());
+
+        self.stats.keys -= 1;
+        self.stats.bytes -= bytes;
+        true
     }
 }
 
 impl StoreView for WriteBuffer<'_> {
     fn get(&self, key: &[u8]) -> Option<&StoredValue> {
-        self.writes.get(key).map_or_else(|| self.store.get(key), Option::as_ref)
+        match self.writes.get(key) {
+            Some(written) => written.as_ref(),
+            None => self.store.get(key),
+        }
     }
 
     fn put(&mut self, key: Blob, item: StoredValue) {
@@ -58,7 +63,7 @@ impl StoreView for WriteBuffer<'_> {
         self.stats
     }
 
-    /// Without the buffered writes: transactions do not list keys.
+    /// Ignores the buffered writes, because transactions do not list keys.
     fn scan(&self, part: u32, count: u32) -> (Vec<Blob>, Option<u32>) {
         self.store.scan(part, count)
     }
