@@ -21,14 +21,14 @@ use serde::{Serialize, Serializer};
 #[derive(Clone)]
 pub struct Blob(Storage);
 
-/// Short bytes need no allocation. One reply can have 250,000 of them.
+/// Short blobs are stored inline to avoid allocations, because one reply can contain 250,000 of them.
 #[derive(Clone)]
 enum Storage {
     Inline { len: u8, bytes: [u8; INLINE_BYTES] },
     Shared(Arc<[u8]>),
 }
 
-/// With the length and the tag, they fill three words.
+/// These bytes, the length and the enum's tag fill three words.
 const INLINE_BYTES: usize = 22;
 
 impl Default for Blob {
@@ -91,6 +91,7 @@ impl From<&[u8]> for Blob {
     fn from(bytes: &[u8]) -> Self {
         let mut inline = [0; INLINE_BYTES];
         let Some(used) = inline.get_mut(..bytes.len()) else { return Self(Storage::Shared(bytes.into())) };
+
         used.copy_from_slice(bytes);
         Self(Storage::Inline { len: bytes.len() as u8, bytes: inline })
     }
@@ -113,7 +114,10 @@ impl fmt::Debug for Blob {
         const SHOWN: usize = 32;
         let shown = self.get(..SHOWN).unwrap_or(self);
         write!(f, "\"{}\"", shown.escape_ascii())?;
-        if shown.len() < self.len() { write!(f, "..{}", self.len()) } else { Ok(()) }
+        if shown.len() < self.len() {
+            write!(f, "..{}", self.len())?;
+        }
+        Ok(())
     }
 }
 

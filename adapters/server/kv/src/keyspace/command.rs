@@ -18,8 +18,8 @@ pub enum Command {
 
 /// Operations that take effect together, if no watched key has changed.
 ///
-/// A failed operation does not undo the others, unless it is a write that exceeds a limit or that would
-/// create a key whose name a session holds. Then the transaction changes nothing.
+/// A failed operation usually does not undo the others. But the transaction changes nothing if a write
+/// exceeds a limit, or would create a key whose name a session holds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transaction {
     /// Keys, each with the revision at which it was last modified, or `None` if it was absent.
@@ -90,16 +90,15 @@ pub enum WriteOperation {
         /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
     },
-    /// Deletes those of the keys that have this value, which releases locks. Returns
-    /// [`OperationReply::Compared`].
+    /// Releases locks: deletes each key that has this value. Returns [`OperationReply::Compared`].
     CompareDelete {
         /// At most [`KEYS`](super::limits::KEYS) keys.
         keys: Vec<Blob>,
         /// Value that the lock holder wrote.
         value: Blob,
     },
-    /// Changes the deadlines of the keys if all of them have this value, which extends locks. Returns the
-    /// number of keys, or 0.
+    /// Extends locks: changes the deadlines of the keys if all of them have this value. Returns the number of
+    /// keys, or 0.
     CompareExpire {
         /// At most [`KEYS`](super::limits::KEYS) keys.
         keys: Vec<Blob>,
@@ -110,7 +109,7 @@ pub enum WriteOperation {
         /// The effect of `millis` on the deadline.
         extension: Extension,
     },
-    /// Creates the keys if none of them exists, which acquires locks. Returns the number of keys, or 0.
+    /// Acquires locks: creates the keys if none of them exists. Returns the number of keys, or 0.
     ///
     /// The index of the entry becomes the fencing token of each key.
     CreateAll {
@@ -132,18 +131,18 @@ pub enum WriteOperation {
         millis: u64,
     },
     /// Sets the values of several keys, without deadlines. The last value of a repeated key counts. Returns
-    /// [`OperationReply::Done`], or sets none if there is not enough room for all.
+    /// [`OperationReply::Done`]. Sets no key unless the keyspace has space for all.
     SetAll {
         /// Keys with their values.
         items: Vec<(Blob, Blob)>,
     },
-    /// [`Expire`](Self::Expire) under a condition. Returns 0 if that does not hold.
+    /// [`Expire`](Self::Expire) under a condition. Returns 0 if the condition does not hold.
     ExpireIf {
         /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
         /// Time to live from now; 0 deletes the key.
         millis: u64,
-        /// Condition on the present deadline.
+        /// Condition on the current deadline.
         condition: DeadlineCondition,
     },
     /// Sends a message to the subscribers of all nodes, if the command takes effect. Changes no key.
@@ -152,7 +151,7 @@ pub enum WriteOperation {
     Collection {
         /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
-        /// The command, which also says what it returns.
+        /// The command. Its documentation describes the reply.
         command: CollectionCommand,
         /// The words that follow the key in the Redis protocol.
         arguments: Vec<Blob>,
@@ -171,11 +170,11 @@ pub enum WriteOperation {
     /// Moves an element between lists. Returns it as [`OperationReply::Value`], or `None` if the first list
     /// does not exist.
     Move(ListMove),
-    /// Gives a key the value and the deadline of another one. Returns 1, or 0 if that does not exist.
+    /// Copies the value and the deadline of a key. Returns 1, or 0 if `from` does not exist.
     Copy {
-        /// The key that has the value.
+        /// Source key.
         from: Blob,
-        /// The key that gets it.
+        /// Destination key. Any previous value is replaced.
         to: Blob,
     },
     /// [`ExpireIf`](Self::ExpireIf) for a time of day.
@@ -184,21 +183,21 @@ pub enum WriteOperation {
         key: Blob,
         /// The new deadline.
         time: TimeOfDay,
-        /// Condition on the present deadline, if there is one.
+        /// Optional condition on the current deadline.
         condition: Option<DeadlineCondition>,
     },
 }
 
-/// The move of an element from an end of a list to an end of another one, or of the same.
+/// Moves an element from one end of a list to one end of another list, or of the same list.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListMove {
     /// The list that loses the element.
     pub from: Blob,
-    /// The list that gets it.
+    /// The list that receives the element.
     pub to: Blob,
-    /// The end of the first list.
+    /// The end of `from` at which the element is removed.
     pub source: ListEnd,
-    /// The end of the second list.
+    /// The end of `to` at which the element is added.
     pub target: ListEnd,
 }
 
@@ -207,10 +206,10 @@ pub struct ListMove {
 pub enum Notification {
     /// A message to the subscribers of a channel.
     Published(Message),
-    /// A transaction that [requires all](super::WriteSet) was refused because others had changed these keys.
-    /// Its client starts again.
+    /// A transaction that [requires all](super::WriteSet) was aborted because other clients had changed these
+    /// keys. The client of the transaction retries.
     Conflicted(Vec<Blob>),
-    /// A transaction that requires all has committed. It had these keys.
+    /// A transaction that requires all has committed, with these keys.
     Committed(Vec<Blob>),
     /// A list, sorted set or stream may have elements for which clients wait.
     ElementsAdded {
@@ -226,7 +225,7 @@ pub struct Message {
     pub channel: Blob,
     /// Any bytes.
     pub payload: Blob,
-    /// The time at which a node submitted it, by the clock of that node, in microseconds since 1970.
+    /// Submission time by the clock of the submitting node, in microseconds since 1970.
     pub unix_micros: u64,
 }
 
@@ -248,13 +247,13 @@ pub enum DeadlineCondition {
 
 impl DeadlineCondition {
     /// Returns true if the condition holds for these deadlines.
-    pub(super) fn is_met(self, present: Option<Deadline>, new: Deadline) -> bool {
+    pub(super) fn is_met(self, current: Option<Deadline>, new: Deadline) -> bool {
         match self {
-            Self::IfNone => present.is_none(),
-            Self::IfAny => present.is_some(),
-            Self::IfLater => present.is_some_and(|present| present.is_before(new)),
-            Self::IfEarlier => present.is_none_or(|present| new.is_before(present)),
-            Self::IfAnyAndEarlier => present.is_some_and(|present| new.is_before(present)),
+            Self::IfNone => current.is_none(),
+            Self::IfAny => current.is_some(),
+            Self::IfLater => current.is_some_and(|current| current.is_before(new)),
+            Self::IfEarlier => current.is_none_or(|current| new.is_before(current)),
+            Self::IfAnyAndEarlier => current.is_some_and(|current| new.is_before(current)),
         }
     }
 }
@@ -359,12 +358,12 @@ pub enum Query {
         /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
     },
-    /// Lists keys as [`OperationReply::Keys`]. Calls that follow `next` find each key that exists all the
-    /// time.
+    /// Lists keys as [`OperationReply::Keys`]. A sequence of calls that follows `next` returns every key that
+    /// exists throughout the scan.
     Scan {
-        /// First part of the keys; 0 for the beginning.
+        /// The first hash partition (*part*) of the keyspace to list; 0 starts a scan.
         part: u32,
-        /// The reply ends with the part in which it reaches this number of keys.
+        /// The reply ends after the part in which the number of keys reaches this count.
         count: u32,
         /// Leaves out keys whose value has another [name](ValueKind::name).
         kind: Option<ValueKind>,
@@ -378,7 +377,7 @@ pub enum Query {
     Collection {
         /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
-        /// The command, which also says what it returns.
+        /// The command. Its documentation describes the reply.
         command: CollectionCommand,
         /// The words that follow the key in the Redis protocol.
         arguments: Vec<Blob>,
@@ -418,14 +417,14 @@ pub enum OperationReply {
     Error(OperationError),
     /// Copy of a key, or `None` if it does not exist.
     Item(Option<Item>),
-    /// Some of the keys.
+    /// One page of a [`Query::Scan`].
     Keys {
         /// The keys, in no order.
         keys: Vec<Blob>,
-        /// Part at which the next [`Query::Scan`] goes on, or `None` at the end.
+        /// Part at which the next [`Query::Scan`] continues, or `None` at the end.
         next: Option<u32>,
     },
-    /// The absence of a list of values, which differs from an empty one.
+    /// A null list of values, which differs from an empty list.
     NoValues,
 }
 
@@ -483,8 +482,8 @@ pub enum Reply {
 }
 
 impl From<WriteOperation> for Operation {
-    fn from(change: WriteOperation) -> Self {
-        Self::Write(change)
+    fn from(write: WriteOperation) -> Self {
+        Self::Write(write)
     }
 }
 

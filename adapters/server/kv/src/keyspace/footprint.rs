@@ -29,8 +29,8 @@ impl Command {
         }
     }
 
-    /// Returns `true` if the command can make the keyspace larger. False for a command that only extends,
-    /// releases or renews locks.
+    /// Returns `true` if the command can make the keyspace larger. Returns `false` for a command that only
+    /// extends, releases or renews locks.
     #[must_use]
     pub fn adds_data(&self) -> bool {
         match self {
@@ -64,12 +64,12 @@ impl WriteOperation {
             Self::Delete { .. }
             | Self::Expire { .. }
             | Self::ExpireIf { .. }
-| Self::ExpireAt { .. }
+            | Self::ExpireAt { .. }
             | Self::Persist { .. }
             | Self::CompareDelete { .. }
             | Self::CompareExpire { .. }
             | Self::Publish(_)
-            // Clients renew their locks with it.
+            // This operation can create a key, but clients use it to renew their locks.
             | Self::CompareOrCreate { .. } => false,
         }
     }
@@ -111,7 +111,11 @@ impl Query {
             | Self::Kind { key }
             | Self::Collection { key, .. }
             | Self::Item { key } => visit(key),
-            Self::GetAll { keys } | Self::Exists { keys } => keys.iter().for_each(visit),
+            Self::GetAll { keys } | Self::Exists { keys } => {
+                for key in keys {
+                    visit(key);
+                }
+            }
             Self::Stats | Self::Scan { .. } => (),
         }
     }
@@ -152,7 +156,11 @@ impl Query {
             | Self::Kind { key }
             | Self::Collection { key, .. }
             | Self::Item { key } => change(key),
-            Self::GetAll { keys } | Self::Exists { keys } => keys.iter_mut().for_each(change),
+            Self::GetAll { keys } | Self::Exists { keys } => {
+                for key in keys {
+                    change(key);
+                }
+            }
             Self::Stats | Self::Scan { .. } => (),
         }
     }
@@ -174,10 +182,19 @@ impl WriteOperation {
             Self::Delete { keys }
             | Self::CompareDelete { keys, .. }
             | Self::CompareExpire { keys, .. }
-            | Self::CreateAll { keys, .. } => keys.iter_mut().for_each(change),
-            Self::SetAll { items } => items.iter_mut().for_each(|(key, _)| change(key)),
+            | Self::CreateAll { keys, .. } => {
+                for key in keys {
+                    change(key);
+                }
+            }
+            Self::SetAll { items } => {
+                for (key, _) in items {
+                    change(key);
+                }
+            }
             Self::Move(ListMove { from, to, .. }) | Self::Copy { from, to } => {
-                [from, to].into_iter().for_each(change)
+                change(from);
+                change(to);
             }
             Self::Publish(_) => (),
         }
@@ -198,10 +215,19 @@ impl WriteOperation {
             Self::Delete { keys }
             | Self::CompareDelete { keys, .. }
             | Self::CompareExpire { keys, .. }
-            | Self::CreateAll { keys, .. } => keys.iter().for_each(visit),
-            Self::SetAll { items } => items.iter().for_each(|(key, _)| visit(key)),
+            | Self::CreateAll { keys, .. } => {
+                for key in keys {
+                    visit(key);
+                }
+            }
+            Self::SetAll { items } => {
+                for (key, _) in items {
+                    visit(key);
+                }
+            }
             Self::Move(ListMove { from, to, .. }) | Self::Copy { from, to } => {
-                [from, to].into_iter().for_each(visit)
+                visit(from);
+                visit(to);
             }
             Self::Publish(_) => (),
         }
@@ -236,8 +262,12 @@ impl WriteOperation {
 impl Transaction {
     /// Visits the keys with the lock mode that each needs. Watched keys are read.
     pub(super) fn keys<'t>(&'t self, visit: &mut dyn FnMut(&'t Blob, Mode)) {
-        self.watched.iter().for_each(|(key, _)| visit(key, Mode::Shared));
-        self.operations.iter().for_each(|operation| operation.keys(visit));
+        for (key, _) in &self.watched {
+            visit(key, Mode::Shared);
+        }
+        for operation in &self.operations {
+            operation.keys(visit);
+        }
     }
 
     /// As [`Command::check_limits`].
@@ -260,10 +290,16 @@ impl Transaction {
     fn count_sizes(&self, sizes: &mut SizeCheck) -> Result<(), OperationError> {
         sizes.watched(self.watched.len())?;
         sizes.operations(self.operations.len())?;
-        self.watched.iter().try_for_each(|(key, _)| sizes.key(key))?;
-        self.operations.iter().try_for_each(|operation| match operation {
-            Operation::Write(write) => write.count_sizes(sizes),
-            Operation::Query(query) => query.count_sizes(sizes),
-        })
+
+        for (key, _) in &self.watched {
+            sizes.key(key)?;
+        }
+        for operation in &self.operations {
+            match operation {
+                Operation::Write(write) => write.count_sizes(sizes)?,
+                Operation::Query(query) => query.count_sizes(sizes)?,
+            }
+        }
+        Ok(())
     }
 }

@@ -21,14 +21,14 @@ pub const OPERATIONS: usize = 4096;
 pub const COMMAND_BYTES: usize = 1024 * 1024;
 /// Maximum total size of the values that a query returns, or all queries of a transaction in a group.
 pub const REPLY_BYTES: usize = 1024 * 1024;
-/// Maximum size of the collections that the commands of a transaction search, each counted for every command.
-/// Meanwhile its group does nothing else.
+/// Maximum total size of the collections that the commands of a transaction search. A collection counts once
+/// for each command. The group does nothing else during these searches.
 pub const SEARCHED_BYTES: usize = 64 * 1024 * 1024;
 /// Maximum size of the collections that a batch of queries searches, unless it has only one query.
 pub(super) const BATCH_SEARCHED_BYTES: usize = 1024 * 1024;
-/// Maximum memory that the replies to a batch of queries take, apart from what they share with the keyspace.
+/// Maximum memory of the replies to a batch of queries, apart from values that they share with the keyspace.
 pub const BATCH_REPLY_BYTES: usize = 128 * 1024;
-/// A shorter value in a reply counts as one of this length, since it takes memory too.
+/// Minimum size with which a value counts in a reply, because even an empty value takes memory.
 pub(super) const REPLY_VALUE_BYTES: usize = 4;
 /// Default limit of a keyspace, as counted by [`Stats::bytes`](super::Stats::bytes).
 pub const STATE_BYTES: u64 = 512 * 1024 * 1024;
@@ -172,17 +172,27 @@ impl SizeCheck {
     }
 
     pub(super) fn values(&mut self, values: &[Blob]) -> Result<(), OperationError> {
-        values.iter().try_for_each(|value| self.value(value))
+        for value in values {
+            self.value(value)?;
+        }
+        Ok(())
     }
 
     pub(super) fn keys(&mut self, keys: &[Blob]) -> Result<(), OperationError> {
         within(keys.len(), KEYS, OperationError::TooManyKeys)?;
-        keys.iter().try_for_each(|key| self.key(key))
+        for key in keys {
+            self.key(key)?;
+        }
+        Ok(())
     }
 
     pub(super) fn items(&mut self, items: &[(Blob, Blob)]) -> Result<(), OperationError> {
         within(items.len(), KEYS, OperationError::TooManyKeys)?;
-        items.iter().try_for_each(|(key, value)| self.key(key).and_then(|()| self.value(value)))
+        for (key, value) in items {
+            self.key(key)?;
+            self.value(value)?;
+        }
+        Ok(())
     }
 
     pub(super) fn watched(&mut self, count: usize) -> Result<(), OperationError> {

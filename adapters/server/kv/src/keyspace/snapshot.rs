@@ -5,7 +5,7 @@
 //! keys       count, then each key with its value and metadata, in ascending order
 //! prepared   count, then each prepared transaction in ascending order: its ID, and a count of keys, then
 //!            each key with its write intent, in ascending order, and its account
-//! overdue    optional time up to which keys have expired that were not removed yet
+//! overdue    optional time: keys with a deadline up to this time have expired, but are not removed yet
 //! ```
 
 use super::Blob;
@@ -35,7 +35,9 @@ pub(super) fn encode(
     sink: &mut dyn Sink,
 ) -> Result<(), BufferFull> {
     codec::encode(&(FORMAT, values.len()), sink)?;
-    values.iter().try_for_each(|item| codec::encode(&item, sink))?;
+    for item in values.iter() {
+        codec::encode(&item, sink)?;
+    }
     prepared.encode(sink)?;
     codec::encode(&values.overdue_at, sink)
 }
@@ -49,21 +51,24 @@ pub(super) fn decode(
     if format != FORMAT {
         return Err(Malformed::Version(format));
     }
+
     let mut store = ValueStore::default();
     let mut last: Option<Blob> = None;
-    // Each key takes bytes, so a wrong count ends with the input.
+    // Each key consumes input, so a corrupt count cannot make this loop run for long.
     for _ in 0..len {
         let (key, item): (Blob, StoredValue) = codec::decode(&mut bytes)?;
-        let ascending = last.is_none_or(|last| last < key);
-        if !ascending || !is_valid(&key, Some(&item)) {
+        let is_ascending = last.is_none_or(|last| last < key);
+        if !is_ascending || !is_valid(&key, Some(&item)) {
             return Err(Malformed::Content);
         }
+
         last = Some(key.clone());
         store.put(key, item);
         if store.stats().bytes > limit_bytes {
             return Err(Malformed::Content);
         }
     }
+
     let prepared = PreparedTransactions::decode(&mut bytes, &mut store, limit_bytes)?;
     store.set_overdue_at(codec::decode(&mut bytes)?);
     if bytes.is_empty() { Ok((store, prepared)) } else { Err(Malformed::Trailing) }
@@ -71,7 +76,7 @@ pub(super) fn decode(
 
 /// Returns whether the key and its value are within the limits and consistent.
 pub(super) fn is_valid(key: &Blob, item: Option<&StoredValue>) -> bool {
-    let is_valid =
+    let is_consistent =
         |item: &StoredValue| item.created <= item.modified && (!item.is_fenced() || item.created.get() > 0);
-    key.len() <= KEY_BYTES && item.is_none_or(is_valid)
+    key.len() <= KEY_BYTES && item.is_none_or(is_consistent)
 }

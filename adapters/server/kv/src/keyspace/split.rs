@@ -1,7 +1,7 @@
 //! Splits commands and queries whose keys are in several groups, and merges the replies.
 //!
-//! The merged reply is the same as if all keys were in one group, with two exceptions: each group has limits
-//! of its own, and if the replies are too large together, a different one may be the first to be refused.
+//! The merged reply is the same as if all keys were in one group, with two exceptions. Each group has its own
+//! limits. And if the replies together are too large, a different reply may be the first to be refused.
 
 use super::limits::{OperationError, REPLY_BYTES};
 use super::{
@@ -22,7 +22,8 @@ use quorate::GroupId;
 /// let delete = |keys: &[&str]| {
 ///     Command::Write(WriteOperation::Delete { keys: keys.iter().map(|&key| key.into()).collect() })
 /// };
-/// let (near, far) = (delete(&["a", "b"]), delete(&["a", "b", "long"]));
+/// let near = delete(&["a", "b"]);
+/// let far = delete(&["a", "b", "long"]);
 /// assert_eq!(near.clone().split(group), Ok(Split::SingleGroup(GroupId::new(1), near)));
 ///
 /// let Ok(Split::MultiGroup(write_sets, merge)) = far.split(group) else { panic!("two groups") };
@@ -36,7 +37,7 @@ use quorate::GroupId;
 pub enum Split<T> {
     /// All keys are in this group. Commands without keys, and all messages, go to the default group.
     SingleGroup(GroupId, T),
-    /// Write set of each group that has some of the keys, and the merge of their replies.
+    /// The write set of each group that has some of the keys, and the way to merge their replies.
     MultiGroup(Vec<(GroupId, WriteSet)>, ReplyMerge),
 }
 
@@ -48,11 +49,12 @@ pub struct ReplyMerge {
     is_single_operation: bool,
 }
 
-/// Pieces of one operation. `positions` has the write set and the operation of each piece, and `piece_of_key`
-/// the piece of each key.
+/// The pieces into which one operation was split, one for each group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct OperationPieces {
+    /// For each piece, the index of its write set and its index among the operations there.
     positions: Vec<(usize, usize)>,
+    /// For each key of the operation, the index of its piece.
     piece_of_key: Vec<usize>,
     /// True if the operation changes nothing, so that its reply can be refused.
     is_query: bool,
@@ -67,13 +69,14 @@ impl Command {
     /// Returns [`OperationError::CrossGroup`] for a move, a copy or a comparison with keys in several groups,
     /// and if an operation in a transaction depends on keys of several groups.
     pub fn split(self, group_of: impl Fn(&[u8]) -> GroupId) -> Result<Split<Self>, OperationError> {
-        if let Self::Transaction(Transaction { operations, .. }) = &self
-            && operations
-                .iter()
-                .any(|operation| matches!(operation, Operation::Query(Query::Stats | Query::Scan { .. })))
+        let reads_all_groups =
+            |operation: &Operation| matches!(operation, Operation::Query(Query::Stats | Query::Scan { .. }));
+        if let Self::Transaction(transaction) = &self
+            && transaction.operations.iter().any(reads_all_groups)
         {
             return Err(OperationError::CrossGroup);
         }
+
         let is_message = |write: &WriteOperation| matches!(write, WriteOperation::Publish(_));
         // Rule keyspace.split.messages: All messages are in one log, so that all nodes deliver them in one
         // order.
@@ -81,13 +84,16 @@ impl Command {
             Self::Write(write) => is_message(write),
             Self::Transaction(transaction) => transaction.writes().any(is_message),
         };
-        let default_group = match single_group(|visit| self.keys(&mut |key, _| visit(key)), &group_of) {
-            Ok(Some(group)) if publishes && group != GroupId::default() => group,
-            Ok(group) => return Ok(Split::SingleGroup(group.unwrap_or_default(), self)),
-            Err(first) => first,
+        let default_group = match key_groups(|visit| self.keys(&mut |key, _| visit(key)), &group_of) {
+            KeyGroups::None => return Ok(Split::SingleGroup(GroupId::default(), self)),
+            // The message goes to the default group, so the command spans two groups.
+            KeyGroups::One(group) if publishes && group != GroupId::default() => group,
+            KeyGroups::One(group) => return Ok(Split::SingleGroup(group, self)),
+            KeyGroups::Several { first } => first,
         };
+
         let mut splitter = Splitter { group_of, default_group, write_sets: Vec::new() };
-        let (operations, is_single_operation) = match self {
+        let merge = match self {
             Self::Write(write) if !is_divisible(&write) => {
                 return Err(OperationError::CrossGroup);
             }
@@ -96,11 +102,10 @@ impl Command {
                 // in none.
                 let requires_all = matches!(write, WriteOperation::CreateAll { .. });
                 let pieces = splitter.split_write(write);
-                splitter
-                    .write_sets
-                    .iter_mut()
-                    .for_each(|(_, write_set)| write_set.requires_all = requires_all);
-                (alloc::vec![pieces], true)
+                for (_, write_set) in &mut splitter.write_sets {
+                    write_set.requires_all = requires_all;
+                }
+                ReplyMerge { operations: alloc::vec![pieces], is_single_operation: true }
             }
             Self::Transaction(Transaction { watched, operations }) => {
                 for (key, revision) in watched {
@@ -110,19 +115,20 @@ impl Command {
                     }
                 }
                 let pieces = operations.into_iter().map(|operation| splitter.split_operation(operation));
-                (pieces.collect::<Result<_, _>>()?, false)
+                ReplyMerge { operations: pieces.collect::<Result<_, _>>()?, is_single_operation: false }
             }
         };
-        Ok(Split::MultiGroup(splitter.write_sets, ReplyMerge { operations, is_single_operation }))
+        Ok(Split::MultiGroup(splitter.write_sets, merge))
     }
 }
 
 impl Query {
     /// Splits the query by group. Allocates nothing if all keys are in one group.
     pub fn split(self, group_of: impl Fn(&[u8]) -> GroupId) -> Split<Self> {
-        match single_group(|visit| self.keys(visit), &group_of) {
-            Ok(group) => Split::SingleGroup(group.unwrap_or_default(), self),
-            Err(default_group) => {
+        match key_groups(|visit| self.keys(visit), &group_of) {
+            KeyGroups::None => Split::SingleGroup(GroupId::default(), self),
+            KeyGroups::One(group) => Split::SingleGroup(group, self),
+            KeyGroups::Several { first: default_group } => {
                 let mut splitter = Splitter { group_of, default_group, write_sets: Vec::new() };
                 let operations = alloc::vec![splitter.split_query(self)];
                 Split::MultiGroup(splitter.write_sets, ReplyMerge { operations, is_single_operation: true })
@@ -132,19 +138,24 @@ impl Query {
 }
 
 impl ReplyMerge {
-    /// Merges the results of a committed transaction, in the order of the write sets. Returns `None` if they
-    /// do not fit the write sets.
+    /// Merges the results of a committed transaction, which come in the order of the write sets. Returns
+    /// `None` if the results do not match the write sets.
     pub fn committed(self, mut results: Vec<Vec<OperationReply>>) -> Option<Reply> {
-        let mut room = REPLY_BYTES;
+        let mut remaining_bytes = REPLY_BYTES;
         let mut replies = Vec::with_capacity(self.operations.len());
         for OperationPieces { positions, piece_of_key, is_query } in self.operations {
-            let taken = positions.into_iter().map(|(write_set, operation)| {
-                let reply = results.get_mut(write_set)?.get_mut(operation)?;
-                Some(mem::replace(reply, OperationReply::ConditionFailed))
-            });
-            let answer = merge_replies(taken.collect::<Option<_>>()?, &piece_of_key)?;
-            replies.push(if is_query { cap_reply_bytes(answer, &mut room) } else { answer });
+            let mut piece_replies = Vec::with_capacity(positions.len());
+            for (write_set, operation) in positions {
+                let result = results.get_mut(write_set)?.get_mut(operation)?;
+                // Each result is taken once, so the placeholder is never read.
+                piece_replies.push(mem::replace(result, OperationReply::ConditionFailed));
+            }
+
+            let merged = merge_replies(piece_replies, &piece_of_key)?;
+            let reply = if is_query { cap_reply_bytes(merged, &mut remaining_bytes) } else { merged };
+            replies.push(reply);
         }
+
         if self.is_single_operation {
             replies.pop().map(Reply::Operation)
         } else {
@@ -163,18 +174,32 @@ impl ReplyMerge {
     }
 }
 
-/// Returns the group of all keys, if there are any. Returns the group of the first key as an error if there
-/// are several groups.
-fn single_group<'k>(
+/// The groups that own the keys of a command or query.
+#[derive(Clone, Copy)]
+enum KeyGroups {
+    /// There are no keys.
+    None,
+    One(GroupId),
+    /// `first` is the group of the first key.
+    Several {
+        first: GroupId,
+    },
+}
+
+fn key_groups<'k>(
     keys: impl FnOnce(&mut dyn FnMut(&'k Blob)),
     group_of: &impl Fn(&[u8]) -> GroupId,
-) -> Result<Option<GroupId>, GroupId> {
-    let (mut default_group, mut is_multi_group) = (None, false);
+) -> KeyGroups {
+    let mut groups = KeyGroups::None;
     keys(&mut |key| {
         let group = group_of(key);
-        is_multi_group |= *default_group.get_or_insert(group) != group;
+        match groups {
+            KeyGroups::None => groups = KeyGroups::One(group),
+            KeyGroups::One(first) if first != group => groups = KeyGroups::Several { first },
+            KeyGroups::One(_) | KeyGroups::Several { .. } => (),
+        }
     });
-    default_group.filter(|_| is_multi_group).map_or(Ok(default_group), Err)
+    groups
 }
 
 /// Write sets under construction.
@@ -187,12 +212,13 @@ struct Splitter<P> {
 
 impl<P: Fn(&[u8]) -> GroupId> Splitter<P> {
     fn split_operation(&mut self, operation: Operation) -> Result<OperationPieces, OperationError> {
-        match single_group(|visit| operation.keys(&mut |key, _| visit(key)), &self.group_of) {
-            Ok(None) if matches!(operation, Operation::Write(WriteOperation::Publish(_))) => {
+        match key_groups(|visit| operation.keys(&mut |key, _| visit(key)), &self.group_of) {
+            KeyGroups::None if matches!(operation, Operation::Write(WriteOperation::Publish(_))) => {
                 Ok(self.unsplit(GroupId::default(), operation))
             }
-            Ok(group) => Ok(self.unsplit(group.unwrap_or(self.default_group), operation)),
-            Err(_) => match operation {
+            KeyGroups::None => Ok(self.unsplit(self.default_group, operation)),
+            KeyGroups::One(group) => Ok(self.unsplit(group, operation)),
+            KeyGroups::Several { .. } => match operation {
                 // Rule keyspace.split.transaction: Within a transaction, a command that depends on all its
                 // keys cannot be split.
                 Operation::Write(write)
@@ -272,18 +298,21 @@ impl<P: Fn(&[u8]) -> GroupId> Splitter<P> {
         key: impl Fn(&T) -> &Blob,
         operation: impl Fn(Vec<T>) -> Operation,
     ) -> OperationPieces {
-        let (mut pieces, mut piece_of_key) = (Vec::<(usize, Vec<T>)>::new(), Vec::with_capacity(items.len()));
+        // Each piece is the index of a write set, and the items for that write set.
+        let mut pieces: Vec<(usize, Vec<T>)> = Vec::new();
+        let mut piece_of_key = Vec::with_capacity(items.len());
         for item in items {
             let write_set = self.write_set_of(key(&item));
-            let known = pieces.iter().position(|(of, _)| *of == write_set);
+            let known = pieces.iter().position(|(index, _)| *index == write_set);
             piece_of_key.push(known.unwrap_or(pieces.len()));
             match known.and_then(|piece| pieces.get_mut(piece)) {
                 Some((_, items)) => items.push(item),
                 None => pieces.push((write_set, alloc::vec![item])),
             }
         }
-        let places = pieces.into_iter().map(|(part, items)| self.push(part, operation(items)));
-        OperationPieces { positions: places.collect(), piece_of_key, is_query: false }
+
+        let positions = pieces.into_iter().map(|(write_set, items)| self.push(write_set, operation(items)));
+        OperationPieces { positions: positions.collect(), piece_of_key, is_query: false }
     }
 
     /// Index of the write set of the group that has the key.
@@ -291,21 +320,23 @@ impl<P: Fn(&[u8]) -> GroupId> Splitter<P> {
         self.write_set_in((self.group_of)(key))
     }
 
+    /// Index of the write set of a group. Adds an empty write set if the group has none.
     fn write_set_in(&mut self, group: GroupId) -> usize {
-        self.write_sets.iter().position(|(of, _)| *of == group).unwrap_or_else(|| {
-            self.write_sets.push((group, WriteSet::new(Transaction::default(), false)));
-            self.write_sets.len() - 1
-        })
+        if let Some(index) = self.write_sets.iter().position(|(known, _)| *known == group) {
+            return index;
+        }
+
+        self.write_sets.push((group, WriteSet::new(Transaction::default(), false)));
+        self.write_sets.len() - 1
     }
 
     /// Appends an operation to a write set. Returns the indices of both.
-    fn push(&mut self, write_set: usize, operation: Operation) -> (usize, usize) {
-        let operations = self.write_sets.get_mut(write_set).map(|(_, part)| &mut part.transaction.operations);
-        let at = operations.map_or(0, |steps| {
-            steps.push(operation);
-            steps.len() - 1
-        });
-        (write_set, at)
+    fn push(&mut self, index: usize, operation: Operation) -> (usize, usize) {
+        let Some((_, write_set)) = self.write_sets.get_mut(index) else { return (index, 0) };
+
+        let operations = &mut write_set.transaction.operations;
+        operations.push(operation);
+        (index, operations.len() - 1)
     }
 }
 
@@ -323,9 +354,10 @@ fn merge_replies(replies: Vec<OperationReply>, order: &[usize]) -> Option<Operat
     if let [OperationReply::Values(_), _, ..] = &replies[..] {
         return merge_values(replies, order);
     }
-    let mut answers = replies.into_iter();
-    let first = answers.next()?;
-    answers.try_fold(first, |sum, answer| match (sum, answer) {
+
+    let mut replies = replies.into_iter();
+    let first = replies.next()?;
+    replies.try_fold(first, |sum, reply| match (sum, reply) {
         (OperationReply::Done, OperationReply::Done) => Some(OperationReply::Done),
         (OperationReply::Integer(sum), OperationReply::Integer(more)) => {
             Some(OperationReply::Integer(sum.saturating_add(more)))
@@ -343,7 +375,7 @@ fn merge_values(replies: Vec<OperationReply>, order: &[usize]) -> Option<Operati
     merged.collect::<Option<_>>().map(OperationReply::Values)
 }
 
-/// Returns false if what happens to one key depends on the value of another one.
+/// Returns true for a write that several groups can execute in pieces, each on its own keys.
 const fn is_divisible(write: &WriteOperation) -> bool {
     matches!(
         write,

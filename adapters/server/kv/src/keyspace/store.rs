@@ -44,15 +44,20 @@ impl Deadline {
         Self { unix_millis: Some(unix_millis), ..Self::after(now, millis) }
     }
 
-    /// Two times of day are compared as such: their conversions to cluster time are not exact.
+    /// Compares two times of day directly, because their conversions to cluster time are not exact.
     pub(super) fn is_before(self, other: Self) -> bool {
-        self.unix_millis.zip(other.unix_millis).map_or(self.time < other.time, |(one, other)| one < other)
+        match (self.unix_millis, other.unix_millis) {
+            (Some(millis), Some(other_millis)) => millis < other_millis,
+            _ => self.time < other.time,
+        }
     }
 
     pub(super) fn remaining(self, now: Timestamp) -> Remaining {
         let millis = u64::try_from(self.time.since(now).as_millis()).unwrap_or(u64::MAX);
-        let until = |unix_millis| Remaining::Until(TimeOfDay { unix_millis, millis });
-        self.unix_millis.map_or(Remaining::Millis(millis), until)
+        match self.unix_millis {
+            Some(unix_millis) => Remaining::Until(TimeOfDay { unix_millis, millis }),
+            None => Remaining::Millis(millis),
+        }
     }
 }
 
@@ -134,32 +139,34 @@ impl StoredValue {
     }
 }
 
-/// Size of the values that one digest covers. Digests take about two thousandths of the time of the writes
-/// between them.
+/// Size of the values that one digest covers. A digest then costs about 0.2 % of the time of the writes since
+/// the last digest.
 const DIGEST_BYTES: u64 = 128 << 10;
 
-/// Maximum number of expired keys that an entry removes, and the time after which the next entry goes on. A
-/// client can give a million keys one deadline.
+/// Maximum number of expired keys that one entry removes. A client can give a million keys the same deadline,
+/// and removing them all at once would stall the group.
 const EXPIRIES: usize = 64;
+/// Time after which the removal continues, if expired keys are left.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(1);
 /// Maximum number of keys that a report of the time of day removes. The others exist until the next report.
 const REPORTED_EXPIRIES: usize = 16_384;
 
-/// Number of parts of the values. A write to a part that a copy shares clones that part, which takes well
-/// below a millisecond in the largest keyspace.
+/// Number of hash partitions (*parts*) of the keys. A write clones its part if a copy of the keyspace shares
+/// that part. This takes well below a millisecond in the largest keyspace.
 const PARTS: usize = 1024;
 
-/// Number of keys that a single part has before it is split. A node may host thousands of small keyspaces.
+/// Number of keys up to which a keyspace has a single part. This saves memory on a node that hosts thousands
+/// of small keyspaces.
 const SINGLE_PART_LEN: u64 = 64;
 
-/// All values. A copy shares them, so it takes constant time.
+/// All keys and their values. Copies share the parts, so a copy takes constant time.
 #[derive(Clone, Debug)]
 pub(super) struct Values {
-    /// By a hash of the key. Either a single part, or [`PARTS`].
+    /// Indexed by a hash of the key. There is either a single part, or there are [`PARTS`].
     parts: Arc<[Arc<BTreeMap<Blob, StoredValue>>]>,
     len: u64,
     /// The time of the last entry, if more keys had expired than that entry could remove. Those keys still
-    /// take room, but no command sees them.
+    /// take space, but no command sees them.
     pub(super) overdue_at: Option<Timestamp>,
 }
 
@@ -177,8 +184,8 @@ pub(super) fn hash(bytes: &[u8]) -> u32 {
     ((hash >> 32) ^ hash) as u32
 }
 
-/// The part of a key, of this many. `parts` is a power of two. Clients that choose their keys badly slow down
-/// their own part only.
+/// The index of the part that holds `key`. `parts` must be a power of two. Keys with colliding hashes slow
+/// down only their own part.
 fn part_of(key: &[u8], parts: usize) -> usize {
     hash(key) as usize & (parts - 1)
 }
@@ -192,9 +199,10 @@ impl Values {
         self.parts.get(self.part_of(key))?.get(key)
     }
 
-    /// The deadline of a value, if that has expired and awaits its removal.
+    /// The deadline of a value that has expired but is not removed yet.
     pub(super) fn overdue(&self, item: &StoredValue) -> Option<Timestamp> {
-        let (now, deadline) = (self.overdue_at?, item.deadline?.time);
+        let now = self.overdue_at?;
+        let deadline = item.deadline?.time;
         (deadline <= now).then_some(deadline)
     }
 
@@ -202,27 +210,34 @@ impl Values {
         if self.parts.len() == 1 && self.len == SINGLE_PART_LEN {
             self.split();
         }
+
         let at = self.part_of(&key);
-        let part = Arc::make_mut(&mut self.parts).get_mut(at);
-        let old = part.map(|part| Arc::make_mut(part).insert(key, value));
-        assert!(old.is_some(), "the hash of a key is that of a part");
-        let old = old.flatten();
-        self.len += u64::from(old.is_none());
+        let Some(part) = Arc::make_mut(&mut self.parts).get_mut(at) else {
+            unreachable!("the hash of a key is that of a part")
+        };
+        let old = Arc::make_mut(part).insert(key, value);
+        if old.is_none() {
+            self.len += 1;
+        }
         old
     }
 
     fn remove_entry(&mut self, key: &[u8]) -> Option<(Blob, StoredValue)> {
         let at = self.part_of(key);
         let part = Arc::make_mut(&mut self.parts).get_mut(at)?;
-        part.get(key)?;
+        // Check first, so that a shared part is not cloned for an absent key.
+        if !part.contains_key(key) {
+            return None;
+        }
+
         self.len -= 1;
         Arc::make_mut(part).remove_entry(key)
     }
 
-    /// Distributes the values of a single part.
+    /// Distributes the values of the single part over [`PARTS`] parts.
     fn split(&mut self) {
-        let single =
-            core::mem::replace(self, Self { parts: vec![Arc::default(); PARTS].into(), len: 0, ..*self });
+        let empty = Self { parts: vec![Arc::default(); PARTS].into(), len: 0, ..*self };
+        let single = core::mem::replace(self, empty);
         for (key, value) in single.iter() {
             self.insert(key.clone(), value.clone());
         }
@@ -233,33 +248,40 @@ impl Values {
         self.len
     }
 
-    /// The digest of a part of all keys, of about [`DIGEST_BYTES`]. The parts take turns with `round`.
+    /// The digest of about [`DIGEST_BYTES`] of the values. `round` selects the parts, in rotation.
     ///
-    /// Equal values have equal digests, whether they are split or not.
+    /// The digest does not depend on whether the values are split, because a replica that has loaded a
+    /// snapshot may have a single part where another replica has many.
     fn digest(&self, round: u64, size_bytes: u64) -> u64 {
         let count = (DIGEST_BYTES.saturating_mul(PARTS as u64) / size_bytes.max(1)).clamp(1, PARTS as u64);
         let first = round.wrapping_mul(count) as usize;
         let is_selected = |part: usize| (part.wrapping_sub(first) & (PARTS - 1)) < count as usize;
+
         let is_split = self.parts.len() == PARTS;
         let parts = self.parts.iter().enumerate().filter(|(at, _)| !is_split || is_selected(*at));
         let values = parts.flat_map(|(_, part)| part.iter());
         let selected = values.filter(|(key, _)| is_split || is_selected(part_of(key, PARTS)));
-        // A sum, since the order of the keys differs.
+        // Addition is commutative, so the order of the keys does not matter.
         selected.fold(0, |sum, (key, value)| value.digest(key, round).wrapping_add(sum))
     }
 
-    /// Keys from a part on, up to the part in which there are `count`, and the part after that.
+    /// Lists the keys of whole parts, from `part` on, until there are at least `count` keys. Also returns the
+    /// next part, unless the scan is complete.
     fn scan(&self, part: u32, count: u32) -> (Vec<Blob>, Option<u32>) {
         if self.parts.len() == 1 {
             let keys = self.parts.iter().flat_map(|part| part.keys());
             return (keys.filter(|key| part_of(key, PARTS) >= part as usize).cloned().collect(), None);
         }
-        let (mut keys, mut bytes) = (Vec::new(), 0);
+
+        let mut keys = Vec::new();
+        let mut bytes = 0;
         for (at, values) in self.parts.iter().enumerate().skip(part as usize) {
             bytes += values.keys().map(|key| key.len()).sum::<usize>();
             keys.extend(values.keys().cloned());
-            // The next part must fit as well.
-            if (keys.len() >= count as usize || bytes > REPLY_BYTES / 4) && at + 1 < PARTS {
+
+            // Stop well below the size of a reply, because the next part would have to fit as a whole.
+            let is_page_full = keys.len() >= count as usize || bytes > REPLY_BYTES / 4;
+            if is_page_full && at + 1 < PARTS {
                 return (keys, Some(at as u32 + 1));
             }
         }
@@ -268,7 +290,8 @@ impl Values {
 
     /// All keys in ascending order.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&Blob, &StoredValue)> {
-        // Merges the parts: the next key of each, with its value and the keys after it.
+        // A k-way merge: `next` maps the smallest remaining key of each part to its value and to the rest of
+        // that part.
         let mut next: BTreeMap<_, _> =
             self.parts.iter().filter_map(|part| split_first(part.iter())).collect();
         core::iter::from_fn(move || {
@@ -291,7 +314,7 @@ fn split_first(mut part: PartIter<'_>) -> Option<(&Blob, (&StoredValue, PartIter
 pub(super) struct ValueStore {
     by_key: Values,
     deadlines: BTreeSet<(Timestamp, Blob)>,
-    /// The keys whose deadline is a time of day, by that.
+    /// The keys whose deadline is a time of day, ordered by that time.
     times_of_day: BTreeSet<(u64, Blob)>,
     bytes: u64,
     pub(super) usage: Usage,
@@ -314,7 +337,7 @@ pub(super) trait StoreView {
 }
 
 impl ValueStore {
-    /// The digest of a part of the keys. The parts take turns with `round`.
+    /// The digest of the keys that `round` selects, and of the size of the store.
     pub(super) fn digest(&self, round: u64) -> u64 {
         let digester = Digester::default().number(self.by_key.digest(round, self.bytes));
         digester.number(self.by_key.len()).number(self.bytes).digest()
@@ -325,10 +348,13 @@ impl ValueStore {
         &self.by_key
     }
 
-    /// Ends all keys whose deadline has passed, and removes some of them.
+    /// Expires all keys whose deadline has passed. At most [`EXPIRIES`] are removed now, and the others are
+    /// hidden.
     pub(super) fn expire(&mut self, now: Timestamp) {
         self.remove_due(EXPIRIES, |store| first_due(&store.deadlines, now));
-        self.set_overdue_at(first_due(&self.deadlines, now).map(|_| now));
+
+        let has_overdue_keys = first_due(&self.deadlines, now).is_some();
+        self.set_overdue_at(has_overdue_keys.then_some(now));
     }
 
     /// Removes keys whose deadline has passed at this Unix time.
@@ -347,7 +373,8 @@ impl ValueStore {
         self.by_key.overdue_at = time;
     }
 
-    /// A key whose expiry is suspended exists beyond its deadline.
+    /// Returns true for a key that has expired but is not removed yet. A key whose expiry is suspended is not
+    /// in `deadlines`, and so outlives its deadline.
     fn has_expired(&self, key: &[u8], item: &StoredValue) -> bool {
         self.by_key.overdue(item).is_some_and(|deadline| self.deadlines.contains(&(deadline, key.into())))
     }
@@ -365,7 +392,10 @@ impl ValueStore {
     pub(super) fn suspend_expiry(&mut self, key: &Blob) {
         match self.get(key) {
             Some(item) => self.remove_deadline(key.clone(), item.deadline),
-            None => _ = self.remove(key),
+            // The key may be overdue. It is removed now, because a locked key must not be in the index.
+            None => {
+                self.remove(key);
+            }
         }
     }
 
@@ -375,19 +405,22 @@ impl ValueStore {
     }
 
     fn add_deadline(&mut self, key: &Blob, deadline: Option<Deadline>) {
-        if let Some(Deadline { time, unix_millis }) = deadline {
-            self.deadlines.insert((time, key.clone()));
-            self.times_of_day.extend(unix_millis.map(|millis| (millis, key.clone())));
+        let Some(Deadline { time, unix_millis }) = deadline else { return };
+
+        self.deadlines.insert((time, key.clone()));
+        if let Some(millis) = unix_millis {
+            self.times_of_day.insert((millis, key.clone()));
         }
     }
 
     fn remove_deadline(&mut self, key: Blob, deadline: Option<Deadline>) {
         let Some(Deadline { time, unix_millis }) = deadline else { return };
+
         if let Some(millis) = unix_millis {
             self.times_of_day.remove(&(millis, key.clone()));
         }
-        let scheduled = self.deadlines.remove(&(time, key));
-        assert!(scheduled, "the deadline is in the index");
+        let was_scheduled = self.deadlines.remove(&(time, key));
+        assert!(was_scheduled, "the deadline is in the index");
     }
 }
 
@@ -397,18 +430,20 @@ fn first_due<T: Ord>(index: &BTreeSet<(T, Blob)>, now: T) -> Option<Blob> {
 
 impl StoreView for ValueStore {
     fn get(&self, key: &[u8]) -> Option<&StoredValue> {
-        // Rule keyspace.overdue: A key that has expired does not exist, also before it is removed.
+        // Rule keyspace.overdue: A key that has expired does not exist, even before it is removed.
         self.by_key.get(key).filter(|item| !self.has_expired(key, item))
     }
 
     fn put(&mut self, key: Blob, mut item: StoredValue) {
-        // A store without tenants saves the search.
+        // A store without tenants skips this lookup.
         if item.account.is_tenant() || self.usage.tenants().next().is_some() {
             item.account = self.kept_account(&key, &item).unwrap_or(item.account);
         }
+
         let bytes = entry_bytes(&key, item.value.len());
         self.bytes += bytes;
         self.usage.add(item.account, bytes);
+
         let deadline = item.deadline;
         if let Some(old) = self.by_key.insert(key.clone(), item) {
             let bytes = entry_bytes(&key, old.value.len());
@@ -421,9 +456,11 @@ impl StoreView for ValueStore {
 
     fn remove(&mut self, key: &[u8]) -> bool {
         let Some((key, item)) = self.by_key.remove_entry(key) else { return false };
+
         let bytes = entry_bytes(&key, item.value.len());
         self.bytes -= bytes;
         self.usage.subtract(item.account, bytes);
+
         let has_existed = !self.has_expired(&key, &item);
         self.remove_deadline(key, item.deadline);
         has_existed
@@ -435,7 +472,9 @@ impl StoreView for ValueStore {
 
     fn scan(&self, part: u32, count: u32) -> (Vec<Blob>, Option<u32>) {
         let (mut keys, next) = self.by_key.scan(part, count);
-        keys.retain(|key| self.by_key.overdue_at.is_none() || self.get(key).is_some());
+        if self.by_key.overdue_at.is_some() {
+            keys.retain(|key| self.get(key).is_some());
+        }
         (keys, next)
     }
 }
@@ -453,12 +492,16 @@ mod tests {
     fn split_keeps_all_keys_in_order_and_copies_unchanged() {
         let key = |number: u64| Blob::from(&number.to_be_bytes()[..]);
         let mut values = Values::default();
-        (0..SINGLE_PART_LEN).for_each(|number| assert!(values.insert(key(number), value()).is_none()));
+        for number in 0..SINGLE_PART_LEN {
+            assert!(values.insert(key(number), value()).is_none());
+        }
         let copy = values.clone();
         assert!(values.insert(key(SINGLE_PART_LEN), value()).is_none());
         assert_eq!((copy.parts.len(), values.parts.len()), (1, PARTS));
+
         for (values, len) in [(copy, SINGLE_PART_LEN), (values, SINGLE_PART_LEN + 1)] {
-            let (mut found, mut next) = (BTreeSet::new(), Some(0));
+            let mut found = BTreeSet::new();
+            let mut next = Some(0);
             while let Some(part) = next {
                 let (keys, after) = values.scan(part, 10);
                 assert!(keys.len() >= 10 || after.is_none());

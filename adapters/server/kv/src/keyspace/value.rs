@@ -19,9 +19,9 @@ pub enum ValueKind {
     Hash,
     /// Elements in an order.
     List,
-    /// Different members.
+    /// Distinct members.
     Set,
-    /// Different members, each with a score.
+    /// Distinct members, each with a score.
     SortedSet,
     /// Entries with rising IDs.
     Stream,
@@ -98,52 +98,66 @@ impl Value {
         self.len() == 0
     }
 
-    /// The bytes of a string, or the parts of a collection, each after its length. Copies a collection.
+    /// The bytes of a string, or the length-prefixed parts of a collection. Copies a collection.
     #[must_use]
     pub fn encode(&self) -> Blob {
         if let Some(bytes) = self.string() {
             return bytes.clone();
         }
+
         let mut encoded = Vec::with_capacity(self.len());
         encoded.extend_from_slice(self.head());
-        self.parts().blocks().for_each(|block| encoded.extend_from_slice(block));
+        for block in self.parts().blocks() {
+            encoded.extend_from_slice(block);
+        }
         encoded.into()
     }
 
-    /// Encodes a value of its own with the elements from a position on, for a collection that is too large
-    /// for one reply. Returns the next position, which is 0 at the end.
+    /// Encodes one chunk of a collection that is too large for one reply. The chunk is a valid value by
+    /// itself, with the elements from `position` on. Also returns the next position, which is 0 at the end.
     #[must_use]
     pub fn encode_from(&self, position: usize) -> (Blob, usize) {
-        /// Size of the value, unless it has only one element.
+        /// Maximum size of a chunk, unless the chunk has only one element.
         const BYTES: usize = VALUE_BYTES / 2;
+
+        // Position 0 is the head, and position `n` is the element with index `n - 1`.
         let parts_of_element = if let Content::List(_) | Content::Set(_) = self.0 { 1 } else { 2 };
-        let (all, start) = (self.parts(), position.saturating_sub(1) * parts_of_element);
-        let (mut parts, mut elements, mut count) = (all.range(start..usize::MAX).flatten(), Vec::new(), 0);
+        let start = position.saturating_sub(1) * parts_of_element;
+        let all_parts = self.parts();
+        let mut parts = all_parts.range(start..usize::MAX).flatten();
+
         let head_bytes = if position == 0 { self.head().len() } else { 0 };
-        let mut room = BYTES.saturating_sub(head_bytes);
+        let mut remaining_bytes = BYTES.saturating_sub(head_bytes);
+        let mut elements = Vec::new();
+        let mut count = 0;
         let is_complete = loop {
             let mut element = Vec::new();
-            parts.by_ref().take(parts_of_element).for_each(|part| put_part(&mut element, part));
+            for part in parts.by_ref().take(parts_of_element) {
+                put_part(&mut element, part);
+            }
             if element.is_empty() {
                 break true;
             }
-            match room.checked_sub(element.len()) {
-                Some(left) => room = left,
-                None if head_bytes + elements.len() == 0 => room = 0,
-                None => break false,
+
+            // An empty chunk accepts an element of any size, so that each call makes progress.
+            let is_chunk_empty = head_bytes + elements.len() == 0;
+            if element.len() > remaining_bytes && !is_chunk_empty {
+                break false;
             }
+            remaining_bytes = remaining_bytes.saturating_sub(element.len());
             elements.append(&mut element);
             count += 1;
         };
+
         let head = match &self.0 {
             Content::Stream(stream) => stream.head_at(start / parts_of_element + count),
             _ => self.head().to_vec(),
         };
-        // The position after the head alone is 1.
-        ([head, elements].concat().into(), if is_complete { 0 } else { position.max(1) + count })
+        let next_position = if is_complete { 0 } else { position.max(1) + count };
+        ([head, elements].concat().into(), next_position)
     }
 
-    /// Returns `None` if the bytes are no value of this kind, or too large.
+    /// Returns `None` if the bytes are too large, or are not a value of this kind.
     pub(super) fn decode(kind: ValueKind, encoded: &Blob) -> Option<Self> {
         let content = match kind {
             ValueKind::String | ValueKind::FencedString => {
@@ -164,7 +178,7 @@ impl Value {
         if let Content::Stream(stream) = &self.0 { stream.is_ordered() } else { true }
     }
 
-    /// The bytes before the records of a stream, or those of a string.
+    /// The bytes that precede the entries of a stream, or all bytes of a string.
     pub(super) fn head(&self) -> &[u8] {
         match &self.0 {
             Content::String(bytes) | Content::FencedString(bytes) => bytes,
@@ -185,11 +199,13 @@ impl Value {
         }
     }
 
-    /// Digests the value, or a part of a large collection. The parts take turns with `round`.
+    /// Digests the value. In a large collection, only the range of parts that `round` selects is digested.
     pub(super) fn digest(&self, digester: Digester, round: u64) -> Digester {
         /// Maximum number of parts that are digested at a time.
         const PARTS: usize = 4096;
-        let (parts, digester) = (self.parts(), digester.bytes(self.head()));
+
+        let parts = self.parts();
+        let digester = digester.bytes(self.head());
         let start = (round as usize).wrapping_mul(PARTS).checked_rem(parts.len()).unwrap_or_default();
         let start = if parts.len() <= PARTS { 0 } else { start };
         parts.range(start..start + PARTS).fold(digester, |digester, [part]| digester.bytes(part))
