@@ -1,8 +1,8 @@
 //! Hashes, lists, sets, sorted sets and streams.
 //!
-//! A collection consists of parts, each after its length, in [`Records`]. A command is a function of the
-//! collection and the arguments, which are those of the Redis protocol, so it takes a single entry. Most
-//! commands take time in proportion to the logarithm of the size of the collection, and to what they return.
+//! A collection is a sequence of length-prefixed byte strings (*parts*), stored in [`Records`]. A command is
+//! a function of the collection and of its arguments in the Redis protocol, so it needs a single log entry.
+//! Most commands take time logarithmic in the size of the collection, and linear in the size of their reply.
 
 mod hash;
 mod list;
@@ -68,7 +68,7 @@ impl CollectionCommand {
         }
     }
 
-    /// Returns true if the command may go through all elements to find something.
+    /// Returns true if the command may search all elements.
     #[must_use]
     pub fn searches(self, arguments: &[Blob]) -> bool {
         match self {
@@ -76,7 +76,8 @@ impl CollectionCommand {
             Self::List(command) => command.compares_elements(),
             Self::Set(command) => command == SetCommand::Scan,
             Self::SortedSet(command) => {
-                command == SortedSetCommand::Scan || arguments.iter().any(|argument| is(argument, "bylex"))
+                command == SortedSetCommand::Scan
+                    || arguments.iter().any(|argument| is_keyword(argument, "bylex"))
             }
             Self::Stream(_) => false,
         }
@@ -96,11 +97,11 @@ impl CollectionCommand {
     /// Returns true if the reply can have many elements.
     #[must_use]
     pub const fn returns_elements(self, arguments: &[Blob]) -> bool {
-        /// Fields of a hash that are returned like single values.
+        /// Number of fields up to which a reply counts as small.
         const FEW_FIELDS: usize = 16;
         match self {
             Self::Hash(HashCommand::GetEach) => arguments.len() > FEW_FIELDS,
-            // They return one element, unless the arguments have a number.
+            // These commands return one element, unless the arguments include a count.
             Self::List(ListCommand::PopFront | ListCommand::PopBack)
             | Self::SortedSet(SortedSetCommand::PopMin) => !arguments.is_empty(),
             Self::Set(SetCommand::Pop) => arguments.len() > 1,
@@ -126,8 +127,8 @@ impl CollectionCommand {
     }
 }
 
-/// Executes a command on the value of a key. Returns the new value, which is empty if the collection has no
-/// elements and so does not exist.
+/// Executes a command on the value of a key, and returns the new value with the reply. An empty new value
+/// means that the key does not exist.
 pub(super) fn execute(
     command: CollectionCommand,
     stored: Option<&Value>,
@@ -146,6 +147,7 @@ pub(super) fn execute(
             (Value(Content::$kind(collection)), reply)
         }};
     }
+
     Ok(match command {
         CollectionCommand::Hash(command) => execute_on!(Hash, command),
         CollectionCommand::List(command) => execute_on!(List, command),
@@ -155,7 +157,7 @@ pub(super) fn execute(
     })
 }
 
-/// Bytes of a collection that a command goes through to find something.
+/// Bytes of a collection that a command searches.
 pub(super) fn searched_bytes(command: CollectionCommand, arguments: &[Blob], value: &Value) -> usize {
     if command.searches(arguments) { value.len() } else { 0 }
 }
@@ -180,7 +182,7 @@ pub fn parts(entry: &[u8]) -> impl Iterator<Item = &[u8]> {
     Parts(entry)
 }
 
-/// Parts, each after its length. Ends at the first incomplete one.
+/// An iterator over length-prefixed parts. It ends at the first incomplete part.
 struct Parts<'a>(&'a [u8]);
 
 impl<'a> Iterator for Parts<'a> {
@@ -195,6 +197,11 @@ impl<'a> Iterator for Parts<'a> {
 }
 
 impl<'a> Parts<'a> {
+    /// Skips up to `count` parts.
+    fn advance(&mut self, count: usize) {
+        for _ in self.take(count) {}
+    }
+
     fn record<const PARTS: usize>(&mut self) -> Option<Record<'a, PARTS>> {
         let mut record = [&b""[..]; PARTS];
         for part in &mut record {
@@ -215,15 +222,15 @@ fn parse_integer(text: &[u8]) -> Result<i64, OperationError> {
 
 fn parse_float(text: &[u8]) -> Result<f64, OperationError> {
     let number = str::from_utf8(text).ok().and_then(|text| text.parse::<f64>().ok());
-    // Digits that stand for an infinite number are beyond the range of floats.
+    // Accept `inf`, but not digits that overflow to infinity.
     let is_valid =
         |number: &f64| number.is_finite() || number.is_infinite() && !text.iter().any(u8::is_ascii_digit);
     number.filter(is_valid).ok_or(OperationError::NotAFloat)
 }
 
-/// The shortest text that stands for the same number.
+/// The shortest text that parses back to the same number.
 fn format_float(number: f64) -> Blob {
-    /// Numbers from here on have an exponent, as in Redis.
+    /// Numbers of at least this magnitude are written with an exponent, as in Redis.
     const EXPONENT_FROM: f64 = 1e17;
     let text = if number.abs() < EXPONENT_FROM { format!("{number}") } else { format!("{number:e}") };
     text.into_bytes().into()
@@ -234,7 +241,7 @@ fn parse_count(text: &[u8]) -> Result<usize, OperationError> {
     usize::try_from(parse_integer(text)?).map_err(|_| OperationError::IndexOutOfRange)
 }
 
-fn is(text: &[u8], word: &str) -> bool {
+fn is_keyword(text: &[u8], word: &str) -> bool {
     text.eq_ignore_ascii_case(word.as_bytes())
 }
 
@@ -243,7 +250,8 @@ fn positions(first: i64, last: i64, len: usize) -> Range<usize> {
     let len = saturating_i64(len);
     let position = |index: i64| if index < 0 { index.saturating_add(len) } else { index };
     let start = position(first).clamp(0, len);
-    start as usize..position(last).saturating_add(1).clamp(start, len) as usize
+    let end = position(last).saturating_add(1).clamp(start, len);
+    start as usize..end as usize
 }
 
 fn count(elements: usize) -> OperationReply {
@@ -258,20 +266,22 @@ fn values<'p>(parts: impl Iterator<Item = &'p [u8]>) -> Result<OperationReply, O
     optional_values(parts.map(Some))
 }
 
-/// Stops at the maximum size of a reply: a client can ask for the same large part thousands of times.
+/// Fails as soon as the reply is too large, because a client can ask for the same large part thousands of
+/// times.
 fn optional_values<'p>(
     parts: impl Iterator<Item = Option<&'p [u8]>>,
 ) -> Result<OperationReply, OperationError> {
-    let mut room = REPLY_BYTES;
-    let copies = parts.map(|part| {
+    let mut remaining_bytes = REPLY_BYTES;
+    let mut copies = Vec::new();
+    for part in parts {
         let bytes = part.map_or(0, <[u8]>::len).max(REPLY_VALUE_BYTES);
-        room = room.checked_sub(bytes).ok_or(OperationError::ReplyTooLarge)?;
-        Ok(part.map(Blob::from))
-    });
-    copies.collect::<Result<_, _>>().map(OperationReply::Values)
+        remaining_bytes = remaining_bytes.checked_sub(bytes).ok_or(OperationError::ReplyTooLarge)?;
+        copies.push(part.map(Blob::from));
+    }
+    Ok(OperationReply::Values(copies))
 }
 
-/// The records at these positions, the last one first.
+/// The records at these positions, in reverse order.
 fn reversed<const PARTS: usize>(
     records: &Records<PARTS>,
     range: Range<usize>,
@@ -282,59 +292,68 @@ fn reversed<const PARTS: usize>(
     Ok(records.range(range).collect::<Vec<_>>().into_iter().rev())
 }
 
+/// The first part of a record: the field of a hash, or the member of a set.
 fn name<'a, const PARTS: usize>(record: &Record<'a, PARTS>) -> &'a [u8] {
     record.first().copied().unwrap_or_default()
 }
 
-/// Returns true if the first parts of the records rise.
+/// Returns true if the names of the records are strictly ascending.
 fn is_ascending<const PARTS: usize>(records: &Records<PARTS>) -> bool {
-    records.iter().zip(records.iter().skip(1)).all(|(one, next)| name(&one) < name(&next))
+    records.iter().zip(records.iter().skip(1)).all(|(record, next)| name(&record) < name(&next))
 }
 
-/// The record with this first part, among records that are sorted by their first parts.
+/// The record with this name. The records must be sorted by name.
 fn find<'r, const PARTS: usize>(records: &'r Records<PARTS>, key: &[u8]) -> Option<Record<'r, PARTS>> {
     let at = records.partition_point(|record| name(&record) < key);
     records.get(at).filter(|record| name(record) == key)
 }
 
-/// Adds a record, in place of one with the same first part. Returns true if there was none.
+/// Inserts a record, or replaces the record with the same name. Returns true if the name is new.
 fn put<const PARTS: usize>(records: &mut Records<PARTS>, record: Record<'_, PARTS>) -> bool {
     let at = records.partition_point(|other| name(&other) < name(&record));
     let is_new = records.get(at).is_none_or(|other| name(&other) != name(&record));
-    records.splice(at..at + usize::from(!is_new), [record]);
+
+    let replaced = if is_new { at..at } else { at..at + 1 };
+    records.splice(replaced, [record]);
     is_new
 }
 
-/// Removes the record with this first part. Returns true if there was one.
-fn take_out<const PARTS: usize>(records: &mut Records<PARTS>, key: &[u8]) -> bool {
+/// Removes the record with this name. Returns true if there was one.
+fn remove_record<const PARTS: usize>(records: &mut Records<PARTS>, key: &[u8]) -> bool {
     let at = records.partition_point(|record| name(&record) < key);
     let is_found = records.get(at).is_some_and(|record| name(&record) == key);
-    records.remove(at..at + usize::from(is_found));
+    if is_found {
+        records.remove(at..at + 1);
+    }
     is_found
 }
 
-/// Returns some of the records, and the cursor to go on with, which is 0 at the end. Calls that follow the
-/// cursor return each record that exists all the time.
+/// Returns the next cursor, which is 0 at the end, and one page of the records. A sequence of calls that
+/// follows the cursor returns every record that exists throughout the scan.
 ///
-/// The cursor is a hash of the first part, since the positions change. A small collection is returned at
-/// once, in its order.
+/// The cursor is a hash of the name, because positions change between calls. A small collection is returned
+/// in one page, in its order.
 fn scan<'r, const PARTS: usize>(
     records: &'r Records<PARTS>,
     cursor: &[u8],
 ) -> Result<(Blob, Vec<Record<'r, PARTS>>), OperationError> {
     const HASHES: u64 = 1 << 32;
-    /// About the size of the records that are returned.
+    /// Approximate size of a page.
     const BYTES: u64 = REPLY_BYTES as u64 / 4;
+
     let start = u64::try_from(parse_integer(cursor)?).map_err(|_| OperationError::IndexOutOfRange)?;
     let share = HASHES * BYTES / BYTES.max(records.bytes() as u64);
     let mut end = start.saturating_add(share).min(HASHES);
     let hash = |record: &Record<'_, PARTS>| u64::from(hash(name(record)));
     let mut found: Vec<_> = records.iter().filter(|record| (start..end).contains(&hash(record))).collect();
-    // Halves the range of hashes until its records fit into a reply. A single record always fits.
-    while found.iter().flatten().map(|part| part.len()).sum::<usize>() > REPLY_BYTES / 2 && end - start > 1 {
+
+    // Halve the range of hashes until its records fit into a reply. A single record always fits.
+    let bytes = |page: &[Record<'_, PARTS>]| page.iter().flatten().map(|part| part.len()).sum::<usize>();
+    while bytes(&found) > REPLY_BYTES / 2 && end - start > 1 {
         end = start + (end - start) / 2;
         found.retain(|record| hash(record) < end);
     }
+
     let next = if end >= HASHES { 0 } else { end };
     Ok((format!("{next}").as_str().into(), found))
 }

@@ -1,8 +1,8 @@
 //! Hashes: fields with values, sorted by field.
 
 use super::{
-    Records, count, find, format_float, is_ascending, optional_values, parse_float, parse_integer, put, scan,
-    take_out, value, values,
+    Records, count, find, format_float, is_ascending, optional_values, parse_float, parse_integer, put,
+    remove_record, scan, value, values,
 };
 use crate::keyspace::{Blob, OperationError, OperationReply};
 use alloc::string::ToString;
@@ -59,16 +59,31 @@ impl Hash {
     ) -> Result<OperationReply, OperationError> {
         let Self(fields) = self;
         let get = |field: &Blob| find(fields, field).map(|[_, value]| value);
+
         Ok(match (command, arguments) {
             (HashCommand::Set, arguments) => {
                 let (pairs @ [_, ..], []) = arguments.as_chunks() else { return Err(OperationError::Syntax) };
-                count(pairs.iter().filter(|[field, value]| put(fields, [field, value])).count())
+                let mut added = 0;
+                for [field, value] in pairs {
+                    if put(fields, [field, value]) {
+                        added += 1;
+                    }
+                }
+                count(added)
             }
+            (HashCommand::SetIfAbsent, [field, _]) if get(field).is_some() => count(0),
             (HashCommand::SetIfAbsent, [field, value]) => {
-                count((get(field).is_none() && put(fields, [field, value])).into())
+                put(fields, [field, value]);
+                count(1)
             }
             (HashCommand::Delete, names) => {
-                count(names.iter().filter(|field| take_out(fields, field)).count())
+                let mut deleted = 0;
+                for field in names {
+                    if remove_record(fields, field) {
+                        deleted += 1;
+                    }
+                }
+                count(deleted)
             }
             (HashCommand::Add, [field, delta]) => {
                 let delta = parse_integer(delta)?;
@@ -88,7 +103,7 @@ impl Hash {
             }
             (HashCommand::Get, [field]) => value(get(field)),
             (HashCommand::GetEach, names) => optional_values(names.iter().map(get))?,
-            (HashCommand::Contains, [field]) => count(get(field).into_iter().count()),
+            (HashCommand::Contains, [field]) => count(get(field).is_some().into()),
             (HashCommand::Length, []) => count(fields.len()),
             (HashCommand::Fields, []) => values(fields.iter().map(|[field, _]| field))?,
             (HashCommand::Values, []) => values(fields.iter().map(|[_, value]| value))?,

@@ -1,6 +1,6 @@
 //! Lists: elements by position, with access to both ends.
 
-use super::{Records, count, is, parse_count, parse_integer, positions, reversed, value, values};
+use super::{Records, count, is_keyword, parse_count, parse_integer, positions, reversed, value, values};
 use crate::keyspace::{Blob, OperationError, OperationReply};
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
@@ -36,7 +36,7 @@ pub enum ListCommand {
     /// `element`: removes the first equal element. Returns 1, or 0 if there is none, which aborts a
     /// transaction that [requires all](crate::keyspace::WriteSet).
     TakeFirst,
-    /// The same for the last equal element.
+    /// Like [`TakeFirst`](Self::TakeFirst), for the last equal element.
     TakeLast,
 }
 
@@ -68,7 +68,7 @@ impl ListEnd {
         }
     }
 
-    /// The command that removes an equal element, the next one from this end.
+    /// The command that removes the equal element nearest to this end.
     #[must_use]
     pub const fn take(self) -> ListCommand {
         match self {
@@ -129,6 +129,7 @@ impl List {
     ) -> Result<OperationReply, OperationError> {
         let Self(elements) = self;
         let len = elements.len();
+
         Ok(match (command, arguments) {
             (ListCommand::PushFront, added) => {
                 elements.splice(0..0, added.iter().rev().map(|element| [&**element]));
@@ -144,21 +145,8 @@ impl List {
                 elements.remove(at..len.min(at + 1));
                 element
             }
-            (ListCommand::PopFront | ListCommand::PopBack, [number]) => {
-                let number = parse_count(number)?.min(len);
-                if len == 0 {
-                    return Ok(OperationReply::NoValues);
-                }
-                if command == ListCommand::PopFront {
-                    let popped = values(elements.range(0..number).flatten())?;
-                    elements.remove(0..number);
-                    popped
-                } else {
-                    let popped = values(reversed(elements, len - number..len)?.flatten())?;
-                    elements.remove(len - number..len);
-                    popped
-                }
-            }
+            (ListCommand::PopFront, [number]) => pop(elements, ListEnd::Front, parse_count(number)?)?,
+            (ListCommand::PopBack, [number]) => pop(elements, ListEnd::Back, parse_count(number)?)?,
             (ListCommand::Length, []) => count(len),
             (ListCommand::Range, [first, last]) => {
                 let range = positions(parse_integer(first)?, parse_integer(last)?, len);
@@ -188,19 +176,7 @@ impl List {
                 elements.remove(0..range.start);
                 OperationReply::Done
             }
-            (ListCommand::Insert, [place, pivot, element]) => {
-                if !is(place, "before") && !is(place, "after") {
-                    return Err(OperationError::Syntax);
-                }
-                match elements.iter().position(|[other]| *other == **pivot) {
-                    Some(at) => {
-                        let at = at + usize::from(is(place, "after"));
-                        elements.splice(at..at, [[&**element]]);
-                        count(elements.len())
-                    }
-                    None => OperationReply::Integer(if len == 0 { 0 } else { -1 }),
-                }
-            }
+            (ListCommand::Insert, [place, pivot, element]) => insert(elements, place, pivot, element)?,
             (ListCommand::Find, [element]) => match elements.iter().position(|[other]| *other == **element) {
                 Some(at) => count(at),
                 None => value(None),
@@ -224,18 +200,60 @@ impl List {
     }
 }
 
-/// The position for an index, which counts from the end if it is negative. Beyond the list, it is one without
-/// an element.
+/// Removes and returns up to `number` elements from one end.
+fn pop(elements: &mut Records<1>, end: ListEnd, number: usize) -> Result<OperationReply, OperationError> {
+    let len = elements.len();
+    if len == 0 {
+        return Ok(OperationReply::NoValues);
+    }
+
+    let number = number.min(len);
+    let range = match end {
+        ListEnd::Front => 0..number,
+        ListEnd::Back => len - number..len,
+    };
+    let popped = match end {
+        ListEnd::Front => values(elements.range(range.clone()).flatten())?,
+        ListEnd::Back => values(reversed(elements, range.clone())?.flatten())?,
+    };
+
+    elements.remove(range);
+    Ok(popped)
+}
+
+/// Inserts an element next to the first occurrence of `pivot`. `place` is `BEFORE` or `AFTER`.
+fn insert(
+    elements: &mut Records<1>,
+    place: &[u8],
+    pivot: &[u8],
+    element: &[u8],
+) -> Result<OperationReply, OperationError> {
+    let is_after = is_keyword(place, "after");
+    if !is_after && !is_keyword(place, "before") {
+        return Err(OperationError::Syntax);
+    }
+    let Some(pivot_at) = elements.iter().position(|[stored]| stored == pivot) else {
+        return Ok(OperationReply::Integer(if elements.len() == 0 { 0 } else { -1 }));
+    };
+
+    let at = if is_after { pivot_at + 1 } else { pivot_at };
+    elements.splice(at..at, [[element]]);
+    Ok(count(elements.len()))
+}
+
+/// Converts an index to a position. A negative index counts from the end. An index outside the list gives a
+/// position at or beyond `len`.
 fn find_index(len: usize, index: &[u8]) -> Result<usize, OperationError> {
     let index = parse_integer(index)?;
     let index = if index < 0 { index.saturating_add_unsigned(len as u64) } else { index };
     Ok(usize::try_from(index).unwrap_or(usize::MAX))
 }
 
-/// Removes up to `limit` equal elements, from the back if it is negative, or all if it is 0.
+/// Removes up to `|limit|` equal elements, from the back if `limit` is negative. A limit of 0 removes all.
 fn remove(elements: &mut Records<1>, limit: i64, element: &[u8]) -> usize {
     let number = if limit == 0 { u64::MAX } else { limit.unsigned_abs() };
     let number = usize::try_from(number).unwrap_or(usize::MAX);
+
     let equal = elements.iter().enumerate().filter(|(_, [other])| *other == element).map(|(at, _)| at);
     let removed: Vec<_> = if limit < 0 {
         let equal: Vec<_> = equal.collect();
@@ -243,6 +261,7 @@ fn remove(elements: &mut Records<1>, limit: i64, element: &[u8]) -> usize {
     } else {
         equal.take(number).collect()
     };
+
     elements.remove_all(&removed);
     removed.len()
 }

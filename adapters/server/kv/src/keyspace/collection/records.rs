@@ -1,9 +1,9 @@
-//! Sequences of records that copies share.
+//! Persistent sequences of records, whose copies share memory.
 //!
 //! The records are encoded in blocks, the leaves of a balanced tree. A change copies one block and the path
-//! to it, so it takes logarithmic time, and earlier copies stay as they are. This is a rope (Boehm, Atkinson
-//! and Plass, *Ropes: an alternative to strings*, 1995) whose trees are joined as in Blelloch, Ferizovic and
-//! Sun, *Just join for parallel ordered sets*, 2016.
+//! to that block, so it takes logarithmic time and leaves earlier copies unchanged. This is a rope (Boehm,
+//! Atkinson and Plass, *Ropes: an alternative to strings*, 1995). Trees are joined as in Blelloch, Ferizovic
+//! and Sun, *Just join for parallel ordered sets*, 2016.
 
 use super::{Parts, put_part};
 use alloc::boxed::Box;
@@ -11,7 +11,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::ops::Range;
 
-/// Size at which a block ends, if more records follow than fit into one of [`MAX_BLOCK_BYTES`].
+/// Target size of a block, when records that exceed [`MAX_BLOCK_BYTES`] together are split into blocks.
 const BLOCK_BYTES: usize = MAX_BLOCK_BYTES / 2;
 /// Maximum size of a block with several records.
 const MAX_BLOCK_BYTES: usize = 2048;
@@ -19,7 +19,7 @@ const MAX_BLOCK_BYTES: usize = 2048;
 /// The parts of a record.
 pub(in crate::keyspace) type Record<'r, const PARTS: usize> = [&'r [u8]; PARTS];
 
-/// Records in an order, each of `PARTS` parts. A copy takes constant time.
+/// A sequence of records, each of `PARTS` parts. A copy takes constant time.
 #[derive(Clone, Debug, Default)]
 pub(in crate::keyspace) struct Records<const PARTS: usize>(Option<Tree>);
 
@@ -45,7 +45,10 @@ impl<const PARTS: usize> Records<PARTS> {
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut parts = Parts(bytes);
         let count = parts.by_ref().count();
-        (parts.0.is_empty() && count.is_multiple_of(PARTS)).then(|| Self(build::<PARTS>(bytes)))
+        if !parts.0.is_empty() || !count.is_multiple_of(PARTS) {
+            return None;
+        }
+        Some(Self(build::<PARTS>(bytes)))
     }
 
     /// Number of records.
@@ -84,9 +87,9 @@ impl<const PARTS: usize> Records<PARTS> {
         self.range(0..self.len())
     }
 
-    /// The records at these positions. Those beyond the end do not exist.
+    /// The records at these positions. Positions beyond the end are ignored.
     pub(in crate::keyspace) fn range(&self, range: Range<usize>) -> RecordIter<'_, PARTS> {
-        let mut records = RecordIter { block: Parts(&[]), next: Vec::new(), left: range.len() };
+        let mut records = RecordIter { block: Parts(&[]), next: Vec::new(), remaining: range.len() };
         if let Some(tree) = &self.0 {
             records.enter(tree, range.start.saturating_mul(PARTS));
         }
@@ -105,9 +108,10 @@ impl<const PARTS: usize> Records<PARTS> {
         self.get(self.len().checked_sub(1)?)
     }
 
-    /// The number of records that come first and satisfy a condition. After them, none does.
+    /// The number of leading records for which `is_before` holds. It must not hold for any later record.
     pub(super) fn partition_point(&self, is_before: impl Fn(Record<'_, PARTS>) -> bool) -> usize {
-        let (Some(mut node), mut before) = (self.0.as_deref(), 0) else { return 0 };
+        let Some(mut node) = self.0.as_deref() else { return 0 };
+        let mut before = 0;
         loop {
             match &node.content {
                 Content::Block(block) => {
@@ -131,10 +135,13 @@ impl<const PARTS: usize> Records<PARTS> {
         records: impl IntoIterator<Item = Record<'r, PARTS>>,
     ) {
         let mut bytes = Vec::new();
-        records.into_iter().flatten().for_each(|part| put_part(&mut bytes, part));
+        for part in records.into_iter().flatten() {
+            put_part(&mut bytes, part);
+        }
         if range.is_empty() && bytes.is_empty() {
             return;
         }
+
         let parts = range.start * PARTS..range.end * PARTS;
         self.0 = match &self.0 {
             Some(tree) => splice::<PARTS>(tree, parts, &bytes),
@@ -146,12 +153,15 @@ impl<const PARTS: usize> Records<PARTS> {
         self.splice(range, []);
     }
 
-    /// Removes the records at these positions, which rise.
+    /// Removes the records at these positions, which must be strictly ascending.
     pub(super) fn remove_all(&mut self, positions: &[usize]) {
-        /// Number of records that are copied in the time in which one is removed.
+        /// Copying this many records takes as long as removing one.
         const COPIED: usize = 256;
+
         if positions.len() <= COPIED.max(self.len() / COPIED) {
-            positions.iter().rev().for_each(|at| self.remove(*at..at + 1));
+            for &at in positions.iter().rev() {
+                self.remove(at..at + 1);
+            }
         } else {
             let mut next = positions.iter().copied().peekable();
             let kept = self.iter().enumerate().filter(|(at, _)| next.next_if_eq(at).is_none());
@@ -163,8 +173,9 @@ impl<const PARTS: usize> Records<PARTS> {
     /// one change.
     pub(in crate::keyspace) fn is_same(&self, other: &Self) -> bool {
         match (&self.0, &other.0) {
-            (Some(one), Some(other)) => is_same(one, other),
-            (one, other) => one.is_none() && other.is_none(),
+            (Some(tree), Some(other)) => is_same(tree, other),
+            (None, None) => true,
+            (Some(_), None) | (None, Some(_)) => false,
         }
     }
 }
@@ -177,22 +188,23 @@ impl<'r, const PARTS: usize> FromIterator<Record<'r, PARTS>> for Records<PARTS> 
     }
 }
 
-/// Records in their order.
+/// An iterator over a range of records.
 pub(in crate::keyspace) struct RecordIter<'r, const PARTS: usize> {
     block: Parts<'r>,
-    /// Later nodes, the next one last.
+    /// A stack of the subtrees that follow the current block.
     next: Vec<&'r Subtree>,
-    left: usize,
+    /// Number of records that the range still includes.
+    remaining: usize,
 }
 
 impl<'r, const PARTS: usize> RecordIter<'r, PARTS> {
-    /// Goes on in a node, after this number of its parts.
+    /// Descends into `node`, and skips its first `after` parts.
     fn enter(&mut self, mut node: &'r Subtree, mut after: usize) {
         loop {
             match &node.content {
                 Content::Block(block) => {
                     self.block = Parts(block);
-                    self.block.by_ref().take(after).for_each(drop);
+                    self.block.advance(after);
                     return;
                 }
                 Content::Pair(left, right) if after < left.parts => {
@@ -212,7 +224,7 @@ impl<'r, const PARTS: usize> Iterator for RecordIter<'r, PARTS> {
     type Item = Record<'r, PARTS>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.left = self.left.checked_sub(1)?;
+        self.remaining = self.remaining.checked_sub(1)?;
         loop {
             if let Some(record) = self.block.record() {
                 return Some(record);
@@ -247,41 +259,48 @@ impl Subtree {
         }
     }
 
-    /// Returns true for a block that should become part of its neighbour.
+    /// Returns true for a block that should be merged with its neighbour.
     const fn is_small(&self) -> bool {
         self.height == 0 && self.bytes < BLOCK_BYTES / 2
     }
 }
 
-/// Returns `None` if there are no bytes.
+/// Builds a tree from encoded records. Returns `None` if there are no bytes.
 fn build<const PARTS: usize>(mut bytes: &[u8]) -> Option<Tree> {
     let mut tree = None;
     while !bytes.is_empty() {
         let end = if bytes.len() <= MAX_BLOCK_BYTES { bytes.len() } else { BLOCK_BYTES };
-        let (mut parts, mut count) = (Parts(bytes), 0);
-        while bytes.len() - parts.0.len() < end && parts.record::<PARTS>().is_some() {
+        let mut parts = Parts(bytes);
+        let mut count = 0;
+        while bytes.len() - parts.0.len() < end {
+            let Some(_) = parts.record::<PARTS>() else { break };
             count += PARTS;
         }
-        let (block, rest) = bytes.split_at(bytes.len() - parts.0.len());
         assert!(count > 0, "the bytes are whole records");
+
+        let (block, rest) = bytes.split_at(bytes.len() - parts.0.len());
         let block = Subtree::block(block, count);
-        tree = Some(tree.map_or_else(|| Arc::clone(&block), |tree| join(&tree, &block)));
+        tree = Some(match tree {
+            Some(tree) => join(&tree, &block),
+            None => block,
+        });
         bytes = rest;
     }
     tree
 }
 
-/// A tree with other records in place of these parts.
+/// Returns a copy of `tree` in which the encoded `records` replace this range of parts.
 fn splice<const PARTS: usize>(tree: &Tree, range: Range<usize>, records: &[u8]) -> Option<Tree> {
     if range == (0..tree.parts) {
         return build::<PARTS>(records);
     }
+
     match &tree.content {
         Content::Block(block) => {
             let mut parts = Parts(block);
-            parts.by_ref().take(range.start).for_each(drop);
+            parts.advance(range.start);
             let (before, _) = block.split_at(block.len() - parts.0.len());
-            parts.by_ref().take(range.len()).for_each(drop);
+            parts.advance(range.len());
             build::<PARTS>(&[before, records, parts.0].concat())
         }
         Content::Pair(left, right) => {
@@ -292,8 +311,9 @@ fn splice<const PARTS: usize>(tree: &Tree, range: Range<usize>, records: &[u8]) 
                 let range = range.start - middle..range.end - middle;
                 (Some(Arc::clone(left)), splice::<PARTS>(right, range, records))
             } else {
-                let (start, end) = (range.start, range.end - middle);
-                (splice::<PARTS>(left, start..middle, records), splice::<PARTS>(right, 0..end, &[]))
+                let new_left = splice::<PARTS>(left, range.start..middle, records);
+                let new_right = splice::<PARTS>(right, 0..range.end - middle, &[]);
+                (new_left, new_right)
             };
             match (left, right) {
                 (Some(left), Some(right)) => Some(join(&left, &right)),
@@ -303,7 +323,7 @@ fn splice<const PARTS: usize>(tree: &Tree, range: Range<usize>, records: &[u8]) 
     }
 }
 
-/// A balanced tree of two, whose heights may differ.
+/// Concatenates two trees of any heights into a balanced tree.
 fn join(left: &Tree, right: &Tree) -> Tree {
     match (&left.content, &right.content) {
         (Content::Block(first), Content::Block(second))
@@ -321,7 +341,7 @@ fn join(left: &Tree, right: &Tree) -> Tree {
     }
 }
 
-/// A balanced tree of two whose heights differ by up to two: the rotations of an AVL tree.
+/// Concatenates two trees whose heights differ by at most two, with the rotations of an AVL tree.
 fn balance(left: &Tree, right: &Tree) -> Tree {
     match (&left.content, &right.content) {
         (Content::Pair(outer, inner), _) if left.height > right.height + 1 => match &inner.content {
@@ -344,16 +364,19 @@ fn is_same(one: &Tree, other: &Tree) -> bool {
     if Arc::ptr_eq(one, other) {
         return true;
     }
-    let has_same_size = |one: &Subtree, other: &Subtree| (one.parts, one.bytes) == (other.parts, other.bytes);
+    let has_same_size = |one: &Subtree, other: &Subtree| one.parts == other.parts && one.bytes == other.bytes;
     if !has_same_size(one, other) {
         return false;
     }
+
     if let (Content::Pair(left, right), Content::Pair(other_left, other_right)) =
         (&one.content, &other.content)
         && has_same_size(left, other_left)
     {
         return is_same(left, other_left) && is_same(right, other_right);
     }
+
+    // The shapes differ, or these are blocks: compare the parts.
     let [one, other] = [one, other].map(|tree| Records::<1>(Some(Arc::clone(tree))));
     one.iter().eq(other.iter())
 }
@@ -394,16 +417,20 @@ mod tests {
         /// Records match a vector after any changes, and copies do not change.
         #[ignore = "slow: .ci/deep runs it"]
         fn records_match_a_vector(steps: Vec<(usize, usize, u16)>) -> bool {
-            let (mut records, mut model): (Numbers, Vec<[u8; 8]>) = Default::default();
+            let mut records = Numbers::default();
+            let mut model: Vec<[u8; 8]> = Vec::new();
             for (step, (start, len, added)) in steps.into_iter().enumerate() {
                 let start = start % (model.len() + 1);
                 let end = (start + len % 1000).min(model.len());
                 let added: Vec<_> =
                     (0..u64::from(added) % 700).map(|at| (at * 31 + step as u64).to_le_bytes()).collect();
-                let (copy, before) = (records.clone(), model.clone());
+                let copy = records.clone();
+                let before = model.clone();
+
                 records.splice(start..end, added.iter().map(record));
                 let is_same = model[start..end] == added;
                 model.splice(start..end, added);
+
                 assert_eq!(numbers(&records), model);
                 assert_eq!(numbers(&copy), before);
                 assert!(records.is_same(&copy) == (is_same || model == before));
@@ -412,7 +439,9 @@ mod tests {
                     records.get(start).map(|[number, _]| number),
                     model.get(start).map(|number| &number[..])
                 );
-                records.0.iter().for_each(|tree| _ = check(tree));
+                if let Some(tree) = &records.0 {
+                    check(tree);
+                }
                 let encoded = records.blocks().collect::<Vec<_>>().concat();
                 assert!(Numbers::decode(&encoded).is_some_and(|decoded| decoded.is_same(&records)));
             }

@@ -1,7 +1,7 @@
 //! Sets: distinct members, sorted by their bytes.
 
 use super::{
-    Records, count, find, is_ascending, parse_count, parse_integer, put, scan, take_out, value, values,
+    Records, count, find, is_ascending, parse_count, parse_integer, put, remove_record, scan, value, values,
 };
 use crate::keyspace::limits::{REPLY_BYTES, REPLY_VALUE_BYTES};
 use crate::keyspace::{Blob, OperationError, OperationReply};
@@ -48,12 +48,25 @@ impl Set {
     ) -> Result<OperationReply, OperationError> {
         let Self(members) = self;
         let contains = |member: &Blob| find(members, member).is_some();
+
         Ok(match (command, arguments) {
-            (SetCommand::Add, added) => {
-                count(added.iter().filter(|member| put(members, [&***member])).count())
+            (SetCommand::Add, names) => {
+                let mut added = 0;
+                for member in names {
+                    if put(members, [&**member]) {
+                        added += 1;
+                    }
+                }
+                count(added)
             }
-            (SetCommand::Remove, removed) => {
-                count(removed.iter().filter(|member| take_out(members, member)).count())
+            (SetCommand::Remove, names) => {
+                let mut removed = 0;
+                for member in names {
+                    if remove_record(members, member) {
+                        removed += 1;
+                    }
+                }
+                count(removed)
             }
             (SetCommand::Contains, [member]) => count(contains(member).into()),
             (SetCommand::Length, []) => count(members.len()),
@@ -86,25 +99,29 @@ impl Set {
     }
 }
 
-/// Removes the members at these different positions.
+/// Removes the members at these positions, which must be distinct.
 fn remove(members: &mut Records<1>, mut positions: Vec<usize>) {
     positions.sort_unstable();
     members.remove_all(&positions);
 }
 
-/// Chooses `number` different positions below `len`. The same seed gives the same choice on all nodes.
+/// Chooses `number` distinct positions below `len`. The same seed gives the same choice on all nodes.
 fn choose(mut len: usize, number: usize, seed: &[u8]) -> Result<Vec<usize>, OperationError> {
     let mut state = parse_integer(seed)? as u64;
     if number.min(len) > REPLY_BYTES / REPLY_VALUE_BYTES {
         return Err(OperationError::ReplyTooLarge);
     }
-    // A chosen position is replaced by the last one (Fisher and Yates). The others stand for themselves.
-    let (mut chosen, mut replaced) = (Vec::new(), BTreeMap::new());
+
+    // A sparse Fisher-Yates shuffle: the last position takes the place of each chosen one. `replaced` stores
+    // only the places whose content has changed.
+    let mut chosen = Vec::new();
+    let mut replaced = BTreeMap::new();
     for _ in 0..number.min(len) {
         // Knuth's constants for a linear congruential generator.
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         let Some(at) = ((state >> 33) as usize).checked_rem(len) else { break };
         chosen.push(replaced.get(&at).copied().unwrap_or(at));
+
         len -= 1;
         let last = replaced.get(&len).copied().unwrap_or(len);
         replaced.insert(at, last);

@@ -1,8 +1,8 @@
 //! Sorted sets: distinct members, ordered by a score.
 
 use super::{
-    Record, Records, count, find, format_float, is, is_ascending, parse_count, parse_float, parse_integer,
-    positions, put, scan, take_out, value, values,
+    Record, Records, count, find, format_float, is_ascending, is_keyword, parse_count, parse_float,
+    parse_integer, positions, put, remove_record, scan, value, values,
 };
 use crate::keyspace::limits::{REPLY_BYTES, REPLY_VALUE_BYTES};
 use crate::keyspace::{Blob, OperationError, OperationReply};
@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SortedSetCommand {
     /// `[NX|XX] [GT|LT] [CH] [INCR] score member [score member ...]`: sets scores. Returns the number of new
-    /// members, with `CH` that of changed ones, and with `INCR` the new score.
+    /// members. With `CH`, returns the number of new or changed members, and with `INCR` the new score.
     Add,
     /// `increment member`: adds to a score, and returns it.
     Increment,
@@ -50,6 +50,7 @@ pub(in crate::keyspace) struct SortedSet {
     by_score: Records<2>,
 }
 
+/// A member and its score.
 type Element<'a> = (&'a [u8], f64);
 
 fn element([member, score]: Record<'_, 2>) -> Element<'_> {
@@ -57,7 +58,7 @@ fn element([member, score]: Record<'_, 2>) -> Element<'_> {
 }
 
 fn is_before((member, score): Element<'_>, (other, other_score): Element<'_>) -> bool {
-    score < other_score || score == other_score && member < other
+    score < other_score || (score == other_score && member < other)
 }
 
 impl SortedSet {
@@ -69,10 +70,11 @@ impl SortedSet {
         if !by_name.iter().all(is_valid) {
             return None;
         }
+
         let mut records: Vec<_> = by_name.iter().collect();
         // The sort is stable, so equal scores stay in the order of their names. No score is NaN.
-        records
-            .sort_by(|one, other| element(*one).1.partial_cmp(&element(*other).1).unwrap_or(Ordering::Equal));
+        let score = |record: &Record<'_, 2>| element(*record).1;
+        records.sort_by(|left, right| score(left).partial_cmp(&score(right)).unwrap_or(Ordering::Equal));
         let by_score = records.into_iter().collect();
         Some(Self { by_name, by_score })
     }
@@ -88,6 +90,7 @@ impl SortedSet {
     ) -> Result<OperationReply, OperationError> {
         let len = self.by_name.len();
         let score = |member: &Blob| self.score(member).map(format_float);
+
         Ok(match (command, arguments) {
             (SortedSetCommand::Add, arguments) => {
                 let (options, pairs) = AddOptions::parse(arguments);
@@ -97,7 +100,7 @@ impl SortedSet {
                 self.add(AddOptions { increments: true, ..AddOptions::default() }, arguments)?
             }
             (SortedSetCommand::Remove, members) => {
-                count(members.iter().filter(|member| self.remove(member)).count())
+                count(self.remove_members(members.iter().map(|member| &**member)))
             }
             (SortedSetCommand::Length, []) => count(len),
             (SortedSetCommand::Score, [member]) => OperationReply::Value(score(member)),
@@ -122,7 +125,7 @@ impl SortedSet {
             }
             (SortedSetCommand::PopMin, [] | [_]) => {
                 let number = arguments.first().map_or(Ok(1), |number| parse_count(number))?.min(len);
-                let reply = with_scores(&elements(&self.by_score, 0..number, false)?)?;
+                let reply = with_scores(&elements(&self.by_score, 0..number)?)?;
                 self.remove_positions(0..number);
                 reply
             }
@@ -159,12 +162,13 @@ impl SortedSet {
     }
 
     fn insert(&mut self, member: &[u8], score: f64) {
-        let (before, encoded) = (self.score(member), score.to_le_bytes());
-        let record = [member, &encoded];
-        if let Some(before) = before {
-            let at = self.rank((member, before));
+        if let Some(old_score) = self.score(member) {
+            let at = self.rank((member, old_score));
             self.by_score.remove(at..at + 1);
         }
+
+        let encoded = score.to_le_bytes();
+        let record = [member, &encoded];
         let at = self.rank((member, score));
         self.by_score.splice(at..at, [record]);
         put(&mut self.by_name, record);
@@ -175,16 +179,29 @@ impl SortedSet {
         let Some(score) = self.score(member) else { return false };
         let at = self.rank((member, score));
         self.by_score.remove(at..at + 1);
-        take_out(&mut self.by_name, member)
+        remove_record(&mut self.by_name, member)
     }
 
-    /// Removes the elements at these positions, by score.
+    /// Returns the number of members that existed.
+    fn remove_members<'m>(&mut self, members: impl Iterator<Item = &'m [u8]>) -> usize {
+        let mut removed = 0;
+        for member in members {
+            if self.remove(member) {
+                removed += 1;
+            }
+        }
+        removed
+    }
+
+    /// Removes the elements at these positions in the order of scores.
     fn remove_positions(&mut self, range: Range<usize>) {
-        /// Number of members that are compared in the time in which one is removed.
+        /// Comparing this many members takes as long as removing one.
         const COMPARED: usize = 256;
-        let [first, last] =
-            [range.start, range.end.saturating_sub(1)].map(|at| self.by_score.get(at).map(element));
-        let (Some(first), Some(last)) = (first, last) else { return };
+
+        let element_at = |at| self.by_score.get(at).map(element);
+        let Some(first) = element_at(range.start) else { return };
+        let Some(last) = element_at(range.end.saturating_sub(1)) else { return };
+
         if range.len() > COMPARED.max(self.by_name.len() / COMPARED) {
             let is_kept = |record: &Record<'_, 2>| {
                 is_before(element(*record), first) || is_before(last, element(*record))
@@ -192,7 +209,7 @@ impl SortedSet {
             self.by_name = self.by_name.iter().filter(is_kept).collect();
         } else {
             for [member, _] in self.by_score.range(range.clone()) {
-                take_out(&mut self.by_name, member);
+                remove_record(&mut self.by_name, member);
             }
         }
         self.by_score.remove(range);
@@ -209,20 +226,20 @@ impl SortedSet {
             Selection::Names(_) => {
                 let copy = self.by_score.clone();
                 let selected = options.select(&copy)?;
-                selected.into_iter().filter(|(member, _)| self.remove(member)).count()
+                self.remove_members(selected.into_iter().map(|(member, _)| member))
             }
         })
     }
 
     fn add(&mut self, options: AddOptions, arguments: &[Blob]) -> Result<OperationReply, OperationError> {
         let (pairs @ [_, ..], []) = arguments.as_chunks() else { return Err(OperationError::Syntax) };
-        let conflict = options.if_absent && (options.if_present || options.if_greater || options.if_less)
-            || options.if_greater && options.if_less
-            || options.increments && pairs.len() > 1;
-        if conflict {
+        if options.is_contradictory() || (options.increments && pairs.len() > 1) {
             return Err(OperationError::Syntax);
         }
-        let (mut added, mut changed, mut result) = (0, 0, None);
+
+        let mut added = 0;
+        let mut changed = 0;
+        let mut result = None;
         for [score, member] in pairs {
             let present = self.score(member);
             let mut score = parse_float(score)?;
@@ -232,13 +249,20 @@ impl SortedSet {
             if score.is_nan() {
                 return Err(OperationError::NotAFloat);
             }
-            if options.allow(present, score) {
-                self.insert(member, score);
-                added += usize::from(present.is_none());
-                changed += usize::from(present != Some(score));
-                result = Some(format_float(score));
+            if !options.allow(present, score) {
+                continue;
             }
+
+            self.insert(member, score);
+            if present.is_none() {
+                added += 1;
+            }
+            if present != Some(score) {
+                changed += 1;
+            }
+            result = Some(format_float(score));
         }
+
         Ok(match options {
             AddOptions { increments: true, .. } => OperationReply::Value(result),
             AddOptions { counts_changes: true, .. } => count(changed),
@@ -247,20 +271,12 @@ impl SortedSet {
     }
 }
 
-/// The elements at these positions, and the last one first if they are reversed.
-fn elements(
-    by_score: &Records<2>,
-    range: Range<usize>,
-    is_reversed: bool,
-) -> Result<Vec<Element<'_>>, OperationError> {
+/// The elements at these positions. Fails if they are too many for a reply.
+fn elements(by_score: &Records<2>, range: Range<usize>) -> Result<Vec<Element<'_>>, OperationError> {
     if range.len() > REPLY_BYTES / REPLY_VALUE_BYTES {
         return Err(OperationError::ReplyTooLarge);
     }
-    let mut elements: Vec<_> = by_score.range(range).map(element).collect();
-    if is_reversed {
-        elements.reverse();
-    }
-    Ok(elements)
+    Ok(by_score.range(range).map(element).collect())
 }
 
 fn with_scores(elements: &[Element<'_>]) -> Result<OperationReply, OperationError> {
@@ -296,13 +312,20 @@ impl AddOptions {
                 ("ch", &mut options.counts_changes),
                 ("incr", &mut options.increments),
             ];
-            let Some((_, flag)) = flags.into_iter().find(|(name, _)| is(option, name)) else { break };
+            let Some((_, flag)) = flags.into_iter().find(|(name, _)| is_keyword(option, name)) else { break };
             *flag = true;
             arguments = rest;
         }
         (options, arguments)
     }
 
+    /// `NX` excludes the other conditions, and `GT` excludes `LT`.
+    const fn is_contradictory(self) -> bool {
+        let has_other_condition = self.if_present || self.if_greater || self.if_less;
+        (self.if_absent && has_other_condition) || (self.if_greater && self.if_less)
+    }
+
+    /// Returns true if a member whose score is `present` may be given `score`.
     fn allow(self, present: Option<f64>, score: f64) -> bool {
         match present {
             None => !self.if_present,
@@ -321,7 +344,7 @@ enum Order {
     Name,
 }
 
-/// A range, as `ZRANGE` has it.
+/// The arguments of `ZRANGE` that describe a range.
 struct RangeOptions<'a> {
     first: &'a [u8],
     last: &'a [u8],
@@ -335,27 +358,28 @@ struct RangeOptions<'a> {
 impl<'a> RangeOptions<'a> {
     fn parse(arguments: &'a [Blob]) -> Result<Self, OperationError> {
         let [first, last, options @ ..] = arguments else { return Err(OperationError::Syntax) };
-        let (by, is_reversed, limit, with_scores) = (Order::Rank, false, None, false);
-        let mut range = Self { first, last, by, is_reversed, limit, with_scores };
+        let mut range =
+            Self { first, last, by: Order::Rank, is_reversed: false, limit: None, with_scores: false };
+
         let mut options = options.iter();
         while let Some(option) = options.next() {
-            if is(option, "byscore") {
+            if is_keyword(option, "byscore") {
                 range.by = Order::Score;
-            } else if is(option, "bylex") {
+            } else if is_keyword(option, "bylex") {
                 range.by = Order::Name;
-            } else if is(option, "rev") {
+            } else if is_keyword(option, "rev") {
                 range.is_reversed = true;
-            } else if is(option, "withscores") {
+            } else if is_keyword(option, "withscores") {
                 range.with_scores = true;
-            } else if is(option, "limit") {
-                let (Some(offset), Some(number)) = (options.next(), options.next()) else {
-                    return Err(OperationError::Syntax);
-                };
+            } else if is_keyword(option, "limit") {
+                let offset = options.next().ok_or(OperationError::Syntax)?;
+                let number = options.next().ok_or(OperationError::Syntax)?;
                 range.limit = Some((parse_integer(offset)?, parse_integer(number)?));
             } else {
                 return Err(OperationError::Syntax);
             }
         }
+
         match range.by {
             Order::Rank if range.limit.is_some() => Err(OperationError::Syntax),
             Order::Name if range.with_scores => Err(OperationError::Syntax),
@@ -363,16 +387,23 @@ impl<'a> RangeOptions<'a> {
         }
     }
 
-    /// The elements in the range, in its order.
+    /// The elements in the range, in the requested order.
     fn select<'e>(&self, by_score: &'e Records<2>) -> Result<Vec<Element<'e>>, OperationError> {
         match self.find(by_score)? {
-            Selection::Positions(range) => elements(by_score, range, self.is_reversed),
+            Selection::Positions(range) => {
+                let mut selected = elements(by_score, range)?;
+                if self.is_reversed {
+                    selected.reverse();
+                }
+                Ok(selected)
+            }
             Selection::Names(names) => {
                 let selected = by_score.iter().map(element).filter(|(member, _)| is_between(names, member));
                 let mut selected: Vec<_> = selected.collect();
                 if self.is_reversed {
                     selected.reverse();
                 }
+
                 let range = self.window(selected.len())?;
                 selected.truncate(range.end);
                 selected.drain(..range.start);
@@ -394,15 +425,17 @@ impl<'a> RangeOptions<'a> {
         let found = match self.by {
             Order::Rank => 0..by_score.len(),
             Order::Score => {
-                let (low, high) = (parse_score_bound(low)?, parse_score_bound(high)?);
+                let low = parse_score_bound(low)?;
+                let high = parse_score_bound(high)?;
                 let is_below = |score: f64| !(low, Bound::Unbounded).contains(&score);
                 let is_within = |score: f64| (Bound::Unbounded, high).contains(&score);
                 let start = by_score.partition_point(|record| is_below(element(record).1));
-                start..by_score.partition_point(|record| is_within(element(record).1)).max(start)
+                let end = by_score.partition_point(|record| is_within(element(record).1));
+                start..end.max(start)
             }
             Order::Name => {
-                let (names, is_empty) =
-                    ((parse_name_bound(low)?, parse_name_bound(high)?), low == b"+" || high == b"-");
+                let names = (parse_name_bound(low)?, parse_name_bound(high)?);
+                let is_empty = low == b"+" || high == b"-";
                 let score = |record: Option<_>| record.map(|record| element(record).1);
                 if is_empty {
                     0..0
@@ -412,10 +445,12 @@ impl<'a> RangeOptions<'a> {
                     let is_below = |name: &[u8]| !is_between((names.0, Bound::Unbounded), name);
                     let is_within = |name: &[u8]| is_between((Bound::Unbounded, names.1), name);
                     let start = by_score.partition_point(|[member, _]| is_below(member));
-                    start..by_score.partition_point(|[member, _]| is_within(member)).max(start)
+                    let end = by_score.partition_point(|[member, _]| is_within(member));
+                    start..end.max(start)
                 }
             }
         };
+
         let range = self.window(found.len())?;
         Ok(Selection::Positions(if self.is_reversed {
             found.end - range.end..found.end - range.start
@@ -424,7 +459,7 @@ impl<'a> RangeOptions<'a> {
         }))
     }
 
-    /// The part of `len` elements, in the order of the range, that the positions or the limit select.
+    /// Applies the ranks or the `LIMIT` to `len` matching elements. Positions count in the requested order.
     fn window(&self, len: usize) -> Result<Range<usize>, OperationError> {
         Ok(match (self.by, self.limit) {
             (Order::Rank, _) => positions(parse_integer(self.first)?, parse_integer(self.last)?, len),
@@ -441,9 +476,9 @@ impl<'a> RangeOptions<'a> {
 
 /// The elements in a range.
 enum Selection<'a> {
-    /// Positions by score.
+    /// Positions in the order of scores.
     Positions(Range<usize>),
-    /// Those with names in a range. They are not in order, since the scores differ.
+    /// The elements whose names are within these bounds. They are not adjacent, because the scores differ.
     Names((Bound<&'a [u8]>, Bound<&'a [u8]>)),
 }
 

@@ -2,7 +2,7 @@
 
 mod entries;
 
-use super::{Parts, Records, count, is, parse_count, parse_integer, put_part, value};
+use super::{Parts, Records, count, is_keyword, parse_count, parse_integer, put_part, value};
 use crate::keyspace::limits::{COLLECTION_BYTES, REPLY_BYTES, REPLY_VALUE_BYTES};
 use crate::keyspace::{Blob, OperationError, OperationReply};
 use alloc::collections::BTreeSet;
@@ -12,7 +12,7 @@ use core::ops::Bound;
 use entries::Entries;
 use serde::{Deserialize, Serialize};
 
-/// A stream with a maximum length keeps its latest entries up to about this size, even if more are allowed.
+/// Trimming keeps at most this many bytes of the latest entries, even if the client's limit allows more.
 const TRIMMED_BYTES: usize = COLLECTION_BYTES / 2;
 
 /// A command on a stream, with its arguments in the Redis protocol.
@@ -33,7 +33,7 @@ pub enum StreamCommand {
     Delete,
     /// A limit: removes the oldest entries. Returns their number.
     Trim,
-    /// `id|$ limit`: returns the entries after this one. A limit of 0 stands for none.
+    /// `id|$ count`: returns the entries after this ID. A count of 0 means no maximum.
     ReadAfter,
     /// Returns the ID of the last entry that was ever added.
     LastId,
@@ -69,10 +69,10 @@ impl Stream {
         self.entries.parts()
     }
 
-    /// Returns true if the IDs rise up to the last one.
+    /// Returns true if the IDs are strictly ascending, and none exceeds the last ID in the head.
     pub(in crate::keyspace) fn is_ordered(&self) -> bool {
         let ids = || self.entries.range(0..usize::MAX).map(|(id, _)| id);
-        ids().zip(ids().skip(1)).all(|(one, next)| one < next) && ids().last() <= self.last()
+        ids().zip(ids().skip(1)).all(|(id, next)| id < next) && ids().last() <= self.last()
     }
 
     /// The head that the stream would have with its first `len` entries only.
@@ -93,14 +93,20 @@ impl Stream {
             (StreamCommand::Add, [arguments @ .., now]) => self.add(arguments, now)?,
             (StreamCommand::Length, []) => count(self.entries.len()),
             (StreamCommand::Range, [first, last, options @ ..]) => {
-                self.range((first, last), options, false)?
+                self.range((first, last), options, Direction::OldestFirst)?
             }
             (StreamCommand::ReverseRange, [last, first, options @ ..]) => {
-                self.range((first, last), options, true)?
+                self.range((first, last), options, Direction::LatestFirst)?
             }
             (StreamCommand::Delete, ids) => {
                 let ids = ids.iter().map(|id| parse_id(id, 0)).collect::<Result<BTreeSet<_>, _>>()?;
-                count(ids.into_iter().filter(|id| self.entries.remove(*id)).count())
+                let mut deleted = 0;
+                for id in ids {
+                    if self.entries.remove(id) {
+                        deleted += 1;
+                    }
+                }
+                count(deleted)
             }
             (StreamCommand::Trim, arguments) => {
                 let (Some(limit), []) = Limit::parse(arguments)? else { return Err(OperationError::Syntax) };
@@ -122,19 +128,21 @@ impl Stream {
 
     fn add(&mut self, mut arguments: &[Blob], now: &Blob) -> Result<OperationReply, OperationError> {
         if let [option, rest @ ..] = arguments
-            && is(option, "nomkstream")
+            && is_keyword(option, "nomkstream")
         {
             if self.last().is_none() {
                 return Ok(value(None));
             }
             arguments = rest;
         }
+
         let (limit, arguments) = Limit::parse(arguments)?;
         let [id, fields @ ..] = arguments else { return Err(OperationError::Syntax) };
         if fields.is_empty() || !fields.len().is_multiple_of(2) {
             return Err(OperationError::Syntax);
         }
         let id = self.next_id(id, now)?;
+
         self.head = encode_head(id).into();
         self.entries.push(id, fields);
         if let Some(limit) = limit {
@@ -143,7 +151,7 @@ impl Stream {
         Ok(value(Some(&format_id(id))))
     }
 
-    /// The ID of a new entry, which is higher than that of the last one.
+    /// The ID of a new entry. Fails unless that ID is higher than the last one.
     fn next_id(&self, text: &[u8], now: &[u8]) -> Result<EntryId, OperationError> {
         let last = self.last().unwrap_or_default();
         let after = |millis| if millis == last.0 { (millis, last.1.saturating_add(1)) } else { (millis, 0) };
@@ -159,26 +167,35 @@ impl Stream {
         &self,
         (first, last): (&[u8], &[u8]),
         options: &[Blob],
-        is_reversed: bool,
+        direction: Direction,
     ) -> Result<OperationReply, OperationError> {
         let limit = match options {
             [] => usize::MAX,
-            [option, number] if is(option, "count") => usize::try_from(parse_integer(number)?).unwrap_or(0),
+            [option, number] if is_keyword(option, "count") => {
+                usize::try_from(parse_integer(number)?).unwrap_or(0)
+            }
             _ => return Err(OperationError::Syntax),
         };
         let bounds = (parse_bound(first, 0)?, parse_bound(last, u64::MAX)?);
         if limit == 0 && self.last().is_some() {
             return Ok(OperationReply::NoValues);
         }
-        let (mut range, mut room) = (self.entries.find_range(bounds), REPLY_BYTES);
-        let limit = limit.min(range.len());
-        range = if is_reversed { range.end - limit..range.end } else { range.start..range.start + limit };
+
+        let matching = self.entries.find_range(bounds);
+        let limit = limit.min(matching.len());
+        let range = match direction {
+            Direction::OldestFirst => matching.start..matching.start + limit,
+            Direction::LatestFirst => matching.end - limit..matching.end,
+        };
+
+        let mut remaining_bytes = REPLY_BYTES;
         let mut parts = Vec::new();
         for (id, fields) in self.entries.range(range) {
-            room = room.checked_sub(fields.len()).ok_or(OperationError::ReplyTooLarge)?;
+            remaining_bytes =
+                remaining_bytes.checked_sub(fields.len()).ok_or(OperationError::ReplyTooLarge)?;
             parts.push([Some(format_id(id).into()), Some(fields.into())]);
         }
-        if is_reversed {
+        if direction == Direction::LatestFirst {
             parts.reverse();
         }
         Ok(OperationReply::Values(parts.into_iter().flatten().collect()))
@@ -188,17 +205,19 @@ impl Stream {
     fn read_after(&self, id: &[u8], limit: usize) -> Result<OperationReply, OperationError> {
         // `$` stands for the last ID, so the reply is empty.
         let after = if *id == *b"$" { self.last().unwrap_or_default() } else { parse_id(id, 0)? };
-        let (range, mut bytes) = (self.entries.find_range((Bound::Excluded(after), Bound::Unbounded)), 0);
-        let entries = self
-            .entries
-            .range(range)
-            .take(limit)
-            .map(|(id, fields)| [Blob::from(format_id(id)), fields.into()]);
-        let fitting = entries.take_while(|[id, fields]| {
+        let range = self.entries.find_range((Bound::Excluded(after), Bound::Unbounded));
+
+        let mut bytes = 0;
+        let mut values = Vec::new();
+        for (id, fields) in self.entries.range(range).take(limit) {
+            let id = Blob::from(format_id(id));
             bytes += id.len().max(REPLY_VALUE_BYTES) + fields.len();
-            bytes <= REPLY_BYTES
-        });
-        Ok(OperationReply::Values(fitting.flatten().map(Some).collect()))
+            if bytes > REPLY_BYTES {
+                break;
+            }
+            values.extend([Some(id), Some(fields.into())]);
+        }
+        Ok(OperationReply::Values(values))
     }
 
     /// Removes the oldest entries. Returns their number.
@@ -208,6 +227,7 @@ impl Stream {
             Limit::Length(length) => length.min(len),
             Limit::Id(lowest) => len - self.entries.position(lowest),
         };
+
         self.entries.remove_first(len - kept);
         while self.entries.bytes() > TRIMMED_BYTES {
             self.entries.remove_first(self.entries.len().div_ceil(8));
@@ -216,8 +236,17 @@ impl Stream {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Direction {
+    OldestFirst,
+    LatestFirst,
+}
+
+/// The entries that trimming keeps.
 enum Limit {
+    /// At most this many of the latest entries.
     Length(usize),
+    /// The entries with at least this ID.
     Id(EntryId),
 }
 
@@ -225,19 +254,22 @@ impl Limit {
     /// Returns the limit, if there is one, and the arguments after it.
     fn parse(arguments: &[Blob]) -> Result<(Option<Self>, &[Blob]), OperationError> {
         let [kind, rest @ ..] = arguments else { return Ok((None, arguments)) };
-        if !is(kind, "maxlen") && !is(kind, "minid") {
+        if !is_keyword(kind, "maxlen") && !is_keyword(kind, "minid") {
             return Ok((None, arguments));
         }
+
+        // Trimming is always exact, so `~` and `LIMIT` are accepted and ignored.
         let rest = match rest {
-            [sign, rest @ ..] if is(sign, "=") || is(sign, "~") => rest,
+            [sign, rest @ ..] if is_keyword(sign, "=") || is_keyword(sign, "~") => rest,
             rest => rest,
         };
         let [threshold, rest @ ..] = rest else { return Err(OperationError::Syntax) };
         let rest = match rest {
-            [option, _, rest @ ..] if is(option, "limit") => rest,
+            [option, _, rest @ ..] if is_keyword(option, "limit") => rest,
             rest => rest,
         };
-        let limit = if is(kind, "maxlen") {
+
+        let limit = if is_keyword(kind, "maxlen") {
             Self::Length(parse_count(threshold)?)
         } else {
             Self::Id(parse_id(threshold, 0)?)
@@ -246,7 +278,7 @@ impl Limit {
     }
 }
 
-/// Parses a maximum number of entries. 0 and negative ones stand for no limit.
+/// Parses a maximum number of entries. Zero or a negative number means no limit.
 fn parse_limit(text: &[u8]) -> Result<usize, OperationError> {
     let limit = usize::try_from(parse_integer(text)?).unwrap_or(0);
     Ok(if limit == 0 { usize::MAX } else { limit })
@@ -257,7 +289,7 @@ fn parse_number(text: &[u8]) -> Result<u64, OperationError> {
     number.and_then(|text| text.parse().ok()).ok_or(OperationError::Syntax)
 }
 
-/// Parses an ID, which may lack its sequence number.
+/// Parses an ID. `default` is used if the sequence number is missing.
 fn parse_id(text: &[u8], default: u64) -> Result<EntryId, OperationError> {
     let mut numbers = text.splitn(2, |byte| *byte == b'-');
     let millis = parse_number(numbers.next().unwrap_or_default())?;

@@ -20,7 +20,7 @@ impl Entries {
     pub(super) fn decode(encoded: &[u8]) -> Option<Self> {
         let is_valid = |[id, fields]: Record<'_, 2>| {
             let mut parts = Parts(fields);
-            parts.by_ref().for_each(drop);
+            parts.advance(usize::MAX);
             id.len() == ID_BYTES && parts.0.is_empty()
         };
         Records::decode(encoded).filter(|entries: &Records<2>| entries.iter().all(is_valid)).map(Self)
@@ -50,6 +50,7 @@ impl Entries {
     /// The positions of the entries with these IDs.
     pub(super) fn find_range(&self, (first, last): (Bound<EntryId>, Bound<EntryId>)) -> Range<usize> {
         let position_after = |id| self.0.partition_point(|record| entry(record).0 <= id);
+
         let start = match first {
             Bound::Included(id) => self.position(id),
             Bound::Excluded(id) => position_after(id),
@@ -65,7 +66,9 @@ impl Entries {
 
     pub(super) fn push(&mut self, id: EntryId, fields: &[Blob]) {
         let mut encoded = Vec::new();
-        fields.iter().for_each(|field| put_part(&mut encoded, field));
+        for field in fields {
+            put_part(&mut encoded, field);
+        }
         self.0.splice(self.len()..self.len(), [[&encode_id(id)[..], &encoded]]);
     }
 
