@@ -1,13 +1,14 @@
 //! The shares of tenants in the tables that all users have in common.
 //!
-//! A tenant gets a quarter of a table at most. The last eighth is for administrators. Of the rest, a tenant
-//! leaves as much free as it has itself, so the next tenant still finds room (Choudhury and Hahne, *Dynamic
-//! queue length thresholds*, 1998). This matters only in a table that is more than five eighths full.
+//! A tenant gets at most a quarter of a table. The last eighth is reserved for administrators. In the rest, a
+//! tenant must leave as much space free as it uses, so that the next tenant still finds space (Choudhury and
+//! Hahne, *Dynamic queue length thresholds*, 1998). This rule matters only in a table that is more than five
+//! eighths full.
 
 use alloc::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
-/// The user who is billed for the entries that a command creates. The front numbers the tenants from 1.
+/// The user who is billed for the entries that a command creates. The frontend numbers the tenants from 1.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Account(pub u32);
 
@@ -30,18 +31,22 @@ pub const fn share(capacity: u64) -> u64 {
     capacity / 4
 }
 
-/// Returns true if a tenant may add to a table in which it has `own`, and all users together have `total`.
+/// Returns true if a tenant may add `added` to a table. The tenant already uses `own`, and all users together
+/// use `total`.
 pub(crate) const fn is_within_share(added: u64, own: u64, total: u64, capacity: u64) -> bool {
-    let (own, total) = (own + added, total + added);
-    added == 0 || own <= share(capacity) && total + own <= capacity - capacity / 8
+    let own = own + added;
+    let total = total + added;
+    let capacity_for_tenants = capacity - capacity / 8;
+
+    added == 0 || (own <= share(capacity) && total + own <= capacity_for_tenants)
 }
 
-/// The part of a table that each tenant has. It follows from the entries, and is in no snapshot.
+/// How much of a table each tenant uses. Snapshots omit the usage, because it is recomputed from the entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Usage(BTreeMap<Account, u64>);
 
 impl Usage {
-    /// The part of a tenant, in entries or bytes as the table counts. Always 0 for administrators.
+    /// The usage of a tenant, in the table's unit: entries or bytes. Always 0 for administrators.
     #[must_use]
     pub fn of(&self, account: Account) -> u64 {
         self.0.get(&account).copied().unwrap_or(0)
@@ -61,7 +66,9 @@ impl Usage {
     pub(crate) fn subtract(&mut self, account: Account, amount: u64) {
         match self.0.get_mut(&account) {
             Some(own) if *own > amount => *own -= amount,
-            Some(_) | None => _ = self.0.remove(&account),
+            Some(_) | None => {
+                self.0.remove(&account);
+            }
         }
     }
 }

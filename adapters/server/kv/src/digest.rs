@@ -1,14 +1,14 @@
-//! Digests of a replica's state, to compare it with the others.
+//! Digests of a replica's state, which detect replicas that have diverged.
 //!
 //! All replicas have the same state after the same entry, unless memory failed or a command was not
-//! deterministic. Every [`INTERVAL`] entries, each replica digests a part of its state and its
-//! [cluster](quorate::cluster) compares the digests of all. The parts take turns. A small state is compared
-//! as a whole each time.
+//! deterministic. Every [`INTERVAL`] entries, each replica digests a part of its state, and the
+//! [cluster](quorate::cluster) compares these digests. Successive digests cover different parts. A small
+//! state is compared as a whole each time.
 
 use quorate::Index;
 use quorate::codec::{BufferFull, Sink};
 
-/// Entries from one digest to the next.
+/// Number of log entries between two digests.
 pub const INTERVAL: u64 = 4096;
 
 /// Increases when the digest of the same state changes.
@@ -25,13 +25,13 @@ pub struct StateDigest {
     pub digest: u64,
 }
 
-/// Digests everything that it is given, in order. A change of one word always changes the digest.
+/// A running digest of a sequence of words. A change of one word always changes the digest.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Digester(u64);
 
 impl Digester {
     pub(crate) const fn number(self, number: u64) -> Self {
-        // Each step can be undone, so none loses a difference.
+        // Each step is invertible, so different inputs give different outputs.
         let product = (self.0 ^ number).wrapping_mul(0x9E37_79B9_7F4A_7C15);
         Self(product ^ product >> 32)
     }

@@ -9,7 +9,7 @@
 //! - [`lock_sessions`]: sessions that hold locks in several groups.
 //! - [`numbering`]: the numbers that clients get for sessions and claims, which differ between clusters.
 //!
-//! The limits of the Redis front end, such as the size of a value, are in [`keyspace::limits`].
+//! The limits of the Redis frontend, such as the size of a value, are in [`keyspace::limits`].
 #![no_std]
 #![forbid(unsafe_code)]
 #![cfg_attr(

@@ -2,18 +2,19 @@
 //!
 //! Each group has a lock table of its own, and only a session of that table can hold its locks. A client's
 //! session is therefore a session in one *primary* group, and a *subsession* in each other group where the
-//! client has acquired a lock. A renewal renews them all. If one has expired, the whole session has ended:
-//! every renewal fails, and the others expire when the client stops renewing them. They are not closed, since
-//! that would waive the delays of their locks. The client's session number is the primary session's ID times
-//! the number of groups, plus the number of the primary group. The front adds the
-//! [offset of the cluster](crate::numbering).
+//! client has acquired a lock. A renewal renews them all. If one of them has expired, the whole session has
+//! expired: every renewal fails, and the other subsessions expire when the client stops renewing them. They
+//! are not closed, because closing would waive the delays of their locks.
 //!
-//! Every node finds the subsessions in the primary group, where the primary session holds locks with reserved
-//! names for them. A subsession starts in four steps:
+//! The client's session number is the primary session's ID times the number of groups, plus the number of the
+//! primary group. The frontend adds the [offset of the cluster](crate::numbering).
 //!
-//! 1. It is *announced*. Every later renewal of the session includes it, also while the next steps are slow.
+//! The primary session holds one lock with a reserved name for each subsession, so every node can find the
+//! subsessions in the primary group. A subsession starts in four steps:
+//!
+//! 1. It is *announced*. Every later renewal of the session includes it, even if the next steps are slow.
 //! 2. It is opened, and gets its ID.
-//! 3. It is *registered* with this ID. If several are registered, the first one counts.
+//! 3. It is *registered* with this ID. If several are registered for one group, the first one counts.
 //! 4. It acquires locks.
 //!
 //! A renewal that was sent before the announcement is older than the subsession's own lease. So no subsession
@@ -39,13 +40,14 @@ use quorate::{GroupId, Index};
 
 /// Maximum number of cached subsessions; others are looked up in the primary group.
 const MAX_CACHED_SUBSESSIONS: usize = 65_536;
-/// Times that a request for several locks begins, if other attempts at it give locks back meanwhile.
+/// Maximum number of rounds of a request for several locks. A round is repeated if another attempt of the
+/// same request has released one of the locks meanwhile.
 const MAX_ROUNDS: usize = 3;
 /// Prefix of the reserved lock names that register subsessions.
 const REGISTRATION_PREFIX: &[u8] = b"\0quorate:branch:";
 /// Set in the client numbers of subsessions; numbers chosen by clients have 63 bits.
 const SUBSESSION_CLIENT_BIT: u64 = 1 << 63;
-/// Stands for the ID of a subsession that is announced. No session has this ID.
+/// Placeholder ID of a subsession that is announced but not registered. No session has this ID.
 const ANNOUNCED: SessionId = SessionId::new(0);
 
 /// The lock tables of all groups, as one node reaches them.
@@ -56,7 +58,7 @@ pub trait LockGroups {
     /// Number of groups; their IDs start at 0.
     fn count(&self) -> u64;
 
-    /// The group of a lock name. The primary group of a client is that of its number in big-endian bytes.
+    /// The group of a lock name. To find the primary group of a client, pass its number as big-endian bytes.
     fn group_of(&self, name: &[u8]) -> GroupId;
 
     /// Executes a command in a group. An acquire completes when its wait ends, and never returns
@@ -116,7 +118,7 @@ pub fn is_reserved(name: &[u8]) -> bool {
     name.starts_with(REGISTRATION_PREFIX)
 }
 
-/// Returns true if the session with this client number belongs to one in another group.
+/// Returns true if the session with this client number is a subsession.
 #[must_use]
 pub const fn is_subsession(client: u64) -> bool {
     client & SUBSESSION_CLIENT_BIT != 0
@@ -135,8 +137,8 @@ pub fn with_attempt(command: Command, attempt: Attempt) -> Command {
     Command::AcquireWith { options, session, name, wait }
 }
 
-/// The number by which a client knows `session`, a primary session or a subsession in `group`, of `count`
-/// groups. `client` is the number with which `session` was opened.
+/// The number by which a client knows `session`. That is a primary session or a subsession in `group`, and
+/// the cluster has `count` groups. `client` is the number with which `session` was opened.
 #[must_use]
 pub const fn client_session((group, count): (GroupId, u64), session: SessionId, client: u64) -> SessionId {
     if count == 1 {
@@ -164,19 +166,20 @@ impl<G: LockGroups> LockSessions<G> {
     /// completes when its wait ends, and never returns [`Reply::Queued`].
     ///
     /// # Errors
-    /// A group did not reply. The command may have had a part of its effect, and can be repeated.
+    /// A group did not reply. The command may have taken partial effect, and can be retried.
     pub async fn execute(&self, mut command: Command) -> Result<Reply, G::Error> {
         if self.groups.count() == 1 {
             return self.groups.command(GroupId::default(), command).await;
         }
-        // The session in the group of the lock replaces that of the client.
-        let (session, name, unknown) = match &mut command {
+
+        // A command on a lock goes to the group of that lock, with the session's ID in that group.
+        let (session, name, reply_without_subsession) = match &mut command {
             Command::Open { client, ttl } => return self.open(*client, *ttl).await,
             Command::Renew { session } => return self.renew(self.session(*session)).await,
             Command::Close { session } => return self.close(self.session(*session)).await,
             Command::Acquire { session, name, .. } | Command::AcquireWith { session, name, .. } => {
-                let (whole, group) = (self.session(*session), self.groups.group_of(name));
-                let reply = self.open_subsession(whole, group).await?;
+                let group = self.groups.group_of(name);
+                let reply = self.open_subsession(self.session(*session), group).await?;
                 let Reply::Opened { session: id } = reply else { return Ok(reply) };
                 *session = id;
                 return self.groups.command(group, command).await;
@@ -188,15 +191,16 @@ impl<G: LockGroups> LockSessions<G> {
                 (session, name, Reply::Cancelled)
             }
         };
+
         let group = self.groups.group_of(name);
-        let Some(id) = self.session_in(group, *session).await? else { return Ok(unknown) };
+        let Some(id) = self.session_in(group, *session).await? else { return Ok(reply_without_subsession) };
         *session = id;
         self.groups.command(group, command).await
     }
 
     /// Acquires exclusive locks in any groups, all or none. Returns their tokens in the order of `names`, or
-    /// the reply that refused one. The session then keeps only those that it held before. `wait` returns the
-    /// time that is left, and `id` is that of the [`Attempt`].
+    /// the reply that refused a lock. After a refusal, the session keeps only the locks that it held before.
+    /// `wait` returns the remaining time to wait, and `id` identifies the [`Attempt`].
     ///
     /// # Errors
     /// A group did not reply. The session may hold some of the locks until another attempt ends.
@@ -208,13 +212,12 @@ impl<G: LockGroups> LockSessions<G> {
         wait: impl Fn() -> Wait,
     ) -> Result<Result<Vec<Token>, Reply>, G::Error> {
         let acquire = |name: &Name, grant, wait| {
-            self.execute(with_attempt(
-                Command::Acquire { session, name: name.clone(), wait },
-                Attempt { id, grant },
-            ))
+            let command = Command::Acquire { session, name: name.clone(), wait };
+            self.execute(with_attempt(command, Attempt { id, grant }))
         };
+
         for _ in 0..MAX_ROUNDS {
-            // In the order of the names, so that two such requests never wait for each other.
+            // Acquire in the order of the names, so that two such requests cannot deadlock.
             for name in names.iter().collect::<BTreeSet<_>>() {
                 let reply = acquire(name, Grant::Tentative, wait()).await?;
                 if !matches!(reply, Reply::Granted { .. }) {
@@ -222,37 +225,41 @@ impl<G: LockGroups> LockSessions<G> {
                     return Ok(Err(reply));
                 }
             }
+
+            // A tentative grant can still be released when an earlier attempt is abandoned late. The client
+            // would then use a token for a lock that it no longer holds.
             // Rule lock-session.confirm: The grants are confirmed before the client gets their tokens.
             let confirmations = names.iter().map(|name| acquire(name, Grant::Confirmed, Wait::No));
             let token = |reply| if let Reply::Granted { token } = reply { Some(token) } else { None };
-            if let Some(tokens) = try_join_all(confirmations).await?.into_iter().map(token).collect() {
+            let replies = try_join_all(confirmations).await?;
+            if let Some(tokens) = replies.into_iter().map(token).collect() {
                 return Ok(Ok(tokens));
             }
+
             self.abandon(session, names, id).await?;
         }
         Ok(Err(Reply::Held))
     }
 
-    /// Undoes an attempt at these locks whose client gets no token from it. This is safe however late it
-    /// happens.
-    ///
-    /// # Errors
-    /// A group did not reply.
+    /// Undoes an attempt to acquire these locks, whose tokens the client will not get. This is safe however
+    /// late it happens.
     pub async fn abandon(&self, session: SessionId, names: &[Name], attempt: u64) -> Result<(), G::Error> {
         let abandon = |name: &Name| {
             let command = Command::Abandon { session, name: name.clone(), attempt };
             async move {
-                // An entry cannot release a lock that it has granted.
+                // A log entry cannot release a lock that the same entry has granted, so that takes a second
+                // one.
                 match self.execute(command.clone()).await? {
                     Reply::Granted { .. } => self.execute(command).await,
                     reply => Ok(reply),
                 }
             }
         };
-        try_join_all(names.iter().map(abandon)).await.map(drop)
+        try_join_all(names.iter().map(abandon)).await?;
+        Ok(())
     }
 
-    /// The session that a client's session has in a group, or `None` if it has acquired no lock there.
+    /// The ID of a client's session in a group, or `None` if the client has acquired no lock there.
     ///
     /// # Errors
     /// A group did not reply.
@@ -285,9 +292,10 @@ impl<G: LockGroups> LockSessions<G> {
         (primary_group, Index::new(id.get()))
     }
 
-    /// The session with a client's number.
+    /// Decodes the number that a client uses for its session.
     fn session(&self, number: SessionId) -> Session {
-        let (id, primary_group) = (number.get() / self.groups.count(), number.get() % self.groups.count());
+        let id = number.get() / self.groups.count();
+        let primary_group = number.get() % self.groups.count();
         Session { primary_group: GroupId::new(primary_group), id: SessionId::new(id) }
     }
 
@@ -299,17 +307,24 @@ impl<G: LockGroups> LockSessions<G> {
     /// Opens a session, or renews the one that `client` has already opened.
     async fn open(&self, client: u64, ttl: Ttl) -> Result<Reply, G::Error> {
         let primary_group = self.groups.group_of(&client.to_be_bytes());
+
         // If a subsession has expired, this closes the session, and the second attempt opens a new one.
         for _ in 0..2 {
             let reply = self.groups.command(primary_group, Command::Open { client, ttl }).await?;
             let Reply::Opened { session: id } = reply else { return Ok(reply) };
             let session = Session { primary_group, id };
+
             let registrations = self.registrations(session).await?;
             let renewals = self.renew_subsessions(session, registrations, ttl);
+            let (current_ttl, is_whole) = try_join(self.ttl(session), renewals).await?;
+            // Another node may have closed the session before the registrations were read. They were then
+            // empty, and their renewal proves nothing.
             // Rule lock-session.open: The session exists after its registrations were read, as in a renewal.
-            if let (Some(_), true) = try_join(self.ttl(session), renewals).await? {
+            let is_still_open = current_ttl.is_some();
+            if is_still_open && is_whole {
                 return Ok(Reply::Opened { session: self.number(session) });
             }
+
             self.close(session).await?;
         }
         Ok(Reply::SessionExpired)
@@ -319,8 +334,11 @@ impl<G: LockGroups> LockSessions<G> {
     async fn renew(&self, session: Session) -> Result<Reply, G::Error> {
         let (ttl, registrations) = try_join(self.ttl(session), self.registrations(session)).await?;
         let Some(ttl) = ttl else { return Ok(Reply::SessionExpired) };
-        // Rule lock-session.renew: The primary session is renewed after its registrations were read. If
-        // another node has closed it meanwhile, some were missing.
+
+        // If another node has closed the session meanwhile, the list of registrations may be incomplete.
+        // Renewing the primary session afterwards detects this, so the client is not told that lost locks are
+        // renewed.
+        // Rule lock-session.renew: The primary session is renewed after its registrations were read.
         let renewal = self.groups.command(session.primary_group, Command::Renew { session: session.id });
         let renewals = self.renew_subsessions(session, registrations, ttl);
         let (renewed, is_whole) = try_join(renewal, renewals).await?;
@@ -345,12 +363,18 @@ impl<G: LockGroups> LockSessions<G> {
         let renewals = registrations
             .into_iter()
             .map(|(group, registration)| self.renew_subsession(session, group, registration, ttl));
-        // Rule lock-session.whole: If a subsession has expired, the whole session ends.
-        Ok(!try_join_all(renewals).await?.contains(&Reply::SessionExpired))
+        let replies = try_join_all(renewals).await?;
+
+        // The locks of an expired subsession may have new holders. The client must learn that it has lost
+        // them.
+        // Rule lock-session.whole: If a subsession has expired, the whole session expires.
+        let is_whole = !replies.contains(&Reply::SessionExpired);
+        Ok(is_whole)
     }
 
-    /// Renews a subsession. If it is only announced, opens and registers it. Returns [`Reply::Opened`] with
-    /// its ID, [`Reply::SessionExpired`], or [`Reply::Full`] if it does not exist yet.
+    /// Renews a subsession, or opens and registers a subsession that is only announced. Returns
+    /// [`Reply::Opened`] with its ID, or [`Reply::SessionExpired`]. Returns [`Reply::Full`] if there is no
+    /// space for a new subsession.
     async fn renew_subsession(
         &self,
         session: Session,
@@ -361,16 +385,21 @@ impl<G: LockGroups> LockSessions<G> {
         // This client number makes opening idempotent, also through different nodes.
         let client = SUBSESSION_CLIENT_BIT | self.number(session).get();
         let mut registered = registration.subsession;
+
         // The second attempt renews a subsession that another node has registered before this one.
         for _ in 0..2 {
             let reply = self.groups.command(group, Command::Open { client, ttl }).await?;
             let Reply::Opened { session: opened } = reply else {
                 return Ok(if registered == ANNOUNCED { reply } else { Reply::SessionExpired });
             };
+
+            // If an unregistered subsession expired, the next renewal would open a new one in its place, and
+            // the client would not learn that it has lost its locks.
             // Rule lock-session.register: A subsession is registered before it is used.
             if registered == ANNOUNCED {
                 let reply = self.acquire_reserved(session, group, opened).await?;
                 let Reply::Granted { .. } = reply else { return Ok(reply) };
+
                 let withdraw = Command::Release {
                     session: session.id,
                     name: registration_name(session, group, ANNOUNCED),
@@ -380,6 +409,7 @@ impl<G: LockGroups> LockSessions<G> {
                 let (_, registrations) = try_join(withdrawal, self.registrations(session)).await?;
                 registered = registrations.get(&group).map_or(ANNOUNCED, |first| first.subsession);
             }
+
             if registered == opened {
                 return Ok(reply);
             }
@@ -387,11 +417,13 @@ impl<G: LockGroups> LockSessions<G> {
         Ok(Reply::SessionExpired)
     }
 
-    /// Closes a session in all its groups; in the primary group last, since that removes the registrations.
+    /// Closes a session in all its groups. The primary group comes last, because closing the primary session
+    /// removes the registrations.
     async fn close(&self, session: Session) -> Result<Reply, G::Error> {
         let registrations = self.registrations(session).await?;
         let mut subsessions = self.groups.cache(|cache| cache.remove(session));
         subsessions.extend(registrations.into_iter().map(|(group, first)| (group, first.subsession)));
+
         let closed = subsessions
             .into_iter()
             .map(|(group, session)| self.groups.command(group, Command::Close { session }));
@@ -407,6 +439,7 @@ impl<G: LockGroups> LockSessions<G> {
         if let Some(id) = self.groups.cache(|cache| cache.cached.get(&(session, group)).copied()) {
             return Ok(Some(id));
         }
+
         let registration = self.registrations(session).await?.remove(&group);
         let found = registration.map(|first| first.subsession).filter(|id| *id != ANNOUNCED);
         if let Some(id) = found {
@@ -421,11 +454,13 @@ impl<G: LockGroups> LockSessions<G> {
         if let Some(session) = self.find_subsession(session, group).await? {
             return Ok(Reply::Opened { session });
         }
+
         // Rule lock-session.announce: A subsession is announced before it is opened, so that renewals include
         // it.
         let announced = self.acquire_reserved(session, group, ANNOUNCED).await?;
         let Reply::Granted { token } = announced else { return Ok(announced) };
-        // Read after the announcement, since a new TTL reaches announced subsessions only.
+
+        // Read the TTL after the announcement, because a new TTL reaches only subsessions that are announced.
         let Some(ttl) = self.ttl(session).await? else { return Ok(Reply::SessionExpired) };
         let registration = Registration { subsession: ANNOUNCED, token };
         let reply = self.renew_subsession(session, group, registration, ttl).await?;
@@ -449,12 +484,15 @@ impl<G: LockGroups> LockSessions<G> {
 
     /// The subsessions of a session, by group; none if the session has ended.
     async fn registrations(&self, session: Session) -> Result<BTreeMap<GroupId, Registration>, G::Error> {
-        let (mut found, mut after) = (BTreeMap::new(), Some(registration_prefix(session)));
+        let mut found = BTreeMap::new();
+        let mut after = Some(registration_prefix(session));
+
         // Each page continues after the last name of the one before.
         while after.is_some() {
             let query = self.groups.query(session.primary_group, Query::Locks { after });
             let QueryReply::Locks(page) = query.await? else { break };
             after = page.last().filter(|_| page.len() == PAGE_LEN).map(|last| last.name.clone());
+
             for HeldLock { name, owner, .. } in page {
                 let Some((group, subsession)) = parse_registration(session, &name) else { return Ok(found) };
                 let registration = Registration { subsession, token: owner.token };
@@ -482,8 +520,9 @@ fn registration_name(session: Session, group: GroupId, subsession: SessionId) ->
 fn parse_registration(session: Session, name: &Name) -> Option<(GroupId, SessionId)> {
     let numbers = name.strip_prefix(&*registration_prefix(session))?;
     let (group, id) = numbers.split_first_chunk::<8>()?;
-    let (group, id) = (u64::from_be_bytes(*group), u64::from_be_bytes(id.try_into().ok()?));
-    Some((GroupId::new(group), SessionId::new(id)))
+    let group = GroupId::new(u64::from_be_bytes(*group));
+    let id = SessionId::new(u64::from_be_bytes(id.try_into().ok()?));
+    Some((group, id))
 }
 
 /// The reserved name with at most three numbers.

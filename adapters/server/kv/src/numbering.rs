@@ -1,27 +1,28 @@
-//! The numbers by which clients name sessions and claims of saga steps, which differ between clusters.
+//! Client-visible numbers of sessions and of claims of saga steps, which differ between clusters.
 //!
-//! Each is an index of a log, and two clusters that get the same commands have the same indexes. A client
+//! Each number is a log index, and two clusters that get the same commands have the same indexes. A client
 //! that reaches the wrong cluster would renew or close the session of another client there. So a cluster adds
-//! an offset that follows from its ID. The sum rises with the index. It is exact in Lua and JavaScript,
-//! except in a restored cluster with more than four groups.
+//! an offset that it derives from its ID. The sum rises with the index. Lua and JavaScript represent the sum
+//! exactly, except in a restored cluster with more than four groups.
 //!
-//! A cluster that begins with the data of another one keeps its offset, so the sessions in the data keep
-//! their numbers and tokens go on rising. The two differ by their indexes instead. The ID of a
-//! [successor](ClusterId::successor) has both facts.
+//! A cluster that is bootstrapped from the data of another cluster keeps the offset of that cluster. So the
+//! sessions in the data keep their numbers, and tokens continue to rise. The two clusters differ in their
+//! ranges of indexes instead. The ID of a [successor](ClusterId::successor) encodes both the offset and the
+//! first index.
 
 use quorate::{ClusterId, Index};
 
 /// Offsets are multiples of this.
 const SPACING: u64 = 1 << 26;
-/// Stands for the numbers below the offset. No log reaches it.
+/// The index to which client numbers below the offset are mapped. No log reaches this index.
 const FOREIGN: u64 = i64::MAX as u64;
 
-/// The cluster that has given out an index.
+/// The cluster that issued an index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Issuer {
     /// This cluster.
     This,
-    /// One before this cluster began with its data. That one may still run.
+    /// A predecessor, from whose data this cluster was bootstrapped. The predecessor may still be running.
     Earlier,
     /// Another cluster.
     Other,
@@ -48,19 +49,23 @@ impl Numbering {
         Self(cluster)
     }
 
-    /// The number that a client gets.
+    /// Converts a number in a table to the number that a client sees.
     #[must_use]
     pub fn to_client(self, number: u64) -> u64 {
         number.saturating_add(self.offset())
     }
 
-    /// The number in a table for that of a client. One that no cluster gives out becomes zero.
+    /// Converts a client's number to the number in a table. A number too small for any cluster becomes zero.
     #[must_use]
     pub fn to_table(self, number: u64) -> u64 {
-        number.checked_sub(self.offset()).unwrap_or(if number < SPACING { 0 } else { FOREIGN })
+        match number.checked_sub(self.offset()) {
+            Some(index) => index,
+            None if number < SPACING => 0,
+            None => FOREIGN,
+        }
     }
 
-    /// The cluster that has given out an index, if the log of this one has reached `last`.
+    /// The cluster that issued `index`. `last` is the last index in the log of this cluster.
     #[must_use]
     pub fn issuer(self, index: Index, last: Index) -> Issuer {
         if index > last {
@@ -89,12 +94,16 @@ mod tests {
         let first = Numbering::of(original.0.successor(starts[0]));
         let second = Numbering::of(first.0.successor(starts[1]));
         let clusters = [(original, Index::new(0)), (first, starts[0]), (second, starts[1])];
+
         for (from, (issuing, start)) in clusters.into_iter().enumerate() {
             let number = issuing.to_client(start.get() + 5);
             assert!(number < 1 << 53);
             for (to, (asked, start)) in clusters.into_iter().enumerate() {
-                let expected =
-                    [Issuer::Earlier, Issuer::This, Issuer::Other][(from.cmp(&to) as i8 + 1) as usize];
+                let expected = match from.cmp(&to) {
+                    core::cmp::Ordering::Less => Issuer::Earlier,
+                    core::cmp::Ordering::Equal => Issuer::This,
+                    core::cmp::Ordering::Greater => Issuer::Other,
+                };
                 assert_eq!(
                     asked.issuer(Index::new(asked.to_table(number)), Index::new(start.get() + 100)),
                     expected

@@ -1,12 +1,12 @@
 //! The state that each group of the server replicates: a keyspace, with a lock table and a saga table beside
 //! it.
 //!
-//! All are in one log, so their commands have one order, and cluster time passes for all at once.
-//! Transactions across groups access the keyspace only. Each command of the other tables is atomic by itself
-//! and changes no key.
+//! All three share one log, so their commands have one order and they see the same cluster time. Transactions
+//! across groups access only the keyspace. Each command of the other tables is atomic by itself and changes
+//! no key.
 //!
-//! A name has one holder. Clients of Redis take a lock by creating a key, with any command, and others take
-//! it with a session. So a name is never a key and the lock of a session at the same time.
+//! A name has one holder. Redis clients take a lock by creating a key, with any command. Other clients take a
+//! lock with a session. So a name is never both a key and the lock of a session.
 
 mod shares;
 
@@ -56,12 +56,13 @@ pub type SagaCommand = saga::Command<Blob, SAGA_LENGTH>;
 /// Reply to a query of the saga table.
 pub type SagaQueryReply = saga::QueryReply<Blob, SAGA_LENGTH>;
 
-/// The users of a cluster. They take no room in a keyspace, so a full one does not block a new password.
+/// The users of a cluster. They are stored outside the keyspace, so that a full keyspace does not prevent a
+/// change of password.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserRecord {
     /// Number of changes so far.
     pub revision: u64,
-    /// The users as the front encodes them; `None` before the first change.
+    /// The users as the frontend encodes them; `None` before the first change.
     pub list: Option<Blob>,
 }
 
@@ -103,16 +104,18 @@ pub struct Service<
     /// The users. Only the first group has any.
     pub users: UserRecord,
     owners: Owners,
-    /// Notifications of the last entry. They are no part of the state.
+    /// This field and the next hold notifications of the last entry. They are not part of the replicated
+    /// state.
     digest: Option<StateDigest>,
     dropped_sagas: Vec<Notification>,
 }
 
 /// Commands that a node sends to a group without waiting for replies, and that have to take effect in order.
 ///
-/// A command waits while a transaction locks its keys, and later commands on other keys overtake it. But
-/// those of one node that conflict keep their order. So each command of a pipeline also locks a key that
-/// stands for the pipeline. The number is random: two pipelines with the same one merely wait for each other.
+/// A command waits while a transaction locks its keys, and later commands on other keys overtake it. Only
+/// conflicting commands of one node keep their order. So each command of a pipeline also locks a key that
+/// represents the pipeline. The number is random. If two pipelines draw the same number, they merely wait for
+/// each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pipeline(pub u32);
 
@@ -138,11 +141,11 @@ pub enum Command {
     /// Removes the keys whose [deadline](keyspace::TimeOfDay) is at or before this Unix time, in
     /// milliseconds.
     TimeOfDay(u64),
-    /// Replaces the users, if this is their next revision: [`Reply::Changed`].
+    /// Replaces the users, if the record has the next revision. Returns [`Reply::Changed`].
     SetUsers(UserRecord),
-    /// [Takes a lock](lock_service::LockTable::revoke) from its holders: [`Reply::Changed`].
+    /// [Revokes a lock](lock_service::LockTable::revoke) from its holders. Returns [`Reply::Changed`].
     BreakLock(Name),
-    /// Removes a saga in any state: [`Reply::Changed`].
+    /// Removes a saga in any state. Returns [`Reply::Changed`].
     DeleteSaga(Blob),
 }
 
@@ -188,8 +191,8 @@ pub enum Query {
     Lock(lock_service::Query),
     /// Reads sagas.
     Saga(saga::Query<Blob>),
-    /// Executes the first of these queries of the keyspace at one moment, as many as cost little together.
-    /// A query with a large reply has to be sent alone.
+    /// Executes a prefix of these queries on one state of the keyspace, within a budget of work and memory. A
+    /// query with a large reply has to be sent alone.
     Batch(Vec<keyspace::Query>),
 }
 
@@ -202,39 +205,40 @@ pub enum QueryReply {
     Lock(Box<lock_service::QueryReply>),
     /// Reply of the saga table.
     Saga(Box<SagaQueryReply>),
-    /// Replies to the first queries of a batch, in its order, and the other queries.
+    /// The replies to the executed prefix of a batch, in order, and the queries that remain.
     Batch(Vec<OperationReply>, Vec<keyspace::Query>),
 }
 
 impl quorate::Command for Command {
     fn size_bytes(&self) -> usize {
-        1 + Account::BYTES
-            + match self {
-                Self::Keyspace(command, _) => command.size_bytes(),
-                Self::Lock(command, _) => command.size_bytes(),
-                Self::Saga(command, _) => command.size_bytes(),
-                // The number takes up to five bytes.
-                Self::Pipelined(_, command, _) => 5 + command.size_bytes(),
-                Self::TimeOfDay(_) => 10,
-                Self::BreakLock(name) => 1 + name.len(),
-                Self::DeleteSaga(name) => 10 + name.len(),
-                Self::SetUsers(users) => 21 + users.list.as_ref().map_or(0, |list| list.len()),
-            }
+        let payload_bytes = match self {
+            Self::Keyspace(command, _) => command.size_bytes(),
+            Self::Lock(command, _) => command.size_bytes(),
+            Self::Saga(command, _) => command.size_bytes(),
+            // The number takes up to five bytes.
+            Self::Pipelined(_, command, _) => 5 + command.size_bytes(),
+            Self::TimeOfDay(_) => 10,
+            Self::BreakLock(name) => 1 + name.len(),
+            Self::DeleteSaga(name) => 10 + name.len(),
+            Self::SetUsers(users) => 21 + users.list.as_ref().map_or(0, |list| list.len()),
+        };
+        1 + Account::BYTES + payload_bytes
     }
 }
 
 impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS: usize>
     Service<BYTES, SESSIONS, LOCKS, WAITERS>
 {
-    /// Returns true if a key keeps sessions from the lock with this name.
+    /// Returns true if no session can acquire the lock with this name, because the name is in use as a key.
     #[must_use]
     pub fn is_key(&self, name: &[u8]) -> bool {
         self.keyspace.may_exist(name) && !is_reserved(name)
     }
 
-    /// The digest of a part of the state. The parts take turns with `round`.
+    /// The digest of the part of the state that `round` selects.
     fn digest(&self, round: u64) -> u64 {
         let mut digester = Digester::default().number(self.keyspace.digest(round));
+
         let Totals { sessions, locks, waiters } = self.locks.totals();
         let rows =
             u64::from(sessions) + u64::from(locks) + u64::from(waiters) + self.sagas.step_count() as u64;
@@ -255,8 +259,8 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
     }
 }
 
-/// Returns true if no key with this name can be created: a session holds the lock, or its delay has not
-/// passed.
+/// Returns true if no key with this name can be created, because a session holds the lock or the lock's delay
+/// has not passed.
 #[must_use]
 pub fn is_held<const SESSIONS: usize, const LOCKS: usize, const WAITERS: usize>(
     locks: &LockTable<SESSIONS, LOCKS, WAITERS>,
@@ -265,18 +269,20 @@ pub fn is_held<const SESSIONS: usize, const LOCKS: usize, const WAITERS: usize>(
     Name::new(name).is_some_and(|name| !locks.holders(&name).is_empty()) && !is_reserved(name)
 }
 
-/// Returns true for the names of the server's own keys and locks. No client can keep the server from them.
+/// Returns true for the names of the server's own keys and locks. These are exempt from the exclusion between
+/// keys and locks, so that no client can block the server by taking such a name.
 fn is_reserved(name: &[u8]) -> bool {
     name.strip_prefix(b"\0").unwrap_or(name).starts_with(b"quorate:")
 }
 
-/// Rows of the lock table and the saga table for each digest.
+/// The lock table and the saga table are digested once in `1 + rows / DIGEST_ROWS` rounds. This bounds the
+/// average cost of a digest.
 const DIGEST_ROWS: u64 = 256;
 
 impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS: usize> Application
     for Service<BYTES, SESSIONS, LOCKS, WAITERS>
 {
-    /// The state can take hundreds of megabytes, too much to check as it runs. Tests cover its encoding.
+    /// The state can take hundreds of megabytes, too much to check at run time. Tests cover the encoding.
     const CHECKS_SNAPSHOTS: bool = false;
     /// Longer than a lock takes to pass to the next waiter, also with slow disks.
     const MAX_DEFERRAL: Duration = Duration::from_millis(50);
@@ -291,6 +297,7 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         self.keyspace.tick(now);
         self.tick_locks(now);
         self.tick_sagas(now);
+
         if now.index.get().is_multiple_of(INTERVAL) {
             let digest = self.digest(now.index.get() / INTERVAL);
             self.digest = Some(StateDigest { version: VERSION, index: now.index, digest });
@@ -299,15 +306,18 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
 
     fn apply(&mut self, now: EntryMeta, command: &Command) -> Reply {
         match command {
-            Command::Keyspace(command, account) | Command::Pipelined(_, command, account) => Reply::Keyspace(
-                self.keyspace.apply_beside(now, command, *account, &|name| is_held(&self.locks, name)),
-            ),
+            Command::Keyspace(command, account) | Command::Pipelined(_, command, account) => {
+                let is_held = |name: &[u8]| is_held(&self.locks, name);
+                Reply::Keyspace(self.keyspace.apply_beside(now, command, *account, &is_held))
+            }
             Command::Lock(command, account) => {
+                // A Redis client that has created the key believes that it holds the lock. A grant to a
+                // session would give that lock a second holder.
                 // Rule service.name.session: No session gets a lock while its name is held as a key.
-                if command
+                let is_held_as_key = command
                     .acquires()
-                    .is_some_and(|(session, name)| self.locks.client(session).is_some() && self.is_key(name))
-                {
+                    .is_some_and(|(session, name)| self.locks.client(session).is_some() && self.is_key(name));
+                if is_held_as_key {
                     return Reply::HeldAsKey;
                 }
                 Reply::Lock(self.apply_lock(now, command, *account))
@@ -340,11 +350,14 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         else {
             return false;
         };
-        // The time of a wait begins with its entry, so a short one would end noticeably late.
+
+        // The timeout of a wait starts with its entry, so a short wait would time out noticeably late.
         let is_short = matches!(wait, Wait::AtMost(time) if *time < 20 * Self::MAX_DEFERRAL);
-        *wait != Wait::No
-            && !is_short
-            && self.locks.waiters(name).len() > 1
+        if *wait == Wait::No || is_short {
+            return false;
+        }
+
+        self.locks.waiters(name).len() > 1
             && self.locks.holders(name).first().is_some_and(|holder| holder.session != *session)
     }
 
@@ -393,11 +406,14 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
     fn load_snapshot(&mut self, bytes: &[u8]) -> Result<(), Malformed> {
         let (keyspace, mut tables) = split_parts(bytes)?;
         self.keyspace.load_snapshot(keyspace)?;
+
         self.users = decode(&mut tables)?;
         self.owners = Owners::decode(&mut tables)?;
+
         let (locks, sagas) = split_parts(tables)?;
         self.locks.load_snapshot(locks)?;
         self.sagas.load_snapshot(sagas)?;
+
         if self.has_billed_entries() { Ok(()) } else { Err(Malformed::Content) }
     }
 }
@@ -439,7 +455,9 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         match query {
             Query::Keyspace(query) => Keyspace::<BYTES>::query_keys(query, visit),
             Query::Batch(queries) => {
-                queries.iter().for_each(|query| Keyspace::<BYTES>::query_keys(query, visit))
+                for query in queries {
+                    Keyspace::<BYTES>::query_keys(query, visit);
+                }
             }
             Query::Lock(_) | Query::Saga(_) => (),
         }

@@ -1,8 +1,8 @@
-//! Versions of the commands in the log, by which nodes of several releases run together.
+//! Versions of the commands in the log, which let nodes of several releases run together.
 //!
 //! A release reads the commands up to its [`VERSION`]. A command that earlier releases cannot read gets a new
-//! version here, and is used once all nodes can read it. The same holds for what such a command leaves in a
-//! snapshot. The matches name each variant, so that the compiler asks for the version of a new one.
+//! version here, and is used once all nodes can read it. The same holds for the data that such a command
+//! leaves in a snapshot. The matches name every variant, so a new variant does not compile without a version.
 
 use crate::keyspace::{self, Operation, Query, Transaction, WriteOperation};
 use crate::service::{Command, LockCommand};
@@ -30,7 +30,7 @@ impl Command {
 }
 
 impl Transaction {
-    /// The first version that has all its operations.
+    /// The first version that has all operations of this transaction.
     #[must_use]
     pub fn version(&self) -> u8 {
         let version = |operation: &Operation| match operation {

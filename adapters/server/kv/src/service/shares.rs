@@ -1,6 +1,6 @@
 //! Bills sessions, locks and sagas to [accounts](crate::account), and refuses tenants beyond their shares.
 //!
-//! A command that adds no entry is never refused. The keyspace bills its keys itself.
+//! A command that adds no entry is never refused. Keys are billed by the keyspace.
 
 use super::{LockCommand, Notification, SAGA_STEPS, SagaCommand, Service};
 use crate::account::{Account, Usage, is_within_share};
@@ -17,11 +17,11 @@ use quorate::saga::{self, SagaStatus, StepStatus};
 use quorate::{Application, EntryMeta, Timestamp};
 use serde::{Deserialize, Serialize};
 
-/// Time after which the saga of a tenant is removed, also if it has not ended.
+/// Time after which the saga of a tenant is removed, even if it has not ended.
 pub const SAGA_LIFETIME: Duration = Duration::from_secs(30 * 86_400);
 
-/// The options of a request for a lock, and its account. A lock keeps both during its delay, when it has no
-/// session any more.
+/// The options of a request for a lock, and the billed account. The account is stored here because a lock in
+/// its delay no longer has a session.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BilledOptions(pub Box<LockOptions>, pub Account);
 
@@ -45,7 +45,7 @@ impl BorrowMut<LockOptions> for BilledOptions {
     }
 }
 
-/// The sessions and sagas of tenants. The fields that a snapshot lacks follow from the others.
+/// The accounts that own sessions and sagas. Snapshots omit the fields that are derived from the others.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Owners {
     sessions: BTreeMap<SessionId, Account>,
@@ -69,8 +69,13 @@ impl Owners {
     pub(super) fn decode(input: &mut &[u8]) -> Result<Self, Malformed> {
         let (sessions, sagas): (_, BTreeMap<_, _>) = decode(input)?;
         let mut owners = Self { sessions, ..Self::default() };
-        owners.sessions.values().for_each(|account| owners.session_usage.add(*account, 1));
-        sagas.into_iter().for_each(|(name, owner)| owners.add_saga(name, owner));
+
+        for account in owners.sessions.values() {
+            owners.session_usage.add(*account, 1);
+        }
+        for (name, owner) in sagas {
+            owners.add_saga(name, owner);
+        }
         Ok(owners)
     }
 
@@ -88,11 +93,15 @@ impl Owners {
 impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS: usize>
     Service<BYTES, SESSIONS, LOCKS, WAITERS>
 {
-    /// The name of each table, and the parts of the tenants in it.
+    /// The name of each table, with the usage of the tenants in that table.
     #[must_use]
     pub fn usage(&self) -> [(&'static str, Usage); 5] {
-        let ((keys, prepared), mut locks) = (self.keyspace.usage(), Usage::default());
-        self.lock_accounts().for_each(|account| locks.add(account, 1));
+        let (keys, prepared) = self.keyspace.usage();
+        let mut locks = Usage::default();
+        for account in self.lock_accounts() {
+            locks.add(account, 1);
+        }
+
         [
             ("sessions", self.owners.session_usage.clone()),
             ("locks", locks),
@@ -115,28 +124,34 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
     }
 
     pub(super) fn tick_locks(&mut self, now: EntryMeta) {
-        let open = self.locks.totals().sessions;
+        let sessions_before = self.locks.totals().sessions;
         self.locks.tick(now);
-        if self.locks.totals().sessions < open {
+
+        if self.locks.totals().sessions < sessions_before {
             let has_ended = |session: &SessionId| self.locks.client(*session).is_none();
             let ended: Vec<_> = self.owners.sessions.keys().copied().filter(has_ended).collect();
-            ended.into_iter().for_each(|session| self.refund_session(session));
+            for session in ended {
+                self.refund_session(session);
+            }
         }
     }
 
     pub(super) fn apply_lock(&mut self, now: EntryMeta, command: &LockCommand, account: Account) -> Reply {
-        let (command, open) = (billed(command.clone(), account), self.locks.totals().sessions);
+        let command = billed(command.clone(), account);
         if account.is_tenant()
             && let Some(limit) = self.exceeded_share(&command, account)
         {
             return Reply::Full(limit);
         }
+
+        let sessions_before = self.locks.totals().sessions;
         let reply = self.locks.apply(now, &command);
+
         if let Command::Close { session } = command {
             self.refund_session(session);
         } else if let Reply::Opened { session } = reply
             && account.is_tenant()
-            && self.locks.totals().sessions > open
+            && self.locks.totals().sessions > sessions_before
         {
             self.owners.sessions.insert(session, account);
             self.owners.session_usage.add(account, 1);
@@ -144,26 +159,42 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         reply
     }
 
+    /// The table in which this command would exceed the share of a tenant. A repeated request adds no entry,
+    /// and so exceeds nothing.
     fn exceeded_share(&self, command: &Command<64, BilledOptions>, account: Account) -> Option<Limit> {
         if let Command::Open { client, .. } = command {
-            let (own, total) = (self.owners.session_usage.of(account), self.locks.totals().sessions.into());
+            let own = self.owners.session_usage.of(account);
+            let total = self.locks.totals().sessions.into();
             let fits =
                 is_within_share(1, own, total, SESSIONS as u64) || self.locks.session(*client).is_some();
             return (!fits).then_some(Limit::Sessions);
         }
+
         let Command::AcquireWith { options, session, name, .. } = command else { return None };
+        // The lock table itself refuses a session that has expired.
         self.locks.client(*session)?;
-        let held = self.locks.holders(name).iter().find(|holder| holder.session == *session);
-        let is_repeated = held.is_some_and(|held| {
-            held.options.as_ref().is_none_or(|held| held.max_holders <= options.max_holders)
-        }) || self.locks.waiters(name).iter().any(|waiter| waiter.session == *session);
-        let count = |(own, total), of| (own + u64::from(of == account), total + 1);
-        let (own, total) = self.lock_accounts().fold((0, 0), count);
-        (!is_repeated && !is_within_share(1, own, total, LOCKS as u64)).then_some(Limit::Locks)
+
+        let holder = self.locks.holders(name).iter().find(|holder| holder.session == *session);
+        let is_already_held = holder.is_some_and(|holder| {
+            holder.options.as_ref().is_none_or(|held| held.max_holders <= options.max_holders)
+        });
+        if is_already_held || self.locks.waiters(name).iter().any(|waiter| waiter.session == *session) {
+            return None;
+        }
+
+        let mut own = 0;
+        let mut total = 0;
+        for owner in self.lock_accounts() {
+            total += 1;
+            if owner == account {
+                own += 1;
+            }
+        }
+        (!is_within_share(1, own, total, LOCKS as u64)).then_some(Limit::Locks)
     }
 
-    /// The account of each holder, and of each waiter for which the table keeps the room of a holder. All
-    /// waiters of tenants count, because no grant to a waiter can be refused.
+    /// The account of each holder, and of each waiter for which the table reserves a holder's slot. All
+    /// waiters of tenants count, because a grant to a waiter cannot be refused.
     fn lock_accounts(&self) -> impl Iterator<Item = Account> {
         let (holders, waiters) = self.locks.requests();
         let waiting = waiters.iter().filter_map(|waiter| waiter.options.as_ref());
@@ -172,7 +203,7 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         all.map(|options| options.map_or(Account::ADMIN, |options| options.1))
     }
 
-    /// Returns the room of a session to its account, if the session has ended.
+    /// Subtracts a session from the usage of its account, if the session has ended.
     fn refund_session(&mut self, session: SessionId) {
         if self.locks.client(session).is_none()
             && let Some(account) = self.owners.sessions.remove(&session)
@@ -184,11 +215,13 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
     pub(super) fn tick_sagas(&mut self, now: EntryMeta) {
         let due: Vec<_> = self.sagas.due(now.time).cloned().collect();
         self.sagas.tick(now);
-        due.iter().for_each(|name| self.refund_saga(name));
+        for name in &due {
+            self.refund_saga(name);
+        }
+
         self.dropped_sagas.clear();
-        while self.owners.deadline().is_some_and(|ends_at| ends_at <= now.time)
-            && let Some((_, name)) = self.owners.saga_ends.pop_first()
-        {
+        while self.owners.deadline().is_some_and(|ends_at| ends_at <= now.time) {
+            let Some((_, name)) = self.owners.saga_ends.pop_first() else { break };
             self.delete_saga(now, &name);
         }
     }
@@ -203,15 +236,19 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
             && account.is_tenant()
             && !self.sagas.contains(saga)
         {
-            let (own, total) = (self.owners.step_usage.of(account), self.sagas.step_count() as u64);
+            let own = self.owners.step_usage.of(account);
+            let total = self.sagas.step_count() as u64;
             if !is_within_share(steps.len() as u64, own, total, SAGA_STEPS as u64) {
                 return saga::Reply::Full;
             }
+
             let owner =
                 SagaOwner { account, steps: steps.len() as u8, ends_at: now.time.after(SAGA_LIFETIME) };
             self.owners.add_saga(saga.clone(), owner);
         }
+
         let reply = self.sagas.apply(now, command);
+
         if let saga::Command::Start { saga, .. }
         | saga::Command::Answer { saga, .. }
         | saga::Command::Abort { saga } = command
@@ -221,7 +258,8 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         reply
     }
 
-    /// Removes a saga, and reports it unless it has ended. Returns false if it does not exist.
+    /// Removes a saga, and emits a notification if the saga had not ended. Returns false if it does not
+    /// exist.
     pub(super) fn delete_saga(&mut self, now: EntryMeta, name: &Blob) -> bool {
         let found = self.sagas.query(now.time, &saga::Query::Saga { saga: name.clone() });
         if let saga::QueryReply::Saga(Some((summary, steps))) = found
@@ -233,12 +271,13 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
             let queues = started.map(|state| state.step.queue).collect();
             self.dropped_sagas.push(Notification::SagaDropped(summary.saga, queues));
         }
+
         let is_removed = self.sagas.remove(now, name);
         self.refund_saga(name);
         is_removed
     }
 
-    /// Returns the room of a saga to its account, if the saga has left the table.
+    /// Subtracts a saga from the usage of its account, if the saga has left the table.
     fn refund_saga(&mut self, name: &Blob) {
         if !self.sagas.contains(name)
             && let Some((name, owner)) = self.owners.sagas.remove_entry(name)
@@ -249,7 +288,7 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
     }
 }
 
-/// Puts the account into a request for a lock. The wait of a tenant ends after a day.
+/// Adds the account to a request for a lock, and limits the wait of a tenant to a day.
 fn billed(command: LockCommand, account: Account) -> Command<64, BilledOptions> {
     let acquire = |options, session, name, wait| {
         let wait = match wait {
@@ -259,13 +298,15 @@ fn billed(command: LockCommand, account: Account) -> Command<64, BilledOptions> 
         };
         Command::AcquireWith { options: BilledOptions(options, account), session, name, wait }
     };
+
     match command {
         Command::AcquireWith { options, session, name, wait } => acquire(options, session, name, wait),
         Command::Acquire { session, name, wait } if account.is_tenant() => {
             acquire(Box::default(), session, name, wait)
         }
         Command::Acquire { session, name, wait } => Command::Acquire { session, name, wait },
-        // A grant with options keeps its account, and only administrators have others.
+        // An update keeps the account of a grant that has options. A grant without options belongs to an
+        // administrator.
         Command::Update { options, session, name, token } => {
             Command::Update { options: BilledOptions(options, Account::ADMIN), session, name, token }
         }
