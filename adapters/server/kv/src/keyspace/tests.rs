@@ -79,11 +79,13 @@ fn each_lock_creation_gets_a_higher_fencing_token() {
     let value = Blob::from("one");
     let keep = WriteOperation::CompareOrCreate { key: "k".into(), value: value.clone(), millis: 20 };
     apply_write(&mut keyspace, at(5, 1), keep);
-    assert_eq!(fencing_token(&keyspace, "k"), Some(4), "to keep is no grant");
+    assert_eq!(fencing_token(&keyspace, "k"), Some(4), "a renewal is not a new grant");
+
     apply_write(&mut keyspace, at(6, 1), WriteOperation::CompareDelete { keys: vec!["k".into()], value });
     assert_eq!(fencing_token(&keyspace, "k"), None);
     apply_write(&mut keyspace, at(7, 1), create_lock("k", "one", 10));
     assert_eq!(fencing_token(&keyspace, "k"), Some(7));
+
     apply_write(&mut keyspace, at(8, 1), set("k", "one"));
     assert_eq!(fencing_token(&keyspace, "k"), Some(7), "the value is still the one that was created");
     apply_write(&mut keyspace, at(9, 1), set("k", "other"));
@@ -105,6 +107,7 @@ fn transaction_reads_its_writes_and_fails_on_changed_watch() {
             ],
         })
     };
+
     let replies = vec![OperationReply::Integer(2), OperationReply::Value(Some("2".into()))];
     assert_eq!(keyspace.apply(at(4, 0), &transaction(3)), Reply::Transaction(replies));
     assert_eq!(keyspace.apply(at(5, 0), &transaction(3)), Reply::Conflict);
@@ -126,11 +129,12 @@ fn extension_counts_from_now_or_from_the_deadline() {
     let left = |extension, millis| {
         let mut keyspace: Keyspace = Keyspace::default();
         apply_write(&mut keyspace, at(1, 0), create_lock("k", "one", 100));
-        let (keys, value) = (vec!["k".into()], "one".into());
-        let extend = WriteOperation::CompareExpire { keys, value, millis, extension };
+        let extend =
+            WriteOperation::CompareExpire { keys: vec!["k".into()], value: "one".into(), millis, extension };
         assert_eq!(apply_write(&mut keyspace, at(2, 60), extend), OperationReply::Integer(1));
         keyspace.query(at(2, 60).time, &Query::Remaining { key: "k".into() })
     };
+
     assert_eq!(left(Extension::Replace, 10), OperationReply::Remaining(Remaining::Millis(10)));
     assert_eq!(left(Extension::ReplaceExpiring, 10), OperationReply::Remaining(Remaining::Millis(10)));
     assert_eq!(left(Extension::Add, 10), OperationReply::Remaining(Remaining::Millis(50)));
@@ -147,13 +151,15 @@ fn persistent_key_is_extended_only_by_replace() {
     let mut keyspace: Keyspace = Keyspace::default();
     apply_write(&mut keyspace, at(1, 0), set("k", "one"));
     let mut extend = |extension| {
-        let (keys, value) = (vec!["k".into()], "one".into());
-        apply_write(
-            &mut keyspace,
-            at(2, 0),
-            WriteOperation::CompareExpire { keys, value, millis: 5, extension },
-        )
+        let extend = WriteOperation::CompareExpire {
+            keys: vec!["k".into()],
+            value: "one".into(),
+            millis: 5,
+            extension,
+        };
+        apply_write(&mut keyspace, at(2, 0), extend)
     };
+
     assert_eq!(extend(Extension::Add), OperationReply::Integer(0));
     assert_eq!(extend(Extension::ReplaceExpiring), OperationReply::Integer(0));
     assert_eq!(extend(Extension::Replace), OperationReply::Integer(1));
@@ -168,14 +174,17 @@ fn multi_key_lock_is_acquired_and_extended_atomically() {
         value: value.into(),
         millis: 9,
     };
+
     assert_eq!(apply_write(&mut keyspace, at(1, 0), take(&["a", "b"], "one")), OperationReply::Integer(2));
     assert_eq!(apply_write(&mut keyspace, at(2, 0), take(&["b", "c"], "two")), OperationReply::Integer(0));
     assert_eq!(get(&keyspace, "c"), None);
+
     let extension = Extension::Replace;
     let keep =
         WriteOperation::CompareExpire { keys: keys(&["a", "c"]), value: "one".into(), millis: 50, extension };
     assert_eq!(apply_write(&mut keyspace, at(3, 0), keep), OperationReply::Integer(0));
     assert_eq!(keyspace.deadline(), Some(at(0, 9).time));
+
     let give = WriteOperation::CompareDelete { keys: keys(&["a", "b", "c"]), value: "one".into() };
     assert_eq!(apply_write(&mut keyspace, at(4, 0), give), OperationReply::Compared { equal: 2, absent: 1 });
 }
@@ -263,10 +272,13 @@ fn snapshot_bytes_are_stable() {
 #[test]
 fn command_bytes_are_stable() {
     let mut bytes = Vec::new();
-    let condition = Condition::IfAbsent;
-    let (key, value, expiry) = ("k".into(), "one".into(), Expiry::In { millis: 300 });
-    let command =
-        Command::Write(WriteOperation::Set { key, value, condition, expiry, return_previous: false });
+    let command = Command::Write(WriteOperation::Set {
+        key: "k".into(),
+        value: "one".into(),
+        condition: Condition::IfAbsent,
+        expiry: Expiry::In { millis: 300 },
+        return_previous: false,
+    });
     codec::encode(&command, &mut bytes).expect("a vector is never full");
     assert_eq!(bytes, [0, 0, 1, b'k', 3, b'o', b'n', b'e', 1, 2, 0xAC, 2, 0]);
     assert!(command.size_bytes() >= bytes.len());
@@ -278,6 +290,7 @@ fn snapshot_unsorted_or_over_limits_is_malformed() {
     apply_write(&mut keyspace, at(1, 0), set("a", ""));
     apply_write(&mut keyspace, at(2, 0), set("b", ""));
     let good = snapshot(&keyspace);
+
     let swapped: Vec<u8> = good
         .iter()
         .map(|byte| match byte {
@@ -287,6 +300,7 @@ fn snapshot_unsorted_or_over_limits_is_malformed() {
         })
         .collect();
     let twice: Vec<u8> = good.iter().map(|byte| if *byte == b'b' { b'a' } else { *byte }).collect();
+
     for bad in [swapped, twice] {
         assert!(matches!(Keyspace::<STATE_BYTES>::restore(&bad), Err(Malformed::Content)));
     }
@@ -307,6 +321,7 @@ quickcheck! {
             keyspace.tick(now);
             keyspace.apply(now, command);
         }
+
         let is_supported = |step: &Operation| {
             !matches!(
                 step,
@@ -321,13 +336,15 @@ quickcheck! {
             let reply = loop {
                 match transaction.execute(step.clone()) {
                     Ok(reply) => break reply,
-                    Err(missing) => missing.into_iter().for_each(|key| {
-                        let item = match keyspace.query(now.time, &Query::Item { key: key.clone() }) {
-                            OperationReply::Item(item) => item,
-                            reply => panic!("{reply:?}"),
-                        };
-                        transaction.load(key, item);
-                    }),
+                    Err(missing) => {
+                        for key in missing {
+                            let item = match keyspace.query(now.time, &Query::Item { key: key.clone() }) {
+                                OperationReply::Item(item) => item,
+                                reply => panic!("{reply:?}"),
+                            };
+                            transaction.load(key, item);
+                        }
+                    }
                 }
             };
             // A write that fails, or whose condition does not hold, changes nothing, so it is not repeated.
@@ -343,6 +360,7 @@ quickcheck! {
                 });
             }
         }
+
         let command = Command::Transaction(transaction.into_transaction());
         keyspace.apply(now, &command) == Reply::Transaction(replies)
     }
@@ -351,13 +369,15 @@ quickcheck! {
 quickcheck! {
     /// Commands, queries and deadlines match the model, through any number of restarts.
     fn keyspace_matches_its_model(entries: Vec<(u8, Command, Query, bool)>) -> bool {
-        let (mut keyspace, mut model): (Keyspace, Model) = Default::default();
+        let mut keyspace: Keyspace = Keyspace::default();
+        let mut model = Model::default();
         let mut micros = 0;
         entries.into_iter().zip(1..).all(|((passed, command, query, restart), index)| {
             micros += u64::from(passed) * 50;
             let now = EntryMeta::new(Index::new(index), Timestamp::from_micros(micros));
             keyspace.tick(now);
             model.tick(now);
+
             let same = keyspace.apply(now, &command) == model.apply(now, &command);
             if restart {
                 keyspace = Keyspace::restore(&snapshot(&keyspace)).expect("its own bytes");
@@ -406,19 +426,23 @@ fn is_malformed_or_restorable(bytes: Vec<u8>) -> bool {
 }
 
 #[test]
-fn many_keys_end_at_once_and_are_removed_in_portions() {
-    let (mut keyspace, mut restored): (Keyspace, Keyspace) = Default::default();
+fn many_keys_expire_at_once_and_are_removed_in_batches() {
+    let mut keyspace: Keyspace = Keyspace::default();
     let keys = Vec::from_iter((0..1_000).map(|key: u32| Blob::from(&key.to_be_bytes()[..])));
     let create = WriteOperation::CreateAll { keys: keys.clone(), value: "5".into(), millis: 10 };
     apply_write(&mut keyspace, at(1, 0), create);
-    let (add, last) = (WriteOperation::Add { key: keys[999].clone(), delta: 1 }, keys[998].clone());
+    let add = WriteOperation::Add { key: keys[999].clone(), delta: 1 };
+    let last = keys[998].clone();
     assert_eq!(apply_write(&mut keyspace, at(2, 10), add), OperationReply::Integer(1));
     assert_eq!(keyspace.store.stats().keys, 1_000 - 64);
 
+    let mut restored: Keyspace = Keyspace::default();
     restored.load_snapshot(&snapshot(&keyspace)).expect("it is valid");
-    let (now, exists) = (at(2, 10).time, Query::Exists { keys });
+    let now = at(2, 10).time;
+    let exists = Query::Exists { keys };
     assert_eq!(restored.query(now, &exists), OperationReply::Integer(1));
     assert_eq!((restored.copy(now).item(&last), restored.copy(now).keys().count()), (None, 1));
+
     for index in 3..18 {
         restored.tick(EntryMeta::new(Index::new(index), restored.deadline().expect("keys are left")));
     }

@@ -152,6 +152,7 @@ fn session_outlives_an_acquire_that_is_slower_than_its_lease() {
                 assert_eq!(groups.execute(Command::Renew { session }), Reply::Renewed);
             }
         });
+
         let granted = groups.execute(acquire(session));
         assert!(is_granted(&granted), "{granted:?} at step {step}");
         assert!(groups.interruption.take().is_none(), "an acquire has more than {step} steps");
@@ -213,9 +214,10 @@ fn lock_of_an_expired_session_is_delayed_although_its_client_returns() {
             Command::Acquire { session, name: other_name.clone(), wait: Wait::No }
         };
         assert_eq!(groups.execute(request), Reply::SessionExpired);
+
         let Reply::Opened { session: next } = groups.execute(Command::Open { client: 2, ttl: ttl(60_000) })
         else {
-            panic!("there is room");
+            panic!("the table has space");
         };
         for millis in [0, 1_000, 4_000] {
             groups.pass(millis);
@@ -263,18 +265,20 @@ fn renewal_detects_that_another_node_closes_the_session() {
 #[test]
 fn late_cleanup_leaves_the_locks_of_a_repeated_request() {
     fn acquire_all(groups: &Groups, session: SessionId, attempt: u64) -> Result<Vec<Token>, Reply> {
-        let (sessions, names) =
-            (LockSessions::new(groups), [0, 1].map(|lock| Name::new([lock]).expect("short")));
+        let sessions = LockSessions::new(groups);
+        let names = [0, 1].map(|lock| Name::new([lock]).expect("short"));
         let granted = sessions.acquire_all(session, &names, attempt, || Wait::No).now_or_never();
         granted.expect("these tables reply at once").expect("these tables are available")
     }
+
     for is_late_copy in [false, true] {
         let groups = Groups::default();
         let ann = session(&groups);
         let Reply::Opened { session: bob } = groups.execute(Command::Open { client: 1, ttl: ttl(1_000) })
         else {
-            panic!("there is room");
+            panic!("the table has space");
         };
+
         if is_late_copy {
             // The first attempt starts after Ann has passed the second lock on.
             let tokens = acquire_all(&groups, ann, 2).expect("they are free");
@@ -289,6 +293,7 @@ fn late_cleanup_leaves_the_locks_of_a_repeated_request() {
                 },
             );
         }
+
         assert!(is_granted(&groups.execute(acquire(bob))));
         assert_eq!(acquire_all(&groups, ann, 1), Err(Reply::Held));
         let owner = groups.tables.borrow()[0].0.owner(&Name::new([0]).expect("short"));

@@ -63,7 +63,8 @@ fn start_saga(name: &str) -> Command {
 }
 
 fn snapshot(service: &Service) -> Vec<u8> {
-    let (mut bytes, mut frozen) = (Vec::new(), Vec::new());
+    let mut bytes = Vec::new();
+    let mut frozen = Vec::new();
     service.write_snapshot(&mut bytes).expect("a vector is never full");
     service.freeze().expect("it can be copied").write(&mut frozen).expect("a vector is never full");
     assert_eq!(frozen, bytes);
@@ -73,9 +74,12 @@ fn snapshot(service: &Service) -> Vec<u8> {
 #[test]
 fn frozen_state_does_not_change() {
     let mut service = service();
-    let (before, frozen) = (snapshot(&service), service.freeze().expect("it can be copied"));
+    let before = snapshot(&service);
+    let frozen = service.freeze().expect("it can be copied");
+
     service.apply(meta(6, 0), &set("k", 1));
     service.apply(meta(7, 0), &set("l", 1));
+
     let mut bytes = Vec::new();
     frozen.write(&mut bytes).expect("a vector is never full");
     assert_eq!(bytes, before);
@@ -96,6 +100,7 @@ fn all_parts_tick_and_the_earliest_deadline_wins() {
         };
         notifications.filter(|notification| !changes(notification)).collect::<Vec<_>>()
     };
+
     assert_eq!(seconds(&service), Some(5));
     service.tick(meta(6, 5));
     assert_eq!((expirations(&mut service), seconds(&service)), ([expired(3)].into(), Some(8)));
@@ -147,7 +152,8 @@ fn snapshot_bytes_are_stable() {
 
 #[test]
 fn loaded_snapshot_replaces_all_parts() {
-    let (mut service, empty) = (service(), snapshot(&<Service>::default()));
+    let mut service = service();
+    let empty = snapshot(&<Service>::default());
     service.apply(meta(6, 0), &start_saga("trip"));
     service.load_snapshot(&empty).expect("a snapshot");
     assert_eq!(snapshot(&service), empty);
@@ -164,11 +170,14 @@ fn command_and_reply_bytes_are_stable() {
     )
     .expect("a vector is never full");
     assert_eq!(bytes, [0, 0, 1, 0, 0, 1, 1, 5, 0]);
+
     bytes.clear();
-    let (conflict, closed) = (keyspace::Reply::Conflict, lock_service::Reply::Closed);
+    let conflict = keyspace::Reply::Conflict;
+    let closed = lock_service::Reply::Closed;
     codec::encode(&[Reply::Keyspace(conflict), Reply::Lock(closed)], &mut bytes)
         .expect("a vector is never full");
     assert_eq!(bytes, [0, 2, 1, 2]);
+
     bytes.clear();
     let abort = Command::Saga(Box::new(saga::Command::Abort { saga: "s".into() }), Account::ADMIN);
     codec::encode(&(abort, Reply::Saga(Box::new(saga::Reply::Stale))), &mut bytes)
@@ -207,6 +216,7 @@ fn only_a_replica_with_another_state_has_other_digests() {
             service.apply(meta(5_000 + number, 0), &Command::Keyspace(delete, Account::ADMIN));
         }
         let bytes = snapshot(&service);
+
         let restore = || <Service>::restore(&bytes).expect("a snapshot");
         let expected = digests(&mut service);
         assert_eq!(digests(&mut restore()), expected);
@@ -258,13 +268,15 @@ fn command_of_a_pipeline_waits_behind_an_earlier_one_on_other_keys() {
         ));
         matches!(participant.apply(meta(index, 0), &command), transaction::Reply::Queued { .. })
     };
+
     assert!(is_queued(2, 7, "data"));
     assert!(is_queued(3, 7, "flag"));
-    assert!(!is_queued(4, 8, "other"), "other pipelines go on");
+    assert!(!is_queued(4, 8, "other"), "other pipelines continue");
 }
 
 fn take_key(name: &str) -> Command {
-    let (keys, value) = (alloc::vec![name.into()], "me".into());
+    let keys = alloc::vec![name.into()];
+    let value = "me".into();
     Command::Keyspace(
         keyspace::Command::Write(WriteOperation::CreateAll { keys, value, millis: 1_000 }),
         Account::ADMIN,
@@ -304,14 +316,18 @@ fn key_expires_at_its_time_of_day_while_cluster_time_stands() {
 /// Numbers of the replies to a batch of 100 such queries, and of the queries that are left, for a list of
 /// four elements of this size.
 fn split_batch(element_bytes: usize, command: keyspace::ListCommand, argument: &str) -> (usize, usize) {
-    let (mut service, list) = (<Service>::default(), keyspace::CollectionCommand::List);
+    let mut service = <Service>::default();
+    let list = keyspace::CollectionCommand::List;
     let push = WriteOperation::Collection {
         key: "l".into(),
         command: list(keyspace::ListCommand::PushBack),
         arguments: alloc::vec![alloc::vec![0; element_bytes].into()],
     };
     let push = Command::Keyspace(keyspace::Command::Write(push), Account::ADMIN);
-    (1..=4).for_each(|index| _ = service.apply(meta(index, 0), &push));
+    for index in 1..=4 {
+        service.apply(meta(index, 0), &push);
+    }
+
     let arguments = alloc::vec![argument.into()];
     let query = keyspace::Query::Collection { key: "l".into(), command: list(command), arguments };
     match service.query(Timestamp::default(), &Query::Batch(alloc::vec![query; 100])) {

@@ -26,6 +26,7 @@ fn command_beyond_a_limit_changes_nothing() {
         ),
         (transact(many), Err(OperationError::CommandTooLarge)),
     ];
+
     for (command, expected) in cases {
         assert_eq!(command.check_limits(), expected);
         let mut keyspace: Keyspace = Keyspace::default();
@@ -62,6 +63,7 @@ fn replies_with_many_empty_values_are_bounded() {
         arguments,
     };
     apply_write(&mut keyspace, at(1, 0), push(ListCommand::PushBack, vec!["".into(); 80_000]));
+
     let range = Query::Collection {
         key: "l".into(),
         command: CollectionCommand::List(ListCommand::Range),
@@ -84,7 +86,8 @@ fn repeated_part_of_a_collection_is_not_copied_beyond_the_size_of_a_reply() {
     };
     let large = Blob::from(vec![b'x'; VALUE_BYTES / 2]);
     let hash = stored(&["f".into(), large], CollectionCommand::Hash(HashCommand::Set));
-    let (command, fields) = (CollectionCommand::Hash(HashCommand::GetEach), vec!["f".into(); 8_000]);
+    let command = CollectionCommand::Hash(HashCommand::GetEach);
+    let fields = vec!["f".into(); 8_000];
     assert_eq!(collection::execute(command, Some(&hash), &fields), Err(OperationError::ReplyTooLarge));
 }
 
@@ -108,19 +111,23 @@ fn optimistic_transaction_removes_more_than_a_reply_can_hold() {
         command: CollectionCommand::List(command),
         arguments,
     };
-    let (large, keys) = (Blob::from(vec![b'x'; VALUE_BYTES / 4 * 3]), ["a", "b", "c", "d"]);
-    let (mut keyspace, mut transaction) = (Keyspace::default(), OptimisticTransaction::default());
+    let large = Blob::from(vec![b'x'; VALUE_BYTES / 4 * 3]);
+    let keys = ["a", "b", "c", "d"];
+    let mut keyspace = Keyspace::default();
+    let mut transaction = OptimisticTransaction::default();
     let item = |keyspace: &Keyspace, key: &str| match keyspace
         .query(Timestamp::default(), &Query::Item { key: key.into() })
     {
         OperationReply::Item(item) => item,
         reply => panic!("{reply:?}"),
     };
+
     for (index, key) in (1..).zip(keys) {
         let elements = if key == "d" { vec![large.clone()] } else { vec![large.clone(), "left".into()] };
         apply_write(&mut keyspace, at(index, 0), list(key, ListCommand::PushBack, elements));
         transaction.load(key.into(), item(&keyspace, key));
     }
+
     for (key, count) in keys.into_iter().zip([0, 1, 1, 1]) {
         let popped = transaction.execute(list(key, ListCommand::PopFront, vec!["1".into(); count]).into());
         let popped = popped.map(|reply| match reply {
@@ -129,6 +136,7 @@ fn optimistic_transaction_removes_more_than_a_reply_can_hold() {
         });
         assert_eq!(popped, Ok(OperationReply::Value(Some(large.clone()))));
     }
+
     let write_set = WriteSet::new(transaction.into_transaction(), true);
     let tx = TxId { coordinator: NodeId::new(1), number: 1 };
     assert!(keyspace.prepare(at(5, 0), tx, &write_set).is_ok());
@@ -138,7 +146,7 @@ fn optimistic_transaction_removes_more_than_a_reply_can_hold() {
 }
 
 #[test]
-fn transaction_changes_nothing_if_one_write_finds_no_room() {
+fn transaction_changes_nothing_if_one_write_does_not_fit() {
     let mut keyspace = Keyspace::<{ ITEM_BYTES as u64 + 5 }>::default();
     apply_write(&mut keyspace, at(1, 0), set("a", "four"));
     let operations = vec![WriteOperation::Delete { keys: vec!["a".into()] }.into(), set("b", "five5").into()];
@@ -151,21 +159,24 @@ fn transaction_changes_nothing_if_one_write_finds_no_room() {
 
 #[test]
 fn full_keyspace_rejects_growth_and_accepts_shrinking_writes() {
-    const ROOM: u64 = 2 * (ITEM_BYTES as u64 + 5);
-    let mut keyspace = Keyspace::<ROOM>::default();
+    const CAPACITY: u64 = 2 * (ITEM_BYTES as u64 + 5);
+    let mut keyspace = Keyspace::<CAPACITY>::default();
     assert_eq!(apply_write(&mut keyspace, at(1, 0), set("a", "four")), OperationReply::Done);
     assert_eq!(apply_write(&mut keyspace, at(2, 0), set("b", "four")), OperationReply::Done);
+
     for growing in [set("c", ""), set("a", "five5"), create_lock("c", "", 10)] {
         assert_eq!(
             apply_write(&mut keyspace, at(3, 0), growing),
             OperationReply::Error(OperationError::Full)
         );
     }
+
     assert_eq!(apply_write(&mut keyspace, at(4, 0), set("a", "4")), OperationReply::Done);
     assert_eq!(
         apply_write(&mut keyspace, at(5, 0), WriteOperation::Delete { keys: vec!["b".into()] }),
         OperationReply::Integer(1)
     );
+
     let both = WriteOperation::CreateAll { keys: vec!["c".into(), "d".into()], value: "".into(), millis: 10 };
     assert_eq!(
         apply_write(&mut keyspace, at(6, 0), both),
@@ -192,6 +203,7 @@ fn transaction_has_limited_work_on_collections() {
         let operations = vec![Operation::Write(change(ListCommand::Remove, &[b"0", b"y"])); times];
         keyspace.apply(at(2, 0), &Command::Transaction(Transaction { watched: Vec::new(), operations }))
     };
+
     let limit = 2 * SEARCHED_BYTES / VALUE_BYTES;
     assert_eq!(search(limit - 10), Reply::Transaction(vec![OperationReply::Integer(0); limit - 10]));
     assert_eq!(search(limit + 10), Reply::Operation(OperationReply::Error(OperationError::TooMuchWork)));

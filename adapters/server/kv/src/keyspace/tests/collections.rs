@@ -25,8 +25,10 @@ fn collection_grows_beyond_a_value_up_to_its_own_limit() {
         let pushed = apply_write(&mut keyspace, at(4, 0), change(LIST, &[&element]));
         assert_eq!(pushed, OperationReply::Integer(len));
     }
+
     let refused = apply_write(&mut keyspace, at(5, 0), change(LIST, &[""]));
     assert_eq!(refused, OperationReply::Error(OperationError::CollectionTooLarge));
+
     let restored = Keyspace::restore(&snapshot(&keyspace)).expect("its own bytes");
     assert_eq!(
         read(&restored, CollectionCommand::List(ListCommand::Length), &[]),
@@ -39,18 +41,25 @@ fn collection_grows_beyond_a_value_up_to_its_own_limit() {
 #[cfg_attr(miri, ignore = "so large a collection takes an interpreter too long")]
 fn scan_returns_all_members_that_stay() {
     let add = CollectionCommand::Set(SetCommand::Add);
-    let (mut keyspace, mut index) = (<Keyspace>::default(), 1);
+    let mut keyspace = <Keyspace>::default();
+    let mut index = 1;
     let mut apply = |keyspace: &mut Keyspace, command, member: &str| {
         index += 1;
         apply_write(keyspace, at(index, 0), change(command, &[member]));
     };
     let stay: BTreeSet<_> = (0..40_000).map(|number| format!("a member that stays: {number}")).collect();
-    stay.iter().for_each(|member| apply(&mut keyspace, add, member));
+    for member in &stay {
+        apply(&mut keyspace, add, member);
+    }
     // They do not fit into one reply.
     let large: BTreeSet<_> = (10..20).map(|number| format!("{number}").repeat(VALUE_BYTES / 4)).collect();
-    large.iter().for_each(|member| apply(&mut keyspace, add, member));
+    for member in &large {
+        apply(&mut keyspace, add, member);
+    }
 
-    let (mut found, mut cursor, mut calls) = (BTreeSet::new(), Blob::from("0"), 0);
+    let mut found = BTreeSet::new();
+    let mut cursor = Blob::from("0");
+    let mut calls = 0;
     loop {
         let scan = CollectionCommand::Set(SetCommand::Scan);
         let reply = read(&keyspace, scan, &[str::from_utf8(&cursor).expect("a number")]);
@@ -62,6 +71,7 @@ fn scan_returns_all_members_that_stay() {
         if *cursor == *b"0" {
             break;
         }
+
         // Others come and go meanwhile, and the set grows.
         for number in 0..500 {
             apply(&mut keyspace, add, &format!("{calls} {number}"));
@@ -72,6 +82,7 @@ fn scan_returns_all_members_that_stay() {
             );
         }
     }
+
     assert!(stay.union(&large).all(|member| found.contains(member)));
     assert!((10..100).contains(&calls), "{calls}");
 }
@@ -88,10 +99,12 @@ fn transaction_changes_a_large_collection_often_and_searches_it_rarely() {
         let transaction = Command::Transaction(Transaction { watched: Vec::new(), operations });
         keyspace.apply(at(10, 0), &transaction)
     };
+
     let Reply::Transaction(lengths) = replies(change(LIST, &["y"])) else {
         panic!("a push searches nothing")
     };
     assert_eq!(lengths.last(), Some(&OperationReply::Integer(480_000 + OPERATIONS as i64)));
+
     let remove = CollectionCommand::List(ListCommand::Remove);
     let refused = OperationReply::Error(OperationError::TooMuchWork);
     assert_eq!(replies(change(remove, &["0", "z"])), Reply::Operation(refused));
@@ -108,9 +121,11 @@ fn stream_whose_ids_do_not_rise_is_not_restored() {
     else {
         panic!("it exists")
     };
-    let (value, kind) = (item.value.encode(), ValueKind::Stream);
+    let value = item.value.encode();
+    let kind = ValueKind::Stream;
     let (head, entries) = value.split_at(20);
     let (first, second) = entries.split_at(entries.len() / 2);
+
     for (entries, reply) in [
         ([first, second].concat(), OperationReply::Done),
         ([second, first].concat(), OperationReply::Error(OperationError::Malformed)),
@@ -140,12 +155,14 @@ fn stream_with_a_maximum_length_keeps_that_many_entries() {
 #[cfg_attr(miri, ignore = "so large a collection takes an interpreter too long")]
 fn reader_gets_as_many_entries_of_a_large_stream_as_fit_into_a_reply() {
     for (entries, size) in [(10, VALUE_BYTES / 2), (12_000, 100)] {
-        let (mut keyspace, value) = (<Keyspace>::default(), "x".repeat(size));
+        let mut keyspace = <Keyspace>::default();
+        let value = "x".repeat(size);
         for id in 0..entries {
             let add = CollectionCommand::Stream(StreamCommand::Add);
             let added = change(add, &[&format!("{id}-1"), "f", &value, "0"]);
             apply_write(&mut keyspace, at(3 + id, 0), added);
         }
+
         let after = CollectionCommand::Stream(StreamCommand::ReadAfter);
         let OperationReply::Values(parts) = read(&keyspace, after, &["0", "0"]) else { panic!("no entries") };
         let bytes: usize = parts.iter().flatten().map(|part| part.len()).sum();

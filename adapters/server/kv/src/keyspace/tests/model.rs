@@ -163,9 +163,16 @@ impl Model {
 
     fn set_deadline(&mut self, now: EntryMeta, key: &Blob, deadline: Option<u64>) {
         for row in self.entries.iter_mut().filter(|row| row.key == *key) {
-            (row.modified, row.deadline) = (now.index, deadline);
+            row.modified = now.index;
+            row.deadline = deadline;
         }
         self.tick(now);
+    }
+
+    fn clear_fencing_token(&mut self, key: &Blob) {
+        for row in self.entries.iter_mut().filter(|row| row.key == *key) {
+            row.fencing_token = None;
+        }
     }
 
     fn write(&mut self, now: EntryMeta, write: &WriteOperation) -> OperationReply {
@@ -232,7 +239,8 @@ impl Model {
             }
             WriteOperation::CompareOrCreate { key, .. } if self.is_collection(key) => WRONG_TYPE,
             WriteOperation::CompareDelete { keys, value } => {
-                let (mut equal, mut absent) = (0, 0);
+                let mut equal = 0;
+                let mut absent = 0;
                 for key in keys {
                     match self.entry(key).map(|row| row.is_equal(value)) {
                         Some(true) => equal += self.remove(key) as u32,
@@ -265,8 +273,9 @@ impl Model {
                 if keys.iter().any(|key| self.entry(key).is_some()) {
                     return OperationReply::Integer(0);
                 }
-                keys.iter()
-                    .for_each(|key| self.put(now, key, &value.clone().into(), Some(after(*millis)), true));
+                for key in keys {
+                    self.put(now, key, &value.clone().into(), Some(after(*millis)), true);
+                }
                 OperationReply::Integer(keys.len() as i64)
             }
             WriteOperation::SetAll { items } => {
@@ -291,7 +300,7 @@ impl Model {
                     return OperationReply::Integer(0);
                 };
                 self.put(now, to, &value, deadline, false);
-                self.entries.iter_mut().filter(|row| row.key == *to).for_each(|row| row.fencing_token = None);
+                self.clear_fencing_token(to);
                 OperationReply::Integer(1)
             }
             WriteOperation::Move(ListMove { from, to, source, target }) => {
@@ -340,10 +349,7 @@ impl Model {
                     Expiry::In { millis } | Expiry::At(TimeOfDay { millis, .. }) => Some(after(*millis)),
                 };
                 self.put(now, key, &value, deadline, false);
-                self.entries
-                    .iter_mut()
-                    .filter(|row| row.key == *key)
-                    .for_each(|row| row.fencing_token = None);
+                self.clear_fencing_token(key);
                 OperationReply::Done
             }
         }

@@ -69,6 +69,7 @@ fn prepared_writes_are_visible_only_after_commit() {
     assert_eq!(stats(&keyspace), before);
     let stale_read = keyspace.query_committed(Timestamp::default(), &Query::Get { key: "old".into() });
     assert_eq!(stale_read, OperationReply::Value(Some("1".into())));
+
     finish(&mut keyspace, at(3, 0), 1, &write_set, true);
     assert_eq!((get(&keyspace, "new"), get(&keyspace, "old")), (Some(b"2".to_vec()), None));
 }
@@ -96,8 +97,10 @@ fn repeated_transaction_reports_what_has_changed_and_its_commit() {
         let operations = vec![set("c", "").into()];
         WriteSet::new(Transaction { watched, operations }, true)
     };
+
     assert_eq!(prepare(&mut keyspace, at(2, 0), 1, &watching(0)), Err(AbortReason::Conflict));
     assert_eq!(keyspace.next_notification(), Some(Notification::Conflicted(vec!["a".into()])));
+
     assert!(prepare(&mut keyspace, at(3, 0), 2, &watching(1)).is_ok());
     assert_eq!(keyspace.next_notification(), None);
     keyspace.apply_decision(at(4, 0), tx(2), &watching(1), true);
@@ -113,6 +116,7 @@ fn abort_leaves_no_trace() {
     let write_set = write_set([set("a", "two").into(), set("b", "two").into(), get_operation("c")]);
     prepare(&mut keyspace, at(2, 0), 1, &write_set).expect("nothing is in its way");
     assert_ne!((snapshot(&keyspace), keyspace.deadline()), before);
+
     finish(&mut keyspace, at(3, 0), 1, &write_set, false);
     assert_eq!((snapshot(&keyspace), keyspace.deadline()), before);
     finish(&mut keyspace, at(4, 0), 1, &write_set, false);
@@ -138,6 +142,7 @@ fn prepared_result_equals_the_committed_state() {
             OperationReply::FencingToken(Some(Index::new(5)))
         ]
     );
+
     finish(&mut keyspace, at(9, 40), 1, &write_set, true);
     let is = queries.map(|query| keyspace.query(at(9, 40).time, &query));
     assert_eq!(is, reply[2..]);
@@ -175,7 +180,9 @@ fn changed_watched_key_aborts_and_locks_nothing() {
 
 #[test]
 fn strict_write_set_aborts_on_a_failed_condition() {
-    let (key, value, none): (Blob, Blob, Blob) = ("k".into(), "one".into(), "none".into());
+    let key = Blob::from("k");
+    let value = Blob::from("one");
+    let none = Blob::from("none");
     let set = |key: &Blob, condition, return_previous| WriteOperation::Set {
         key: key.clone(),
         value: "v".into(),
@@ -192,13 +199,16 @@ fn strict_write_set_aborts_on_a_failed_condition() {
     let create = |keys: Vec<Blob>| WriteOperation::CreateAll { keys, value: value.clone(), millis: 9 };
     let own =
         |value: &str| WriteOperation::CompareOrCreate { key: key.clone(), value: value.into(), millis: 9 };
-    let (old, zero) = (OperationReply::Value(Some(value.clone())), OperationReply::Integer(0));
-    let (unmet, error) = (AbortReason::ConditionFailed, OperationError::NotAnInteger);
+    let old = OperationReply::Value(Some(value.clone()));
+    let zero = OperationReply::Integer(0);
+    let unmet = AbortReason::ConditionFailed;
+    let error = OperationError::NotAnInteger;
     let take = |command| WriteOperation::Collection {
         key: none.clone(),
         command: CollectionCommand::List(command),
         arguments: vec![value.clone()],
     };
+
     let cases = [
         (take(ListCommand::TakeFirst), Err(unmet(zero.clone()))),
         (take(ListCommand::TakeLast), Err(unmet(zero.clone()))),
@@ -224,6 +234,7 @@ fn strict_write_set_aborts_on_a_failed_condition() {
         (WriteOperation::Expire { key: none.clone(), millis: 1 }, Ok(zero.clone())),
         (WriteOperation::Persist { key: none.clone() }, Ok(zero)),
     ];
+
     for (write, expected) in cases {
         let mut keyspace: Keyspace = Keyspace::default();
         apply_write(&mut keyspace, at(1, 0), create_lock("k", "one", 100));
@@ -246,6 +257,7 @@ fn locked_key_expires_after_the_last_release() {
     let write_set = write_set([get_operation("k")]);
     prepare(&mut keyspace, at(3, 0), 1, &write_set).expect("it is free");
     prepare(&mut keyspace, at(4, 0), 2, &write_set).expect("they share it");
+
     keyspace.tick(at(5, 20));
     assert_eq!((get(&keyspace, "free"), keyspace.deadline()), (None, None));
     finish(&mut keyspace, at(6, 30), 1, &write_set, true);
@@ -277,8 +289,8 @@ fn write_that_expires_before_commit_is_removed_at_commit() {
 
 #[test]
 fn prepared_writes_reserve_space() {
-    const ROOM: u64 = 2 * (ITEM_BYTES as u64 + 5);
-    let mut keyspace = Keyspace::<ROOM>::default();
+    const CAPACITY: u64 = 2 * (ITEM_BYTES as u64 + 5);
+    let mut keyspace = Keyspace::<CAPACITY>::default();
     let full = OperationReply::Error(OperationError::Full);
     let write_set = |key: &str| write_set([set(key, "four").into()]);
     assert_eq!(apply_write(&mut keyspace, at(1, 0), set("a", "four")), OperationReply::Done);
@@ -286,6 +298,7 @@ fn prepared_writes_reserve_space() {
     assert_eq!(apply_write(&mut keyspace, at(3, 0), set("c", "")), full);
     let refused = Err(AbortReason::Error(OperationError::Full));
     assert_eq!(prepare(&mut keyspace, at(4, 0), 2, &write_set("d")), refused);
+
     keyspace = Keyspace::restore(&snapshot(&keyspace)).expect("its own bytes");
     assert_eq!(apply_write(&mut keyspace, at(6, 0), set("c", "")), full, "after a restart too");
     finish(&mut keyspace, at(7, 0), 1, &write_set("b"), false);
@@ -294,8 +307,8 @@ fn prepared_writes_reserve_space() {
 
 #[test]
 fn space_freed_by_a_delete_is_reusable_after_commit() {
-    const ROOM: u64 = ITEM_BYTES as u64 + 5;
-    let mut keyspace = Keyspace::<ROOM>::default();
+    const CAPACITY: u64 = ITEM_BYTES as u64 + 5;
+    let mut keyspace = Keyspace::<CAPACITY>::default();
     assert_eq!(apply_write(&mut keyspace, at(1, 0), set("a", "four")), OperationReply::Done);
     let write_set =
         write_set([WriteOperation::Delete { keys: vec!["a".into()] }.into(), set("b", "four").into()]);
@@ -316,27 +329,28 @@ fn space_freed_by_a_delete_is_reusable_after_commit() {
 
 #[test]
 fn set_all_is_atomic() {
-    const ROOM: u64 = 2 * (ITEM_BYTES as u64 + 5);
-    let mut keyspace = Keyspace::<ROOM>::default();
-    let (two, three) =
-        (set_all(&[("a", "four"), ("b", "four")]), set_all(&[("a", ""), ("b", ""), ("c", "")]));
+    const CAPACITY: u64 = 2 * (ITEM_BYTES as u64 + 5);
+    let mut keyspace = Keyspace::<CAPACITY>::default();
+    let two = set_all(&[("a", "four"), ("b", "four")]);
+    let three = set_all(&[("a", ""), ("b", ""), ("c", "")]);
     assert_eq!(
         apply_write(&mut keyspace, at(1, 0), three.clone()),
         OperationReply::Error(OperationError::Full)
     );
     assert_eq!(stats(&keyspace), (0, 0));
     assert_eq!(apply_write(&mut keyspace, at(2, 0), two), OperationReply::Done);
+
     let swapped = set_all(&[("a", "longer"), ("b", "12"), ("a", "123456"), ("b", "12")]);
     assert_eq!(
         apply_write(&mut keyspace, at(3, 0), swapped),
         OperationReply::Done,
         "in all it does not grow"
     );
-    assert_eq!(stats(&keyspace), (2, ROOM));
+    assert_eq!(stats(&keyspace), (2, CAPACITY));
 
-    let without_room = write_set([three.into()]);
+    let too_large = write_set([three.into()]);
     let error = Err(AbortReason::Error(OperationError::Full));
-    assert_eq!(prepare(&mut keyspace, at(4, 0), 1, &without_room), error, "regardless of other operations");
+    assert_eq!(prepare(&mut keyspace, at(4, 0), 1, &too_large), error, "regardless of other operations");
 }
 
 #[test]
@@ -348,6 +362,7 @@ fn prepared_bytes_are_bounded() {
         let key = Blob::from(&number.to_le_bytes()[..]);
         write_set([WriteOperation::SetAll { items: vec![(key, value.clone())] }.into()])
     };
+
     for number in 1..fits {
         assert_eq!(
             prepare(&mut keyspace, at(number, 0), number, &big(number)),
@@ -415,18 +430,20 @@ fn impossible_prepared_transaction_is_malformed() {
         Keyspace::<256>::restore(&bytes).map(|_| ())
     };
     let put: &[u8] = &[1, b'b', 3, 0, 1, 1, 0, 0, 0, 0];
-    assert_eq!(restore(&[&[1, 1, 7, 1], put]), Err(Malformed::Content), "there is no room for it");
+    assert_eq!(restore(&[&[1, 1, 7, 1], put]), Err(Malformed::Content), "there is no space for it");
+
     let restore = |prepared: &[&[u8]]| {
         let bytes = [&[1, 1, 1, b'a', 1, b'1', 1, 1, 0, 0, 0][..], &prepared.concat(), &[0]].concat();
         Keyspace::<STATE_BYTES>::restore(&bytes).map(|_| ())
     };
     assert_eq!(restore(&[&[1, 1, 7, 1], put]), Ok(()));
     assert_eq!(restore(&[&[2, 1, 7, 1, 1, b'a', 0, 0], &[1, 8, 1, 1, b'a', 0, 0]]), Ok(()));
+
     let broken: [&[&[u8]]; 6] = [
         &[&[2, 1, 7, 1], put, &[1, 8, 1], put], // held by two
-        &[&[2, 1, 7, 1, 1, b'a', 0, 0], &[1, 8, 1, 1, b'a', 1, 0]], // shared with one who changes it
+        &[&[2, 1, 7, 1, 1, b'a', 0, 0], &[1, 8, 1, 1, b'a', 1, 0]], // read by one, written by another
         &[&[2, 1, 8, 0, 0], &[1, 7, 0, 0]],     // out of order
-        &[&[1, 1, 7, 2, 1, b'c', 1, 1, b'b', 1, 0]], // its keys are
+        &[&[1, 1, 7, 2, 1, b'c', 1, 1, b'b', 1, 0]], // keys out of order
         &[&[1, 1, 7, 2, 1, b'b', 1, 1, b'b', 1, 0]], // a key twice
         &[&[1, 1, 7, 1, 1, b'b', 3, 0, 2, 1, 0, 0, 0, 0]], // modified before it was created
     ];
@@ -441,18 +458,19 @@ fn prepared_transaction_of_too_many_keys_is_malformed() {
     let many = limits::PREPARED_BYTES / ITEM_BYTES as u64 + 1;
     let mut bytes = vec![1, 0, 1, 1, 7];
     codec::encode(&many, &mut bytes).expect("a vector is never full");
-    (0..many).for_each(|key| {
+    for key in 0..many {
         codec::encode(&(Blob::from(&key.to_be_bytes()[..]), 0_u8), &mut bytes)
             .expect("a vector is never full");
-    });
+    }
     bytes.extend([0, 0]);
     assert_eq!(Keyspace::<STATE_BYTES>::restore(&bytes).map(|_| ()), Err(Malformed::Content));
+
     // Too many transactions without keys.
     let mut bytes = vec![1, 0];
     codec::encode(&many, &mut bytes).expect("a vector is never full");
-    (0..many).for_each(|number| {
-        codec::encode(&(1_u8, number, 0_u8, 0_u8), &mut bytes).expect("a vector is never full")
-    });
+    for number in 0..many {
+        codec::encode(&(1_u8, number, 0_u8, 0_u8), &mut bytes).expect("a vector is never full");
+    }
     bytes.push(0);
     assert_eq!(Keyspace::<STATE_BYTES>::restore(&bytes).map(|_| ()), Err(Malformed::Content));
 }
@@ -491,8 +509,10 @@ fn commit_without_prepare_panics() {
 fn transaction_returns_all_values_that_it_removes() {
     let value = Blob::from(vec![b'x'; VALUE_BYTES]);
     let take = |key: &str| {
-        let (key, condition, expiry) = (key.into(), Condition::IfPresent, Expiry::In { millis: 0 });
-        WriteOperation::Set { key, value: "".into(), condition, expiry, return_previous: true }.into()
+        let condition = Condition::IfPresent;
+        let expiry = Expiry::In { millis: 0 };
+        WriteOperation::Set { key: key.into(), value: "".into(), condition, expiry, return_previous: true }
+            .into()
     };
     let keys = ["a", "b", "c"];
     let transaction = Transaction { watched: vec![], operations: keys.map(take).into() };
@@ -520,7 +540,8 @@ fn reply_of_a_write_without_effect_is_bounded() {
     let value = Blob::from(vec![b'x'; VALUE_BYTES]);
     let mut keyspace: Keyspace = Keyspace::default();
     apply_write(&mut keyspace, at(1, 0), WriteOperation::SetAll { items: vec![("a".into(), value)] });
-    let (condition, expiry) = (Condition::IfAbsent, Expiry::Never);
+    let condition = Condition::IfAbsent;
+    let expiry = Expiry::Never;
     let set =
         WriteOperation::Set { key: "a".into(), value: "".into(), condition, expiry, return_previous: true };
     let transaction = Transaction { watched: vec![], operations: vec![set.into(); 3] };

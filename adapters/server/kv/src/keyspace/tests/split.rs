@@ -70,6 +70,7 @@ fn each_group_gets_the_operations_on_its_keys() {
         vec![set("a", "1").into(), nothing.clone(), all.into(), create_locks(&["b", "b2"]).into()];
     let parts =
         write_sets(Command::Transaction(Transaction { watched, operations })).expect("it can be split");
+
     let write_set = |watched, operations| WriteSet::new(Transaction { watched, operations }, false);
     let get = |names| Query::GetAll { keys: keys(names) }.into();
     let first = write_set(vec![("a".into(), None)], vec![set("a", "1").into(), nothing, get(&["a"])]);
@@ -87,6 +88,7 @@ fn multi_group_lock_is_atomic_and_not_part_of_a_transaction() {
         extension: Extension::Replace,
     };
     assert_eq!(write_sets(Command::Write(extend)), Err(OperationError::CrossGroup));
+
     let alone = write_sets(Command::Write(create_locks(&["a", "b"]))).expect("it can be split");
     assert_eq!(alone.iter().map(|(_, write_set)| write_set.requires_all).collect::<Vec<_>>(), [true, true]);
     assert_eq!(
@@ -97,6 +99,7 @@ fn multi_group_lock_is_atomic_and_not_part_of_a_transaction() {
         write_sets(transaction(vec![Query::Stats.into(), set("a", "").into()])),
         Err(OperationError::CrossGroup)
     );
+
     let values = WriteOperation::SetAll { items: vec![("a".into(), "".into()), ("b".into(), "".into())] };
     let several = write_sets(transaction(vec![values.into()])).expect("it can be split");
     assert!(several.iter().all(|(_, part)| !part.requires_all));
@@ -212,14 +215,17 @@ impl GroupedKeyspaces {
 
 quickcheck! {
     fn split_command_gives_the_same_replies(entries: Vec<(u8, Command, Query)>) -> bool {
-        let (mut whole, mut groups): (Keyspace, _) =
-            (Keyspace::default(), GroupedKeyspaces(Default::default()));
+        let mut whole: Keyspace = Keyspace::default();
+        let mut groups = GroupedKeyspaces(Default::default());
         let mut micros = 0;
         entries.into_iter().zip(1..).all(|((passed, command, query), index)| {
             micros += u64::from(passed) * 50;
             let now = EntryMeta::new(Index::new(index), Timestamp::from_micros(micros));
             whole.tick(now);
-            groups.0.iter_mut().for_each(|group| group.tick(now));
+            for group in &mut groups.0 {
+                group.tick(now);
+            }
+
             // A command that cannot be split changes nothing.
             let same = match groups.apply(now, command.clone()) {
                 Ok(reply) => reply == whole.apply(now, &command),
@@ -237,6 +243,7 @@ quickcheck! {
                         )
                 }
             };
+
             let looked = query == Query::Stats
                 || groups.query(now, query.clone()) == Reply::Operation(whole.query(now.time, &query));
             let keys = ["a", "b", "c", "", "lock"].map(Blob::from).into_iter();

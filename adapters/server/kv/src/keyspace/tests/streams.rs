@@ -32,9 +32,11 @@ fn stream_bytes_are_stable() {
 fn restored_stream_ends_waits_for_entries() {
     let mut keyspace: Keyspace = Keyspace::default();
     execute(&mut keyspace, 1, StreamCommand::Add, "1 f v 0");
-    let (value, kind) = (stored(&keyspace), ValueKind::Stream);
+    let value = stored(&keyspace);
     while keyspace.next_notification().is_some() {}
-    let restore = WriteOperation::Restore { key: "t".into(), kind, value, expiry: Expiry::Never };
+
+    let restore =
+        WriteOperation::Restore { key: "t".into(), kind: ValueKind::Stream, value, expiry: Expiry::Never };
     apply_write(&mut keyspace, at(2, 0), restore);
     assert_eq!(keyspace.next_notification(), Some(Notification::ElementsAdded { key: "t".into() }));
 }
@@ -47,6 +49,7 @@ fn stream_with_an_incomplete_field_is_not_restored() {
     let last_field_length = value.len() - 5;
     assert_eq!(value[last_field_length], 1);
     value[last_field_length] = 2;
+
     let restore = WriteOperation::Restore {
         key: "t".into(),
         kind: ValueKind::Stream,

@@ -20,7 +20,8 @@ struct Group<const BYTES: u64 = 4_000> {
 
 impl<const BYTES: u64> Group<BYTES> {
     fn tick(&mut self, seconds: u64) -> EntryMeta {
-        (self.index, self.seconds) = (self.index + 1, self.seconds + seconds);
+        self.index += 1;
+        self.seconds += seconds;
         let now = meta(self.index, 1 + self.seconds);
         self.service.tick(now);
         now
@@ -64,7 +65,8 @@ impl<const BYTES: u64> Group<BYTES> {
 
     fn prepare(&mut self, account: Account, key: u64, bytes: usize) -> Result<(TxId, WriteSet), AbortReason> {
         let transaction = Transaction { watched: Vec::new(), operations: [sized(key, bytes).into()].into() };
-        let (now, write_set) = (self.tick(0), WriteSet { transaction, requires_all: true, account });
+        let now = self.tick(0);
+        let write_set = WriteSet { transaction, requires_all: true, account };
         let tx = TxId { coordinator: NodeId::new(1), number: self.index };
         self.service.prepare(now, tx, &write_set).map(|_| (tx, write_set))
     }
@@ -80,7 +82,8 @@ impl<const BYTES: u64> Group<BYTES> {
 
     /// Continues from a snapshot, which counts all entries again.
     fn restart(&mut self) {
-        let (mut bytes, usage) = (Vec::new(), self.service.usage());
+        let usage = self.service.usage();
+        let mut bytes = Vec::new();
         self.service.write_snapshot(&mut bytes).expect("a vector is never full");
         self.service = Service::restore(&bytes).expect("a snapshot");
         assert_eq!(self.service.usage(), usage);
@@ -93,7 +96,8 @@ fn name(lock: u64) -> Name {
 
 /// Writes a key that counts with this size, and lives for a minute.
 fn sized(key: u64, bytes: usize) -> WriteOperation {
-    let (key, value) = (key.to_be_bytes()[..].into(), alloc::vec![0; bytes - 136].into());
+    let key = key.to_be_bytes()[..].into();
+    let value = alloc::vec![0; bytes - 136].into();
     let expiry = Expiry::In { millis: 60_000 };
     WriteOperation::Set { key, value, condition: Condition::Always, expiry, return_previous: false }
 }
@@ -105,6 +109,7 @@ fn tenants_leave_sessions_for_newcomers_and_administrators() {
         (0..16).filter_map(|client| group.open(Account(user), u64::from(user) * 100 + client, 9)).count()
     });
     assert_eq!(opened, [4, 4, 3, 1, 1, 0, 3]);
+
     let session = SessionId::new(1);
     assert_eq!(group.apply(ANN, open(100, 9)), Reply::Lock(LockReply::Opened { session }));
     assert_eq!(group.lock(ANN, LockCommand::Renew { session }), LockReply::Renewed);
@@ -115,10 +120,12 @@ fn tenants_leave_sessions_for_newcomers_and_administrators() {
 #[test]
 fn grants_waits_and_delays_count_as_locks() {
     let mut group = <Group>::default();
-    let [first, second] = [(1, 9), (2, DAY)].map(|(client, ttl)| group.open(ANN, client, ttl).expect("room"));
+    let [first, second] =
+        [(1, 9), (2, DAY)].map(|(client, ttl)| group.open(ANN, client, ttl).expect("within the share"));
     let requests = [(first, 0), (first, 1), (first, 2), (second, 0)];
     let replies = requests.map(|(session, lock)| group.acquire(ANN, session, lock));
     assert_eq!(requests.map(|(session, lock)| group.acquire(ANN, session, lock)), replies);
+
     group.tick(9);
     group.restart();
     assert_eq!(group.acquire(ANN, second, 3), LockReply::Full(Limit::Locks));
@@ -132,10 +139,11 @@ fn grants_waits_and_delays_count_as_locks() {
 
 #[test]
 fn only_the_wait_of_a_tenant_ends_after_a_day() {
-    let (mut group, users) = (<Group>::default(), [(BOB, 1), (ANN, 2), (Account::ADMIN, 3)]);
+    let mut group = <Group>::default();
+    let users = [(BOB, 1), (ANN, 2), (Account::ADMIN, 3)];
     for (seconds, waiters) in [(DAY - 1, 2), (1, 1)] {
         for (account, client) in users {
-            let session = group.open(account, client, DAY).expect("room");
+            let session = group.open(account, client, DAY).expect("within the share");
             group.acquire(account, session, 0);
         }
         group.tick(seconds);
@@ -152,6 +160,7 @@ fn stuck_saga_of_a_tenant_is_reported_and_removed() {
     let claim =
         saga::Command::Claim { worker: "w".into(), ttl: Ttl::MIN, work: saga::Work::Saga("trip".into()) };
     group.apply(BOB, Command::Saga(claim.into(), BOB));
+
     group.tick(30 * DAY - 1);
     group.restart();
     assert_eq!((group.usage(ANN), group.service.deadline()), ([0, 0, 1, 0, 0], Some(group.tick(1).time)));
@@ -163,7 +172,7 @@ fn stuck_saga_of_a_tenant_is_reported_and_removed() {
 #[test]
 fn prepared_growth_counts_towards_the_share_of_keys() {
     let mut group = <Group>::default();
-    let prepared = group.prepare(ANN, 0, 600).expect("room");
+    let prepared = group.prepare(ANN, 0, 600).expect("within the share");
     group.restart();
     assert_eq!(group.prepare(ANN, 1, 401), Err(AbortReason::Error(OperationError::ShareFull)));
     assert!(!group.write(ANN, 1, 401) && group.write(ANN, 1, 400) && group.write(BOB, 2, 1_000));
@@ -173,9 +182,11 @@ fn prepared_growth_counts_towards_the_share_of_keys() {
 
 #[test]
 #[cfg_attr(miri, ignore = "so large a state takes an interpreter too long")]
-fn tenant_has_a_quarter_of_the_room_for_prepared_transactions() {
-    let (mut group, bytes) = (Group::<STATE_BYTES>::default(), VALUE_BYTES - 128);
-    let mut prepared: Vec<_> = (0..32).map(|key| group.prepare(ANN, key, bytes).expect("room")).collect();
+fn tenant_has_a_quarter_of_the_space_for_prepared_transactions() {
+    let mut group = Group::<STATE_BYTES>::default();
+    let bytes = VALUE_BYTES - 128;
+    let mut prepared: Vec<_> =
+        (0..32).map(|key| group.prepare(ANN, key, bytes).expect("within the share")).collect();
     assert_eq!(group.prepare(ANN, 32, 136), Err(AbortReason::Error(OperationError::PreparedShareFull)));
     assert!(group.prepare(BOB, 33, bytes).is_ok());
     group.decide(prepared.remove(0), true);
@@ -185,13 +196,20 @@ fn tenant_has_a_quarter_of_the_room_for_prepared_transactions() {
 #[test]
 #[cfg_attr(miri, ignore = "so many snapshots take an interpreter too long")]
 fn usage_equals_a_recount_and_stays_within_the_share() {
-    let (mut group, mut rng, mut prepared, mut most) = (<Group>::default(), Rng::new(1), Vec::new(), [0; 5]);
+    let mut group = <Group>::default();
+    let mut rng = Rng::new(1);
+    let mut prepared = Vec::new();
+    let mut most = [0; 5];
+
     for _ in 0..5_000 {
-        let (account, at, bytes) =
-            (Account(rng.below(3) as u32), rng.below(8), 200 * (1 + rng.below(3) as usize));
-        let (client, saga) = (rng.below(12), format!("saga{at}"));
+        let account = Account(rng.below(3) as u32);
+        let at = rng.below(8);
+        let bytes = 200 * (1 + rng.below(3) as usize);
+        let client = rng.below(12);
+        let saga = format!("saga{at}");
         let session = group.service.locks.session(client).unwrap_or(SessionId::NONE);
         let abort = Command::Saga(saga::Command::Abort { saga: saga.as_str().into() }.into(), account);
+
         match rng.below(16) {
             0..=2 => _ = group.open(account, client, 40),
             3..=5 => _ = group.acquire(account, session, at),
@@ -202,14 +220,21 @@ fn usage_equals_a_recount_and_stays_within_the_share() {
             10 => _ = group.apply(account, Command::DeleteSaga(saga.as_str().into())),
             11 | 12 => _ = group.write(account.max(ANN), at, bytes),
             13 => prepared.extend(group.prepare(account.max(ANN), 8 + prepared.len() as u64, bytes)),
-            14 => prepared.drain(..).for_each(|one| group.decide(one, rng.below(2) == 0)),
+            14 => {
+                for transaction in prepared.drain(..) {
+                    group.decide(transaction, rng.below(2) == 0);
+                }
+            }
             _ => _ = group.tick(at),
         }
         group.restart();
         most = core::array::from_fn(|table| most[table].max(group.usage(ANN)[table]));
     }
     assert!(matches!(most, [4, 4, (1..), 1_000, (1..)]), "{most:?}");
-    prepared.into_iter().for_each(|one| group.decide(one, true));
+
+    for transaction in prepared {
+        group.decide(transaction, true);
+    }
     group.tick(DAY);
     group.tick(30 * DAY);
     assert_eq!([ANN, BOB].map(|tenant| group.usage(tenant)), [[0; 5]; 2]);
@@ -217,24 +242,41 @@ fn usage_equals_a_recount_and_stays_within_the_share() {
 
 #[test]
 fn key_is_billed_to_the_last_user_who_has_made_it_larger() {
-    let (mut group, mut rng, mut keys) = (<Group>::default(), Rng::new(2), [(Account::ADMIN, 0); 8]);
+    let mut group = <Group>::default();
+    let mut rng = Rng::new(2);
+    let mut keys = [(Account::ADMIN, 0); 8];
     let sum =
         |keys: &[(Account, u64)], of| keys.iter().filter(|key| key.0 == of).map(|key| key.1).sum::<u64>();
+
     for _ in 0..if cfg!(miri) { 50 } else { 2_000 } {
-        let (account, key, bytes) = (Account(rng.below(4) as u32), rng.below(8), 200 + 100 * rng.below(6));
-        let (mut next, (owner, before)) = (keys, keys[key as usize]);
+        let account = Account(rng.below(4) as u32);
+        let key = rng.below(8);
+        let bytes = 200 + 100 * rng.below(6);
+
+        let (owner, before) = keys[key as usize];
+        let mut next = keys;
         next[key as usize] = (if bytes > before { account } else { owner }, bytes);
-        let (own, total) = (sum(&next, account), next.iter().map(|key| key.1).sum::<u64>());
+        let own = sum(&next, account);
+        let total = next.iter().map(|key| key.1).sum::<u64>();
         // A key that changes hands counts for both while the write is checked.
         let taken = if owner == account { 0 } else { before };
         let fits =
             if account.is_tenant() { own <= 1_000 && total + taken + own <= 3_500 } else { total <= 4_000 };
+
         let is_written = match rng.below(2) {
             0 => group.write(account, key, bytes as usize),
-            _ => group.prepare(account, key, bytes as usize).map(|one| group.decide(one, true)).is_ok(),
+            _ => match group.prepare(account, key, bytes as usize) {
+                Ok(transaction) => {
+                    group.decide(transaction, true);
+                    true
+                }
+                Err(_) => false,
+            },
         };
         assert_eq!(is_written, bytes <= before || fits, "{keys:?} to {next:?}");
-        keys = if is_written { next } else { keys };
+        if is_written {
+            keys = next;
+        }
         assert_eq!(group.usage(ANN), [0, 0, 0, sum(&keys, ANN), 0]);
     }
 }

@@ -63,7 +63,8 @@ impl KeyspaceAndModel {
     }
 
     fn prepare(&mut self, now: EntryMeta, write_set: &WriteSet, commit: bool) -> bool {
-        let (mut free, mut late) = (true, false);
+        let mut free = true;
+        let mut late = false;
         write_set.transaction.keys(&mut |key, mode| {
             free &= !self.is_locked(key, mode);
             late |= self.model.is_past_deadline(now, key);
@@ -71,6 +72,7 @@ impl KeyspaceAndModel {
         if !free || self.model_is_ahead(&write_set.transaction) {
             return true;
         }
+
         let number = now.index.get();
         let mut model = self.model.clone();
         let expected = match model.apply(now, &Command::Transaction(write_set.transaction.clone())) {
@@ -79,6 +81,7 @@ impl KeyspaceAndModel {
             Reply::Conflict => Err(AbortReason::Conflict),
             Reply::Operation(answer) => panic!("a transaction has several answers: {answer:?}"),
         };
+
         let reply = self.keyspace.prepare(now, tx(number), write_set);
         if reply.is_ok() {
             if commit {
@@ -87,6 +90,7 @@ impl KeyspaceAndModel {
             self.prepared.push((number, write_set.clone(), commit));
             self.release_locks(now);
         }
+
         let objected = matches!(reply, Err(AbortReason::ConditionFailed(_) | AbortReason::Error(_)));
         reply == expected || write_set.requires_all && objected
     }
@@ -140,7 +144,8 @@ quickcheck! {
     /// Holds for any mixture of commands, prepared transactions and restarts.
     fn prepared_transactions_match_the_model(happenings: Vec<(u8, TestEvent)>) -> bool {
         let mut twins = KeyspaceAndModel::default();
-        let (mut micros, mut index) = (0, 0);
+        let mut micros = 0;
+        let mut index = 0;
         let all_end = (0..happenings.len()).map(|_| (1, TestEvent::Finish(0)));
         happenings.into_iter().chain(all_end).all(|(passed, happening)| {
             micros += u64::from(passed) * 50;
@@ -154,12 +159,15 @@ quickcheck! {
         commands: Vec<Command>,
         part: WriteSet
     ) -> bool {
-        let (mut whole, mut halves): (Keyspace, Keyspace) = Default::default();
+        let mut whole: Keyspace = Keyspace::default();
+        let mut halves: Keyspace = Keyspace::default();
         for (command, index) in commands.iter().zip(1..) {
             whole.apply(at(index, 0), command);
             halves.apply(at(index, 0), command);
         }
-        let (now, part) = (at(commands.len() as u64 + 1, 0), WriteSet { requires_all: false, ..part });
+
+        let now = at(commands.len() as u64 + 1, 0);
+        let part = WriteSet { requires_all: false, ..part };
         let same = match halves.prepare(now, tx(1), &part) {
             Ok(answers) => {
                 halves.apply_decision(now, tx(1), &part, true);
