@@ -1,6 +1,7 @@
 //! The `quorate` command: runs nodes, and commands that are clients of them.
 
-/// Prints a line. The standard macro panics if nobody reads the output, as in `quorate status | head -n 1`.
+/// Like `std::println`, but ignores errors. The standard macro panics on a closed pipe, as in
+/// `quorate status | head -n 1`.
 macro_rules! println {
     ($($text:tt)*) => {{
         use std::io::Write as _;
@@ -8,7 +9,7 @@ macro_rules! println {
     }};
 }
 
-/// The same for standard error.
+/// Like `std::eprintln`, but ignores errors.
 macro_rules! eprintln {
     ($($text:tt)*) => {{
         use std::io::Write as _;

@@ -3,8 +3,8 @@
 //! The [first block](quorate_tokio::backup) is a [`BackupHeader`]. The state of each group follows, in the
 //! order of the groups. A client gets the blocks one by one from `QUORATE.BACKUP`.
 //!
-//! The groups are copied at one moment. So a transaction over several groups is in a backup completely, or
-//! in doubt without a decision, or not at all.
+//! The groups are copied at one moment. So a backup contains a transaction over several groups completely, or
+//! as undecided, or not at all.
 
 use futures_util::stream::{self, BoxStream, StreamExt};
 use quorate::codec::{BufferFull, Sink};
@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 
 /// Version of the format.
 const FORMAT: u32 = 2;
-/// Blocks that wait for the client.
+/// Maximum number of encoded blocks that wait for the client.
 const QUEUED_BLOCKS: usize = 4;
 /// The end of the year 9999, in seconds. Later times cannot be shown.
 const LATEST_TIME: u64 = 253_402_300_799;
@@ -32,7 +32,7 @@ const MAX_STATE_BYTES: u64 = 4 * STATE_BYTES;
 pub struct BackupHeader {
     /// Version of the format.
     pub format: u32,
-    /// Latest version of the [commands](quorate_kv::VERSION) that can have made the states.
+    /// Latest version of the [commands](quorate_kv::VERSION) that may have contributed to the states.
     pub version: u8,
     /// Release of the node that made the backup.
     pub release: String,
@@ -57,7 +57,7 @@ pub struct GroupHeader {
     pub bytes: u64,
 }
 
-/// Encodes a backup on another thread, as fast as its blocks are taken.
+/// Encodes a backup on another thread, as fast as the stream's blocks are consumed.
 pub(crate) fn encode(
     Backup { cluster, created, nodes, groups }: Backup,
 ) -> BoxStream<'static, Result<Vec<u8>, BufferFull>> {
@@ -75,16 +75,24 @@ pub(crate) fn encode(
         nodes,
         groups,
     };
+
     let (sender, mut blocks) = mpsc::channel(QUEUED_BLOCKS);
-    // Fails if the client has gone.
+    // The task fails if the client has disconnected, and then nobody needs its result.
     tokio::task::spawn_blocking(move || send_blocks(&header, states, sender));
-    // A complete backup ends with `None`.
+
     stream::poll_fn(move |context| {
-        blocks.poll_recv(context).map(|block| block.map_or(Some(Err(BufferFull)), |block| block.map(Ok)))
+        blocks.poll_recv(context).map(|received| match received {
+            Some(Some(block)) => Some(Ok(block)),
+            // The end marker of a complete backup.
+            Some(None) => None,
+            // The task has ended without the marker, so the backup is incomplete.
+            None => Some(Err(BufferFull)),
+        })
     })
     .boxed()
 }
 
+/// Sends the header and the states. `None` follows the last block.
 fn send_blocks(
     header: &BackupHeader,
     states: Vec<FrozenSnapshot>,
@@ -92,17 +100,20 @@ fn send_blocks(
 ) -> Result<(), BufferFull> {
     let mut sink = BlockSink { blocks, block: serde_json::to_vec(header).map_err(|_| BufferFull)? };
     sink.flush()?;
+
     for state in states {
         state.write(&mut sink)?;
         if !sink.block.is_empty() {
             sink.flush()?;
         }
+        // An empty block ends the state of a group.
         sink.flush()?;
     }
+
     sink.blocks.blocking_send(None).map_err(|_| BufferFull)
 }
 
-/// Sends what it gets in blocks.
+/// Cuts bytes into blocks of [`BLOCK_BYTES`], and sends each block when it is full.
 struct BlockSink {
     blocks: mpsc::Sender<Option<Vec<u8>>>,
     block: Vec<u8>,
@@ -128,7 +139,7 @@ impl Sink for BlockSink {
     }
 }
 
-/// Reads the blocks of a backup from a file. The errors say what is wrong with it.
+/// Reads a backup from a file, one group at a time.
 #[derive(Debug)]
 pub struct BackupReader<R> {
     header: BackupHeader,
@@ -150,11 +161,12 @@ impl<R: Read> BackupReader<R> {
     /// Reads the header.
     ///
     /// # Errors
-    /// This is no backup, or one of a version that this build does not read.
+    /// The file is not a backup, or has a version that this build does not read.
     pub fn new(mut blocks: BlockReader<R>) -> io::Result<Self> {
         let bytes = blocks.next_block()?;
         let not_a_backup = |_| io::Error::new(ErrorKind::InvalidData, "this is no backup of quorate");
         let header: serde_json::Value = serde_json::from_slice(&bytes).map_err(not_a_backup)?;
+
         // The versions are checked first, since another format may have other fields.
         if let (Some(format), Some(version)) = (header["format"].as_u64(), header["version"].as_u64())
             && (format != u64::from(FORMAT) || version > u64::from(VERSION))
@@ -166,6 +178,7 @@ impl<R: Read> BackupReader<R> {
             );
             return Err(io::Error::new(ErrorKind::Unsupported, reason));
         }
+
         let header: BackupHeader = serde_json::from_value(header).map_err(not_a_backup)?;
         if !(1..=GROUPS).contains(&(header.groups.len() as u64)) {
             return Err(io::Error::new(ErrorKind::InvalidData, "the number of groups is invalid"));
@@ -184,10 +197,11 @@ impl<R: Read> BackupReader<R> {
     /// Reads the state of the next group.
     ///
     /// # Errors
-    /// The file is truncated or damaged, or cannot be read. Or all groups were read.
+    /// The file is truncated, damaged or unreadable, or all groups have been read.
     pub fn next_state(&mut self) -> io::Result<Vec<u8>> {
         let mut state = Vec::new();
-        self.blocks.copy_state(MAX_STATE_BYTES, &mut state).map(|()| state)
+        self.blocks.copy_state(MAX_STATE_BYTES, &mut state)?;
+        Ok(state)
     }
 
     /// Checks that nothing follows the last group.

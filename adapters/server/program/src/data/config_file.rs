@@ -6,7 +6,7 @@ use std::error::Error;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-/// The options in a configuration file, which the definition of the command allows.
+/// The options in a configuration file, validated against the definition of a command.
 #[derive(Debug)]
 pub struct ConfigFile(Vec<Entry>);
 
@@ -20,20 +20,22 @@ struct Entry {
 }
 
 impl ConfigFile {
-    /// Parses the text of a file. Checks each option by itself, then all of them together. Those that the
-    /// command requires may be missing.
+    /// Parses the text of a file. Checks each option by itself, and then all options together. Required
+    /// options may be missing, because they can also come from the command line.
     ///
     /// # Errors
-    /// What is wrong, after the name of the file and the line.
+    /// A message with the name of the file, the line and the problem.
     pub fn parse(name: &str, text: &str, command: &Command) -> Result<Self, String> {
         let table = DeTable::parse(text).map_err(|error| format!("{name}: {error}"))?;
         let command = command.clone().mut_args(|argument| argument.required(false));
+
         let mut entries = Vec::new();
         for (key, value) in table.get_ref() {
             let line = text[..key.span().start].matches('\n').count() + 1;
             let entry = Entry::parse(key.get_ref(), value, text, &command);
             entries.push(entry.map_err(|error| format!("{name}:{line}: {error}"))?);
         }
+
         match check(&command, entries.iter().filter_map(|entry| entry.argument.as_deref())) {
             Err(error) if error.kind() == ErrorKind::ArgumentConflict => Err(format!("{name}: {error}")),
             Ok(()) | Err(_) => Ok(Self(entries)),
@@ -42,10 +44,11 @@ impl ConfigFile {
 
     /// Makes the values the defaults of the command's options.
     #[must_use]
-    pub fn set_defaults(self, command: Command) -> Command {
-        self.0.into_iter().fold(command, |command, Entry { id, value, .. }| {
-            command.mut_arg(id, |argument| argument.required(false).default_value(value))
-        })
+    pub fn set_defaults(self, mut command: Command) -> Command {
+        for Entry { id, value, .. } in self.0 {
+            command = command.mut_arg(id, |argument| argument.required(false).default_value(value));
+        }
+        command
     }
 }
 
@@ -65,8 +68,9 @@ impl Entry {
             "true" if is_flag(known) => Some(format!("--{key}")),
             _ => Some(format!("--{key}={value}")),
         };
+
         match check(command, argument.as_deref()) {
-            // It needs another option, which may be anywhere.
+            // This option may require another one, which can come from elsewhere. That is not an error here.
             Err(error) if error.kind() != ErrorKind::MissingRequiredArgument => {
                 let reason = error.source().map(|reason| format!(": {reason}")).unwrap_or_default();
                 Err(format!("invalid value '{value}' for `{key}`{reason}"))
@@ -85,7 +89,7 @@ fn check<'a>(command: &'a Command, arguments: impl IntoIterator<Item = &'a str>)
     command.clone().try_get_matches_from(arguments).map(|_| ())
 }
 
-/// The value as on a command line, where a list has commas.
+/// The value as it would be written on a command line. The items of a list are separated by commas.
 fn value_text(value: &Spanned<DeValue<'_>>, source: &str) -> Option<String> {
     match value.get_ref() {
         DeValue::String(text) => Some(text.to_string()),

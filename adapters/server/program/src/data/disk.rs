@@ -18,7 +18,7 @@ pub fn open_disk(directory: &Path) -> Result<DiskStorage, StorageError> {
     DiskStorage::open_managed(directory, log_options())
 }
 
-/// Creates the data of a first voter of a new cluster.
+/// Creates the data directory of a founding voter of a new cluster.
 ///
 /// # Errors
 /// As [`open_disk`], or the directory has the data of a node.

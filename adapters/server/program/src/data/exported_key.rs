@@ -2,23 +2,23 @@
 
 use serde::{Deserialize, Serialize};
 
-/// A key with its value, which is a line of JSON.
+/// A key with its value, encoded as one line of JSON.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ExportedKey {
-    /// Number of its database.
+    /// Number of the key's database.
     #[serde(default, skip_serializing_if = "is_default")]
     pub database: u8,
-    /// The name in its database. In JSON it is a text, or `{"base64": ...}` if it is not UTF-8.
+    /// The name of the key. In JSON it is a string, or `{"base64": ...}` if it is not UTF-8.
     #[serde(with = "text_or_base64")]
     pub key: Vec<u8>,
     /// Encoded in JSON like the key.
     #[serde(with = "text_or_base64")]
     pub value: Vec<u8>,
-    /// True if the value is no string. Then it has the form of `DUMP`.
+    /// True if the value is a collection, in the format of `DUMP`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub dump: bool,
-    /// True if the value has further elements of the collection in the line before.
+    /// True if the value holds further elements of the collection on the previous line.
     #[serde(default, skip_serializing_if = "is_default")]
     pub continues: bool,
     /// Unix time in milliseconds.
@@ -30,7 +30,7 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// Text, or Base64 if the bytes are no text.
+/// Encodes bytes as text, or as Base64 if they are not UTF-8.
 mod text_or_base64 {
     use base64::Engine;
     use base64::engine::general_purpose::STANDARD;
@@ -64,7 +64,8 @@ mod tests {
 
     #[test]
     fn line_has_text_or_base64() {
-        let (key, value) = (b"key".to_vec(), vec![0xFF, 0]);
+        let key = b"key".to_vec();
+        let value = vec![0xFF, 0];
         let exported =
             ExportedKey { database: 3, key, value, dump: false, continues: false, expires_at: None };
         let line = serde_json::to_string(&exported).expect("a JSON form");

@@ -1,5 +1,5 @@
-//! Starts a new cluster from the data of an old one: from nodes that have lost their majority for good, or
-//! from a backup.
+//! Bootstraps a new cluster from the data of an old one: from the survivors of a cluster that has lost its
+//! majority for good, or from a backup.
 
 use super::backup::{BackupReader, GroupHeader};
 use super::disk::log_options;
@@ -14,7 +14,7 @@ use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The election timeout of groups that are only read.
+/// The election timeout of groups that are loaded but never run, so its value does not matter.
 const ANY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reads the directories of nodes of one cluster.
@@ -30,8 +30,8 @@ pub fn read_survivors(directories: &[PathBuf]) -> Result<Survivors<Group>, Stora
     )
 }
 
-/// Writes the data directory of a new node, the only one of a new cluster. `address` is that for its peers.
-/// Returns the ID of the node, which no node in the old data has had.
+/// Writes the data directory of the only node of a new cluster. `address` is the node's peer address. Returns
+/// the ID of the node, which differs from all IDs in the old data.
 ///
 /// # Errors
 /// The clock is behind the old data, or the new directory cannot be written.
@@ -39,10 +39,12 @@ pub fn recover(survivors: Survivors<Group>, address: &str, directory: &Path) -> 
     let clock = wall_clock(Duration::ZERO);
     let index = index_after(clock, survivors.last_entries().map(|(_, last)| last))?;
     let identity = survivors.first_identity(|old| old.successor(index), address);
+
     let mut first = FirstNode::create(identity, directory, log_options())?;
-    survivors
-        .into_logs()
-        .try_for_each(|log| log.and_then(|(id, machine)| write_group(&mut first, id, machine, clock)))?;
+    for log in survivors.into_logs() {
+        let (id, machine) = log?;
+        write_group(&mut first, id, machine, clock)?;
+    }
     first.finish()
 }
 
@@ -57,8 +59,7 @@ pub fn check_backup(mut backup: BackupReader<impl Read>) -> io::Result<()> {
     backup.finish()
 }
 
-/// Writes the data directory of a new node, the only one of a new cluster, from a backup. Otherwise as
-/// [`recover`].
+/// Like [`recover`], but takes the data from a backup.
 ///
 /// # Errors
 /// The backup is damaged, the clock is behind it, or the new directory cannot be written.
@@ -74,16 +75,18 @@ pub fn restore_backup(
     let index = index_after(clock, header.groups.iter().map(|group| group.last))?;
     let cluster = ClusterId::new(old).successor(index);
     let identity = first_identity(header.nodes, cluster, address, header.groups.len() as u64, header.version);
+
     let mut first = FirstNode::create(identity, directory, log_options())?;
     // One group at a time, because each may be large.
     for (id, group) in (0..).map(GroupId::new).zip(header.groups) {
-        write_group(&mut first, id, load_next(&mut backup, &group).map_err(StorageError::new)?, clock)?;
+        let machine = load_next(&mut backup, &group).map_err(StorageError::new)?;
+        write_group(&mut first, id, machine, clock)?;
     }
     backup.finish().map_err(StorageError::new)?;
     first.finish()
 }
 
-/// The index at which a cluster begins now, if the old logs have these last entries.
+/// The first index of a cluster that is bootstrapped now. `entries` are the last entries of the old logs.
 fn index_after(clock: WallClock, entries: impl Iterator<Item = Position>) -> Result<Index, StorageError> {
     let last = entries.map(|last| last.index).max().unwrap_or_default();
     clock.index_after(last).map_err(StorageError::new)
@@ -91,17 +94,15 @@ fn index_after(clock: WallClock, entries: impl Iterator<Item = Position>) -> Res
 
 /// Loads the next group of a backup.
 fn load_next(backup: &mut BackupReader<impl Read>, group: &GroupHeader) -> io::Result<Group> {
-    let (groups, state) = (backup.header().groups.len() as u64, backup.next_state()?);
+    let groups = backup.header().groups.len() as u64;
+    let state = backup.next_state()?;
     load(group.last, groups, state).map_err(|error| io::Error::new(ErrorKind::InvalidData, error))
 }
 
-/// A group in a state that a leader had after its entry `last`.
+/// Builds a group from `state`, a snapshot that includes the entries up to `last`.
 fn load(last: Position, groups: u64, state: Vec<u8>) -> Result<Group, StorageError> {
-    let settings = group_settings(
-        &Identity::first(ClusterId::new(0), NodeId::new(1), &[].into(), groups, 0),
-        ANY_TIMEOUT,
-        LOG_BYTES,
-    );
+    let identity = Identity::first(ClusterId::new(0), NodeId::new(1), &[].into(), groups, 0);
+    let settings = group_settings(&identity, ANY_TIMEOUT, LOG_BYTES);
     let (_, settings) = settings.groups.first().ok_or_else(|| StorageError::new("there are no groups"))?;
     from_snapshot(settings, last, state)
 }
@@ -132,7 +133,9 @@ mod tests {
         let mut backup = crate::open_backup(BACKUP, None).expect("a valid backup");
         let written_at = Duration::from_secs(backup.header().created);
         let clock = WallClock { now: written_at + Duration::from_secs(1), written_at };
-        let (mut valid, mut refused) = (0, 0);
+
+        let mut valid = 0;
+        let mut refused = 0;
         for GroupHeader { last, .. } in backup.header().groups.clone() {
             let good = backup.next_state().expect("a valid backup");
             assert!(load(last, 2, good.clone()).is_ok());

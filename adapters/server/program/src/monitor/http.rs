@@ -17,22 +17,22 @@ use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// Maximum number of connections. Further ones wait, also those of health checks.
+/// Maximum number of HTTP connections. Further connections wait, even those of health checks.
 pub const MAX_HTTP_CONNECTIONS: usize = 128;
-/// Maximum number of pages that are made at the same time, if they take reads or much memory.
+/// Maximum number of concurrent requests for pages that need linearizable reads or much memory.
 const MAX_LARGE_PAGES: usize = 16;
 /// Time in which a client has to send its request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time limit of a connection, which has one request.
+/// Time limit of a connection. Each connection serves one request.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum size of a request.
 const MAX_REQUEST_BYTES: usize = 16 << 10;
-/// Time in which a node that works answers, and its disk too.
+/// Time within which a healthy node answers, and a healthy disk completes a sync.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause after a failed `accept`.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -53,12 +53,14 @@ const PATHS: &str = "/         status page\n\
 
 type Reply = Response<Full<Bytes>>;
 
-/// A condition, and what is wrong if it does not hold.
+/// The name of a health check, and the reason for its failure if it has failed.
 type Check = (String, Option<String>);
 
 /// Answers requests until the future is dropped.
 pub(crate) async fn serve(monitor: &Arc<Monitor<impl Service>>, listener: TcpListener) {
-    let (mut connections, large_pages) = (JoinSet::new(), Arc::new(Semaphore::new(MAX_LARGE_PAGES)));
+    let mut connections = JoinSet::new();
+    let large_pages = Arc::new(Semaphore::new(MAX_LARGE_PAGES));
+
     loop {
         tokio::select! {
             Some(_) = connections.join_next() => {}
@@ -67,21 +69,28 @@ pub(crate) async fn serve(monitor: &Arc<Monitor<impl Service>>, listener: TcpLis
                     sleep(RETRY_DELAY).await;
                     continue;
                 };
-                let (monitor, large_pages) = (Arc::clone(monitor), Arc::clone(&large_pages));
-                connections.spawn(async move {
-                    let answer = service_fn(async |request| {
-                        Ok::<_, Infallible>(answer(&monitor, &large_pages, from, &request).await)
-                    });
-                    let mut connection = http1::Builder::new();
-                    connection.timer(TokioTimer::new()).header_read_timeout(REQUEST_TIMEOUT);
-                    connection.keep_alive(false).max_buf_size(MAX_REQUEST_BYTES);
-                    let serving = connection.serve_connection(TokioIo::new(socket), answer);
-                    // A client that fails or is too slow gets no answer.
-                    let _ = timeout(CONNECTION_TIMEOUT, serving).await;
-                });
+                let monitor = Arc::clone(monitor);
+                connections.spawn(serve_connection(monitor, Arc::clone(&large_pages), socket, from));
             }
         }
     }
+}
+
+async fn serve_connection(
+    monitor: Arc<Monitor<impl Service>>,
+    large_pages: Arc<Semaphore>,
+    socket: TcpStream,
+    from: SocketAddr,
+) {
+    let service =
+        service_fn(async |request| Ok::<_, Infallible>(answer(&monitor, &large_pages, from, &request).await));
+    let mut connection = http1::Builder::new();
+    connection.timer(TokioTimer::new()).header_read_timeout(REQUEST_TIMEOUT);
+    connection.keep_alive(false).max_buf_size(MAX_REQUEST_BYTES);
+
+    // A client that fails or is too slow gets no answer.
+    let serving = connection.serve_connection(TokioIo::new(socket), service);
+    let _ = timeout(CONNECTION_TIMEOUT, serving).await;
 }
 
 async fn answer(
@@ -95,9 +104,11 @@ async fn answer(
         refusal.headers_mut().insert(header::ALLOW, HeaderValue::from_static("GET, HEAD"));
         return refusal;
     }
+
     let is_verbose = request.uri().query() == Some("verbose");
     let is_large = ["/status", "/readyz", "/metrics"].contains(&request.uri().path());
     let _permit = if is_large { large_pages.acquire().await.ok() } else { None };
+
     match request.uri().path() {
         "/" => reply(StatusCode::OK, HTML, include_str!("status.html")),
         "/status" => match monitor.observe().await {
@@ -120,18 +131,19 @@ async fn answer(
     }
 }
 
-/// Returns true if the request comes from this machine, and neither through a proxy nor from a web page whose
-/// name leads here.
+/// Returns true if the request comes directly from this machine. A request through a proxy is not local.
+/// Neither is one from a web page whose host name resolves to this machine (DNS rebinding).
 fn is_local<B>(from: SocketAddr, request: &Request<B>) -> bool {
     let host = request.headers().get(header::HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
     let is_own_name =
         |host: &str| host == "localhost" || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
     let is_relayed =
         ["forwarded", "x-forwarded-for"].iter().any(|name| request.headers().contains_key(*name));
+
     from.ip().to_canonical().is_loopback() && !is_relayed && host.is_some_and(|host| is_own_name(host.host()))
 }
 
-/// Does not depend on other nodes: a restart would not bring back a majority.
+/// Liveness does not depend on other nodes, because a restart of this node would not bring back a majority.
 async fn check_liveness(monitor: &Monitor<impl Service>) -> Vec<Check> {
     let observed = timeout(LIVENESS_TIMEOUT, monitor.observe_node()).await;
     let limit = LIVENESS_TIMEOUT.as_secs();
@@ -140,24 +152,33 @@ async fn check_liveness(monitor: &Monitor<impl Service>) -> Vec<Check> {
         Ok(Err(error)) => Some(error.to_string()),
         Err(_) => Some(format!("no answer within {limit} s")),
     };
+
     let sync = observed.ok().and_then(Result::ok).unwrap_or_default().counters.sync_running_for;
     let disk = (sync > LIVENESS_TIMEOUT).then(|| format!("a sync has taken {} s so far", sync.as_secs()));
     vec![("node".to_owned(), node), ("disk".to_owned(), disk)]
 }
 
 async fn check_readiness(monitor: &Monitor<impl Service>) -> Vec<Check> {
-    let groups = monitor.readable_groups().await.into_iter();
-    // A node whose disk hangs still confirms reads of what it has applied.
-    let problems = monitor.frontend.cluster().problems.clone();
-    let stall = problems.into_iter().find(|problem| matches!(problem, Problem::Stalled { .. }));
-    let failure = |readable: bool| (!readable).then(|| "no majority confirmed a read within 1 s".to_owned());
-    let cause =
-        stall.map_or("this node joins, leaves or is behind the others".to_owned(), |it| it.to_string());
-    let writes = (!monitor.frontend.can_serve()).then(|| ("writes".to_owned(), Some(cause)));
-    groups.map(|(group, readable)| (format!("group {group}"), failure(readable))).chain(writes).collect()
+    let mut checks = Vec::new();
+    for (group, is_readable) in monitor.readable_groups().await {
+        let failure = (!is_readable).then(|| "no majority confirmed a read within 1 s".to_owned());
+        checks.push((format!("group {group}"), failure));
+    }
+
+    // Reads are not enough: a node whose disk hangs still confirms reads of the entries that it has applied.
+    let cluster = monitor.frontend.cluster();
+    if !monitor.frontend.can_serve() {
+        let stall = cluster.problems.iter().find(|problem| matches!(problem, Problem::Stalled { .. }));
+        let cause = match stall {
+            Some(stall) => stall.to_string(),
+            None => "this node joins, leaves or is behind the others".to_owned(),
+        };
+        checks.push(("writes".to_owned(), Some(cause)));
+    }
+    checks
 }
 
-/// Lists the failed checks, or all of them.
+/// Lists the failed checks, or all checks if `is_verbose`.
 fn report(checks: &[Check], is_verbose: bool) -> Reply {
     let mut text = String::new();
     for (name, failure) in checks {
@@ -167,6 +188,7 @@ fn report(checks: &[Check], is_verbose: bool) -> Reply {
             None => {}
         }
     }
+
     if checks.iter().any(|(_, failure)| failure.is_some()) {
         return reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, text);
     }
@@ -176,11 +198,10 @@ fn report(checks: &[Check], is_verbose: bool) -> Reply {
 fn reply(status: StatusCode, content_type: &'static str, body: impl Into<Bytes>) -> Reply {
     let mut reply = Response::new(Full::new(body.into()));
     *reply.status_mut() = status;
-    for (name, value) in
-        [(header::CONTENT_TYPE, content_type), (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY)]
-    {
-        reply.headers_mut().insert(name, HeaderValue::from_static(value));
-    }
+
+    let headers = reply.headers_mut();
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type));
+    headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(CONTENT_SECURITY_POLICY));
     reply
 }
 
@@ -204,6 +225,7 @@ mod tests {
             let request = Request::builder().header(header::HOST, host).body(()).expect("a request");
             assert_eq!(is_local(from, &request), expected, "{host} from {from}");
         }
+
         let relayed =
             Request::builder().header(header::HOST, "127.0.0.1").header("X-Forwarded-For", "10.0.0.1");
         assert!(!is_local(local, &relayed.body(()).expect("a request")));

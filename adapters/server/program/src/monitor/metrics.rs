@@ -117,21 +117,26 @@ fn peers(all: &Observation, read: impl Fn(&ObservedPeer) -> Option<f64>) -> Samp
 
 /// The values of all metrics in the OpenMetrics format.
 pub(crate) fn exposition(observation: Observation) -> String {
-    let (mut text, mut registry) = (String::new(), Registry::default());
+    let mut registry = Registry::default();
     registry.register_collector(Box::new(observation));
+
+    let mut text = String::new();
     text::encode(&mut text, &registry).expect("a string has space");
     text
 }
 
 impl Collector for Observation {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        METRICS.iter().try_for_each(|metric| metric.encode(self, &mut encoder))
+        for metric in METRICS {
+            metric.encode(self, &mut encoder)?;
+        }
+        Ok(())
     }
 }
 
 /// The label of each [`RequestKind`].
 const KINDS: [&str; 5] = ["read", "write", "transaction", "wait", "local"];
-/// The errors that are counted apart. All others are counted as the last one.
+/// The errors that have their own counters. All other errors count as the last one, `ERR`.
 const ERRORS: [&str; 4] = ["TRYAGAIN", "CLUSTERDOWN", "OOM", "ERR"];
 
 /// The live metrics of the clients of a node.

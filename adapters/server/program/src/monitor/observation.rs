@@ -42,7 +42,7 @@ pub struct Observation {
     pub(crate) longest_in_doubt: Duration,
     pub(crate) disk: Option<DiskStatus>,
     pub(crate) refuses_data: bool,
-    /// Unix time from which the certificate of the node is not valid any more, in seconds.
+    /// Unix time at which the node's certificate expires, in seconds.
     pub(crate) certificate_ends_at: Option<u64>,
     pub(crate) connections: u64,
     pub(crate) max_connections: u64,
@@ -76,18 +76,17 @@ pub(crate) struct Monitor<S: Service> {
 impl<S: Service> Monitor<S> {
     /// The groups, and whether a majority confirms a read in each within a second.
     pub(crate) async fn readable_groups(&self) -> Vec<(u64, bool)> {
-        join_all(self.frontend.placement().groups().map(async |group| {
-            (
-                group.get(),
-                matches!(timeout(READ_TIMEOUT, self.frontend.confirm_read(group)).await, Ok(Ok(()))),
-            )
-        }))
-        .await
+        let reads = self.frontend.placement().groups().map(async |group| {
+            let confirmed = timeout(READ_TIMEOUT, self.frontend.confirm_read(group)).await;
+            (group.get(), matches!(confirmed, Ok(Ok(()))))
+        });
+        join_all(reads).await
     }
 
     /// The groups and peers of this node and its counters, without contacting other nodes.
     pub(crate) async fn observe_node(&self) -> Result<ObservedNode, Unavailable> {
-        let (metrics, frontend) = (self.node.metrics(), self.frontend.counters());
+        let metrics = self.node.metrics();
+        let frontend = self.frontend.counters();
         let counters = NodeCounters {
             driver: metrics.read(),
             syncs: metrics.sync_timer.finished.read(),
@@ -96,6 +95,7 @@ impl<S: Service> Monitor<S> {
             leader_changes: frontend.leader_changes,
             expired_sessions: frontend.expired_sessions,
         };
+
         let mut observed = self.frontend.inspect(ObservedNode::of).await?;
         let round_trips = self.round_trips.lock().unwrap_or_else(PoisonError::into_inner);
         for peer in &mut observed.peers {
@@ -103,31 +103,37 @@ impl<S: Service> Monitor<S> {
             peer.round_trips = round_trips.get(&id).map(Histogram::read).unwrap_or_default();
             peer.is_connected = self.node.is_connected(id);
         }
+
         Ok(ObservedNode { longest_wait: frontend.longest_wait, counters, ..observed })
     }
 
     pub(crate) async fn observe(&self) -> Result<Observation, Unavailable> {
         // These reads also measure the round trips to the peers.
         let readable = self.readable_groups().await;
-        let (mut node, in_doubt) = (self.observe_node().await?, self.frontend.inspect(in_doubt).await?);
+        let mut node = self.observe_node().await?;
+        let in_doubt = self.frontend.inspect(in_doubt).await?;
         let cluster = self.frontend.cluster();
+
         let numbering = cluster.member.map(|(cluster, _)| Numbering::of(cluster)).unwrap_or_default();
         for session in node.locks.iter_mut().filter_map(|lock| lock.session.as_mut()) {
             *session = numbering.to_client(*session);
         }
+
         let differs = |problem: &&Problem| {
             problem.distrusts_state() || matches!(problem, Problem::Differs { .. } | Problem::Diverged(_))
         };
-        let (disk, counters) = (self.host.disk(), &node.counters);
+        let disk = self.host.disk();
+        let counters = &node.counters;
         let certificate_ends_at = self
             .tls
             .as_ref()
             .map(|tls| tls.ends_at().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
-        let groups = node.groups.iter().map(|group| &group.status);
+        let group_figures = node.groups.iter().map(|group| {
+            let status = &group.status;
+            (status.group, status.role == "leader", status.commit.saturating_sub(status.applied))
+        });
         let figures = NodeFigures {
-            groups: groups
-                .map(|one| (one.group, one.role == "leader", one.commit.saturating_sub(one.applied)))
-                .collect(),
+            groups: group_figures.collect(),
             leader_changes: counters.leader_changes,
             counters: counters.driver,
             commits: counters.commits,
@@ -135,13 +141,19 @@ impl<S: Service> Monitor<S> {
             disk: disk.as_ref().map(|disk| (disk.total_bytes, disk.free_bytes, disk.almost_full)),
             certificate_ends_at,
         };
+
         Ok(Observation {
             figures,
             id: cluster.member.map_or(0, |(_, id)| id.get()),
             node,
             readable,
             addresses: client_addresses(&cluster).map(|(id, address)| (id.get(), address)).collect(),
-            serving: cluster.nodes.iter().filter(|one| one.can_serve).map(|one| one.row.id.get()).collect(),
+            serving: cluster
+                .nodes
+                .iter()
+                .filter(|node| node.can_serve)
+                .map(|node| node.row.id.get())
+                .collect(),
             traffic: self.traffic.lock().unwrap_or_else(PoisonError::into_inner).clone(),
             differences: cluster.problems.iter().filter(differs).count() as u64,
             in_doubt: in_doubt.len() as u64,

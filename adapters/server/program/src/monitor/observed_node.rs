@@ -14,7 +14,7 @@ use std::time::Duration;
 
 /// Maximum number of locks in [`ObservedNode::locks`].
 const MAX_LOCKS: usize = 20;
-/// Keys of all groups among which locks are searched. The machine does nothing else meanwhile.
+/// Maximum number of keys, over all groups, that are searched for locks. The search blocks the machine.
 const MAX_KEYS: usize = 10_000;
 
 /// A node at one moment, without its clients.
@@ -22,7 +22,7 @@ const MAX_KEYS: usize = 10_000;
 pub(crate) struct ObservedNode {
     pub(crate) groups: Vec<ObservedGroup>,
     pub(crate) peers: Vec<ObservedPeer>,
-    /// The first ones by their number of waiters.
+    /// The locks with the most waiters.
     pub(crate) locks: Vec<HeldLock>,
     /// The nodes that vote in any group.
     pub(crate) voters: BTreeSet<u64>,
@@ -63,7 +63,7 @@ pub struct GroupStatus {
 }
 
 impl GroupStatus {
-    /// The status in a form to show.
+    /// Converts the status of a group for display.
     #[must_use]
     pub fn new(group: GroupId, status: &Status) -> Self {
         Self {
@@ -93,18 +93,18 @@ pub(crate) struct ObservedGroup {
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct ObservedPeer {
     pub(crate) node: u64,
-    /// This node has a connection to it.
+    /// True if this node has a connection to the peer.
     pub(crate) is_connected: bool,
-    /// The time for which it has left messages unanswered.
+    /// The time for which the peer has left messages unanswered.
     #[serde(serialize_with = "as_seconds")]
     pub(crate) silent_for: Duration,
     /// The slowest of the latest round trips in the groups that this node leads. Zero if there is none.
     #[serde(serialize_with = "as_seconds")]
     pub(crate) round_trip: Duration,
-    /// All that were measured since the start of this node.
+    /// All round trips that were measured since this node started.
     #[serde(skip)]
     pub(crate) round_trips: Durations,
-    /// What it still has to receive, in the groups that this node leads.
+    /// Log entries that the peer still has to receive, in the groups that this node leads.
     pub(crate) missing_entries: u64,
     pub(crate) missing_snapshot_bytes: u64,
 }
@@ -114,17 +114,17 @@ pub(crate) struct ObservedPeer {
 pub struct HeldLock {
     /// Name of the lock or key. Bytes that are not UTF-8 are replaced.
     pub name: String,
-    /// The session of its first holder. `None` if that has expired, and the lock is delayed.
+    /// The session of the first holder. `None` if that session has expired, and the lock is in its delay.
     pub session: Option<u64>,
-    /// The value that this holder has given it, such as the name of its host.
+    /// The value that the first holder has set, such as its host name.
     pub value: String,
-    /// The token of this holder.
+    /// The fencing token of the first holder.
     pub token: u64,
-    /// The time for which it has held the lock.
+    /// The time for which the first holder has held the lock.
     #[serde(serialize_with = "as_seconds")]
     pub held_for: Duration,
-    /// Seconds until a key expires. A key has no session and no age, and its value is the secret of its
-    /// holder.
+    /// For a key, the seconds until it expires. A key has no session and no age. Its value is not shown,
+    /// because the value is the secret of the holder.
     pub key_expires_in: Option<u64>,
     /// Number of holders.
     pub holders: usize,
@@ -132,20 +132,23 @@ pub struct HeldLock {
     pub waiters: usize,
 }
 
-/// The locks with the most waiters, and then those that were held longest. Keys come last.
+/// The first locks, ordered by their number of waiters and then by the time for which they were held. Keys
+/// come last.
 #[must_use]
 pub fn held_locks(machine: &Machine) -> Vec<HeldLock> {
     let mut locks = Vec::new();
     for (id, group) in machine.groups().iter() {
         let table = &group.application().application().locks;
-        let names = table.names(&[]).filter(|name| !is_reserved(name));
-        locks.extend(
-            names.filter_map(|name| Some((id, group.time(), table, name, table.holders(name).first()?))),
-        );
+        for name in table.names(&[]).filter(|name| !is_reserved(name)) {
+            if let Some(holder) = table.holders(name).first() {
+                locks.push((id, group.time(), table, name, holder));
+            }
+        }
     }
     locks.sort_by_cached_key(|(_, now, table, name, holder)| {
         Reverse((table.waiters(name).len(), now.since(holder.since)))
     });
+
     let groups = machine.groups().iter().len() as u64;
     let describe = locks.into_iter().take(MAX_LOCKS).map(|(group, now, table, name, holder)| HeldLock {
         name: String::from_utf8_lossy(name).into_owned(),
@@ -164,6 +167,7 @@ pub fn held_locks(machine: &Machine) -> Vec<HeldLock> {
         waiters: table.waiters(name).len(),
         key_expires_in: None,
     });
+
     let keys = machine.groups().iter().flat_map(|(_, group)| {
         let leases = group.application().application().keyspace.leases(MAX_KEYS / groups as usize);
         leases.map(|(name, token, deadline)| HeldLock {
@@ -174,17 +178,19 @@ pub fn held_locks(machine: &Machine) -> Vec<HeldLock> {
             ..HeldLock::default()
         })
     });
+
     describe.chain(keys).take(MAX_LOCKS).collect()
 }
 
 impl ObservedNode {
     pub(crate) fn of(machine: &Machine) -> Self {
-        let (mut groups, mut peers) = (Vec::new(), BTreeMap::new());
+        let mut groups = Vec::new();
+        let mut peers = BTreeMap::new();
         for (id, group) in machine.groups().iter() {
-            let (status, service) = (Replicated::status(group), group.application().application());
-            let (totals, stats) =
-                (service.locks.totals(), service.keyspace.query(group.time(), &Query::Stats));
-            let Stats { keys, bytes } = match stats {
+            let status = Replicated::status(group);
+            let service = group.application().application();
+            let totals = service.locks.totals();
+            let Stats { keys, bytes } = match service.keyspace.query(group.time(), &Query::Stats) {
                 OperationReply::Stats(stats) => stats,
                 _ => Stats::default(),
             };
@@ -196,6 +202,7 @@ impl ObservedNode {
                 locks: service.locks.names(&[]).filter(|name| !is_reserved(name)).count() as u64,
                 lock_waiters: totals.waiters,
             });
+
             for member in group.members().iter().filter(|member| member.role.is_member()) {
                 if member.id != status.id {
                     peers.entry(member.id).or_insert_with(|| ObservedPeer::new(member.id));
@@ -209,11 +216,13 @@ impl ObservedNode {
                     follower.snapshot.map_or(0, |(snapshot, received)| snapshot.size_bytes - received);
             }
         }
+
         for (id, silent_for) in machine.groups().silent_peers() {
             if let Some(peer) = peers.get_mut(&id) {
                 peer.silent_for = silent_for;
             }
         }
+
         let members = machine.groups().iter().flat_map(|(_, group)| group.members());
         let voters =
             members.filter(|member| member.role == MemberRole::Voter).map(|member| member.id.get()).collect();
@@ -233,7 +242,7 @@ impl ObservedPeer {
     }
 }
 
-/// JSON has no durations.
+/// Serializes a duration as a number of seconds, because JSON has no type for durations.
 pub(crate) fn as_seconds<S: Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_f64(duration.as_secs_f64())
 }

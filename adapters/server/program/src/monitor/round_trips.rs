@@ -9,40 +9,46 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// Time between two measurements. Heartbeats and reads make the round trips.
+/// Time between two samples. The round trips themselves come from heartbeats and reads.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// The round trips to each member since the start of this node.
 pub(crate) type RoundTrips = Arc<Mutex<BTreeMap<NodeId, Histogram>>>;
 
-/// Records the latest round trip to each follower, in each group that this node leads. Ends with the node.
+/// Records the latest round trip to each follower, in each group that this node leads. Returns when the node
+/// stops.
 pub(crate) async fn measure(node: Handle<impl Service<Machine = Machine>>, round_trips: RoundTrips) {
     let mut before = BTreeMap::<_, FollowerStatus>::new();
     loop {
-        let (members, followers) = match node.inspect(look).await {
+        let (members, followers) = match node.inspect(members_and_followers).await {
             Ok(seen) => seen,
             Err(StopReason::NotMember) => Default::default(),
             Err(_) => return,
         };
+
         {
             let mut round_trips = round_trips.lock().unwrap_or_else(PoisonError::into_inner);
             round_trips.retain(|id, _| members.contains(id));
             for (key, follower) in &followers {
-                // A group without requests has no heartbeats.
+                // An idle group sends no heartbeats, so its latest round trip may have been recorded already.
                 let is_new = before.get(key).is_none_or(|before| before.round != follower.round);
                 if let Some(time) = follower.round_trip.filter(|_| is_new) {
                     round_trips.entry(follower.id).or_default().record(time);
                 }
             }
         }
+
         before = followers;
         sleep(INTERVAL).await;
     }
 }
 
 /// The members of all groups, and the followers in those that this node leads.
-fn look(machine: &Machine) -> (BTreeSet<NodeId>, BTreeMap<(GroupId, NodeId), FollowerStatus>) {
-    let (mut members, mut followers) = (BTreeSet::new(), BTreeMap::new());
+fn members_and_followers(
+    machine: &Machine,
+) -> (BTreeSet<NodeId>, BTreeMap<(GroupId, NodeId), FollowerStatus>) {
+    let mut members = BTreeSet::new();
+    let mut followers = BTreeMap::new();
     for (id, group) in machine.groups().iter() {
         members.extend(group.members().iter().map(|member| member.id));
         followers.extend(group.followers().map(|follower| ((id, follower.id), follower)));

@@ -8,24 +8,26 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
-/// The length of an interval, and the number of those that are kept: five minutes.
 const INTERVAL: Duration = Duration::from_secs(5);
+/// Number of intervals that are kept, which covers five minutes.
 const MAX_INTERVALS: usize = 60;
 
-/// The replies of this node in some seconds.
+/// A summary of the replies that this node sent during one interval.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct Interval {
     seconds: f64,
     requests: u64,
     /// The mean time of reads, writes and transactions, in seconds. `None` if there were none.
     mean: Option<f64>,
-    /// The limit of the bucket in which 99 % of these end. `None` also if that is the last one.
+    /// Upper bound of the bucket with their 99th percentile. `None` if there were none, or for the last
+    /// bucket.
     p99: Option<f64>,
 }
 
 impl Interval {
     fn between(before: &[(&str, Durations)], after: &[(&str, Durations)], length: Duration) -> Self {
-        let (mut requests, mut timed) = (0, Durations::default());
+        let mut requests = 0;
+        let mut timed = Durations::default();
         for ((kind, before), (_, after)) in before.iter().zip(after) {
             let counts = std::array::from_fn(|bucket| after.counts[bucket] - before.counts[bucket]);
             requests += counts.iter().sum::<u64>();
@@ -34,25 +36,37 @@ impl Interval {
                 timed += Durations { counts, sum: after.sum.saturating_sub(before.sum) };
             }
         }
-        let (count, mut faster) = (timed.counts.iter().sum::<u64>(), 0);
-        let bucket = timed.counts.iter().position(|in_bucket| {
-            faster += in_bucket;
-            faster > 0 && 100 * faster >= 99 * count
-        });
+
+        let count = timed.counts.iter().sum::<u64>();
         Self {
             seconds: length.as_secs_f64(),
             requests,
             mean: (count > 0).then(|| timed.sum.as_secs_f64() / count as f64),
-            p99: bucket.and_then(Durations::limit).map(|limit| limit.as_secs_f64()),
+            p99: p99_bucket(&timed.counts).and_then(Durations::limit).map(|limit| limit.as_secs_f64()),
         }
     }
+}
+
+/// The bucket of a histogram that contains the 99th percentile. `None` if the histogram is empty.
+fn p99_bucket(counts: &[u64]) -> Option<usize> {
+    let total: u64 = counts.iter().sum();
+    let mut cumulative = 0;
+    for (bucket, count) in counts.iter().enumerate() {
+        cumulative += count;
+        if cumulative > 0 && 100 * cumulative >= 99 * total {
+            return Some(bucket);
+        }
+    }
+    None
 }
 
 /// Keeps the latest intervals, oldest first, until the future is dropped.
 pub(crate) async fn record(metrics: &ClientMetrics, intervals: &Mutex<VecDeque<Interval>>) {
     loop {
-        let (before, begun_at) = (metrics.requests(), Instant::now());
+        let before = metrics.requests();
+        let begun_at = Instant::now();
         sleep(INTERVAL).await;
+
         let mut intervals = intervals.lock().unwrap_or_else(PoisonError::into_inner);
         if intervals.len() == MAX_INTERVALS {
             intervals.pop_front();
@@ -73,7 +87,9 @@ mod tests {
         let interval = |replies: &[_]| {
             let before = metrics.requests();
             for &(count, kind, millis) in replies {
-                (0..count).for_each(|_| metrics.on_reply(kind, Duration::from_millis(millis), &Value::Null));
+                for _ in 0..count {
+                    metrics.on_reply(kind, Duration::from_millis(millis), &Value::Null);
+                }
             }
             let Interval { requests, mean, p99, .. } =
                 Interval::between(&before, &metrics.requests(), INTERVAL);

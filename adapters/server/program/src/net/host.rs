@@ -19,7 +19,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::runtime;
 use tokio::sync::watch;
 
-/// The requests to the node of a server.
+/// The handle through which the server sends requests to its node.
 pub(crate) type NodeHandle = quorate_driver::Handle<FrontendService>;
 
 /// The host of all frontends of a node.
@@ -27,9 +27,9 @@ pub(crate) type NodeHandle = quorate_driver::Handle<FrontendService>;
 pub(super) struct Program {
     pub(super) node: OnceLock<NodeHandle>,
     pub(super) metrics: Arc<ClientMetrics>,
-    /// The driver takes no more steps.
+    /// True once the node has stopped for good.
     pub(super) has_stopped: AtomicBool,
-    /// Has the threads for jobs.
+    /// The runtime whose blocking threads execute jobs.
     runtime: runtime::Handle,
 }
 
@@ -59,7 +59,9 @@ fn stopwatch() -> Duration {
 
 impl Host for Program {
     fn wake(&self) {
-        self.node.get().into_iter().for_each(NodeHandle::wake);
+        if let Some(node) = self.node.get() {
+            node.wake();
+        }
     }
 
     fn run(&self, job: Job) {
@@ -80,12 +82,9 @@ impl Host for Program {
     }
 
     fn disk(&self) -> Option<DiskStatus> {
-        let DiskSpace { total_bytes, free_bytes, .. } = self.node.get()?.disk()?;
-        Some(DiskStatus {
-            total_bytes,
-            free_bytes,
-            almost_full: self.node.get()?.status().disk != DiskState::Ample,
-        })
+        let node = self.node.get()?;
+        let DiskSpace { total_bytes, free_bytes, .. } = node.disk()?;
+        Some(DiskStatus { total_bytes, free_bytes, almost_full: node.status().disk != DiskState::Ample })
     }
 
     fn on_reply(&self, kind: RequestKind, time: Duration, reply: &Value) {
@@ -97,7 +96,7 @@ impl Host for Program {
     }
 }
 
-/// Takes the steps of the latest frontend of a node, on the thread of its machine.
+/// Drives the current frontend of a node, on the thread of the node's machine.
 pub(crate) struct FrontendService {
     pub(super) program: Arc<Program>,
     pub(super) frontend: Arc<Frontend>,
@@ -141,7 +140,7 @@ impl Service for FrontendService {
         self.frontend.deadline()
     }
 
-    /// The next snapshots are as large as the keyspaces, as this node has applied them.
+    /// Estimates the size of the next snapshots from the keyspaces that this node has applied.
     fn on_disk_space(&mut self, cluster: &Cluster<Machine>, space: &mut DiskSpace) {
         let groups = cluster.machine().into_iter().flat_map(|machine| machine.groups().iter());
         let sizes = Vec::from_iter(groups.map(|(_, group)| {
@@ -150,11 +149,13 @@ impl Service for FrontendService {
                 _ => 0,
             }
         }));
-        (space.state_bytes, space.largest_state_bytes) =
-            (sizes.iter().sum(), sizes.into_iter().max().unwrap_or(0));
+
+        space.state_bytes = sizes.iter().sum();
+        space.largest_state_bytes = sizes.into_iter().max().unwrap_or(0);
     }
 
-    /// A node that only gives up its ID has told the frontend by an event. A final stop has no such event.
+    /// Ends the frontend after a final stop. If the node only gives up its ID, an event has already told the
+    /// frontend.
     fn on_stop(&mut self, _: &StopReason, is_final: bool) {
         if is_final {
             self.program.has_stopped.store(true, Ordering::SeqCst);

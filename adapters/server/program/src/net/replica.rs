@@ -21,8 +21,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// Settings of a [`Replica`].
 #[derive(Debug)]
 pub struct ReplicaConfig {
-    /// The addresses of the node, and how it finds its cluster. The server sets the version and the limit of
-    /// members.
+    /// The addresses of the node, and how it finds its cluster. The server overrides the version and the
+    /// maximum number of members.
     pub cluster: cluster::Config,
     /// Socket for connections from peers.
     pub listener: TcpListener,
@@ -32,7 +32,7 @@ pub struct ReplicaConfig {
     pub disk: DiskStorage,
     /// Time after which a silent client is disconnected.
     pub idle_timeout: Option<Duration>,
-    /// The size of the log that this node keeps on its disk for a node that it fills.
+    /// Size of the log that this node retains on disk for a node that is catching up from a snapshot.
     pub log_bytes: u64,
     /// The versions of the commands.
     pub release: Release,
@@ -54,8 +54,8 @@ impl ReplicaConfig {
     }
 }
 
-/// A node that runs under one ID after the other, with a frontend for each. Dropping it stops the node as a
-/// crash would.
+/// A running node. If the node gets a new ID, it also gets a new frontend. Dropping the replica stops the
+/// node as a crash would.
 #[derive(Debug)]
 pub struct Replica {
     node: Node<FrontendService, Tokio>,
@@ -73,7 +73,8 @@ impl Replica {
     pub fn start(
         config: ReplicaConfig,
     ) -> futures_util::future::BoxFuture<'static, Result<Self, StartError>> {
-        // Each crate that awaits an `async fn` compiles it again, and this one contains the whole machine.
+        // The future is boxed because each crate that awaits an `async fn` compiles it again, and this one
+        // contains the whole machine.
         Box::pin(async move {
             let ReplicaConfig { cluster, listener, tls, disk, idle_timeout, log_bytes, release } = config;
             let config = Config { idle_timeout, release, ..Config::new(cluster.groups) };
@@ -81,58 +82,66 @@ impl Replica {
             let frontend = new_frontend(&program, config);
             let (frontends, latest) = watch::channel(Arc::clone(&frontend));
             let service = FrontendService { program: Arc::clone(&program), frontend, frontends: latest };
+
             let listener = listener
                 .into_std()
                 .map_err(|source| StartError::Listen { address: "a socket".into(), source })?;
-            let node = Builder::<_, Tokio>::with_service(
-                Setup::new(cluster_settings(cluster, release, log_bytes)),
-                service,
-            )
-            .limits(Limits { max_backoff: MAX_BACKOFF, ..Limits::default() })
-            .listener(listener);
-            let node = if let Some(tls) = tls { node.security(tls) } else { node };
-            let node =
-                node_runtime().spawn(node.start(disk)).await.map_err(|_| StartError::RestorePanicked)??;
-            let (handle, round_trips) =
-                (program.node.get_or_init(|| node.handle().clone()), RoundTrips::default());
+            let setup = Setup::new(cluster_settings(cluster, release, log_bytes));
+            let mut builder = Builder::<_, Tokio>::with_service(setup, service)
+                .limits(Limits { max_backoff: MAX_BACKOFF, ..Limits::default() })
+                .listener(listener);
+            if let Some(tls) = tls {
+                builder = builder.security(tls);
+            }
+            let starting = node_runtime().spawn(builder.start(disk));
+            let node = starting.await.map_err(|_| StartError::RestorePanicked)??;
+
+            let handle = program.node.get_or_init(|| node.handle().clone());
             // The frontend may have asked for a step before it had the handle.
             handle.wake();
+            let round_trips = RoundTrips::default();
             tokio::spawn(round_trips::measure(handle.clone(), Arc::clone(&round_trips)));
+
             let replica = Self { node, config, frontends, program, round_trips };
             if replica.groups() != config.groups {
                 replica.renew();
             }
-            // The frontend reads the users in its first step, and no client may come before that.
+            // Wait for the frontend's first step, which reads the users. No client may connect before that.
             let _ = replica.frontend().groups().await;
             Ok(replica)
         })
     }
 
-    /// The frontend for the present ID of the node, or for its first one.
+    /// The frontend for the current ID of the node, or for the first ID if the node has none yet.
     #[must_use]
     pub fn frontend(&self) -> Arc<Frontend> {
         Arc::clone(&self.frontends.borrow())
     }
 
-    /// Ends the frontend, and makes one for the next ID of the node.
+    /// Ends the current frontend, and creates one for the next ID of the node.
     pub fn renew(&self) {
-        self.frontends
-            .send_replace(new_frontend(&self.program, Config { groups: self.groups(), ..self.config }))
-            .end();
-        // A node that stops for good may do so only after its frontend has ended.
+        let config = Config { groups: self.groups(), ..self.config };
+        let previous = self.frontends.send_replace(new_frontend(&self.program, config));
+        previous.end();
+
+        // The node may have stopped for good since the previous frontend ended. Nothing else would then end
+        // the new frontend.
         if self.program.has_stopped.load(Ordering::SeqCst) {
             self.frontend().end();
         }
         self.program.wake();
     }
 
-    /// The groups of the cluster, or the expected ones while the node has none.
+    /// The number of groups in the cluster, or the configured number while the node has no groups.
     fn groups(&self) -> u64 {
-        Some(self.handle().status().groups).filter(|groups| *groups > 0).unwrap_or(self.config.groups)
+        match self.handle().status().groups {
+            0 => self.config.groups,
+            groups => groups,
+        }
     }
 
-    /// Waits until the node has stopped, and returns the reason; or until it needs [another
-    /// frontend](Self::renew).
+    /// Waits until the frontend ends. Returns the reason if the node has stopped, or `None` if the node needs
+    /// [another frontend](Self::renew).
     pub async fn ended(&self) -> Option<StopReason> {
         self.frontend().ended().await;
         match self.handle().inspect(|_| ()).await {
@@ -142,7 +151,7 @@ impl Replica {
     }
 
     /// Transfers the leadership of all groups to other nodes, as far as that is possible within six election
-    /// timeouts. Call it before the clients of a node that stops are disconnected.
+    /// timeouts. Call this during a shutdown, before clients are disconnected.
     pub async fn resign(&self) {
         self.handle().hand_over().await;
     }
@@ -170,19 +179,20 @@ fn new_frontend(program: &Arc<Program>, config: Config) -> Arc<Frontend> {
     Arc::new(Frontend::new(program.clone(), config, &secret.expose()))
 }
 
-/// The thread of the nodes of this process. It runs its tasks in the order in which they become ready, so all
-/// requests that have arrived share one step of a machine.
+/// The single-threaded runtime of all nodes in this process. It runs tasks in the order in which they become
+/// ready, so all requests that have arrived share one step of a machine.
 pub(super) fn node_runtime() -> &'static runtime::Handle {
     static RUNTIME: LazyLock<runtime::Handle> = LazyLock::new(|| {
-        // By default, busy clients have up to 61 turns before the sockets of the peers are looked at.
+        // By default, tokio runs up to 61 tasks of busy clients before it polls the sockets of the peers.
         let runtime = runtime::Builder::new_current_thread()
             .event_interval(8)
             .enable_all()
             .build()
             .expect("the system has a poller");
-        let (handle, thread) =
-            (runtime.handle().clone(), std::thread::Builder::new().name("quorate-node".into()));
-        thread
+        let handle = runtime.handle().clone();
+
+        std::thread::Builder::new()
+            .name("quorate-node".into())
             .spawn(move || runtime.block_on(std::future::pending::<()>()))
             .expect("the system can start threads");
         handle

@@ -1,8 +1,8 @@
 //! Accepts clients.
 //!
-//! Their connections run on the thread of the node, so a request passes no other thread but that of the log.
-//! They take turns with the machine, so heartbeats do not wait for thousands of clients. Encryption takes
-//! longer, and has other threads.
+//! Connections run on the thread of the node, so the only other thread that a request crosses is the one that
+//! writes the log. Connections take turns with the machine, so heartbeats do not wait for thousands of
+//! clients. Encrypted connections need more processor time, and run on other threads.
 
 use super::host::Program;
 use super::replica::{Replica, node_runtime};
@@ -27,14 +27,15 @@ use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet, unconstrained};
 use tokio::time::Instant;
 
-/// Time after which the clients let the machine take a step.
+/// Time after which the client connections yield, so that the machine can take a step.
 const TURN_MICROS: u64 = 1_000;
 /// Default limit of client connections.
 pub const MAX_CONNECTIONS: usize = 4096;
-/// Silence after which TCP asks if a client is still there, and the pause before it asks again.
+/// Idle time before the first TCP keepalive probe.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(30);
+/// Time between two keepalive probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// Unanswered questions after which the connection ends.
+/// Number of unanswered probes after which the connection is closed.
 const KEEPALIVE_RETRIES: u32 = 3;
 /// Pause after a failed `accept`.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -43,7 +44,7 @@ const LOG_PAUSE: Duration = Duration::from_secs(10);
 /// Time for clients to receive outstanding replies when the server stops.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Serves the present frontend of a node to clients of the Redis protocol.
+/// Serves the current frontend of a node to clients of the Redis protocol.
 #[derive(Debug)]
 pub struct Server {
     replica: Arc<Replica>,
@@ -94,7 +95,8 @@ impl Server {
             tls: self.tls.clone(),
             max_connections: self.max_connections,
         });
-        // These tasks end with the task of the server, also if that is aborted.
+
+        // These tasks end with the task of the server, even if that task is aborted.
         let mut pages = JoinSet::new();
         for listener in self.http.drain(..) {
             let monitor = Arc::clone(&monitor);
@@ -103,12 +105,14 @@ impl Server {
         if !pages.is_empty() {
             pages.spawn(async move { traffic::record(&monitor.metrics, &monitor.traffic).await });
         }
+
         let runtime =
             if self.tls.is_some() { tokio::runtime::Handle::current() } else { node_runtime().clone() };
         let _entered = runtime.enter();
         let listener = TcpListener::from_std(listener.into_std()?)?;
         Ok(runtime.spawn(unconstrained(async move {
-            let (turn, _pages) = (Turn::new(), pages);
+            let _pages = pages;
+            let turn = Turn::new();
             let mut serving = pin!(self.serve(listener, stop, &turn));
             poll_fn(|context| {
                 turn.begin();
@@ -119,10 +123,13 @@ impl Server {
     }
 
     async fn serve(&self, listener: TcpListener, mut stop: watch::Receiver<bool>, turn: &Turn) {
-        let (frontend, program) = (self.replica.frontend(), &self.replica.program);
+        let frontend = self.replica.frontend();
+        let program = &self.replica.program;
         frontend.set_max_connections(self.max_connections);
-        let (mut clients, mut refused, mut failed) =
-            (FuturesUnordered::new(), Repeated::default(), Repeated::default());
+
+        let mut clients = FuturesUnordered::new();
+        let mut refused = LogThrottle::default();
+        let mut failed = LogThrottle::default();
         let mut stop = pin!(stop.wait_for(|stop| *stop).map(drop));
         loop {
             program.metrics.connections.store(clients.len(), Ordering::Relaxed);
@@ -132,6 +139,7 @@ impl Server {
                 Some(()) = clients.next() => continue,
                 accepted = listener.accept() => accepted,
             };
+
             match accepted {
                 Ok((socket, _)) if clients.len() >= self.max_connections => {
                     program.metrics.refused_connections.add(1);
@@ -149,41 +157,43 @@ impl Server {
                         reject_client(socket);
                     }
                 }
-                Ok((socket, from)) => clients.push(turn.run(serve_client(
-                    Arc::clone(&frontend),
-                    Arc::clone(program),
-                    self.tls.clone(),
-                    socket,
-                    from,
-                ))),
+                Ok((socket, from)) => {
+                    let client = serve_client(
+                        Arc::clone(&frontend),
+                        Arc::clone(program),
+                        self.tls.clone(),
+                        socket,
+                        from,
+                    );
+                    clients.push(turn.run(client));
+                }
                 // The client closed the connection before it was accepted: no reason to pause.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
                 Err(error) => {
                     if let Some(failed) = failed.log() {
                         tracing::warn!(code = "Q303", %error, failed, "cannot accept clients; retrying");
                     }
-                    let _ = tokio::time::timeout(
-                        RETRY_DELAY,
-                        clients.next().then(|_| std::future::pending::<()>()),
-                    )
-                    .await;
+                    // Pause before the next `accept`, and poll the connected clients meanwhile.
+                    let polling = clients.next().then(|_| std::future::pending::<()>());
+                    let _ = tokio::time::timeout(RETRY_DELAY, polling).await;
                 }
             }
+
             if turn.is_over() {
                 tokio::task::yield_now().await;
             }
         }
+
         frontend.close();
-        if tokio::time::timeout(SHUTDOWN_TIMEOUT, async { while clients.next().await.is_some() {} })
-            .await
-            .is_err()
-        {
+        let draining = async { while clients.next().await.is_some() {} };
+        let drained = tokio::time::timeout(SHUTDOWN_TIMEOUT, draining).await;
+        if drained.is_err() {
             tracing::info!(clients = clients.len(), "stopped before all clients received their replies");
         }
     }
 }
 
-/// The time that all clients have before the other tasks of their thread run.
+/// The time slice that all clients share, before the other tasks of their thread run.
 struct Turn {
     origin: Instant,
     ends_at_micros: AtomicU64,
@@ -206,18 +216,19 @@ impl Turn {
         self.now_micros() > self.ends_at_micros.load(Ordering::Relaxed)
     }
 
-    /// Polls a client within turns. Its panic ends only its own connection.
+    /// Runs a client's connection, and yields when the turn is over. A panic ends only this connection.
     async fn run(&self, client: impl Future<Output = io::Result<End>>) {
         let mut client = pin!(AssertUnwindSafe(client).catch_unwind());
         let ended = poll_fn(|context| {
             let polled = client.as_mut().poll(context);
-            // `FuturesUnordered` yields when its clients wake themselves. Those that were not polled keep
-            // their places.
+            // `FuturesUnordered` yields when its futures wake themselves. Clients that were not polled in
+            // this turn keep their places in its queue.
             if self.is_over() {
                 context.waker().wake_by_ref();
             }
             polled
         });
+
         if let Ok(ended @ (Err(_) | Ok(End::Failed | End::TimedOut | End::Overloaded))) = ended.await {
             tracing::debug!(?ended, "client connection failed");
         }
@@ -226,18 +237,19 @@ impl Turn {
 
 /// Counts a frequent event and limits how often it is logged.
 #[derive(Debug, Default)]
-struct Repeated {
+struct LogThrottle {
     count: u64,
     logged: Option<Instant>,
 }
 
-impl Repeated {
+impl LogThrottle {
     /// Counts one event. Returns the number since the last log line if another line is due.
     fn log(&mut self) -> Option<u64> {
         self.count += 1;
         if self.logged.is_some_and(|logged| logged.elapsed() < LOG_PAUSE) {
             return None;
         }
+
         self.logged = Some(Instant::now());
         Some(std::mem::take(&mut self.count))
     }
@@ -251,40 +263,43 @@ async fn serve_client(
     address: SocketAddr,
 ) -> io::Result<End> {
     socket.set_nodelay(true)?;
-    // Otherwise the connection of a client that lost its power stays open, and counts towards the limit.
+    // Without keepalive, the connection of a client that lost power would stay open and count towards the
+    // limit.
     let keepalive = TcpKeepalive::new()
         .with_time(KEEPALIVE_TIME)
         .with_interval(KEEPALIVE_INTERVAL)
         .with_retries(KEEPALIVE_RETRIES);
     SockRef::from(&socket).set_tcp_keepalive(&keepalive)?;
+
     let Some(tls) = tls else {
-        return Ok(
-            socket::serve(socket, frontend.connect(program.time(), Some(address), None), &program).await
-        );
+        let connection = frontend.connect(program.time(), Some(address), None);
+        return Ok(socket::serve(socket, connection, &program).await);
     };
-    // A set of one, so that the task ends with this future.
+
+    // A `JoinSet` aborts its task when this future is dropped.
     let mut task = JoinSet::new();
     task.spawn(async move {
         let (stream, certificate) = tls::accept_client(&tls, socket).await?;
-        Ok(socket::serve(stream, frontend.connect(program.time(), Some(address), certificate), &program)
-            .await)
+        let connection = frontend.connect(program.time(), Some(address), certificate);
+        Ok(socket::serve(stream, connection, &program).await)
     });
     task.join_next().await.unwrap_or(Ok(Ok(End::Closed)))?
 }
 
-/// Sends an error and closes the connection. A new socket has room for it.
+/// Sends an error and closes the connection. The error fits into the send buffer of a new socket.
 fn reject_client(socket: TcpStream) {
-    let _ =
-        socket.into_std().and_then(|mut socket| socket.write_all(b"-ERR max number of clients reached\r\n"));
+    if let Ok(mut socket) = socket.into_std() {
+        let _ = socket.write_all(b"-ERR max number of clients reached\r\n");
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{LOG_PAUSE, Repeated};
+    use super::{LOG_PAUSE, LogThrottle};
 
     #[tokio::test(start_paused = true)]
     async fn repeated_events_are_counted_between_log_lines() {
-        let mut refused = Repeated::default();
+        let mut refused = LogThrottle::default();
         assert_eq!([refused.log(), refused.log(), refused.log()], [Some(1), None, None]);
         tokio::time::advance(LOG_PAUSE).await;
         assert_eq!([refused.log(), refused.log()], [Some(3), None]);

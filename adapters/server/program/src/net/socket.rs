@@ -1,6 +1,7 @@
 //! Moves the bytes of one client between its socket and its connection.
 
 use super::host::Program;
+use quorate::Instant;
 use quorate_frontend::{Connection, End};
 use std::future::poll_fn;
 use std::io;
@@ -8,7 +9,7 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 
-/// Reads and writes in one poll. Then other clients go first.
+/// Maximum number of reads and writes in one poll, after which other clients get their turn.
 const MAX_TRANSFERS: usize = 3;
 
 /// Serves a client until its connection ends.
@@ -24,27 +25,45 @@ pub(super) async fn serve(
             if let Poll::Ready(end) = connection.poll(time, context) {
                 return Poll::Ready(end);
             }
-            let mut moved = send(&mut socket, &mut connection, &mut is_flushed, context);
-            if moved.is_pending()
-                && let Some(input) = connection.input()
-            {
-                moved = pin!(socket.read_buf(input)).poll(context).map_ok(|count| match count {
-                    0 => connection.on_end_of_input(),
-                    _ => connection.on_received(time.now),
-                });
-            }
-            if ready!(moved).is_err() {
+
+            let transferred = match send(&mut socket, &mut connection, &mut is_flushed, context) {
+                Poll::Ready(sent) => sent,
+                Poll::Pending => ready!(receive(&mut socket, &mut connection, time.now, context)),
+            };
+            if transferred.is_err() {
                 is_flushed = true;
                 connection.on_failure();
             }
         }
+
         context.waker().wake_by_ref();
         Poll::Pending
     })
     .await
 }
 
-/// Writes the output. Its last byte counts as sent when TLS has written its buffer, too.
+/// Reads from the socket, if the connection accepts input.
+fn receive(
+    socket: &mut (impl AsyncRead + Unpin),
+    connection: &mut Connection,
+    now: Instant,
+    context: &mut Context<'_>,
+) -> Poll<io::Result<()>> {
+    let Some(input) = connection.input() else { return Poll::Pending };
+    let count = ready!(pin!(socket.read_buf(input)).poll(context))?;
+
+    if count == 0 {
+        connection.on_end_of_input();
+    } else {
+        connection.on_received(now);
+    }
+    Poll::Ready(Ok(()))
+}
+
+/// Writes the output of the connection.
+///
+/// The last byte is reported as sent only after the socket is flushed. Otherwise the connection could end
+/// while its last reply is still in the buffer of TLS.
 fn send(
     socket: &mut (impl AsyncWrite + Unpin),
     connection: &mut Connection,
@@ -57,6 +76,7 @@ fn send(
         if length == 0 {
             return Poll::Pending;
         }
+
         let count = ready!(socket.as_mut().poll_write(context, connection.output()))?;
         if count < length {
             connection.on_sent(count);
@@ -65,6 +85,7 @@ fn send(
         connection.on_sent(count - 1);
         *is_flushed = false;
     }
+
     ready!(socket.poll_flush(context))?;
     *is_flushed = true;
     connection.on_sent(connection.output().len().min(1));

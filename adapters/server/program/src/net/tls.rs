@@ -12,11 +12,11 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Handshakes at the same time. Further clients wait. The limit is high, so that a few clients who stall
+/// Limits concurrent handshakes; further clients wait. The limit is high, so that a few clients that stall
 /// their handshakes cannot keep out the others.
 static HANDSHAKES: Semaphore = Semaphore::const_new(1024);
 
-/// Completes the handshake with a client. Returns its certificate's owner, if it has presented one.
+/// Completes the handshake with a client. Also returns the owner of the client's certificate, if it has one.
 pub(crate) async fn accept_client(
     tls: &Tls,
     socket: TcpStream,
@@ -25,6 +25,7 @@ pub(crate) async fn accept_client(
         let _permit = HANDSHAKES.acquire().await.map_err(io::Error::other)?;
         let current = tls.current();
         let stream = TlsAcceptor::from(Arc::clone(&current.for_clients)).accept(socket).await?;
+
         let certificate = match current.check_client(stream.get_ref().1)? {
             Some(Role::Node) => Some(Certificate::Node),
             Some(Role::User(name)) => Some(Certificate::User(name)),
