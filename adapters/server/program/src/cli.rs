@@ -27,7 +27,7 @@ use terminal::{LiveText, LogWriter};
 use tokio::runtime::Runtime;
 use tracing_subscriber::EnvFilter;
 
-/// Time for threads that are busy when the command ends.
+/// Time that blocking threads get to finish when the command ends.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(1);
 /// Longer than the node's own timeout, so that its error arrives.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -35,7 +35,21 @@ const UPGRADE_TIMEOUT: Duration = Duration::from_secs(15);
 pub(crate) fn main() -> ExitCode {
     let arguments = config::parse_arguments();
     let screen = if matches!(arguments.command, Command::Dev(_)) { LiveText::open() } else { None };
-    let level = match arguments.command {
+    init_logging(&arguments.command, screen.clone());
+
+    match run_to_end(arguments.command, screen) {
+        Ok(code) => code,
+        // Nobody reads the output any more.
+        Err(error) if is_broken_pipe(&*error) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("quorate: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn init_logging(command: &Command, screen: Option<LiveText>) {
+    let level = match command {
         Command::Serve(_) => "info",
         // `dev` shows killed nodes and a lost majority already, so nothing has to warn about them.
         Command::Dev(_) => {
@@ -45,23 +59,16 @@ pub(crate) fn main() -> ExitCode {
         _ => "warn",
     };
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(level));
-    let (text, colours) = (screen.clone(), std::io::stderr().is_terminal());
-    let logs = move || LogWriter(text.clone());
+
+    let colours = std::io::stderr().is_terminal();
+    let logs = move || LogWriter(screen.clone());
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(logs).with_ansi(colours);
     // The report of a failed write would go to the same closed pipe, and panic.
     let log = log.log_internal_errors(false);
-    match arguments.command {
+
+    match command {
         Command::Serve(ServeArgs { log: LogFormat::Json, .. }) => log.json().flatten_event(true).init(),
         _ => log.init(),
-    }
-    match run_to_end(arguments.command, screen) {
-        Ok(code) => code,
-        // Nobody reads the output any more.
-        Err(error) if is_broken_pipe(&*error) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("quorate: {error}");
-            ExitCode::FAILURE
-        }
     }
 }
 

@@ -28,14 +28,14 @@ const LOST_STATUS: u8 = 4;
 
 /// A client of one lock: in the lock service of a cluster, or in a register on stores.
 trait LockClient {
-    /// Waits for the lock until `deadline` by [`clock`]. Returns its fencing token.
+    /// Waits for the lock until `deadline`, a time of [`clock`]. Returns the fencing token.
     async fn acquire(&mut self, deadline: Duration) -> Result<u64, RunError>;
 
     /// The time of [`clock`] at which the lock expires if it is not renewed.
     fn lease_end(&self) -> Duration;
 
-    /// Renews the lease until less than `margin` of it is left, and returns the reason. Reports the end of
-    /// each lease.
+    /// Renews the lease for as long as possible. Returns the reason for the failure once less than `margin`
+    /// of the lease is left. Calls `report` with the expiry time of each lease.
     async fn keep(&mut self, margin: Duration, report: impl Fn(Duration)) -> String;
 
     /// Releases the lock, so that nobody has to wait for the end of the lease.
@@ -63,7 +63,9 @@ impl From<io::Error> for RunError {
 
 /// Runs a command while holding a lock.
 pub(crate) async fn run(arguments: LockArgs) -> ExitCode {
-    let (name, wait) = (&arguments.name, humantime::format_duration(arguments.wait()));
+    let name = &arguments.name;
+    let wait = humantime::format_duration(arguments.wait());
+
     match run_locked(&arguments).await {
         Ok(code) => ExitCode::from(code),
         Err(RunError::NotAcquired(reason)) => {
@@ -93,6 +95,7 @@ pub(crate) async fn run(arguments: LockArgs) -> ExitCode {
 async fn run_locked(arguments: &LockArgs) -> Result<u8, RunError> {
     let LockArgs { name, ttl, nodes, on, .. } = arguments;
     let mut signals = Signals::new()?;
+
     if on.is_empty() {
         let clients = nodes.clients().map_err(RunError::Other)?;
         let lock = ClusterLock::connect(clients, ttl.duration(), arguments.request());
@@ -106,7 +109,7 @@ async fn run_locked(arguments: &LockArgs) -> Result<u8, RunError> {
     }
 }
 
-/// Runs the command while it holds a lock of the client that `opening` returns.
+/// Connects the client by awaiting `opening`, runs the command under its lock, and releases the lock.
 async fn hold<L: LockClient>(
     arguments: &LockArgs,
     opening: impl Future<Output = Result<L, RunError>>,
@@ -116,6 +119,7 @@ async fn hold<L: LockClient>(
         opened = opening => opened?,
         signal = signals.next() => return Err(RunError::Signal(signal)),
     };
+
     let deadline = clock::now().saturating_add(arguments.wait());
     let result = acquire_and_run(arguments, &mut lock, deadline, signals).await;
     lock.release().await;
@@ -129,26 +133,31 @@ async fn acquire_and_run(
     deadline: Duration,
     signals: &mut Signals,
 ) -> Result<u8, RunError> {
-    let (LockArgs { name, command, on_lost, .. }, grace) = (arguments, arguments.grace());
+    let LockArgs { name, command, on_lost, .. } = arguments;
+    let grace = arguments.grace();
     let token = tokio::select! {
         token = lock.acquire(deadline) => token?,
         signal = signals.next() => return Err(RunError::Signal(signal)),
     };
     let held_until = clock::now().saturating_add(arguments.hold_at_least);
+
     // The command has to end with its lease, unless it may continue without the lock.
     let command_end = |lease_end| if *on_lost == OnLost::Stop { lease_end } else { Duration::MAX };
-    let (deadline, mut may_continue) = (Cell::new(command_end(lock.lease_end())), false);
+    let deadline = Cell::new(command_end(lock.lease_end()));
     let mut guard = Guard::start(command, name, token, deadline.get())
         .map_err(|error| RunError::Other(format!("cannot start a process: {error}")))?;
     let mut jeopardy = std::pin::pin!(lock.keep(grace, |lease_end| {
-        // The end differs a little at each call, even without a renewal. Rounding it down saves orders.
+        // The reported time jitters, even without a renewal. Rounding it down avoids needless orders to the
+        // guard.
         let end = command_end(lease_end).as_millis() as u64 / 16 * 16;
         let end = Duration::from_millis(end);
-        if deadline.replace(end) != end {
+        if deadline.get() != end {
+            deadline.set(end);
             guard.orders.set_deadline(end);
         }
     }));
-    let expired = || RunError::Lost("its lease has expired".to_owned());
+
+    let mut may_continue = false;
     let status = loop {
         tokio::select! {
             biased;
@@ -159,6 +168,7 @@ async fn acquire_and_run(
                     may_continue = true;
                     continue;
                 }
+
                 guard.orders.signal(Signal::TERM);
                 tokio::select! {
                     _ = guard.process.wait() => (),
@@ -170,6 +180,9 @@ async fn acquire_and_run(
             signal = signals.next() => guard.orders.signal(signal),
         }
     };
+
+    // A guard without an exit code was killed by a signal, so the command may still be running.
+    let expired = || RunError::Lost("its lease has expired".to_owned());
     let Some(code) = status.code().and_then(|code| u8::try_from(code).ok()) else {
         guard.kill().await;
         return Err(if clock::now() < deadline.get() {
@@ -181,6 +194,8 @@ async fn acquire_and_run(
     if guard.orders.is_expired() {
         return Err(expired());
     }
+
+    // Keep renewing the lease until `--hold-at-least` is over.
     tokio::select! {
         () = clock::sleep_until(held_until) => {}
         _ = &mut jeopardy, if !may_continue => {}
@@ -197,19 +212,26 @@ impl Signals {
         let ignored = ignored_signals();
         // Ctrl-Z sends SIGTSTP, which would stop the renewals, but not the command.
         let _ignored = signal(SignalKind::from_raw(Signal::TSTP.as_raw()))?;
-        let forwarded = [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT].into_iter();
-        let forwarded = forwarded.filter(|forwarded| ignored >> (forwarded.as_raw() - 1) & 1 == 0);
-        let listen = |forwarded: Signal| Ok((forwarded, signal(SignalKind::from_raw(forwarded.as_raw()))?));
-        forwarded.map(listen).collect::<io::Result<_>>().map(Self)
+
+        let mut listeners = Vec::new();
+        for forwarded in [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT] {
+            let is_ignored = (ignored >> (forwarded.as_raw() - 1)) & 1 != 0;
+            if !is_ignored {
+                listeners.push((forwarded, signal(SignalKind::from_raw(forwarded.as_raw()))?));
+            }
+        }
+        Ok(Self(listeners))
     }
 
     async fn next(&mut self) -> Signal {
         poll_fn(|context| {
-            let received = self
-                .0
-                .iter_mut()
-                .find_map(|(forwarded, signal)| signal.poll_recv(context).is_ready().then_some(*forwarded));
-            received.map_or(Poll::Pending, Poll::Ready)
+            for (forwarded, listener) in &mut self.0 {
+                let received = listener.poll_recv(context);
+                if received.is_ready() {
+                    return Poll::Ready(*forwarded);
+                }
+            }
+            Poll::Pending
         })
         .await
     }

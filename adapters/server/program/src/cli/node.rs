@@ -4,7 +4,6 @@ pub(crate) mod config;
 pub(crate) mod dev;
 pub(crate) mod open_files;
 pub(crate) mod prepare;
-
 pub(crate) mod serve;
 pub(crate) mod settings;
 pub(crate) mod stop;

@@ -8,9 +8,9 @@ use quorate::paxos::lock::Lock;
 use quorate::paxos::synod::Acceptor;
 use serde_json::json;
 
-/// Precedes the state. Another format has another number.
+/// Prefix of the encoded state. The number changes with the format.
 const VERSION: &str = "quorate-lock/1";
-/// Limit of rounds and tokens. A real lock does not reach it, and counting on from there does not overflow.
+/// Limit of rounds and tokens. A real lock never reaches it, and a counter below it is far from overflowing.
 const MAX_COUNT: u64 = 1 << 40;
 
 pub(super) fn encode(acceptor: &Acceptor<Lock>) -> String {
@@ -21,8 +21,9 @@ pub(super) fn encode(acceptor: &Acceptor<Lock>) -> String {
 pub(super) fn decode(text: &str) -> Option<Acceptor<Lock>> {
     let state = text.strip_prefix(VERSION)?.strip_prefix(' ')?;
     let acceptor: Acceptor<Lock> = serde_json::from_str(state).ok()?;
-    let is_counted = acceptor.promised().round() < MAX_COUNT && acceptor.value().token < MAX_COUNT;
-    let is_possible = is_counted && acceptor.accepted() <= acceptor.promised();
+
+    let is_in_range = acceptor.promised().round() < MAX_COUNT && acceptor.value().token < MAX_COUNT;
+    let is_possible = is_in_range && acceptor.accepted() <= acceptor.promised();
     (is_possible && encode(&acceptor) == text).then_some(acceptor)
 }
 
@@ -81,7 +82,9 @@ mod tests {
                 let text = format!("{}{new}{}", &GOLDEN[..at], &GOLDEN[at + 1..]);
                 let Some(acceptor) = decode(&text) else { continue };
                 assert_eq!(encode(&acceptor), text);
-                accepted += usize::from(text != GOLDEN);
+                if text != GOLDEN {
+                    accepted += 1;
+                }
             }
         }
         assert!(accepted > 100, "only {accepted} damaged cells are valid");

@@ -4,7 +4,7 @@ use super::{LockClient, RunError};
 use quorate_server_client::{Client, Error, Lock, Request, clock};
 use std::time::Duration;
 
-/// Time between two reports of the end of the lease.
+/// Time between two reports of when the lease expires.
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A client that waits for the lock or holds it.
@@ -40,7 +40,11 @@ impl LockClient for ClusterLock {
     async fn acquire(&mut self, deadline: Duration) -> Result<u64, RunError> {
         let request = self.request.clone().wait(deadline.saturating_sub(clock::now()));
         match self.client.lock(request).await {
-            Ok(lock) => Ok(self.lock.insert(lock).token()),
+            Ok(lock) => {
+                let token = lock.token();
+                self.lock = Some(lock);
+                Ok(token)
+            }
             Err(error @ Error::NotAcquired) => Err(RunError::NotAcquired(error.to_string())),
             Err(error @ Error::Refused(_)) => Err(RunError::Other(error.to_string())),
             Err(error) => Err(RunError::Other(format!("{error}; see `quorate status`"))),

@@ -1,4 +1,4 @@
-//! All processes that a command has started, also those in process groups and sessions of their own.
+//! All processes that a command has started, even those in their own process groups and sessions.
 //!
 //! On Linux, a process whose parent ends becomes a child of its nearest ancestor that has called
 //! [`adopt_orphans`]. So everything that the command has started descends from that ancestor, and has ended
@@ -16,24 +16,33 @@ use tokio::time::sleep;
 /// Time between two attempts to kill what is left.
 const KILL_INTERVAL: Duration = Duration::from_millis(50);
 
+/// How far a search for process groups descends from this process.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Depth {
+    Children,
+    AllDescendants,
+}
+
 /// Makes this process the parent of descendants whose own parent ends. Returns the process groups that exist
 /// before the command: those of this process and of its children.
 ///
-/// A shell starts the `logger` of `quorate lock ... 2> >(logger)` before it becomes `quorate lock`.
+/// Such children exist if, for example, a shell starts the `logger` of `quorate lock ... 2> >(logger)` and
+/// then executes `quorate lock` in its own process.
 pub(super) fn adopt_orphans() -> HashSet<Pid> {
     #[cfg(target_os = "linux")]
     let _ = rustix::process::set_child_subreaper(Some(getpid()));
     let own = HashSet::from([getpgrp()]);
-    &own | &groups(getpid(), false, &own)
+    &own | &groups(getpid(), Depth::Children, &own)
 }
 
-/// Sends a signal to the process groups of the children of this process, unless they are in `signalled`, and
-/// adds them.
+/// Sends a signal to each process group of this process's children that is not in `signalled` yet, and adds
+/// the group to that set.
 ///
-/// Processes in other groups get it from their parents, as with `timeout`, or when they have become orphans.
-/// So nobody gets it twice. `child` is the only child that this process has started.
+/// Processes in other groups get the signal from their parents, as with `timeout`, or from a later call once
+/// they have become orphans. So no process gets the signal twice. `child` is the only child that this process
+/// has started.
 pub(super) fn signal_children(child: Pid, signal: Signal, signalled: &mut HashSet<Pid>) {
-    for group in groups(child, false, signalled) {
+    for group in groups(child, Depth::Children, signalled) {
         signalled.insert(group);
         send(group, signal);
         // A suspended process handles the signal only when it continues.
@@ -50,11 +59,14 @@ fn send(group: Pid, signal: Signal) {
 /// left.
 pub(super) async fn kill_all(child: Pid, earlier: &HashSet<Pid>) {
     loop {
-        let groups = groups(child, true, earlier);
+        let groups = groups(child, Depth::AllDescendants, earlier);
         if groups.is_empty() {
             return;
         }
-        groups.iter().for_each(|group| send(*group, Signal::KILL));
+
+        for group in &groups {
+            send(*group, Signal::KILL);
+        }
         sleep(KILL_INTERVAL).await;
         for group in groups {
             while let Ok(Some(_)) = waitpgid(group, WaitOptions::NOHANG) {}
@@ -77,24 +89,30 @@ pub(super) fn reap(mut on_end: impl FnMut(Pid, u8)) -> bool {
     }
 }
 
-/// The process groups of the children of this process, or of all its descendants. Leaves out the groups
-/// `except`, and what their processes have started.
-fn groups(child: Pid, of_all: bool, except: &HashSet<Pid>) -> HashSet<Pid> {
+/// The process groups of this process's descendants, down to `depth`. Omits the groups in `except`, and the
+/// descendants of their processes.
+fn groups(child: Pid, depth: Depth, except: &HashSet<Pid>) -> HashSet<Pid> {
     if cfg!(not(target_os = "linux")) {
         return [child].into_iter().filter(|group| test_kill_process_group(*group).is_ok()).collect();
     }
+
     let mut children: HashMap<Pid, Vec<(Pid, Pid)>> = HashMap::new();
     for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
         if let Some([process, parent, group]) = read_process(&entry.path()) {
             children.entry(parent).or_default().push((process, group));
         }
     }
-    let (mut parents, mut groups) = (vec![getpid()], HashSet::new());
+
+    let mut groups = HashSet::new();
+    let mut parents = vec![getpid()];
     while let Some(parent) = parents.pop() {
         for (process, group) in children.remove(&parent).into_iter().flatten() {
-            if !except.contains(&group) {
-                groups.insert(group);
-                parents.extend(of_all.then_some(process));
+            if except.contains(&group) {
+                continue;
+            }
+            groups.insert(group);
+            if depth == Depth::AllDescendants {
+                parents.push(process);
             }
         }
     }

@@ -1,9 +1,10 @@
-//! The process between `quorate lock` and its command. It ends the command when `quorate lock` cannot.
+//! The guard, a process between `quorate lock` and its command. It kills the command when `quorate lock`
+//! cannot.
 //!
-//! Nothing can react to SIGKILL in the process that gets it, and a process that is paused does not notice the
-//! end of its lease. The guard learns the end of each lease through a socket. It kills the command and all
-//! that the command has started when the lease ends or the socket is closed. If the guard itself is killed or
-//! paused, `quorate lock` does this.
+//! A process cannot react to its own SIGKILL, and a paused process does not notice that its lease expires. In
+//! both cases the command would continue without the lock. So the guard learns the expiry time of each lease
+//! through a socket. When the lease expires or the socket is closed, the guard kills the command and all its
+//! descendants. If the guard itself is killed or paused, `quorate lock` kills them.
 
 use super::{Signals, descendants};
 use crate::cli::arguments::GuardArgs;
@@ -71,7 +72,7 @@ impl Orders {
         self.send(&Order::Signal(signal.as_raw()));
     }
 
-    /// True if the guard has killed the command because its lease had ended.
+    /// True if the guard has killed the command because the lease had expired.
     pub(super) fn is_expired(&self) -> bool {
         matches!((&self.0).read(&mut [0]), Ok(1))
     }
@@ -87,8 +88,8 @@ fn millis(time: Duration) -> u64 {
 }
 
 impl Guard {
-    /// Starts the guard, which starts the command with the name and the token of its lock in the environment,
-    /// unless `deadline` is over.
+    /// Starts the guard. Unless `deadline` has passed, the guard starts the command, with the name and the
+    /// token of the lock in its environment.
     pub(super) fn start(
         command: &[OsString],
         lock: &str,
@@ -102,6 +103,7 @@ impl Guard {
         let null = if stdin().is_terminal() { Some(File::open("/dev/null")?) } else { None };
         send_input(&orders, null.as_ref().map_or(stdin().as_fd(), File::as_fd))?;
         orders.set_nonblocking(true)?;
+
         let mut guard = Command::new(own_program()?);
         guard.args([SUBCOMMAND, &millis(deadline).to_string(), "--"]).args(command);
         guard.env("QUORATE_LOCK", lock).env("QUORATE_TOKEN", token.to_string());
@@ -117,27 +119,28 @@ impl Guard {
     }
 }
 
-/// Also finds the program after an update has replaced its file.
+/// The path of this program. On Linux, the path still works after an update has replaced the file.
 fn own_program() -> io::Result<PathBuf> {
     if cfg!(target_os = "linux") { Ok("/proc/self/exe".into()) } else { current_exe() }
 }
 
 /// Runs the command in the guard's process, and returns its exit status.
 pub(crate) async fn run(arguments: GuardArgs) -> Result<ExitCode, BoxError> {
-    // A signal to all processes also reaches `quorate lock`, which passes it on.
+    // Ignore signals: one that is sent to all processes also reaches `quorate lock`, which forwards it.
     let _ignored = Signals::new()?;
     let (orders, input) = receive_input()?;
     let mut report = orders.try_clone()?;
     if let Some(status) = run_command(arguments, orders, input).await? {
         return Ok(ExitCode::from(status));
     }
+
     // No exit status can report the expiry, since the command may use any. So a byte on the socket does. The
     // write fails if `quorate lock` has ended.
     let _ = report.write_all(b"\n");
     Ok(ExitCode::FAILURE)
 }
 
-/// Returns the exit status of the command, or `None` if its lease or `quorate lock` has ended before.
+/// Returns the exit status of the command, or `None` if the lease expires or `quorate lock` exits first.
 async fn run_command(
     arguments: GuardArgs,
     orders: UnixStream,
@@ -150,12 +153,16 @@ async fn run_command(
     if deadline <= clock::now() {
         return Ok(None);
     }
+
     let (program, options) = arguments.command.split_first().ok_or("a command is missing")?;
     let command = process::Command::new(program).args(options).stdin(input).process_group(0).spawn();
     let command = command.map_err(|error| format!("cannot run '{}': {error}", program.display()))?;
-    let (command, mut status) = (Pid::from_child(&command), None);
-    // The last signal, and the process groups that have got it.
-    let (mut last_signal, mut signalled) = (None, HashSet::new());
+    let command = Pid::from_child(&command);
+
+    let mut status = None;
+    let mut last_signal = None;
+    // The process groups that have received `last_signal`.
+    let mut signalled = HashSet::new();
     let mut expiring = pin!(expiry(deadline));
     loop {
         tokio::select! {
@@ -178,24 +185,27 @@ async fn run_command(
             _ = ended.recv() => (),
             () = sleep(ORPHAN_INTERVAL), if last_signal.is_some() => (),
         }
+
         let is_any_left = descendants::reap(|process, code| {
             if process == command {
-                status = Some(code)
+                status = Some(code);
             }
         });
-        // After a signal, a process that ends later than the command still needs the lock.
-        if status.is_some() && !(last_signal.is_some() && is_any_left) && clock::now() < deadline {
+        // After a signal, descendants that outlive the command still need the lock, so wait for them.
+        let awaits_descendants = last_signal.is_some() && is_any_left;
+        if status.is_some() && !awaits_descendants && clock::now() < deadline {
             return Ok(status);
         }
         if let Some(signal) = last_signal {
             descendants::signal_children(command, signal, &mut signalled);
         }
     }
+
     descendants::kill_all(command, &earlier).await;
     Ok(None)
 }
 
-/// Waits until a deadline is over, and for orders that have arrived before.
+/// Waits until a deadline has passed, and then briefly for orders that have already arrived.
 ///
 /// If this process was paused, its timer fires before it has read the later deadlines in its socket. The
 /// extra sleep lets the runtime poll the socket first.
@@ -204,10 +214,12 @@ async fn expiry(deadline: Duration) {
     sleep(Duration::from_millis(1)).await;
 }
 
-/// Sends the standard input of the command to the guard, whose own is the socket.
+/// Passes the command's standard input to the guard over the socket. The guard's own standard input is that
+/// socket.
 fn send_input(socket: &UnixStream, input: impl AsFd) -> io::Result<()> {
     let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(1))];
-    let (mut message, files) = (SendAncillaryBuffer::new(&mut space), [input.as_fd()]);
+    let mut message = SendAncillaryBuffer::new(&mut space);
+    let files = [input.as_fd()];
     message.push(SendAncillaryMessage::ScmRights(&files));
     sendmsg(socket, &[IoSlice::new(b"\n")], &mut message, SendFlags::empty())?;
     Ok(())
@@ -219,11 +231,13 @@ fn receive_input() -> io::Result<(UnixStream, OwnedFd)> {
     let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(1))];
     let mut message = RecvAncillaryBuffer::new(&mut space);
     recvmsg(&socket, &mut [IoSliceMut::new(&mut [0])], &mut message, RecvFlags::empty())?;
+
     let input = message.drain().find_map(|part| match part {
         RecvAncillaryMessage::ScmRights(mut files) => files.next(),
         _ => None,
     });
     let input = input.ok_or(io::ErrorKind::UnexpectedEof)?;
+
     fcntl_setfd(&input, FdFlags::CLOEXEC)?;
     socket.set_nonblocking(true)?;
     Ok((socket, input))

@@ -13,8 +13,19 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 
-/// Longest pause after the first failed attempt, and after any. It doubles with each attempt.
-const BACKOFF_MILLIS: (u64, u64) = (10, 320);
+/// Longest pause after the first failed attempt. It doubles with each attempt, up to [`MAX_BACKOFF_MILLIS`].
+const FIRST_BACKOFF_MILLIS: u64 = 10;
+const MAX_BACKOFF_MILLIS: u64 = 320;
+
+/// The answer of one store to one request.
+#[derive(Debug)]
+struct StoreAnswer {
+    /// Number of the request.
+    number: u64,
+    /// Index of the store.
+    store: usize,
+    answer: Result<Answer, String>,
+}
 
 /// A client of the stores.
 #[derive(Debug)]
@@ -25,11 +36,12 @@ pub(super) struct Register {
     proposer: u16,
     /// Highest ballot that this client has used or seen.
     highest: Ballot,
-    /// The last value that this client has proposed, with its ballot. The next ballot is reserved.
+    /// The last value that a majority accepted from this client, with its ballot. That acceptance has
+    /// reserved the next ballot, so the next change can skip phase 1.
     chosen: Option<(Ballot, Lock)>,
     /// The latest request, with its number. A store that is slow skips earlier ones.
     requests: watch::Sender<(u64, Request)>,
-    answers: mpsc::Receiver<(u64, usize, Result<Answer, String>)>,
+    answers: mpsc::Receiver<StoreAnswer>,
     /// The last error of each store that has not answered since.
     errors: BTreeMap<usize, String>,
 }
@@ -49,15 +61,21 @@ impl Register {
         if count > NodeSet::MAX_NODES {
             return Err(format!("--on lists {count} stores; {} are possible", NodeSet::MAX_NODES));
         }
+
         let mut stores: Vec<_> =
             urls.iter().map(|url| Store::new(url.clone(), lock, store_timeout)).collect();
         let checks = join_all(stores.iter_mut().map(Store::check)).await;
-        let (mut usable, mut servers, mut errors) = (NodeSet::EMPTY, BTreeMap::new(), BTreeMap::new());
+        let mut usable = NodeSet::EMPTY;
+        let mut servers = BTreeMap::new();
+        let mut errors = BTreeMap::new();
         for ((at, url), check) in urls.iter().enumerate().zip(checks) {
             match check {
                 Ok(id) => {
                     usable.insert(at);
-                    if let Some(other) = id.and_then(|id| servers.insert(id, url)) {
+                    // A server that is listed twice would count twice towards a majority.
+                    let Some(id) = id else { continue };
+                    let same_server = servers.insert(id, url);
+                    if let Some(other) = same_server {
                         return Err(format!(
                             "{other} and {url} are the same server or cluster; name independent ones"
                         ));
@@ -68,17 +86,21 @@ impl Register {
                 }
             }
         }
+
         let quorum = Quorum::new(NodeSet::first(count));
         let (requests, _) = watch::channel((0, Request::Read));
         let (answer, answers) = mpsc::channel(count);
-        let (proposer, highest, chosen) = (rng.next() as u16, Ballot::ZERO, None);
-        let register = Self { quorum, rng, proposer, highest, chosen, requests, answers, errors };
+        let proposer = rng.next() as u16;
+        let register =
+            Self { quorum, rng, proposer, highest: Ballot::ZERO, chosen: None, requests, answers, errors };
         if !quorum.is_met(usable) {
-            let (usable, errors) = (usable.len(), register.errors());
+            let usable = usable.len();
+            let errors = register.errors();
             return Err(format!(
                 "only {usable} of {count} stores can be used, which is no majority ({errors})"
             ));
         }
+
         for error in register.errors.values() {
             tracing::warn!("{error}; the other stores are a majority, and keep the lock");
         }
@@ -104,19 +126,20 @@ impl Register {
         reader.chosen().copied()
     }
 
-    /// Changes the lock. Returns it as it is afterwards, or as an error if it does not allow the change.
+    /// Changes the lock, and returns its new state. If `change` returns `None`, the error is the unchanged
+    /// state.
     ///
-    /// Ends when a majority has accepted. If the caller drops the future before, the change may still take
-    /// effect. It must have no further effect when it is repeated.
+    /// Returns when a majority has accepted. If the caller drops the future earlier, the change may still
+    /// take effect. `change` must be idempotent, because a retry may see the result of an earlier attempt.
     pub(super) async fn change(
         &mut self,
         mut change: impl FnMut(&Lock) -> Option<Lock>,
     ) -> Result<Lock, Lock> {
         let reserved = self.chosen.take().map(|(ballot, lock)| Proposer::reserved(ballot, self.quorum, lock));
         let mut proposer = reserved.unwrap_or_else(|| self.next_proposer());
-        let (mut longest_pause, most) = BACKOFF_MILLIS;
+        let mut longest_pause = FIRST_BACKOFF_MILLIS;
         loop {
-            // A ballot is never used again, also if nobody has answered.
+            // Never reuse a ballot, even if no store has answered.
             self.highest = self.highest.max(proposer.ballot());
             if !proposer.has_quorum() {
                 self.ask(Request::Prepare(proposer.ballot()), |store, Answer { result, acceptor }| {
@@ -128,6 +151,7 @@ impl Register {
                 })
                 .await;
             }
+
             if proposer.has_quorum() {
                 let changed = change(proposer.value());
                 // Another client may have left this value unfinished, so it is proposed again before it is
@@ -147,8 +171,9 @@ impl Register {
                     return changed.ok_or(lock);
                 }
             }
+
             sleep(Duration::from_millis(self.rng.below(longest_pause))).await;
-            longest_pause = most.min(2 * longest_pause);
+            longest_pause = MAX_BACKOFF_MILLIS.min(2 * longest_pause);
             proposer = self.next_proposer();
         }
     }
@@ -157,25 +182,29 @@ impl Register {
         Proposer::new(self.highest.next(self.proposer), self.quorum)
     }
 
-    /// Sends a request to all stores. Ends when `count` returns true, or when each store has answered or
-    /// failed.
-    async fn ask(&mut self, request: Request, mut count: impl FnMut(usize, Answer) -> bool) {
+    /// Sends a request to all stores, and passes each answer to `on_answer`. Returns when `on_answer` returns
+    /// true, or when each store has answered or failed.
+    async fn ask(&mut self, request: Request, mut on_answer: impl FnMut(usize, Answer) -> bool) {
         let number = self.requests.borrow().0 + 1;
         self.requests.send_replace((number, request));
+
         // Each store has a receiver, and answers the latest request once.
         let mut waiting = self.requests.receiver_count();
-        while waiting > 0
-            && let Some((answered, store, answer)) = self.answers.recv().await
-        {
+        while waiting > 0 {
+            let Some(StoreAnswer { number: answered, store, answer }) = self.answers.recv().await else {
+                break;
+            };
             if answered != number {
                 continue;
             }
+
             waiting -= 1;
             match answer {
                 Ok(answer) => {
                     self.errors.remove(&store);
                     self.highest = self.highest.max(answer.acceptor.promised());
-                    if count(store, answer) {
+                    let is_decided = on_answer(store, answer);
+                    if is_decided {
                         return;
                     }
                 }
@@ -192,12 +221,12 @@ async fn serve(
     at: usize,
     mut store: Store,
     mut requests: watch::Receiver<(u64, Request)>,
-    answers: mpsc::Sender<(u64, usize, Result<Answer, String>)>,
+    answers: mpsc::Sender<StoreAnswer>,
 ) {
     while requests.changed().await.is_ok() {
         let (number, request) = *requests.borrow_and_update();
         let answer = store.ask(request).await;
         // Fails if the register has been dropped.
-        let _ = answers.send((number, at, answer)).await;
+        let _ = answers.send(StoreAnswer { number, store: at, answer }).await;
     }
 }

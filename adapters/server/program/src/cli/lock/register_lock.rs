@@ -24,9 +24,9 @@ pub(super) struct RegisterLock {
     /// Random number of this client.
     holder: u64,
     ttl: Duration,
-    /// Token and end of the lease, while this client holds the lock.
+    /// The fencing token and the expiry time of the lease, while this client holds the lock.
     token: u64,
-    ends_at: Duration,
+    expires_at: Duration,
     /// True if the register may contain a lease of this client.
     has_proposed: bool,
 }
@@ -35,7 +35,7 @@ impl RegisterLock {
     /// Connects to the stores.
     ///
     /// # Errors
-    /// They cannot keep the lock; the message says why.
+    /// The stores cannot keep the lock; the message says why.
     pub(super) async fn open(
         stores: &[Endpoint],
         lock: &str,
@@ -43,18 +43,28 @@ impl RegisterLock {
         seed: u64,
     ) -> Result<Self, String> {
         let mut rng = Rng::new(seed);
-        let (holder, register_rng) = (rng.next(), Rng::new(rng.next()));
+        let holder = rng.next();
+        let register_rng = Rng::new(rng.next());
         let register = Register::open(stores, lock, store_timeout(ttl), register_rng).await?;
-        let (observer, token, ends_at, has_proposed) = (Observer::default(), 0, Duration::ZERO, false);
-        Ok(Self { register, observer, rng, holder, ttl, token, ends_at, has_proposed })
+
+        Ok(Self {
+            register,
+            observer: Observer::default(),
+            rng,
+            holder,
+            ttl,
+            token: 0,
+            expires_at: Duration::ZERO,
+            has_proposed: false,
+        })
     }
 
-    /// Time limit for a change. A store can hang for half of it.
+    /// Time limit for a change: twice that of a store, so that one attempt can wait for a store that hangs.
     fn time_to_agree(&self) -> Duration {
         2 * store_timeout(self.ttl)
     }
 
-    /// A new lease, and the time at which it ends for this client.
+    /// A new lease, and the time at which it expires for this client.
     fn new_lease(&mut self) -> (Lease, Duration) {
         let ttl_millis = u32::try_from(self.ttl.as_millis()).unwrap_or(u32::MAX);
         let lease = Lease { holder: self.holder, nonce: self.rng.next(), ttl_millis };
@@ -66,28 +76,32 @@ impl RegisterLock {
     /// # Errors
     /// The reason why the lock was not acquired.
     async fn try_acquire(&mut self) -> Result<u64, String> {
-        let (lease, ends_at) = self.new_lease();
+        let (lease, expires_at) = self.new_lease();
         let time_to_agree = self.time_to_agree();
         let Self { register, observer, holder, .. } = self;
         let mut acquire = |lock: &Lock| {
-            // Rule stores.abandoned: This client does not hold the lock yet, so a lease of its own is from an
-            // attempt that it has given up.
+            // This client does not hold the lock yet, so a lease of its own stems from an abandoned attempt.
+            // Rule stores.abandoned: A client does not wait for its own abandoned lease to expire.
             let abandoned = lock.lease.filter(|lease| lease.holder == *holder);
             let expired = observer.expired(now(), lock).or(abandoned);
             LockChange::Acquire { lease, expired }.apply(lock)
         };
+
+        // Read first, so that a waiting client makes no proposals while the lock is held.
         let held = register.read().await.filter(|lock| acquire(lock).is_none());
         let held = match held {
             Some(lock) => lock,
             None => {
                 self.has_proposed = true;
                 match timeout(time_to_agree, register.change(acquire)).await {
-                    // Rule stores.late: A lease that is over when the stores have agreed does not count.
-                    Ok(Ok(_)) if ends_at <= clock::now() => {
+                    // Another client may already have taken over a lease that has expired.
+                    // Rule stores.late: A lease that expires before the stores have agreed does not count.
+                    Ok(Ok(_)) if expires_at <= clock::now() => {
                         return Err("its lease ended before the stores had agreed".to_owned());
                     }
                     Ok(Ok(lock)) => {
-                        (self.token, self.ends_at) = (lock.token, ends_at);
+                        self.token = lock.token;
+                        self.expires_at = expires_at;
                         return Ok(lock.token);
                     }
                     Ok(Err(lock)) => lock,
@@ -97,6 +111,7 @@ impl RegisterLock {
                 }
             }
         };
+
         let ttl = Duration::from_millis(held.lease.map_or(0, |lease| lease.ttl_millis).into());
         let ttl = humantime::format_duration(ttl);
         Err(format!("another client holds it, or died less than {ttl} ago"))
@@ -117,23 +132,26 @@ impl LockClient for RegisterLock {
     }
 
     fn lease_end(&self) -> Duration {
-        self.ends_at
+        self.expires_at
     }
 
     async fn keep(&mut self, margin: Duration, report: impl Fn(Duration)) -> String {
         loop {
-            report(self.ends_at);
-            clock::sleep_until(self.ends_at.saturating_sub(self.ttl * 2 / 3)).await;
-            let ((lease, ends_at), token) = (self.new_lease(), self.token);
+            report(self.expires_at);
+            clock::sleep_until(self.expires_at.saturating_sub(self.ttl * 2 / 3)).await;
+
+            let (lease, expires_at) = self.new_lease();
+            let token = self.token;
             let renewal = |lock: &Lock| LockChange::Renew { token, lease }.apply(lock);
             let renewed = tokio::select! {
                 renewed = self.register.change(renewal) => renewed,
-                () = clock::sleep_until(self.ends_at.saturating_sub(margin)) => {
+                () = clock::sleep_until(self.expires_at.saturating_sub(margin)) => {
                     return format!("the stores did not renew its lease in time ({})", self.register.errors());
                 }
             };
+
             match renewed {
-                Ok(_) => self.ends_at = ends_at,
+                Ok(_) => self.expires_at = expires_at,
                 Err(_) => {
                     report(Duration::ZERO);
                     return "its lease has expired".to_owned();
@@ -146,18 +164,20 @@ impl LockClient for RegisterLock {
         if !self.has_proposed {
             return;
         }
+
         let holder = self.holder;
         let release = |lock: &Lock| {
             let is_own = lock.lease.is_some_and(|lease| lease.holder == holder);
-            is_own.then(|| LockChange::Release { token: lock.token }.apply(lock)).flatten()
+            if is_own { LockChange::Release { token: lock.token }.apply(lock) } else { None }
         };
-        if timeout(self.time_to_agree(), self.register.change(release)).await.is_err() {
+        let released = timeout(self.time_to_agree(), self.register.change(release)).await;
+        if released.is_err() {
             tracing::warn!("cannot release the lock; others get it when its lease expires");
         }
     }
 }
 
-/// The present time for the rules.
+/// The current time, in the form that [`quorate::paxos::lock`] uses.
 fn now() -> Instant {
     Instant::from_micros(u64::try_from(clock::now().as_micros()).unwrap_or(u64::MAX))
 }
@@ -185,20 +205,24 @@ mod tests {
     /// A cluster of one node, which runs until its sender is dropped.
     async fn start_store() -> ((watch::Sender<bool>, TempDir), Endpoint) {
         let bind = async || TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let (listener, peers, data) = (bind().await, bind().await, TempDir::new().expect("a directory"));
+        let listener = bind().await;
+        let peers = bind().await;
+        let data = TempDir::new().expect("a directory");
         let [url, address] =
             [&listener, &peers].map(|socket| socket.local_addr().expect("an address").to_string());
+
         let nodes = [(NodeId::new(1), address.clone())].into();
         let cluster = ClusterId::new(peers.local_addr().expect("an address").port().into());
         create_node(data.path(), Identity::first(cluster, NodeId::new(1), &nodes, 1, quorate_kv::VERSION))
             .expect("it is empty");
+
         let config = ReplicaConfig::new(
             Config::new(address, Start::Wait),
             peers,
             open_disk(data.path()).expect("it is free"),
         );
-        let (replica, (stop, stopped)) =
-            (Replica::start(config).await.expect("a new node"), watch::channel(false));
+        let replica = Replica::start(config).await.expect("a new node");
+        let (stop, stopped) = watch::channel(false);
         replica.frontend().confirm_read(GroupId::default()).await.expect("it elects itself");
         Server::new(Arc::new(replica)).spawn(listener, stopped).expect("a socket");
         ((stop, data), Endpoint::parse(&format!("redis://{url}")).expect("a URL"))
@@ -232,7 +256,9 @@ mod tests {
     async fn competing_clients_hold_the_lock_one_after_the_other() {
         let stores = join_all((0..3).map(|_| start_store())).await;
         let urls: Vec<_> = stores.iter().map(|(_, url)| url.clone()).collect();
-        let (last_token, is_held) = (Cell::new(0), Cell::new(false));
+        let last_token = Cell::new(0);
+        let is_held = Cell::new(false);
+
         join_all((0..4).map(async |seed| {
             for round in 0..4 {
                 let mut lock = open(&urls, 60_000, 10 * seed + round).await;
@@ -259,12 +285,16 @@ mod tests {
         let stores = join_all((0..3).map(|_| start_store())).await;
         let urls: Vec<_> = stores.iter().map(|(_, url)| url.clone()).collect();
         let start = clock::now();
-        let (mut first, mut second) = (open(&urls, 400, 1).await, open(&urls, 60_000, 2).await);
+        let mut first = open(&urls, 400, 1).await;
+        let mut second = open(&urls, 60_000, 2).await;
+
         let token = first.acquire(far()).await.expect("it is free");
         let next = second.acquire(far()).await.expect("the lease expires");
         assert!(next > token && clock::now() - start >= Duration::from_millis(400));
-        // A paused holder does not know that its time is over.
-        (first.ttl, first.ends_at) = (Duration::from_secs(90), far());
+
+        // A paused holder does not know that its lease has expired.
+        first.ttl = Duration::from_secs(90);
+        first.expires_at = far();
         assert_eq!(first.keep(Duration::ZERO, |_| ()).await, "its lease has expired");
         first.release().await;
         assert!(matches!(open(&urls, 400, 3).await.acquire(start).await, Err(RunError::NotAcquired(_))));

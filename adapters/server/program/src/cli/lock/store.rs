@@ -1,8 +1,8 @@
 //! A store that keeps an acceptor of the lock: Redis, Valkey, or a quorate node.
 //!
-//! The store knows no rules. The client reads the state of the acceptor from a key, applies the rule, and
-//! writes the new state if the key is unchanged. The state never returns to an earlier one, since each change
-//! raises the promised ballot.
+//! The store runs no protocol logic. The client reads the state of the acceptor from a key, applies the
+//! request, and writes the new state if the key is unchanged. Comparing values is safe because a state never
+//! recurs: each change raises the promised ballot.
 
 use super::cell;
 use crate::cli::client::{Client, text};
@@ -74,7 +74,8 @@ impl Store {
         let mut client = self.connect().await?;
         let info = text(&send(&mut client, &["INFO"]).await?).unwrap_or_default();
         let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-        // A node of quorate has this role only until it has caught up.
+
+        // A quorate node reports this role only until it has caught up.
         if field("role") == Some("slave") && field("quorate_version").is_none() {
             return Err("it is a replica; name its primary".to_owned());
         }
@@ -85,8 +86,10 @@ impl Store {
                 self.url
             );
         }
+
         self.connection = Some(client);
         self.try_ask(Request::Read).await?;
+
         // A node without a cluster reports the cluster ID 0.
         let cluster = field("cluster").filter(|key| key.bytes().any(|digit| digit != b'0'));
         Ok(cluster.or_else(|| field("run_id")).map(str::to_owned))
@@ -106,7 +109,8 @@ impl Store {
             Some(client) => client,
             None => self.connect().await?,
         };
-        // Ends when the caller drops the future, if other clients change the key all the time.
+
+        // If other clients keep changing the key, this loop ends only when the caller drops the future.
         loop {
             let old = match send(&mut client, &["GET", &self.key]).await? {
                 OwnedFrame::Null => None,
@@ -118,14 +122,21 @@ impl Store {
                     self.key
                 )
             })?;
+
             let mut acceptor = before;
             let result = match request {
                 Request::Read => Ok(()),
                 Request::Prepare(ballot) => acceptor.prepare(ballot),
                 Request::Accept(ballot, lock) => acceptor.accept(ballot, lock),
             };
+
             let new = cell::encode(&acceptor);
-            if acceptor == before || self.compare_and_set(&mut client, old.as_deref(), &new).await? {
+            let is_stored = if acceptor == before {
+                true
+            } else {
+                self.compare_and_set(&mut client, old.as_deref(), &new).await?
+            };
+            if is_stored {
                 self.connection = Some(client);
                 return Ok(Answer { result, acceptor });
             }
@@ -143,6 +154,8 @@ impl Store {
         let reply = match old {
             None => send(client, &["SET", key, new, "NX"]).await?,
             Some(old) => {
+                // An unconditional write could overwrite a promise or an acceptance that another client has
+                // just stored. Two clients could then both get a majority for the lock.
                 // Rule stores.unchanged: The state of an acceptor is replaced only if no other client has
                 // changed it.
                 let request = &["SET", key, new, "IFEQ", old];
@@ -166,7 +179,7 @@ async fn send(client: &mut Client, request: &[&str]) -> Result<OwnedFrame, Strin
     }
 }
 
-/// Adds to an error what to do.
+/// Appends advice to a known error.
 fn advise(error: String) -> String {
     let advice = match error.split(' ').next().unwrap_or_default() {
         "NOAUTH" | "WRONGPASS" => "write its URL as redis://USER:PASSWORD@HOST:PORT",

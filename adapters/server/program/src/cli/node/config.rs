@@ -1,7 +1,7 @@
 //! Options of `quorate serve` from the environment and from a configuration file.
 //!
-//! Both are added to the definition of the command line, so `clap` checks them like options, and knows the
-//! order in which they count.
+//! Both sources are added to the definition of the command line. So `clap` validates them like options, and
+//! applies their precedence.
 
 use crate::cli::arguments::{Arguments, ConfigArgs, ConfigCommand};
 use crate::cli::error::BoxError;
@@ -16,13 +16,14 @@ use std::process::exit;
 const USAGE_STATUS: i32 = 2;
 const SERVE: &str = "serve";
 
-/// Parses the command line. Prints what is wrong with it, and ends the process.
+/// Parses the command line. If it is invalid, prints the error and exits the process.
 pub(crate) fn parse_arguments() -> Arguments {
     let arguments: Vec<_> = std::env::args_os().collect();
     let command = define(&arguments).unwrap_or_else(|error| {
         eprintln!("quorate: {error}");
         exit(USAGE_STATUS)
     });
+
     let mut matches = command.clone().get_matches_from(arguments);
     Arguments::from_arg_matches_mut(&mut matches).unwrap_or_else(|error| error.with_cmd(&command).exit())
 }
@@ -35,12 +36,15 @@ fn define(arguments: &[OsString]) -> Result<Command, String> {
             argument.env(variable).hide_env(true)
         })
     });
+
+    // A first, lenient pass only finds the configuration file.
     let matches = command.clone().ignore_errors(true).try_get_matches_from(arguments);
     let file = matches.ok().and_then(|matches| {
         let serve = matches.subcommand_matches(SERVE)?;
         serve.get_one::<PathBuf>("config").cloned()
     });
     let Some(file) = file else { return Ok(command) };
+
     let file = read(&file)?;
     Ok(command.mut_subcommand(SERVE, |serve| file.set_defaults(serve)))
 }

@@ -31,13 +31,13 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval};
 
-/// Time between two looks at the nodes.
+/// Time between two refreshes of the status.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
-/// Distance of the port for the status page from that for clients.
+/// The port of the status page is the first client port plus this offset.
 const PAGE_PORT_OFFSET: u16 = 200;
 /// Maximum number of locks on the screen.
 const MAX_LOCKS: usize = 3;
-/// Connections that the system accepts before the node does.
+/// Length of the queue of connections that a node has not accepted yet.
 const BACKLOG: u32 = 1024;
 
 /// Lines below the table; each fits 80 columns.
@@ -52,12 +52,15 @@ const LEGEND: [&str; 5] = [
 /// Runs a cluster until the user stops it or a node fails.
 pub(crate) async fn run(arguments: DevArgs, screen: Option<LiveText>) -> Result<(), BoxError> {
     let mut cluster = Cluster::start(&arguments).await?;
-    let (plural, data) = (if arguments.nodes == 1 { "" } else { "s" }, arguments.data.display());
+
+    let plural = if arguments.nodes == 1 { "" } else { "s" };
+    let data = arguments.data.display();
     println!("quorate: cluster of {} node{plural} ready, data in {data}, stop with Ctrl-C", arguments.nodes);
     if cluster.settings.page.is_some() {
         println!("quorate: status page at http://127.0.0.1:{}", arguments.port + PAGE_PORT_OFFSET);
     }
-    let mut keyboard = screen.as_ref().and_then(|_| Keyboard::open());
+
+    let mut keyboard = if screen.is_some() { Keyboard::open() } else { None };
     let result = cluster.run(screen.as_ref(), keyboard.as_mut()).await;
     cluster.shutdown().await;
     result
@@ -77,7 +80,7 @@ struct Settings {
     max_connections: usize,
     peer_addresses: BTreeMap<NodeId, SocketAddr>,
     client_addresses: BTreeMap<NodeId, SocketAddr>,
-    /// `None` if another program uses its port.
+    /// The socket of the status page. `None` if another program uses the port.
     page: Option<std::net::TcpListener>,
 }
 
@@ -86,19 +89,26 @@ impl Settings {
         self.data.join(format!("node-{}", id.get()))
     }
 
-    /// Begins a cluster, unless the directories have one with the same nodes and groups.
+    /// Bootstraps a cluster if the directories are empty. Otherwise checks that they match the nodes and
+    /// groups.
     fn prepare_directories(&self) -> Result<(), BoxError> {
         let nodes: BTreeMap<_, _> =
             self.peer_addresses.iter().map(|(id, address)| (*id, address.to_string())).collect();
         let stored =
             nodes.keys().map(|id| stored_identity(&self.directory(*id))).collect::<Result<Vec<_>, _>>()?;
+
         let Some(Identity { founders, groups, .. }) = stored.iter().flatten().next() else {
             let cluster = new_cluster_id();
-            let identity = |id| Identity::first(cluster, id, &nodes, self.groups, quorate_kv::VERSION);
-            return Ok(nodes.keys().try_for_each(|id| create_node(&self.directory(*id), identity(*id)))?);
+            for &id in nodes.keys() {
+                let identity = Identity::first(cluster, id, &nodes, self.groups, quorate_kv::VERSION);
+                create_node(&self.directory(id), identity)?;
+            }
+            return Ok(());
         };
-        let (data, count) = (self.data.display(), founders.len());
-        if (count, *groups) != (nodes.len(), self.groups) {
+
+        let data = self.data.display();
+        let count = founders.len();
+        if count != nodes.len() || *groups != self.groups {
             return Err(format!(
                 "{data} belongs to another cluster; start with --nodes {count} --groups {groups}, or choose \
                  another --data"
@@ -155,7 +165,8 @@ impl Ports {
         let reserve = |address| {
             let socket = TcpSocket::new_v4()?;
             socket.set_reuseaddr(true)?;
-            socket.bind(address).map(|()| socket)
+            socket.bind(address)?;
+            io::Result::Ok(socket)
         };
         let reserve = |address| reserve(address).map_err(|error| cannot_listen(address, &error));
         Ok(Self { peers: reserve(peers)?, clients: reserve(clients)? })
@@ -182,7 +193,9 @@ impl Cluster {
         let DevArgs { nodes: count, groups, data, port } = arguments;
         let running = usize::from(*count);
         let max_connections = open_files::connections(MAX_CONNECTIONS, running, running, *groups, true)?;
-        let (mut peer_addresses, mut client_addresses) = (BTreeMap::new(), BTreeMap::new());
+
+        let mut peer_addresses = BTreeMap::new();
+        let mut client_addresses = BTreeMap::new();
         let mut listeners = Vec::new();
         for (number, port) in (1..=*count).zip(*port..) {
             let ports = Ports::reserve((Ipv4Addr::LOCALHOST, 0).into(), (Ipv4Addr::LOCALHOST, port).into())?;
@@ -191,14 +204,19 @@ impl Cluster {
             client_addresses.insert(id, ports.clients.local_addr()?);
             listeners.push((id, ports.listen()?));
         }
-        let (data, groups) = (data.clone(), *groups);
-        let page = TcpListener::bind((Ipv4Addr::LOCALHOST, port + PAGE_PORT_OFFSET))
-            .await
-            .and_then(TcpListener::into_std)
-            .ok();
-        let settings =
-            Arc::new(Settings { data, groups, max_connections, peer_addresses, client_addresses, page });
+        let page = TcpListener::bind((Ipv4Addr::LOCALHOST, port + PAGE_PORT_OFFSET)).await;
+        let page = page.and_then(TcpListener::into_std).ok();
+
+        let settings = Arc::new(Settings {
+            data: data.clone(),
+            groups: *groups,
+            max_connections,
+            peer_addresses,
+            client_addresses,
+            page,
+        });
         settings.prepare_directories()?;
+
         let mut nodes = Vec::new();
         for (id, listeners) in listeners {
             let state = start_node(Arc::clone(&settings), id, listeners).await?;
@@ -213,9 +231,11 @@ impl Cluster {
         mut keyboard: Option<&mut Keyboard>,
     ) -> Result<(), BoxError> {
         let has_keys = keyboard.is_some();
-        let (mut refresh, mut previous) = (interval(REFRESH_INTERVAL), Vec::new());
+        let mut previous = Vec::new();
+        let mut refresh = interval(REFRESH_INTERVAL);
         refresh.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut stop = std::pin::pin!(stop::requested()?);
+
         loop {
             let key = async {
                 match &mut keyboard {
@@ -236,19 +256,25 @@ impl Cluster {
                 Event::Key(Key::Node(id)) => self.toggle(NodeId::new(id)),
                 Event::Refresh => {}
             }
+
             for node in &mut self.nodes {
-                node.finish_change(false).await?;
+                if matches!(&node.state, NodeState::Changing(_, change) if change.is_finished()) {
+                    node.finish_change().await?;
+                }
             }
+
             let nodes = self.status().await;
             match screen {
                 Some(screen) => {
                     self.events.observe(&nodes);
                     screen.show(&self.screen_lines(&nodes, &self.locks().await, has_keys));
                 }
-                // The reader of the output may be gone; the nodes run on.
-                None => status_rows(&changed_groups(&previous, &nodes))
-                    .iter()
-                    .for_each(|line| drop(writeln!(io::stdout(), "{line}"))),
+                None => {
+                    for line in status_rows(&changed_groups(&previous, &nodes)) {
+                        // The nodes keep running even if nobody reads the output any more.
+                        let _ = writeln!(io::stdout(), "{line}");
+                    }
+                }
             }
             previous = nodes;
         }
@@ -258,6 +284,7 @@ impl Cluster {
     fn toggle(&mut self, id: NodeId) {
         let Some(index) = self.nodes.iter().position(|node| node.id == id) else { return };
         let node = self.nodes.remove(index);
+
         let state = match node.state {
             NodeState::Running(running) => {
                 self.events.on_change(id, "killed");
@@ -267,10 +294,8 @@ impl Cluster {
             NodeState::Killed(ports) => {
                 self.events.on_change(id, "restarted");
                 let settings = Arc::clone(&self.settings);
-                NodeState::Changing(
-                    "starting",
-                    tokio::spawn(async move { start_node(settings, id, ports.listen()?).await }),
-                )
+                let starting = tokio::spawn(async move { start_node(settings, id, ports.listen()?).await });
+                NodeState::Changing("starting", starting)
             }
             busy @ (NodeState::Changing(..) | NodeState::Failed) => busy,
         };
@@ -302,22 +327,20 @@ impl Cluster {
         for node in &mut self.nodes {
             let address = self.settings.client_addresses.get(&node.id).map(SocketAddr::to_string);
             let address = address.unwrap_or_default();
-            let role = match &node.state {
-                NodeState::Running(running) => {
-                    nodes.push(match running.replica.frontend().groups().await {
-                        Ok(groups) => {
-                            node.last_status = groups;
-                            NodeStatus::of(node.id, &node.last_status, &address)
-                        }
-                        Err(_) => NodeStatus::unreachable(node.id.get(), Some(address)),
-                    });
-                    continue;
-                }
-                NodeState::Killed(_) => "killed",
-                NodeState::Changing(role, _) => role,
-                NodeState::Failed => "failed",
+            let stopped = |role| NodeStatus::stopped(node.id, role, &node.last_status, &address);
+            let status = match &node.state {
+                NodeState::Running(running) => match running.replica.frontend().groups().await {
+                    Ok(groups) => {
+                        node.last_status = groups;
+                        NodeStatus::of(node.id, &node.last_status, &address)
+                    }
+                    Err(_) => NodeStatus::unreachable(node.id.get(), Some(address)),
+                },
+                NodeState::Killed(_) => stopped("killed"),
+                NodeState::Changing(role, _) => stopped(role),
+                NodeState::Failed => stopped("failed"),
             };
-            nodes.push(NodeStatus::stopped(node.id, role, &node.last_status, &address));
+            nodes.push(status);
         }
         nodes
     }
@@ -332,7 +355,7 @@ impl Cluster {
     }
 
     /// The table, the state of the cluster, its locks and events, the keys, and the legend if the terminal
-    /// has room for it.
+    /// is tall enough.
     fn screen_lines(&self, nodes: &[NodeStatus], locks: &[HeldLock], has_keys: bool) -> Vec<String> {
         let running = self.nodes.iter().filter(|node| matches!(node.state, NodeState::Running(_))).count();
         let redundancy = Redundancy::new(self.nodes.len(), running);
@@ -341,6 +364,7 @@ impl Cluster {
             (Some(summary), Some(_)) => paint(Colour::Yellow, &summary),
             (Some(summary), None) => paint(Colour::Red, &summary),
         };
+
         let mut below = vec![String::new(), health];
         below.extend(locks.iter().take(MAX_LOCKS).map(lock_line));
         below.extend(self.events.lines().map(|line| paint(Colour::Faint, line)));
@@ -351,14 +375,15 @@ impl Cluster {
             };
             below.push(format!("Keys: {numbers} kill or restart that node, q stops the cluster"));
         }
+
         let mut lines = vec![table_heading()];
         lines.extend(status_rows(nodes).iter().map(|row| paint_row(row)));
-        let room = LiveText::height().saturating_sub(below.len() + 1).max(2);
-        if lines.len() > room {
-            let hidden = lines.len() - (room - 1);
-            lines.truncate(room - 1);
+        let available_lines = LiveText::height().saturating_sub(below.len() + 1).max(2);
+        if lines.len() > available_lines {
+            let hidden = lines.len() - (available_lines - 1);
+            lines.truncate(available_lines - 1);
             lines.push(format!("({hidden} more lines: enlarge the terminal, or run `quorate status`)"));
-        } else if lines.len() + LEGEND.len() <= room {
+        } else if lines.len() + LEGEND.len() <= available_lines {
             lines.extend(LEGEND.map(|line| paint(Colour::Faint, line)));
         }
         lines.extend(below);
@@ -368,10 +393,11 @@ impl Cluster {
     /// Stops all nodes; clients get the replies they wait for.
     async fn shutdown(mut self) {
         for node in &mut self.nodes {
-            if let Err(error) = node.finish_change(true).await {
+            if let Err(error) = node.finish_change().await {
                 tracing::warn!(node = %node.id, %error, "the node did not restart");
             }
         }
+
         let running: Vec<_> = self.nodes.into_iter().filter_map(|node| node.state.running()).collect();
         for node in &running {
             node.stop.send_replace(true);
@@ -384,12 +410,11 @@ impl Cluster {
 }
 
 impl DevNode {
-    /// Takes over the result of a start or kill that has completed. With `wait`, waits for it.
-    async fn finish_change(&mut self, wait: bool) -> Result<(), BoxError> {
-        if let NodeState::Changing(_, change) = &mut self.state
-            && (wait || change.is_finished())
-        {
+    /// Waits for a start or kill that is in progress, and adopts the resulting state.
+    async fn finish_change(&mut self) -> Result<(), BoxError> {
+        if let NodeState::Changing(_, change) = &mut self.state {
             let changed = change.await;
+            // The node stays in this state if the next line returns an error.
             self.state = NodeState::Failed;
             self.state = changed??;
         }
@@ -415,13 +440,15 @@ async fn start_node(
     let directory = settings.directory(id);
     // Reading a long log would block the other nodes of this process.
     let disk = tokio::task::spawn_blocking(move || open_disk(&directory)).await??;
+
     let Listeners { peers: listener, clients: socket } = listeners;
-    // All ports for peers are new at each start of the command.
+    // The peer ports change at each start of `quorate dev`, so the stored addresses are useless.
     let seeds = peer_addresses.values().map(SocketAddr::to_string).collect();
     let mut cluster =
         Config { seeds, groups: *groups, ..Config::new(listener.local_addr()?.to_string(), Start::Wait) };
     cluster.node.client_address = socket.local_addr()?.to_string();
     let replica = Arc::new(Replica::start(ReplicaConfig::new(cluster, listener, disk)).await?);
+
     // All nodes accept on the same socket, so the page is there as long as any of them runs.
     let http = settings.page.as_ref().map(|page| TcpListener::from_std(page.try_clone()?)).transpose()?;
     let server = Server::new(Arc::clone(&replica)).with_max_connections(*max_connections).with_http(http);
@@ -436,6 +463,7 @@ async fn kill_node(settings: Arc<Settings>, id: NodeId, node: RunningNode) -> Re
     server.abort();
     let _ = server.await;
     replica.kill().await;
+
     match (settings.peer_addresses.get(&id), settings.client_addresses.get(&id)) {
         (Some(peers), Some(clients)) => Ok(NodeState::Killed(Ports::reserve(*peers, *clients)?)),
         _ => unreachable!("each node has both addresses"),
@@ -444,10 +472,10 @@ async fn kill_node(settings: Arc<Settings>, id: NodeId, node: RunningNode) -> Re
 
 fn paint_row(row: &str) -> String {
     let colours = [(" leader ", Colour::Green), (" killed ", Colour::Red), ("candidate ", Colour::Yellow)];
-    colours
-        .into_iter()
-        .find(|(role, _)| row.contains(role))
-        .map_or_else(|| row.to_owned(), |(_, colour)| paint(colour, row))
+    match colours.into_iter().find(|(role, _)| row.contains(role)) {
+        Some((_, colour)) => paint(colour, row),
+        None => row.to_owned(),
+    }
 }
 
 fn lock_line(HeldLock { name, value, token, held_for, key_expires_in, waiters, .. }: &HeldLock) -> String {
@@ -456,6 +484,7 @@ fn lock_line(HeldLock { name, value, token, held_for, key_expires_in, waiters, .
         if text.clone().count() <= 16 { text.to_string() } else { text.take(15).chain(['…']).collect() }
     });
     let holder = if holder.is_empty() { "a session" } else { &holder };
+
     match key_expires_in {
         Some(seconds) => format!("lock {name}: a Redis client, token {token}, for {seconds} s more"),
         None => {
@@ -464,7 +493,7 @@ fn lock_line(HeldLock { name, value, token, held_for, key_expires_in, waiters, .
     }
 }
 
-/// The groups of each node whose role or term is not the one before.
+/// Each node with only those groups whose role or term has changed since `previous`.
 fn changed_groups(previous: &[NodeStatus], nodes: &[NodeStatus]) -> Vec<NodeStatus> {
     let changed = nodes.iter().map(|node| {
         let previous_node = previous.iter().find(|was| was.id == node.id);

@@ -82,7 +82,7 @@ mod tests {
     #[test]
     fn too_low_file_limit_is_refused_with_the_required_one() {
         for limit in [0, 32, 76] {
-            let refused = share(limit, 4096, 1, 76).expect_err("no room");
+            let refused = share(limit, 4096, 1, 76).expect_err("no files are left");
             assert!(refused.contains("at least 77 are needed"), "{refused}");
         }
     }

@@ -18,10 +18,12 @@ use std::path::Path;
 /// Prepares the first node of a new cluster.
 pub(crate) fn init(InitArgs { node, groups }: &InitArgs) -> Result<(), BoxError> {
     check_unused(&node.data)?;
+
     let id = NodeId::new(1);
     let nodes = [(id, node.peer_address.clone())].into();
     create_node(&node.data, Identity::first(new_cluster_id(), id, &nodes, *groups, quorate_kv::VERSION))?;
     NodeSettings::prepared(node).store(&node.data)?;
+
     println!("node 1 is prepared; start it with:\nquorate serve --data {}", node.data.display());
     Ok(())
 }
@@ -29,8 +31,13 @@ pub(crate) fn init(InitArgs { node, groups }: &InitArgs) -> Result<(), BoxError>
 /// Prepares a node that joins a running cluster at its start.
 pub(crate) async fn join(JoinArgs { contacts, options, node }: JoinArgs) -> Result<(), BoxError> {
     check_unused(&node.data)?;
-    let (join, settings) = (JoinSettings { contacts, options }, NodeSettings::prepared(&node));
-    look_up(&join, &settings).await?.map_err(|unanswered| format!("cannot join: {unanswered}"))?;
+
+    let join = JoinSettings { contacts, options };
+    let settings = NodeSettings::prepared(&node);
+    if let Lookup::Unanswered(errors) = look_up(&join, &settings).await? {
+        return Err(format!("cannot join: {errors}").into());
+    }
+
     NodeSettings { join: Some(join), ..settings }.store(&node.data)?;
     println!(
         "the node is prepared; it gets its ID when you start it with:\nquorate serve --data {}",
@@ -39,18 +46,22 @@ pub(crate) async fn join(JoinArgs { contacts, options, node }: JoinArgs) -> Resu
     Ok(())
 }
 
-/// Asks the contacts of a node that joins for their cluster, one after the other. The inner error says why
-/// none has answered.
+/// The result of asking the contacts of a joining node for their cluster.
+pub(crate) enum Lookup {
+    Found(SeedNodes),
+    /// No contact has answered, but a later attempt may succeed. Contains the error of each contact.
+    Unanswered(String),
+}
+
+/// Asks the contacts of a joining node for their cluster, one after the other.
 ///
 /// # Errors
 /// A contact has refused, and another attempt would not help.
-pub(crate) async fn look_up(
-    join: &JoinSettings,
-    settings: &NodeSettings,
-) -> Result<Result<SeedNodes, String>, BoxError> {
+pub(crate) async fn look_up(join: &JoinSettings, settings: &NodeSettings) -> Result<Lookup, BoxError> {
     let NodeSettings { peer_address, security, insecure, .. } = settings;
-    if let Some(contact) =
-        join.contacts.iter().find(|contact| is_loopback(peer_address) && !is_loopback(contact))
+    let remote_contact = join.contacts.iter().find(|contact| !is_loopback(contact));
+    if is_loopback(peer_address)
+        && let Some(contact) = remote_contact
     {
         return Err(format!(
             "cannot join: the node at {contact} cannot reach this one at {peer_address}; \
@@ -58,7 +69,9 @@ pub(crate) async fn look_up(
         )
         .into());
     }
-    let (mut errors, mut is_refused) = (Vec::new(), false);
+
+    let mut errors = Vec::new();
+    let mut is_refused = false;
     for contact in &join.contacts {
         let reply = send_request(&security.contact(contact, *insecure)?, &["QUORATE.JOIN"]).await;
         let found = reply.and_then(|reply| {
@@ -66,21 +79,19 @@ pub(crate) async fn look_up(
             found.ok_or_else(|| io::Error::other("unexpected reply; is this a quorate node?"))
         });
         match found {
-            Ok(found) => return Ok(Ok(found)),
+            Ok(found) => return Ok(Lookup::Found(found)),
             Err(error) => {
                 is_refused |= is_refusal(&error);
                 errors.push(format!("{contact}: {error}"));
             }
         }
     }
-    if is_refused {
-        Err(format!("cannot join: {}", errors.join("; ")).into())
-    } else {
-        Ok(Err(errors.join("; ")))
-    }
+
+    let errors = errors.join("; ");
+    if is_refused { Err(format!("cannot join: {errors}").into()) } else { Ok(Lookup::Unanswered(errors)) }
 }
 
-/// Returns true for an error reply, or one of TLS, that does not end by itself.
+/// Returns true for an error reply or a TLS error that is not temporary.
 fn is_refusal(error: &io::Error) -> bool {
     let is_temporary = ["CLUSTERDOWN", "TRYAGAIN", "ERR max number"]
         .iter()
@@ -90,7 +101,10 @@ fn is_refusal(error: &io::Error) -> bool {
 
 /// The identity of the node in a data directory, if its file names one.
 pub(crate) fn stored_identity(data: &Path) -> Result<Option<Identity>, BoxError> {
-    Ok(if let Some(IdentityFile::Member(identity)) = read_identity(data)? { Some(identity) } else { None })
+    match read_identity(data)? {
+        Some(IdentityFile::Member(identity)) => Ok(Some(identity)),
+        _ => Ok(None),
+    }
 }
 
 /// Refuses a directory with the data of a node.
@@ -102,6 +116,7 @@ pub(crate) fn check_unused(data: &Path) -> Result<(), BoxError> {
         None => None,
     };
     let Some(owner) = owner else { return Ok(()) };
+
     let data = data.display();
     Err(format!(
         "{data} has the data of node {owner}; start it with `quorate serve --data {data}`, or choose \
@@ -116,8 +131,10 @@ pub(crate) fn check_no_foreign_file(data: &Path) -> Result<(), quorate_disk::Err
     check_own::<NodeSettings>(data, SETTINGS_FILE)
 }
 
-/// A file that is no `T` is a damaged one of the node if a log is beside it, or the spare file that
-/// [`quorate_disk::replace_file`] leaves.
+/// Fails if the file `name` belongs to another program.
+///
+/// A file that does not parse as `T` may also be a damaged file of the node. It is taken as such if the
+/// directory has a log, or the spare file that [`quorate_disk::replace_file`] leaves.
 fn check_own<T: DeserializeOwned>(data: &Path, name: &str) -> Result<(), quorate_disk::Error> {
     let file = data.join(name);
     let is_other = |bytes: Vec<u8>| !bytes.is_empty() && serde_json::from_slice::<T>(&bytes).is_err();

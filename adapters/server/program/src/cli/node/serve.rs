@@ -3,7 +3,7 @@
 use crate::cli::arguments::{DEFAULT_GROUPS, ServeArgs};
 use crate::cli::error::BoxError;
 use crate::cli::node::open_files;
-use crate::cli::node::prepare::{check_no_foreign_file, look_up, stored_identity};
+use crate::cli::node::prepare::{Lookup, check_no_foreign_file, look_up, stored_identity};
 use crate::cli::node::settings::{JoinSettings, NodeSettings};
 use crate::cli::node::stop;
 use crate::cli::security;
@@ -23,7 +23,7 @@ use tokio::time::{sleep, timeout};
 
 /// Time after which a node that no member has greeted asks the contacts of `--join` again.
 const LOOK_UP_PAUSE: Duration = Duration::from_secs(4);
-/// Time for which a member waits for these contacts at its start.
+/// Time for which a node that is already a member waits for the contacts of `--join` at its start.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Exit status of a node that was removed from its cluster.
 const REMOVED_STATUS: u8 = 5;
@@ -43,13 +43,13 @@ struct Process {
 
 /// Why a node no longer serves clients.
 enum End {
-    /// A signal has asked for it.
+    /// A signal has requested the stop.
     Requested,
-    /// It has stopped by itself.
+    /// The node has stopped by itself.
     Stopped(StopReason),
-    /// It has given up its data, and waits for a new ID.
+    /// The node has given up its data, and waits for a new ID.
     Renewed,
-    /// It knows no address of the cluster that it should join.
+    /// The node knows no address of the cluster that it should join.
     Isolated,
 }
 
@@ -63,6 +63,7 @@ pub(crate) async fn run(arguments: ServeArgs) -> Result<ExitCode, BoxError> {
             End::Renewed | End::Isolated => {}
         }
     };
+
     match reason {
         // A node without data does not know that it was removed.
         StopReason::Rejected(Rejection::Removed | Rejection::UnknownAddress) => {
@@ -86,17 +87,24 @@ pub(crate) async fn run(arguments: ServeArgs) -> Result<ExitCode, BoxError> {
 impl Process {
     async fn new(arguments: ServeArgs) -> Result<Self, BoxError> {
         check_no_foreign_file(&arguments.data)?;
-        let (settings, identity) = (NodeSettings::of(&arguments)?, stored_identity(&arguments.data)?);
-        identity.iter().try_for_each(|identity| check_identity(&arguments, identity))?;
+        let settings = NodeSettings::of(&arguments)?;
+        let identity = stored_identity(&arguments.data)?;
+        if let Some(identity) = &identity {
+            check_identity(&arguments, identity)?;
+        }
+
         let NodeSettings { security, insecure, .. } = &settings;
         let groups = identity.map(|identity| identity.groups).or(arguments.groups).unwrap_or(DEFAULT_GROUPS);
         let refusal =
             security::refusal(security.tls.as_deref(), security.password()?.is_some()).filter(|_| !insecure);
-        let (signal, (requested, is_stop_requested)) = (stop::requested()?, watch::channel(false));
+
+        let signal = stop::requested()?;
+        let (requested, is_stop_requested) = watch::channel(false);
         tokio::spawn(async move {
             signal.await;
             requested.send_replace(true)
         });
+
         Ok(Self {
             max_connections: open_files::connections(
                 arguments.connections,
@@ -119,13 +127,14 @@ impl Process {
         })
     }
 
-    /// Starts the node, and serves clients under one ID after the other.
+    /// Starts the node, and serves clients until the node stops. The node may get a new ID meanwhile.
     async fn run_node(&self) -> Result<End, BoxError> {
         let cluster = tokio::select! {
             cluster = self.cluster_config() => cluster?,
             () = self.stop_requested() => return Ok(End::Requested),
         };
         let has_no_contact = matches!(cluster.start, Start::Join { cluster: None, .. });
+
         let disk = open_disk(&self.arguments.data)?;
         self.settings.store(&self.arguments.data)?;
         let config = ReplicaConfig {
@@ -138,7 +147,8 @@ impl Process {
             Err(StartError::Rejected(rejection)) => return Ok(End::Stopped(StopReason::Rejected(rejection))),
             started => Arc::new(started?),
         };
-        // Only a service manager listens. It must not wait for the other nodes.
+
+        // Report readiness to a service manager, if there is one. It must not wait for the other nodes.
         let _ = sd_notify::notify(&[NotifyState::Ready]);
         loop {
             match self.serve_clients(&replica, has_no_contact).await? {
@@ -153,7 +163,9 @@ impl Process {
 
     /// The addresses of the node, and what it does while it has no data.
     async fn cluster_config(&self) -> Result<Config, BoxError> {
-        let (ServeArgs { id, cluster, data, groups, .. }, settings) = (&self.arguments, &self.settings);
+        let ServeArgs { id, cluster, data, groups, .. } = &self.arguments;
+        let settings = &self.settings;
+
         let mut config = Config::new(&settings.peer_address, Start::Wait);
         let reachable = reachable_address(self.clients.local_addr()?, &settings.peer_address);
         config.node.client_address = settings.advertise.clone().unwrap_or(reachable);
@@ -161,12 +173,11 @@ impl Process {
         config.rejoins = self.arguments.rejoin;
         config.election_timeout = settings.election_timeout.unwrap_or(config.election_timeout);
         config.lookups = settings.join.iter().flat_map(|join| join.contacts.clone()).collect();
+
         let identity = stored_identity(data)?;
         config.groups =
             identity.as_ref().map(|identity| identity.groups).or(*groups).unwrap_or(DEFAULT_GROUPS);
-        if let (Some(join), Some(identity)) = (&settings.join, &identity) {
-            config.start = Start::Join { cluster: Some(identity.cluster), role: role(join), replaces: None };
-        }
+
         if let (Some(id), Some(cluster)) = (id, cluster) {
             config.start = Start::Listed { id: *id, nodes: cluster.0.clone() };
             if cluster.0.len() < 3 && identity.is_none() {
@@ -178,50 +189,80 @@ impl Process {
                     data.display()
                 );
             }
-        } else if let Some(join) = settings.join.as_ref().filter(|_| identity.is_none()) {
-            // Without an answer, the node still heals if the cluster knows its address and these contacts.
-            let found = look_up(join, settings).await?;
-            let found =
-                found.inspect_err(|error| tracing::warn!(code = "Q108", "cannot join yet: {error}")).ok();
-            let (role, replaces) = (role(join), join.options.replace);
-            config.start = Start::Join { cluster: found.as_ref().map(|found| found.cluster), role, replaces };
-            if let Some(found) = found {
-                (config.seeds, config.groups) =
-                    (found.peers, found.groups.clamp(1, quorate_frontend::GROUPS));
-            }
-        } else if let (Some(join), Some(identity), Some(_)) = (&settings.join, identity, &self.arguments.join)
-        {
-            // A member starts whether or not its first contacts still run.
-            if let Ok(Ok(Ok(found))) = timeout(CHECK_TIMEOUT, look_up(join, settings)).await {
-                if found.cluster != identity.cluster {
-                    return Err(format!(
-                        "cannot join cluster {:016x}: {} belongs to node {} of cluster {:016x}; \
-                         start without --join to keep it there, or choose another --data",
-                        found.cluster.get(),
-                        data.display(),
-                        identity.id.get(),
-                        identity.cluster.get()
-                    )
-                    .into());
-                }
-                config.seeds = found.peers;
+        } else if let Some(join) = &settings.join {
+            match &identity {
+                None => self.configure_new_node(&mut config, join).await?,
+                Some(identity) => self.configure_member(&mut config, join, identity).await?,
             }
         }
         Ok(config)
     }
 
+    /// Configures a node without data to join the cluster that its contacts report.
+    async fn configure_new_node(&self, config: &mut Config, join: &JoinSettings) -> Result<(), BoxError> {
+        let cluster = match look_up(join, &self.settings).await? {
+            Lookup::Found(found) => {
+                config.seeds = found.peers;
+                config.groups = found.groups.clamp(1, quorate_frontend::GROUPS);
+                Some(found.cluster)
+            }
+            // The node starts anyway: it still heals if the cluster knows its address and these contacts.
+            Lookup::Unanswered(error) => {
+                tracing::warn!(code = "Q108", "cannot join yet: {error}");
+                None
+            }
+        };
+
+        config.start = Start::Join { cluster, role: role(join), replaces: join.options.replace };
+        Ok(())
+    }
+
+    /// Configures a node that has already joined. Fails if `--join` names the nodes of another cluster.
+    async fn configure_member(
+        &self,
+        config: &mut Config,
+        join: &JoinSettings,
+        identity: &Identity,
+    ) -> Result<(), BoxError> {
+        config.start = Start::Join { cluster: Some(identity.cluster), role: role(join), replaces: None };
+        if self.arguments.join.is_none() {
+            return Ok(());
+        }
+
+        // A member starts whether or not its first contacts still run.
+        let lookup = timeout(CHECK_TIMEOUT, look_up(join, &self.settings)).await;
+        let Ok(Ok(Lookup::Found(found))) = lookup else { return Ok(()) };
+        if found.cluster != identity.cluster {
+            return Err(format!(
+                "cannot join cluster {:016x}: {} belongs to node {} of cluster {:016x}; \
+                 start without --join to keep it there, or choose another --data",
+                found.cluster.get(),
+                self.arguments.data.display(),
+                identity.id.get(),
+                identity.cluster.get()
+            )
+            .into());
+        }
+
+        config.seeds = found.peers;
+        Ok(())
+    }
+
     async fn serve_clients(&self, replica: &Arc<Replica>, has_no_contact: bool) -> Result<End, BoxError> {
         let NodeSettings { security, listen, .. } = &self.settings;
-        let (frontend, password) = (replica.frontend(), security.password()?);
+        let frontend = replica.frontend();
+        let password = security.password()?;
         if let Some(password) = &password {
             frontend.set_password(password).await?;
         }
+
         let server = Server::new(Arc::clone(replica))
             .with_max_connections(self.max_connections)
             .with_tls(self.tls.clone())
             .with_http(self.http.as_ref().map(share).transpose()?);
         let (stop, stopped) = watch::channel(false);
         let server = server.spawn(share(&self.clients)?, stopped)?;
+
         if frontend.groups().await.is_ok_and(|groups| groups.is_empty()) {
             println!("quorate: node ready, listening on {listen}; waiting for an ID from its cluster");
         }
@@ -232,6 +273,7 @@ impl Process {
                 println!("quorate: node {} ready, listening on {listen} ({groups} group{plural})", id.get());
             }
         };
+
         let end = tokio::select! {
             () = self.stop_requested() => End::Requested,
             reason = replica.ended() => reason.map_or(End::Renewed, End::Stopped),
@@ -240,6 +282,7 @@ impl Process {
                 unreachable!("the files are watched for ever")
             }
         };
+
         if matches!(end, End::Requested) {
             replica.resign().await;
         }
@@ -260,7 +303,9 @@ const fn role(join: &JoinSettings) -> Role {
 
 /// Refuses arguments that were meant for another directory.
 fn check_identity(arguments: &ServeArgs, identity: &Identity) -> Result<(), String> {
-    let (data, stored) = (arguments.data.display(), identity.groups);
+    let data = arguments.data.display();
+    let stored = identity.groups;
+
     // A node that has healed has another ID than at its first start.
     if arguments.id.is_some_and(|id| id != identity.id && !identity.founders.is_empty()) {
         return Err(format!(
@@ -268,6 +313,7 @@ fn check_identity(arguments: &ServeArgs, identity: &Identity) -> Result<(), Stri
             identity.id.get()
         ));
     }
+
     match arguments.groups {
         Some(groups) if groups != stored && arguments.cluster.is_some() => Err(format!(
             "data directory belongs to a cluster with {stored} group{} but --groups is {groups}; \
@@ -278,7 +324,7 @@ fn check_identity(arguments: &ServeArgs, identity: &Identity) -> Result<(), Stri
     }
 }
 
-/// Returns if no member has greeted a node that should join.
+/// Completes if no member has greeted a joining node within [`LOOK_UP_PAUSE`]. Otherwise never completes.
 async fn stays_unanswered(frontend: &Frontend) {
     sleep(LOOK_UP_PAUSE).await;
     if !frontend.cluster().problems.contains(&Problem::Unanswered) {
@@ -291,8 +337,8 @@ fn share(listener: &std::net::TcpListener) -> std::io::Result<TcpListener> {
     TcpListener::from_std(listener.try_clone()?)
 }
 
-/// The address at which clients reach a socket. One that listens on all interfaces is on the same host as the
-/// node's peer address.
+/// The address at which clients reach a socket. For a socket that listens on all interfaces, the host is
+/// taken from the node's peer address.
 fn reachable_address(bound: SocketAddr, peer_address: &str) -> String {
     match peer_address.rsplit_once(':') {
         Some((host, _)) if bound.ip().is_unspecified() => format!("{host}:{}", bound.port()),
@@ -300,7 +346,7 @@ fn reachable_address(bound: SocketAddr, peer_address: &str) -> String {
     }
 }
 
-/// Listens on a loopback address, or on any if there is no reason to refuse that.
+/// Binds a listener. If there is a `refusal`, only a loopback address is allowed.
 async fn bind(address: &str, refusal: Option<&str>) -> Result<std::net::TcpListener, BoxError> {
     let addresses: Vec<_> =
         lookup_host(address).await.map_err(|error| format!("{address}: {error}"))?.collect();
@@ -313,6 +359,7 @@ async fn bind(address: &str, refusal: Option<&str>) -> Result<std::net::TcpListe
         )
         .into());
     }
+
     let listener = TcpListener::bind(&*addresses).await.and_then(TcpListener::into_std);
     listener.map_err(|error| format!("cannot listen on {address}: {error}").into())
 }
@@ -322,7 +369,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn node_on_all_interfaces_tells_the_host_of_its_peer_address() {
+    fn node_on_all_interfaces_advertises_the_host_of_its_peer_address() {
         let address =
             |bound: &str| reachable_address(bound.parse().expect("an address"), "host1.example:7501");
         assert_eq!(address("0.0.0.0:7411"), "host1.example:7411");

@@ -1,5 +1,5 @@
-//! The options of a node in `node.json`, so that later starts need `--data` only. Its identity and its peers
-//! are up to the cluster.
+//! Stores the options of a node in `node.json`, so that later starts need only `--data`. The node's identity
+//! and its peers are managed by the cluster, and are not stored here.
 
 use crate::cli::arguments::{JoinOptions, NodeArgs, ServeArgs};
 use crate::cli::error::BoxError;
@@ -46,7 +46,7 @@ pub(crate) struct JoinSettings {
 }
 
 impl NodeSettings {
-    /// The stored settings, with those of the command line in their place.
+    /// The stored settings, overridden by those on the command line.
     pub(crate) fn of(arguments: &ServeArgs) -> Result<Self, BoxError> {
         let ServeArgs { id, cluster, join, data, .. } = arguments;
         let listed = match (cluster, id) {
@@ -57,6 +57,7 @@ impl NodeSettings {
             (None, _) => None,
         };
         let peer_address = listed.or(arguments.peer_address.as_ref());
+
         let stored = match Self::read(data) {
             // The arguments of the first start replace damaged settings.
             Err(error) if peer_address.is_some() => {
@@ -66,6 +67,7 @@ impl NodeSettings {
             stored => stored?,
         };
         let stored = stored.unwrap_or_default();
+
         let required = |given: Option<&String>, stored: String, flags| {
             given.cloned().or(Some(stored)).filter(|value| !value.is_empty()).ok_or_else(|| {
                 format!(
@@ -122,13 +124,14 @@ impl NodeSettings {
         }
     }
 
-    /// Writes the settings to the data directory, unless it has them already: a full disk does not keep a
-    /// node from starting.
+    /// Writes the settings to the data directory. Unchanged settings are not rewritten, so that a full disk
+    /// does not keep a node from starting.
     pub(crate) fn store(&self, data: &Path) -> io::Result<()> {
         let bytes = serde_json::to_vec_pretty(self)?;
         if fs::read(data.join(SETTINGS_FILE)).is_ok_and(|stored| stored == bytes) {
             return Ok(());
         }
+
         let written = create_directory(data).and_then(|()| replace_file(data, SETTINGS_FILE, &bytes));
         written.map_err(|error| {
             let reason = format!("cannot store the settings of the node in {}: {error}", data.display());

@@ -1,4 +1,4 @@
-//! The latest events of a cluster, for people.
+//! The latest events of a cluster, as lines for the screen.
 
 use crate::cli::cluster::show::NodeStatus;
 use quorate::NodeId;
@@ -11,7 +11,7 @@ pub(super) struct Events {
     lines: VecDeque<String>,
     /// The latest term with a leader, by group.
     terms: BTreeMap<u64, u64>,
-    /// The time of the last key, or of the start.
+    /// The time of the last kill or restart, or of the start of the cluster.
     changed_at: Instant,
 }
 
@@ -26,10 +26,11 @@ impl Events {
         self.add(format!("node {} {what}", node.get()));
     }
 
-    /// Notes the elections since the last call.
+    /// Records the leaders that were elected since the last call.
     pub(super) fn observe(&mut self, nodes: &[NodeStatus]) {
         for (node, group) in nodes.iter().flat_map(|node| node.groups.iter().map(|group| (node.id, group))) {
-            if group.role == "leader" && self.terms.get(&group.group).is_none_or(|term| *term < group.term) {
+            let is_new_term = self.terms.get(&group.group).is_none_or(|term| *term < group.term);
+            if group.role == "leader" && is_new_term {
                 self.terms.insert(group.group, group.term);
                 self.add(format!(
                     "node {node} leads group {} after {:.1} s",
@@ -46,6 +47,8 @@ impl Events {
 
     fn add(&mut self, line: String) {
         self.lines.push_back(line);
-        self.lines.drain(..self.lines.len().saturating_sub(MAX_LINES));
+        if self.lines.len() > MAX_LINES {
+            self.lines.pop_front();
+        }
     }
 }
