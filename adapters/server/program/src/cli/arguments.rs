@@ -55,14 +55,14 @@ pub(crate) enum Command {
     Lock(LockArgs),
     /// Run a command while this process leads.
     ///
-    /// Of all processes that use the same name, one leads at a time. `quorate watch` shows the others who
-    /// that is. All else is as for `quorate lock`.
+    /// Of all processes that use the same name, one leads at a time. `quorate watch` shows the current
+    /// leader. Otherwise this command works like `quorate lock`.
     Elect(ElectArgs),
     /// Print who holds a lock or leads, now and after each change.
     ///
     /// Each line has the token and the value of each holder, the oldest first, or `free`.
     Watch(WatchArgs),
-    /// List the held locks, with those who hold them and wait for them.
+    /// List the held locks, with their holders and waiters.
     Locks(LocksArgs),
     /// Run one node of a cluster.
     ///
@@ -72,7 +72,7 @@ pub(crate) enum Command {
     ///
     /// Each option can also be an environment variable, such as QUORATE_LISTEN for --listen, or a line in the
     /// file that --config names, such as `listen = "127.0.0.1:7411"`. The command line has priority over the
-    /// environment, then come the file and the stored settings.
+    /// environment, the environment over the file, and the file over the stored settings.
     ///
     /// A node whose data are lost or damaged gets a new ID from the others and copies their data.
     ///
@@ -85,17 +85,17 @@ pub(crate) enum Command {
     Init(InitArgs),
     /// Prepare a node that joins a running cluster.
     ///
-    /// Once it runs, it gets an ID, copies the data, and then it votes. If its --peer-address is that of an
-    /// earlier node, it replaces that node.
+    /// When the node starts, it gets an ID, copies the data, and then becomes a voter. If its --peer-address
+    /// is that of an earlier node, it replaces that node.
     Join(JoinArgs),
-    /// Make the certificates of nodes and users, and show when they end.
+    /// Issue certificates for nodes and users, and show when they expire.
     ///
     /// Nodes and clients that have certificates encrypt their connections (`--tls`). Keep the directory on a
-    /// machine of your own: its ca.key can make a certificate for anyone. Copy to each node its subdirectory
-    /// only.
+    /// machine of your own: its ca.key can issue a certificate for anyone. Copy only a node's own
+    /// subdirectory to that node.
     ///
-    /// Exit status: 0; 3 if a listed certificate ends within 30 days; 2 if the command line is wrong; 1 for
-    /// any failure.
+    /// Exit status: 0; 3 if a listed certificate expires within 30 days; 2 if the command line is wrong; 1
+    /// for any failure.
     Certificates(CertificatesArgs),
     /// Check a configuration file for `quorate serve`.
     Config(ConfigArgs),
@@ -105,9 +105,9 @@ pub(crate) enum Command {
     /// group's last election, `commit` the last log entry that a majority has stored, `applied` the last one
     /// that the node has executed.
     ///
-    /// Exit status: 0 if each group takes writes; 3 if one has no leader or cannot commit, or if disks are
-    /// too full; 1 if no member answers, or if the nodes have met another cluster or another history of their
-    /// own.
+    /// Exit status: 0 if each group accepts writes; 3 if a group has no leader or cannot commit, or if disks
+    /// are too full; 1 if no member answers, or if the nodes have met another cluster or a diverged copy of
+    /// their own.
     Status(StatusWatchArgs),
     /// List the members of a cluster, or change them.
     ///
@@ -134,14 +134,14 @@ pub(crate) enum Command {
     Backup(BackupArgs),
     /// Start a new cluster from a backup.
     ///
-    /// Locks stay held until they are released or expire. Fencing tokens continue above all that were given
-    /// before, if the clock of this machine is right.
+    /// Locks stay held until they are released or expire. New fencing tokens are higher than all earlier
+    /// ones, if the clock of this machine is right.
     Restore(RestoreArgs),
     /// Start a new cluster from a node, after the loss of a majority.
     ///
-    /// The cluster lacks what the nodes in --from had not received. Without --accept-data-loss, this command
-    /// only shows up to where their data go. It never changes the directories in --from, which no running
-    /// node may use.
+    /// The new cluster lacks the writes that the nodes in --from had not received. Without
+    /// --accept-data-loss, this command only shows where their logs end. It never changes the directories in
+    /// --from. No running node may use these directories.
     Recover(RecoverArgs),
     /// Print keys and values as lines of JSON.
     ///
@@ -152,10 +152,10 @@ pub(crate) enum Command {
     ///
     /// Replaces the values of existing keys. Keys that have expired since are deleted.
     Import(ImportArgs),
-    /// Finish an upgrade: use what is new in this release.
+    /// Finish an upgrade: enable the features of this release.
     ///
-    /// All nodes must run it. Afterwards, earlier releases cannot read the data, so nodes cannot go back to
-    /// them. The first command that is new in this release does the same.
+    /// All nodes must run this release. Afterwards, earlier releases cannot read the data, so a downgrade is
+    /// no longer possible. The first use of a command that is new in this release also finishes the upgrade.
     Upgrade(Contact),
     /// List in-doubt transactions, or force-resolve one.
     ///
@@ -188,8 +188,7 @@ pub(crate) struct MetricsArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct RecoverArgs {
-    /// Data directories of nodes that are left. Of several, the one with the latest log counts, for each
-    /// group.
+    /// Data directories of the surviving nodes. For each group, the directory with the latest log is used.
     #[arg(long, required = true, value_name = "DIR,...", value_delimiter = ',')]
     pub(crate) from: Vec<PathBuf>,
     /// New data directory, for the first node of the new cluster.
@@ -272,15 +271,15 @@ pub(crate) enum MembersCommand {
         #[command(flatten)]
         contact: Contact,
     },
-    /// Set how much a node is wanted as leader.
+    /// Set the preference for a node as leader.
     ///
-    /// The groups are spread over the running voters that are wanted most. So an avoided node leads only if
-    /// no other can.
+    /// The groups are spread over the running voters with the highest preference. So an avoided node leads
+    /// only if no other node can.
     Leadership {
         /// ID of the node.
         #[arg(value_parser = id, value_name = "N")]
         node: NodeId,
-        /// How much it is wanted.
+        /// Preference for this node.
         #[arg(value_parser = ["preferred", "normal", "avoided"])]
         leadership: String,
         #[command(flatten)]
@@ -312,9 +311,9 @@ pub(crate) struct TransactionsArgs {
 pub(crate) enum TransactionsCommand {
     /// Force-resolve an in-doubt transaction.
     ///
-    /// Commits or aborts it in each group where it is in doubt, without its commit group. If that group
-    /// decided otherwise, the transaction takes effect in part, and this cannot be repaired. Use it only if
-    /// the commit group is lost for good.
+    /// Commits or aborts the transaction in each group where it is in doubt, without asking its commit group.
+    /// If that group decided otherwise, the transaction takes effect in part, and this cannot be repaired.
+    /// Use this command only if the commit group is lost for good.
     Force {
         /// Transaction ID as listed, such as n1.17.
         #[arg(value_parser = transaction, value_name = "TRANSACTION")]
@@ -353,10 +352,12 @@ impl FromStr for ClusterMembers {
             let (number, address) =
                 entry.split_once('=').ok_or_else(|| format!("'{entry}' is not of the form 1=HOST:PORT"))?;
             let address = peer_address(address)?;
-            if nodes.insert(id(number)?, address).is_some() {
+            let previous = nodes.insert(id(number)?, address);
+            if previous.is_some() {
                 return Err(format!("node {number} is listed twice"));
             }
         }
+
         let most = quorate_frontend::MAX_MEMBERS;
         if nodes.len() > most {
             return Err(format!("{} nodes are too many; a cluster has at most {most}", nodes.len()));
@@ -379,7 +380,7 @@ fn host_port(address: &str) -> Result<String, String> {
     }
 }
 
-/// An address that other nodes can use.
+/// Parses an address at which other nodes can reach this one.
 fn peer_address(address: &str) -> Result<String, String> {
     let is_unspecified = address.parse().is_ok_and(|address: SocketAddr| address.ip().is_unspecified());
     if is_unspecified {

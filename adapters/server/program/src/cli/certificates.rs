@@ -1,8 +1,8 @@
-//! `quorate certificates`: makes the certificates of a cluster and shows when they end.
+//! `quorate certificates`: issues the certificates of a cluster and shows when they expire.
 //!
 //! The directory of an authority has its `ca.crt` and `ca.key`, and for each node and user a subdirectory
-//! with the files for `--tls`. The first certificate in `ca.crt` is that of the authority that signs. While
-//! an authority is replaced, the old one follows it.
+//! with the files for `--tls`. The first certificate in `ca.crt` belongs to the authority that signs. While
+//! an authority is being replaced, the certificate of the old authority comes second.
 
 use crate::cli::arguments::Output;
 use crate::cli::arguments::certificates::{CertificatesArgs, CertificatesCommand, Directory, name};
@@ -17,7 +17,7 @@ use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 const DAY: Duration = Duration::from_secs(86_400);
-const ENDS_SOON_STATUS: u8 = 3;
+const EXPIRES_SOON_STATUS: u8 = 3;
 
 /// A line of the list.
 #[derive(Debug, Serialize)]
@@ -31,21 +31,20 @@ struct Listed {
     days_left: u64,
 }
 
+/// A certificate to issue.
+struct Wanted {
+    subdirectory: String,
+    hosts: Vec<String>,
+    role: Role,
+}
+
 pub(crate) fn run(arguments: &CertificatesArgs) -> Result<ExitCode, BoxError> {
     match &arguments.command {
         None => return list(&arguments.directory.dir, arguments.output),
         Some(CertificatesCommand::Issue { nodes, user, days, cluster, directory }) => {
             issue(&directory.dir, nodes, user, *days, cluster)?;
         }
-        Some(CertificatesCommand::AddCa { directory: Directory { dir } }) => {
-            let old = read(dir, AUTHORITY_FILE)?;
-            let owner = Certificate::read_all(&old)?.swap_remove(0).owner;
-            let cluster = owner.ok_or("the authority was not made by quorate")?.cluster;
-            let mut authorities = Authority::replace_key(dir, &cluster)?;
-            authorities.extend(old);
-            distribute(dir, &authorities)?;
-            println!("copy each {AUTHORITY_FILE} to its node or client; then `quorate certificates issue`");
-        }
+        Some(CertificatesCommand::AddCa { directory: Directory { dir } }) => add_authority(dir)?,
         Some(CertificatesCommand::RemoveOldCa { directory: Directory { dir } }) => remove_old_authority(dir)?,
     }
     Ok(ExitCode::SUCCESS)
@@ -53,20 +52,28 @@ pub(crate) fn run(arguments: &CertificatesArgs) -> Result<ExitCode, BoxError> {
 
 fn issue(dir: &Path, nodes: &[String], users: &[String], days: u32, cluster: &str) -> Result<(), BoxError> {
     let authority = Authority::open(dir, cluster)?;
+
     let mut wanted = Vec::new();
     for node in nodes {
         let hosts: Vec<_> = node.split(',').map(str::to_owned).collect();
-        wanted.push((name(&hosts[0].replace(':', "-"))?, hosts, Role::Node));
+        let subdirectory = name(&hosts[0].replace(':', "-"))?;
+        wanted.push(Wanted { subdirectory, hosts, role: Role::Node });
     }
     for user in users {
         let user = name(user)?;
-        wanted.push((format!("user-{user}"), Vec::new(), Role::User(user)));
+        wanted.push(Wanted {
+            subdirectory: format!("user-{user}"),
+            hosts: Vec::new(),
+            role: Role::User(user),
+        });
     }
+
+    // Without names, renew all existing certificates.
     if wanted.is_empty() {
         for (subdirectory, certificate) in issued(dir)? {
             let role =
                 certificate.owner.map(|owner| owner.role).ok_or("a certificate was not made by quorate")?;
-            wanted.push((subdirectory, certificate.hosts, role));
+            wanted.push(Wanted { subdirectory, hosts: certificate.hosts, role });
         }
     }
     if wanted.is_empty() {
@@ -74,16 +81,32 @@ fn issue(dir: &Path, nodes: &[String], users: &[String], days: u32, cluster: &st
             "name the hosts of the nodes, such as `quorate certificates issue host1 host2 host3`".into()
         );
     }
-    for (subdirectory, hosts, role) in wanted {
-        println!("{}: for {days} days", authority.issue(&subdirectory, hosts, role, days)?.display());
+
+    for Wanted { subdirectory, hosts, role } in wanted {
+        let path = authority.issue(&subdirectory, hosts, role, days)?;
+        println!("{}: for {days} days", path.display());
     }
+    Ok(())
+}
+
+fn add_authority(dir: &Path) -> Result<(), BoxError> {
+    let old = read(dir, AUTHORITY_FILE)?;
+    let owner = Certificate::read_all(&old)?.swap_remove(0).owner;
+    let cluster = owner.ok_or("the authority was not made by quorate")?.cluster;
+
+    let mut authorities = Authority::replace_key(dir, &cluster)?;
+    authorities.extend(old);
+    distribute(dir, &authorities)?;
+
+    println!("copy each {AUTHORITY_FILE} to its node or client; then `quorate certificates issue`");
     Ok(())
 }
 
 fn remove_old_authority(dir: &Path) -> Result<(), BoxError> {
     let authorities = read(dir, AUTHORITY_FILE)?;
     let newest = Certificate::read_all(&authorities)?.swap_remove(0);
-    if let Some((name, _)) = issued(dir)?.into_iter().find(|(_, one)| one.issuer != newest.subject) {
+    let outdated = issued(dir)?.into_iter().find(|(_, certificate)| certificate.issuer != newest.subject);
+    if let Some((name, _)) = outdated {
         return Err(format!(
             "the certificate in {} is from the old authority; call `quorate certificates issue`, and copy \
              the new ones first",
@@ -91,10 +114,13 @@ fn remove_old_authority(dir: &Path) -> Result<(), BoxError> {
         )
         .into());
     }
+
+    // Keep only the first certificate, which belongs to the new authority.
     let end = "-----END CERTIFICATE-----\n";
     let text = str::from_utf8(&authorities)?;
     let length = text.find(end).map_or(text.len(), |at| at + end.len());
     distribute(dir, &authorities[..length])?;
+
     println!("copy each {AUTHORITY_FILE} to its node or client");
     Ok(())
 }
@@ -118,7 +144,8 @@ fn issued(dir: &Path) -> Result<Vec<(String, Certificate)>, BoxError> {
             found.push((name, certificate));
         }
     }
-    found.sort_by(|(one, _), (next, _)| one.cmp(next));
+
+    found.sort_by(|(left, _), (right, _)| left.cmp(right));
     Ok(found)
 }
 
@@ -132,14 +159,16 @@ fn list(dir: &Path, output: Option<Output>) -> Result<ExitCode, BoxError> {
         ends_at: certificate.ends_at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),
         days_left: certificate.ends_at.duration_since(now).unwrap_or_default().as_secs() / DAY.as_secs(),
     };
+
     let mut lines = Vec::new();
     for file in [AUTHORITY_FILE, CERTIFICATE_FILE].into_iter().filter(|file| dir.join(file).exists()) {
         let certificates = Certificate::read_all(&read(dir, file)?)?;
-        lines.extend(certificates.into_iter().map(|one| line(file.into(), one)));
+        lines.extend(certificates.into_iter().map(|certificate| line(file.into(), certificate)));
     }
-    lines.extend(
-        issued(dir)?.into_iter().map(|(name, one)| line(Path::new(&name).join(CERTIFICATE_FILE), one)),
-    );
+    for (name, certificate) in issued(dir)? {
+        lines.push(line(Path::new(&name).join(CERTIFICATE_FILE), certificate));
+    }
+
     match output {
         Some(Output::Json) => println!("{}", serde_json::to_string(&lines)?),
         None => {
@@ -156,8 +185,9 @@ fn list(dir: &Path, output: Option<Output>) -> Result<ExitCode, BoxError> {
             }
         }
     }
-    let ends_soon = lines.iter().any(|line| line.days_left < RENEWAL_TIME.as_secs() / DAY.as_secs());
-    Ok(if ends_soon { ExitCode::from(ENDS_SOON_STATUS) } else { ExitCode::SUCCESS })
+
+    let expires_soon = lines.iter().any(|line| line.days_left < RENEWAL_TIME.as_secs() / DAY.as_secs());
+    Ok(if expires_soon { ExitCode::from(EXPIRES_SOON_STATUS) } else { ExitCode::SUCCESS })
 }
 
 fn read(dir: &Path, file: &str) -> Result<Vec<u8>, String> {

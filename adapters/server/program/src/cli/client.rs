@@ -27,7 +27,7 @@ impl<S: AsyncRead + AsyncWrite + Send + Sync + Unpin> Stream for S {}
 /// A connection to a node.
 pub(crate) struct Client {
     stream: Box<dyn Stream>,
-    /// Bytes of the next replies.
+    /// Received bytes that are not decoded yet.
     received: Vec<u8>,
 }
 
@@ -59,6 +59,7 @@ impl Client {
             }
             None => Box::new(socket),
         };
+
         let mut client = Self { stream, received: Vec::new() };
         if !endpoint.login.is_empty() {
             let login: Vec<_> =
@@ -77,8 +78,8 @@ impl Client {
         self.receive().await
     }
 
-    /// Sends a request without waiting for its reply. Few replies may be outstanding, or both ends wait for
-    /// each other.
+    /// Sends a request without waiting for its reply. Keep the number of outstanding replies small: once the
+    /// socket buffers are full, both ends wait for each other.
     pub(crate) async fn send<P: AsRef<[u8]>>(&mut self, parts: &[P]) -> Result<()> {
         let mut request = format!("*{}\r\n", parts.len()).into_bytes();
         for part in parts.iter().map(AsRef::as_ref) {
@@ -86,19 +87,20 @@ impl Client {
             request.extend_from_slice(part);
             request.extend_from_slice(b"\r\n");
         }
+
         let written = async {
             self.stream.write_all(&request).await?;
             self.stream.flush().await
         };
-        // `main` takes a broken pipe for a closed standard output, and exits with 0. So a broken connection
-        // gets another kind of error.
+        // `main` treats a broken pipe as a closed standard output, and exits with 0. So a broken connection
+        // must be reported as another kind of error.
         written.await.map_err(|error| match error.kind() {
             ErrorKind::BrokenPipe => ErrorKind::ConnectionReset.into(),
             _ => error,
         })
     }
 
-    /// The reply to the oldest request without one.
+    /// Receives the reply to the oldest outstanding request.
     pub(crate) async fn receive(&mut self) -> Result<OwnedFrame> {
         loop {
             let decoded =
@@ -107,10 +109,12 @@ impl Client {
                 self.received.drain(..length);
                 return Ok(frame);
             }
+
             if self.received.len() >= MAX_REPLY_BYTES {
                 return Err(ErrorKind::InvalidData.into());
             }
-            if self.stream.read_buf(&mut self.received).await? == 0 {
+            let count = self.stream.read_buf(&mut self.received).await?;
+            if count == 0 {
                 return Err(ErrorKind::UnexpectedEof.into());
             }
         }
@@ -148,7 +152,8 @@ pub(crate) async fn fetch_members(
     members.ok_or_else(|| format!("{node}: unexpected reply; is this a quorate node?"))
 }
 
-/// Explains that one node answers, but none at the address that [`fetch_members`] returned for it.
+/// The error for a `contact` that answers, although no member answers at the address that [`fetch_members`]
+/// returned for it.
 pub(crate) fn no_member_answers(contact: &Endpoint, members: &[(u64, Option<String>)]) -> String {
     let addresses: Vec<_> = members.iter().filter_map(|(_, address)| address.as_deref()).collect();
     format!(

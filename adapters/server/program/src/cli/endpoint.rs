@@ -18,12 +18,13 @@ pub(crate) const DEFAULT_ENDPOINT: &str = "127.0.0.1:7411";
 /// The form of a URL, for help and errors.
 pub(crate) const FORM: &str = "redis[s]://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]";
 const DEFAULT_PORT: u16 = 6379;
-/// Password for addresses without one. The list of processes does not show it.
+/// Environment variable with the password for addresses that have none. Unlike an argument, it does not
+/// appear in the list of processes.
 pub(crate) const PASSWORD_VARIABLE: &str = "QUORATE_PASSWORD";
-/// The user of clients that name none.
+/// The user for clients that do not name one.
 const DEFAULT_USER: &str = "default";
 
-/// A server of the Redis protocol. It is printed without the login.
+/// The address and login of a server that speaks the Redis protocol. `Display` and `Debug` omit the login.
 #[derive(Clone)]
 pub(crate) struct Endpoint {
     /// `HOST:PORT`.
@@ -53,8 +54,12 @@ impl Endpoint {
             Some(rest) => (Encryption::Needed, rest),
             None => (Encryption::Never, url.strip_prefix("redis://")?),
         };
-        let (login, rest) = rest.rsplit_once('@').map_or((None, rest), |(login, rest)| (Some(login), rest));
+        let (login, rest) = match rest.rsplit_once('@') {
+            Some((login, rest)) => (Some(login), rest),
+            None => (None, rest),
+        };
         let (address, database) = rest.split_once('/').unwrap_or((rest, ""));
+
         let login = match login.map(|login| login.split_once(':').unwrap_or((login, ""))) {
             None => Vec::new(),
             Some(("", password)) => vec![decode_percent(password)?],
@@ -67,15 +72,24 @@ impl Endpoint {
             _ => (address, DEFAULT_PORT),
         };
         let database = if database.is_empty() { 0 } else { database.parse().ok()? };
-        let (address, resolver) = (format!("{host}:{port}"), Resolver::default());
-        (!host.is_empty() && port > 0).then_some(Self { address, login, database, encryption, resolver })
+        if host.is_empty() || port == 0 {
+            return None;
+        }
+
+        let address = format!("{host}:{port}");
+        Some(Self { address, login, database, encryption, resolver: Resolver::default() })
     }
 
     /// A node of a cluster, as `HOST:PORT`.
     pub(crate) fn node(address: &str, password: Option<String>) -> Self {
-        let (address, login, resolver) = (address.to_owned(), Vec::new(), Resolver::default());
-        Self { address, login, database: 0, encryption: Encryption::IfPossible, resolver }
-            .with_login(password)
+        let node = Self {
+            address: address.to_owned(),
+            login: Vec::new(),
+            database: 0,
+            encryption: Encryption::IfPossible,
+            resolver: Resolver::default(),
+        };
+        node.with_login(password)
     }
 
     /// Logs in as the default user, if there is a password.
@@ -89,7 +103,8 @@ impl Endpoint {
         self.resolver.look_up(&self.address).await
     }
 
-    /// Another node of the same cluster. If this one has answered without encryption, the cluster has none.
+    /// The endpoint of another node of the same cluster. If this node has answered without encryption, the
+    /// cluster uses none, so the other node is contacted in the same way.
     pub(crate) fn at(&self, address: &str) -> Self {
         Self { address: address.to_owned(), ..self.clone().on_trusted_network() }
     }
@@ -103,10 +118,10 @@ impl Endpoint {
         Self { encryption, ..self }
     }
 
-    /// Checks that others cannot read the password on its way.
+    /// Checks that the password does not cross a network in the clear.
     ///
     /// # Errors
-    /// They can, and the address does not allow that.
+    /// The password would be sent unencrypted, and the address does not allow that explicitly.
     pub(crate) fn check_login(&self) -> Result<(), String> {
         match self.encryption {
             Encryption::IfPossible | Encryption::Needed
@@ -125,7 +140,7 @@ impl Endpoint {
     /// Adds the certificates to an endpoint that needs them.
     ///
     /// # Errors
-    /// There are none, or they cannot be read.
+    /// The endpoint needs certificates and there are none, or they cannot be read.
     pub(crate) fn with_certificates(self, directory: Option<&Path>) -> Result<Self, String> {
         let encryption = match (self.encryption, directory) {
             (Encryption::Needed | Encryption::IfPossible, Some(directory)) => Encryption::Tls(
@@ -149,11 +164,13 @@ impl Endpoint {
     /// The certificates are not valid, or the password would be sent without encryption.
     pub(crate) fn client(&self) -> Result<redis::Client, String> {
         self.check_login().map_err(|error| format!("{self}: {error}"))?;
+
         let login = match &self.login[..] {
             [] => String::new(),
             [password] => format!(":{}@", encode_percent(password)),
             [user, password, ..] => format!("{}:{}@", encode_percent(user), encode_percent(password)),
         };
+
         let client = match &self.encryption {
             Encryption::Tls(_, certificates) => redis::Client::build_with_tls(
                 format!("rediss://{login}{}", self.address),
@@ -175,7 +192,7 @@ impl Endpoint {
     }
 }
 
-/// The files for the client library, which `client_config` has checked.
+/// Reads the certificates for the client library. `client_config` has already validated them.
 fn certificates(directory: &Path) -> Result<TlsCertificates, String> {
     let read =
         |file| std::fs::read(directory.join(file)).map_err(|error| format!("cannot read {file}: {error}"));
@@ -203,8 +220,7 @@ pub(crate) struct Nodes {
     #[arg(long, default_value = DEFAULT_ENDPOINT, value_name = "HOST:PORT,...", value_delimiter = ',')]
     #[arg(value_parser = NodeParser)]
     connect: Vec<Endpoint>,
-    /// Use TLS, and trust the ca.crt in this directory. A certificate there, tls.crt and tls.key, is the
-    /// login.
+    /// Use TLS, and trust the ca.crt in this directory. If it also has tls.crt and tls.key, log in with them.
     #[arg(long, value_name = "DIR")]
     pub(crate) tls: Option<PathBuf>,
 }
@@ -226,8 +242,7 @@ pub(crate) struct Contact {
     /// Client address of any node, or rediss://[USER@]HOST:PORT with the password in QUORATE_PASSWORD.
     #[arg(long, default_value = DEFAULT_ENDPOINT, value_name = "HOST:PORT", value_parser = NodeParser)]
     connect: Endpoint,
-    /// Use TLS, and trust the ca.crt in this directory. A certificate there, tls.crt and tls.key, is the
-    /// login.
+    /// Use TLS, and trust the ca.crt in this directory. If it also has tls.crt and tls.key, log in with them.
     #[arg(long, value_name = "DIR")]
     tls: Option<PathBuf>,
 }
@@ -264,6 +279,7 @@ impl TypedValueParser for NodeParser {
                 node
             });
         }
+
         let has_port =
             address.rsplit_once(':').is_some_and(|(_, port)| port.parse().is_ok_and(|port: u16| port > 0));
         let message = if address.contains(',') {
@@ -331,7 +347,10 @@ impl fmt::Display for Endpoint {
             Encryption::Needed | Encryption::Tls(..) => "rediss://",
         };
         write!(f, "{scheme}{}", self.address)?;
-        if self.database > 0 { write!(f, "/{}", self.database) } else { Ok(()) }
+        if self.database > 0 {
+            write!(f, "/{}", self.database)?;
+        }
+        Ok(())
     }
 }
 

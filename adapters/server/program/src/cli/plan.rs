@@ -1,9 +1,7 @@
 //! `quorate plan`: estimates the nodes, disks and network that a load needs.
 
 mod estimate;
-
 mod queueing;
-
 mod show;
 mod sync_time;
 
@@ -21,7 +19,7 @@ Not modelled: bursts, slow phases of disks, snapshots, elections (no writes for
 up to a second), transactions over several groups (2.3 times a write), and the
 size of the data. Test with your load before you rely on this.";
 
-/// Prints an estimate; as a table, with its formulas.
+/// Prints an estimate, as JSON or as a table with its formulas.
 pub(crate) fn run(load: &PlanArgs) -> Result<ExitCode, BoxError> {
     let sync_time = match &load.measure {
         Some(directory) => sync_time::measure(directory).map_err(|error| {
@@ -32,6 +30,7 @@ pub(crate) fn run(load: &PlanArgs) -> Result<ExitCode, BoxError> {
         })?,
         None => load.sync_time,
     };
+
     let estimate = Estimate::new(load, sync_time);
     match load.output {
         Some(Output::Json) => println!("{}", serde_json::to_string(&estimate)?),
@@ -43,7 +42,8 @@ pub(crate) fn run(load: &PlanArgs) -> Result<ExitCode, BoxError> {
 /// The estimate with its formulas, in lines of at most 80 columns.
 fn explain(estimate: &Estimate, load: &PlanArgs) -> String {
     let Estimate { nodes, cores_per_node, busy_cores, p99, .. } = estimate;
-    let (rate, survive) = (grouped(load.rate), load.survive);
+    let rate = grouped(load.rate);
+    let survive = load.survive;
     let cores = format!("{cores_per_node} a node");
     let link = estimate.link_mbit.map_or("-".to_owned(), |link| format!("{} Mbit/s", grouped(link.into())));
     let clients = format!("{} or more", grouped(estimate.requests_in_flight.ceil()));
@@ -55,6 +55,7 @@ fn explain(estimate: &Estimate, load: &PlanArgs) -> String {
     let [total, processor, network, disk, sync_time] =
         [p99.total, p99.processor, p99.network, p99.disk, p99.disk / 2.0].map(time);
     let target = time(load.p99.as_secs_f64());
+
     let mut text = format!(
         "\
 nodes      {nodes:<15}  2 * {survive} + 1, so that a majority is left
@@ -69,6 +70,7 @@ p99        {total:<15}  of {target} that you accept
   disk     {disk:<15}  2 * {sync_time}: the sync in progress, and the next
 "
     );
+
     if let Some(Scaling { peak_rate, peak_clients, clients }) = &estimate.measured {
         let peak_rate = grouped(*peak_rate) + "/s";
         let clients_at_peak = peak_clients.map_or("limit for any number of clients".to_owned(), |clients| {
@@ -76,10 +78,13 @@ p99        {total:<15}  of {target} that you accept
         });
         text += &format!("\nmeasured   {peak_rate:<15}  {clients_at_peak} (scalability law)\n");
         if let Some(clients) = clients {
-            let (rate, clients, latency) = (rate + "/s", grouped(*clients), time(clients / load.rate));
+            let rate = rate + "/s";
+            let latency = time(clients / load.rate);
+            let clients = grouped(*clients);
             text += &format!("           {rate:<15}  with {clients} clients, {latency} each (Little)\n");
         }
     }
+
     let problems: String = estimate.problems.iter().map(|problem| format!("\nnot met: {problem}")).collect();
     text + if estimate.met { "\nThis load can be served." } else { &problems }
 }
@@ -125,9 +130,9 @@ mod tests {
     }
 
     #[test]
-    fn load_that_cannot_be_served_has_a_way_out() {
+    fn load_that_cannot_be_served_gets_a_remedy() {
         let sdm91 = "1=64.9,18=995.9,36=1652.4,72=1853.2,108=1828.9,144=1775,216=1702.2";
-        for (arguments, way_out) in [
+        for (arguments, remedy) in [
             ("--rate 100 --writes 1 --p99 5ms --sync-time 10ms", "use disks that sync within 2."),
             (
                 "--rate 100 --writes 1 --p99 5ms --round-trip 80ms",
@@ -141,7 +146,7 @@ mod tests {
         ] {
             let estimate = estimate(arguments);
             assert!(
-                !estimate.met && estimate.problems.iter().any(|problem| problem.contains(way_out)),
+                !estimate.met && estimate.problems.iter().any(|problem| problem.contains(remedy)),
                 "{estimate:#?}"
             );
         }

@@ -10,10 +10,17 @@ use measurements::Measurement;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Scalability {
     throughput_of_one: f64,
-    /// Part of the work that only one can do at a time.
+    /// The serial fraction of the work.
     contention: f64,
-    /// Cost of each pair that exchanges data, as a part of the work.
+    /// Cost of each pair of clients that exchanges data, as a fraction of the work.
     coherency: f64,
+}
+
+/// The costs that a fit includes. The others are fixed at zero.
+#[derive(Clone, Copy)]
+struct Costs {
+    contention: bool,
+    coherency: bool,
 }
 
 /// Number of different loads that a fit needs.
@@ -37,23 +44,29 @@ impl Scalability {
                 loads.len()
             ));
         }
-        // Costs are not negative. If the best curve has a negative one, the best possible one is without it.
-        let curves = [[true, true], [true, false], [false, true], [false, false]]
-            .map(|costs| Self::fit_costs(measured, costs))
-            .into_iter()
-            .filter(|curve| {
-                curve.contention >= 0.0 && curve.coherency >= 0.0 && curve.throughput_of_one > 0.0
-            });
-        let best =
-            curves.min_by(|one, other| one.squared_error(measured).total_cmp(&other.squared_error(measured)));
+
+        // Costs cannot be negative. If the best curve has a negative cost, the best valid curve omits that
+        // cost.
+        let candidates = [
+            Costs { contention: true, coherency: true },
+            Costs { contention: true, coherency: false },
+            Costs { contention: false, coherency: true },
+            Costs { contention: false, coherency: false },
+        ];
+        let is_valid =
+            |curve: &Self| curve.contention >= 0.0 && curve.coherency >= 0.0 && curve.throughput_of_one > 0.0;
+        let curves = candidates.into_iter().map(|costs| Self::fit_costs(measured, costs)).filter(is_valid);
+        let best = curves
+            .min_by(|left, right| left.squared_error(measured).total_cmp(&right.squared_error(measured)));
         best.ok_or_else(|| "no curve fits the measurements; check them".to_owned())
     }
 
-    /// Fits a curve with some of the two costs.
+    /// Fits a curve with the given costs, by iteratively reweighted least squares.
     ///
-    /// `load / throughput` is linear in the costs, so least squares have a direct solution. The weights turn
-    /// its errors into those of the throughput. They depend on the curve, which the next round corrects.
-    fn fit_costs(measured: &[Measurement], costs: [bool; 2]) -> Self {
+    /// `load / throughput` is linear in the costs, so each round has a direct solution. The weights convert
+    /// errors of that ratio into errors of the throughput. They depend on the curve, so each round uses the
+    /// curve of the round before.
+    fn fit_costs(measured: &[Measurement], costs: Costs) -> Self {
         let mut curve = Self { throughput_of_one: 0.0, contention: 0.0, coherency: 0.0 };
         for round in 0..ROUNDS {
             let mut equations = [[0.0; 4]; 3];
@@ -63,18 +76,25 @@ impl Scalability {
                 let weight = load.powi(2) / (time * expected.powi(3));
                 let terms = [
                     1.0,
-                    if costs[0] { load - 1.0 } else { 0.0 },
-                    if costs[1] { load * (load - 1.0) } else { 0.0 },
+                    if costs.contention { load - 1.0 } else { 0.0 },
+                    if costs.coherency { load * (load - 1.0) } else { 0.0 },
                     time,
                 ];
                 for (equation, term) in equations.iter_mut().zip(terms) {
-                    equation.iter_mut().zip(terms).for_each(|(sum, other)| *sum += weight * term * other);
+                    for (sum, other_term) in equation.iter_mut().zip(terms) {
+                        *sum += weight * term * other_term;
+                    }
                 }
             }
-            // A cost that is left out is 0.
-            for (at, _) in costs.iter().enumerate().filter(|(_, is_used)| !**is_used) {
-                equations[at + 1][at + 1] = 1.0;
+
+            // The equation of an omitted cost becomes `cost = 0`.
+            if !costs.contention {
+                equations[1][1] = 1.0;
             }
+            if !costs.coherency {
+                equations[2][2] = 1.0;
+            }
+
             let [time_of_one, contention, coherency] = solve(equations);
             curve = Self {
                 throughput_of_one: 1.0 / time_of_one,
@@ -89,7 +109,7 @@ impl Scalability {
         measured.iter().map(|(load, throughput)| (self.throughput(*load) - throughput).powi(2)).sum()
     }
 
-    /// Requests a second at a load.
+    /// Requests per second at a load.
     pub(crate) fn throughput(&self, load: f64) -> f64 {
         let costs = self.contention * (load - 1.0) + self.coherency * load * (load - 1.0);
         self.throughput_of_one * load / (1.0 + costs)
@@ -115,16 +135,19 @@ impl Scalability {
     }
 }
 
-/// Solves three linear equations by elimination.
+/// Solves three linear equations by Gauss-Jordan elimination with partial pivoting.
 fn solve(mut equations: [[f64; 4]; 3]) -> [f64; 3] {
     for at in 0..3 {
         let size = |row: &usize| equations[*row][at].abs();
         let largest = (at..3).max_by(|one, other| size(one).total_cmp(&size(other)));
         equations.swap(at, largest.unwrap_or(at));
+
         let pivot = equations[at];
         for row in (0..3).filter(|row| *row != at) {
             let factor = equations[row][at] / pivot[at];
-            equations[row].iter_mut().zip(pivot).for_each(|(value, pivot)| *value -= factor * pivot);
+            for (value, pivot) in equations[row].iter_mut().zip(pivot) {
+                *value -= factor * pivot;
+            }
         }
     }
     [0, 1, 2].map(|at| equations[at][3] / equations[at][at])

@@ -7,20 +7,21 @@ use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Time between two looks at the password.
+/// Time between two reads of the password file.
 const PASSWORD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Files with the secrets of a node. The settings contain their paths only.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args, Serialize, Deserialize)]
 pub(crate) struct Security {
     /// Encrypt all connections with the ca.crt, tls.crt and tls.key in this directory. `quorate certificates`
-    /// makes them.
+    /// creates them.
     ///
-    /// Each node needs a certificate then, and each client the ca.crt. New files are used without a restart.
+    /// Each node then needs a certificate, and each client needs the ca.crt. New files are used without a
+    /// restart.
     #[arg(long, value_name = "DIR")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) tls: Option<PathBuf>,
-    /// Demand the password in this file from the user `default`, as with `requirepass` in Redis.
+    /// Require the password in this file from the user `default`, as with `requirepass` in Redis.
     ///
     /// The variable QUORATE_PASSWORD can contain it instead. Use the same one on all nodes. A new password is
     /// used without a restart.
@@ -30,9 +31,9 @@ pub(crate) struct Security {
 }
 
 impl Security {
-    /// These settings, and those of `stored` that are not among them.
+    /// These settings, with the missing ones taken from `stored`.
     pub(crate) fn or(&self, stored: &Self) -> Self {
-        // A later start may be in another directory.
+        // Store absolute paths, because a later start may have another working directory.
         let absolute = |path: &PathBuf| std::path::absolute(path).unwrap_or_else(|_| path.clone());
         let either =
             |new: &Option<PathBuf>, old: &Option<PathBuf>| new.as_ref().map(absolute).or_else(|| old.clone());
@@ -50,6 +51,7 @@ impl Security {
         let Some(file) = &self.password_file else {
             return Ok(std::env::var(PASSWORD_VARIABLE).ok().filter(|password| !password.is_empty()));
         };
+
         let password = std::fs::read_to_string(file);
         let password = password.map_err(|error| format!("cannot read {}: {error}", file.display()))?;
         match password.trim_end_matches(['\r', '\n']) {
@@ -58,9 +60,10 @@ impl Security {
         }
     }
 
-    /// A node of the cluster that this one asks to join. A certificate is login enough. Without one, others
-    /// can read the password beyond loopback, so the address has to begin with `redis://`, or this node
-    /// `is_insecure`.
+    /// The endpoint of a node that this node contacts to join a cluster.
+    ///
+    /// With TLS, the certificate is the login. Without TLS, the password travels in the clear. It is then
+    /// sent beyond loopback only if the address begins with `redis://`, or if this node `is_insecure`.
     pub(crate) fn contact(&self, address: &str, is_insecure: bool) -> Result<Endpoint, String> {
         let password = if self.tls.is_some() { None } else { self.password()? };
         let plain = address.strip_prefix("redis://");
@@ -69,11 +72,11 @@ impl Security {
         Ok(if is_insecure || plain.is_some() { node.on_trusted_network() } else { node })
     }
 
-    /// Follows changes of the file with the password, which was `current`. Never returns.
+    /// Applies changes of the password file. `current` is the active password. Never returns.
     pub(crate) async fn watch(&self, frontend: &Frontend, mut current: Option<String>) {
         loop {
             tokio::time::sleep(PASSWORD_INTERVAL).await;
-            // While the file is replaced, the old password counts.
+            // If the file is unreadable or empty, for example while it is replaced, the old password stays.
             if let Ok(Some(new)) = self.password()
                 && current.as_ref() != Some(&new)
             {
@@ -86,7 +89,7 @@ impl Security {
     }
 }
 
-/// Returns why a node cannot listen on an address that others can reach.
+/// The reason why a node must not listen on an address that others can reach, if there is one.
 pub(crate) fn refusal(tls: Option<&Path>, has_password: bool) -> Option<&'static str> {
     match (tls, has_password) {
         (Some(_), true) => None,

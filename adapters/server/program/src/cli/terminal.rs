@@ -24,7 +24,7 @@ pub(crate) enum Colour {
     Yellow = 33,
 }
 
-/// A text in a colour, unless the user has set `NO_COLOR`.
+/// Wraps a text in the escape codes of a colour, unless the user has set `NO_COLOR`.
 pub(crate) fn paint(colour: Colour, text: &str) -> String {
     let is_plain = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     if is_plain || text.is_empty() { text.to_owned() } else { format!("\x1b[{}m{text}\x1b[0m", colour as u8) }
@@ -35,13 +35,16 @@ pub(crate) fn paint(colour: Colour, text: &str) -> String {
 pub(crate) struct LiveText(ProgressBar);
 
 impl LiveText {
-    /// `None` if standard output is no terminal.
+    /// Returns `None` if standard output is not a terminal.
     pub(crate) fn open() -> Option<Self> {
-        io::stdout().is_terminal().then(|| {
-            let style = ProgressStyle::with_template("{msg}");
-            let text = ProgressBar::with_draw_target(None, ProgressDrawTarget::stdout());
-            Self(text.with_style(style.unwrap_or_else(|_| ProgressStyle::default_spinner())))
-        })
+        if !io::stdout().is_terminal() {
+            return None;
+        }
+
+        let style =
+            ProgressStyle::with_template("{msg}").unwrap_or_else(|_| ProgressStyle::default_spinner());
+        let text = ProgressBar::with_draw_target(None, ProgressDrawTarget::stdout());
+        Some(Self(text.with_style(style)))
     }
 
     /// Replaces the text.
@@ -75,7 +78,7 @@ impl Write for LogWriter {
     }
 }
 
-/// A key that has a meaning.
+/// A key press to which `quorate dev` reacts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Key {
     /// `1` to `9`.
@@ -94,19 +97,20 @@ impl Key {
     }
 }
 
-/// Standard input without line editing and echo. Dropping it restores the terminal, also during a panic.
+/// Standard input without line editing and echo. Dropping it restores the terminal, even during a panic.
 pub(crate) struct Keyboard {
     original: Termios,
     keys: mpsc::Receiver<Key>,
 }
 
 impl Keyboard {
-    /// `None` if standard input is no terminal, or belongs to another job of the shell.
+    /// Returns `None` if standard input is not a terminal, or belongs to another job of the shell.
     pub(crate) fn open() -> Option<Self> {
         // A background job that changed the terminal would be stopped by the system.
         if tcgetpgrp(io::stdin()).ok() != Some(getpgrp()) {
             return None;
         }
+
         let original = tcgetattr(io::stdin()).ok()?;
         let mut unbuffered = original.clone();
         // Without `ISIG`, no key ends or suspends the process before the terminal is restored.
@@ -114,8 +118,9 @@ impl Keyboard {
         unbuffered.special_codes[SpecialCodeIndex::VMIN] = 1;
         unbuffered.special_codes[SpecialCodeIndex::VTIME] = 0;
         tcsetattr(io::stdin(), OptionalActions::Now, &unbuffered).ok()?;
+
         let (pressed, keys) = mpsc::channel(MAX_PENDING_KEYS);
-        // A thread of its own: a pending read would keep the runtime from shutting down.
+        // Read on a separate thread, because a pending read would keep the runtime from shutting down.
         std::thread::spawn(move || {
             let bytes = io::stdin().lock().bytes().map_while(Result::ok);
             for key in bytes.filter_map(Key::parse) {
@@ -127,7 +132,7 @@ impl Keyboard {
         Some(Self { original, keys })
     }
 
-    /// The next key; pending for ever after the end of the input.
+    /// Waits for the next key. Never returns after the end of the input.
     pub(crate) async fn next(&mut self) -> Key {
         match self.keys.recv().await {
             Some(key) => key,

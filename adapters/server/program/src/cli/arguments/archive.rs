@@ -9,7 +9,7 @@ use std::path::PathBuf;
 pub(crate) struct BackupArgs {
     #[command(subcommand)]
     pub(crate) command: Option<BackupCommand>,
-    /// File to write. It appears when it is complete.
+    /// File to write. It appears only when the backup is complete.
     #[arg(required = true, value_name = "FILE")]
     pub(crate) file: Option<PathBuf>,
     #[command(flatten)]

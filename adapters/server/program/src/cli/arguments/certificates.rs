@@ -25,42 +25,43 @@ pub(crate) struct Directory {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum CertificatesCommand {
-    /// Make certificates for nodes and users, or new ones for all that have one.
+    /// Issue certificates for nodes and users. Without names, renew all existing certificates.
     ///
-    /// The first call makes the authority that signs them.
+    /// The first call also creates the certificate authority.
     Issue {
-        /// Host names and IP addresses of a node, as in its --peer-address and as clients use them; one
-        /// argument a node.
+        /// Host names and IP addresses of a node, as in its --peer-address and as clients use them. Give one
+        /// argument for each node.
         #[arg(value_name = "HOST[,HOST...]")]
         nodes: Vec<String>,
         /// Users who log in with a certificate.
         #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
         user: Vec<String>,
-        /// Days until the certificates end.
+        /// Days until the certificates expire.
         #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=3_650))]
         days: u32,
-        /// Name of the cluster, when the authority is made. Nodes of clusters with other names are rejected.
+        /// Name of the cluster, used when the authority is created. Nodes of clusters with other names are
+        /// rejected.
         #[arg(long, default_value = "quorate", value_parser = name)]
         cluster: String,
         #[command(flatten)]
         directory: Directory,
     },
-    /// Begin to replace the authority: make a new one that signs from now on.
+    /// Start to replace the authority: create a new one that signs from now on.
     ///
-    /// Copy each ca.crt, which has both, to its node or client. Then `issue` new certificates and copy these.
-    /// Then `remove-old-ca`, and copy each ca.crt again.
+    /// Each ca.crt then contains both authorities. Copy it to its node or client. Then `issue` new
+    /// certificates and copy them. Finally run `remove-old-ca`, and copy each ca.crt again.
     AddCa {
         #[command(flatten)]
         directory: Directory,
     },
-    /// End the replacement of an authority: certificates of the old one are not accepted any more.
+    /// Finish replacing the authority: stop accepting certificates of the old one.
     RemoveOldCa {
         #[command(flatten)]
         directory: Directory,
     },
 }
 
-/// A name that needs no escapes in a URI and in a path.
+/// Parses a name that needs no escaping in a URI or in a path.
 pub(crate) fn name(text: &str) -> Result<String, String> {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     if !text.is_empty() && !text.starts_with('.') && text.bytes().all(is_plain) {

@@ -19,7 +19,7 @@ pub(crate) struct LockArgs {
     pub(crate) name: String,
     #[command(flatten)]
     pub(crate) nodes: Nodes,
-    /// Keep the lock on these stores instead, while a majority of them runs: Redis, Valkey or quorate nodes.
+    /// Keep the lock on these stores instead: Redis, Valkey or quorate nodes. A majority of them must run.
     ///
     /// They must be independent servers that write each change to disk before they acknowledge it. There is
     /// no queue. All programs that share the lock name the same stores. rediss:// uses TLS, and needs --tls.
@@ -32,7 +32,7 @@ pub(crate) struct LockArgs {
     /// Share the lock with up to N - 1 others that use the same --semaphore.
     #[arg(long, conflicts_with = "on", value_parser = clap::value_parser!(u32).range(1..), value_name = "N")]
     semaphore: Option<u32>,
-    /// What others see while this process holds the lock.
+    /// Value that others see while this process holds the lock.
     #[arg(skip)]
     value: Option<String>,
     /// Lease duration: the lock expires this long after the last renewal.
@@ -40,14 +40,14 @@ pub(crate) struct LockArgs {
     pub(crate) ttl: Ttl,
     /// Maximum time to wait for the lock; 0s tries once [default: 10s; with --on, at least 1.25 times --ttl].
     ///
-    /// With --on, a client takes the lock from one that has died after it has waited for the lease of that
-    /// client.
+    /// With --on, a client must wait for a full lease before it can take over the lock of a holder that has
+    /// died.
     #[arg(long, value_parser = humantime::parse_duration, value_name = "DURATION")]
     wait: Option<Duration>,
-    /// Keep the lock for this long after it was acquired, also if the command ends earlier.
+    /// Keep the lock for this long after it was acquired, even if the command ends earlier.
     ///
-    /// For a short job that cron starts on several hosts: with --wait 0s it runs once, although their clocks
-    /// differ.
+    /// Use this for a short job that cron starts on several hosts. With --wait 0s the job then runs once,
+    /// although the clocks of the hosts differ.
     #[arg(long, default_value = "0s", value_parser = humantime::parse_duration, value_name = "DURATION")]
     pub(crate) hold_at_least: Duration,
     /// What happens to the command when the lock cannot be renewed.
@@ -55,7 +55,7 @@ pub(crate) struct LockArgs {
     pub(crate) on_lost: OnLost,
     /// Time between SIGTERM and SIGKILL when the command is stopped, up to half of --ttl [default: a third].
     ///
-    /// SIGKILL comes with the end of the lease, before another client can get the lock.
+    /// SIGKILL is sent when the lease expires, before another client can get the lock.
     #[arg(long, value_parser = humantime::parse_duration, value_name = "DURATION")]
     grace: Option<Duration>,
     /// Command to run, in its own process group and without input from the terminal.
@@ -84,16 +84,19 @@ impl LockArgs {
         }
     }
 
-    /// How long before the end of the lease the command is stopped. Ends the program if `--grace` is too
-    /// long.
+    /// How long before the lease expires the command is stopped. Exits the process if `--grace` is too long.
     pub(crate) fn grace(&self) -> Duration {
-        let (ttl, grace) = (self.ttl.duration(), self.grace.unwrap_or(self.ttl.duration() / 3));
+        let ttl = self.ttl.duration();
+        let grace = self.grace.unwrap_or(ttl / 3);
         if grace > ttl / 2 {
-            let (grace, ttl) = (humantime::format_duration(grace), humantime::format_duration(2 * grace));
-            let message =
-                format!("--grace {grace} leaves too little time for renewals; use --ttl {ttl} or more\n");
+            let needed_ttl = humantime::format_duration(2 * grace);
+            let grace = humantime::format_duration(grace);
+            let message = format!(
+                "--grace {grace} leaves too little time for renewals; use --ttl {needed_ttl} or more\n"
+            );
             clap::Error::raw(ErrorKind::ValueValidation, message).with_cmd(&Arguments::command()).exit();
         }
+
         match self.on_lost {
             OnLost::Stop => grace,
             OnLost::Continue => Duration::ZERO,
@@ -108,7 +111,7 @@ impl LockArgs {
     _ => argument,
 }))]
 pub(crate) struct ElectArgs {
-    /// What others see while this process leads, such as its address: up to 128 bytes.
+    /// Value that others see while this process leads, such as its address: up to 128 bytes.
     #[arg(long, conflicts_with_all = ["on", "shared", "semaphore"])]
     value: String,
     #[command(flatten)]
@@ -123,7 +126,7 @@ impl From<ElectArgs> for LockArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct GuardArgs {
-    /// End of the lease, in milliseconds since the start of the machine.
+    /// Expiry of the lease, in milliseconds since the start of the machine.
     pub(crate) deadline: u64,
     #[arg(last = true)]
     pub(crate) command: Vec<OsString>,
@@ -152,9 +155,9 @@ pub(crate) struct WatchArgs {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum OnLost {
-    /// It gets SIGTERM, and SIGKILL after --grace.
+    /// The command gets SIGTERM, and SIGKILL after --grace.
     Stop,
-    /// It continues. What it writes to must check the token.
+    /// The command continues. The protected resource must check the fencing token.
     Continue,
 }
 
@@ -167,7 +170,8 @@ fn lock_name(name: &str) -> Result<String, String> {
 
 fn ttl(duration: &str) -> Result<Ttl, String> {
     let duration = humantime::parse_duration(duration).map_err(|error| error.to_string())?;
-    // `LOCK.OPEN` takes milliseconds: a longer lease here would outlive the one in the cluster.
+    // Round down to the milliseconds that `LOCK.OPEN` takes. Otherwise the lease here would outlive the one
+    // in the cluster.
     let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     Ttl::new(Duration::from_millis(millis))
         .ok_or_else(|| "a lease duration must be between 1ms and 1day".to_owned())

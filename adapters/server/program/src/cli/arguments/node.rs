@@ -50,10 +50,10 @@ pub(crate) struct ServeArgs {
     /// ID of this node; one of those in --cluster.
     #[arg(long, value_parser = id, value_name = "N")]
     pub(crate) id: Option<NodeId>,
-    /// The nodes that start a new cluster, with the address at which each accepts its peers.
+    /// The nodes that bootstrap a new cluster, each with its peer address.
     ///
-    /// The cluster begins when three or more listed nodes all meet without data. A smaller one begins with
-    /// `quorate init`.
+    /// The cluster is bootstrapped when all listed nodes have met and none has data. This needs three or more
+    /// nodes. Use `quorate init` for a smaller cluster.
     #[arg(long, value_name = "1=HOST:PORT,2=HOST:PORT,...")]
     pub(crate) cluster: Option<ClusterMembers>,
     /// Client addresses of a running cluster that this new node joins.
@@ -99,16 +99,17 @@ pub(crate) struct ServeArgs {
     /// stops.
     #[arg(long)]
     pub(crate) rejoin: bool,
-    /// Shortest time without a leader after which a node begins an election [default: 300ms].
+    /// Shortest time without a leader after which a node starts an election [default: 300ms].
     ///
     /// The timeout grows by itself with round trips and syncs, up to 5 s. Set it for pauses that a node
     /// cannot measure. Use the same value on all nodes.
     #[arg(long, value_parser = election_timeout, value_name = "DURATION")]
     pub(crate) election_timeout: Option<Duration>,
-    /// Size of the log that a leader keeps on disk for a node that it fills with a copy of the data.
+    /// Size of the log that a leader retains on disk for a node that is catching up from a snapshot.
     ///
-    /// A node that lacks more gets another copy. Each group gets an equal share. The log takes up to a
-    /// quarter more, plus up to 4 KiB for each sync, and less if the disk is almost full.
+    /// A node that falls further behind gets another snapshot. Each group gets an equal share. The log can
+    /// take a quarter more than this, plus up to 4 KiB for each sync. It takes less if the disk is almost
+    /// full.
     #[arg(long, default_value_t = quorate_frontend::LOG_BYTES >> 20)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..1 << 30), value_name = "MIB")]
     pub(crate) log_on_disk: u64,
@@ -116,8 +117,8 @@ pub(crate) struct ServeArgs {
     /// [default: 1].
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=quorate_frontend::GROUPS))]
     pub(crate) groups: Option<u64>,
-    /// Allow addresses other than loopback without certificates and a password, now and at later starts, up
-    /// to one with --insecure=false. Anyone who can connect has full access.
+    /// Allow addresses other than loopback without certificates and a password. Anyone who can connect has
+    /// full access. The setting is stored until a start with --insecure=false.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     pub(crate) insecure: Option<bool>,
     #[command(flatten)]
@@ -155,10 +156,11 @@ pub(crate) struct JoinArgs {
 /// The role of a node that joins a running cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Args, Serialize, Deserialize)]
 pub(crate) struct JoinOptions {
-    /// The node to remove once this one has its data.
+    /// The node to remove once this node has copied the data.
     #[arg(long, value_parser = id, value_name = "N", requires = "join")]
     pub(crate) replace: Option<NodeId>,
-    /// Copy the data but do not vote, until this node replaces one that is silent for long.
+    /// Join as a spare: copy the data, but do not vote until this node replaces one that has long been
+    /// silent.
     #[arg(long, requires = "join", conflicts_with = "replace")]
     pub(crate) spare: bool,
 }
@@ -185,9 +187,9 @@ pub(crate) struct NodeArgs {
 /// Format of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum LogFormat {
-    /// Lines for people.
+    /// Human-readable lines.
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
@@ -201,7 +203,7 @@ fn election_timeout(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// An address, or a port of loopback.
+/// Parses an address. A port alone stands for that port on 127.0.0.1.
 fn http_address(address: &str) -> Result<String, String> {
     let is_port = address.parse::<u16>().is_ok();
     host_port(&if is_port { format!("127.0.0.1:{address}") } else { address.to_owned() })

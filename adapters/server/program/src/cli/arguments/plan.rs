@@ -6,15 +6,15 @@ use clap::Args;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Failures that the largest cluster survives.
+/// Number of failures that the largest cluster survives.
 const MAX_SURVIVED: i64 = (quorate_frontend::MAX_MEMBERS as i64 - 1) / 2;
 
 #[derive(Debug, Args)]
 pub(crate) struct PlanArgs {
-    /// Requests a second.
+    /// Requests per second.
     #[arg(long, value_parser = rate, allow_hyphen_values = true, value_name = "NUMBER")]
     pub(crate) rate: f64,
-    /// Part of the requests that write, from 0 to 1.
+    /// Fraction of the requests that write, from 0 to 1.
     #[arg(long, value_parser = part, allow_hyphen_values = true, value_name = "PART")]
     pub(crate) writes: f64,
     /// Time within which 99 % of the requests should be complete.
@@ -31,22 +31,22 @@ pub(crate) struct PlanArgs {
     /// Round trip between two nodes. `ping` shows it.
     #[arg(long, default_value = "500us", value_parser = positive_duration, value_name = "DURATION")]
     pub(crate) round_trip: Duration,
-    /// Time that a disk takes to sync, in 99 of 100 cases.
+    /// 99th percentile of the time that a disk takes to sync.
     #[arg(long, default_value = "320us", value_parser = positive_duration, value_name = "DURATION")]
     pub(crate) sync_time: Duration,
     /// Measure the sync time of the disk with this directory.
     #[arg(long, value_name = "DIR", conflicts_with = "sync_time")]
     pub(crate) measure: Option<PathBuf>,
-    /// Core time of a write on the node that serves it and leads its group.
+    /// CPU time of a write on the node that serves it and leads its group.
     #[arg(long, default_value = "65us", value_parser = core_time, value_name = "DURATION")]
     pub(crate) write_time: Duration,
-    /// Core time of a read on such a node.
+    /// CPU time of a read on the node that serves it and leads its group.
     #[arg(long, default_value = "35us", value_parser = core_time, value_name = "DURATION")]
     pub(crate) read_time: Duration,
     /// Rates that your cluster reached with different numbers of clients, at least six: a CSV file, or a
     /// list.
     ///
-    /// The universal scalability law is fitted to them, which shows the highest rate.
+    /// The universal scalability law is fitted to these rates, to estimate the peak rate.
     #[arg(long, value_parser = fit_measurements, value_name = "FILE|CLIENTS=RATE,...")]
     pub(crate) measured: Option<Scalability>,
     /// Output format [default: table].
@@ -77,6 +77,8 @@ pub(super) fn positive_duration(duration: &str) -> Result<Duration, String> {
 
 fn core_time(duration: &str) -> Result<Duration, String> {
     let duration = positive_duration(duration)?;
-    let is_plausible = duration <= Duration::from_millis(10);
-    is_plausible.then_some(duration).ok_or_else(|| "a request takes less than 10ms of a core".to_owned())
+    if duration > Duration::from_millis(10) {
+        return Err("a request takes less than 10ms of a core".to_owned());
+    }
+    Ok(duration)
 }

@@ -9,8 +9,8 @@ pub(crate) fn list_metrics(arguments: &MetricsArgs) {
     match arguments.output {
         Some(Output::Json) => {
             let metric = |metric: &quorate_driver::prometheus::Metric<_>| {
-                let (name, kind) = (metric.name, metric.kind());
-                json!({ "name": name, "type": kind, "label": metric.label, "help": metric.help })
+                let kind = metric.kind();
+                json!({ "name": metric.name, "type": kind, "label": metric.label, "help": metric.help })
             };
             println!("{}", json!(METRICS.iter().map(metric).collect::<Vec<_>>()));
         }

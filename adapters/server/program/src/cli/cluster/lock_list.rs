@@ -12,15 +12,16 @@ const MAX_LISTED: usize = 1000;
 
 /// Lists the held locks.
 pub(crate) async fn list(arguments: &LocksArgs) -> Result<(), BoxError> {
-    let locks = Client::connect_with(vec![arguments.list.contact.node()?.client()?])
-        .await?
-        .locks(&arguments.prefix)
-        .await?;
+    let node = arguments.list.contact.node()?.client()?;
+    let locks = Client::connect_with(vec![node]).await?.locks(&arguments.prefix).await?;
+
     match arguments.list.output {
         Some(Output::Json) => println!("{}", Value::from_iter(locks.iter().map(lock_json))),
         None => {
             println!("{}", format_row(["state", "mode", "token", "session", "since", "lock  value"]));
-            locks.iter().flat_map(rows).for_each(|row| println!("{row}"));
+            for row in locks.iter().flat_map(rows) {
+                println!("{row}");
+            }
         }
     }
     if locks.len() == MAX_LISTED {
@@ -81,11 +82,12 @@ fn rows(lock: &HeldLock) -> Vec<String> {
         let hidden = count.saturating_sub(listed.len() as u64);
         (hidden > 0).then(|| format!("and {hidden} more that {what} {}", lock.name))
     };
-    let holders = lock.holders.iter().map(row).chain(more(lock.holder_count, &lock.holders, "hold"));
-    holders
-        .chain(lock.waiters.iter().map(row))
-        .chain(more(lock.waiter_count, &lock.waiters, "wait for"))
-        .collect()
+
+    let mut rows: Vec<_> = lock.holders.iter().map(row).collect();
+    rows.extend(more(lock.holder_count, &lock.holders, "hold"));
+    rows.extend(lock.waiters.iter().map(row));
+    rows.extend(more(lock.waiter_count, &lock.waiters, "wait for"));
+    rows
 }
 
 /// A row fits 80 columns with a name and a value of 29 bytes together.
@@ -97,7 +99,7 @@ fn number(number: Option<u64>) -> String {
     number.map_or_else(|| "-".to_owned(), |number| number.to_string())
 }
 
-/// A duration in its largest unit that has at least two of it.
+/// Formats a duration in the largest unit that gives a number of at least 2.
 fn short_duration(duration: Option<Duration>) -> String {
     let Some(seconds) = duration.map(|duration| duration.as_secs()) else { return "-".to_owned() };
     match [(86_400, 'd'), (3_600, 'h'), (60, 'm')].into_iter().find(|(unit, _)| seconds >= 2 * unit) {

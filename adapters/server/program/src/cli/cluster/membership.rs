@@ -10,13 +10,13 @@ use std::time::{Duration, Instant};
 
 /// Time limit for a change of the list; longer than the node's own timeout, so that its error arrives.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time that a command waits until all groups have made a change.
+/// Time that a command waits for all groups to apply a change.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time that `transfer` waits for the elections.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// States after a complete change.
+/// The states that a node can have when a change is complete.
 const MEMBER: &str = "member";
 const LEARNER: &str = "learner";
 const REMOVED: &str = "removed";
@@ -76,11 +76,14 @@ async fn change(connect: &Endpoint, request: &[&str], changed: NodeId, goal: &st
     };
     let mut others = staying(&fetch(connect).await?);
     request_change(connect, request).await?;
-    let (mut contact, started, mut printed) = (connect.clone(), Instant::now(), String::new());
+
+    let mut contact = connect.clone();
+    let mut printed = String::new();
+    let started = Instant::now();
     loop {
         let nodes = match fetch(&contact).await {
             Ok(nodes) => nodes,
-            // A node that was removed stops, and this may be the one.
+            // The contact may be the removed node, which has stopped. Ask another node.
             Err(error) => {
                 let unseen =
                     || format!("the change goes on, and `quorate members` shows how far it is: {error}");
@@ -90,6 +93,7 @@ async fn change(connect: &Endpoint, request: &[&str], changed: NodeId, goal: &st
         };
         // A node that has just started lists the members of its snapshot, until it has applied its log.
         others = staying(&nodes);
+
         // A removed node is no longer listed after a while.
         let node = nodes.iter().find(|node| node.id == changed.get());
         let state = node.map_or_else(|| REMOVED.to_owned(), |node| node.state.clone());
@@ -97,6 +101,7 @@ async fn change(connect: &Endpoint, request: &[&str], changed: NodeId, goal: &st
             println!("node {}: {state}", changed.get());
             printed = state;
         }
+
         if printed == goal {
             return Ok(());
         }
@@ -125,6 +130,7 @@ async fn transfer(to: NodeId, connect: &Endpoint) -> Result<(), BoxError> {
         target.ok_or_else(|| format!("node {number} does not vote; `quorate members` lists the members"))?;
     let address = target.address.as_deref();
     let target = connect.at(address.ok_or_else(|| format!("the address of node {number} is unknown"))?);
+
     let started = Instant::now();
     loop {
         let status =
@@ -136,6 +142,7 @@ async fn transfer(to: NodeId, connect: &Endpoint) -> Result<(), BoxError> {
             println!("node {number} leads {led} of {} groups", groups.len());
             return Ok(());
         }
+
         transfer_leaderships(connect, to.get()).await?;
         tokio::time::sleep(POLL_INTERVAL).await;
     }

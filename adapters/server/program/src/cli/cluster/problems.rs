@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Serialize, Deserialize)]
 struct Problem {
     code: String,
-    /// Its alert in `monitoring/alerts.yml`, or empty.
+    /// The name of the problem's alert in `monitoring/alerts.yml`, or empty.
     alert: String,
     summary: String,
     cause: String,
@@ -29,13 +29,18 @@ pub(crate) fn explain(arguments: &ExplainArgs) -> Result<(), String> {
     };
     let catalog: Catalog = toml::from_str(include_str!("problems.toml")).expect("a test lists all codes");
     let found: Vec<_> = catalog.problem.iter().filter(is_asked).collect();
+
     match (output, &found[..]) {
         (_, []) => return Err("unknown code; `quorate explain` lists all codes".to_owned()),
         (Some(Output::Json), _) => println!("{}", serde_json::json!(found)),
         (None, [Problem { code, summary, cause, remedy, .. }]) => {
             println!("{code}: {summary}\n\nCause:      {cause}\nWhat to do: {remedy}");
         }
-        (None, _) => found.iter().for_each(|problem| println!("{}  {}", problem.code, problem.summary)),
+        (None, _) => {
+            for problem in &found {
+                println!("{}  {}", problem.code, problem.summary);
+            }
+        }
     }
     Ok(())
 }

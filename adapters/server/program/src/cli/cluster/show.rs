@@ -31,17 +31,17 @@ impl NodeStatus {
     pub(crate) fn stopped(id: NodeId, role: &str, groups: &[(GroupId, Status)], address: &str) -> Self {
         let mut node = Self::of(id, groups, address);
         for group in &mut node.groups {
-            (group.role, group.leader) = (role.to_owned(), None);
+            group.role = role.to_owned();
+            group.leader = None;
         }
         node
     }
 
     /// A node of this process.
     pub(crate) fn of(id: NodeId, groups: &[(GroupId, Status)], address: &str) -> Self {
-        let (id, address) = (id.get(), Some(address.to_owned()));
         Self {
-            id,
-            address,
+            id: id.get(),
+            address: Some(address.to_owned()),
             reachable: true,
             data_lost: false,
             disk: None,
@@ -60,6 +60,7 @@ pub(crate) fn status_rows(nodes: &[NodeStatus]) -> Vec<String> {
     let mut rows: Vec<_> =
         nodes.iter().flat_map(|node| node.groups.iter().map(move |group| (group, node))).collect();
     rows.sort_by_key(|(group, node)| (group.group, node.id));
+
     let address = |node: &NodeStatus| node.address.clone().unwrap_or("-".to_owned());
     let reachable = rows.into_iter().map(|(group, node)| {
         let leader = group.leader.map_or("-".to_owned(), |leader| leader.to_string());

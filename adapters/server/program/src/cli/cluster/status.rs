@@ -19,7 +19,7 @@ use std::time::Duration;
 
 /// Exit status if writes fail.
 const NO_WRITES_STATUS: u8 = 3;
-/// Pause between two looks at the nodes.
+/// Pause between two refreshes of `--watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Output of `quorate status -o json`.
@@ -44,7 +44,7 @@ struct Findings {
     diverged_nodes: BTreeSet<u64>,
     /// Peer addresses at which nodes of other clusters run.
     other_clusters: BTreeSet<String>,
-    /// Peer addresses at which nodes run that descend from other copies of the directories.
+    /// Peer addresses of nodes that descend from other copies of this cluster's data directories.
     other_histories: BTreeSet<String>,
     stalls: Vec<Stall>,
     /// Writes that add data are refused, because disks are almost full.
@@ -69,11 +69,12 @@ pub(crate) struct Redundancy {
 }
 
 impl Redundancy {
-    /// A voter that answers does not count if it has lost its data, or stores no entries.
+    /// A voter that answers does not count as running if it has lost its data, or cannot store entries.
     fn of(findings: &Findings, nodes: &[NodeStatus]) -> Option<Self> {
         let Findings { voters, lost, stalls, .. } = findings;
         let causes = [raft::Stall::Disk, raft::Stall::NoEntries].map(|stall| stall.to_string());
         let is_stuck = |id| stalls.iter().any(|stall| stall.node == id && causes.contains(&stall.cause));
+
         let answering = nodes.iter().filter(|node| node.reachable).map(|node| node.id);
         let running =
             answering.filter(|id| voters.contains(id) && !lost.contains(id) && !is_stuck(*id)).count();
@@ -117,24 +118,29 @@ struct GroupLeader {
 /// The status as it is printed.
 struct Report {
     text: String,
-    /// The cluster works, but some voters are down. For standard error, so that scripts get the table alone.
+    /// Set if the cluster works although some voters are down. It goes to standard error, so that scripts get
+    /// only the table.
     warning: Option<String>,
     /// Success if all groups can be used.
     exit_code: ExitCode,
 }
 
-/// Prints the status of all nodes that the connected one lists, once or until the command is stopped.
+/// Prints the status of all members that the contacted node lists, once or until the command is stopped.
 pub(crate) async fn run(arguments: &StatusWatchArgs) -> Result<ExitCode, BoxError> {
     if !arguments.watch {
         let Report { text, warning, exit_code } = report(&arguments.status).await?;
         println!("{text}");
-        warning.iter().for_each(|warning| eprintln!("{warning}"));
+        if let Some(warning) = warning {
+            eprintln!("{warning}");
+        }
         return Ok(exit_code);
     }
+
     let screen = LiveText::open();
     loop {
         let text = match report(&arguments.status).await {
-            Ok(Report { text, warning, .. }) => Vec::from_iter([text].into_iter().chain(warning)).join("\n"),
+            Ok(Report { text, warning: Some(warning), .. }) => format!("{text}\n{warning}"),
+            Ok(Report { text, warning: None, .. }) => text,
             Err(error) => error.to_string(),
         };
         match &screen {
@@ -145,14 +151,15 @@ pub(crate) async fn run(arguments: &StatusWatchArgs) -> Result<ExitCode, BoxErro
     }
 }
 
-async fn report(arguments: &StatusArgs) -> Result<Report, BoxError> {
-    let StatusArgs { contact, output } = arguments;
-    let node = contact.node()?;
-    let members = fetch_members(&node).await?;
+/// Requests the status of each member that `contact` lists.
+async fn collect(contact: &Endpoint) -> Result<(Vec<NodeStatus>, Findings), BoxError> {
+    let members = fetch_members(contact).await?;
     let fetch = async |node: &Endpoint| send_request(node, &["QUORATE.STATUS"]).await.ok();
-    let cluster = fetch(&node).await.and_then(|reply| text(field(&reply, "cluster")?));
-    let replies = members.iter().map(async |(_, address)| fetch(&node.at(address.as_ref()?)).await);
-    let (mut nodes, mut findings) = (Vec::new(), Findings::default());
+    let cluster = fetch(contact).await.and_then(|reply| text(field(&reply, "cluster")?));
+    let replies = members.iter().map(async |(_, address)| fetch(&contact.at(address.as_ref()?)).await);
+
+    let mut nodes = Vec::new();
+    let mut findings = Findings::default();
     for ((id, address), reply) in members.iter().zip(join_all(replies).await) {
         // Another node may listen at this address by now.
         let is_member = |reply: &OwnedFrame| {
@@ -160,30 +167,45 @@ async fn report(arguments: &StatusArgs) -> Result<Report, BoxError> {
                 && field(reply, "cluster").and_then(text) == cluster
         };
         let silent = NodeStatus::unreachable(*id, address.clone());
-        let answered =
-            reply.filter(is_member).and_then(|reply| parse_node_status(&reply, &silent, &mut findings));
+        let answered = match reply {
+            Some(reply) if is_member(&reply) => parse_node_status(&reply, &silent, &mut findings),
+            Some(_) | None => None,
+        };
         nodes.push(answered.unwrap_or(silent));
     }
     if !nodes.iter().any(|node| node.reachable) {
-        return Err(no_member_answers(&node, &members).into());
+        return Err(no_member_answers(contact, &members).into());
     }
+
     for node in &mut nodes {
         node.data_lost = findings.lost.contains(&node.id);
     }
-    let (groups, redundancy) = (group_leaders(&nodes), Redundancy::of(&findings, &nodes));
+    Ok((nodes, findings))
+}
+
+async fn report(arguments: &StatusArgs) -> Result<Report, BoxError> {
+    let StatusArgs { contact, output } = arguments;
+    let (nodes, findings) = collect(&contact.node()?).await?;
+    let groups = group_leaders(&nodes);
+    let redundancy = Redundancy::of(&findings, &nodes);
+
     let leaderless: Vec<_> =
         groups.iter().filter(|group| group.leader.is_none()).map(|group| group.group.to_string()).collect();
     let has_two_histories = !findings.diverged_nodes.is_empty()
         || !findings.other_clusters.is_empty()
         || !findings.other_histories.is_empty();
-    let leads =
-        |stall: &Stall| groups.iter().any(|it| (it.group, it.leader) == (stall.group, Some(stall.node)));
-    let takes_writes = leaderless.is_empty() && !findings.refuses_data && !findings.stalls.iter().any(leads);
-    let exit_code = match takes_writes {
-        false => ExitCode::from(NO_WRITES_STATUS),
-        true if has_two_histories => ExitCode::FAILURE,
-        true => ExitCode::SUCCESS,
+    let is_leader_stalled = findings.stalls.iter().any(|stall| {
+        groups.iter().any(|group| group.group == stall.group && group.leader == Some(stall.node))
+    });
+    let accepts_writes = leaderless.is_empty() && !findings.refuses_data && !is_leader_stalled;
+    let exit_code = if !accepts_writes {
+        ExitCode::from(NO_WRITES_STATUS)
+    } else if has_two_histories {
+        ExitCode::FAILURE
+    } else {
+        ExitCode::SUCCESS
     };
+
     let warning =
         redundancy.filter(|_| output.is_none() && leaderless.is_empty()).and_then(Redundancy::warning);
     let lines = match output {
@@ -210,13 +232,17 @@ fn problems(nodes: &[NodeStatus], leaderless: &[String], findings: &Findings) ->
             nodes.len()
         ));
     }
-    // One line for each node is enough, and the lack of a leader was named above.
+
+    // Report only the first stall of each node. A missing leader was reported above.
     let lacks_leader = raft::Stall::NoLeader.to_string();
-    let led = findings.stalls.iter().filter(|stall| stall.cause != lacks_leader);
-    for (node, Stall { group, cause, .. }) in BTreeMap::from_iter(led.rev().map(|stall| (stall.node, stall)))
-    {
+    let mut first_stalls = BTreeMap::new();
+    for stall in findings.stalls.iter().filter(|stall| stall.cause != lacks_leader) {
+        first_stalls.entry(stall.node).or_insert(stall);
+    }
+    for (node, Stall { group, cause, .. }) in first_stalls {
         lines.push(format!("\nnode {node} cannot commit in group {group}:\n{}.", cause.replace(": ", ":\n")));
     }
+
     for node in nodes.iter().filter(|node| node.data_lost) {
         lines.push(format!(
             "\nnode {} restarted without its data: its data directory is empty or an old copy.\n\
@@ -228,6 +254,7 @@ fn problems(nodes: &[NodeStatus], leaderless: &[String], findings: &Findings) ->
     if !leaderless.is_empty() && nodes.iter().any(|node| node.data_lost) {
         lines.push("\nIf a majority has lost its data for good, see `quorate recover --help`.".to_owned());
     }
+
     for node in &findings.diverged_nodes {
         lines.push(format!(
             "\nnode {node} has acknowledged data that the others have lost. To keep these,\n\
@@ -256,6 +283,7 @@ fn problems(nodes: &[NodeStatus], leaderless: &[String], findings: &Findings) ->
              If no majority agrees, replace the node that you trust less."
         ));
     }
+
     for (id, disk) in nodes.iter().filter_map(|node| Some((node.id, node.disk.as_ref()?))) {
         if disk.almost_full {
             lines.push(format!(
@@ -269,6 +297,7 @@ fn problems(nodes: &[NodeStatus], leaderless: &[String], findings: &Findings) ->
     lines
 }
 
+/// The leader of each group. If several nodes claim to lead, the one with the latest term counts.
 fn group_leaders(nodes: &[NodeStatus]) -> Vec<GroupLeader> {
     let mut leaders = BTreeMap::<u64, Option<(u64, u64)>>::new();
     for (node, group) in nodes.iter().flat_map(|node| node.groups.iter().map(move |group| (node, group))) {
@@ -276,14 +305,18 @@ fn group_leaders(nodes: &[NodeStatus]) -> Vec<GroupLeader> {
         let leads = (group.role == "leader").then_some((group.term, node.id));
         *leader = (*leader).max(leads);
     }
-    let led = leaders.into_iter();
-    led.map(|(group, leader)| GroupLeader { group, leader: leader.map(|(_, node)| node) }).collect()
+
+    leaders
+        .into_iter()
+        .map(|(group, leader)| GroupLeader { group, leader: leader.map(|(_, node)| node) })
+        .collect()
 }
 
-/// Completes what is known of a node by its reply, and adds what it says about others to `findings`.
+/// Parses the reply of `node`, and adds what the reply reports about the cluster to `findings`.
 fn parse_node_status(reply: &OwnedFrame, node: &NodeStatus, findings: &mut Findings) -> Option<NodeStatus> {
     let list = |name| field(reply, name).and_then(items).unwrap_or_default().iter();
     let groups = list("groups").map(parse_group_status).collect::<Option<_>>()?;
+
     findings.voters.extend(list("voters").filter_map(number));
     findings.lost.extend(list("data-lost").filter_map(number));
     findings.diverged_nodes.extend(list("diverged").filter_map(number));
@@ -301,6 +334,7 @@ fn parse_node_status(reply: &OwnedFrame, node: &NodeStatus, findings: &mut Findi
         let [group, other] = ["group", "node"].map(|name| field(differing, name).and_then(number));
         Some(DifferingStates { group: group?, nodes: [node.id.min(other?), node.id.max(other?)] })
     }));
+
     let disk = field(reply, "disk").and_then(parse_disk_status);
     Some(NodeStatus { reachable: true, disk, groups, ..node.clone() })
 }

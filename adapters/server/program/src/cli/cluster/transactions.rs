@@ -67,6 +67,7 @@ async fn list(arguments: &StatusArgs) -> Result<ExitCode, BoxError> {
             }
         }
     }
+
     Ok(if found.transactions.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(SOME_IN_DOUBT) })
 }
 
@@ -74,8 +75,8 @@ fn format_row([transaction, group, commit_group, since, state]: [&str; 5]) -> St
     format!("{transaction:<16}  {group:>5}  {commit_group:>10}  {since:>17}  {state}")
 }
 
-/// Collects the in-doubt transactions of all nodes. If several nodes report the same one, the longest time
-/// counts.
+/// Collects the in-doubt transactions of all nodes. If several nodes report the same transaction, the report
+/// with the longest time is kept.
 async fn collect_in_doubt(node: &Endpoint) -> Result<TransactionList, BoxError> {
     let members = fetch_members(node).await?;
     let requests = members.iter().map(|(id, address)| async move {
@@ -83,21 +84,26 @@ async fn collect_in_doubt(node: &Endpoint) -> Result<TransactionList, BoxError> 
             Some(address) => send_request(&node.at(address), &["QUORATE.TRANSACTIONS"]).await.ok(),
             None => None,
         };
-        (*id, reply.and_then(|reply| items(&reply)?.iter().map(parse_in_doubt).collect::<Option<Vec<_>>>()))
+        let reported: Option<Vec<_>> =
+            reply.and_then(|reply| items(&reply)?.iter().map(parse_in_doubt).collect());
+        (*id, reported)
     });
-    let (mut found, mut unreachable) = (BTreeMap::<(String, u64), InDoubtTransaction>::new(), Vec::new());
+
+    let mut found = BTreeMap::<(String, u64), InDoubtTransaction>::new();
+    let mut unreachable = Vec::new();
     for (id, reported) in join_all(requests).await {
         let Some(reported) = reported else {
             unreachable.push(id);
             continue;
         };
-        for one in reported {
-            let key = (one.transaction.clone(), one.group);
-            if found.get(&key).is_none_or(|known| known.since_ms < one.since_ms) {
-                found.insert(key, one);
+        for entry in reported {
+            let key = (entry.transaction.clone(), entry.group);
+            if found.get(&key).is_none_or(|known| known.since_ms < entry.since_ms) {
+                found.insert(key, entry);
             }
         }
     }
+
     if unreachable.len() == members.len() {
         return Err(no_member_answers(node, &members).into());
     }
@@ -130,6 +136,7 @@ async fn decide_heuristically(
         "quorate: forcing {transaction} to {outcome}; if its commit group decided otherwise, it takes \
          effect in part"
     );
+
     let reply =
         send_request_within(DECISION_TIMEOUT, connect, &["QUORATE.FORCE", transaction, outcome]).await;
     let resolved = reply.map_err(|error| format!("{connect}: {error}; see `quorate transactions`"))?;

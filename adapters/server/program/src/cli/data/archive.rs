@@ -7,7 +7,7 @@ use crate::cli::client::{
     Client, NO_ANSWER, field, number, send_request, transfer_leaderships, with_timeout,
 };
 use crate::cli::cluster::membership;
-use crate::cli::data::recover::begin_cluster;
+use crate::cli::data::recover::finish_bootstrap;
 use crate::cli::endpoint::Endpoint;
 use crate::cli::error::BoxError;
 use crate::cli::node::prepare::check_unused;
@@ -23,10 +23,11 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 /// Time limit for one block.
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time in which the node has to become the leader of all groups, and the pause between two attempts.
+/// Time within which the node has to become the leader of all groups.
 const LEAD_TIMEOUT: Duration = Duration::from_secs(60);
+/// Pause between two requests for the first block.
 const LEAD_INTERVAL: Duration = Duration::from_millis(50);
-/// Time in which a node that starts has to listen, and to show that it votes.
+/// Time within which a starting node has to accept connections, and to appear as a voter.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 const NO_VOTE: &str = "does not vote; use a member that `quorate members` lists";
 
@@ -38,7 +39,10 @@ pub(crate) async fn run(arguments: &BackupArgs) -> Result<(), BoxError> {
             inspect(file, &Key::read(encryption)?, *output)
         }
         (None, Some(file)) => {
-            let (node, key, stopped) = (contact.node()?, Key::read(encryption)?, stop::requested()?);
+            let node = contact.node()?;
+            let key = Key::read(encryption)?;
+            let stopped = stop::requested()?;
+
             let created = tokio::select! {
                 created = create(&node, file, &key) => created,
                 () = stopped => Err("it was interrupted".into()),
@@ -51,9 +55,10 @@ pub(crate) async fn run(arguments: &BackupArgs) -> Result<(), BoxError> {
 
 async fn create(connect: &Endpoint, path: &Path, key: &Key) -> Result<(), BoxError> {
     let mut file = NewBackup::create(path, key.0.as_ref())?;
-    let (mut client, first) = begin(connect).await?;
+    let (mut client, first) = first_block(connect).await?;
     let header: BackupHeader = serde_json::from_slice(&first)?;
     file.blocks.write_block(&first)?;
+
     let style = ProgressStyle::with_template("{bar:40} {bytes} of about {total_bytes}, {bytes_per_sec}")?;
     let progress = ProgressBar::new(header.groups.iter().map(|group| group.bytes).sum()).with_style(style);
     while let Some(block) = next_block(&mut client).await? {
@@ -61,6 +66,7 @@ async fn create(connect: &Endpoint, path: &Path, key: &Key) -> Result<(), BoxErr
         progress.inc(block.len() as u64);
     }
     progress.finish_and_clear();
+
     let bytes = file.finish()?;
     let keys: u64 = header.groups.iter().map(|group| group.keys).sum();
     println!("{}: {keys} keys, {}", path.display(), HumanBytes(bytes));
@@ -68,13 +74,14 @@ async fn create(connect: &Endpoint, path: &Path, key: &Key) -> Result<(), BoxErr
 }
 
 /// Gets the first block. Waits while the node starts, joins, or becomes the leader of all groups.
-async fn begin(connect: &Endpoint) -> Result<(Client, Vec<u8>), BoxError> {
+async fn first_block(connect: &Endpoint) -> Result<(Client, Vec<u8>), BoxError> {
     let started = Instant::now();
     loop {
-        let error = match try_begin(connect).await {
-            Ok(begun) => return Ok(begun),
+        let error = match try_first_block(connect).await {
+            Ok(first) => return Ok(first),
             Err(error) => error.to_string(),
         };
+
         let is_any = |texts: [&str; 2]| texts.iter().any(|text| error.contains(text));
         if is_any(["TRYAGAIN", "CLUSTERDOWN"]) {
             if started.elapsed() > LEAD_TIMEOUT {
@@ -88,8 +95,8 @@ async fn begin(connect: &Endpoint) -> Result<(Client, Vec<u8>), BoxError> {
     }
 }
 
-/// Asks for the first block, and for the leaderships if the node lacks some.
-async fn try_begin(connect: &Endpoint) -> Result<(Client, Vec<u8>), BoxError> {
+/// Requests the first block. If the node does not lead all groups, asks the other nodes to hand theirs over.
+async fn try_first_block(connect: &Endpoint) -> Result<(Client, Vec<u8>), BoxError> {
     let nodes = membership::fetch(connect).await?;
     let status = send_request(connect, &["QUORATE.STATUS"]).await?;
     let id = field(&status, "id").and_then(number).ok_or("this is no quorate node")?;
@@ -98,6 +105,7 @@ async fn try_begin(connect: &Endpoint) -> Result<(Client, Vec<u8>), BoxError> {
     if nodes.iter().any(|node| node.id == id && !is_voter(&node.state)) {
         return Err(format!("node {id} {NO_VOTE}").into());
     }
+
     let mut client = Client::connect(connect).await?;
     let first = next_block(&mut client).await;
     if first.as_ref().is_err_and(|error| error.to_string().starts_with("TRYAGAIN")) {
@@ -122,6 +130,7 @@ fn inspect(path: &Path, key: &Key, output: Option<Output>) -> Result<(), BoxErro
         println!("{}", serde_json::to_string(&header)?);
         return Ok(());
     }
+
     let created = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(header.created));
     println!("Backup of cluster {}, made by release {} at {created}\n", header.cluster, header.release);
     println!("group        keys         size  last entry");
@@ -144,9 +153,11 @@ fn check(path: &Path, key: &Key) -> Result<BackupHeader, BoxError> {
 pub(crate) fn restore(arguments: RestoreArgs) -> Result<(), BoxError> {
     let RestoreArgs { file, encryption, node } = arguments;
     let key = Key::read(&encryption)?;
-    // Before anything is written.
+
+    // Check the whole backup before anything is written.
     check(&file, &key)?;
     check_unused(&node.data)?;
+
     let id = restore_backup(open(&file, &key)?, &node.peer_address, &node.data)?;
-    begin_cluster(&node.data, id, &NodeSettings::prepared(&node))
+    finish_bootstrap(&node.data, id, &NodeSettings::prepared(&node))
 }

@@ -11,31 +11,31 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Keys that are requested or written at a time. Their requests fit into the buffers of a connection.
+/// Number of keys that are read or written in one pipeline. Their requests fit into a connection's buffers.
 const BATCH: usize = 32;
 /// Number of databases.
 const DATABASES: u8 = 16;
 /// Maximum length of a line: a key and a value that consist of control characters.
 const MAX_LINE_BYTES: u64 = 4 << 20;
-/// Attempts at a write that a busy node refuses, and the pause between them.
+/// Maximum number of attempts at a write that a busy node refuses.
 const MAX_ATTEMPTS: usize = 100;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Maximum number of requests in a transaction that adds elements to a collection, and of elements in one of
-/// them. Even, as fields have values.
+/// Maximum number of requests in a transaction that adds elements to a collection, and maximum number of
+/// elements in one request. The number is even, so that a field is never separated from its value.
 const MAX_ADDED: usize = 1000;
 /// Maximum length of a value for `RESTORE`.
 const MAX_VALUE_BYTES: usize = 512 << 10;
-/// How often the export of a collection begins again because it has changed.
+/// Maximum number of times that the export of a collection restarts because the collection has changed.
 const MAX_RESTARTS: usize = 3;
 
 type Request = Vec<Vec<u8>>;
 
 /// How a line of the input is written.
 enum Entry {
-    /// In any order with other lines.
+    /// One request, which can be pipelined with those of other lines.
     Key(Request),
-    /// After the line before.
+    /// Requests that add elements to a collection. They must follow the previous line.
     Elements(Vec<Request>),
 }
 
@@ -54,6 +54,7 @@ pub(crate) async fn export(ExportArgs { contact }: &ExportArgs) -> Result<(), Bo
             for keys in keys.chunks(BATCH) {
                 print_values(&mut client, database, keys, &mut output).await?;
             }
+
             cursor = text(next).ok_or("unexpected reply to SCAN")?;
             if cursor == "0" {
                 break;
@@ -77,6 +78,7 @@ async fn print_values(
     for key in keys {
         received.push((*key, client.receive().await?, client.receive().await?));
     }
+
     for (key, mut value, remaining) in received {
         let dump = matches!(&value, OwnedFrame::Error(error) if error.starts_with("WRONGTYPE"));
         if dump {
@@ -92,11 +94,13 @@ async fn print_values(
                 _ => return Err("unexpected reply to DUMP".into()),
             },
         };
+
         let expires_at = match reply(remaining)? {
             OwnedFrame::Integer(-1) => None,
             OwnedFrame::Integer(remaining @ 0..) => Some(unix_millis().saturating_add_signed(remaining)),
             _ => continue,
         };
+
         let key = ExportedKey { database, key: key.to_vec(), value, dump, continues: false, expires_at };
         if is_large {
             print_elements(client, key, output).await?;
@@ -112,37 +116,45 @@ fn print(key: &ExportedKey, output: &mut impl Write) -> Result<(), BoxError> {
     Ok(output.write_all(b"\n")?)
 }
 
-/// Prints several lines for a large collection. If it changes meanwhile, they begin again, and an import
-/// replaces the earlier ones.
+/// Prints a large collection as several lines. If the collection changes meanwhile, the lines restart from
+/// the first element, and an import replaces the earlier lines by the later ones.
 async fn print_elements(
     client: &mut Client,
     mut key: ExportedKey,
     output: &mut impl Write,
 ) -> Result<(), BoxError> {
-    let (mut position, mut first, mut restarts) = (0, None, 0);
+    let mut position = 0;
+    let mut first_revision = None;
+    let mut restarts = 0;
     loop {
         let from = position.to_string();
         let dumped =
             reply(client.request(&[b"DUMP".as_slice(), &key.key[..], b"FROM", from.as_bytes()]).await?)?;
         let Some([next, revision, OwnedFrame::BulkString(value)]) = items(&dumped) else {
-            // It was deleted, so an import has to delete it.
+            // The key was deleted meanwhile, so an import has to delete the elements that were printed.
             key.expires_at = Some(0);
             return print(&key, output);
         };
-        let (next, revision) = (number(next).ok_or("unexpected reply to DUMP")?, number(revision));
+        let next = number(next).ok_or("unexpected reply to DUMP")?;
+        let revision = number(revision);
+
         if position == 0 {
-            first = revision;
-        } else if revision != first && restarts < MAX_RESTARTS {
-            (position, restarts) = (0, restarts + 1);
+            first_revision = revision;
+        } else if revision != first_revision && restarts < MAX_RESTARTS {
+            position = 0;
+            restarts += 1;
             continue;
         }
-        (key.value, key.continues) = (value.clone(), position > 0);
+
+        key.value = value.clone();
+        key.continues = position > 0;
         print(&key, output)?;
         position = next;
         if position == 0 {
             break;
         }
     }
+
     if restarts == MAX_RESTARTS {
         let name = key.key.escape_ascii();
         eprintln!(
@@ -164,20 +176,26 @@ pub(crate) async fn import(ImportArgs { file, contact }: &ImportArgs) -> Result<
         None => Box::new(io::stdin().lock()),
     };
     let mut client = connect(&contact.node()?).await?;
-    let (mut number, mut first, mut keys) = (0_u64, 1, 0);
-    let (mut selected, mut requests) = (0, Vec::new());
+
+    let mut number = 0_u64;
+    let mut keys = 0;
+    let mut selected = 0;
+    // The batch of requests that are not sent yet, and the number of its first line.
+    let mut requests = Vec::new();
+    let mut first = 1;
     loop {
         let entry = next_entry(&mut input, &mut number);
-        let joins_others = match &entry {
-            // Refused requests are repeated after the others, so a batch has each key once.
+        let joins_batch = match &entry {
+            // Refused requests are retried after the others, which would reorder two writes to one key. So a
+            // batch has each key once.
             Ok(Some((database, Entry::Key(request)))) => {
                 let is_new = requests.iter().all(|other: &Request| other.get(1) != request.get(1));
                 *database == selected && requests.len() < BATCH && is_new
             }
             _ => false,
         };
-        // The lines before an invalid one are written, too.
-        if !joins_others {
+        // An invalid line also flushes the batch, so that all lines before it are written.
+        if !joins_batch {
             write(&mut client, &requests).await.map_err(|error| {
                 format!("{error}; of the lines from {first} to {}, some were not written", number - 1)
             })?;
@@ -185,6 +203,7 @@ pub(crate) async fn import(ImportArgs { file, contact }: &ImportArgs) -> Result<
             requests.clear();
             first = number;
         }
+
         let entry =
             entry.map_err(|error| format!("line {number}: {error}; all lines before it were written"))?;
         let Some((database, entry)) = entry else { break };
@@ -192,6 +211,7 @@ pub(crate) async fn import(ImportArgs { file, contact }: &ImportArgs) -> Result<
             reply(client.request(&["SELECT", &database.to_string()]).await?)?;
             selected = database;
         }
+
         match entry {
             Entry::Key(request) => requests.push(request),
             Entry::Elements(requests) => {
@@ -202,6 +222,7 @@ pub(crate) async fn import(ImportArgs { file, contact }: &ImportArgs) -> Result<
             }
         }
     }
+
     println!("{keys} keys written");
     Ok(())
 }
@@ -226,12 +247,15 @@ fn parse(line: &str) -> Result<(u8, Entry), BoxError> {
     let request = match expires_at {
         Some(at) if at <= unix_millis() => delete,
         // One element can be longer than a value for `RESTORE`.
-        at if continues || dump && value.len() > MAX_VALUE_BYTES => {
+        at if continues || (dump && value.len() > MAX_VALUE_BYTES) => {
             let added = add_elements(&key, &value).ok_or("the value is no collection")?;
-            let expire = at.map(|at| vec![b"PEXPIREAT".to_vec(), key, at.to_string().into_bytes()]);
-            let requests = (!continues).then_some(delete).into_iter().chain(added);
-            // If the key has expired since the line before, the last request deletes the elements.
-            return Ok((database, Entry::Elements(requests.chain(expire).collect())));
+            let mut requests = if continues { Vec::new() } else { vec![delete] };
+            requests.extend(added);
+            // If the key has expired since the previous line, this last request deletes the elements.
+            if let Some(at) = at {
+                requests.push(vec![b"PEXPIREAT".to_vec(), key, at.to_string().into_bytes()]);
+            }
+            return Ok((database, Entry::Elements(requests)));
         }
         at if dump => {
             let at = at.unwrap_or(0).to_string().into_bytes();
@@ -249,11 +273,13 @@ fn parse(line: &str) -> Result<(u8, Entry), BoxError> {
 fn add_elements(key: &[u8], dump: &[u8]) -> Option<Vec<Request>> {
     let (kind, encoded) = dump.split_first()?;
     let mut all: Vec<_> = parts(encoded).map(<[u8]>::to_vec).collect();
+
     let command = match kind {
         1 => "HSET",
         2 => "RPUSH",
         3 => "SADD",
         4 => {
+            // `ZADD` takes the score as text, and before the member.
             for [member, score] in all.as_chunks_mut().0 {
                 *score = format!("{:e}", f64::from_le_bytes(score.as_slice().try_into().ok()?)).into();
                 std::mem::swap(member, score);
@@ -272,27 +298,31 @@ fn add_elements(key: &[u8], dump: &[u8]) -> Option<Vec<Request>> {
         }
         _ => return None,
     };
+
     let request = |added: &[Vec<u8>]| [&[command.into(), key.to_vec()], added].concat();
     Some(all.chunks(MAX_ADDED).map(request).collect())
 }
 
-/// Sends all requests, and those again that a busy node refuses.
+/// Sends all requests in a pipeline, and retries those that a busy node refuses.
 async fn write(client: &mut Client, requests: &[Vec<Vec<u8>>]) -> Result<(), BoxError> {
     let mut refused: Vec<_> = requests.iter().collect();
     for _ in 0..MAX_ATTEMPTS {
         for request in &refused {
             client.send(request).await?;
         }
+
         let mut again = Vec::new();
         for request in refused {
             match reply(client.receive().await?) {
                 Err(error) if error.to_string().starts_with("TRYAGAIN") => again.push(request),
-                done => _ = done?,
+                Err(error) => return Err(error),
+                Ok(_) => (),
             }
         }
         if again.is_empty() {
             return Ok(());
         }
+
         refused = again;
         tokio::time::sleep(RETRY_DELAY).await;
     }
@@ -307,12 +337,17 @@ async fn write_at_once(client: &mut Client, requests: &[Request]) -> Result<(), 
             client.send(request).await?;
         }
         client.send(&["EXEC"]).await?;
+
+        // `MULTI` and each queued request have a reply before that of `EXEC`.
         for _ in 0..=requests.len() {
             reply(client.receive().await?)?;
         }
         match reply(client.receive().await?) {
             Ok(OwnedFrame::Array(replies)) => {
-                return replies.into_iter().try_for_each(|done| reply(done).map(drop));
+                for frame in replies {
+                    reply(frame)?;
+                }
+                return Ok(());
             }
             Err(error) if error.to_string().starts_with("TRYAGAIN") => tokio::time::sleep(RETRY_DELAY).await,
             refused => return refused.map(drop),

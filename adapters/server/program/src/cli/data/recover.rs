@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 /// File in a data directory that each write changes.
 const LAST_WRITTEN_FILE: &str = "mark";
 
-/// Shows what is left of a cluster, and starts a new one from it if that is accepted.
+/// Shows what is left of a cluster. With `--accept-data-loss`, bootstraps a new cluster from those data.
 pub(crate) fn run(arguments: &RecoverArgs) -> Result<(), BoxError> {
     let RecoverArgs { from, data, accept_data_loss, peer_address, listen } = arguments;
     let state = read_survivors(from)?;
@@ -26,6 +26,7 @@ pub(crate) fn run(arguments: &RecoverArgs) -> Result<(), BoxError> {
         )
         .into());
     }
+
     print_assessment(from, &state);
     if !accept_data_loss {
         return Err(format!(
@@ -37,7 +38,8 @@ pub(crate) fn run(arguments: &RecoverArgs) -> Result<(), BoxError> {
         .into());
     }
     check_unused(data)?;
-    // The settings of a node may be lost, and the directory of an earlier ID has none.
+
+    // Not every directory has settings: they may be lost, and the directory of an earlier ID has none.
     let old =
         from.iter().find_map(|directory| NodeSettings::read(directory).ok().flatten()).unwrap_or_default();
     let required = |given: &Option<String>, old: String, flag| {
@@ -53,8 +55,9 @@ pub(crate) fn run(arguments: &RecoverArgs) -> Result<(), BoxError> {
         security: old.security,
         ..NodeSettings::default()
     };
+
     let id = recover(state, &settings.peer_address, data)?;
-    begin_cluster(data, id, &settings)?;
+    finish_bootstrap(data, id, &settings)?;
     println!(
         "\nNever start the nodes of the old cluster again. Keep {} until you have checked the data.",
         join(from)
@@ -62,9 +65,10 @@ pub(crate) fn run(arguments: &RecoverArgs) -> Result<(), BoxError> {
     Ok(())
 }
 
-/// Stores the settings of the first node of a cluster with the data of another one, and prints how to go on.
-pub(crate) fn begin_cluster(data: &Path, id: NodeId, settings: &NodeSettings) -> Result<(), BoxError> {
+/// Stores the settings of the first node of a recovered or restored cluster, and prints the next steps.
+pub(crate) fn finish_bootstrap(data: &Path, id: NodeId, settings: &NodeSettings) -> Result<(), BoxError> {
     settings.store(data)?;
+
     let NodeSettings { peer_address, listen, advertise, security, .. } = settings;
     let is_local = is_loopback(peer_address) && is_loopback(listen);
     let (own_option, join_option) = match (security.tls.is_some(), is_local) {
@@ -74,6 +78,7 @@ pub(crate) fn begin_cluster(data: &Path, id: NodeId, settings: &NodeSettings) ->
     };
     let needs_password = security.password_file.is_some() || security.tls.is_some();
     let password = if needs_password { " --password-file FILE" } else { "" };
+
     if security.password_file.is_none() {
         println!(
             "\nWarning: the data do not contain the password of --password-file. If the old nodes\n\
@@ -102,6 +107,7 @@ fn print_assessment(from: &[PathBuf], state: &Survivors<Group>) {
          several groups may have taken effect in some of them only. A saga may lack steps\n\
          that its services have performed: check the running ones before you start workers."
     );
+
     for (_, damage) in state.damages() {
         if let Error::Corrupt { file, offset, evidence } = damage {
             println!("{} is damaged at byte {offset}: {evidence}. What followed it is lost.", file.display());

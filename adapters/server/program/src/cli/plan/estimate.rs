@@ -6,11 +6,11 @@ use crate::cli::arguments::PlanArgs;
 use serde::Serialize;
 use std::time::Duration;
 
-/// Part of the time that cores may be busy. Above it, waiting times rise steeply.
+/// Fraction of the time that cores may be busy. Above it, waiting times rise steeply.
 const MAX_UTILIZATION: f64 = 0.8;
 const MAX_CORES: u32 = 64;
-/// The highest rate of writes that this project has measured. More cores do not raise it without end, since
-/// the consensus of a node uses one.
+/// The highest rate of writes that this project has measured. More cores raise it only up to a point, because
+/// a node runs consensus on one core.
 const MEASURED_WRITES: f64 = 62_000.0;
 /// Common links in Mbit/s. Half of a link is left for headers, snapshots and bursts.
 const LINKS: [u32; 5] = [100, 1_000, 10_000, 25_000, 100_000];
@@ -19,16 +19,16 @@ const LINKS: [u32; 5] = [100, 1_000, 10_000, 25_000, 100_000];
 #[derive(Debug, Serialize)]
 pub(super) struct Estimate {
     pub(super) met: bool,
-    /// Reasons why the load cannot be served in time, each with a way out.
+    /// Reasons why the load cannot be served in time, each with a remedy.
     pub(super) problems: Vec<String>,
     pub(super) nodes: u16,
     pub(super) cores_per_node: u32,
     pub(super) busy_cores: f64,
-    /// Mean core time of a request.
+    /// Mean CPU time of a request.
     pub(super) service_time: f64,
-    /// Part of the requests that wait for a core.
+    /// Fraction of the requests that wait for a core.
     pub(super) waiting_probability: f64,
-    /// Values that a leader sends.
+    /// Rate at which a leader sends values, in Mbit/s.
     pub(super) sent_mbit: f64,
     /// `None` if no common link suffices.
     pub(super) link_mbit: Option<u32>,
@@ -63,7 +63,7 @@ pub(super) struct Scaling {
 impl Estimate {
     /// Assumes that one node serves all clients and leads all groups, which can happen after failures.
     pub(super) fn new(load: &PlanArgs, sync_time: Duration) -> Self {
-        let (rate, writes) = (load.rate, load.writes);
+        let PlanArgs { rate, writes, .. } = *load;
         let [target, network, sync, write_time, read_time] =
             [load.p99, load.round_trip, sync_time, load.write_time, load.read_time]
                 .map(|time| time.as_secs_f64());
@@ -101,13 +101,16 @@ impl Estimate {
                 Scaling { peak_rate, peak_clients, clients: curve.load_for(rate) }
             }),
         };
+
         estimate.problems = estimate.find_problems(load);
         estimate.met = estimate.problems.is_empty();
         estimate
     }
 
     fn find_problems(&self, load: &PlanArgs) -> Vec<String> {
-        let (target, mut problems) = (load.p99.as_secs_f64(), Vec::new());
+        let target = load.p99.as_secs_f64();
+        let mut problems = Vec::new();
+
         if self.p99.total > target {
             problems.push(match self.longest_sync {
                 sync if sync > 0.0 && load.writes > 0.0 => {
@@ -122,6 +125,7 @@ impl Estimate {
         if self.link_mbit.is_none() {
             problems.push("no link is fast enough: use smaller values or several clusters".to_owned());
         }
+
         match &self.measured {
             Some(Scaling { peak_rate, clients: None, .. }) => {
                 problems.push(format!(
@@ -146,7 +150,8 @@ impl Estimate {
     }
 }
 
-/// The queue with the fewest cores that are not too busy, or a few more if that meets the target.
+/// The queue with the fewest cores that stay within [`MAX_UTILIZATION`], or with up to seven more if that
+/// meets the target.
 fn choose_queue(busy_cores: f64, service_time: f64, target: f64) -> Queue {
     let fewest = (busy_cores / MAX_UTILIZATION).ceil().max(1.0) as u32;
     let queue =

@@ -33,23 +33,31 @@ impl Queue {
         self.service_time * (1.0 + self.waiting_probability / (f64::from(self.servers) - self.load))
     }
 
-    /// Time within which this part of the requests is complete, in seconds.
-    pub(super) fn response_time(&self, part: f64) -> f64 {
-        let (mut low, mut high) = (0.0, self.service_time);
-        while self.probability_of_more_than(high) > 1.0 - part {
-            (low, high) = (high, 2.0 * high);
+    /// Time within which this fraction of the requests is complete, in seconds.
+    pub(super) fn response_time(&self, fraction: f64) -> f64 {
+        let is_too_short = |seconds| self.probability_of_more_than(seconds) > 1.0 - fraction;
+
+        let mut low = 0.0;
+        let mut high = self.service_time;
+        while is_too_short(high) {
+            low = high;
+            high *= 2.0;
         }
-        // Each step halves the error.
+
+        // Bisection: each step halves the error.
         for _ in 0..40 {
             let middle = f64::midpoint(low, high);
-            let is_more = self.probability_of_more_than(middle) > 1.0 - part;
-            (low, high) = if is_more { (middle, high) } else { (low, middle) };
+            if is_too_short(middle) {
+                low = middle;
+            } else {
+                high = middle;
+            }
         }
         high
     }
 
-    /// Probability that a request takes longer than `seconds`. The time is that of the service, and for a
-    /// request that waits, an exponential time with the rate of free capacity on top.
+    /// Probability that a request takes longer than `seconds`. The response time is the service time plus any
+    /// waiting time. The waiting time is exponential, with the rate of the free capacity.
     fn probability_of_more_than(&self, seconds: f64) -> f64 {
         let services = seconds / self.service_time;
         let spare = f64::from(self.servers) - self.load - 1.0;

@@ -1,4 +1,4 @@
-//! Numbers for people.
+//! Formats numbers for display.
 
 /// A duration in seconds, with three digits or fewer.
 pub(super) fn time(seconds: f64) -> String {

@@ -2,7 +2,7 @@
 
 use super::Scalability;
 
-/// Number of clients, and the requests a second that they reached.
+/// Number of clients, and the requests per second that they reached.
 pub(super) type Measurement = (f64, f64);
 
 /// Fits a curve to the value of `--measured`: `CLIENTS=RATE,...`, or the name of a file.
@@ -14,11 +14,17 @@ fn read(text: &str) -> Result<Vec<Measurement>, String> {
     if text.contains('=') {
         return text.split(',').map(|entry| parse(entry, '=')).collect();
     }
+
     let lines = std::fs::read_to_string(text).map_err(|error| format!("cannot read {text}: {error}"))?;
     let is_heading = |line: &str| line.starts_with(|first: char| first.is_alphabetic() || first == '"');
-    let lines = lines.lines().enumerate();
-    let lines = lines.filter(|(at, line)| !(line.trim().is_empty() || *at == 0 && is_heading(line)));
-    lines.map(|(at, line)| parse(line, ',').map_err(|error| format!("line {}: {error}", at + 1))).collect()
+    let mut measurements = Vec::new();
+    for (at, line) in lines.lines().enumerate() {
+        if line.trim().is_empty() || (at == 0 && is_heading(line)) {
+            continue;
+        }
+        measurements.push(parse(line, ',').map_err(|error| format!("line {}: {error}", at + 1))?);
+    }
+    Ok(measurements)
 }
 
 fn parse(entry: &str, separator: char) -> Result<Measurement, String> {

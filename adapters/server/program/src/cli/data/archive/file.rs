@@ -1,4 +1,4 @@
-//! Files of backups, and those with their keys.
+//! Opens backup files and reads their encryption keys.
 
 use crate::cli::arguments::Encryption;
 use quorate_server::{BackupReader, open_backup};
