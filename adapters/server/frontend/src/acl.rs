@@ -15,7 +15,7 @@ mod session_owner;
 mod tenant;
 mod user;
 
-pub(crate) use caller::{Caller, Place, parse};
+pub(crate) use caller::{Caller, ParseInputs, Place, parse};
 pub use client::Certificate;
 pub(crate) use client::{Client, ClientList};
 pub(crate) use login::{LoginState, Permissions};

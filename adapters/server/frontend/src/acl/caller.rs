@@ -37,14 +37,22 @@ pub(crate) enum Place {
     Script,
 }
 
-/// Checks that the caller may execute a request, and parses it. The last argument has the scripts, the time
-/// of day and a random number.
+/// The inputs from the node that the meaning of a request can depend on.
+pub(crate) struct ParseInputs<'s> {
+    pub(crate) scripts: &'s ScriptCache,
+    /// The time of day on this node, since 1970.
+    pub(crate) unix: Duration,
+    /// A random number for this request.
+    pub(crate) random: u64,
+}
+
+/// Checks that the caller may execute a request, and parses the request.
 pub(crate) fn parse(
     request: &Request<'_>,
     row: Option<&'static Row>,
     caller: Option<&Caller>,
     place: Place,
-    (scripts, unix, random): (&ScriptCache, Duration, u64),
+    ParseInputs { scripts, unix, random }: ParseInputs<'_>,
 ) -> ParseResult {
     let row =
         row.ok_or_else(|| Value::error(format!("ERR unknown command '{}'", excerpt(request.part(0)))))?;

@@ -3,7 +3,7 @@
 use super::Server;
 use super::call::{BlockingCall, Call, Hello, route_command, route_query};
 use super::multi::QueuedTransaction;
-use crate::acl::{self, Caller, Client, LoginState, Permissions, Place, User};
+use crate::acl::{self, Caller, Client, LoginState, ParseInputs, Permissions, Place, User};
 use crate::command::saga::SagaRequest;
 use crate::command::{
     ConnectionCommand, NOT_INSIDE_MULTI, Order, ParsedCommand, QueuedReply, ReplyFormat, Row, refusal_error,
@@ -158,8 +158,12 @@ impl ConnectionState {
             }
         }
         let place = if self.transaction.is_some() { Place::Multi } else { Place::TopLevel };
-        let context = (&server.scripts.cache, node.timers.unix(), node.random_number());
-        let mut command = match acl::parse(request, row, self.caller().map(Arc::as_ref), place, context) {
+        let inputs = ParseInputs {
+            scripts: &server.scripts.cache,
+            unix: node.timers.unix(),
+            random: node.random_number(),
+        };
+        let mut command = match acl::parse(request, row, self.caller().map(Arc::as_ref), place, inputs) {
             Ok(command) => command,
             Err(error) => return self.refuse(request, error),
         };

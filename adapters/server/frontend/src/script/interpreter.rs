@@ -4,7 +4,7 @@ use super::ScriptTransaction;
 use super::host::{self, compile};
 use super::limits::{self, SMALL_BYTES, ScriptLimits};
 use super::read_set::{ReadSet, RunTime};
-use crate::acl::{self, Caller, Place};
+use crate::acl::{self, Caller, ParseInputs, Place};
 use crate::command::procedure::{Aborted, Keys};
 use crate::command::script::{Code, LuaCall, MAX_SOURCE_BYTES, ScriptCache, ScriptCall};
 use crate::command::{Awaited, Categories, NOT_ALLOWED, ParsedCommand, QueuedReply, Row, Scan, ScanKind};
@@ -304,11 +304,13 @@ fn request(
     parts: &Parts,
 ) -> Result<Value, Aborted> {
     let (request, scripts) = (parts.request(), ScriptCache::default());
-    let (row, context) = (
-        Row::of(&request),
-        (&scripts, environment.unix + environment.time.elapsed(), environment.rng.borrow_mut().next()),
-    );
-    let mut command = acl::parse(&request, row, environment.caller.as_deref(), Place::Script, context);
+    let row = Row::of(&request);
+    let inputs = ParseInputs {
+        scripts: &scripts,
+        unix: environment.unix + environment.time.elapsed(),
+        random: environment.rng.borrow_mut().next(),
+    };
+    let mut command = acl::parse(&request, row, environment.caller.as_deref(), Place::Script, inputs);
     command.iter_mut().for_each(|command| command.locate(database, &environment.channels));
     let writes = matches!(command, Ok(ParsedCommand::Write(..)))
         || row.is_some_and(|row| row.categories.intersects(Categories::WRITE));
