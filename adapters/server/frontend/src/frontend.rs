@@ -22,7 +22,7 @@ use std::time::Duration;
 /// Settings of a [`Frontend`].
 #[derive(Clone, Copy, Debug)]
 pub struct Config {
-    /// Number of groups of the cluster, or the expected one while the node has none.
+    /// Number of groups in the cluster. Until the node has joined, this is the number that it expects.
     pub groups: u64,
     /// Time after which a silent client is disconnected.
     pub idle_timeout: Option<Duration>,
@@ -40,7 +40,7 @@ impl Config {
     }
 }
 
-/// Figures about a node since the start of its frontend.
+/// Statistics of a node since its frontend was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
     /// Elections whose winner differs from the previous leader, in all groups.
@@ -53,50 +53,58 @@ pub struct Counters {
 
 /// Serves one node to clients, under one ID.
 ///
-/// The driver of the node calls [`before_poll`](Self::before_poll), passes on the events of its polls, and
-/// calls [`after_poll`](Self::after_poll). It takes such a step when its [`Host`] is woken, and at the
-/// [`deadline`](Self::deadline).
+/// In each step, the driver of the node calls [`before_poll`](Self::before_poll), polls the machine and
+/// passes on its events, and calls [`after_poll`](Self::after_poll). The driver runs a step when the frontend
+/// wakes the [`Host`], and at the [`deadline`](Self::deadline).
 ///
-/// A frontend may begin without an ID. It [ends](Self::ended) if its node gives up its data, so no client
-/// sees the state go back. A new one then waits for the next ID.
+/// A frontend may start before its node has an ID. The frontend [ends](Self::ended) if the node discards its
+/// data, so that no client sees the state roll back. A new frontend then waits for the node's next ID.
 pub struct Frontend {
     servers: Arc<Servers>,
-    /// What the node does without a request. `None` after its end.
+    /// The background task of the node. `None` once the task has ended.
     maintenance: Mutex<Option<BoxFuture<'static, ()>>>,
-    is_due: Arc<Due>,
-    has_begun: AtomicBool,
-    has_users: AtomicBool,
-    clients: AtomicI64,
+    maintenance_waker: Arc<TaskWaker>,
+    /// The first step has run.
+    has_started: AtomicBool,
+    /// Nothing is left to read of the users that the node had on its disk.
+    has_restored_users: AtomicBool,
+    last_client_id: AtomicI64,
 }
 
-/// Notes that a task has to be polled in the next step.
-struct Due(AtomicBool, Waker);
+/// Marks a task to be polled in the next step, and asks the driver for that step.
+struct TaskWaker {
+    is_due: AtomicBool,
+    driver: Waker,
+}
 
-impl Wake for Due {
+impl Wake for TaskWaker {
     fn wake(self: Arc<Self>) {
-        self.0.store(true, Ordering::SeqCst);
-        self.1.wake_by_ref();
+        self.is_due.store(true, Ordering::SeqCst);
+        self.driver.wake_by_ref();
     }
 }
 
 impl Frontend {
-    /// A frontend without clients. `secret` is random, and the source of all salts, passwords and random
-    /// numbers.
+    /// Creates a frontend without clients. `secret` must be random: all salts, generated passwords and random
+    /// numbers are derived from it.
     #[must_use]
     pub fn new(host: Arc<dyn Host>, config: Config, secret: &[u8; 32]) -> Self {
         let node = Arc::new(Node::new(host, config.groups, secret, config.release));
         let server = Server::new(Arc::clone(&node), config.idle_timeout, config.script_limits);
-        let (is_due, users) = (Arc::new(Due(AtomicBool::new(true), node.waker())), Arc::clone(&server.users));
+
+        let maintenance_waker = Arc::new(TaskWaker { is_due: AtomicBool::new(true), driver: node.waker() });
+        let users = Arc::clone(&server.users);
         let maintenance = async move {
             join(maintenance::follow_users(&node, &users), maintenance::watch_groups(&node)).await;
         };
+
         Self {
             servers: Servers::new(server).into(),
             maintenance: Mutex::new(Some(maintenance.boxed())),
-            is_due,
-            has_begun: AtomicBool::new(false),
-            has_users: AtomicBool::new(false),
-            clients: AtomicI64::new(0),
+            maintenance_waker,
+            has_started: AtomicBool::new(false),
+            has_restored_users: AtomicBool::new(false),
+            last_client_id: AtomicI64::new(0),
         }
     }
 
@@ -109,59 +117,62 @@ impl Frontend {
         certificate: Option<Certificate>,
     ) -> Connection {
         self.node().timers.set(time);
-        let id = self.clients.fetch_add(1, Ordering::Relaxed) + 1;
+        let id = self.last_client_id.fetch_add(1, Ordering::Relaxed) + 1;
         Connection::new(Arc::clone(&self.servers), Client::new(id, address, certificate))
     }
 
-    /// Wakes the requests whose time has come, and passes those that are queued to the machine.
+    /// Wakes the requests whose timers have expired, and submits the queued requests to the machine.
     pub fn before_poll(&self, time: Time, cluster: &mut Cluster<Machine>) {
         let node = self.node();
-        if !self.has_users.load(Ordering::Relaxed) {
-            let has_users =
+        if !self.has_restored_users.load(Ordering::Relaxed) {
+            let is_restored =
                 cluster.machine().is_none_or(|machine| self.servers.whole.users.on_restored(machine));
-            self.has_users.store(has_users, Ordering::Relaxed);
+            self.has_restored_users.store(is_restored, Ordering::Relaxed);
         }
-        if !self.has_begun.swap(true, Ordering::Relaxed) {
+
+        let had_started = self.has_started.swap(true, Ordering::Relaxed);
+        if !had_started {
             node.on_status(cluster.status());
         }
+
         node.begin_step(time);
         self.maintain();
         node.submit_all(time.now, cluster);
     }
 
-    /// Takes an event of the machine, unless it is a request for a snapshot.
+    /// Handles an event of the machine. Snapshot requests are ignored here: the driver has to serve them.
     pub fn on_event(&self, event: MachineEvent<'_>) {
         self.node().on_event(event);
     }
 
-    /// Takes an event of the cluster around the machine.
+    /// Handles an event of the [`Cluster`] that contains the machine.
     pub fn on_cluster_event<E>(&self, event: &cluster::Event<'_, E, Ticket>) {
         self.node().on_cluster_event(event);
     }
 
-    /// Lets requests look at the machine.
+    /// Runs the requests that read the machine's state directly.
     pub fn after_poll(&self, cluster: &Cluster<Machine>) {
         self.node().end_step(cluster);
     }
 
-    /// The time of the next step, if nothing asks for one before.
+    /// The time of the next step, unless the [`Host`] is woken earlier.
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
         self.node().deadline()
     }
 
-    /// The driver accepts this many connections. A tenant gets half of them.
+    /// Sets the number of connections that the driver accepts. One tenant may use half of them.
     pub fn set_max_connections(&self, count: usize) {
         self.servers.tenant_connections.store(count.div_ceil(2), Ordering::Relaxed);
     }
 
-    /// Lets all connections end, after the replies to their requests in flight.
+    /// Closes each connection after the replies to its requests in flight.
     pub fn close(&self) {
         self.servers.is_stopping.store(true, Ordering::Relaxed);
         self.node().waits.notify_all(&Topic::Connections, WaitEvent::Changed);
     }
 
-    /// No step will follow. All requests fail.
+    /// Fails all requests, including future ones. Call this when no further step will run.
     pub fn end(&self) {
         self.node().end();
         *self.maintenance.lock() = None;
@@ -175,16 +186,16 @@ impl Frontend {
         self.node().joined().await
     }
 
-    /// Waits until the node has stopped, or has given up its data.
+    /// Waits until the node has stopped, or has discarded its data.
     pub async fn ended(&self) {
         self.node().wait_for(|view| view.id() == Err(Unavailable::Stopped)).await;
     }
 
-    /// Sets the password that this node demands from the default user, besides those that the cluster has for
-    /// it.
+    /// Makes this node require a password from the default user. The passwords that the cluster stores for
+    /// that user remain valid.
     ///
     /// # Errors
-    /// The job for its hash did not run.
+    /// The job that hashes the password did not run.
     pub async fn set_password(&self, password: &str) -> Result<(), Unavailable> {
         self.servers.whole.users.set_password(password).await.ok_or(Unavailable::Stopped)
     }
@@ -192,12 +203,13 @@ impl Frontend {
     /// Waits until a majority has confirmed a read of a group.
     ///
     /// # Errors
-    /// None did in time.
+    /// No majority confirmed the read in time.
     pub async fn confirm_read(&self, group: GroupId) -> Result<(), Unavailable> {
         self.node().catch_up(group).await
     }
 
-    /// Raft status of this node in each group, without contacting other nodes. It has none without an ID.
+    /// Raft status of this node in each group, without contacting other nodes. Empty while the node has no
+    /// ID.
     ///
     /// # Errors
     /// The frontend has ended.
@@ -205,8 +217,8 @@ impl Frontend {
         admin::status(self.node()).await
     }
 
-    /// Calls a function with the machine, which does nothing else meanwhile. Returns the default while the
-    /// node has no ID.
+    /// Calls a function with the machine, which pauses during the call. Returns the default while the node
+    /// has no ID.
     ///
     /// # Errors
     /// The frontend has ended.
@@ -229,18 +241,19 @@ impl Frontend {
         self.node().can_serve()
     }
 
-    /// The groups, and the one of each key and lock.
+    /// The assignment of keys and locks to groups.
     #[must_use]
     pub fn placement(&self) -> &Placement {
         &self.node().placement
     }
 
-    /// Figures for metrics.
+    /// Current values for the node's metrics.
     #[must_use]
     pub fn counters(&self) -> Counters {
         let node = self.node();
         let longest_wait =
             node.waits.oldest_lock_wait().map_or(Duration::ZERO, |since| node.timers.now().since(since));
+
         let view = node.view.lock();
         Counters {
             leader_changes: view.leader_changes,
@@ -249,12 +262,19 @@ impl Frontend {
         }
     }
 
+    /// Polls the background task if it was woken.
     fn maintain(&self) {
-        if self.is_due.0.swap(false, Ordering::SeqCst) {
-            let waker = Waker::from(Arc::clone(&self.is_due));
-            self.maintenance
-                .lock()
-                .take_if(|task| task.poll_unpin(&mut Context::from_waker(&waker)).is_ready());
+        let is_due = self.maintenance_waker.is_due.swap(false, Ordering::SeqCst);
+        if !is_due {
+            return;
+        }
+
+        let waker = Waker::from(Arc::clone(&self.maintenance_waker));
+        let mut maintenance = self.maintenance.lock();
+        let Some(task) = maintenance.as_mut() else { return };
+        let progress = task.poll_unpin(&mut Context::from_waker(&waker));
+        if progress.is_ready() {
+            *maintenance = None;
         }
     }
 

@@ -1,11 +1,12 @@
 //! The quorate lock server without I/O: it has no socket, clock, file or thread.
 //!
-//! A [`Frontend`] stands before the [`Machine`] of one node, and has a [`Connection`] for each client of the
-//! Redis protocol. Both take the [`Time`] and bytes, and return bytes and a deadline. Scripts and password
-//! hashes are [jobs](Job) for the [`Host`]. The program `quorate` and the simulator drive the same code.
+//! A [`Frontend`] serves the [`Machine`] of one node to clients of the Redis protocol, and has a
+//! [`Connection`] for each client. Both accept the [`Time`] and bytes, and return bytes and a deadline.
+//! Scripts and password hashes run as [jobs](Job) on the [`Host`]. The program `quorate` and the simulator
+//! drive the same code.
 //!
-//! Keys and locks are spread over groups ([`Placement`]). A request for keys of one group is one command
-//! there; a request for several groups is a transaction.
+//! Keys and locks are spread over Raft groups ([`Placement`]). A request whose keys are all in one group
+//! becomes one command in that group. A request for several groups becomes a transaction.
 //!
 //! # Limits
 //!

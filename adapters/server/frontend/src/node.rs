@@ -1,6 +1,6 @@
-//! A node as requests see it: its machine, its time, and everything that they can wait for.
+//! A node as requests see it: its machine, its clocks, and the events that a request can wait for.
 //!
-//! Requests are tasks that any thread may poll. They leave their work for the machine in a [queue](requests),
+//! Requests are tasks that any thread may poll. They put their work for the machine into a [queue](requests),
 //! which the driver empties in its next step.
 
 mod admission;
@@ -53,8 +53,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Wake, Waker};
 use waits::{Topic, Waits};
 
-/// One running node of a cluster, under one ID. Each tenant has a value of its own, with its shares of the
-/// node. All other users have one in common.
+/// A handle to one running node of a cluster, under one ID. Each tenant has its own handle, which holds the
+/// tenant's share of the node's resources. All other users share one handle.
 pub(crate) struct Node {
     shared: Arc<Shared>,
     pub(crate) tenant: Option<Tenant>,
@@ -88,12 +88,13 @@ pub(crate) struct Shared {
     requests: Mutex<Requests>,
     driver: Arc<Driver>,
     secret: hmac::Key,
-    /// Differs from `run_id`, so clients do not know it.
+    /// Seed of [`Node::random_number`]. It differs from `run_id`, so clients do not know it.
     seed: u64,
+    /// Counts the calls of [`Node::random_number`] and [`Node::secret_bytes`].
     numbers: AtomicU64,
 }
 
-/// Asks the host for a step, once until that begins.
+/// Asks the host for a step. Further wake-ups are ignored until that step begins.
 struct Driver {
     host: Arc<dyn Host>,
     is_awake: AtomicBool,
@@ -105,7 +106,8 @@ impl Wake for Driver {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        if !self.is_awake.swap(true, Ordering::SeqCst) {
+        let was_awake = self.is_awake.swap(true, Ordering::SeqCst);
+        if !was_awake {
             self.host.wake();
         }
     }
@@ -115,9 +117,10 @@ impl Node {
     pub(crate) fn new(host: Arc<dyn Host>, groups: u64, secret: &[u8; 32], release: Release) -> Self {
         let driver = Arc::new(Driver { host: Arc::clone(&host), is_awake: AtomicBool::new(false) });
         let secret = hmac::Key::new(hmac::HMAC_SHA256, secret);
-        let number = |name: &[u8]| {
+        let derive_number = |name: &[u8]| {
             hmac::sign(&secret, name).as_ref().iter().fold(0, |all, byte| all << 8 | u64::from(*byte))
         };
+
         let shared = Shared {
             host,
             placement: Arc::new(Placement::new(groups)),
@@ -125,13 +128,13 @@ impl Node {
             waits: Waits::default(),
             channels: Arc::default(),
             subsessions: Mutex::default(),
-            run_id: number(b"run"),
+            run_id: derive_number(b"run"),
             view: Mutex::default(),
             release,
             reservations: Reservations::default(),
             requests: Mutex::default(),
             driver,
-            seed: number(b"seed"),
+            seed: derive_number(b"seed"),
             secret,
             numbers: AtomicU64::new(0),
         };
@@ -144,7 +147,7 @@ impl Node {
         }
     }
 
-    /// The same node, within the shares of a tenant.
+    /// Returns a handle to the same node that is limited to a tenant's share.
     pub(crate) fn for_tenant(&self, name: &str, account: Account) -> Self {
         Self {
             shared: Arc::clone(&self.shared),
@@ -162,7 +165,7 @@ impl Node {
         self.timers.expire();
     }
 
-    /// Asks the driver for a step.
+    /// Returns a waker that asks the driver for a step.
     pub(crate) fn waker(&self) -> Waker {
         Arc::clone(&self.driver).into()
     }
@@ -172,9 +175,8 @@ impl Node {
         Arc::clone(&self.view.lock().status)
     }
 
-    /// Returns true while the disks of the cluster have no room for more data. Reads, deletes and renewals of
-    /// locks go on: the space that is left suffices for them, since snapshots replace the log again and
-    /// again.
+    /// Returns true while the disks of the cluster have no space for more data. Reads, deletes and lock
+    /// renewals continue. The remaining space suffices for them, because snapshots keep replacing the log.
     pub(crate) fn refuses_data(&self) -> bool {
         self.view.lock().status.refuses_data
     }
@@ -204,22 +206,29 @@ impl Node {
 
     /// A random number that this node returns once. Other nodes are unlikely to return it.
     pub(crate) fn random_number(&self) -> u64 {
-        Rng::new(self.seed.wrapping_add(self.numbers.fetch_add(1, Ordering::Relaxed))).next()
+        let count = self.numbers.fetch_add(1, Ordering::Relaxed);
+        Rng::new(self.seed.wrapping_add(count)).next()
     }
 
     /// Bytes that nobody can guess (HMAC in counter mode, NIST SP 800-108).
     pub(crate) fn secret_bytes(&self) -> hmac::Tag {
-        hmac::sign(&self.secret, &self.numbers.fetch_add(1, Ordering::Relaxed).to_be_bytes())
+        let count = self.numbers.fetch_add(1, Ordering::Relaxed);
+        hmac::sign(&self.secret, &count.to_be_bytes())
     }
 
-    /// Has the host do slow work, which goes on if the future is dropped. `None` if it has panicked.
+    /// Runs slow work as a job on the host. The job continues if the future is dropped. Returns `None` if the
+    /// job has panicked.
     pub(crate) async fn run_job<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Worker) -> T + Send + 'static,
     ) -> Option<T> {
         let (sender, result) = oneshot::channel();
         let stopwatch = self.stopwatch(|tenant| &tenant.jobs);
-        self.host.run(Job(Box::new(move |worker| _ = sender.send(stopwatch.measure(|| work(worker))))));
+        self.host.run(Job(Box::new(move |worker| {
+            let output = stopwatch.measure(|| work(worker));
+            let _ = sender.send(output);
+        })));
+
         result.await.ok()
     }
 

@@ -9,7 +9,7 @@ pub(crate) use timers::{Sleep, Timers};
 
 use std::sync::{MutexGuard, PoisonError};
 
-/// A mutex that ignores panics: one of a connection must not end the others.
+/// A mutex that ignores poisoning: a panic in one connection must not end the others.
 #[derive(Debug, Default)]
 pub(crate) struct Mutex<T>(std::sync::Mutex<T>);
 

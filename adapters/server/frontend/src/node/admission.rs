@@ -13,18 +13,19 @@ use std::time::Duration;
 
 /// Time limit of a request, including its time in the queue.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// A request in flight for longer shows that there are too many of them.
+/// A request that is in flight for longer than this indicates overload.
 const SLOW: Duration = Duration::from_secs(1);
-/// Least number of permits that are left while requests are slow.
+/// Slow requests never reduce a lane to fewer permits than this.
 const MIN_PERMITS: usize = 8;
 
-/// Maximum number of client commands and of queries in flight in a group. The machine reserves a quarter of
-/// its capacity for commands of transactions and refuses clients beyond the rest. This limit also leaves room
-/// for two commands of each transaction, its current one and one of its predecessor, so that admission
-/// control queues requests before the machine refuses them.
+/// Maximum number of client commands in flight in a group. The machine reserves a quarter of its capacity for
+/// commands of transactions, and refuses clients beyond the rest. This limit also leaves capacity for two
+/// commands of each transaction: its current command, and one of its predecessor. So admission control queues
+/// a request before the machine would refuse it.
 const MAX_COMMANDS: usize = IN_FLIGHT - IN_FLIGHT / 4 - 2 * MAX_TRANSACTIONS;
-/// Part of them for commands that add nothing: see [`has_priority`].
+/// The part of [`MAX_COMMANDS`] that is reserved for commands that add no data: see [`has_priority`].
 const MAX_PRIORITY: usize = MAX_COMMANDS / 4;
+/// Maximum number of queries in flight in a group.
 const MAX_QUERIES: usize = REQUESTS - REQUESTS / 4;
 /// Maximum size of client commands in flight in a group, and of transactions in flight on a node. Together
 /// they are the three quarters that the machine allows in the smallest log window. Large transactions
@@ -32,7 +33,7 @@ const MAX_QUERIES: usize = REQUESTS - REQUESTS / 4;
 const COMMANDS_BYTES: usize = MIN_WINDOW_BYTES as usize / 8 * 3;
 const TRANSACTIONS_BYTES: usize = COMMANDS_BYTES;
 
-/// The requests that a node admits.
+/// The permits of a node, in one lane for each class of requests.
 #[derive(Debug)]
 pub(super) struct Admissions {
     groups: Vec<GroupLanes>,
@@ -49,8 +50,8 @@ struct GroupLanes {
 /// Permits for one class of requests. A request takes one, and one more for each `bytes_per_permit` of its
 /// size.
 ///
-/// While requests are slow, there are fewer permits. So an overloaded node queues requests here, where those
-/// of each class wait apart, and not behind each other in the log.
+/// A lane has fewer permits while requests are slow. An overloaded node therefore queues requests here, where
+/// each class has its own queue. In the log, all classes would wait behind each other.
 #[derive(Debug)]
 struct Lane {
     permits: Semaphore,
@@ -74,8 +75,8 @@ pub(super) struct Admitted {
     permit: Permit,
     max_permits: usize,
     pub(super) at: Instant,
-    /// Time limit of a request that had to queue. `None` if it did not: then the machine's own timeout
-    /// applies.
+    /// Deadline of a request that had to queue. `None` if it was admitted at once: then the machine's own
+    /// timeout applies.
     pub(super) deadline: Option<Instant>,
     pub(super) unpaid: Option<Box<Unpaid>>,
 }
@@ -109,19 +110,18 @@ impl Admissions {
         request: &Request<Service>,
         timers: &Timers,
     ) -> Result<Admitted, Unavailable> {
-        let (&Lane { ref permits, max_permits, bytes_per_permit }, bytes) = self.lane(request);
-        let count = (1 + bytes / bytes_per_permit).min(max_permits);
-        let (permit, deadline) = match permits.try_acquire(count) {
+        let (lane, bytes) = self.lane(request);
+        let count = (1 + bytes / lane.bytes_per_permit).min(lane.max_permits);
+
+        let (permit, deadline) = match lane.permits.try_acquire(count) {
             Some(permit) => (permit, None),
             None => {
                 let deadline = timers.after(REQUEST_TIMEOUT);
-                (
-                    timers.timeout_at(deadline, permits.acquire(count)).await.ok_or(Unavailable::Busy)?,
-                    Some(deadline),
-                )
+                let permit = timers.timeout_at(deadline, lane.permits.acquire(count)).await;
+                (permit.ok_or(Unavailable::Busy)?, Some(deadline))
             }
         };
-        Ok(Admitted { permit, max_permits, at: timers.now(), deadline, unpaid: None })
+        Ok(Admitted { permit, max_permits: lane.max_permits, at: timers.now(), deadline, unpaid: None })
     }
 
     /// The lane of a request, and its size in bytes.
@@ -129,7 +129,8 @@ impl Admissions {
         match request {
             Request::Command { group, command } => {
                 let lanes = &self.groups[group_index(*group)];
-                (if has_priority(command) { &lanes.priority } else { &lanes.commands }, command.size_bytes())
+                let lane = if has_priority(command) { &lanes.priority } else { &lanes.commands };
+                (lane, command.size_bytes())
             }
             Request::Transact { write_sets } => {
                 (&self.transactions, write_sets.iter().map(|(_, part)| weight(part)).sum())
@@ -142,14 +143,19 @@ impl Admissions {
 }
 
 impl Admitted {
-    /// Returns the permits of a request that was in flight for this long. Slow requests halve the number of
-    /// permits while those that were in flight with them complete. Fast ones double it.
+    /// Releases the permits of a request that was in flight for `time`, and adapts the capacity of its lane.
+    ///
+    /// A slow request removes its permits from the lane, down to half the capacity at its admission. A fast
+    /// request adds one permit. So a full lane of slow requests halves the capacity, and a full lane of fast
+    /// requests doubles it.
     pub(super) fn release(self, time: Duration) {
-        let (count, least) = (self.permit.count, MIN_PERMITS.max(self.permit.capacity_then / 2));
-        self.permit.release(|permits| match permits.checked_sub(count) {
-            Some(fewer) if time > SLOW && fewer >= least => fewer,
-            _ if time < SLOW / 2 => self.max_permits.min(permits + 1),
-            _ => permits,
+        let count = self.permit.count;
+        let min_capacity = MIN_PERMITS.max(self.permit.capacity_at_acquire / 2);
+
+        self.permit.release(|capacity| match capacity.checked_sub(count) {
+            Some(reduced) if time > SLOW && reduced >= min_capacity => reduced,
+            _ if time < SLOW / 2 => self.max_permits.min(capacity + 1),
+            _ => capacity,
         });
     }
 }
@@ -167,7 +173,8 @@ fn has_priority(command: &Command) -> bool {
     }
 }
 
-/// Counts each key extra: it costs work when the write set is prepared, and again when it is decided.
+/// The size of a write set, plus a surcharge for each key. A key costs work when the write set is prepared,
+/// and again when the transaction is decided.
 fn weight(part: &WriteSet) -> usize {
     let mut weight = part.size_bytes();
     <Service>::keys(part, &mut |_, _| weight += ITEM_BYTES);
@@ -199,11 +206,15 @@ mod tests {
     }
 
     #[test]
-    fn flood_of_writes_queues_until_its_timeout_and_leaves_room_for_releases() {
-        let (admissions, timers, add) = (Admissions::new(1), Timers::new(Waker::noop().clone()), add());
+    fn flood_of_writes_times_out_and_does_not_block_releases() {
+        let admissions = Admissions::new(1);
+        let timers = Timers::new(Waker::noop().clone());
+        let add = add();
+
         let _flood = fill(&admissions, &timers);
         let mut queued = admissions.admit(&add, &timers).boxed();
         assert!((&mut queued).now_or_never().is_none());
+
         let release = request(WriteOperation::CompareDelete { keys: vec!["n".into()], value: "me".into() });
         assert!(matches!(admissions.admit(&release, &timers).now_or_never(), Some(Ok(_))));
 
@@ -213,14 +224,20 @@ mod tests {
 
     #[test]
     fn slow_requests_halve_the_permits_and_fast_ones_double_them() {
-        let (admissions, timers) = (Admissions::new(1), Timers::new(Waker::noop().clone()));
+        let admissions = Admissions::new(1);
+        let timers = Timers::new(Waker::noop().clone());
         let round = |time| {
             let admitted = fill(&admissions, &timers);
             let count = admitted.len();
-            admitted.into_iter().for_each(|request| request.release(time));
+            for request in admitted {
+                request.release(time);
+            }
             count
         };
-        let (all, slow, fast) = (MAX_COMMANDS - MAX_PRIORITY, SLOW * 2, Duration::ZERO);
+
+        let all = MAX_COMMANDS - MAX_PRIORITY;
+        let slow = SLOW * 2;
+        let fast = Duration::ZERO;
         assert_eq!(
             [slow, slow, fast, fast, fast, fast].map(round),
             [all, all / 2, all / 4, all / 2, all, all]

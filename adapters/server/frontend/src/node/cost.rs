@@ -1,6 +1,7 @@
 //! Estimates the processor time that a request takes in the machine of one node.
 //!
-//! The machine works on the requests of all users in batches, so no stopwatch can tell whose time it is.
+//! The machine processes the requests of all users in batches, so a stopwatch could not attribute its time to
+//! one user.
 
 use quorate::Command as _;
 use quorate::transaction::{Outcome, Request};
@@ -26,26 +27,26 @@ const CHANNEL_BYTE: usize = 50;
 /// Nanoseconds for each byte of a collection that is searched, and for each element of a reply.
 const SEARCHED_BYTE: usize = 2;
 const LISTED: usize = 100;
-/// Nanoseconds for each member of a range that is removed. For many, the set is rebuilt instead.
+/// Nanoseconds for each member of a range that is removed. If the range is large, the set is rebuilt instead.
 const REMOVED: usize = 10_000;
 const REBUILT_BYTE: usize = 4;
 const MIN_ELEMENT_BYTES: usize = 4;
 
-/// The cost of a request, as far as the request itself shows it.
+/// The cost of a request, as far as it is known before the request runs.
 #[derive(Debug, Default)]
 pub(super) struct Cost {
     nanos: usize,
-    /// The number of its keys and arguments.
+    /// The number of keys and arguments.
     items: usize,
-    /// The number of members that it wants to draw from sets.
+    /// The number of members that `SPOP` asks for.
     drawn: usize,
-    /// The request commits the writes of a script, whose run has been charged.
+    /// The request commits the writes of a script. Running the script has already been charged.
     is_script: bool,
-    /// The keys on whose sizes the rest depends.
+    /// The keys of the collections whose sizes determine the remaining cost.
     pub(super) collections: Vec<Blob>,
     searches: usize,
     removals: usize,
-    /// The number of queries in its batch.
+    /// The number of queries, if the request is a batch.
     batched: usize,
     /// The request lists keys of the keyspace.
     pub(super) is_scan: bool,
@@ -77,7 +78,9 @@ impl Cost {
             Request::Query { query: service::Query::Keyspace(query), .. } => cost.add_query(query),
             Request::Query { query: service::Query::Batch(queries), .. } => {
                 cost.batched = queries.len();
-                queries.iter().for_each(|query| cost.add_query(query));
+                for query in queries {
+                    cost.add_query(query);
+                }
             }
             Request::Query { .. } | Request::DecideHeuristically { .. } => cost.nanos += TABLE_REQUEST,
         }
@@ -93,19 +96,21 @@ impl Cost {
         self.collections.len().saturating_mul(largest_bytes / MIN_ELEMENT_BYTES)
     }
 
-    /// The time of the request if the largest of its collections has this size. Each search counts with that
-    /// size, since a transaction can copy the largest collection to any of its keys.
+    /// The estimated time of the request, given the size of its largest collection. Each search counts with
+    /// that size, because a transaction can copy the largest collection to any of its keys.
     pub(super) fn time(&self, largest_bytes: usize) -> Duration {
         let searched_bytes =
             self.searches.saturating_mul(largest_bytes).min(TENANT_COLLECTION_BYTES.max(largest_bytes));
         Duration::from_nanos((self.nanos + searched_bytes * SEARCHED_BYTE) as u64)
     }
 
-    /// The further time that the replies show.
+    /// The additional time, which is known only once the request has its replies.
     pub(super) fn time_of(&self, outcome: &Outcome<Service>, largest_bytes: usize) -> Duration {
         /// The most elements that fit into a reply.
         const FULL: usize = REPLY_BYTES / MIN_ELEMENT_BYTES;
-        let (mut listed, mut counted) = (0, 0_usize);
+
+        let mut listed = 0;
+        let mut counted = 0_usize;
         let mut add = |reply: &OperationReply| match reply {
             OperationReply::Values(values) => listed += values.len(),
             OperationReply::Keys { keys, .. } => listed += keys.len(),
@@ -118,20 +123,29 @@ impl Cost {
             Outcome::Applied { reply: service::Reply::Keyspace(Reply::Operation(reply)), .. }
             | Outcome::Queried(QueryReply::Keyspace(reply)) => add(reply),
             Outcome::Applied { reply: service::Reply::Keyspace(Reply::Transaction(replies)), .. }
-            | Outcome::Queried(QueryReply::Batch(replies, _)) => replies.iter().for_each(add),
-            Outcome::Committed { results } => results.iter().flatten().for_each(add),
+            | Outcome::Queried(QueryReply::Batch(replies, _)) => {
+                for reply in replies {
+                    add(reply);
+                }
+            }
+            Outcome::Committed { results } => {
+                for reply in results.iter().flatten() {
+                    add(reply);
+                }
+            }
             _ => {}
         }
+
+        let listing = listed.min(2 * FULL) * LISTED;
         let removing = counted.saturating_add(listed).saturating_mul(REMOVED);
         let rebuilding = self.removals.saturating_mul(largest_bytes * REBUILT_BYTE);
-        Duration::from_nanos(
-            (listed.min(2 * FULL) * LISTED + removing.min(rebuilding) + self.drawn.min(listed) * WRITE)
-                as u64,
-        )
+        let drawing = self.drawn.min(listed) * WRITE;
+        Duration::from_nanos((listing + removing.min(rebuilding) + drawing) as u64)
     }
 
-    /// Returns true if the machine may have dropped replies: those of a transaction that it has undone, or
-    /// one that was too large for its batch. They count with the most that they can have had.
+    /// Returns true if the machine may have dropped replies: those of a transaction that was rolled back, or
+    /// a reply that was too large for its batch. Such a request is charged for the most elements that it
+    /// could have listed.
     fn hides_work(&self, outcome: &Outcome<Service>) -> bool {
         match outcome {
             Outcome::Applied { reply: service::Reply::Keyspace(Reply::Operation(reply)), .. } => {
@@ -178,14 +192,24 @@ impl Cost {
 
     fn add_collection(&mut self, key: &Blob, command: CollectionCommand, arguments: &[Blob]) {
         self.add_items(arguments.len(), WRITE);
-        let removes_many = command.removes_many(arguments);
-        if let (CollectionCommand::Set(SetCommand::Pop), [count, _seed]) = (command, arguments) {
+
+        if let CollectionCommand::Set(SetCommand::Pop) = command
+            && let [count, _seed] = arguments
+        {
             let count = str::from_utf8(count).ok().and_then(|count| count.parse().ok());
             self.drawn = self.drawn.saturating_add(count.unwrap_or(0));
         }
-        self.removals += usize::from(removes_many);
-        self.searches += usize::from(command.searches(arguments));
-        if command.searches(arguments) || command.returns_elements(arguments) || removes_many {
+
+        let removes_many = command.removes_many(arguments);
+        if removes_many {
+            self.removals += 1;
+        }
+        let searches = command.searches(arguments);
+        if searches {
+            self.searches += 1;
+        }
+
+        if searches || command.returns_elements(arguments) || removes_many {
             self.collections.push(key.clone());
         }
     }

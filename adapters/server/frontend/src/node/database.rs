@@ -1,11 +1,11 @@
-//! Databases: each has its own keys in the common keyspace.
+//! The numbered databases of `SELECT`, which share one keyspace.
 
 use quorate_kv::keyspace::Blob;
 
 /// Number of databases.
 pub(crate) const DATABASES: u8 = 16;
 
-/// Number of a database. The keys of database 0 are stored as they are, and those of others with a prefix
+/// Number of a database. The keys of database 0 are stored unchanged. Those of other databases get a prefix
 /// that no client can write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Database(u8);
@@ -28,7 +28,8 @@ impl Database {
         }
     }
 
-    /// The number of the database that has a key, and its name there. `None` for the keys of the cluster.
+    /// The number of the database that contains a key, and the key's name in it. `None` for internal keys of
+    /// the cluster.
     pub(crate) fn find(key: &Blob) -> Option<(u8, Blob)> {
         (0..DATABASES).find_map(|number| Self(number).name(key).map(|name| (number, name)))
     }

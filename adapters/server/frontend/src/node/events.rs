@@ -15,40 +15,41 @@ use quorate_kv::service::Notification;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// What the events have shown so far.
+/// The state of the node and its cluster, according to the events so far.
 #[derive(Debug, Default)]
 pub(crate) struct View {
     pub(crate) status: Arc<cluster::Status>,
-    standing: Standing,
+    membership: Membership,
     /// The latest leader of each group.
     leaders: BTreeMap<GroupId, NodeId>,
     pub(crate) leader_changes: u64,
     pub(crate) expired_sessions: u64,
     /// The numbering of the cluster, once this node is a member.
     pub(super) numbering: Numbering,
-    /// About the highest index that the log of a group has reached.
+    /// Approximately the highest index that any group has applied.
     pub(super) last_index: Option<Index>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Standing {
+enum Membership {
     #[default]
     WithoutId,
     Member(ClusterId, NodeId),
-    /// The node has stopped, or given up its data. No client of it sees the state go back.
+    /// The node has stopped, or has discarded its data. This state is final, so that no client sees the data
+    /// roll back.
     Ended,
 }
 
 impl View {
     pub(crate) const fn id(&self) -> Result<NodeId, Unavailable> {
-        match self.standing {
-            Standing::WithoutId => Err(Unavailable::NotMember),
-            Standing::Member(_, id) => Ok(id),
-            Standing::Ended => Err(Unavailable::Stopped),
+        match self.membership {
+            Membership::WithoutId => Err(Unavailable::NotMember),
+            Membership::Member(_, id) => Ok(id),
+            Membership::Ended => Err(Unavailable::Stopped),
         }
     }
 
-    /// Returns true if the machine takes commands of this version.
+    /// Returns true if the machine accepts commands of this version.
     pub(super) fn accepts(&self, version: u8) -> bool {
         self.id().is_ok() && version <= self.status.version
     }
@@ -101,11 +102,12 @@ impl Node {
     }
 
     pub(crate) fn on_status(&self, status: &cluster::Status) {
-        let standing = match status.member {
-            None => Standing::WithoutId,
-            Some((cluster, id)) if status.groups == self.placement.count() => Standing::Member(cluster, id),
-            Some(_) => Standing::Ended,
+        let membership = match status.member {
+            None => Membership::WithoutId,
+            Some((cluster, id)) if status.groups == self.placement.count() => Membership::Member(cluster, id),
+            Some(_) => Membership::Ended,
         };
+
         let mut view = self.view.lock();
         match (view.status.refuses_data, status.refuses_data) {
             (false, true) => {
@@ -114,19 +116,22 @@ impl Node {
             (true, false) => tracing::info!("writes that add data are accepted again"),
             (true, true) | (false, false) => {}
         }
+
         view.status = Arc::new(status.clone());
-        if view.standing == Standing::WithoutId {
-            view.standing = standing;
+        if view.membership == Membership::WithoutId {
+            view.membership = membership;
             view.numbering = status.member.map(|(cluster, _)| Numbering::of(cluster)).unwrap_or_default();
         }
-        let has_ended = view.standing != standing || standing == Standing::Ended;
+        // A frontend serves under one ID only.
+        let has_ended = view.membership != membership || membership == Membership::Ended;
         drop(view);
+
         if has_ended { self.end() } else { self.waits.notify_all(&Topic::Cluster, WaitEvent::Changed) }
     }
 
-    /// Fails all requests and ends all waits, now and later.
+    /// Fails all requests and ends all waits, including future ones.
     pub(crate) fn end(&self) {
-        self.view.lock().standing = Standing::Ended;
+        self.view.lock().membership = Membership::Ended;
         self.end_requests();
         self.timers.stop();
         self.waits.notify_everyone();
@@ -159,30 +164,39 @@ impl Node {
         if let LockNotification::Expired { .. } = notification {
             self.view.lock().expired_sessions += 1;
         }
-        let (session, name, event) = match notification {
-            LockNotification::Granted { session, name, token } => (session, name, WaitEvent::Granted(token)),
-            LockNotification::TimedOut { session, name } => (session, name, WaitEvent::TimedOut),
-            LockNotification::Cancelled { session, name } => (session, name, WaitEvent::Changed),
+
+        match notification {
+            LockNotification::Granted { session, name, token } => {
+                self.waits.notify_all(&Topic::Grant(group, session, Some(name)), WaitEvent::Granted(token));
+            }
+            LockNotification::TimedOut { session, name } => {
+                self.waits.notify_all(&Topic::Grant(group, session, Some(name)), WaitEvent::TimedOut);
+            }
+            LockNotification::Cancelled { session, name } => {
+                self.waits.notify_all(&Topic::Grant(group, session, Some(name)), WaitEvent::Changed);
+            }
             LockNotification::Changed { name: Some(name) } => {
-                return self.waits.notify_all(&Topic::Holders(name), WaitEvent::Changed);
+                self.waits.notify_all(&Topic::Holders(name), WaitEvent::Changed);
             }
             LockNotification::Changed { name: None } => {
-                return self.waits.notify_range(Topic::all_holders(), WaitEvent::Changed);
+                self.waits.notify_range(Topic::all_holders(), WaitEvent::Changed);
             }
             LockNotification::Expired { session } | LockNotification::Closed { session } => {
-                return self.waits.notify_range(Topic::grants_of(group, session), WaitEvent::SessionEnded);
+                self.waits.notify_range(Topic::grants_of(group, session), WaitEvent::SessionEnded);
             }
-        };
-        self.waits.notify_all(&Topic::Grant(group, session, Some(name)), event);
+        }
     }
 
     fn on_group_status(&self, group: GroupId, status: Status) {
         let Some(leader) = status.leader else { return };
+
         let mut view = self.view.lock();
         let previous = view.leaders.insert(group, leader);
         if previous != Some(leader) {
             tracing::info!(%group, %leader, term = status.term.get(), "elected a leader");
-            view.leader_changes += u64::from(previous.is_some());
+            if previous.is_some() {
+                view.leader_changes += 1;
+            }
         }
     }
 }

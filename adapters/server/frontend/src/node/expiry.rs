@@ -1,7 +1,8 @@
-//! Deadlines that are times of day.
+//! Expiry of keys whose deadline is a time of day.
 //!
-//! They expire in cluster time, like all others. That stops while a group has no leader, so the next leader
-//! [reports the time of day](Command::TimeOfDay) if it finds a key that is overdue.
+//! Like all keys, they expire in cluster time. Cluster time stops while a group has no leader, so a key can
+//! outlive its deadline. A leader that finds such an overdue key therefore [logs the time of
+//! day](Command::TimeOfDay).
 
 use super::machine::Machine;
 use super::{Node, Unavailable};
@@ -11,14 +12,16 @@ use quorate::transaction::Request;
 use quorate_kv::service::Command;
 use std::time::Duration;
 
-/// Time between two looks at overdue keys.
+/// Interval between checks for overdue keys.
 const INTERVAL: Duration = Duration::from_millis(20);
 
 impl Node {
-    /// Removes the overdue keys of the groups that this node leads. Returns true if any group has some.
+    /// Removes the overdue keys of the groups that this node leads. Returns true if any group has overdue
+    /// keys.
     pub(crate) async fn expire_overdue(&self) -> Result<bool, Unavailable> {
         let now_millis = self.timers.unix_millis();
         let overdue = self.inspect(move |machine| overdue(machine, now_millis)).await?;
+
         for (group, _) in overdue.iter().filter(|(_, role)| *role == Role::Leader) {
             self.submit_and_forget(Request::Command {
                 group: *group,
@@ -28,7 +31,7 @@ impl Node {
         Ok(!overdue.is_empty())
     }
 
-    /// Waits until this node has the latest state of all groups, and no overdue key in it.
+    /// Waits until this node has caught up in all groups, and no group has an overdue key.
     pub(crate) async fn await_expiries(&self) -> Result<(), Unavailable> {
         self.catch_up_all().await?;
         while self.expire_overdue().await? {
@@ -38,14 +41,11 @@ impl Node {
     }
 }
 
+/// The groups that have an overdue key, each with the role of this node.
 fn overdue(machine: &Machine, now_millis: u64) -> Vec<(GroupId, Role)> {
     let groups = machine.groups().iter().filter(|(_, group)| {
-        group
-            .application()
-            .application()
-            .keyspace
-            .first_time_of_day()
-            .is_some_and(|first| first <= now_millis)
+        let keyspace = &group.application().application().keyspace;
+        keyspace.first_time_of_day().is_some_and(|first| first <= now_millis)
     });
     groups.map(|(id, group)| (id, group.status().role)).collect()
 }

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-/// The driver of a [`Frontend`](crate::Frontend). No method blocks, or calls the frontend.
+/// The driver of a [`Frontend`](crate::Frontend). Its methods must not block, or call the frontend.
 pub trait Host: Send + Sync + 'static {
     /// Asks for a step soon.
     fn wake(&self);
@@ -19,12 +19,13 @@ pub trait Host: Send + Sync + 'static {
     /// of jobs that run at a time.
     fn run(&self, job: Job);
 
-    /// The processor time that the calling thread has used. Tenants are charged with its differences.
+    /// The processor time that the calling thread has used. A tenant is charged the difference between two
+    /// readings.
     fn processor_time(&self) -> Duration {
         Duration::ZERO
     }
 
-    /// Encodes a backup as blocks for a client, as fast as they are taken.
+    /// Encodes a backup as blocks for a client, at the pace at which the stream is polled.
     fn encode_backup(&self, backup: Backup) -> BoxStream<'static, Result<Vec<u8>, BufferFull>> {
         let _ = backup;
         stream::iter([Ok(Vec::new())]).boxed()
@@ -52,7 +53,8 @@ pub trait Host: Send + Sync + 'static {
     }
 }
 
-/// Work that may take seconds: a script, or the hash of a password. Its request fails if it is dropped.
+/// Work that may take seconds: running a script, or hashing a password. Dropping a job fails the request that
+/// waits for it.
 pub struct Job(pub(super) Box<dyn FnOnce(&mut Worker) + Send>);
 
 impl fmt::Debug for Job {
@@ -70,8 +72,8 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// `stopwatch` returns the time since any fixed moment. With one that stands still, only
-    /// [steps](crate::ScriptLimits::steps) limit a script, and a seed repeats it.
+    /// `stopwatch` returns the time since any fixed moment. If the stopwatch stands still, only
+    /// [steps](crate::ScriptLimits::steps) limit a script, which makes scripts deterministic.
     #[must_use]
     pub fn new(stopwatch: fn() -> Duration) -> Self {
         Self { stopwatch, interpreter: None }
@@ -86,9 +88,9 @@ impl Worker {
 /// The state of all groups at one moment.
 #[derive(Debug)]
 pub struct Backup {
-    /// ID of the cluster, as people see it.
+    /// ID of the cluster, formatted for display.
     pub cluster: String,
-    /// The moment, since 1970.
+    /// Unix time at which the copy was taken.
     pub created: Duration,
     /// All nodes that the cluster has had.
     pub nodes: BTreeSet<NodeId>,
@@ -100,7 +102,7 @@ pub struct Backup {
 pub struct FrozenGroup {
     /// Last entry that the state includes.
     pub last: Position,
-    /// The size of its keyspace.
+    /// The size of the group's keyspace.
     pub stats: quorate_kv::keyspace::Stats,
     /// Shares memory with the group, and can be encoded on another thread.
     pub state: FrozenSnapshot,
@@ -123,7 +125,7 @@ pub struct DiskStatus {
     pub almost_full: bool,
 }
 
-/// Kinds of requests, which take different times.
+/// Kind of a request. The metrics separate the kinds, because their latencies differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestKind {
     /// Reads one group.

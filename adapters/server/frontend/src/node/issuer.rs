@@ -1,12 +1,12 @@
-//! Finds the cluster that has given out the number of a session or a claim.
+//! Finds the cluster that issued a session number, or the token of a saga claim.
 
 use super::machine::Machine;
 use super::{Node, Unavailable};
 use quorate::{GroupId, Index};
 use quorate_kv::numbering::{Issuer, Numbering};
 
-/// An index up to this far beyond the last one that was seen counts as one of this cluster. So few requests
-/// have to look at the machine.
+/// An index that is at most this far beyond the last known one is attributed to this cluster. So only few
+/// requests have to inspect the machine.
 const LOOKAHEAD: u64 = 1 << 16;
 
 impl Node {
@@ -15,16 +15,19 @@ impl Node {
         self.view.lock().numbering
     }
 
-    /// The cluster that has given out an index of a group.
+    /// The cluster that issued a log index of a group.
     pub(crate) async fn issuer(&self, group: GroupId, index: Index) -> Result<Issuer, Unavailable> {
-        let (numbering, seen) = (self.numbering(), self.view.lock().last_index);
+        let numbering = self.numbering();
+        let seen = self.view.lock().last_index;
         let reach = seen.map(|last| Index::new(last.get().saturating_add(LOOKAHEAD)));
         if reach.is_some_and(|last| numbering.issuer(index, last) == Issuer::This) {
             return Ok(Issuer::This);
         }
+
         if numbering.issuer(index, self.applied(group).await?) == Issuer::This {
             return Ok(Issuer::This);
         }
+
         // This node may be behind.
         self.catch_up(group).await?;
         Ok(numbering.issuer(index, self.applied(group).await?))
@@ -34,8 +37,10 @@ impl Node {
     async fn applied(&self, group: GroupId) -> Result<Index, Unavailable> {
         let applied = move |machine: &Machine| machine.groups().get(group).map(|group| group.applied());
         let last = self.inspect(applied).await?.ok_or(Unavailable::Stopped)?;
+
         let mut view = self.view.lock();
-        // A group without a state does not show yet whether the cluster has begun with old data.
+        // Index 0 is ignored: a group that has applied nothing does not show yet whether the cluster was
+        // bootstrapped from existing data.
         view.last_index = view.last_index.max(Some(last).filter(|last| last.get() > 0));
         Ok(last)
     }

@@ -17,20 +17,21 @@ pub const MAX_MEMBERS: usize = 9;
 const PEERS: usize = 2 * MAX_MEMBERS;
 /// Maximum number of log entries of a group in memory.
 const WINDOW_ENTRIES: usize = 1 << 18;
-/// Entries that stay in memory behind those, so that a follower which is a little behind causes no reads.
+/// Number of older entries that stay in memory, so that a follower that lags slightly causes no disk reads.
 const TRAILING_ENTRIES: u32 = 1 << 12;
 /// Maximum number of pending requests of a group on a node, of clients and transactions.
 pub(crate) const REQUESTS: usize = 65_536;
 /// Maximum size of a snapshot chunk. The receiver syncs each one before it requests the next.
 const CHUNK_BYTES: usize = 1 << 20;
-/// Maximum size of the log entries of all groups in memory, unless many groups take the minimum each. The
-/// longer the log, the fewer snapshots are written.
+/// Maximum size of the log entries of all groups in memory. With many groups, [`MIN_WINDOW_BYTES`] takes
+/// precedence. The longer the log, the fewer snapshots are written.
 const ALL_WINDOWS_BYTES: u64 = 256 << 20;
-/// Least share of a group. A checkpoint may hold all entries that its group has in memory.
+/// Minimum share of one group. A checkpoint may hold all entries that its group has in memory.
 pub(crate) const MIN_WINDOW_BYTES: u64 = 8 << 20;
 /// Maximum size of the log entries of a group in memory.
 pub const MAX_WINDOW_BYTES: u64 = 64 << 20;
-/// The default size of the logs of all groups that a leader keeps on its disk for a node that it fills.
+/// Default size of the logs, over all groups, that a leader retains on disk for a follower that is catching
+/// up.
 pub const LOG_BYTES: u64 = 8 << 30;
 /// Maximum number of client sessions of a group: one for each run of a node, including runs that have ended.
 const SESSIONS: usize = 64;
@@ -57,12 +58,14 @@ pub fn group_settings(
     election_timeout: Duration,
     log_bytes: u64,
 ) -> transaction::Settings<Space> {
+    let id = identity.id;
     // A joining node gets the number of groups from a peer, which may send any value.
-    let (id, groups) = (identity.id, identity.groups.clamp(1, GROUPS));
+    let groups = identity.groups.clamp(1, GROUPS);
+
     let raft = raft::Config {
         election_timeout,
         heartbeat_interval: election_timeout / 5,
-        // A message takes the largest command whole.
+        // The largest command fits into one message.
         append_bytes: COMMAND_BYTES + (64 << 10),
         inflight_bytes: 4 << 20,
         record_bytes: 4 << 20,
@@ -75,20 +78,23 @@ pub fn group_settings(
         log_bytes: (log_bytes / groups).max(1),
         ..Settings::with_raft(raft.for_node(identity))
     };
-    // The cluster spreads the leaders anew once this node knows the voters.
+
+    // The cluster rebalances the leaders once this node knows the voters.
     let founders = identity.founders.iter().map(|founder| founder.id);
     let leaders: Vec<_> = if identity.founders.is_empty() { vec![id] } else { founders.collect() };
     transaction::spread_leaders(groups, &leaders, &settings)
 }
 
-/// The settings of a node of a server. The version and the limit of members in `config` do not matter.
+/// The settings of a server node. The version and the member limit in `config` are overwritten.
 #[must_use]
 pub fn cluster_settings(mut config: Config, release: Release, log_bytes: u64) -> cluster::Settings<Machine> {
-    (config.node.version, config.max_members) = (release.version, MAX_MEMBERS);
+    config.node.version = release.version;
+    config.max_members = MAX_MEMBERS;
+
     let example = Identity::first(ClusterId::new(0), NodeId::new(1), &[].into(), 1, release.version);
     let machine = group_settings(&example, config.election_timeout, log_bytes);
     cluster::Settings::<Machine> {
-        // The identity has the number of groups, and the example has one.
+        // The example has a single group. The real number of groups comes with the identity.
         configure: |example, identity| {
             let example = &example.groups[0].1;
             group_settings(identity, example.raft.election_timeout, example.log_bytes)

@@ -10,10 +10,12 @@ use std::time::Duration;
 const SHARES: u32 = 6;
 /// Time by which work may be ahead of its share.
 const BURST: Duration = Duration::from_millis(30);
-/// The shortest pause. A trickle of small writes would keep the disks busy all the time, and batches do not.
+/// The shortest pause. It turns a trickle of small writes, which would keep the disks busy all the time, into
+/// batches.
 const PAUSE: Duration = Duration::from_millis(15);
 
-/// The work of one user. No work is interrupted: the user pays afterwards, with a pause. Clones share it.
+/// Accounts for the work of one user. Work is never interrupted: the user pays afterwards, with a pause.
+/// Clones share the account.
 #[derive(Clone, Debug)]
 pub(crate) struct Meter {
     timers: Timers,
@@ -23,7 +25,7 @@ pub(crate) struct Meter {
 
 #[derive(Debug, Default)]
 struct Debt {
-    /// The time at which all work so far is within the share.
+    /// The time at which the user's share has covered all work so far.
     paid_at: Instant,
     /// The end of the last pause.
     resumes_at: Instant,
@@ -34,10 +36,12 @@ impl Meter {
         Self { timers: timers.clone(), debt: Arc::default(), queue: Semaphore::new(1) }
     }
 
-    /// Counts work that has taken this processor time, or will.
+    /// Charges the processor time that some work has taken, or is about to take.
     pub(crate) fn charge(&self, work: Duration) {
-        let (now, mut debt) = (self.timers.now(), self.debt.lock());
-        // Rule meter.share: Work counts so many times as a thread has shares.
+        let now = self.timers.now();
+        let mut debt = self.debt.lock();
+
+        // Rule meter.share: Work counts `SHARES` times, so a user gets only that fraction of a thread.
         debt.paid_at = now.max(debt.paid_at).after(work * SHARES);
         if let Some(excess) = debt.paid_at.since(now).checked_sub(BURST) {
             debt.resumes_at = now.after(excess + PAUSE);
@@ -57,8 +61,8 @@ impl Meter {
         }
     }
 
-    /// Waits for a permit, and then for a turn. Work that is charged when it ends needs one: otherwise all
-    /// connections would begin theirs before the first has paid.
+    /// Waits for a permit, and then for a turn. Work that is charged only afterwards needs the permit.
+    /// Without it, all connections would start their work before the first one has been charged.
     pub(crate) async fn turn_with(&self, permits: &Semaphore) -> Permit {
         let permit = permits.acquire(1).await;
         self.turn().await;
@@ -70,14 +74,16 @@ impl Meter {
     }
 }
 
-/// Charges the work of a function, on any thread. It does nothing for an administrator.
+/// Measures a function on any thread, and charges its time to a tenant. An administrator is not measured.
 pub(super) struct Stopwatch(pub(super) Option<(Meter, Arc<dyn Host>)>);
 
 impl Stopwatch {
     pub(super) fn measure<T>(self, work: impl FnOnce() -> T) -> T {
         let Some((meter, host)) = self.0 else { return work() };
-        let (begun_at, result) = (host.processor_time(), work());
-        meter.charge(host.processor_time().saturating_sub(begun_at));
+
+        let started_at = host.processor_time();
+        let result = work();
+        meter.charge(host.processor_time().saturating_sub(started_at));
         result
     }
 }

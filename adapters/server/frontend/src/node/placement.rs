@@ -24,7 +24,7 @@ type GroupRing =
 /// let placement = Placement::new(4);
 /// let group = placement.group(b"account:{17}:balance");
 /// assert_eq!(group, placement.group(b"account:{17}:limit"));
-/// assert!(placement.groups().any(|one| one == group));
+/// assert!(placement.groups().any(|candidate| candidate == group));
 /// ```
 #[derive(Clone, Debug)]
 pub struct Placement {
@@ -36,12 +36,12 @@ impl Placement {
     /// A cluster with `count` groups.
     ///
     /// # Panics
-    /// There are none, or more than [`GROUPS`].
+    /// `count` is zero, or more than [`GROUPS`].
     #[must_use]
     pub fn new(count: u64) -> Self {
         assert!((1..=GROUPS).contains(&count), "from 1 to {GROUPS} groups");
         let ring = GroupRing::of((0..count).map(|group| (GroupId::new(group), POINTS_PER_GROUP)));
-        Self { count, ring: ring.expect("there is room for all groups, each once") }
+        Self { count, ring: ring.expect("the ring has capacity for all groups, and they are distinct") }
     }
 
     /// All groups, in order of their IDs.
@@ -126,7 +126,9 @@ mod tests {
                 let group = placement.group(format!("account:{number}").as_bytes());
                 found[group.get() as usize] += 1;
             }
-            let (least, most) = (found.iter().min(), found.iter().max());
+
+            let least = found.iter().min();
+            let most = found.iter().max();
             assert!(least > Some(&700) && most < Some(&1_300), "{found:?}");
         }
     }

@@ -18,19 +18,21 @@ pub(crate) struct Semaphore {
 struct State {
     capacity: usize,
     used: usize,
-    /// By the number of their arrival. Each belongs to a connection, so there is a limit.
+    /// The waiting tasks, by arrival number. Each belongs to a connection, which bounds the queue.
     queue: BTreeMap<u64, Waker>,
     arrivals: u64,
 }
 
 impl State {
     /// A task that needs more permits than exist runs alone.
-    const fn has_room(&self, count: usize) -> bool {
+    const fn has_capacity(&self, count: usize) -> bool {
         self.used == 0 || self.used + count <= self.capacity
     }
 
     fn wake_first(&self) {
-        self.queue.values().take(1).for_each(Waker::wake_by_ref);
+        if let Some(first) = self.queue.values().next() {
+            first.wake_by_ref();
+        }
     }
 }
 
@@ -39,8 +41,8 @@ impl Semaphore {
         Self { state: Arc::new(Mutex::new(State { capacity, ..State::default() })), whole: None }
     }
 
-    /// A semaphore that has at most `capacity` of these permits. Its tasks queue behind each other first, so
-    /// few of them are ever ahead of another task.
+    /// Returns a semaphore that can hold at most `capacity` of this one's permits. The tasks of a share queue
+    /// behind each other first, so only few of them are ever ahead of a task from outside the share.
     pub(crate) fn share(&self, capacity: usize) -> Self {
         Self { whole: Some(self.clone().into()), ..Self::new(capacity) }
     }
@@ -61,23 +63,28 @@ impl Semaphore {
 
     fn try_acquire_own(&self, count: usize) -> Option<Permit> {
         let mut state = self.state.lock();
-        (state.queue.is_empty() && state.has_room(count)).then(|| self.take(&mut state, count))
+        if !state.queue.is_empty() || !state.has_capacity(count) {
+            return None;
+        }
+        Some(self.take(&mut state, count))
     }
 
     async fn acquire_own(&self, count: usize) -> Permit {
         if let Some(permit) = self.try_acquire_own(count) {
             return permit;
         }
-        let place = {
+
+        let entry = {
             let mut state = self.state.lock();
             state.arrivals += 1;
-            Place(self, state.arrivals)
+            QueueEntry { semaphore: self, arrival: state.arrivals }
         };
         let turn = poll_fn(|context| {
             let mut state = self.state.lock();
-            state.queue.insert(place.1, context.waker().clone());
-            let is_first = state.queue.keys().next() == Some(&place.1);
-            if is_first && state.has_room(count) {
+            state.queue.insert(entry.arrival, context.waker().clone());
+
+            let is_first = state.queue.keys().next() == Some(&entry.arrival);
+            if is_first && state.has_capacity(count) {
                 Poll::Ready(self.take(&mut state, count))
             } else {
                 Poll::Pending
@@ -94,29 +101,32 @@ impl Semaphore {
 
     fn take(&self, state: &mut State, count: usize) -> Permit {
         state.used += count;
-        Permit { state: Arc::clone(&self.state), share: None, count, capacity_then: state.capacity }
+        Permit { state: Arc::clone(&self.state), share: None, count, capacity_at_acquire: state.capacity }
     }
 }
 
-/// A place in the queue, by the number of its arrival. Dropping it wakes the next task.
-struct Place<'s>(&'s Semaphore, u64);
+/// A task's entry in the queue. Dropping the entry wakes the next task.
+struct QueueEntry<'s> {
+    semaphore: &'s Semaphore,
+    arrival: u64,
+}
 
-impl Drop for Place<'_> {
+impl Drop for QueueEntry<'_> {
     fn drop(&mut self) {
-        let mut state = self.0.state.lock();
-        state.queue.remove(&self.1);
+        let mut state = self.semaphore.state.lock();
+        state.queue.remove(&self.arrival);
         state.wake_first();
     }
 }
 
-/// Permits that return when this is dropped.
+/// One or more permits, which are released on drop.
 #[derive(Debug)]
 pub(crate) struct Permit {
     state: Arc<Mutex<State>>,
     share: Option<Box<Self>>,
     pub(crate) count: usize,
-    /// The capacity of the semaphore when they were taken.
-    pub(crate) capacity_then: usize,
+    /// The capacity of the semaphore when the permits were acquired.
+    pub(crate) capacity_at_acquire: usize,
 }
 
 impl Permit {
@@ -125,7 +135,7 @@ impl Permit {
         self
     }
 
-    /// Returns the permits, and changes the capacity of the semaphore.
+    /// Changes the capacity of the semaphore, and releases the permits.
     pub(crate) fn release(self, resize: impl FnOnce(usize) -> usize) {
         let mut state = self.state.lock();
         state.capacity = resize(state.capacity);
@@ -149,10 +159,13 @@ mod tests {
     fn tasks_beyond_their_share_do_not_queue_ahead_of_others() {
         let whole = Semaphore::new(2);
         let share = whole.share(1);
-        let (first, mut second) = (share.try_acquire(1), share.acquire(1).boxed());
+        let first = share.try_acquire(1);
+        let mut second = share.acquire(1).boxed();
         assert!((&mut second).now_or_never().is_none());
+
         let other = whole.try_acquire(1);
         assert!(other.is_some() && whole.try_acquire(1).is_none());
+
         drop(first);
         assert!(second.now_or_never().is_some());
     }
@@ -160,14 +173,16 @@ mod tests {
     #[test]
     fn small_request_does_not_overtake_a_large_one() {
         let semaphore = Semaphore::new(2);
-        let first = semaphore.try_acquire(1).expect("there is room");
-        let (mut large, mut small) = (semaphore.acquire(5).boxed(), semaphore.acquire(1).boxed());
+        let first = semaphore.try_acquire(1).expect("all permits are free");
+        let mut large = semaphore.acquire(5).boxed();
+        let mut small = semaphore.acquire(1).boxed();
         assert!((&mut large).now_or_never().is_none() && (&mut small).now_or_never().is_none());
 
         drop(first);
         assert!((&mut small).now_or_never().is_none());
         let large = large.now_or_never().expect("it runs alone");
         assert!((&mut small).now_or_never().is_none());
+
         drop(large);
         assert!(small.now_or_never().is_some() && semaphore.is_unused());
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 /// The readings of the clocks of a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Time {
-    /// The clock of its machine.
+    /// The monotonic clock, which the node's machine uses too.
     pub now: Instant,
     /// The time of day, since 1970.
     pub unix: Duration,
@@ -37,15 +37,19 @@ struct State {
     count: u64,
     /// The deadline that the driver knows.
     reported: Option<Instant>,
-    /// No driver will report the time again, so nothing sleeps.
+    /// The driver will never report the time again, so every sleep completes at once.
     is_stopped: bool,
 }
 
 impl Timers {
     /// `driver` is woken when the [`deadline`](Self::deadline) becomes earlier.
     pub(crate) fn new(driver: Waker) -> Self {
-        let (now_micros, unix_micros, state) = Default::default();
-        Self(Arc::new(Shared { now_micros, unix_micros, state, driver }))
+        Self(Arc::new(Shared {
+            now_micros: AtomicU64::new(0),
+            unix_micros: AtomicU64::new(0),
+            state: Mutex::default(),
+            driver,
+        }))
     }
 
     pub(crate) fn now(&self) -> Instant {
@@ -61,7 +65,7 @@ impl Timers {
         self.0.unix_micros.load(Ordering::Relaxed) / 1_000
     }
 
-    /// The time at which this much will have passed.
+    /// The current time plus `duration`.
     pub(crate) fn after(&self, duration: Duration) -> Instant {
         self.now().after(duration)
     }
@@ -71,25 +75,29 @@ impl Timers {
         self.0.unix_micros.store(u64::try_from(time.unix.as_micros()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
 
-    /// Wakes the tasks whose time has come.
+    /// Wakes the tasks whose timers have expired.
     pub(crate) fn expire(&self) {
-        let (now, mut state) = (self.now(), self.0.state.lock());
+        let now = self.now();
+        let mut state = self.0.state.lock();
         while let Some(due) = state.sleeping.first_entry().filter(|first| first.key().0 <= now) {
             due.remove().wake();
         }
     }
 
+    /// Returns the time of the earliest timer, and notes that the driver knows it.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         let mut state = self.0.state.lock();
         state.reported = state.sleeping.keys().next().map(|(time, _)| *time);
         state.reported
     }
 
-    /// Ends every sleep, now and later.
+    /// Ends every sleep, including future ones.
     pub(crate) fn stop(&self) {
         let mut state = self.0.state.lock();
         state.is_stopped = true;
-        std::mem::take(&mut state.sleeping).into_values().for_each(Waker::wake);
+        for waker in std::mem::take(&mut state.sleeping).into_values() {
+            waker.wake();
+        }
     }
 
     pub(crate) fn sleep_until(&self, time: Instant) -> Sleep {
@@ -100,7 +108,7 @@ impl Timers {
         self.sleep_until(self.after(duration))
     }
 
-    /// The output of a future, unless it takes until `time`.
+    /// Returns the output of a future, or `None` if the future is still pending at `time`.
     pub(crate) async fn timeout_at<F: Future>(&self, time: Instant, future: F) -> Option<F::Output> {
         match select(pin!(future), self.sleep_until(time)).await {
             Either::Left((output, _)) => Some(output),
@@ -108,7 +116,7 @@ impl Timers {
         }
     }
 
-    /// The output of a future, unless it takes this long.
+    /// Returns the output of a future, or `None` if the future is still pending after `duration`.
     pub(crate) fn timeout<F: Future>(
         &self,
         duration: Duration,
@@ -135,9 +143,11 @@ impl Future for Sleep {
         if state.is_stopped || *until <= timers.now() {
             return Poll::Ready(());
         }
+
         state.count += 1;
-        let key = (*until, *number.get_or_insert(state.count));
-        state.sleeping.insert(key, context.waker().clone());
+        let number = *number.get_or_insert(state.count);
+        state.sleeping.insert((*until, number), context.waker().clone());
+
         if state.reported.is_none_or(|reported| *until < reported) {
             state.reported = Some(*until);
             timers.0.driver.wake_by_ref();
