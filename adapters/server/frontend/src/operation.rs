@@ -1,4 +1,4 @@
-//! Requests of several steps, as async functions over a [`Node`](crate::node::Node).
+//! Requests that take several steps, written as async functions over a [`Node`](crate::node::Node).
 
 pub(crate) mod backup;
 pub(crate) mod blocking;

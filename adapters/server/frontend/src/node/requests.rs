@@ -19,7 +19,7 @@ use std::mem;
 use std::task::Wake;
 use std::time::Duration;
 
-/// Time between two looks at the requests whose clients have given up.
+/// Interval at which [`Node::settle`] checks the requests whose clients have stopped waiting.
 const SETTLE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// With this many requests in flight, new ones are [collected](Requests::is_collecting) into a batch, for at
@@ -36,15 +36,15 @@ pub(crate) enum TransactionOutcome {
     Aborted(AbortReason),
 }
 
-/// The work for the machine. Admission bounds the requests, and each connection has few of the others.
-/// Whatever is dropped fails with [`Unavailable::Stopped`].
+/// The queued work for the machine. Admission control bounds the number of requests, and each connection has
+/// few items of the other kinds. An item that is dropped fails with [`Unavailable::Stopped`].
 #[derive(Default)]
 pub(super) struct Requests {
     queue: Vec<Work>,
     inspections: Vec<Inspection>,
     in_flight: HashMap<Ticket, Client, BuildHasherDefault<DefaultHasher>>,
     operations: Vec<(cluster::Ticket<Ticket>, Operator)>,
-    /// The time at which the queue goes to the machine at the latest.
+    /// The latest time at which the queue is submitted to the machine.
     collects_until: Option<Instant>,
     has_ended: bool,
 }
@@ -68,32 +68,37 @@ enum Work {
 type Inspection = Box<dyn FnOnce(Result<&Machine, Unavailable>) + Send>;
 type Operator = oneshot::Sender<Result<(), Reason>>;
 
-/// The task that waits for an outcome. Its permits return with the outcome, whether or not it takes that.
+/// The task that waits for an outcome. Its permits are released when the outcome arrives, even if the task
+/// has stopped waiting.
 struct Client {
     reply: oneshot::Sender<Result<Outcome<Service>, Unavailable>>,
     admitted: Admitted,
 }
 
-/// The side of the tasks.
+/// Methods that tasks call.
 impl Node {
-    /// Submits a request once admission control lets it pass. Requests reach the machine in the order in
-    /// which these calls end. The returned future has the outcome.
+    /// Waits for admission, and submits a request. Requests reach the machine in the order in which these
+    /// calls complete. The returned future resolves to the outcome.
     pub(crate) async fn submit(
         &self,
         mut request: Request<Service>,
     ) -> Result<impl Future<Output = Result<Outcome<Service>, Unavailable>> + use<>, Unavailable> {
         pubsub::stamp(&mut request, self.timers.unix());
+
         let version = (self.release.version_of)(&request);
         if !self.view.lock().accepts(version) {
             self.prepare_for(version).await?;
         }
+
         let admitted = match &self.tenant {
             None => self.admissions.admit(&request, &self.timers).await?,
             Some(tenant) => self.admit_metered(tenant, &request).boxed().await?,
         };
-        let ((reply, outcome), timeout) =
-            (oneshot::channel(), admitted.deadline.map(|time| self.timers.sleep_until(time)));
+
+        let (reply, outcome) = oneshot::channel();
+        let timeout = admitted.deadline.map(|time| self.timers.sleep_until(time));
         self.enqueue(Work::Request(request, Some(Client { reply, admitted })));
+
         Ok(async move {
             let outcome = match timeout {
                 None => outcome.await,
@@ -122,8 +127,8 @@ impl Node {
         self.submit(Request::Command { group, command }).await?.await.map(keyspace_reply)
     }
 
-    /// Submits a command for keys. Those of one pipeline and group take effect in the order of submission.
-    /// Other commands can overtake one whose keys a transaction has locked.
+    /// Submits a command for keys. Commands with the same pipeline and group take effect in the order of
+    /// submission. A command of another pipeline can overtake one whose keys are locked by a transaction.
     pub(crate) async fn pipelined_command(
         &self,
         group: GroupId,
@@ -135,7 +140,8 @@ impl Node {
             Some(_) => service::Command::Keyspace(command, self.account),
             None => service::Command::Pipelined(pipeline, command, self.account),
         };
-        Ok(self.submit(Request::Command { group, command }).await?.map(|outcome| outcome.map(keyspace_reply)))
+        let pending = self.submit(Request::Command { group, command }).await?;
+        Ok(pending.map(|outcome| outcome.map(keyspace_reply)))
     }
 
     /// Submits a command to the saga table of a group. Such commands take effect in the order of submission.
@@ -145,7 +151,8 @@ impl Node {
         command: Box<SagaCommand>,
     ) -> Result<impl Future<Output = Result<saga::Reply<Blob>, Unavailable>> + use<>, Unavailable> {
         let command = service::Command::Saga(command, self.account);
-        Ok(self.submit(Request::Command { group, command }).await?.map(|outcome| match outcome? {
+        let pending = self.submit(Request::Command { group, command }).await?;
+        Ok(pending.map(|outcome| match outcome? {
             Outcome::Applied { reply: service::Reply::Saga(reply), .. } => Ok(*reply),
             outcome => unexpected(&outcome),
         }))
@@ -167,7 +174,10 @@ impl Node {
         &self,
         mut write_sets: Vec<(GroupId, WriteSet)>,
     ) -> Result<TransactionOutcome, Unavailable> {
-        write_sets.iter_mut().for_each(|(_, part)| part.account = self.account);
+        for (_, part) in &mut write_sets {
+            part.account = self.account;
+        }
+
         Ok(match self.submit(Request::Transact { write_sets }).await?.await? {
             Outcome::Committed { results } => TransactionOutcome::Committed(results),
             Outcome::Aborted { reason, .. } => TransactionOutcome::Aborted(reason),
@@ -175,8 +185,8 @@ impl Node {
         })
     }
 
-    /// Commits or aborts a transaction in one group without its commit group. Returns false if it is not in
-    /// doubt there.
+    /// Commits or aborts a transaction in one group, without asking its commit group. Returns false if the
+    /// transaction is not in doubt in that group.
     pub(crate) async fn decide_heuristically(
         &self,
         group: GroupId,
@@ -190,17 +200,19 @@ impl Node {
     /// Waits until the commands of this node that ended with [`Unavailable::Unconfirmed`] have taken effect,
     /// or never will. A transaction over several groups may remain in doubt.
     pub(crate) async fn settle(&self) -> Result<(), Unavailable> {
-        let overdue = |(ticket, client): (&Ticket, &Client)| client.reply.is_canceled().then_some(*ticket);
-        let overdue: Vec<_> = self.requests.lock().in_flight.iter().filter_map(overdue).collect();
-        for ticket in overdue {
+        let if_abandoned =
+            |(ticket, client): (&Ticket, &Client)| client.reply.is_canceled().then_some(*ticket);
+        let abandoned: Vec<_> = self.requests.lock().in_flight.iter().filter_map(if_abandoned).collect();
+        for ticket in abandoned {
             while self.requests.lock().in_flight.contains_key(&ticket) {
                 self.timers.sleep(SETTLE_INTERVAL).await;
             }
         }
-        // The session of this node applies its commands in order. Those before an empty one have been applied
-        // or skipped.
-        let pass = |group| self.command(group, Command::Transaction(Transaction::default()));
-        try_join_all(self.placement.groups().map(pass)).await.map(drop)
+
+        // The commands of this node's session are applied in order, so an empty command works as a barrier.
+        // When it completes, all earlier commands have been applied or skipped.
+        let barrier = |group| self.command(group, Command::Transaction(Transaction::default()));
+        try_join_all(self.placement.groups().map(barrier)).await.map(drop)
     }
 
     async fn ask(&self, group: GroupId, query: service::Query) -> Result<service::QueryReply, Unavailable> {
@@ -217,7 +229,8 @@ impl Node {
         }
     }
 
-    /// Executes the first of these queries at one moment. Returns their replies, and the other queries.
+    /// Executes a prefix of these queries on one consistent state. Returns their replies, and the remaining
+    /// queries.
     pub(crate) async fn query_batch(
         &self,
         group: GroupId,
@@ -256,12 +269,13 @@ impl Node {
         self.query(group, Query::Stats).await.map(drop)
     }
 
-    /// The same for all groups.
+    /// Like [`catch_up`](Self::catch_up), for all groups.
     pub(crate) async fn catch_up_all(&self) -> Result<(), Unavailable> {
         try_join_all(self.placement.groups().map(|group| self.catch_up(group))).await.map(drop)
     }
 
-    /// Reads the lock table of a group and an estimate of cluster time; linearizable.
+    /// Calls a function with the lock table of a group and an estimate of cluster time. The read is
+    /// linearizable.
     pub(crate) async fn read_locks<T: Send + 'static>(
         &self,
         group: GroupId,
@@ -291,7 +305,7 @@ impl Node {
         self.inspect(read).await?.ok_or(Unavailable::Stopped)
     }
 
-    /// Calls a function with the machine, which does nothing else meanwhile.
+    /// Calls a function with the machine, which pauses during the call.
     pub(crate) async fn inspect<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Machine) -> T + Send + 'static,
@@ -300,11 +314,16 @@ impl Node {
             None => None,
             Some(tenant) => Some(tenant.meter.turn_with(&tenant.inspections).boxed().await),
         };
-        let ((sender, seen), stopwatch) = (oneshot::channel(), self.stopwatch(|tenant| &tenant.meter));
+
+        let (sender, seen) = oneshot::channel();
+        let stopwatch = self.stopwatch(|tenant| &tenant.meter);
         let read = |machine: &Machine| stopwatch.measure(|| read(machine));
         self.change_requests(|requests| {
-            requests.inspections.push(Box::new(|machine| _ = sender.send(machine.map(read))))
+            requests.inspections.push(Box::new(|machine| {
+                let _ = sender.send(machine.map(read));
+            }));
         });
+
         seen.await.unwrap_or(Err(Unavailable::Stopped))
     }
 
@@ -348,26 +367,32 @@ impl Node {
     }
 }
 
-/// The side of the driver.
+/// Methods that the driver calls.
 impl Node {
     /// Passes the queued work to the machine.
     pub(crate) fn submit_all(&self, now: Instant, cluster: &mut Cluster<Machine>) {
         let requests = &mut *self.requests.lock();
-        if requests.is_collecting() && now < *requests.collects_until.get_or_insert(now.after(MAX_COLLECTING))
-        {
-            return;
+        if requests.is_collecting() {
+            let until = *requests.collects_until.get_or_insert(now.after(MAX_COLLECTING));
+            if now < until {
+                return;
+            }
         }
         requests.collects_until = None;
+
         let Requests { queue, in_flight, operations, .. } = requests;
         for work in queue.drain(..) {
             match work {
                 Work::Request(_, Some(client)) if client.reply.is_canceled() => {}
                 Work::Request(request, client) => {
-                    match (cluster.request(now, cluster::Request::Machine(request)), client) {
+                    let accepted = cluster.request(now, cluster::Request::Machine(request));
+                    match (accepted, client) {
                         (Ok(cluster::Ticket::Machine(ticket)), Some(client)) => {
-                            _ = in_flight.insert(ticket, client)
+                            in_flight.insert(ticket, client);
                         }
-                        (Err(refusal), Some(client)) => _ = client.reply.send(Err(refused(refusal))),
+                        (Err(refusal), Some(client)) => {
+                            let _ = client.reply.send(Err(refused(refusal)));
+                        }
                         (Ok(_), Some(_)) | (_, None) => {}
                     }
                 }
@@ -385,20 +410,23 @@ impl Node {
         }
     }
 
-    /// The time at which a timer ends, or the queue is due.
+    /// The time at which the next timer expires, or the queue is due.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         let collects_until = self.requests.lock().collects_until;
         collects_until.into_iter().chain(self.timers.deadline()).min()
     }
 
-    /// Runs the inspections, and asks for another step if the outcomes of this one have made the queue due.
+    /// Runs the inspections. Asks for another step if enough requests have completed that the queue is now
+    /// due.
     pub(crate) fn end_step(&self, cluster: &Cluster<Machine>) {
         let mut requests = self.requests.lock();
         if requests.collects_until.is_some() && !requests.is_collecting() {
             self.driver.wake_by_ref();
         }
+
         let inspections = mem::take(&mut requests.inspections);
         drop(requests);
+
         for inspect in inspections {
             inspect(self.id().and_then(|_| cluster.machine().ok_or(Unavailable::NotMember)));
         }
@@ -408,26 +436,32 @@ impl Node {
         let Some(Client { reply, mut admitted }) = self.requests.lock().in_flight.remove(&ticket) else {
             return;
         };
+
         let time = self.timers.now().since(admitted.at);
         if !matches!(outcome, Outcome::Queried(_) | Outcome::Failed(_)) {
             self.host.on_commit(time);
         }
-        admitted.unpaid.take().into_iter().for_each(|unpaid| unpaid.charge(&outcome));
+        if let Some(unpaid) = admitted.unpaid.take() {
+            unpaid.charge(&outcome);
+        }
         admitted.release(time);
-        // The task may have given up.
+
+        // The task may have stopped waiting.
         let _ = reply.send(Ok(outcome));
     }
 
     pub(super) fn on_operated(&self, ticket: cluster::Ticket<Ticket>, result: &Result<(), Rejection>) {
-        for (_, operator) in self.requests.lock().operations.extract_if(.., |(of, _)| *of == ticket) {
+        let mut requests = self.requests.lock();
+        for (_, operator) in requests.operations.extract_if(.., |(pending, _)| *pending == ticket) {
             let _ = operator.send(result.clone().map_err(Reason::Rejected));
         }
     }
 
-    /// Fails all requests, now and later.
+    /// Fails all requests, including future ones.
     pub(super) fn end_requests(&self) {
         let ended =
             mem::replace(&mut *self.requests.lock(), Requests { has_ended: true, ..Requests::default() });
+        // Dropping the requests wakes their tasks, which happens here without the lock.
         drop(ended);
     }
 }

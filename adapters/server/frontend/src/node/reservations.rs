@@ -1,10 +1,13 @@
 //! Fairness on busy keys.
 //!
-//! A script reads its keys, and starts again if another client changes them before it commits. Plain writes
-//! need one attempt, and scripts on the node that leads the group are faster than others, so on a busy key a
-//! script could start again for ever. Therefore, a script goes first after a conflict. Its refused commit is
-//! an entry of the log, so all nodes learn which keys had changed. They reserve these keys: they begin no
-//! other write to them until a script has committed there, or for a moment. Only progress depends on it.
+//! A script reads its keys, and retries if another client changes them before it commits. On a busy key a
+//! script could starve: plain writes need only one attempt, and scripts on the group's leader are faster than
+//! those on other nodes.
+//!
+//! A script therefore gets priority after a conflict. Its refused commit is a log entry, so all nodes learn
+//! which keys had changed, and reserve them. A node starts no other write to a reserved key until a script
+//! has committed on that key, or the reservation has expired. Only liveness depends on reservations, not
+//! safety.
 
 use super::waits::{Topic, WaitEvent};
 use super::{Node, REQUEST_TIMEOUT, Unavailable, group_index};
@@ -22,15 +25,15 @@ use std::time::Duration;
 const MAX_TIME: Duration = Duration::from_millis(500);
 /// Maximum number of reserved keys.
 const MAX_RESERVED: usize = 1024;
-/// Number of queues over which the scripts of a group are distributed. If it has no leader, those of others
-/// go on.
+/// Number of script queues of each group. Groups share no queue, so a group without a leader does not block
+/// the scripts of other groups.
 const QUEUES: usize = 64;
 
 /// The keys that are reserved for scripts of any node.
 pub(super) type Reservations = Mutex<BTreeMap<Blob, Range<Instant>>>;
 
-/// Scripts that begin with the same key run one after the other, so that they do not conflict. Different keys
-/// can have the same queue, so each tenant has queues of its own.
+/// Scripts with the same first key run one after the other, so that they do not conflict. Different keys can
+/// share a queue, so each tenant has its own queues.
 pub(super) struct ScriptQueues(Vec<Semaphore>);
 
 impl ScriptQueues {
@@ -42,51 +45,62 @@ impl ScriptQueues {
 impl Node {
     /// Reserves keys that others have changed while a script ran.
     pub(super) fn reserve(&self, keys: &[Blob]) {
-        let (now, mut reserved) = (self.timers.now(), self.reservations.lock());
+        let now = self.timers.now();
+        let mut reserved = self.reservations.lock();
         reserved.retain(|_, time| time.end > now);
-        let room = MAX_RESERVED - reserved.len();
-        reserved.extend(keys.iter().take(room).map(|key| (key.clone(), now..now.after(MAX_TIME))));
+
+        let free = MAX_RESERVED - reserved.len();
+        reserved.extend(keys.iter().take(free).map(|key| (key.clone(), now..now.after(MAX_TIME))));
     }
 
     /// Shortens the reservations of the keys of a script that has committed. Other scripts may have retried
     /// on the same keys at the same time, and will now conflict again. They need about as long as this one
     /// took, so the keys stay reserved for that time.
     pub(super) fn end_reservations(&self, keys: &[Blob]) {
-        let (now, mut reserved) = (self.timers.now(), self.reservations.lock());
+        let now = self.timers.now();
+        let mut reserved = self.reservations.lock();
         for key in keys {
             if let Some(time) = reserved.get_mut(key) {
-                time.end = time.end.min(now.after(now.since(time.start)));
+                let elapsed = now.since(time.start);
+                time.end = time.end.min(now.after(elapsed));
             }
         }
+
         self.waits.notify_all(&Topic::Reservations, WaitEvent::Changed);
     }
 
-    /// Waits until the keys that are visited as exclusive are not reserved, or for the time that a script
-    /// has.
+    /// Waits until none of the keys that `keys` visits as exclusive is reserved, but at most for
+    /// [`MAX_TIME`].
     pub(crate) async fn await_reservations(&self, keys: impl Fn(&mut dyn FnMut(&[u8], Mode))) {
         let limit = self.timers.after(MAX_TIME);
         let next_end = || {
-            let (reserved, mut end) = (self.reservations.lock(), None);
+            let reserved = self.reservations.lock();
+            let mut end = None;
             if !reserved.is_empty() {
                 keys(&mut |key, mode| {
-                    end = end.max(reserved.get(key).filter(|_| mode == Mode::Exclusive).map(|time| time.end))
+                    if mode == Mode::Exclusive
+                        && let Some(time) = reserved.get(key)
+                    {
+                        end = end.max(Some(time.end));
+                    }
                 });
             }
             end.map(|end| end.min(limit)).filter(|end| *end > self.timers.now() && self.id().is_ok())
         };
+
         while let Some(end) = next_end() {
             self.timers.timeout_at(end, self.waits.subscribe(Topic::Reservations).notified()).await;
         }
     }
 }
 
-/// The attempts at one change.
+/// The attempts to commit one optimistic change: a script, or a move between lists.
 #[derive(Debug)]
 pub(crate) struct Attempts<'n> {
     node: &'n Node,
     /// Time limit of the request.
     pub(crate) ends_at: Instant,
-    /// The keys of the last attempt if it had a conflict. Some are reserved.
+    /// The keys of the last attempt, if it had a conflict. Some of them are reserved.
     conflicted: Vec<Blob>,
 }
 
@@ -95,25 +109,31 @@ impl<'n> Attempts<'n> {
         Self { node, ends_at: node.timers.after(REQUEST_TIMEOUT), conflicted: Vec::new() }
     }
 
-    /// Waits until no other change of this node that begins with this key is attempted.
+    /// Waits until this node attempts no other change with the same first key.
     pub(crate) async fn queue(&self, key: &Blob) -> Result<Permit, Unavailable> {
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(key) as usize;
-        let queue =
-            &self.node.script_queues.0[group_index(self.node.placement.group(key)) * QUEUES + hash % QUEUES];
+        let group = group_index(self.node.placement.group(key));
+        let queue = &self.node.script_queues.0[group * QUEUES + hash % QUEUES];
         self.node.timers.timeout_at(self.ends_at, queue.acquire(1)).await.ok_or(Unavailable::Busy)
     }
 
     /// Waits until the next attempt at a change of these keys may begin. Fails after [`REQUEST_TIMEOUT`].
     pub(crate) async fn next(&self, keys: &[Blob]) -> Result<(), Unavailable> {
+        // After a conflict, the keys are reserved for this change, so it does not wait.
         if self.conflicted.is_empty() {
             self.node
-                .await_reservations(|visit| keys.iter().for_each(|key| visit(key, Mode::Exclusive)))
+                .await_reservations(|visit| {
+                    for key in keys {
+                        visit(key, Mode::Exclusive);
+                    }
+                })
                 .await;
         }
+
         if self.node.timers.now() < self.ends_at { Ok(()) } else { Err(Unavailable::Conflict) }
     }
 
-    /// Others have changed some of these keys, so the next attempt goes first.
+    /// Records that other clients have changed some of these keys, so the next attempt has priority.
     pub(crate) fn on_conflict<'k>(&mut self, keys: impl IntoIterator<Item = &'k Blob>) {
         self.conflicted = keys.into_iter().cloned().collect();
     }
@@ -133,6 +153,8 @@ impl Drop for Attempts<'_> {
         for key in self.conflicted.drain(..).filter(|key| node.reservations.lock().contains_key(key)) {
             by_group.entry(node.placement.group(&key)).or_default().push(key);
         }
+
+        // A commit on the keys ends their reservations on all nodes, even if it writes nothing.
         for (group, keys) in by_group {
             let transaction =
                 Transaction { watched: Vec::new(), operations: vec![Query::Exists { keys }.into()] };

@@ -1,8 +1,8 @@
 //! A user who is confined to a share of a node.
 //!
-//! A stopwatch measures the work of its connections. The work of the machine is [estimated](super::cost), and
-//! counts once for each node that does it. Both go to one [`Meter`], and requests wait while that is
-//! exhausted.
+//! A stopwatch measures the work of the tenant's connections. The work of the machine is
+//! [estimated](super::cost), and counts once for each node that executes it. Both are charged to one
+//! [`Meter`], and requests wait while the meter is exhausted.
 
 use super::admission::Admitted;
 use super::cost::Cost;
@@ -10,6 +10,7 @@ use super::machine::Machine;
 use super::pubsub::Quota;
 use super::{Meter, Node, REQUEST_TIMEOUT, Unavailable};
 use crate::sync::{Permit, Semaphore, Timers};
+use quorate::cluster::NodeState;
 use quorate::transaction::{Outcome, Request};
 use quorate_kv::keyspace::{Blob, OperationReply, Query};
 use quorate_kv::service::Service;
@@ -19,11 +20,11 @@ use std::sync::Arc;
 pub(crate) const SHARES: usize = 4;
 /// Maximum number of keys and arguments in one request. The machine does nothing else while it applies them.
 pub(super) const MAX_ITEMS: usize = 10_000;
-/// Maximum number of requests in flight whose cost shows only afterwards. Such a request runs alone if its
+/// Maximum number of requests in flight whose cost is known only afterwards. Such a request runs alone if its
 /// collections may exceed `LARGE_BYTES`.
 const MAX_UNPAID: usize = 8;
 const LARGE_BYTES: usize = 64 << 10;
-/// Maximum number of looks at the machine in one step.
+/// Maximum number of inspections of the machine in one step.
 const MAX_INSPECTIONS: usize = 2;
 
 /// The state that all connections of a tenant at one node have in common.
@@ -32,7 +33,8 @@ pub(crate) struct Tenant {
     pub(crate) name: String,
     /// Work on the thread of the node.
     pub(crate) meter: Meter,
-    /// Work on other threads. A long script delays further scripts, and no renewal.
+    /// Work on other threads. It has its own meter, so that a long script delays further scripts, but no
+    /// lease renewal.
     pub(crate) jobs: Meter,
     pub(crate) subscribers: Arc<Quota>,
     pub(super) inspections: Semaphore,
@@ -53,7 +55,7 @@ impl Tenant {
     }
 }
 
-/// The part of the cost of a request that is charged with its outcome.
+/// The part of a request's cost that is charged when its outcome arrives.
 #[derive(Debug)]
 pub(super) struct Unpaid {
     meter: Meter,
@@ -77,10 +79,12 @@ impl Node {
         tenant: &Tenant,
         request: &Request<Service>,
     ) -> Result<Admitted, Unavailable> {
-        let (cost, is_query) = (Cost::of(request), matches!(request, Request::Query { .. }));
-
+        let cost = Cost::of(request);
+        let is_query = matches!(request, Request::Query { .. });
         let nodes = if is_query { 1 } else { self.member_count() };
-        let (mut largest_bytes, mut permit) = (0, None);
+
+        let mut largest_bytes = 0;
+        let mut permit = None;
         if cost.is_scan || !cost.collections.is_empty() {
             largest_bytes = self.largest_bytes(cost.collections.clone()).await?;
             let is_large = cost.is_scan || largest_bytes.saturating_mul(cost.collections.len()) > LARGE_BYTES;
@@ -96,6 +100,7 @@ impl Node {
         tenant.meter.charge(cost.time(largest_bytes) * nodes);
         let unpaid =
             |_permit| Box::new(Unpaid { meter: tenant.meter.clone(), nodes, cost, largest_bytes, _permit });
+
         // Admission comes last: a tenant that held its permits during a pause would delay other users.
         let mut admitted = self.admissions.admit(request, &self.timers).await?;
         admitted.unpaid = permit.map(unpaid);
@@ -104,8 +109,8 @@ impl Node {
 
     fn member_count(&self) -> u32 {
         let cluster = self.cluster();
-        cluster.nodes.iter().filter(|node| node.state != quorate::cluster::NodeState::Removed).count().max(1)
-            as u32
+        let members = cluster.nodes.iter().filter(|node| node.state != NodeState::Removed);
+        members.count().max(1) as u32
     }
 
     /// The size of the largest of these values, as this node has applied them.
@@ -113,12 +118,8 @@ impl Node {
         let placement = Arc::clone(&self.placement);
         let size = move |machine: &Machine, key: Blob| {
             let group = machine.groups().get(placement.group(&key))?;
-            match group
-                .application()
-                .application()
-                .keyspace
-                .query_committed(group.time(), &Query::Item { key })
-            {
+            let keyspace = &group.application().application().keyspace;
+            match keyspace.query_committed(group.time(), &Query::Item { key }) {
                 OperationReply::Item(item) => Some(item?.value.len()),
                 _ => None,
             }

@@ -16,7 +16,7 @@ pub enum Unavailable {
     Busy,
     /// The transaction was aborted: it did not get its locks in time. It had no effect.
     Aborted,
-    /// The request of a tenant has more keys and arguments than it may. It had no effect.
+    /// The request exceeds a tenant's limit on keys and arguments. It had no effect.
     TooManyItems,
     /// Other clients changed the same keys in each attempt. The request had no effect.
     Conflict,
@@ -26,7 +26,7 @@ pub enum Unavailable {
     Unconfirmed,
     /// The node has no ID yet, or its data differ from those of other nodes. The request had no effect.
     NotMember,
-    /// The node is stopping, or has given up its data. A command may still take effect, once.
+    /// The node is stopping, or has discarded its data. A command may still take effect, once.
     Stopped,
 }
 

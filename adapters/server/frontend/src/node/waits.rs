@@ -1,9 +1,9 @@
-//! The table of all tasks that wait for an event of this node: an element, a lock, a step of a saga, a
-//! change.
+//! The table of all tasks that wait for an event on this node, such as a new list element, a lock grant or a
+//! saga step.
 //!
-//! A node that loads a snapshot misses the notifications of the entries that it covers. A notification is
-//! therefore only a hint: the task queries the state, unless the event is conclusive. It also does so from
-//! time to time, and so notices that this node is cut off from the others.
+//! A node that loads a snapshot misses the notifications of the entries that the snapshot covers. A
+//! notification is therefore only a hint: the task queries the state, unless the event is conclusive. The
+//! task also queries periodically, and so notices if this node is cut off from the others.
 
 use crate::sync::Mutex;
 use quorate::lock_service::{Name, SessionId, Token};
@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-/// Pause after which a task looks again without a notification.
+/// Time after which a task queries the state again without a notification.
 pub(crate) const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// What a task waits for.
@@ -34,7 +34,7 @@ pub(crate) enum Topic {
     Key(Blob, Reader),
     /// A step in a queue of sagas.
     Queue(Blob),
-    /// The end of a session's wait for a lock. Only the bounds of a range have no name.
+    /// The end of a session's wait for a lock. The name is `None` only in the bounds of a range.
     Grant(GroupId, SessionId, Option<Name>),
 }
 
@@ -75,29 +75,33 @@ pub(crate) enum WaitEvent {
     Granted(Token),
     /// The session has ended. Its ID is never used again, so this is final.
     SessionEnded,
-    /// The time of the request that was queued is over, or its attempt was abandoned.
+    /// The queued request has timed out, or its attempt was abandoned.
     TimedOut,
 }
 
-/// The waits of a node. Each belongs to a connection, so their number is bounded. Clones share them.
+/// The waits of a node. Each wait belongs to a connection, so their number is bounded. Clones share the
+/// table.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Waits(Arc<Mutex<Table>>);
 
 #[derive(Debug, Default)]
 struct Table {
-    /// The waiters of each topic, in the order of their subscriptions.
-    topics: BTreeMap<Topic, BTreeMap<u64, Arc<Mutex<Waiter>>>>,
+    topics: BTreeMap<Topic, Waiters>,
+    /// The number of subscriptions so far.
     count: u64,
 }
+
+/// The waiters of one topic, in the order of their subscriptions.
+type Waiters = BTreeMap<u64, Arc<Mutex<Waiter>>>;
 
 #[derive(Debug, Default)]
 struct Waiter {
     waker: Option<Waker>,
     /// The event that the task has not taken yet.
     event: Option<WaitEvent>,
-    /// The task was notified as the only one, and has not waited since.
+    /// The task was the only one to be notified, and has not waited again since.
     is_chosen: bool,
-    /// The task has got an event other than a grant.
+    /// The task has received an event other than a grant.
     was_interrupted: bool,
     since: Instant,
 }
@@ -105,8 +109,13 @@ struct Waiter {
 impl Waiter {
     fn notify(&mut self, event: WaitEvent) {
         self.event = Some(event);
-        self.was_interrupted |= !matches!(event, WaitEvent::Granted(_));
-        self.waker.iter().for_each(Waker::wake_by_ref);
+        if !matches!(event, WaitEvent::Granted(_)) {
+            self.was_interrupted = true;
+        }
+
+        if let Some(waker) = &self.waker {
+            waker.wake_by_ref();
+        }
     }
 }
 
@@ -117,8 +126,9 @@ impl Waits {
 
     /// Subscribes, and notes the time for [`oldest_lock_wait`](Self::oldest_lock_wait).
     pub(crate) fn subscribe_at(&self, topic: Topic, since: Instant) -> Subscription {
-        let (Table { topics, count }, waiter) =
-            (&mut *self.0.lock(), Arc::new(Mutex::new(Waiter { since, ..Waiter::default() })));
+        let Table { topics, count } = &mut *self.0.lock();
+        let waiter = Arc::new(Mutex::new(Waiter { since, ..Waiter::default() }));
+
         *count += 1;
         topics.entry(topic.clone()).or_default().insert(*count, Arc::clone(&waiter));
         Subscription { waits: self.clone(), topic, number: *count, waiter }
@@ -126,41 +136,40 @@ impl Waits {
 
     /// Wakes the first task that waits for a topic and is not awake.
     pub(super) fn notify_one(&self, topic: &Topic) {
-        self.0.lock().topics.get(topic).into_iter().for_each(choose);
+        let table = self.0.lock();
+        if let Some(waiters) = table.topics.get(topic) {
+            notify_first(waiters);
+        }
     }
 
     pub(crate) fn notify_all(&self, topic: &Topic, event: WaitEvent) {
-        self.0
-            .lock()
-            .topics
-            .get(topic)
-            .into_iter()
-            .flat_map(BTreeMap::values)
-            .for_each(|waiter| waiter.lock().notify(event));
+        let table = self.0.lock();
+        if let Some(waiters) = table.topics.get(topic) {
+            notify_each(waiters, event);
+        }
     }
 
-    /// Wakes one task or all of each topic, as the topic needs it.
+    /// Wakes one task of each exclusive topic in a range, and all tasks of the other topics.
     pub(super) fn notify_range(&self, topics: impl RangeBounds<Topic>, event: WaitEvent) {
-        for (topic, waiters) in self.0.lock().topics.range(topics) {
+        let table = self.0.lock();
+        for (topic, waiters) in table.topics.range(topics) {
             if topic.is_exclusive() {
-                choose(waiters)
+                notify_first(waiters);
             } else {
-                waiters.values().for_each(|waiter| waiter.lock().notify(event))
+                notify_each(waiters, event);
             }
         }
     }
 
-    /// Makes all tasks look again.
+    /// Makes all tasks query the state again.
     pub(super) fn notify_everyone(&self) {
-        self.0
-            .lock()
-            .topics
-            .values()
-            .flat_map(BTreeMap::values)
-            .for_each(|waiter| waiter.lock().notify(WaitEvent::Changed));
+        let table = self.0.lock();
+        for waiters in table.topics.values() {
+            notify_each(waiters, WaitEvent::Changed);
+        }
     }
 
-    /// The time at which the longest wait for a lock has begun.
+    /// The start of the longest current wait for a lock.
     pub(crate) fn oldest_lock_wait(&self) -> Option<Instant> {
         let table = self.0.lock();
         let waits = table.topics.range(Topic::Grant(GroupId::default(), SessionId::new(0), None)..);
@@ -168,8 +177,14 @@ impl Waits {
     }
 }
 
-/// Wakes the first waiter that is not awake. If all are, the first one looks again.
-fn choose(waiters: &BTreeMap<u64, Arc<Mutex<Waiter>>>) {
+fn notify_each(waiters: &Waiters, event: WaitEvent) {
+    for waiter in waiters.values() {
+        waiter.lock().notify(event);
+    }
+}
+
+/// Wakes the first waiter that is asleep. If all are awake, the first one is notified again.
+fn notify_first(waiters: &Waiters) {
     let asleep = waiters.values().find(|waiter| !waiter.lock().is_chosen);
     if let Some(mut waiter) = asleep.or_else(|| waiters.values().next()).map(|waiter| waiter.lock()) {
         waiter.is_chosen = true;
@@ -188,19 +203,26 @@ pub(crate) struct Subscription {
 }
 
 impl Subscription {
-    /// Waits for a notification that follows the last one, or the subscription. Returns the latest.
+    /// Waits until a notification has arrived since the previous call, or since the subscription. Returns the
+    /// latest one.
     pub(crate) fn notified(&self) -> impl Future<Output = WaitEvent> + Unpin {
         poll_fn(|context| self.poll_notified(context))
     }
 
-    /// The task is woken by the next notification, also if this returns one.
+    /// Registers the task for the next notification, even if this call returns one.
     pub(crate) fn poll_notified(&self, context: &mut Context<'_>) -> Poll<WaitEvent> {
         let mut waiter = self.waiter.lock();
         if !waiter.waker.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
             waiter.waker = Some(context.waker().clone());
         }
-        waiter.is_chosen &= waiter.event.is_some();
-        waiter.event.take().map_or(Poll::Pending, Poll::Ready)
+
+        match waiter.event.take() {
+            Some(event) => Poll::Ready(event),
+            None => {
+                waiter.is_chosen = false;
+                Poll::Pending
+            }
+        }
     }
 
     /// Returns true if the wait may have ended without a grant. A later grant may then be the tentative one
@@ -214,11 +236,12 @@ impl Drop for Subscription {
     fn drop(&mut self) {
         let Table { topics, .. } = &mut *self.waits.0.lock();
         let Some(waiters) = topics.get_mut(&self.topic) else { return };
+
         waiters.remove(&self.number);
         if waiters.is_empty() {
             topics.remove(&self.topic);
         } else if self.waiter.lock().is_chosen {
-            choose(waiters);
+            notify_first(waiters);
         }
     }
 }
@@ -230,16 +253,20 @@ mod tests {
 
     #[test]
     fn first_waiter_is_notified_first_and_passes_the_notification_on() {
-        let (waits, topic) = (Waits::default(), Topic::Queue("q".into()));
+        let waits = Waits::default();
+        let topic = Topic::Queue("q".into());
         let [first, second] = [(); 2].map(|()| waits.subscribe(topic.clone()));
         let is_notified = |wait: &Subscription| wait.notified().now_or_never().is_some();
+
         for _ in 0..2 {
             waits.notify_one(&topic);
             assert_eq!([&first, &second, &first].map(is_notified), [true, false, false]);
         }
+
         waits.notify_one(&topic);
         drop(first);
         assert!(is_notified(&second));
+
         drop(second);
         assert!(waits.0.lock().topics.is_empty());
     }

@@ -1,7 +1,8 @@
 //! Copies the state of all groups at one moment, for a backup.
 //!
-//! This needs a node that leads all groups. A leader has applied each entry before any other node learns that
-//! it is committed. So the copy has everything that came before anything in it, also in other groups.
+//! This needs a node that leads all groups. A leader applies each entry before any other node learns that the
+//! entry is committed. So if the copy contains a change, it also contains every change that preceded it, in
+//! any group.
 
 use crate::node::machine::{Group, Machine};
 use crate::node::{FrozenGroup, Node, Unavailable};
@@ -11,7 +12,8 @@ use quorate::{Application, GroupId, Position, Replicated, Snapshot, Term};
 use quorate_kv::keyspace::{OperationReply, Query, Stats};
 use std::time::Duration;
 
-/// Attempts to copy all groups at a moment when each has applied its log, and the pause between them.
+/// Number of attempts to find a moment at which each group has applied its committed entries, and the pause
+/// between attempts.
 const FREEZE_ATTEMPTS: usize = 1000;
 const FREEZE_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -25,7 +27,8 @@ pub(crate) async fn freeze_groups(node: &Node) -> Result<Option<Vec<FrozenGroup>
     let Some(terms) = confirm_leaderships(node).await? else { return Ok(None) };
     for _ in 0..FREEZE_ATTEMPTS {
         if let Some(frozen) = node.inspect(freeze).await? {
-            // Otherwise another node may have led a group when it was copied.
+            // The terms must be unchanged. Otherwise another node may have led a group while the state was
+            // copied.
             let is_confirmed = confirm_leaderships(node).await? == Some(terms);
             return Ok(is_confirmed.then_some(frozen));
         }
@@ -47,14 +50,19 @@ fn led_terms(machine: &Machine) -> Option<Vec<Term>> {
     statuses.map(|status| (status.role == Role::Leader).then_some(status.term)).collect()
 }
 
-/// Copies all groups, unless one has not applied its whole log yet.
+/// Copies all groups, unless a group has committed entries that it has not applied yet.
 fn freeze(machine: &Machine) -> Option<Vec<FrozenGroup>> {
     let groups = machine.groups();
-    // Another node may know of such an entry, and may have acted on it in another group.
-    if groups.iter().map(|(_, group)| Replicated::status(group)).any(|status| status.applied < status.commit)
-    {
+    // Another node may know that such an entry is committed, and may have acted on it in another group. The
+    // copy would then contain the effect without its cause.
+    let has_unapplied = groups
+        .iter()
+        .map(|(_, group)| Replicated::status(group))
+        .any(|status| status.applied < status.commit);
+    if has_unapplied {
         return None;
     }
+
     let freeze = |(_, group): (GroupId, &Group)| {
         let stats = match group.application().application().keyspace.query(group.time(), &Query::Stats) {
             OperationReply::Stats(stats) => stats,

@@ -15,7 +15,7 @@ use quorate_kv::keyspace::{
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// What has to change before a client finds something.
+/// The topics that signal new elements or entries for a waiting client.
 fn topics(awaited: &Awaited) -> Vec<Topic> {
     let (keys, reader) = match awaited {
         Awaited::Element(taking, call) => {
@@ -33,8 +33,8 @@ fn topics(awaited: &Awaited) -> Vec<Topic> {
     keys.into_iter().map(|key| Topic::Key(key, reader.clone())).collect()
 }
 
-/// Repeats a command until there is something for the client, or up to a timeout. Sets `is_taking` while it
-/// takes something.
+/// Repeats a command until it finds something for the client, or until the timeout. `is_taking` is true
+/// during each attempt, because an attempt may remove an element.
 pub(crate) async fn execute(
     node: &Node,
     mut awaited: Awaited,
@@ -46,6 +46,7 @@ pub(crate) async fn execute(
     if let Awaited::Entries(read) = &mut awaited {
         begin_after_last(node, read).await?;
     }
+
     let mut has_waited = false;
     loop {
         is_taking.store(true, Ordering::Relaxed);
@@ -55,7 +56,9 @@ pub(crate) async fn execute(
                 read.value(node.query(node.placement.group(&read.key), read.query()).await?)
             }
         };
-        // Clients of other nodes took each element.
+
+        // A conflict means that clients of other nodes took each element first. The next attempt follows at
+        // once.
         let has_lost = value == Unavailable::Conflict.into();
         if !has_lost && !matches!(value, Value::Null | Value::NullArray) {
             return Ok(value);
@@ -63,23 +66,24 @@ pub(crate) async fn execute(
         if ends_at.is_some_and(|end| end <= node.timers.now()) {
             return Ok(Value::NullArray);
         }
+
         if !has_lost {
             is_taking.store(false, Ordering::Relaxed);
-            let (recheck_at, notified) =
-                (node.timers.after(RECHECK_INTERVAL), select_all(waits.iter().map(|wait| wait.notified())));
+            let recheck_at = node.timers.after(RECHECK_INTERVAL);
+            let notified = select_all(waits.iter().map(|wait| wait.notified()));
             node.timers.timeout_at(ends_at.map_or(recheck_at, |end| end.min(recheck_at)), notified).await;
             has_waited = true;
         }
     }
 }
 
-/// Replaces the ID `$` by that of the present last entry.
+/// Replaces the ID `$` by the ID of the stream's current last entry.
 async fn begin_after_last(node: &Node, read: &mut StreamRead) -> Result<(), Unavailable> {
     let StreamRead { key, id, .. } = read;
     if **id == *b"$" {
         let command = CollectionCommand::Stream(StreamCommand::LastId);
         let last = Query::Collection { key: key.clone(), command, arguments: Vec::new() };
-        // The read will find out if it is no stream.
+        // If the key is not a stream, the read itself reports that.
         if let OperationReply::Value(Some(last)) = node.query(node.placement.group(key), last).await? {
             *id = last;
         }
@@ -87,8 +91,8 @@ async fn begin_after_last(node: &Node, read: &mut StreamRead) -> Result<(), Unav
     Ok(())
 }
 
-/// Takes an element of the first key that has one. Returns null if there is none. A client that `has_waited`
-/// passes keys that now have values of other types, as in Redis.
+/// Removes an element from the first key that has one. Returns null if there is none. As in Redis, a client
+/// that `has_waited` skips keys that now hold another type.
 async fn take_first(
     node: &Node,
     taking: &Taking,
@@ -103,6 +107,7 @@ async fn take_first(
         {
             continue;
         }
+
         let pop = match taking {
             Taking::Move(list_move) => {
                 let to = call.database.key(&list_move.to);
@@ -115,8 +120,9 @@ async fn take_first(
         let Reply::Operation(popped) = commit(node, Command::Write(pop)).await? else {
             unreachable!("a write has one reply")
         };
-        let is_passed = has_waited && popped == OperationReply::Error(OperationError::WrongType);
-        if let Some(reply) = Taking::reply(name, popped).filter(|_| !is_passed) {
+
+        let is_skipped = has_waited && popped == OperationReply::Error(OperationError::WrongType);
+        if let Some(reply) = Taking::reply(name, popped).filter(|_| !is_skipped) {
             return Ok(reply);
         }
     }

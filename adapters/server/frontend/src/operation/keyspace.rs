@@ -10,7 +10,7 @@ use quorate_kv::keyspace::{
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// Attempts at a transaction that aborts because a key is expiring, and the pause between them.
+/// Number of retries of a transaction that aborts because a key is expiring, and the pause before each.
 const MAX_ATTEMPTS: usize = 10;
 const RETRY_DELAY: Duration = Duration::from_millis(5);
 /// Interval at which a request for all keys checks whether transactions have ended.
@@ -33,7 +33,12 @@ pub(crate) async fn transaction(
     parts: Vec<(GroupId, WriteSet)>,
     merge: ReplyMerge,
 ) -> Result<Reply, Unavailable> {
-    node.await_reservations(|visit| parts.iter().for_each(|(_, part)| <Keyspace>::keys(part, visit))).await;
+    node.await_reservations(|visit| {
+        for (_, part) in &parts {
+            <Keyspace>::keys(part, visit);
+        }
+    })
+    .await;
     transact_merged(node, parts, merge).await
 }
 
@@ -42,6 +47,7 @@ pub(crate) async fn commit(node: &Node, command: Command) -> Result<Reply, Unava
     if let Err(refused) = command.check_limits() {
         return Ok(Reply::Operation(OperationReply::Error(refused)));
     }
+
     node.await_reservations(|visit| <Keyspace>::command_keys(&command, visit)).await;
     match command.split(|key| node.placement.group(key)) {
         Ok(Split::SingleGroup(group, command)) => node.command(group, command).await,
@@ -59,11 +65,16 @@ pub(crate) async fn commit_all(
         Ok(Split::SingleGroup(group, Command::Transaction(transaction))) => {
             vec![(group, WriteSet::new(transaction, true))]
         }
-        Ok(Split::SingleGroup(_, Command::Write(_))) => unreachable!("it was made above"),
+        Ok(Split::SingleGroup(_, Command::Write(_))) => {
+            unreachable!("a transaction does not split into a write")
+        }
         Ok(Split::MultiGroup(parts, _)) => parts,
         Err(refused) => return Ok(TransactionOutcome::Aborted(AbortReason::Error(refused))),
     };
-    parts.iter_mut().for_each(|(_, part)| part.requires_all = true);
+    for (_, part) in &mut parts {
+        part.requires_all = true;
+    }
+
     transact_with_retry(node, parts).await
 }
 
@@ -96,12 +107,15 @@ async fn transact_with_retry(
     node.transact(parts).await
 }
 
-/// Waits until this node has applied the transactions that ended before the call. Queries that name no keys
-/// would miss them in groups that have not received the decision, while others wait for the locked keys.
+/// Waits until this node has applied the transactions that ended before the call.
+///
+/// A query that names its keys waits for their locks. A query without keys, such as `SCAN`, does not. It
+/// would miss a committed transaction in a group that has not received the decision yet.
 pub(crate) async fn await_decisions(node: &Node) -> Result<(), Unavailable> {
     // Afterwards, this node knows what the groups had prepared.
     node.catch_up_all().await?;
     let mut awaited = in_doubt(node).await?;
+
     let decisions = async {
         while !awaited.is_empty() {
             node.timers.sleep(DECISION_INTERVAL).await;
@@ -112,7 +126,7 @@ pub(crate) async fn await_decisions(node: &Node) -> Result<(), Unavailable> {
     node.timers.timeout(REQUEST_TIMEOUT, decisions).await.unwrap_or(Err(Unavailable::Aborted))
 }
 
-/// Waits until no request of this node whose outcome is unknown can take effect after a later one.
+/// Waits until the requests of this node whose outcome is unknown have taken effect, or never will.
 pub(crate) async fn settle(node: &Node) -> Result<(), Unavailable> {
     let settled = async {
         node.settle().await?;
@@ -122,5 +136,5 @@ pub(crate) async fn settle(node: &Node) -> Result<(), Unavailable> {
 }
 
 async fn in_doubt(node: &Node) -> Result<BTreeSet<(GroupId, TxId)>, Unavailable> {
-    node.inspect(|machine| machine.in_doubt().map(|one| (one.group, one.tx)).collect()).await
+    node.inspect(|machine| machine.in_doubt().map(|prepared| (prepared.group, prepared.tx)).collect()).await
 }

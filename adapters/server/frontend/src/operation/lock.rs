@@ -14,7 +14,7 @@ use quorate_kv::lock_sessions::{LockGroups, LockSessions, SubsessionCache};
 use quorate_kv::numbering::{Issuer, Numbering};
 use quorate_kv::service::LockCommand;
 
-/// The lock tables of all groups as one.
+/// A view of the lock tables of all groups as one table.
 pub(crate) const fn sessions(node: &Node) -> LockSessions<Tables<'_>> {
     LockSessions::new(Tables(node))
 }
@@ -47,12 +47,12 @@ impl LockGroups for Tables<'_> {
     }
 }
 
-/// The session of the lock tables that a client means by a number.
+/// Translates a client's session number to the ID in the lock tables.
 pub(crate) fn table_session(node: &Node, number: SessionId) -> SessionId {
     SessionId::new(node.numbering().to_table(number.get()))
 }
 
-/// The number that a client has for a session of the lock tables.
+/// Translates a session ID of the lock tables to the number that its client knows.
 fn client_number(numbering: Numbering, session: SessionId) -> SessionId {
     SessionId::new(numbering.to_client(session.get()))
 }
@@ -60,15 +60,16 @@ fn client_number(numbering: Numbering, session: SessionId) -> SessionId {
 /// The effect of a command on a session.
 #[derive(Clone, Copy, Debug)]
 enum Effect<'n> {
-    /// It keeps the session alive, or may acquire several locks.
+    /// The command renews the session, or acquires several locks.
     Extends,
-    /// It acquires this lock, unless the session holds it.
+    /// The command acquires this lock, unless the session already holds it.
     Acquires(&'n Name),
-    /// It ends or changes what the session has.
-    Settles,
+    /// The command releases or changes what the session already has.
+    ReleasesOrChanges,
 }
 
-/// Checks that a session belongs to this cluster, and to the caller if that may not use all names.
+/// Checks that a session belongs to this cluster. If the caller's keys are restricted, the session must also
+/// belong to the caller.
 async fn check_session(
     node: &Node,
     caller: Option<&Caller>,
@@ -82,19 +83,21 @@ async fn check_session(
         // be renewed or get further locks here.
         (Issuer::Earlier, Effect::Extends) => false,
         (Issuer::Earlier, Effect::Acquires(name)) => holds(node, session, name).await?,
-        (Issuer::Earlier, Effect::Settles) => sessions(node).client(session).await?.is_some(),
+        (Issuer::Earlier, Effect::ReleasesOrChanges) => sessions(node).client(session).await?.is_some(),
         (Issuer::Other, _) => false,
     };
     if !is_usable {
         return Err(command::lock::wrong_cluster());
     }
+
     let Some(owner) = caller.and_then(Caller::session_owner) else { return Ok(()) };
     let is_own = sessions(node).client(session).await?.is_some_and(|client| owner.has_marked(client));
     if is_own { Ok(()) } else { Err(command::lock::reply_value(&Reply::SessionExpired, node.account)) }
 }
 
 async fn holds(node: &Node, session: SessionId, name: &Name) -> Result<bool, Unavailable> {
-    let (group, name) = (node.placement.group(name), name.clone());
+    let group = node.placement.group(name);
+    let name = name.clone();
     let Some(session) = sessions(node).session_in(group, session).await? else { return Ok(false) };
     node.read_locks(group, move |table, _| table.holders(&name).iter().any(|held| held.session == session))
         .await
@@ -116,21 +119,23 @@ pub(crate) async fn execute(node: &Node, caller: Option<&Caller>, mut command: L
         | LockCommand::Update { session, .. }
         | LockCommand::Release { session, .. }
         | LockCommand::Cancel { session, .. }
-        | LockCommand::Abandon { session, .. } => Some((session, Effect::Settles)),
+        | LockCommand::Abandon { session, .. } => Some((session, Effect::ReleasesOrChanges)),
     };
+
     if let Some((session, effect)) = used {
         *session = table_session(node, *session);
         if let Err(refusal) = check_session(node, caller, *session, effect).await {
             return refusal;
         }
     }
+
     match sessions(node).execute(command.clone()).await {
         // The cycle names locks of other users, so only a user with access to all names sees it.
         Ok(Reply::Deadlock) if owner.is_none() => queries::explain_deadlock(node, command).await,
-        Ok(Reply::Opened { session }) => command::lock::reply_value(
-            &Reply::Opened { session: client_number(node.numbering(), session) },
-            node.account,
-        ),
+        Ok(Reply::Opened { session }) => {
+            let session = client_number(node.numbering(), session);
+            command::lock::reply_value(&Reply::Opened { session }, node.account)
+        }
         Ok(reply) => command::lock::reply_value(&reply, node.account),
         Err(unavailable) => Value::from(unavailable),
     }

@@ -1,9 +1,9 @@
 //! Moves of elements between lists: `LMOVE`, `RPOPLPUSH`, and the commands that wait for an element to move.
 //!
-//! If both lists are in one group, a move is one entry of its log. Otherwise, the node reads an element, and
-//! then removes it from the first list and adds it to the second in one transaction. This removes the element
-//! also if it is not at the end any more. So clients that add elements do not make the move start again, but
-//! only those that take the same one.
+//! If both lists are in one group, a move is one log entry. Otherwise the node reads an element. Then one
+//! transaction removes that element from the first list and adds it to the second. The transaction removes
+//! the element even if it is no longer at the end of the list. So the move is retried only if another client
+//! takes the same element, and not if clients add elements.
 
 use super::keyspace::{commit, commit_all};
 use crate::command::{AnswerFormat, ReplyFormat, refusal_error};
@@ -20,6 +20,7 @@ pub(crate) async fn execute(node: &Node, list_move: ListMove) -> Value {
     if node.refuses_data() {
         return Value::error(DISKS_FULL);
     }
+
     match commit(node, Command::Write(WriteOperation::Move(list_move.clone()))).await {
         Ok(Reply::Operation(OperationReply::Error(OperationError::CrossGroup))) => {
             move_between_groups(node, &list_move).await.unwrap_or_else(Value::from)
@@ -37,18 +38,22 @@ async fn move_between_groups(
         command: CollectionCommand::List(command),
         arguments,
     };
+
     // This node's moves from one list run one at a time, so they do not conflict.
     let mut attempts = Attempts::new(node);
-    // A timeout counts as a conflict, after which a blocking command goes on waiting.
+    // A timeout counts as a conflict, after which a blocking command continues to wait.
     let _turn = attempts.queue(from).await.map_err(|_| Unavailable::Conflict)?;
     loop {
         attempts.next(slice::from_ref(from)).await?;
-        let (group, command) = (node.placement.group(from), CollectionCommand::List(ListCommand::Get));
+
+        let group = node.placement.group(from);
+        let command = CollectionCommand::List(ListCommand::Get);
         let get = Query::Collection { key: from.clone(), command, arguments: vec![source.index().into()] };
         let reply = node.query(group, get).await?;
         let OperationReply::Value(Some(element)) = &reply else {
             return Ok(AnswerFormat::Plain.value(reply));
         };
+
         let take = change(from, source.take(), vec![element.clone()]);
         let add = change(to, target.push(), vec![element.clone()]);
         let operations = vec![add.into(), take.into()];

@@ -18,9 +18,10 @@ use std::time::Duration;
 
 /// Maximum number of sagas in the reply to `SAGA.LIST`.
 const MAX_LISTED: usize = 1_000;
-/// A claim ignores groups that do not say in this time if they have a step.
+/// A claim ignores a group that does not answer within this time whether it has a step.
 const GROUP_TIMEOUT: Duration = Duration::from_millis(500);
-/// Pause after which a waiting claim looks for a step without a notification: one can be lost.
+/// Interval at which a waiting claim looks for a step even without a notification, since notifications can be
+/// lost.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Executes a request about sagas.
@@ -42,7 +43,7 @@ pub(crate) async fn execute(node: &Node, request: SagaRequest, caller: Option<Ar
     executed.unwrap_or_else(Value::from)
 }
 
-/// Executes a command. A token in it has to be one of this cluster.
+/// Executes a command. If the command has a token, checks first which cluster issued it.
 async fn change(node: &Node, group: GroupId, mut command: Box<SagaCommand>) -> Result<Value, Unavailable> {
     let issuer = if let Command::Renew { token, .. } | Command::Answer { token, .. } = &mut *command {
         *token = Token::new(node.numbering().to_table(token.get()));
@@ -50,8 +51,10 @@ async fn change(node: &Node, group: GroupId, mut command: Box<SagaCommand>) -> R
     } else {
         Issuer::This
     };
+
     // A claim that was restored from a backup can be answered, but not renewed.
-    if issuer == Issuer::Other || issuer == Issuer::Earlier && matches!(*command, Command::Renew { .. }) {
+    let renews_restored_claim = issuer == Issuer::Earlier && matches!(*command, Command::Renew { .. });
+    if issuer == Issuer::Other || renews_restored_claim {
         return Ok(wrong_cluster());
     }
     Ok(match node.saga_command(group, command).await?.await? {
@@ -60,7 +63,7 @@ async fn change(node: &Node, group: GroupId, mut command: Box<SagaCommand>) -> R
     })
 }
 
-/// The reply of a saga table, with the token as the client has it.
+/// Formats the reply of a saga table, and translates its token to the client's numbering.
 fn client_reply(node: &Node, mut reply: Reply<Blob>) -> Value {
     if let Reply::Claimed(task) = &mut reply {
         task.token = Token::new(node.numbering().to_client(task.token.get()));
@@ -76,22 +79,28 @@ async fn claim(
     ttl: Ttl,
     wait: Duration,
 ) -> Result<Value, Unavailable> {
-    let (until, subscription) = (node.timers.after(wait), node.waits.subscribe(Topic::Queue(queue.clone())));
+    let until = node.timers.after(wait);
+    let subscription = node.waits.subscribe(Topic::Queue(queue.clone()));
     let has_step = async |group| {
         let asked = node.saga_query(group, Query::Ready { queue: queue.clone() });
         (group, node.timers.timeout(GROUP_TIMEOUT, asked).await.unwrap_or(Err(Unavailable::Unconfirmed)))
     };
+
     loop {
         let mut groups: Vec<(GroupId, _)> = join_all(node.placement.groups().map(has_step)).await;
-        // Claims begin with different groups, so that each group has its turn.
+        // Each claim starts at a random group, so that the steps of no group starve.
         let turn = node.random_number() as usize % groups.len();
         groups.rotate_left(turn);
+
         let mut unavailable = None;
         for (group, has_step) in groups {
             match has_step {
                 Ok(QueryReply::Ready(true)) => {
-                    let (worker, work) = (worker.clone(), Work::Queue(queue.clone()));
-                    let claim = Box::new(Command::Claim { worker, ttl, work });
+                    let claim = Box::new(Command::Claim {
+                        worker: worker.clone(),
+                        ttl,
+                        work: Work::Queue(queue.clone()),
+                    });
                     let reply = node.saga_command(group, claim).await?.await?;
                     if let Reply::Claimed(_) = reply {
                         return Ok(client_reply(node, reply));
@@ -101,6 +110,7 @@ async fn claim(
                 Err(error) => unavailable = Some(error),
             }
         }
+
         let now = node.timers.now();
         if now >= until {
             return unavailable.map_or(Ok(Value::Null), Err);
@@ -110,21 +120,21 @@ async fn claim(
     }
 }
 
-/// The first sagas of all groups, by name, of those that the caller may use.
+/// Lists the first sagas by name, over all groups. Includes only the sagas that the caller may use.
 async fn list(
     node: &Node,
     status: Option<SagaStatus>,
     after: Option<Blob>,
     caller: Option<Arc<Caller>>,
 ) -> Result<Value, Unavailable> {
-    let groups = try_join_all(
-        node.placement
-            .groups()
-            .map(|group| list_group(node, group, status, after.clone(), caller.as_deref())),
-    )
-    .await?;
+    let pages = node
+        .placement
+        .groups()
+        .map(|group| list_group(node, group, status, after.clone(), caller.as_deref()));
+    let groups = try_join_all(pages).await?;
+
     let mut sagas: Vec<_> = groups.into_iter().flatten().collect();
-    sagas.sort_by(|one, next| one.saga.cmp(&next.saga));
+    sagas.sort_by(|left, right| left.saga.cmp(&right.saga));
     Ok(Value::Array(sagas.into_iter().take(MAX_LISTED).map(summary_value).collect()))
 }
 
@@ -140,6 +150,7 @@ async fn list_group(
         let QueryReply::Sagas(page) = node.saga_query(group, Query::Sagas { status, after }).await? else {
             return Ok(sagas);
         };
+
         after = page.last().filter(|_| page.len() == PAGE_LEN).map(|last| last.saga.clone());
         sagas.extend(
             page.into_iter().filter(|summary| caller.is_some_and(|caller| caller.sees(&summary.saga))),

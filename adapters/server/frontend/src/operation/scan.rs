@@ -11,19 +11,20 @@ use quorate_kv::keyspace::limits::REPLY_BYTES;
 use quorate_kv::keyspace::{Blob, Command, OperationReply, Query, Reply, ValueKind, WriteOperation};
 use std::sync::Arc;
 
-/// Number of keys that a query returns, if there are so many.
+/// Number of keys that one query asks for.
 const BATCH: u32 = 1_000;
-/// Maximum number of queries for one `SCAN`, which may have to pass the keys of other databases and of the
+/// Maximum number of queries for one `SCAN`, which may have to skip the keys of other databases and of the
 /// cluster.
 const QUERIES: usize = 16;
-/// Minimum number of keys in a query for `SCAN`. Libraries take an empty first reply for an empty database.
+/// Minimum number of keys in a query for `SCAN`. Some client libraries mistake an empty first reply for an
+/// empty database.
 const MIN_BATCH: u32 = 100;
 /// A cursor is a position in the keys of a group, plus this number for each group before it.
 const POSITIONS: u64 = 1 << 32;
 
 /// Executes a command that goes through the keys.
 ///
-/// It shows only names of keys that the caller may use.
+/// The reply includes only keys that the caller may use.
 pub(crate) async fn execute(
     node: &Node,
     Scan { database, kind }: Scan,
@@ -32,16 +33,18 @@ pub(crate) async fn execute(
     if kind.pattern_len() > MAX_PATTERN_BYTES {
         return Value::error(format!("ERR the pattern is longer than {MAX_PATTERN_BYTES} bytes"));
     }
+
     let is_continued = matches!(kind, ScanKind::Some { cursor: 1.., .. });
     if !is_continued && let Err(unavailable) = await_decisions(node).await {
         return Value::from(unavailable);
     }
+
     let sees = |name: &Blob| caller.as_ref().is_some_and(|caller| caller.sees(name));
     let result = match kind {
         ScanKind::Some { cursor, count, pattern, kind } => {
-            some(node, (database, sees), cursor, count, pattern, kind).await
+            scan_page(node, database, sees, cursor, count, pattern, kind).await
         }
-        ScanKind::All { pattern } => all(node, (database, sees), &Pattern::new(&pattern)).await,
+        ScanKind::All { pattern } => all_names(node, database, sees, &Pattern::new(&pattern)).await,
         ScanKind::Count => count(node, database).await,
         ScanKind::Delete { in_all_databases: false } => delete(node, |key| database.contains(key)).await,
         ScanKind::Delete { in_all_databases: true } => {
@@ -51,9 +54,11 @@ pub(crate) async fn execute(
     result.unwrap_or_else(Value::from)
 }
 
-async fn some(
+/// `SCAN`: returns the next cursor and some names.
+async fn scan_page(
     node: &Node,
-    (database, sees): (Database, impl Fn(&Blob) -> bool),
+    database: Database,
+    sees: impl Fn(&Blob) -> bool,
     mut cursor: u64,
     count: u32,
     pattern: Option<Blob>,
@@ -68,6 +73,7 @@ async fn some(
             break;
         }
     }
+
     if let Some(pattern) = pattern.as_deref().map(Pattern::new) {
         names.retain(|name| pattern.is_match(name));
     }
@@ -75,19 +81,26 @@ async fn some(
     Ok(Value::Array(vec![Value::text(&cursor.to_string()), Value::Array(names)]))
 }
 
-async fn all(
+/// `KEYS`.
+async fn all_names(
     node: &Node,
-    (database, sees): (Database, impl Fn(&Blob) -> bool),
+    database: Database,
+    sees: impl Fn(&Blob) -> bool,
     pattern: &Pattern,
 ) -> Result<Value, Unavailable> {
-    let (mut names, mut bytes, mut cursor) = (Vec::new(), 0, 0);
+    let mut names = Vec::new();
+    let mut bytes = 0;
+    let mut cursor = 0;
     loop {
         let (keys, next) = next_keys(node, cursor, BATCH, None).await?;
         let matching = keys
             .iter()
             .filter_map(|key| database.name(key))
             .filter(|name| pattern.is_match(name) && sees(name));
-        names.extend(matching.map(Value::Bulk).inspect(|name| bytes += name.weight()));
+        for name in matching.map(Value::Bulk) {
+            bytes += name.weight();
+            names.push(name);
+        }
         cursor = next;
         if bytes > REPLY_BYTES {
             return Ok(Value::error("ERR too many keys for one reply: use SCAN"));
@@ -99,7 +112,8 @@ async fn all(
 }
 
 async fn count(node: &Node, database: Database) -> Result<Value, Unavailable> {
-    let (mut number, mut cursor) = (0, 0);
+    let mut number = 0;
+    let mut cursor = 0;
     loop {
         let (keys, next) = next_keys(node, cursor, BATCH, None).await?;
         number += keys.iter().filter(|key| database.contains(key)).count();
@@ -110,7 +124,7 @@ async fn count(node: &Node, database: Database) -> Result<Value, Unavailable> {
     }
 }
 
-/// Deletes the keys batch by batch, so others can see some of them meanwhile.
+/// Deletes the keys batch by batch. This is not atomic: other clients can see a part of them deleted.
 async fn delete(node: &Node, is_selected: impl Fn(&Blob) -> bool) -> Result<Value, Unavailable> {
     let mut cursor = 0;
     loop {
@@ -136,10 +150,12 @@ async fn next_keys(
     count: u32,
     kind: Option<ValueKind>,
 ) -> Result<(Vec<Blob>, u64), Unavailable> {
-    let (group, part) = (cursor / POSITIONS, (cursor % POSITIONS) as u32);
+    let group = cursor / POSITIONS;
+    let part = (cursor % POSITIONS) as u32;
     if group >= node.placement.count() {
         return Ok((Vec::new(), 0));
     }
+
     match node.query(GroupId::new(group), Query::Scan { part, count, kind }).await? {
         OperationReply::Keys { keys, next: Some(part) } => Ok((keys, group * POSITIONS + u64::from(part))),
         OperationReply::Keys { keys, next: None } if group + 1 == node.placement.count() => Ok((keys, 0)),

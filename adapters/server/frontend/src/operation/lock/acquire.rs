@@ -1,7 +1,7 @@
 //! Waits for a lock.
 //!
-//! A session waits for a lock once, for as long as the first of its requests wants. Each request ends in its
-//! own time here, and asks again if the wait of the session ends before that.
+//! A session has at most one entry in the wait queue of a lock, with the timeout of its first request. Each
+//! request tracks its own timeout here, and asks again if the session's wait ends earlier.
 
 use crate::node::waits::{RECHECK_INTERVAL, Subscription, Topic, WaitEvent};
 use crate::node::{Node, Unavailable};
@@ -12,9 +12,9 @@ use quorate::{GroupId, Index, Instant};
 use quorate_kv::service::{self, LockCommand};
 use std::time::Duration;
 
-/// Time in which the lock table reports that a wait has timed out.
+/// Grace period in which the lock table is expected to report that a wait has timed out.
 const REPORT_TIME: Duration = Duration::from_secs(1);
-/// Time between two looks at a name that is held as a key. Keys have no queue.
+/// Interval at which a name that is held as a key is checked again. Keys have no wait queue.
 const KEY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Executes a command of the lock table of a group. For an acquire that may wait, returns [`Reply::Granted`],
@@ -26,28 +26,23 @@ pub(super) async fn execute(node: &Node, group: GroupId, command: LockCommand) -
         | LockCommand::AcquireWith { session, name, wait, .. }
             if *wait != Wait::No =>
         {
-            (
-                *session,
-                name.clone(),
-                if let Wait::AtMost(time) = wait { Some(node.timers.after(*time)) } else { None },
-            )
+            let ends_at = if let Wait::AtMost(time) = wait { Some(node.timers.after(*time)) } else { None };
+            (*session, name.clone(), ends_at)
         }
         _ => return Ok(apply(node, group, command).await?.map_or(Reply::Held, |(reply, _)| reply)),
     };
     Acquire { node, group, session, name, ends_at, command }.run().await
 }
 
-/// The reply of the lock table, and the index of its entry. `None` if the name is held as a key.
+/// Executes a command. Returns the reply of the lock table and the index of the log entry, or `None` if the
+/// name is held as a key.
 async fn apply(
     node: &Node,
     group: GroupId,
     command: LockCommand,
 ) -> Result<Option<(Reply, Index)>, Unavailable> {
-    match node
-        .submit(Request::Command { group, command: service::Command::Lock(command, node.account) })
-        .await?
-        .await?
-    {
+    let command = service::Command::Lock(command, node.account);
+    match node.submit(Request::Command { group, command }).await?.await? {
         Outcome::Applied { reply: service::Reply::Lock(reply), entry } => Ok(Some((reply, entry.index))),
         _ => Ok(None),
     }
@@ -65,8 +60,10 @@ struct Acquire<'n> {
 
 impl Acquire<'_> {
     async fn run(mut self) -> Result<Reply, Unavailable> {
-        let (node, begun_at) = (self.node, self.node.timers.now());
-        // Each turn follows the end of an earlier wait of the session, or of a key.
+        let node = self.node;
+        let begun_at = node.timers.now();
+
+        // The request is repeated when an earlier wait of the session has ended, or a key has freed the name.
         loop {
             // Subscribes before the command, so that no notification is missed.
             let events = node
@@ -79,7 +76,9 @@ impl Acquire<'_> {
                 Some((reply, _)) => return Ok(reply),
                 None => self.wait_for_key().await?,
             };
+
             match reply {
+                // The grant may be the tentative one of another attempt, so the request is repeated.
                 Some(Reply::Granted { .. }) if events.was_interrupted() => {}
                 Some(reply) => return Ok(reply),
                 None => {}
@@ -87,35 +86,42 @@ impl Acquire<'_> {
         }
     }
 
-    /// Returns `None` if the request has to be repeated.
+    /// Waits for the end of the session's wait in the queue. Returns `None` if the request has to be
+    /// repeated.
     async fn wait_in_queue(
         &self,
         events: &Subscription,
         requested_at: Index,
     ) -> Result<Option<Reply>, Unavailable> {
-        let (timers, reported_at) = (&self.node.timers, self.ends_at.map(|end| end.after(REPORT_TIME)));
+        let timers = &self.node.timers;
+        let reported_at = self.ends_at.map(|end| end.after(REPORT_TIME));
         let has_time = || self.ends_at.is_none_or(|end| timers.now() < end);
+
         loop {
             let recheck_at = timers.after(RECHECK_INTERVAL);
             let event = timers
                 .timeout_at(reported_at.map_or(recheck_at, |time| time.min(recheck_at)), events.notified());
             match event.await.unwrap_or(WaitEvent::Changed) {
+                // A token up to the index of the request belongs to an earlier grant.
                 WaitEvent::Granted(token) if token.get() > requested_at.get() => {
                     return Ok(Some(Reply::Granted { token }));
                 }
                 WaitEvent::SessionEnded => return Ok(Some(Reply::SessionExpired)),
-                // Another request of the session had less time, or was abandoned.
+                // Another request of the session had a shorter timeout, or was abandoned.
                 WaitEvent::TimedOut if has_time() => return Ok(None),
                 WaitEvent::Granted(_) | WaitEvent::TimedOut | WaitEvent::Changed => {}
             }
+
             if let Some(reply) = self.result(requested_at).await? {
-                // The same can happen during the queries.
+                // The wait of another request can also time out while the result is queried.
                 let has_timed_out = matches!(events.notified().now_or_never(), Some(WaitEvent::TimedOut));
-                return Ok((reply != Reply::Held || !has_timed_out || !has_time()).then_some(reply));
+                let must_repeat = reply == Reply::Held && has_timed_out && has_time();
+                return Ok(if must_repeat { None } else { Some(reply) });
             }
-            // The time of this request is over, but the session still waits for another request. The client
-            // of that one may be gone, and this client no longer expects the lock. So the attempt is
-            // abandoned, and an earlier request that is still alive asks again.
+
+            // This request has timed out, but the session still waits on behalf of another request. The
+            // client of that request may be gone, and this client no longer expects the lock. So the attempt
+            // is abandoned. If the other request is still alive, it asks again.
             if reported_at.is_some_and(|time| timers.now() >= time) {
                 if let LockCommand::AcquireWith { options, .. } = &self.command
                     && let Some(Attempt { id: attempt, .. }) = options.attempt
@@ -131,7 +137,9 @@ impl Acquire<'_> {
 
     /// The result of the session's wait, or `None` while it continues.
     async fn result(&self, requested_at: Index) -> Result<Option<Reply>, Unavailable> {
-        let (session, query) = (self.session, |query| self.node.lock_query(self.group, query));
+        let session = self.session;
+        let query = |query| self.node.lock_query(self.group, query);
+
         match query(Query::Status { session, name: self.name.clone() }).await? {
             QueryReply::Status(LockStatus::Held(token)) if token.get() > requested_at.get() => {
                 Ok(Some(Reply::Granted { token }))
@@ -146,17 +154,23 @@ impl Acquire<'_> {
 
     /// Waits while the name is held as a key. Returns `None` if the request has to be repeated.
     async fn wait_for_key(&mut self) -> Result<Option<Reply>, Unavailable> {
-        let (timers, recheck_at) = (&self.node.timers, self.node.timers.after(RECHECK_INTERVAL));
+        let timers = &self.node.timers;
+        let recheck_at = timers.after(RECHECK_INTERVAL);
+
         loop {
             timers.sleep(KEY_INTERVAL).await;
-            if let (Some(end), LockCommand::Acquire { wait, .. } | LockCommand::AcquireWith { wait, .. }) =
-                (self.ends_at, &mut self.command)
+
+            // The repeated request may wait only for the time that is left.
+            if let Some(end) = self.ends_at
+                && let LockCommand::Acquire { wait, .. } | LockCommand::AcquireWith { wait, .. } =
+                    &mut self.command
             {
                 if end <= timers.now() {
                     return Ok(Some(Reply::Held));
                 }
                 *wait = Wait::AtMost(end.since(timers.now()));
             }
+
             let name = self.name.clone();
             if timers.now() >= recheck_at
                 || !self.node.inspect_group(self.group, move |service, _| service.is_key(&name)).await?

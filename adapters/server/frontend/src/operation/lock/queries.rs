@@ -21,7 +21,7 @@ const MAX_LISTED: usize = 1_000;
 /// Maximum number of holders, and of waiters, of each lock in a list.
 const MAX_SESSIONS: usize = 16;
 
-/// A group, with what it takes to name its sessions as their clients do.
+/// A group, with the data needed to translate its session IDs to the numbers that clients know.
 #[derive(Clone, Copy, Debug)]
 struct Group {
     id: GroupId,
@@ -34,7 +34,7 @@ impl Group {
         Self { id, count: node.placement.count(), numbering: node.numbering() }
     }
 
-    /// The number that the client of a session has; `None` if it has expired.
+    /// The number by which the client knows a session. `None` if the session has expired.
     fn client_number(self, table: &LockTable, session: SessionId) -> Option<SessionId> {
         let whole = client_session((self.id, self.count), session, table.client(session)?);
         Some(client_number(self.numbering, whole))
@@ -49,7 +49,9 @@ impl ListedLock {
             options: options.as_deref().cloned().unwrap_or_default(),
             age: (since > Timestamp::default()).then(|| now.since(since)),
         };
-        let (holders, waiters) = (table.holders(name), table.waiters(name));
+
+        let holders = table.holders(name);
+        let waiters = table.waiters(name);
         let held = holders.iter().take(max);
         let waiting = waiters.iter().take(max);
         Self {
@@ -75,7 +77,7 @@ pub(crate) async fn execute(node: &Node, caller: Option<Arc<Caller>>, query: Loc
     executed.unwrap_or_else(Value::from)
 }
 
-/// The first locks of all groups, by name, of those that the caller may use.
+/// Lists the first locks by name, over all groups. Includes only the locks that the caller may use.
 async fn list(
     node: &Node,
     caller: Option<Arc<Caller>>,
@@ -83,7 +85,9 @@ async fn list(
     after: Option<Name>,
 ) -> Result<Value, Unavailable> {
     let list_group = |id| {
-        let (group, prefix, caller) = (Group::new(node, id), prefix.clone(), caller.clone());
+        let group = Group::new(node, id);
+        let prefix = prefix.clone();
+        let caller = caller.clone();
         let after = after.clone();
         node.read_locks(id, move |table, now| {
             let names = table.names(&prefix).take_while(|name| name.starts_with(&prefix));
@@ -94,8 +98,9 @@ async fn list(
         })
     };
     let groups: Vec<Vec<_>> = try_join_all(node.placement.groups().map(list_group)).await?;
+
     let mut locks: Vec<_> = groups.into_iter().flatten().collect();
-    locks.sort_by(|one, next| one.name.cmp(&next.name));
+    locks.sort_by(|left, right| left.name.cmp(&right.name));
     Ok(Value::Array(locks.into_iter().take(MAX_LISTED).map(lock_value).collect()))
 }
 
@@ -109,6 +114,7 @@ async fn observe(
     let group = Group::new(node, node.placement.group(name));
     let until = wait.map(|wait| node.timers.after(wait));
     let changes = node.waits.subscribe(Topic::Holders(name.clone()));
+
     loop {
         let observed = name.clone();
         let read = move |table: &LockTable, now| {
@@ -118,9 +124,11 @@ async fn observe(
         if let Some((revision, lock)) = node.read_locks(group.id, read).await? {
             return Ok(observation_value(revision, lock));
         }
+
         let recheck_at = node.timers.after(RECHECK_INTERVAL);
         let wake_at = until.map_or(recheck_at, |until| until.min(recheck_at));
-        if node.timers.timeout_at(wake_at, changes.notified()).await.is_none() && until == Some(wake_at) {
+        let event = node.timers.timeout_at(wake_at, changes.notified()).await;
+        if event.is_none() && until == Some(wake_at) {
             return Ok(Value::Null);
         }
     }
@@ -133,6 +141,7 @@ pub(crate) async fn explain_deadlock(node: &Node, refused: LockCommand) -> Value
         LockCommand::Acquire { session, name, .. } => (session, name, Box::default()),
         _ => return cycle_error(Vec::new()),
     };
+
     let group = Group::new(node, node.placement.group(&name));
     let cycle = async {
         let Some(session) = sessions(node).session_in(group.id, session).await? else {

@@ -8,13 +8,15 @@ use crate::resp::Value;
 use quorate::lock_service::Wait;
 use std::time::Duration;
 
-/// Acquires all locks of a set within one wait time. Returns their tokens in the order of the request. After
-/// an error of the cluster, the session can hold some of them, and the request can be repeated.
+/// Acquires all locks of a set within one timeout. Returns their tokens in the order of the request. After a
+/// cluster error, the session may hold some of the locks, and the client can repeat the request.
 pub(crate) async fn acquire(node: &Node, caller: Option<&Caller>, set: &LockSet, attempt: u64) -> Value {
-    let (started, session) = (node.timers.now(), table_session(node, set.session));
+    let started = node.timers.now();
+    let session = table_session(node, set.session);
     if let Err(refusal) = check_session(node, caller, session, Effect::Extends).await {
         return refusal;
     }
+
     let wait = || match set.wait.saturating_sub(node.timers.now().since(started)) {
         Duration::ZERO => Wait::No,
         rest => Wait::AtMost(rest),
