@@ -35,9 +35,10 @@ pub(crate) enum Call {
     Node(NodeCommand),
     /// A call that completes before the next request is handled.
     Blocking(BlockingCall),
-    /// Subscriptions that have begun, and their confirmations, which wait until this node has caught up.
+    /// Subscriptions that have started, and their confirmations. The confirmations wait until this node has
+    /// caught up.
     Subscribe(Start, Vec<Value>),
-    /// The last messages of subscriptions, and the confirmations of their end.
+    /// The unread messages of a subscriber, followed by the confirmations of `UNSUBSCRIBE`.
     Push(Vec<Value>),
     /// Send a reply and close the connection.
     Close(Value),
@@ -46,7 +47,7 @@ pub(crate) enum Call {
 /// A call that may take long, or that changes the connection.
 #[derive(Debug)]
 pub(crate) enum BlockingCall {
-    /// A command that waits, at most for this time.
+    /// A blocking command and its timeout. `None` stands for no limit.
     Wait(Awaited, Option<Duration>),
     Lock(LockCommand),
     LockQuery(LockQuery),
@@ -106,6 +107,7 @@ pub(super) fn route_command(command: Command, format: ReplyFormat, placement: &P
     if let Err(refused) = command.check_limits() {
         return Call::Reply(refusal_error(refused));
     }
+
     if let Some(group) = placement.single_group() {
         return Call::Command(group, command, format);
     }
@@ -121,6 +123,7 @@ pub(super) fn route_query(query: Query, format: AnswerFormat, placement: &Placem
     if let Err(refused) = query.check_limits() {
         return Call::Reply(refusal_error(refused));
     }
+
     match query.split(|key| placement.group(key)) {
         Split::SingleGroup(group, query) => Call::Query(group, query, format),
         Split::MultiGroup(parts, merge) => {

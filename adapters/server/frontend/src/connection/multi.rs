@@ -9,8 +9,8 @@ use quorate::Command as _;
 use quorate_kv::keyspace::limits::{COMMAND_BYTES, OPERATIONS};
 use quorate_kv::keyspace::{Command, Operation, OperationError, Transaction, WriteOperation};
 
-/// The result of such a script depends on all its keys, so the groups cannot execute their parts
-/// independently.
+/// The error for a recognized script whose keys are in several groups. Its result depends on all its keys, so
+/// the groups cannot execute their parts independently.
 const SCRIPT_SPANS_GROUPS: &str = "ERR keys of this script are in several groups, which is not supported \
     inside MULTI: run it by itself, or give its keys the same {tag}";
 
@@ -25,19 +25,21 @@ pub(super) struct QueuedTransaction {
 }
 
 impl QueuedTransaction {
-    /// Lets `EXEC` fail, so nothing is kept.
+    /// Makes `EXEC` fail, and frees the queued requests.
     pub(super) fn abort(&mut self) {
         *self = Self { has_errors: true, ..Self::default() };
     }
 
     /// Queues a command and returns the reply. If the command is invalid, `EXEC` aborts.
     pub(super) fn enqueue(&mut self, command: Result<ParsedCommand, Value>, placement: &Placement) -> Value {
-        match command.and_then(|command| self.try_enqueue(command, placement)) {
-            Ok(()) if !self.has_errors => Value::simple("QUEUED"),
-            queued => {
-                self.abort();
-                queued.map_or_else(|error| error, |()| Value::simple("QUEUED"))
-            }
+        let queued = command.and_then(|command| self.try_enqueue(command, placement));
+        if queued.is_err() || self.has_errors {
+            self.abort();
+        }
+
+        match queued {
+            Ok(()) => Value::simple("QUEUED"),
+            Err(error) => error,
         }
     }
 
@@ -84,20 +86,13 @@ impl QueuedTransaction {
                 self.bytes += scan.kind.pattern_len();
                 QueuedReply::Scan(scan)
             }
-            ParsedCommand::Node(command)
-                if command.changes_cluster()
-                    || matches!(
-                        command,
-                        NodeCommand::Kill(_)
-                            | NodeCommand::Transfer { .. }
-                            | NodeCommand::DecideHeuristically { .. }
-                    ) =>
-            {
+            ParsedCommand::Node(command) if has_effect(&command) => {
                 return Err(Value::error(NOT_INSIDE_MULTI));
             }
-            // It only reads, so the transaction is whole without it.
+            // The command only reads, so the transaction can run without it.
             ParsedCommand::Node(_) => QueuedReply::Fixed(Value::error(NOT_INSIDE_MULTI)),
         };
+
         if self.bytes > COMMAND_BYTES {
             return Err(refusal_error(OperationError::CommandTooLarge));
         }
@@ -109,12 +104,23 @@ impl QueuedTransaction {
         if self.steps.len() + steps.len() > OPERATIONS {
             return Err(refusal_error(OperationError::TooManyOperations));
         }
+
         let alone = Command::Transaction(Transaction { watched: Vec::new(), operations: steps.clone() });
         alone.check_limits().map_err(refusal_error)?;
+
         self.bytes += alone.size_bytes();
         self.steps.extend(steps);
         Ok(())
     }
+}
+
+/// Returns true if a command changes the cluster or the node.
+const fn has_effect(command: &NodeCommand) -> bool {
+    command.changes_cluster()
+        || matches!(
+            command,
+            NodeCommand::Kill(_) | NodeCommand::Transfer { .. } | NodeCommand::DecideHeuristically { .. }
+        )
 }
 
 /// Rejects a write that depends on keys of several groups, since the groups execute their parts

@@ -1,10 +1,11 @@
-//! The order of pipelined requests: those of a connection take effect in the order in which they were sent.
+//! The order of pipelined requests. The requests of one connection take effect in the order in which they
+//! were sent.
 //!
-//! A request starts when the earlier ones have completed, unless all are of one [class](CallClass) that keeps
-//! their order. Groups have no common order, so no class has requests for two of them.
+//! A request starts when the earlier ones have completed, unless all belong to one [class](CallClass) that
+//! preserves their order. Different groups have no common order, so a class never spans two groups.
 //!
-//! A request that has timed out may still take effect. So the next one that uses the cluster waits until that
-//! is [settled](crate::operation::keyspace::settle), and is refused if it cannot be.
+//! A request that has timed out may still take effect. So the next request that uses the cluster waits until
+//! the earlier one is [settled](crate::operation::keyspace::settle), and is refused if settling fails.
 
 use super::call::{BlockingCall, Call};
 use crate::node::RequestKind;
@@ -17,24 +18,25 @@ const IN_FLIGHT: usize = 128;
 /// A request for the elements of a collection counts as this many requests: its reply can take some MiB.
 const LIST_SHARE: usize = 16;
 /// A command that searches a collection counts as this many requests, so that two are never in flight
-/// together. Their group would apply them without a pause. A batch of queries ends by itself.
+/// together. Their group would apply both without a pause. Queries need no such limit, because the group cuts
+/// their batch short.
 const SEARCH_SHARE: usize = IN_FLIGHT / 2 + 1;
-/// A query counts once more for this size of its keys, so that the keys of a batch fit into a log entry if it
-/// has to lock them.
+/// A query counts as one more request for each this many bytes of keys. The keys of a batch then fit into a
+/// log entry, in case the batch has to lock them.
 const KEY_BYTES_PER_SHARE: usize = 4096;
 
 /// Requests that may be in flight together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CallClass {
-    /// They are submitted one after the other, as one [pipeline](quorate_kv::service::Pipeline).
+    /// Commands are submitted one after the other, as one [pipeline](quorate_kv::service::Pipeline).
     Commands(GroupId),
-    /// They are submitted one after the other, and never wait in the group.
+    /// Starts of sagas are submitted one after the other, and never wait in the group.
     SagaStarts(GroupId),
-    /// They are sent as one batch.
+    /// Queries are sent as one batch.
     Queries(GroupId),
-    /// Their order makes no difference.
+    /// The order of renewals makes no difference.
     Renewals,
-    /// They have taken effect, in their order.
+    /// Subscriptions have already taken effect, in order. Only their confirmations are pending.
     Subscriptions,
     /// The reply is known, and only has to wait for the earlier ones.
     Reply,
@@ -77,6 +79,7 @@ impl InFlight {
         if let Call::Query(_, query, _) = call {
             query.keys(&mut |key| key_bytes += key.len() + ITEM_BYTES);
         }
+
         let shares = if matches!(call, Call::Command(_, command, _) if searches(command)) {
             SEARCH_SHARE
         } else if lists_elements(call) {
@@ -86,19 +89,25 @@ impl InFlight {
         } else {
             1 + key_bytes / KEY_BYTES_PER_SHARE
         };
+
         Self { class: Some(CallClass::of(call)).filter(|class| *class != CallClass::Reply), shares }
     }
 
-    /// These requests and the next one, or `None` if that must wait for them.
+    /// Adds the next request to those in flight. Returns `None` if it has to wait for them.
     pub(super) fn join(self, next: Self) -> Option<Self> {
         let class = match (self.class, next.class) {
             (Some(CallClass::Alone), _) | (_, Some(CallClass::Alone)) => return None,
             // The replies to a batch are written after all others.
             (Some(CallClass::Queries(_)), None) => return None,
-            (None, class) | (class, None) => class,
+            (class, None) => class,
+            // Nothing orders two groups, or a query and a command. A later request could overtake an earlier
+            // one.
+            //
             // Rule connection.order: Requests of different classes or groups are not in flight together.
-            (Some(class), Some(next)) => Some((class == next).then_some(class)?),
+            (Some(class), Some(next)) if class != next => return None,
+            (_, next) => next,
         };
+
         let shares = self.shares + next.shares;
         (shares <= IN_FLIGHT).then_some(Self { class, shares })
     }
@@ -116,8 +125,8 @@ pub(super) const fn kind(call: &Call) -> RequestKind {
     }
 }
 
-/// Returns true if a request has to wait for earlier ones whose outcome is unknown. The others concern this
-/// node, or show and repair a cluster that does not work.
+/// Returns true if a request has to wait for earlier ones whose outcome is unknown. The other requests
+/// concern only this node, or serve to inspect and repair a cluster that does not work.
 pub(super) const fn uses_cluster(call: &Call) -> bool {
     match call {
         Call::Node(command) => command.changes_cluster(),
@@ -154,7 +163,8 @@ fn searches(command: &Command) -> bool {
     }
 }
 
-/// Returns true if the reply can have many elements, each of which takes more memory than where it is stored.
+/// Returns true if the reply can have many elements. An element takes more memory in a reply than in its
+/// collection.
 pub(super) fn lists_elements(call: &Call) -> bool {
     let any = |transaction: &Transaction| {
         transaction.operations.iter().any(|operation| match operation {

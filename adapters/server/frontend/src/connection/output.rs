@@ -13,16 +13,16 @@ use std::task::{Context, Poll};
 /// Largest request and reply that need no permit. Encoding pauses while this much is unsent.
 pub(super) const SMALL_BYTES: usize = 64 * 1024;
 
-/// The permit for one large request or reply, of those that all connections share.
+/// A connection's claim on the permit for one large request or reply. All connections share these permits.
 #[derive(Default)]
-pub(super) enum Share {
+pub(super) enum LargePermit {
     #[default]
     None,
     Queued(BoxFuture<'static, Option<Permit>>),
-    Held(#[expect(dead_code, reason = "it returns when it is dropped")] Permit),
+    Held(#[expect(dead_code, reason = "dropping the permit releases it")] Permit),
 }
 
-impl Share {
+impl LargePermit {
     /// Returns true if the connection has the permit. Fails if it has waited too long.
     pub(super) fn acquire(
         &mut self,
@@ -31,31 +31,34 @@ impl Share {
         context: &mut Context<'_>,
     ) -> Result<bool, End> {
         if let Self::None = self {
-            let (permits, timers) = (permits.clone(), timers.clone());
-            *self = Self::Queued(
-                async move { timers.timeout(REQUEST_TIMEOUT, permits.acquire(1)).await }.boxed(),
-            );
+            let permits = permits.clone();
+            let timers = timers.clone();
+            let permit = async move { timers.timeout(REQUEST_TIMEOUT, permits.acquire(1)).await };
+            *self = Self::Queued(permit.boxed());
         }
+
         if let Self::Queued(permit) = self {
             let Poll::Ready(permit) = permit.poll_unpin(context) else { return Ok(false) };
             *self = permit.map_or(Self::None, Self::Held);
         }
+
         if let Self::Held(_) = self { Ok(true) } else { Err(End::Overloaded) }
     }
 }
 
-/// The values that a client has not got yet.
+/// The replies and messages that have not been sent to a client yet.
 #[derive(Default)]
 pub(super) struct Output {
     /// The replies to the requests that were in flight, or one inbox of messages.
     values: VecDeque<Waiting>,
-    /// Size of those that are copies, and a permit for each [`SMALL_BYTES`] beyond one batch of queries.
+    /// Total size of the waiting values whose origin is [`Origin::Copy`].
     copied_bytes: usize,
+    /// One permit for each [`SMALL_BYTES`] of copies beyond the replies to one batch of queries.
     copies: Vec<Permit>,
     bytes: BytesMut,
-    /// The client has taken only a part of the bytes. No more are added until it has all.
+    /// The socket has accepted only a part of the bytes. Nothing more is encoded until all of them are sent.
     is_congested: bool,
-    large_reply: Share,
+    large_reply: LargePermit,
 }
 
 /// A value that is not encoded yet.
@@ -66,33 +69,39 @@ struct Waiting {
     origin: Origin,
 }
 
-/// Where the bytes of a value are.
+/// Whether a waiting value takes memory of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Origin {
-    /// They were made for this client.
+    /// The bytes were allocated for this client.
     Copy,
-    /// The keyspace or other subscribers have them, too.
+    /// The bytes are shared with the keyspace, or with other subscribers.
     Shared,
 }
 
 impl Output {
     pub(super) fn push(&mut self, value: Value, protocol: Protocol, origin: Origin) {
         let weight = value.weight();
-        self.copied_bytes += if origin == Origin::Copy { weight } else { 0 };
+        if origin == Origin::Copy {
+            self.copied_bytes += weight;
+        }
         self.values.push_back(Waiting { value, protocol, weight, origin });
     }
 
-    /// Takes the permit for the next large reply.
+    /// Stores the permit for the next large reply.
     pub(super) fn permit_large_reply(&mut self, permit: Permit) {
-        self.large_reply = Share::Held(permit);
+        self.large_reply = LargePermit::Held(permit);
     }
 
-    /// Takes or returns permits for the values that wait. Fails if other connections have all.
+    /// Acquires or releases permits to match the size of the waiting values. Fails if too few permits are
+    /// free.
     pub(super) fn reserve(&mut self, permits: &Semaphore) -> Result<(), End> {
         let needed = self.copied_bytes.saturating_sub(BATCH_REPLY_BYTES) / SMALL_BYTES;
         self.copies.truncate(needed);
-        self.copies.extend((self.copies.len()..needed).map_while(|_| permits.try_acquire(1)));
-        if self.copies.len() == needed { Ok(()) } else { Err(End::Overloaded) }
+        while self.copies.len() < needed {
+            let permit = permits.try_acquire(1).ok_or(End::Overloaded)?;
+            self.copies.push(permit);
+        }
+        Ok(())
     }
 
     pub(super) fn bytes(&self) -> &[u8] {
@@ -103,21 +112,21 @@ impl Output {
         self.values.is_empty() && self.bytes.is_empty()
     }
 
-    /// Returns true if the connection may make further replies.
-    pub(super) fn has_room(&self) -> bool {
-        self.values.is_empty() && self.takes_bytes()
+    /// Returns true if the connection may produce further replies.
+    pub(super) fn has_capacity(&self) -> bool {
+        self.values.is_empty() && self.accepts_bytes()
     }
 
     /// Returns true if values wait, and the client is ready for them.
     pub(super) fn can_encode(&self) -> bool {
-        !self.values.is_empty() && self.takes_bytes()
+        !self.values.is_empty() && self.accepts_bytes()
     }
 
-    fn takes_bytes(&self) -> bool {
+    fn accepts_bytes(&self) -> bool {
         !self.is_congested && self.bytes.len() < SMALL_BYTES
     }
 
-    /// Encodes values as far as there is room. Returns true if it has encoded any.
+    /// Encodes waiting values until the buffer is full. Returns true if any value was encoded.
     pub(super) fn encode(
         &mut self,
         permits: &Semaphore,
@@ -125,14 +134,20 @@ impl Output {
         context: &mut Context<'_>,
     ) -> Result<bool, End> {
         let count = self.values.len();
-        while let Some(Waiting { value, protocol, weight, origin }) =
-            self.values.front().filter(|_| self.takes_bytes())
+        while self.accepts_bytes()
+            && let Some(Waiting { value, protocol, weight, origin }) = self.values.front()
         {
-            if *weight > SMALL_BYTES && !self.large_reply.acquire(permits, timers, context)? {
-                break;
+            if *weight > SMALL_BYTES {
+                let has_permit = self.large_reply.acquire(permits, timers, context)?;
+                if !has_permit {
+                    break;
+                }
             }
+
             value.encode(*protocol, &mut self.bytes);
-            self.copied_bytes -= if *origin == Origin::Copy { *weight } else { 0 };
+            if *origin == Origin::Copy {
+                self.copied_bytes -= *weight;
+            }
             self.values.pop_front();
         }
         Ok(self.values.len() < count)
@@ -141,8 +156,11 @@ impl Output {
     pub(super) fn on_sent(&mut self, count: usize) {
         self.bytes.advance(count);
         self.is_congested = !self.bytes.is_empty();
-        if !self.is_congested && matches!(self.large_reply, Share::Held(_)) {
-            (self.large_reply, self.bytes) = Default::default();
+
+        // Once a large reply is sent, its buffer is freed together with its permit.
+        if !self.is_congested && matches!(self.large_reply, LargePermit::Held(_)) {
+            self.large_reply = LargePermit::None;
+            self.bytes = BytesMut::new();
         }
     }
 

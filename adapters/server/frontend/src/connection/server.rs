@@ -18,11 +18,11 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::Duration;
 
 /// Maximum number of large requests that clients send at the same time, and of large replies that they
-/// receive. Each takes up to two or four MiB.
+/// receive. A request takes up to 2 MiB, and a reply up to 4 MiB.
 const MAX_LARGE: usize = 64;
 /// Maximum number of queries with large replies in flight. Each takes up to 20 MiB until it is encoded.
 const MAX_LARGE_QUERIES: usize = 8;
-/// Maximum number of commands in flight in a group whose replies may be as large.
+/// Maximum number of commands in flight in a group whose replies can list many elements.
 const MAX_LISTINGS: usize = 32;
 /// Maximum size of the replies that wait to be encoded.
 const WAITING_BYTES: usize = 256 << 20;
@@ -32,9 +32,10 @@ const BACKLOGS_BYTES: usize = 128 << 20;
 /// The server as each user sees it.
 #[derive(Debug)]
 pub(crate) struct Servers {
-    /// For all clients who are no tenants.
+    /// The server of all clients who are not tenants.
     pub(crate) whole: Arc<Server>,
-    /// By name. A share outlasts its connections, so a tenant gains nothing by connecting again.
+    /// The share of each tenant, by name. A share outlasts its connections, so a tenant gains nothing by
+    /// reconnecting.
     tenants: Mutex<BTreeMap<String, Arc<Server>>>,
     /// The work of all clients who are not logged in.
     pub(super) guests: Meter,
@@ -54,16 +55,20 @@ impl Servers {
         }
     }
 
+    /// Returns the share of a tenant, or the whole server for `None`.
     pub(super) fn of(&self, tenant: Option<&str>) -> Arc<Server> {
         let Some(name) = tenant else { return Arc::clone(&self.whole) };
+
         let mut tenants = self.tenants.lock();
         if !tenants.contains_key(name) {
+            // A new share is the occasion to remove those of deleted users.
             tenants.retain(|name, _| self.whole.users.contains(name));
         }
         Arc::clone(tenants.entry(name.to_owned()).or_insert_with(|| self.whole.share(name).into()))
     }
 }
 
+/// The resources that connections use: either the whole server, or one tenant's share of it.
 #[derive(Debug)]
 pub(crate) struct Server {
     pub(crate) node: Arc<Node>,
@@ -72,18 +77,18 @@ pub(crate) struct Server {
     pub(super) clients: Arc<ClientList>,
     /// Time after which a silent client is disconnected.
     pub(super) idle_timeout: Option<Duration>,
-    /// Each connection of the tenant has a clone.
+    /// Each connection of the tenant holds a clone, so the reference count gives their number.
     pub(super) connections: Arc<()>,
     pub(super) large_requests: Semaphore,
     pub(super) large_replies: Semaphore,
     large_queries: Semaphore,
-    /// By group, so that one without a majority holds up no other.
+    /// One semaphore for each group, so that a group without a majority does not block the others.
     listings: Vec<Semaphore>,
     /// A permit for each [`SMALL_BYTES`] of the replies that wait to be encoded.
     pub(super) waiting_replies: Semaphore,
     /// A permit for each [`SMALL_BYTES`] of the pipelines whose clients do not read yet.
     pub(super) backlogs: Semaphore,
-    /// A copy of the state keeps old values in memory, so there is one at a time.
+    /// A backup keeps old values in memory, so only one runs at a time.
     backups: Semaphore,
 }
 
@@ -131,7 +136,8 @@ impl Server {
         }
     }
 
-    /// Executes a query whose reply is large, once there is room. Also returns the permit to send it.
+    /// Executes a query whose reply is large, once there is capacity for it. Also returns the permit to send
+    /// the reply.
     pub(super) async fn large_query(
         &self,
         group: GroupId,
@@ -149,8 +155,8 @@ impl Server {
         self.node.timers.timeout(REQUEST_TIMEOUT, permit).await.ok_or(Unavailable::Busy)
     }
 
-    /// Returns the next block of a backup and the rest, or null after the last one. Without a stream, begins
-    /// one.
+    /// Returns the next block of a backup and the rest of the stream, or null after the last block. Starts a
+    /// new backup if there is no stream.
     pub(super) async fn next_block(
         &self,
         stream: Option<BackupStream>,
@@ -161,6 +167,7 @@ impl Server {
             Some(stream) => stream,
             None => self.begin_backup().await?.ok_or_else(refusal)?,
         };
+
         match stream.blocks.next().await {
             Some(Ok(block)) => Ok((Value::Bulk(block.into()), Some(stream))),
             Some(Err(BufferFull)) => Err(Value::error("ERR the state cannot be encoded")),
@@ -171,9 +178,12 @@ impl Server {
     async fn begin_backup(&self) -> Result<Option<BackupStream>, Unavailable> {
         let Some(permit) = self.backups.try_acquire(1) else { return Ok(None) };
         let Some(groups) = freeze_groups(&self.node).await? else { return Ok(None) };
-        let (cluster, members) = (self.node.cluster(), members::applied(&self.node).await?);
+
+        let cluster = self.node.cluster();
+        let members = members::applied(&self.node).await?;
         let members = members.iter().flat_map(|(_, members)| members).map(|member| member.id);
         let nodes = cluster.nodes.iter().map(|node| node.row.id).chain(members).collect();
+
         let backup = Backup {
             cluster: members::cluster_name(&cluster),
             created: self.node.timers.unix(),

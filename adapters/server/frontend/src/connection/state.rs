@@ -1,4 +1,5 @@
-//! What the requests of a connection have set: its login, protocol version, subscriptions and transaction.
+//! The state that a connection's requests have set: login, protocol version, database, subscriptions and
+//! transaction.
 
 use super::Server;
 use super::call::{BlockingCall, Call, Hello, route_command, route_query};
@@ -36,13 +37,14 @@ pub(crate) struct ConnectionState {
     database: Database,
     watched: WatchedKeys,
     transaction: Option<QueuedTransaction>,
-    /// While there are any, no transaction takes effect.
+    /// The preconditions that have not succeeded. While there are any, no transaction takes effect.
     unmet: BTreeSet<Precondition>,
     subscriber: Subscriber,
 }
 
-/// A request on which a transaction relies. Libraries send it together with the transaction, so they learn
-/// too late that it was refused.
+/// A request on which a transaction relies. Client libraries send it in one pipeline with the transaction, so
+/// they learn too late that it was refused. The transaction would then run without its atomicity, in the
+/// wrong database, or with unwatched keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Precondition {
     Multi,
@@ -97,14 +99,18 @@ impl ConnectionState {
         self.login.caller()
     }
 
-    /// Takes over changes of the user's permissions.
+    /// Applies changes of the user's permissions.
     pub(crate) fn refresh_permissions(&mut self) -> Permissions {
         let permissions = self.login.refresh();
         if permissions != Permissions::Reduced {
             return permissions;
         }
+
         // The queued commands were checked against the old permissions.
-        self.transaction.iter_mut().for_each(QueuedTransaction::abort);
+        if let Some(transaction) = &mut self.transaction {
+            transaction.abort();
+        }
+
         let is_allowed = |(kind, name): (ChannelKind, &Blob)| {
             self.caller().is_some_and(|caller| caller.user.allows_channel(name, kind == ChannelKind::Pattern))
         };
@@ -114,7 +120,7 @@ impl ConnectionState {
     /// Completes an `AUTH` or `HELLO`.
     pub(crate) fn log_in(&mut self, name: String, user: Arc<User>, hello: Option<Hello>) -> Value {
         self.login.log_in(name, user);
-        // The client starts again after `NOAUTH`.
+        // A client that was refused with `NOAUTH` repeats its requests after the login.
         self.unmet.clear();
         hello.map_or(Value::OK, |hello| self.hello(hello))
     }
@@ -125,11 +131,15 @@ impl ConnectionState {
         // refused before that, its next commands would succeed in the wrong database.
         let is_refused_select =
             || self.login.caller().is_none() && row.is_some_and(|row| row.name == "select");
-        !self.login.is_confirmed() && (!row.is_some_and(|row| row.has(Order::LOCAL)) || is_refused_select())
+        let is_local = || row.is_some_and(|row| row.has(Order::LOCAL));
+        !self.login.is_confirmed() && (!is_local() || is_refused_select())
     }
 
-    /// Handles a request for which this node could not read the users. A transaction begins and ends
-    /// nevertheless, as the client expects. Its commands and its `EXEC` are checked.
+    /// Handles a request for which this node could not read the list of users.
+    ///
+    /// `MULTI` and `DISCARD` still take effect, as the client expects. If `MULTI` were dropped, the commands
+    /// after it could be executed one by one once the cluster is reachable again. The commands of the
+    /// transaction and its `EXEC` are checked as usual.
     pub(crate) fn handle_without_users(&mut self, request: &Request<'_>, error: Value, node: &Node) -> Call {
         // Rule connection.multi: A transaction begins also if this node cannot reach the others.
         if request.is(0, "multi") {
@@ -148,7 +158,7 @@ impl ConnectionState {
         row: Option<&'static Row>,
         server: &Server,
     ) -> Call {
-        let (node, placement) = (&server.node, &*server.node.placement);
+        let node = &server.node;
         if self.protocol == Protocol::Resp2 && self.subscriber.is_subscribed() {
             if request.is(0, "ping") {
                 return Call::Reply(Value::Array(vec![Value::text("pong"), Value::Bulk(request.blob(1))]));
@@ -157,6 +167,7 @@ impl ConnectionState {
                 return Call::Reply(Value::error(NOT_WHILE_SUBSCRIBED));
             }
         }
+
         let place = if self.transaction.is_some() { Place::Multi } else { Place::TopLevel };
         let inputs = ParseInputs {
             scripts: &server.scripts.cache,
@@ -168,6 +179,13 @@ impl ConnectionState {
             Err(error) => return self.refuse(request, error),
         };
         command.locate(self.database, &node.channels);
+
+        self.route(command, node)
+    }
+
+    /// Returns the call for a valid command, or queues the command if a transaction is open.
+    fn route(&mut self, command: ParsedCommand, node: &Node) -> Call {
+        let placement = &*node.placement;
         match (command, &mut self.transaction) {
             (ParsedCommand::Connection(command), _) => {
                 let call = self.handle_connection_command(command, node);
@@ -214,12 +232,12 @@ impl ConnectionState {
     /// Notes that the client relies on these keys being watched.
     fn expect_watched(&mut self, keys: &[Blob]) {
         // A client can watch at most `KEYS` keys. If some are left out here, others stay unmet anyway.
-        let room = (2 * KEYS).saturating_sub(self.unmet.len());
-        self.unmet.extend(keys.iter().take(room).map(|key| Precondition::watch(key)));
+        let free = (2 * KEYS).saturating_sub(self.unmet.len());
+        self.unmet.extend(keys.iter().take(free).map(|key| Precondition::watch(key)));
     }
 
-    /// Replies to a request that is not executed. No part of the transaction to which it belongs takes
-    /// effect.
+    /// Replies to a request that is not executed. If the request belongs to a transaction, no part of that
+    /// transaction takes effect.
     fn refuse(&mut self, request: &Request<'_>, error: Value) -> Call {
         let reason = if let Value::Error(reason) = &error { &**reason } else { "" };
         let is_in_transaction = self.is_in_transaction();
@@ -229,36 +247,48 @@ impl ConnectionState {
                 "EXECABORT Transaction discarded because of: {reason}"
             )));
         }
+
         match &mut self.transaction {
             Some(transaction) => transaction.abort(),
             // As in Redis, an invalid request counts as not sent.
             None if reason.starts_with("ERR") => {}
-            None if request.is(0, "multi") => _ = self.unmet.insert(Precondition::Multi),
-            None if request.is(0, "select") => _ = self.unmet.insert(Precondition::Select),
+            None if request.is(0, "multi") => {
+                self.unmet.insert(Precondition::Multi);
+            }
+            None if request.is(0, "select") => {
+                self.unmet.insert(Precondition::Select);
+            }
             None if request.is(0, "watch") => {
                 let keys: Vec<_> = request.blobs(1).iter().map(|name| self.database.key(name)).collect();
                 self.expect_watched(&keys);
             }
-            None if request.is(0, "discard") && is_in_transaction => _ = self.end_transaction(),
+            None if request.is(0, "discard") && is_in_transaction => {
+                self.end_transaction();
+            }
             None => {}
         }
         Call::Reply(error)
     }
 
-    /// Returns true after `MULTI`, also if that was refused.
+    /// Returns true after `MULTI`, even if `MULTI` was refused.
     fn is_in_transaction(&self) -> bool {
         self.transaction.is_some() || self.unmet.contains(&Precondition::Multi)
     }
 
-    /// Returns the transaction and its watched keys, unless it must not take effect.
+    /// Ends the transaction. Returns it with its watched keys, or `None` if it must not take effect.
     fn end_transaction(&mut self) -> Option<(QueuedTransaction, WatchedKeys)> {
-        let (watched, unmet) = (std::mem::take(&mut self.watched), std::mem::take(&mut self.unmet));
-        let transaction = self.transaction.take().filter(|queued| !queued.has_errors && unmet.is_empty())?;
-        Some((transaction, watched))
+        let watched = std::mem::take(&mut self.watched);
+        let unmet = std::mem::take(&mut self.unmet);
+        let transaction = self.transaction.take()?;
+
+        let is_valid = !transaction.has_errors && unmet.is_empty();
+        is_valid.then_some((transaction, watched))
     }
 
     fn handle_connection_command(&mut self, command: ConnectionCommand, node: &Node) -> Call {
-        let (is_in_transaction, placement) = (self.is_in_transaction(), &*node.placement);
+        let is_in_transaction = self.is_in_transaction();
+        let placement = &*node.placement;
+
         Call::Reply(match (command, &mut self.transaction) {
             (ConnectionCommand::Multi, Some(_)) => Value::error("ERR MULTI calls can not be nested"),
             (ConnectionCommand::Multi, transaction @ None) => {
@@ -312,16 +342,14 @@ impl ConnectionState {
                 | ConnectionCommand::Backup,
                 Some(transaction),
             ) => transaction.enqueue(Err(Value::error(NOT_INSIDE_MULTI)), placement),
-            (ConnectionCommand::Subscribe(topic, names), None) => {
-                let (start, quota) =
-                    (Start::at(node.timers.unix()), node.tenant.as_ref().map(|tenant| &tenant.subscribers));
-                return Call::Subscribe(
-                    start.clone(),
-                    self.subscriber.subscribe(topic, names, &start, quota),
-                );
+            (ConnectionCommand::Subscribe(kind, names), None) => {
+                let start = Start::at(node.timers.unix());
+                let quota = node.tenant.as_ref().map(|tenant| &tenant.subscribers);
+                let confirmations = self.subscriber.subscribe(kind, names, &start, quota);
+                return Call::Subscribe(start, confirmations);
             }
-            (ConnectionCommand::Unsubscribe(topic, names), None) => {
-                return Call::Push(self.subscriber.unsubscribe(topic, names));
+            (ConnectionCommand::Unsubscribe(kind, names), None) => {
+                return Call::Push(self.subscriber.unsubscribe(kind, names));
             }
             (ConnectionCommand::Hello { version, name, login: Some(login) }, None) => {
                 return Call::Blocking(BlockingCall::LogIn(login, Some(Hello { version, name })));
@@ -363,6 +391,7 @@ impl ConnectionState {
         else {
             return Call::Reply(Value::error("EXECABORT Transaction discarded because of previous errors."));
         };
+
         let is_move = |operation: &Operation| matches!(operation, Operation::Write(WriteOperation::Move(_)));
         let needs_interpreter =
             replies.iter().any(QueuedReply::needs_interpreter) || operations.iter().any(is_move);
@@ -383,6 +412,7 @@ impl ConnectionState {
         if name.is_some() {
             self.client().rename(name);
         }
+
         let version = match self.protocol {
             Protocol::Resp2 => 2,
             Protocol::Resp3 => 3,
