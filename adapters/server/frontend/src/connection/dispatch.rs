@@ -1,11 +1,11 @@
-//! Starts the calls of a connection, and takes their results.
+//! Starts the calls of a connection, and handles their results.
 
 use super::call::{BlockingCall, Call, Hello, SplitCommand};
 use super::output::Origin;
 use super::server::BackupStream;
 use super::{Connection, Next, Server, ordering};
 use crate::acl::User;
-use crate::command::{self, AnswerFormat, Row, refusal_error};
+use crate::command::{self, AnswerFormat, ReplyFormat, Row, refusal_error};
 use crate::node::pubsub::Start;
 use crate::node::{DISKS_FULL, Node, RequestKind, Unavailable};
 use crate::operation::{blocking, keyspace, lock, moves, saga, scan};
@@ -16,7 +16,7 @@ use futures_util::future::{BoxFuture, FutureExt};
 use quorate::lock_service::{Attempt, Grant, Name, SessionId, Wait};
 use quorate::transaction::Transactional;
 use quorate::{GroupId, Index, Instant};
-use quorate_kv::keyspace::{Blob, Keyspace, OperationReply, Query};
+use quorate_kv::keyspace::{Blob, Command, Keyspace, OperationReply, Query};
 use quorate_kv::lock_sessions::with_attempt;
 use quorate_kv::service::LockCommand;
 use std::future::ready;
@@ -59,8 +59,15 @@ pub(super) struct LongWait {
     /// True while an element is being removed for the client. The server does not interrupt the request then,
     /// since nobody would get the element.
     is_taking: Option<Arc<AtomicBool>>,
-    /// The attempt of a session at some locks.
-    attempt: Option<(SessionId, Vec<Name>, u64)>,
+    /// The attempt to abandon if the wait is interrupted.
+    attempt: Option<LockAttempt>,
+}
+
+/// The attempt of a session to acquire one or more locks.
+struct LockAttempt {
+    session: SessionId,
+    names: Vec<Name>,
+    id: u64,
 }
 
 impl LongWait {
@@ -75,42 +82,43 @@ pub(super) enum Done {
     Prepared(Parts, Result<(), Unavailable>),
     /// No earlier request can take effect any more.
     Settled(Box<Call>, Result<(), Unavailable>),
-    /// A command has its place in the order of its group.
+    /// A command was submitted, which fixes its position in the order of its group.
     Submitted(PendingReply),
     Replied(Value, RequestInfo),
-    /// The replies to the first queries of a batch, and the other queries.
+    /// The replies to a prefix of a batch, and the remaining queries.
     Queried(Vec<(AnswerFormat, RequestInfo)>, Result<(Vec<OperationReply>, Vec<Query>), Unavailable>),
     /// A reply, and the permit to send it.
     RepliedLarge(Value, Permit, RequestInfo),
     LoggedIn(String, Arc<User>, Option<Hello>, RequestInfo),
     Watched(Vec<(Blob, Option<Index>)>, RequestInfo),
+    /// The next block of a backup, and the rest of the stream.
     Block(Value, Option<BackupStream>, RequestInfo),
+    /// The attempt at a lock was abandoned after an interrupted wait.
     Abandoned,
 }
 
 impl Connection {
-    /// Reads the users if a request needs them, and then handles it. No request is in flight.
+    /// Reads the list of users if a request needs it, and then handles the request. No other request is in
+    /// flight.
     pub(super) fn prepare(&mut self, request: Parts) {
         if !self.state.needs_users(Row::of(&request.request())) {
-            return self.on_done(Done::Prepared(request, Ok(())));
+            self.on_done(Done::Prepared(request, Ok(())));
+        } else if let Some(outage) = self.outage {
+            self.on_done(Done::Prepared(request, Err(outage)));
+        } else {
+            self.begin(None, |server| async move { Done::Prepared(request, server.users.refresh().await) });
         }
-        if let Some(outage) = self.outage {
-            return self.on_done(Done::Prepared(request, Err(outage)));
-        }
-        self.begin(None, |server| async move { Done::Prepared(request, server.users.refresh().await) });
     }
 
     /// Waits until the requests whose outcome is unknown can no longer take effect, and then starts a call.
     pub(super) fn settle(&mut self, call: Call) {
-        match (Box::new(call), self.outage) {
-            (call, Some(outage)) => self.on_done(Done::Settled(call, Err(outage))),
-            (call, None) => {
-                self.begin(
-                    None,
-                    |server| async move { Done::Settled(call, keyspace::settle(&server.node).await) },
-                )
-            }
+        let call = Box::new(call);
+        if let Some(outage) = self.outage {
+            self.on_done(Done::Settled(call, Err(outage)));
+            return;
         }
+
+        self.begin(None, |server| async move { Done::Settled(call, keyspace::settle(&server.node).await) });
     }
 
     /// Starts a call that may run beside those in flight.
@@ -125,31 +133,22 @@ impl Connection {
             },
             subscribes: matches!(call, Call::Subscribe(..)),
         };
-        let (pipeline, caller) = (self.pipeline, || self.state.caller().cloned());
         let is_listing = ordering::lists_elements(&call);
+
         match call {
             call if call.adds_data() && self.server.node.refuses_data() => {
                 self.reply_in_turn(Value::error(DISKS_FULL), info)
             }
-            Call::Command(group, command, format) => self.begin(None, |server| async move {
-                server.node.await_reservations(|visit| <Keyspace>::command_keys(&command, visit)).await;
-                let submission = async {
-                    let permit =
-                        if is_listing { Some(server.admit_listing(group).boxed().await?) } else { None };
-                    let reply = server.node.pipelined_command(group, pipeline, command).await?;
-                    Ok(reply.inspect(|_| drop(permit)))
-                };
-                submitted(submission.await, |reply| format.value(reply), info)
-            }),
+            Call::Command(group, command, format) => {
+                self.start_command(group, command, format, is_listing, info)
+            }
             Call::StartSaga(group, start) => self.begin(None, |server| async move {
                 let account = server.node.account;
-                submitted(
-                    server.node.saga_command(group, start).await,
-                    move |reply| {
-                        reply.map_or_else(Value::from, |reply| command::saga::reply_value(reply, account))
-                    },
-                    info,
-                )
+                let submission = server.node.saga_command(group, start).await;
+                let format = move |reply: Result<_, Unavailable>| {
+                    reply.map_or_else(Value::from, |reply| command::saga::reply_value(reply, account))
+                };
+                submitted(submission, format, info)
             }),
             Call::Query(group, query, format) => {
                 self.batch.group = group;
@@ -157,10 +156,10 @@ impl Connection {
                 self.batch.formats.push((format, info));
             }
             Call::Renew(renew) => {
-                let (node, caller) = (Arc::clone(&self.server.node), caller());
-                self.replies.push_back(
-                    async move { (lock::execute(&node, caller.as_deref(), renew).await, info) }.boxed(),
-                );
+                let node = Arc::clone(&self.server.node);
+                let caller = self.state.caller().cloned();
+                let reply = async move { (lock::execute(&node, caller.as_deref(), renew).await, info) };
+                self.replies.push_back(reply.boxed());
             }
             Call::Transaction(SplitCommand { parts, merge, format }) => {
                 self.run(info, None, |server| async move {
@@ -171,13 +170,13 @@ impl Connection {
                 self.run(info, None, |server| async move { moves::execute(&server.node, list_move).await })
             }
             Call::Script(script) => {
-                let caller = caller();
+                let caller = self.state.caller().cloned();
                 self.run(info, None, |server| async move {
                     server.scripts.execute(script.into(), caller).await.unwrap_or_else(|aborted| aborted.0)
                 });
             }
             Call::Scan(command) => {
-                let caller = caller();
+                let caller = self.state.caller().cloned();
                 self.run(
                     info,
                     None,
@@ -189,9 +188,11 @@ impl Connection {
             }),
             Call::Blocking(call) => self.start_blocking(call, info),
             Call::Subscribe(start, confirmations) => self.confirm(start, confirmations, info),
-            Call::Push(messages) => messages
-                .into_iter()
-                .for_each(|message| self.output.push(message, info.protocol, Origin::Copy)),
+            Call::Push(messages) => {
+                for message in messages {
+                    self.output.push(message, info.protocol, Origin::Copy);
+                }
+            }
             Call::Reply(value) => self.reply_in_turn(value, info),
             Call::Close(value) => {
                 self.reply(value, info);
@@ -200,24 +201,56 @@ impl Connection {
         }
     }
 
+    /// Begins the step that submits a command. The reply then waits among the others in flight.
+    fn start_command(
+        &mut self,
+        group: GroupId,
+        command: Command,
+        format: ReplyFormat,
+        is_listing: bool,
+        info: RequestInfo,
+    ) {
+        let pipeline = self.pipeline;
+        self.begin(None, |server| async move {
+            server.node.await_reservations(|visit| <Keyspace>::command_keys(&command, visit)).await;
+
+            let submission = async {
+                let permit = if is_listing { Some(server.admit_listing(group).boxed().await?) } else { None };
+                let pending = server.node.pipelined_command(group, pipeline, command).await?;
+                Ok(pending.map(|reply| {
+                    // The permit is held until the reply has arrived.
+                    drop(permit);
+                    reply
+                }))
+            };
+            submitted(submission.await, |reply| format.value(reply), info)
+        });
+    }
+
+    /// Sends the confirmations of new subscriptions once this node has caught up.
     fn confirm(&mut self, start: Start, confirmations: Vec<Value>, info: RequestInfo) {
         let node = Arc::clone(&self.server.node);
         let confirmed = async move {
             // Until the node has caught up, it may apply old messages.
             keyspace::await_decisions(&node).await?;
-            start.pass();
+            start.admit_all();
             Ok::<_, Unavailable>(Value::Array(confirmations))
         };
         self.replies.push_back(confirmed.map(move |reply| (reply.unwrap_or_else(Value::from), info)).boxed());
     }
 
     fn start_blocking(&mut self, call: BlockingCall, info: RequestInfo) {
-        let (caller, wait) =
-            (self.state.caller().cloned(), LongWait { info, is_taking: None, attempt: None });
+        let caller = self.state.caller().cloned();
+        let wait = LongWait { info, is_taking: None, attempt: None };
+
         match call {
             BlockingCall::Lock(command) => {
                 let id = self.server.node.random_number();
-                let attempt = command.acquires().map(|(session, name)| (session, vec![name.clone()], id));
+                let attempt = command.acquires().map(|(session, name)| LockAttempt {
+                    session,
+                    names: vec![name.clone()],
+                    id,
+                });
                 let command = match command {
                     LockCommand::Acquire { wait: Wait::No, .. } => command,
                     // If the lock is granted while the client disconnects, the session keeps it.
@@ -230,7 +263,8 @@ impl Connection {
             }
             BlockingCall::LockSet(set) => {
                 let id = self.server.node.random_number();
-                let wait = LongWait { attempt: Some((set.session, set.names.clone(), id)), ..wait };
+                let attempt = LockAttempt { session: set.session, names: set.names.clone(), id };
+                let wait = LongWait { attempt: Some(attempt), ..wait };
                 self.run(info, Some(wait), |server| async move {
                     lock::sets::acquire(&server.node, caller.as_deref(), &set, id).await
                 });
@@ -238,31 +272,27 @@ impl Connection {
             BlockingCall::LockQuery(query) => self.run(info, Some(wait), |server| async move {
                 lock::queries::execute(&server.node, caller, query).await
             }),
-            // If the client disconnects, the lease of a step that it has claimed expires.
+            // If the client disconnects after it has claimed a saga step, the claim's lease expires.
             BlockingCall::Saga(request) => self.run(info, Some(wait), |server| async move {
                 saga::execute(&server.node, request, caller).await
             }),
-            // As in Redis, an element is lost if the client disconnects in the moment in which it is taken.
+            // As in Redis, an element is lost if the client disconnects just as the element is removed.
             BlockingCall::Wait(awaited, timeout) => {
                 let is_taking = Arc::<AtomicBool>::default();
-                self.run(
-                    info,
-                    Some(LongWait { is_taking: Some(Arc::clone(&is_taking)), ..wait }),
-                    |server| async move {
-                        blocking::execute(&server.node, awaited, timeout, &is_taking)
-                            .await
-                            .unwrap_or_else(Value::from)
-                    },
-                );
+                let wait = LongWait { is_taking: Some(Arc::clone(&is_taking)), ..wait };
+                self.run(info, Some(wait), |server| async move {
+                    blocking::execute(&server.node, awaited, timeout, &is_taking)
+                        .await
+                        .unwrap_or_else(Value::from)
+                });
             }
             BlockingCall::LogIn(login, hello) => {
                 let client = Arc::clone(self.state.client());
                 self.begin(Some(wait), |server| async move {
-                    let user = server.users.log_in(&login, &client).await;
-                    user.map_or_else(
-                        |refusal| Done::Replied(refusal, info),
-                        |(name, user)| Done::LoggedIn(name, user, hello, info),
-                    )
+                    match server.users.log_in(&login, &client).await {
+                        Ok((name, user)) => Done::LoggedIn(name, user, hello, info),
+                        Err(refusal) => Done::Replied(refusal, info),
+                    }
                 });
             }
             BlockingCall::Backup => {
@@ -276,30 +306,35 @@ impl Connection {
                 server.scripts.load(body).await.unwrap_or_else(|error| error)
             }),
             BlockingCall::Watch(keys) => self.begin(None, |server| async move {
-                revisions(&server.node, keys)
-                    .await
-                    .map_or_else(|error| Done::Replied(error, info), |keys| Done::Watched(keys, info))
+                match revisions(&server.node, keys).await {
+                    Ok(keys) => Done::Watched(keys, info),
+                    Err(error) => Done::Replied(error, info),
+                }
             }),
         }
     }
 
     /// Executes the queries that were collected. Returns false if there are none.
     pub(super) fn start_batch(&mut self) -> bool {
-        let QueryBatch { group, queries, formats } = &mut self.batch;
-        let (group, queries, formats) = (*group, mem::take(queries), mem::take(formats));
-        let has_queries = !queries.is_empty();
-        if has_queries {
-            self.begin(None, |server| async move {
-                Done::Queried(formats, server.node.query_batch(group, queries).await)
-            });
+        let group = self.batch.group;
+        let queries = mem::take(&mut self.batch.queries);
+        let formats = mem::take(&mut self.batch.formats);
+        if queries.is_empty() {
+            return false;
         }
-        has_queries
+
+        self.begin(None, |server| async move {
+            Done::Queried(formats, server.node.query_batch(group, queries).await)
+        });
+        true
     }
 
-    /// Executes the first query of the batch alone.
+    /// Executes the first query of the batch alone, because its reply is too large for a batch.
     fn start_large_query(&mut self) {
-        let QueryBatch { group, queries, formats } = &mut self.batch;
-        let (group, query, (format, info)) = (*group, queries.remove(0), formats.remove(0));
+        let group = self.batch.group;
+        let query = self.batch.queries.remove(0);
+        let (format, info) = self.batch.formats.remove(0);
+
         self.begin(None, |server| async move {
             match server.large_query(group, query).await {
                 Ok((answer, permit)) => Done::RepliedLarge(format.value(answer), permit, info),
@@ -310,45 +345,37 @@ impl Connection {
 
     pub(super) fn on_done(&mut self, done: Done) {
         match done {
-            Done::Prepared(parts, result) => {
-                let request = parts.request();
-                self.outage = result.err();
-                let permissions = self.refresh_permissions();
-                self.next = Some(Next::Call(match (result, permissions) {
-                    (_, Permissions::Withdrawn) => {
-                        Call::Close(Value::error("NOAUTH the permissions of this connection were withdrawn"))
-                    }
-                    (Ok(()), _) => self.state.handle(&request, Row::of(&request), &self.server),
-                    (Err(unavailable), _) => {
-                        self.state.handle_without_users(&request, unavailable.into(), &self.server.node)
-                    }
-                }));
-            }
+            Done::Prepared(parts, result) => self.on_prepared(&parts, result),
             Done::Settled(call, result) => {
-                (self.outage, self.has_unknown_outcome) = (result.err(), result.is_err());
-                self.next = Some(Next::Call(
-                    result.map_or_else(|unavailable| Call::Reply(unavailable.into()), |()| *call),
-                ));
+                self.outage = result.err();
+                self.has_unknown_outcome = result.is_err();
+                self.next = Some(Next::Call(match result {
+                    Ok(()) => *call,
+                    Err(unavailable) => Call::Reply(unavailable.into()),
+                }));
             }
             Done::Submitted(reply) => self.replies.push_back(reply),
             Done::Replied(value, info) => self.reply(value, info),
             Done::Queried(mut formats, Ok((answers, rest))) => {
                 let is_large = answers.is_empty();
-                formats
-                    .drain(..answers.len())
-                    .zip(answers)
-                    .for_each(|((format, info), answer)| self.reply(format.value(answer), info));
-                (self.batch.queries, self.batch.formats) = (rest, formats);
+                for ((format, info), answer) in formats.drain(..answers.len()).zip(answers) {
+                    self.reply(format.value(answer), info);
+                }
+
+                self.batch.queries = rest;
+                self.batch.formats = formats;
                 if is_large {
                     self.start_large_query();
+                }
+            }
+            Done::Queried(formats, Err(unavailable)) => {
+                for (_, info) in formats {
+                    self.reply(unavailable.into(), info);
                 }
             }
             Done::RepliedLarge(value, permit, info) => {
                 self.output.permit_large_reply(permit);
                 self.reply(value, info);
-            }
-            Done::Queried(formats, Err(unavailable)) => {
-                formats.into_iter().for_each(|(_, info)| self.reply(unavailable.into(), info))
             }
             Done::LoggedIn(name, user, hello, info) => {
                 let reply = self.state.log_in(name, user, hello);
@@ -356,7 +383,9 @@ impl Connection {
                 self.reply(reply, RequestInfo { protocol: self.state.protocol(), ..info });
             }
             Done::Watched(keys, info) => {
-                keys.into_iter().for_each(|(key, revision)| self.state.watch(key, revision));
+                for (key, revision) in keys {
+                    self.state.watch(key, revision);
+                }
                 self.reply(Value::OK, info);
             }
             Done::Block(block, rest, info) => {
@@ -368,17 +397,38 @@ impl Connection {
         }
     }
 
-    /// Ends a long wait, and then the connection. A client that gets a `reason` reconnects to another node,
-    /// so its session stays in the wait queue.
+    /// Handles a request after the attempt to read the list of users.
+    fn on_prepared(&mut self, parts: &Parts, result: Result<(), Unavailable>) {
+        let request = parts.request();
+        self.outage = result.err();
+        let permissions = self.refresh_permissions();
+
+        let call = match (result, permissions) {
+            (_, Permissions::Withdrawn) => {
+                Call::Close(Value::error("NOAUTH the permissions of this connection were withdrawn"))
+            }
+            (Ok(()), _) => self.state.handle(&request, Row::of(&request), &self.server),
+            (Err(unavailable), _) => {
+                self.state.handle_without_users(&request, unavailable.into(), &self.server.node)
+            }
+        };
+        self.next = Some(Next::Call(call));
+    }
+
+    /// Ends a long wait, and then closes the connection.
+    ///
+    /// With a `reason`, the client gets that error and reconnects to another node, so its session stays in
+    /// the wait queue of the lock. Without one, the session's attempt is abandoned.
     pub(super) fn interrupt(&mut self, reason: Option<Unavailable>) {
         let Some(Step { wait: Some(wait), .. }) = self.step.take_if(|step| step.wait.is_some()) else {
             return;
         };
         self.is_closing = true;
+
         match (reason, wait.attempt) {
             (Some(reason), _) => self.reply(reason.into(), wait.info),
-            (None, Some((session, names, id))) => self.begin(None, |server| async move {
-                // If this fails, the wait lasts until its own time is over, or the session ends.
+            (None, Some(LockAttempt { session, names, id })) => self.begin(None, |server| async move {
+                // If this fails, the session waits until its request times out, or until the session ends.
                 let session = lock::table_session(&server.node, session);
                 let _ = lock::sessions(&server.node).abandon(session, &names, id).await;
                 Done::Abandoned
@@ -388,18 +438,32 @@ impl Connection {
     }
 
     pub(super) fn reply(&mut self, value: Value, info: RequestInfo) {
-        let (node, now) = (&self.server.node, self.server.node.timers.now());
+        let node = &self.server.node;
+        let now = node.timers.now();
         node.host.on_reply(info.kind, now.since(info.received_at), &value);
-        // Rule connection.unknown: No request begins while an earlier one may still take effect.
-        self.has_unknown_outcome |= matches!(&value, Value::Error(text) if text.starts_with("CLUSTERDOWN"));
         self.active_at = now;
-        let mut push = |value| self.output.push(value, info.protocol, info.origin);
+
+        // A write that failed with `CLUSTERDOWN` may still be applied. If the next request started now, that
+        // write could take effect after it, against the order in which the client sent them.
+        //
+        // Rule connection.unknown: No request begins while an earlier one may still take effect.
+        if matches!(&value, Value::Error(text) if text.starts_with("CLUSTERDOWN")) {
+            self.has_unknown_outcome = true;
+        }
+
         match value {
-            Value::Array(confirmations) if info.subscribes => confirmations.into_iter().for_each(push),
+            Value::Array(confirmations) if info.subscribes => {
+                for confirmation in confirmations {
+                    self.output.push(confirmation, info.protocol, info.origin);
+                }
+            }
             value => {
-                push(value);
-                // The client of a refused subscription expects none of its messages.
-                self.is_closing |= info.subscribes;
+                self.output.push(value, info.protocol, info.origin);
+                // The subscription has failed but is still registered, and the client does not expect its
+                // messages.
+                if info.subscribes {
+                    self.is_closing = true;
+                }
             }
         }
     }
@@ -432,7 +496,7 @@ impl Connection {
     }
 }
 
-/// The end of a submission, with the reply that follows.
+/// The result of a step that has submitted a request. It carries the future of the formatted reply.
 fn submitted<T>(
     outcome: Result<impl Future<Output = T> + Send + 'static, Unavailable>,
     format: impl FnOnce(T) -> Value + Send + 'static,
@@ -444,6 +508,7 @@ fn submitted<T>(
     })
 }
 
+/// Queries the current revision of each key, for `WATCH`.
 async fn revisions(node: &Node, keys: Vec<Blob>) -> Result<Vec<(Blob, Option<Index>)>, Value> {
     let mut revisions = Vec::new();
     for key in keys {

@@ -4,8 +4,9 @@
 //! applies the entry, so clients can publish and subscribe at any node, and all messages have one order. As
 //! in Redis, clients miss the messages that are sent while they are not connected.
 //!
-//! A subscription begins when the node reads it, but the node may still have to apply messages whose
-//! publishers have had their replies. Their [times](Start) tell them from new ones until it has caught up.
+//! A subscription starts when the node reads the request. The node may lag, and later apply messages whose
+//! publishers already have their replies. Until the node has caught up, it uses [timestamps](Start) to filter
+//! out those old messages.
 
 mod subscriber;
 
@@ -48,7 +49,25 @@ struct Subscriptions {
     receivers: Vec<Receiver>,
 }
 
-/// The time of day of a `SUBSCRIBE`, in microseconds, while older messages may still arrive. Clones share it.
+impl Subscriptions {
+    /// Puts a message into the inbox of each receiver, and removes the receivers whose inboxes have
+    /// overflowed.
+    fn deliver(&mut self, pattern: Option<&Blob>, message: &Message) {
+        let kind = Value::text(if pattern.is_some() { "pmessage" } else { "message" });
+        let names = pattern.into_iter().chain([&message.channel, &message.payload]);
+        let value = LazyCell::new(|| {
+            Arc::new(Value::Push([kind].into_iter().chain(names.cloned().map(Value::Bulk)).collect()))
+        });
+
+        self.receivers.retain(|receiver| {
+            let is_new = receiver.start.admits(message);
+            if is_new { receiver.receive(&value) } else { true }
+        });
+    }
+}
+
+/// The Unix time of a `SUBSCRIBE` in microseconds, while older messages may still arrive. Afterwards it is
+/// zero. Clones share the value.
 #[derive(Clone, Debug)]
 pub(crate) struct Start(Arc<AtomicU64>);
 
@@ -57,22 +76,24 @@ impl Start {
         Self(Arc::new(AtomicU64::new(unix.as_micros() as u64)))
     }
 
-    /// All further messages are new, whatever the clocks of their nodes read.
-    pub(crate) fn pass(&self) {
+    /// Admits all further messages, whatever their timestamps. A publisher whose clock is behind therefore
+    /// loses no more messages.
+    pub(crate) fn admit_all(&self) {
         self.0.store(0, Ordering::Relaxed);
     }
 
+    /// Returns true if a message is newer than the subscription. The first such message ends the filtering.
     fn admits(&self, message: &Message) -> bool {
         // Rule pubsub.earlier: A client gets no message that was published before it subscribed.
         let is_new = message.unix_micros >= self.0.load(Ordering::Relaxed);
         if is_new {
-            self.pass();
+            self.admit_all();
         }
         is_new
     }
 }
 
-/// Gives the messages of a request the time of day at which it goes to the machine.
+/// Stamps the messages in a request with the time of day of its submission.
 pub(super) fn stamp(request: &mut Request<Service>, unix: Duration) {
     let stamp = |write: &mut WriteOperation| {
         if let WriteOperation::Publish(message) = write {
@@ -86,6 +107,7 @@ pub(super) fn stamp(request: &mut Request<Service>, unix: Duration) {
             }
         }
     };
+
     match request {
         Request::Command {
             command: Command::Keyspace(command, _) | Command::Pipelined(_, command, _),
@@ -95,7 +117,9 @@ pub(super) fn stamp(request: &mut Request<Service>, unix: Duration) {
             keyspace::Command::Transaction(transaction) => stamp_all(transaction),
         },
         Request::Transact { write_sets } => {
-            write_sets.iter_mut().for_each(|(_, part)| stamp_all(&mut part.transaction))
+            for (_, part) in write_sets {
+                stamp_all(&mut part.transaction);
+            }
         }
         Request::Command { .. } | Request::Query { .. } | Request::DecideHeuristically { .. } => {}
     }
@@ -116,26 +140,24 @@ impl Channels {
     /// Delivers a message to the clients of this node.
     pub(super) fn deliver(&self, message: &Message) {
         let [channels, patterns] = &mut *self.0.lock();
-        let matching = patterns.iter_mut().filter(|(_, all)| {
-            all.pattern.as_ref().is_some_and(|pattern| is_selected(pattern, &message.channel))
-        });
-        let named = channels.get_mut(&message.channel).map(|all| (None, all));
-        for (pattern, all) in named.into_iter().chain(matching.map(|(pattern, all)| (Some(pattern), all))) {
-            let kind = Value::text(if pattern.is_some() { "pmessage" } else { "message" });
-            let names = pattern.into_iter().chain([&message.channel, &message.payload]);
-            let value = LazyCell::new(|| {
-                Arc::new(Value::Push([kind].into_iter().chain(names.cloned().map(Value::Bulk)).collect()))
-            });
-            all.receivers.retain(|receiver| !receiver.start.admits(message) || receiver.receive(&value));
+        if let Some(subscriptions) = channels.get_mut(&message.channel) {
+            subscriptions.deliver(None, message);
+        }
+
+        for (name, subscriptions) in patterns {
+            if subscriptions.pattern.as_ref().is_some_and(|pattern| is_selected(pattern, &message.channel)) {
+                subscriptions.deliver(Some(name), message);
+            }
         }
     }
 
-    /// The number of clients of this node that get a message. Scripts ask on other threads, so the
-    /// comparisons hold no lock that the thread of the node needs.
+    /// The number of clients of this node that would receive a message. Scripts call this on other threads.
+    /// So the patterns are copied first, and compared without the lock that the node's thread needs.
     pub(crate) fn count_receivers(&self, message: &Message) -> usize {
         let copy = |all: &Subscriptions| Some((all.pattern.clone()?, all.receivers.len()));
         let patterns: Vec<_> =
             self.0.lock()[ChannelKind::Pattern as usize].values().filter_map(copy).collect();
+
         let matching = patterns.iter().filter(|(pattern, _)| is_selected(pattern, &message.channel));
         self.count(&message.channel) + matching.map(|(_, count)| count).sum::<usize>()
     }
@@ -165,10 +187,10 @@ impl Channels {
     }
 }
 
-/// Checks the length of a name, which is compared with all patterns, or of a pattern, which is compared with
-/// many names.
-pub(crate) fn check_name(topic: ChannelKind, name: &[u8]) -> Result<(), String> {
-    let max_bytes = if topic == ChannelKind::Pattern { MAX_PATTERN_BYTES } else { KEY_BYTES };
+/// Checks the length of a channel name or a pattern. The limits bound the work of matching: each name is
+/// compared with all patterns.
+pub(crate) fn check_name(kind: ChannelKind, name: &[u8]) -> Result<(), String> {
+    let max_bytes = if kind == ChannelKind::Pattern { MAX_PATTERN_BYTES } else { KEY_BYTES };
     if name.len() > max_bytes {
         return Err(format!("ERR the name is longer than {max_bytes} bytes"));
     }

@@ -17,12 +17,12 @@ const INBOX_BYTES: usize = 8 << 20;
 const MAX_SUBSCRIPTIONS: usize = 4096;
 /// Maximum size of the different patterns on a node. Each message is compared with all of them.
 const PATTERNS_BYTES: usize = 16 * 1024;
-/// The least size that a tenant's pattern counts with.
+/// A tenant's pattern counts as at least this many bytes.
 const MIN_PATTERN_BYTES: usize = 32;
 /// Maximum number of subscriptions of a tenant at a node, and of messages that its clients have not read.
 const TENANT_SUBSCRIPTIONS: usize = 8192;
 const TENANT_MESSAGES: usize = 1 << 17;
-/// The time in which a message is put into an inbox.
+/// Estimated time to put a message into an inbox.
 const DELIVERY: Duration = Duration::from_nanos(200);
 
 /// The limits that all subscribers of a tenant have in common.
@@ -30,7 +30,7 @@ const DELIVERY: Duration = Duration::from_nanos(200);
 pub(crate) struct Quota {
     meter: Meter,
     subscriptions: Semaphore,
-    /// They also bound the deliveries of one step.
+    /// One permit for each unread message. The permits also bound the deliveries in one step.
     messages: Semaphore,
 }
 
@@ -60,19 +60,27 @@ pub(super) struct Receiver {
 }
 
 impl Receiver {
-    /// Puts a message into the inbox. Returns false if that has overflowed.
+    /// Puts a message into the inbox. Returns false if the inbox has overflowed.
     pub(super) fn receive(&self, message: &Arc<Value>) -> bool {
-        let permit = self.quota.as_ref().map(|quota| {
+        let mut permit = None;
+        if let Some(quota) = &self.quota {
             quota.meter.charge(DELIVERY);
-            quota.messages.try_acquire(1)
-        });
+            permit = quota.messages.try_acquire(1);
+        }
+        let exceeds_quota = self.quota.is_some() && permit.is_none();
+
         let inbox = &mut *self.inbox.lock();
         inbox.bytes += message.weight();
-        inbox.has_overflowed |= inbox.bytes > INBOX_BYTES || matches!(permit, Some(None));
-        if !inbox.has_overflowed {
-            inbox.messages.push_back((Arc::clone(message), permit.flatten()));
+        if inbox.bytes > INBOX_BYTES || exceeds_quota {
+            inbox.has_overflowed = true;
         }
-        inbox.waker.take().into_iter().for_each(Waker::wake);
+        if !inbox.has_overflowed {
+            inbox.messages.push_back((Arc::clone(message), permit));
+        }
+
+        if let Some(waker) = inbox.waker.take() {
+            waker.wake();
+        }
         !inbox.has_overflowed
     }
 
@@ -104,7 +112,7 @@ impl Subscriber {
         Self { channels, inbox: Arc::default(), names: ByKind::default() }
     }
 
-    /// The numbers of its channels and of its patterns.
+    /// The number of subscribed channels, and of subscribed patterns.
     pub(crate) fn counts(&self) -> ByKind<usize> {
         self.names.each_ref().map(BTreeSet::len)
     }
@@ -113,7 +121,8 @@ impl Subscriber {
         self.counts() != [0, 0]
     }
 
-    /// Returns a confirmation for each name. From the first one that exceeds a limit on, it is an error.
+    /// Subscribes, and returns a confirmation for each name. Once a name exceeds a limit, that name and all
+    /// later ones get the error instead.
     pub(crate) fn subscribe(
         &mut self,
         kind: ChannelKind,
@@ -121,14 +130,19 @@ impl Subscriber {
         start: &Start,
         quota: Option<&Arc<Quota>>,
     ) -> Vec<Value> {
+        let word = ["subscribe", "psubscribe"][kind as usize];
+        let mut replies = Vec::with_capacity(names.len());
         let mut added = Ok(());
-        let subscribe = |name: Blob| {
-            added = added.clone().and_then(|()| self.add(kind, &name, start, quota));
-            let confirm =
-                |()| self.confirmation(["subscribe", "psubscribe"][kind as usize], Value::Bulk(name));
-            added.clone().map_or_else(Value::error, confirm)
-        };
-        names.into_iter().map(subscribe).collect()
+        for name in names {
+            if added.is_ok() {
+                added = self.add(kind, &name, start, quota);
+            }
+            replies.push(match &added {
+                Ok(()) => self.confirmation(word, Value::Bulk(name)),
+                Err(error) => Value::error(error.clone()),
+            });
+        }
+        replies
     }
 
     fn add(
@@ -145,35 +159,43 @@ impl Subscriber {
             return Err(format!("ERR more than {MAX_SUBSCRIPTIONS} subscriptions: use another connection"));
         }
         check_name(kind, name)?;
+
         let _permit = quota.map(|quota| quota.permit()).transpose()?;
         let pattern = (kind == ChannelKind::Pattern).then(|| Arc::new(Pattern::new(name)));
         let all = &mut self.channels.0.lock()[kind as usize];
-        pattern.iter().try_for_each(|pattern| check_room(all, pattern, quota))?;
+        if let Some(pattern) = &pattern {
+            check_capacity(all, pattern, quota)?;
+        }
+
         let receiver =
             Receiver { inbox: Arc::clone(&self.inbox), start: start.clone(), quota: quota.cloned(), _permit };
-        all.entry(name.clone())
-            .or_insert(Subscriptions { pattern, receivers: Vec::new() })
-            .receivers
-            .push(receiver);
+        let subscriptions =
+            all.entry(name.clone()).or_insert(Subscriptions { pattern, receivers: Vec::new() });
+        subscriptions.receivers.push(receiver);
         self.names[kind as usize].insert(name.clone());
         Ok(())
     }
 
-    /// Ends the subscriptions to these names, or all of this kind if there are none. Returns the messages
-    /// that came before, and a confirmation for each name.
+    /// Ends the subscriptions to these names, or all subscriptions of this kind if `names` is empty. Returns
+    /// the unread messages, followed by a confirmation for each name.
     pub(crate) fn unsubscribe(&mut self, kind: ChannelKind, mut names: Vec<Blob>) -> Vec<Value> {
         let word = ["unsubscribe", "punsubscribe"][kind as usize];
         if names.is_empty() {
             names = self.names[kind as usize].iter().cloned().collect();
         }
-        let mut confirmations =
-            Vec::from_iter(names.is_empty().then(|| self.confirmation(word, Value::Null)));
+
+        let mut confirmations = Vec::new();
+        if names.is_empty() {
+            confirmations.push(self.confirmation(word, Value::Null));
+        }
         for name in names {
-            if self.names[kind as usize].remove(&name) {
+            let was_subscribed = self.names[kind as usize].remove(&name);
+            if was_subscribed {
                 self.remove(kind, &name);
             }
             confirmations.push(self.confirmation(word, Value::Bulk(name)));
         }
+
         std::iter::from_fn(|| self.take_message()).chain(confirmations).collect()
     }
 
@@ -187,7 +209,7 @@ impl Subscriber {
         }
     }
 
-    /// Contains the number of subscriptions that are left.
+    /// The confirmation of a change, with the number of subscriptions after it.
     fn confirmation(&self, word: &str, name: Value) -> Value {
         Value::Push(vec![Value::text(word), name, Value::integer(self.counts().iter().sum::<usize>() as u64)])
     }
@@ -203,7 +225,8 @@ impl Subscriber {
         Some(Arc::unwrap_or_clone(message))
     }
 
-    /// Returns true if the client reads too slowly, and has missed messages. The next message wakes the task.
+    /// Returns true if the client has missed messages because it reads too slowly. Also registers `task` to
+    /// be woken by the next message.
     pub(crate) fn has_overflowed(&self, task: &Waker) -> bool {
         let inbox = &mut *self.inbox.lock();
         inbox.waker = Some(task.clone());
@@ -219,23 +242,27 @@ impl Subscriber {
 
 impl Drop for Subscriber {
     fn drop(&mut self) {
-        self.subscriptions().for_each(|(kind, name)| self.remove(kind, name));
+        for (kind, name) in self.subscriptions() {
+            self.remove(kind, name);
+        }
     }
 }
 
-/// Fails if the patterns of the node or of the tenant would be too large with this one.
-fn check_room(
+/// Fails if a new pattern would exceed the limit for the patterns of the node, or for those of the tenant.
+fn check_capacity(
     all: &BTreeMap<Blob, Subscriptions>,
     new: &Pattern,
     quota: Option<&Arc<Quota>>,
 ) -> Result<(), String> {
     let others = all.iter().filter(|(name, _)| ***name != *new.bytes);
-    if others.clone().map(|(name, _)| name.len()).sum::<usize>() + new.bytes.len() > PATTERNS_BYTES {
+    let others_bytes: usize = others.clone().map(|(name, _)| name.len()).sum();
+    if others_bytes + new.bytes.len() > PATTERNS_BYTES {
         return Err(format!(
             "ERR the patterns of all clients of this node exceed {PATTERNS_BYTES} bytes: \
              subscribe to channels"
         ));
     }
+
     let Some(quota) = quota else { return Ok(()) };
     let own = others.filter(|(_, other)| other.receivers.iter().any(|receiver| receiver.belongs_to(quota)));
     let own = own.filter_map(|(_, other)| other.pattern.as_deref()).chain([new]);
