@@ -1,9 +1,9 @@
 //! Users and their permissions, as Redis clients know them from its access control lists.
 //!
-//! The first group has the list, so all nodes have the same. Each node follows it: a change takes
-//! effect within [`FOLLOW_INTERVAL`], also for open connections. Until a node has read the list once from a
-//! majority, it executes only commands about the connection and the state of the cluster. Meanwhile it checks
-//! logins against the latest list on its own disk.
+//! The list of users is stored in the first group, so it is the same on all nodes. Each node polls the list:
+//! a change takes effect within [`FOLLOW_INTERVAL`], also for open connections. Until a majority has
+//! confirmed the list once, a node executes only commands about the connection and the state of the cluster.
+//! Meanwhile it checks logins against the latest list on its own disk.
 
 mod access_log;
 mod caller;
@@ -39,11 +39,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-/// The group that has the list.
+/// The group that stores the list of users.
 const USERS_GROUP: GroupId = GroupId::new(0);
-/// Attempts at a change while other nodes change the list too.
+/// Maximum number of attempts at a change that conflicts with changes from other nodes.
 const MAX_ATTEMPTS: usize = 10;
-/// Time between two looks at the list.
+/// Interval at which a node rereads the list.
 pub(crate) const FOLLOW_INTERVAL: Duration = Duration::from_millis(250);
 /// Longest time for which a login waits for the latest list.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -68,7 +68,8 @@ pub(crate) struct UserList {
     users: BTreeMap<String, Arc<User>>,
     /// A majority has confirmed the list since the node has started.
     is_confirmed: bool,
-    /// The node has restarted, and not yet loaded the snapshot with its users. No request begins.
+    /// The node has restarted, and has not yet loaded the snapshot with its users. No request starts
+    /// meanwhile.
     is_loading: bool,
 }
 
@@ -85,7 +86,7 @@ struct Source {
     record: UserRecord,
     is_loading: bool,
     is_confirmed: bool,
-    /// Hash of the password that this node demands from the default user.
+    /// Hash of the password that this node requires from the default user.
     node_password: Option<String>,
 }
 
@@ -96,7 +97,8 @@ pub(crate) struct Users {
     list: Mutex<Arc<UserList>>,
     source: Mutex<Source>,
     passwords: Passwords,
-    /// The second of the last warning of a wrong password. `ACL LOG` counts all of them.
+    /// The Unix second of the last warning about a wrong password. The node logs at most one a second, but
+    /// `ACL LOG` counts all failed logins.
     warned_in: AtomicU64,
     log: Arc<AccessLog>,
 }
@@ -114,8 +116,8 @@ impl Users {
         }
     }
 
-    /// Sets the password that this node demands from the default user, besides those that the cluster has for
-    /// it. `None` if its hash cannot be computed.
+    /// Makes this node require a password from the default user. The passwords that the cluster stores for
+    /// that user remain valid. Returns `None` if the hash cannot be computed.
     pub(crate) async fn set_password(&self, password: &str) -> Option<()> {
         let hash = self.passwords.hash(password.as_bytes()).await?;
         let mut source = self.source.lock();
@@ -124,8 +126,8 @@ impl Users {
         Some(())
     }
 
-    /// Takes the latest list that a restored machine has, whether or not that has committed. Returns false
-    /// if its snapshot is not loaded yet.
+    /// Adopts the latest list in a restored machine, whether or not that list is committed. Returns false if
+    /// the machine has not loaded its snapshot yet.
     pub(crate) fn on_restored(&self, machine: &Machine) -> bool {
         let Some(group) = machine.groups().get(USERS_GROUP) else { return true };
         let logged = group.unapplied().filter_map(|command| match command {
@@ -136,8 +138,12 @@ impl Users {
         // maximum, and the records come newest first.
         let latest =
             logged.chain([&group.application().application().users]).max_by_key(|record| record.revision);
+
         let mut source = self.source.lock();
-        // Rule users.restart: A node without a majority demands the passwords that its disk has.
+        // Otherwise a restarted node would begin with the default user, who needs no password. Anybody could
+        // then log in until a majority has confirmed the list.
+        //
+        // Rule users.restart: A node without a majority requires the passwords that are on its disk.
         source.record = latest.cloned().unwrap_or_default();
         source.is_loading = group.applied().get() == 0 && group.status().commit.get() > 0;
         self.publish(&source);
@@ -158,11 +164,10 @@ impl Users {
         let entry = |name: &String| (SessionOwner::new(name).account(), Value::text(name));
         let names: BTreeMap<_, _> =
             self.list().users.keys().map(entry).chain([(Account::ADMIN, Value::Null)]).collect();
-        move |account| {
-            names
-                .get(&account)
-                .cloned()
-                .unwrap_or_else(|| Value::text(&format!("deleted user {}", account.0)))
+
+        move |account| match names.get(&account) {
+            Some(name) => name.clone(),
+            None => Value::text(&format!("deleted user {}", account.0)),
         }
     }
 
@@ -185,7 +190,7 @@ impl Users {
         self.read_applied().await
     }
 
-    /// Takes over a change that another node has made just now. Without a majority, the list stays as it is.
+    /// Picks up a change that another node has just made. Without a majority, the list stays as it is.
     async fn catch_up(&self) {
         self.node.timers.timeout(FOLLOW_INTERVAL, self.refresh()).await;
     }
@@ -202,22 +207,26 @@ impl Users {
 
     fn confirm(&self, record: UserRecord) {
         let mut source = self.source.lock();
-        // Another task may have read a later one meanwhile.
+        // Another task may have read a newer record meanwhile.
         if !source.is_confirmed || record.revision > source.record.revision {
-            (source.record, source.is_confirmed) = (record, true);
+            source.record = record;
+            source.is_confirmed = true;
             self.publish(&source);
         }
     }
 
+    /// Rebuilds the list of users, and wakes all connections so that they apply it.
     fn publish(&self, source: &Source) {
         let stored = source.record.list.as_deref();
         let mut users: BTreeMap<_, _> =
             parse_list(stored).into_iter().map(|(name, rules)| (name, User::parse(&rules))).collect();
+
         let default = users.entry(DEFAULT_USER.to_owned()).or_insert_with(|| User::parse(DEFAULT_RULES));
         if let Some(password) = source.node_password.clone() {
             default.is_open = false;
             default.passwords.push(password);
         }
+
         let users = users.into_iter().map(|(name, user)| (name, Arc::new(user))).collect();
         *self.list.lock() =
             Arc::new(UserList { users, is_confirmed: source.is_confirmed, is_loading: source.is_loading });
@@ -231,6 +240,7 @@ impl Users {
     pub(crate) async fn log_in(&self, login: &Login, client: &Client) -> Result<(String, Arc<User>), Value> {
         let name = login.user.as_ref().map_or(DEFAULT_USER.into(), |name| String::from_utf8_lossy(name));
         self.catch_up().await;
+
         let find = || self.list().find(&name);
         if login.user.is_none() && find().is_some_and(|user| user.is_open) {
             return Err(Value::error(
@@ -238,25 +248,42 @@ impl Users {
                  Are you sure your configuration is correct?",
             ));
         }
-        let (refused_at, mut checked) = (self.node.timers.after(WRONG_PASSWORD_PAUSE), None);
+
+        let refused_at = self.node.timers.after(WRONG_PASSWORD_PAUSE);
+        let mut checked = None;
         for _ in 0..2 {
             let user = find();
+            // The second round verifies the password again only if the user has changed.
             if checked.as_ref() != Some(&user)
                 && let Some(user) = &user
-                && (user.is_open
-                    || self.passwords.verify(client.ip(), &login.password, &user.passwords).await)
             {
-                return Ok((name.into_owned(), Arc::clone(user)));
+                let is_valid = user.is_open
+                    || self.passwords.verify(client.ip(), &login.password, &user.passwords).await;
+                if is_valid {
+                    return Ok((name.into_owned(), Arc::clone(user)));
+                }
             }
             checked = Some(user);
+
             // Another node may have changed the user just now.
             self.node.timers.timeout(REFRESH_TIMEOUT, self.refresh()).await;
         }
+
+        self.log_failed_login(&name, client);
+        self.node.timers.sleep_until(refused_at).await;
+        Err(Value::error("WRONGPASS invalid username-password pair or user is disabled."))
+    }
+
+    fn log_failed_login(&self, name: &str, client: &Client) {
+        let user = escaped_excerpt(name.as_bytes());
+        let client = client.describe();
+
         let second = self.node.timers.unix().as_secs();
-        let (user, client) = (escaped_excerpt(name.as_bytes()), client.describe());
-        if self.warned_in.swap(second, Ordering::Relaxed) != second {
+        let previous_second = self.warned_in.swap(second, Ordering::Relaxed);
+        if previous_second != second {
             tracing::warn!(code = "Q407", user, client, "wrong user name or password");
         }
+
         self.log.add(Refusal {
             reason: "auth",
             context: "toplevel",
@@ -264,24 +291,27 @@ impl Users {
             user,
             client,
         });
-        self.node.timers.sleep_until(refused_at).await;
-        Err(Value::error("WRONGPASS invalid username-password pair or user is disabled."))
     }
 
-    /// Changes the list, unless another node changes it at the same time: then it tries again.
+    /// Changes the list by compare-and-swap on its revision. Retries if another node has changed the list
+    /// meanwhile.
     async fn change<T>(&self, change: impl Fn(&mut StoredUsers) -> Result<T, Value>) -> Result<T, Value> {
         for _ in 0..MAX_ATTEMPTS {
             self.node.catch_up(USERS_GROUP).await?;
             let stored = self.applied().await?;
             let mut users = parse_list(stored.list.as_deref());
             let result = change(&mut users)?;
+
             let value = serde_json::to_string(&users).expect("a map of strings has a JSON form");
             if value.len() > VALUE_BYTES {
                 return Err(Value::error("OOM there are too many users and rules; delete some"));
             }
+
             let next =
                 UserRecord { revision: stored.revision.saturating_add(1), list: Some(value.as_str().into()) };
-            if next.list == stored.list || self.node.administer(USERS_GROUP, Command::SetUsers(next)).await? {
+            let is_stored = next.list == stored.list
+                || self.node.administer(USERS_GROUP, Command::SetUsers(next)).await?;
+            if is_stored {
                 self.refresh().await?;
                 return Ok(result);
             }

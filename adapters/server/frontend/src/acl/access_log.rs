@@ -30,8 +30,21 @@ struct Entry {
     number: i64,
     refusal: Refusal,
     count: i64,
-    created_at: (Instant, i64),
+    created_at: Instant,
+    created_at_millis: i64,
     updated_at_millis: i64,
+}
+
+impl Entry {
+    /// Returns true if a refusal counts as a repetition of this entry. The client may differ.
+    fn absorbs(&self, refusal: &Refusal, now: Instant) -> bool {
+        let Refusal { reason, context, object, user, client: _ } = &self.refusal;
+        *reason == refusal.reason
+            && *context == refusal.context
+            && *object == refusal.object
+            && *user == refusal.user
+            && now.since(self.created_at) < MERGE_TIME
+    }
 }
 
 /// The latest refusals, the newest first.
@@ -55,22 +68,28 @@ impl AccessLog {
     pub(crate) fn add(&self, refusal: Refusal) {
         let Refusal { reason, object, user, client, .. } = &refusal;
         tracing::debug!(reason, object, user, client, "refused");
-        let (now, now_millis) = (self.timers.now(), self.timers.unix_millis().cast_signed());
+
+        let now = self.timers.now();
+        let now_millis = self.timers.unix_millis().cast_signed();
         let mut entries = self.entries.lock();
-        let same = entries.latest.iter().position(|entry| {
-            let Refusal { reason, context, object, user, .. } = &entry.refusal;
-            (*reason, *context, object, user)
-                == (refusal.reason, refusal.context, &refusal.object, &refusal.user)
-                && now.since(entry.created_at.0) < MERGE_TIME
-        });
-        let mut entry = match same.and_then(|at| entries.latest.remove(at)) {
+        let position = entries.latest.iter().position(|entry| entry.absorbs(&refusal, now));
+        let earlier = position.and_then(|at| entries.latest.remove(at));
+        let mut entry = match earlier {
             Some(entry) => Entry { refusal, ..entry },
             None => {
+                let number = entries.count;
                 entries.count += 1;
-                let created_at = (now, now_millis);
-                Entry { number: entries.count - 1, refusal, count: 0, created_at, updated_at_millis: 0 }
+                Entry {
+                    number,
+                    refusal,
+                    count: 0,
+                    created_at: now,
+                    created_at_millis: now_millis,
+                    updated_at_millis: 0,
+                }
             }
         };
+
         entry.count += 1;
         entry.updated_at_millis = now_millis;
         entries.latest.push_front(entry);
@@ -81,20 +100,17 @@ impl AccessLog {
     pub(crate) fn show(&self, count: usize) -> Value {
         let entry = |entry: &Entry| {
             let Refusal { reason, context, object, user, client } = &entry.refusal;
-            let (created_at, created_at_millis) = entry.created_at;
+            let age = self.timers.now().since(entry.created_at);
             Value::map([
                 ("count", Value::Integer(entry.count)),
                 ("reason", Value::text(reason)),
                 ("context", Value::text(context)),
                 ("object", Value::text(object)),
                 ("username", Value::text(user)),
-                (
-                    "age-seconds",
-                    Value::text(&format!("{:.3}", self.timers.now().since(created_at).as_secs_f64())),
-                ),
+                ("age-seconds", Value::text(&format!("{:.3}", age.as_secs_f64()))),
                 ("client-info", Value::text(client)),
                 ("entry-id", Value::Integer(entry.number)),
-                ("timestamp-created", Value::Integer(created_at_millis)),
+                ("timestamp-created", Value::Integer(entry.created_at_millis)),
                 ("timestamp-last-updated", Value::Integer(entry.updated_at_millis)),
             ])
         };
@@ -120,11 +136,14 @@ mod tests {
             user: "ann".to_owned(),
             client: String::new(),
         };
-        (0..ENTRIES + 3).chain([5]).for_each(|object| log.add(refusal(object)));
+        for object in (0..ENTRIES + 3).chain([5]) {
+            log.add(refusal(object));
+        }
         let latest =
             || log.entries.lock().latest.iter().map(|entry| (entry.number, entry.count)).collect::<Vec<_>>();
         assert_eq!(latest().len(), ENTRIES);
         assert_eq!(latest()[..2], [(5, 2), (ENTRIES as i64 + 2, 1)]);
+
         log.reset();
         assert!(latest().is_empty());
     }

@@ -1,4 +1,5 @@
-//! The check of each command. Connections, `MULTI` and scripts pass all of theirs through [`parse`].
+//! Checks the permissions for each command. Connections, `MULTI` and scripts pass all their commands through
+//! [`parse`].
 
 use super::access_log::{AccessLog, Refusal};
 use super::session_owner::SessionOwner;
@@ -60,19 +61,25 @@ pub(crate) fn parse(
     if request.len() < min || min == max && request.len() > max {
         return Err(wrong_arity(row.command()));
     }
+
     if place == Place::Script && row.has(Order::NO_SCRIPT) {
         return Err(Value::error(NOT_ALLOWED));
     }
     if !row.has(Order::GUEST) {
-        caller.ok_or_else(|| Value::error(NOT_LOGGED_IN))?.check(request, row, place)?;
+        let caller = caller.ok_or_else(|| Value::error(NOT_LOGGED_IN))?;
+        caller.check(request, row, place)?;
     }
     // `SCRIPT FLUSH` acts while it is parsed, so it would take effect even if the transaction is discarded.
     if place == Place::Multi && row.name == "script" && request.is(1, "flush") {
         return Err(Value::error(NOT_INSIDE_MULTI));
     }
+
     let may_run = &|script, keys: &[Blob]| caller.is_some_and(|caller| caller.may_run(script, keys));
     let context = Context { scripts, unix, random, may_run };
-    match if request.len() > max { Err(wrong_arity(row.command())) } else { (row.parse)(request, &context) } {
+    let parsed =
+        if request.len() > max { Err(wrong_arity(row.command())) } else { (row.parse)(request, &context) };
+
+    match parsed {
         // As in Redis, a wrong argument lets only this command of the transaction fail. The only error of
         // `PUBLISH` is an exceeded limit, which aborts the whole transaction.
         Err(error)
@@ -88,7 +95,8 @@ pub(crate) fn parse(
 impl Caller {
     /// A caller with all permissions, for scripts that run without a server.
     pub(crate) fn unrestricted() -> Self {
-        let (user, log) = (User::parse(DEFAULT_RULES), AccessLog::new(Timers::new(Waker::noop().clone())));
+        let user = User::parse(DEFAULT_RULES);
+        let log = AccessLog::new(Timers::new(Waker::noop().clone()));
         Self {
             name: DEFAULT_USER.to_owned(),
             user: user.into(),
@@ -99,28 +107,33 @@ impl Caller {
 
     fn check(&self, request: &Request<'_>, row: &Row, place: Place) -> Result<(), Value> {
         if !self.user.allows_command(row, request.part(1)) {
-            let (name, command) = (excerpt(self.name.as_bytes()), row.command());
+            let name = excerpt(self.name.as_bytes());
+            let command = row.command();
             self.log_refusal("command", place, command.as_bytes());
             return Err(Value::error(format!(
                 "NOPERM User {name} has no permissions to run the '{command}' command"
             )));
         }
+
+        // A backup is audited once, and not for each of its blocks.
         let is_next_block =
             || row.name == "quorate.backup" && self.client.is_backing_up.load(Ordering::Relaxed);
         if row.has(Order::AUDITED) && !is_next_block() {
             let client = self.client.describe();
             tracing::info!(target: "audit", user = self.name, client, "{}", describe(request));
         }
+
         let mut checked = Ok(());
         row.keys.visit(request, &mut |at, access| {
             if checked.is_ok() {
-                checked = self.check_name(row, (at != EVERY_KEY).then(|| request.part(at)), access, place);
+                let name = (at != EVERY_KEY).then(|| request.part(at));
+                checked = self.check_name(row, name, access, place);
             }
         });
         checked
     }
 
-    /// `None` stands for all keys.
+    /// Checks the permission for one key or channel of a request. `None` stands for all keys.
     fn check_name(&self, row: &Row, name: Option<&[u8]>, access: Access, place: Place) -> Result<(), Value> {
         let (what, is_allowed) = match (row.keys.kind, name) {
             (_, None) => ("key", self.user.allows_all_keys()),
@@ -134,10 +147,9 @@ impl Caller {
             self.log_refusal(what, place, name);
             return Err(Value::error(format!("NOPERM No permissions to access a {what}")));
         }
-        if name.starts_with(RESERVED_PREFIX)
-            && row.keys.kind == NameKind::Key
-            && row.categories.intersects(Categories::WRITE)
-        {
+
+        let writes_key = row.keys.kind == NameKind::Key && row.categories.intersects(Categories::WRITE);
+        if writes_key && name.starts_with(RESERVED_PREFIX) {
             return Err(Value::error("ERR keys that begin with 'quorate:' belong to the cluster"));
         }
         Ok(())
@@ -164,8 +176,13 @@ impl Caller {
             Place::Multi => "multi",
             Place::Script => "lua",
         };
-        let (object, user, client) = (excerpt(object), self.name.clone(), self.client.describe());
-        self.log.add(Refusal { reason, context, object, user, client });
+        self.log.add(Refusal {
+            reason,
+            context,
+            object: excerpt(object),
+            user: self.name.clone(),
+            client: self.client.describe(),
+        });
     }
 
     /// The owner of the lock sessions that this user may use; `None` if it may use all.
@@ -185,6 +202,7 @@ fn describe(request: &Request<'_>) -> String {
     const PART_BYTES: usize = 256;
     /// More than the rules that a user can have, so that `ACL SETUSER` is logged in full.
     const PARTS: usize = 512;
+
     let is_setting = request.is(0, "config");
     let part = |index| match request.part(index) {
         // The value of a setting. Clients of Redis set passwords in this way.
@@ -195,8 +213,11 @@ fn describe(request: &Request<'_>) -> String {
             Some((_, [])) | None => part.escape_ascii().to_string(),
         },
     };
+
     let mut parts: Vec<_> = (0..request.len().min(PARTS)).map(part).collect();
-    parts.extend(request.len().checked_sub(PARTS + 1).map(|left| format!("... ({} more)", left + 1)));
+    if request.len() > PARTS {
+        parts.push(format!("... ({} more)", request.len() - PARTS));
+    }
     parts.join(" ")
 }
 
@@ -207,10 +228,10 @@ mod tests {
     #[test]
     fn audit_log_has_all_rules_of_a_user_and_no_password() {
         let describe = |words: &str| {
-            let mut parts = Parts::default();
-            words.split(' ').for_each(|word| parts.push(word.as_bytes()));
+            let parts = Parts::of(words.split(' ').map(str::as_bytes));
             super::describe(&parts.request())
         };
+
         let rules = "~key ".repeat(100);
         assert_eq!(
             describe(&format!("ACL SETUSER ann >secret {rules}+@all")),

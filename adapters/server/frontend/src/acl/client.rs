@@ -26,11 +26,11 @@ pub(crate) struct Client {
     pub(crate) is_blocked: AtomicBool,
     /// The client has received a part of a backup, and asks for each further block with the same command.
     pub(crate) is_backing_up: AtomicBool,
-    /// An administrator has ended its connection.
+    /// An administrator has ended the connection with `CLIENT KILL`.
     pub(super) is_killed: AtomicBool,
-    /// The numbers of its channels and patterns.
+    /// The number of subscribed channels, and of subscribed patterns.
     pub(crate) subscriptions: Mutex<[usize; 2]>,
-    /// Empty without a login.
+    /// The name of the logged-in user. Empty without a login.
     pub(super) user: Mutex<String>,
     name: Mutex<Option<Blob>>,
 }
@@ -60,7 +60,7 @@ impl Client {
     }
 }
 
-/// The connected clients. Job libraries find their workers among them by their names.
+/// The connected clients. Job queue libraries find their workers in this list by client name.
 #[derive(Debug, Default)]
 pub(crate) struct ClientList(Mutex<Vec<Weak<Client>>>);
 
@@ -77,7 +77,8 @@ impl ClientList {
     /// The number of clients, and of those that are blocked.
     pub(crate) fn count(&self) -> (usize, usize) {
         let clients: Vec<_> = self.0.lock().iter().filter_map(Weak::upgrade).collect();
-        (clients.len(), clients.iter().filter(|client| client.is_blocked.load(Ordering::Relaxed)).count())
+        let blocked = clients.iter().filter(|client| client.is_blocked.load(Ordering::Relaxed)).count();
+        (clients.len(), blocked)
     }
 
     /// Marks the selected clients, whose connections end when they are polled. Returns their number.
@@ -86,13 +87,16 @@ impl ClientList {
             ClientFilter::Id(id) => client.id == *id,
             ClientFilter::User(name) => client.user.lock().as_bytes() == &**name,
         };
+
         let clients = self.0.lock();
-        clients
-            .iter()
-            .filter_map(Weak::upgrade)
-            .filter(is_selected)
-            .filter(|client| !client.is_killed.swap(true, Ordering::Relaxed))
-            .count()
+        let mut count = 0;
+        for client in clients.iter().filter_map(Weak::upgrade).filter(is_selected) {
+            let was_killed = client.is_killed.swap(true, Ordering::Relaxed);
+            if !was_killed {
+                count += 1;
+            }
+        }
+        count
     }
 
     /// A line for each client.
@@ -101,7 +105,8 @@ impl ClientList {
         let describe = |client: Arc<Client>| {
             let name =
                 client.name().map_or_else(String::new, |name| String::from_utf8_lossy(&name).into_owned());
-            let ([channels, patterns], user) = (*client.subscriptions.lock(), client.user.lock());
+            let [channels, patterns] = *client.subscriptions.lock();
+            let user = client.user.lock();
             format!("{} name={name} sub={channels} psub={patterns} user={user}\n", client.describe())
         };
         clients.iter().filter_map(Weak::upgrade).map(describe).collect()

@@ -18,20 +18,18 @@ impl Users {
         if matches!(command, AclCommand::GetUser(_) | AclCommand::List | AclCommand::Users) {
             self.catch_up().await;
         }
+
         match command {
             AclCommand::SetUser { name, rules } => {
                 self.set_user(&name, rules).await.map_or_else(|error| error, |()| Value::OK)
             }
             AclCommand::DelUser(names) => {
-                let delete = |users: &mut StoredUsers| {
-                    let is_deleted = |name: &&Blob| users.remove(&*String::from_utf8_lossy(name)).is_some();
-                    Ok(names.iter().filter(is_deleted).count())
-                };
                 if names.iter().any(|name| **name == *DEFAULT_USER.as_bytes()) {
                     return Value::error("ERR The 'default' user cannot be removed");
                 }
-                let deleted = self.change(delete).await;
-                deleted.map_or_else(|error| error, |count| Value::Integer(count as i64))
+
+                let deleted = self.change(|users| Ok(delete_users(users, &names))).await;
+                deleted.map_or_else(|error| error, Value::Integer)
             }
             AclCommand::GetUser(name) => {
                 let list = self.list();
@@ -67,12 +65,15 @@ impl Users {
         let name = str::from_utf8(name).ok().filter(is_valid).ok_or_else(|| {
             Value::error(format!("ERR a user name has 1 to {NAME_BYTES} bytes, and no spaces"))
         })?;
+
         let refuse = |rule: &str, reason: &str| {
             // The rule may contain a password, which the reply must not repeat.
             let rule = if rule.starts_with(['>', '<', '#', '!']) { &rule[..1] } else { rule };
             let rule = escaped_excerpt(rule.as_bytes());
             Value::error(format!("ERR Error in ACL SETUSER modifier '{rule}': {reason}"))
         };
+
+        // Passwords are replaced by their hashes first, so that only hashes reach the log.
         let mut hashed = Vec::new();
         for rule in &rules {
             let rule = str::from_utf8(rule).map_err(|_| Value::error("ERR rules are texts in UTF-8"))?;
@@ -89,15 +90,19 @@ impl Users {
                 _ => rule.to_owned(),
             });
         }
+
         let set = |users: &mut StoredUsers| {
             if let Some(other) = find_session_sharer(users, name) {
                 return Err(Value::error(format!(
                     "ERR choose another name: '{name}' could use the lock sessions of '{other}'"
                 )));
             }
+
             let default = if name == DEFAULT_USER { DEFAULT_RULES } else { "" };
             let mut user = User::parse(users.get(name).map_or(default, String::as_str));
-            hashed.iter().try_for_each(|rule| user.apply(rule).map_err(|reason| refuse(rule, &reason)))?;
+            for rule in &hashed {
+                user.apply(rule).map_err(|reason| refuse(rule, &reason))?;
+            }
             users.insert(name.to_owned(), user.rules());
             Ok(())
         };
@@ -105,12 +110,27 @@ impl Users {
     }
 }
 
-/// Another user whose lock sessions have the same mark as those of a new one.
+/// Removes users, and returns how many of them existed.
+fn delete_users(users: &mut StoredUsers, names: &[Blob]) -> i64 {
+    let mut count = 0;
+    for name in names {
+        let removed = users.remove(&*String::from_utf8_lossy(name));
+        if removed.is_some() {
+            count += 1;
+        }
+    }
+    count
+}
+
+/// Finds an existing user with the same [`SessionOwner`] as a new user. The two could use each other's lock
+/// sessions.
 fn find_session_sharer<'u>(users: &'u StoredUsers, name: &str) -> Option<&'u str> {
     if name == DEFAULT_USER || users.contains_key(name) {
         return None;
     }
-    let (owner, known) = (SessionOwner::new(name), users.keys().map(String::as_str));
+
+    let owner = SessionOwner::new(name);
+    let known = users.keys().map(String::as_str);
     known.chain([DEFAULT_USER]).find(|known| SessionOwner::new(known) == owner)
 }
 
@@ -148,7 +168,7 @@ mod tests {
     fn new_user_shares_no_lock_sessions_with_another() {
         let users = |name: &str| StoredUsers::from([(name.to_owned(), String::new())]);
         // These names have the same hash in 20 bits.
-        let (one, other) = ("user231", "user581");
+        let [one, other] = ["user231", "user581"];
         assert_eq!(find_session_sharer(&users(one), other), Some(one));
         assert_eq!(find_session_sharer(&users("ann"), other), None);
         assert_eq!(find_session_sharer(&users(other), other), None);

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 #[derive(Clone, Debug)]
 pub(crate) struct LoginState {
     users: Arc<Users>,
-    /// The list at the last look.
+    /// The list of users at the last refresh.
     seen: Option<Arc<UserList>>,
     client: Arc<Client>,
     caller: Option<Arc<Caller>>,
@@ -33,8 +33,8 @@ impl LoginState {
         login
     }
 
-    /// Logs the client in as the owner of its certificate, or else as the default user if that has no
-    /// password.
+    /// Logs the client in as the owner of its certificate. A client without a certificate becomes the default
+    /// user, if that user needs no password.
     pub(crate) fn reset(&mut self) {
         let users = self.users.list();
         let user = match &self.client.certificate {
@@ -42,9 +42,11 @@ impl LoginState {
             Some(Certificate::User(name)) => users.find(name).map(|user| (name.as_str(), user)),
             None => users.find(DEFAULT_USER).filter(|user| user.is_open).map(|user| (DEFAULT_USER, user)),
         };
+
         self.client.user.lock().clear();
         self.caller = user.map(|(name, user)| self.new_caller(name.to_owned(), user));
-        (self.is_provisional, self.seen) = (!users.is_confirmed, Some(users));
+        self.is_provisional = !users.is_confirmed;
+        self.seen = Some(users);
     }
 
     fn new_caller(&self, name: String, user: Arc<User>) -> Arc<Caller> {
@@ -52,11 +54,13 @@ impl LoginState {
         Arc::new(Caller { name, user, client: Arc::clone(&self.client), log: Arc::clone(&self.users.log) })
     }
 
-    /// Logs the client in as a user whose password was checked. The next request takes over changes since
-    /// then.
+    /// Logs the client in as a user whose password was checked. The next request applies any changes to that
+    /// user since the check.
     pub(crate) fn log_in(&mut self, name: String, user: Arc<User>) {
-        // The latest list may have been seen while the password was checked against an earlier one.
-        (self.seen, self.is_provisional) = (None, false);
+        // The password may have been checked against an older list than the last one seen. Forgetting that
+        // one makes the next refresh compare the user again.
+        self.seen = None;
+        self.is_provisional = false;
         self.caller = Some(self.new_caller(name, user));
     }
 
@@ -68,7 +72,7 @@ impl LoginState {
         self.caller.as_ref()
     }
 
-    /// Returns true if this node knew the users of the cluster at the last look.
+    /// Returns true if a majority had confirmed the list of users at the last refresh.
     pub(crate) fn is_confirmed(&self) -> bool {
         self.seen.as_ref().is_some_and(|users| users.is_confirmed)
     }
@@ -77,7 +81,7 @@ impl LoginState {
         self.seen.as_ref().is_some_and(|users| users.is_loading)
     }
 
-    /// Takes over changes of the permissions. A client whose permissions are withdrawn is logged out.
+    /// Applies changes of the user's permissions. A client whose permissions are withdrawn is logged out.
     pub(crate) fn refresh(&mut self) -> Permissions {
         if self.client.is_killed.load(Ordering::Relaxed) {
             return Permissions::Withdrawn;
@@ -89,16 +93,19 @@ impl LoginState {
             self.reset();
             return Permissions::Kept;
         }
+
         let was_confirmed = self.is_confirmed();
         let users = self.seen.insert(self.users.list());
         let Some(caller) = &mut self.caller else { return Permissions::Kept };
         let user =
             if caller.name == NODE_USER { Some(Arc::clone(&super::NODE)) } else { users.find(&caller.name) };
+
         // Before this node knew the users, it may have accepted any password, or one that was removed.
         let has_passwords =
             |user: &User| caller.user.passwords.iter().all(|hash| user.passwords.contains(hash));
         let was_checked =
-            |user: &Arc<User>| was_confirmed || user.is_open || !caller.user.is_open && has_passwords(user);
+            |user: &Arc<User>| was_confirmed || user.is_open || (!caller.user.is_open && has_passwords(user));
+
         match user.filter(was_checked) {
             None => {
                 self.caller = None;
@@ -132,6 +139,7 @@ mod tests {
             let mut login = LoginState::new(Arc::clone(&users), Arc::new(Client::new(1, None, None)));
             let default = users.list().find(DEFAULT_USER).expect("it has no password yet");
             login.log_in(DEFAULT_USER.to_owned(), default);
+
             let list = format!("{{\"default\": \"{stored}\"}}");
             publish(&users, list.as_bytes());
             assert_eq!(login.refresh(), permissions);
@@ -152,6 +160,7 @@ mod tests {
             publish(&users, br#"{"ann": "on nopass"}"#);
             let mut login = LoginState::new(Arc::clone(&users), Arc::new(Client::new(1, None, None)));
             let ann = users.list().find("ann").expect("she is on");
+
             publish(&users, later.as_bytes());
             login.refresh();
             login.log_in("ann".to_owned(), ann);

@@ -1,9 +1,9 @@
-//! Checks passwords, which takes some milliseconds of a core and some memory on purpose.
+//! Checks passwords. By design, each hash takes some milliseconds of a core and some memory.
 //!
-//! Behind a load balancer, clients that guess and clients that know their password have one address. Both
-//! wait in one queue, so a guess must not hold that queue for long. Once a node has seen the right password
-//! for a hash, it refuses all others without computing the hash. The pause before a refusal is spent outside
-//! the queue.
+//! Behind a load balancer, an attacker and the legitimate clients have the same address. They wait in one
+//! queue, so a guess must not hold that queue for long. Once a node has seen the right password for a hash,
+//! it refuses all other passwords without computing the hash. The pause before a refusal is spent outside the
+//! queue.
 
 use crate::node::Node;
 use crate::sync::{Mutex, Semaphore, Timers};
@@ -63,10 +63,12 @@ struct Remembered {
 }
 
 impl Remembered {
-    /// Returns whether this is the password of a hash, if that is known.
+    /// Returns whether a password matches a hash. `None` if no password is remembered for that hash.
     fn check(&self, password: &[u8], hash: &str) -> Option<bool> {
-        let (now, mut tags) = (self.timers.now(), self.tags.lock());
+        let now = self.timers.now();
+        let mut tags = self.tags.lock();
         tags.retain(|_, (_, used_at)| now.since(*used_at) <= REMEMBERED_TIME);
+
         let (tag, used_at) = tags.get_mut(hash)?;
         *used_at = now;
         Some(hmac::verify(&self.key, password, tag.as_ref()).is_ok())
@@ -90,13 +92,19 @@ impl Passwords {
 
     /// Compares a password from an address with the hashes of a user.
     pub(super) async fn verify(&self, from: IpAddr, password: &[u8], hashes: &[String]) -> bool {
-        let (queue, timers) = (self.queue(from, hashes), &self.node.timers);
+        let queue = self.queue(from, hashes);
+        let timers = &self.node.timers;
         let _turn = queue.turn.acquire(1).await;
         let next = *queue.next.lock();
         timers.sleep_until(next).await;
+
+        // The pause is set before the check, so that a client cannot avoid it by disconnecting.
         *queue.next.lock() = timers.after(GUESS_INTERVAL);
-        let (begun_at, is_correct) = (timers.now(), self.find(password, hashes).await.is_some());
-        // Guesses that need hashes get half of a core. A longer pause would keep the right password waiting.
+        let begun_at = timers.now();
+        let is_correct = self.find(password, hashes).await.is_some();
+
+        // Guesses that need hashing get half of a core. A longer pause would delay clients with the right
+        // password.
         let pause = GUESS_INTERVAL.max(2 * timers.now().since(begun_at));
         *queue.next.lock() = if is_correct { next } else { begun_at.after(pause) };
         is_correct
@@ -107,13 +115,15 @@ impl Passwords {
         if queues.len() > KEPT_QUEUES {
             queues.retain(|_, queue| !queue.turn.is_unused() || *queue.next.lock() > self.node.timers.now());
         }
+
         let new = || Arc::new(Queue { turn: Semaphore::new(1), next: Mutex::default() });
         Arc::clone(queues.entry((network(from), hashes.concat())).or_insert_with(new))
     }
 
     /// The hash of a new password.
     pub(super) async fn hash(&self, password: &[u8]) -> Option<String> {
-        let (password, salt) = (password.to_vec(), self.node.secret_bytes());
+        let password = password.to_vec();
+        let salt = self.node.secret_bytes();
         let hash =
             move || Argon2::default().hash_password_with_salt(&password, &salt.as_ref()[..SALT_BYTES]).ok();
         Some(self.compute(hash).await??.to_string())
@@ -132,14 +142,25 @@ impl Passwords {
         if unknown.is_empty() {
             return None;
         }
+
         let copy = password.to_vec();
         let found = self.compute(move || unknown.into_iter().find(|hash| matches(&copy, hash))).await?;
-        found.inspect(|hash| self.remembered.add(password, hash))
+        if let Some(hash) = &found {
+            self.remembered.add(password, hash);
+        }
+        found
     }
 
     async fn compute<T: Send + 'static>(&self, compute: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         let permit = self.hashers.acquire(1).await;
-        self.node.run_job(move |_| (compute(), permit).0).await
+        // The job holds the permit, because it continues even if the client disconnects.
+        self.node
+            .run_job(move |_| {
+                let output = compute();
+                drop(permit);
+                output
+            })
+            .await
     }
 }
 
@@ -147,7 +168,7 @@ fn matches(password: &[u8], hash: &str) -> bool {
     PasswordHash::new(hash).is_ok_and(|hash| Argon2::default().verify_password(password, &hash).is_ok())
 }
 
-/// An owner of IPv6 addresses has at least all of a /64 network.
+/// The network whose logins share a queue. Anybody with an IPv6 address has at least a whole /64 network.
 fn network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
@@ -180,7 +201,7 @@ mod tests {
         };
         assert_eq!([&b"other"[..], b"", b"secret"].map(verify), [false, false, true].map(Some));
 
-        // From now on, neither the password nor a guess needs them.
+        // From now on, neither the password nor a guess needs a hasher.
         let _busy = passwords.hashers.try_acquire(HASHERS);
         assert_eq!([&b"secret"[..], b"other"].map(verify), [true, false].map(Some));
     }
@@ -188,12 +209,15 @@ mod tests {
     #[test]
     fn guess_delays_the_next_login_of_its_user_and_address_only() {
         let passwords = passwords();
-        ["ann", "bob"].into_iter().for_each(|hash| passwords.remembered.add(b"secret", hash));
+        for hash in ["ann", "bob"] {
+            passwords.remembered.add(b"secret", hash);
+        }
         let verify = |host: u32, password: &[u8], hash: &str| {
             passwords.verify(host.to_be_bytes().into(), password, &[hash.to_owned()]).now_or_never()
         };
+
         assert_eq!(verify(1000, b"guess", "ann"), Some(false));
-        // Many other addresses do not make the node forget it.
+        // Logins from many other addresses do not make the node forget the guess.
         for host in [0, 0].into_iter().chain(0..=2 * KEPT_QUEUES as u32) {
             assert_eq!(verify(host, b"secret", "ann"), Some(true));
         }
@@ -207,8 +231,12 @@ mod tests {
         let remembered = passwords().remembered;
         remembered.add(b"secret", "old");
         assert_eq!(["old", "new"].map(|hash| remembered.check(b"secret", hash)), [Some(true), None]);
-        (0..REMEMBERED).for_each(|hash| remembered.add(b"secret", &hash.to_string()));
+
+        for hash in 0..REMEMBERED {
+            remembered.add(b"secret", &hash.to_string());
+        }
         assert_eq!(remembered.tags.lock().len(), REMEMBERED);
+
         pass(&remembered.timers, 2 * REMEMBERED_TIME);
         assert!(remembered.check(b"secret", "old").is_none() && remembered.tags.lock().is_empty());
     }

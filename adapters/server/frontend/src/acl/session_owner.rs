@@ -1,4 +1,4 @@
-//! Marks the lock sessions of a user, since others can guess their numbers.
+//! Marks each lock session with its user, because other users can guess session numbers.
 
 use quorate_kv::Account;
 use sha1::{Digest, Sha1};
@@ -6,8 +6,8 @@ use sha1::{Digest, Sha1};
 /// Bits of a client number that remain random. They tell the sessions of one user apart.
 const RANDOM_BITS: u32 = 43;
 
-/// The user of a lock session, as 20 bits in the number with which it was opened. All nodes compute the same
-/// ones.
+/// The user of a lock session: a 20-bit hash of the user's name, stored in the client number with which the
+/// session was opened. All nodes compute the same hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SessionOwner(u64);
 
@@ -17,12 +17,13 @@ impl SessionOwner {
         Self(u64::from(u32::from_be_bytes([0, first, second, third]) >> 4))
     }
 
-    /// The account of this user as a tenant. `ACL SETUSER` refuses a name whose bits another user has.
+    /// The account of this user as a tenant. It is unique, because `ACL SETUSER` refuses a name whose hash
+    /// another user has.
     pub(crate) const fn account(self) -> Account {
         Account(self.0 as u32 + 1)
     }
 
-    /// The number for a session of this user, from the one that its client has chosen.
+    /// Marks the client number that a client has chosen for a new session.
     pub(crate) const fn mark(self, client: u64) -> u64 {
         self.0 << RANDOM_BITS | client & ((1 << RANDOM_BITS) - 1)
     }

@@ -1,4 +1,4 @@
-//! The longest times for which a tenant can take an entry of a shared table with one request.
+//! Limits how long one request of a tenant can occupy an entry of a shared table.
 
 use crate::command::saga::SagaRequest;
 use crate::command::{ParseResult, ParsedCommand};
@@ -9,12 +9,12 @@ use std::time::Duration;
 
 /// Longest lease of a session or a claim, and longest delay of a lock.
 const MAX_LEASE: Duration = Duration::from_secs(3600);
-/// Longest timeout of a saga, and longest time to keep it. Its compensations have the rest of its
+/// Longest timeout of a saga, and longest time to keep it. Compensations can use the rest of the saga's
 /// [lifetime](quorate_kv::service::SAGA_LIFETIME).
 const MAX_SAGA_TIME: Duration = Duration::from_secs(7 * 86_400);
 
 /// Refuses a time beyond its limit. If the time were shortened instead, the client would rely on a lease that
-/// it does not have. Gives each saga a timeout.
+/// it does not have. A saga without a timeout gets the longest one.
 pub(super) fn limit_times(mut command: ParsedCommand) -> ParseResult {
     match &mut command {
         ParsedCommand::Lock(LockCommand::Open { ttl, .. })
@@ -24,12 +24,15 @@ pub(super) fn limit_times(mut command: ParsedCommand) -> ParseResult {
         ParsedCommand::Lock(
             LockCommand::AcquireWith { options, .. } | LockCommand::Update { options, .. },
         ) => {
-            options.delay.map_or(Ok(()), |delay| check("DELAY", delay.duration(), MAX_LEASE))?;
+            if let Some(delay) = options.delay {
+                check("DELAY", delay.duration(), MAX_LEASE)?;
+            }
         }
         ParsedCommand::Saga(SagaRequest::Start(_, saga) | SagaRequest::Change(_, saga)) => {
             match &mut **saga {
                 Command::Start { timeout, keep, .. } => {
-                    check("TIMEOUT", *timeout.get_or_insert(MAX_SAGA_TIME), MAX_SAGA_TIME)?;
+                    let timeout = *timeout.get_or_insert(MAX_SAGA_TIME);
+                    check("TIMEOUT", timeout, MAX_SAGA_TIME)?;
                     check("KEEP", *keep, MAX_SAGA_TIME)?;
                 }
                 Command::Claim { ttl, .. } | Command::Renew { ttl, .. } => {

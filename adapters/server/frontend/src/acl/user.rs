@@ -1,4 +1,4 @@
-//! One user: who may log in, and what the rules of `ACL SETUSER` allow.
+//! One user and its permissions, as the rules of `ACL SETUSER` define them.
 
 use crate::command::{Access, Categories, ROWS, Row};
 use crate::glob::is_match;
@@ -15,13 +15,13 @@ const MAX_PATTERN_BYTES: usize = 256;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct User {
     pub(crate) is_on: bool,
-    /// Logs in without a password, or with any.
+    /// `nopass`: the user logs in without a password, or with any password.
     pub(crate) is_open: bool,
     /// Hashes of the passwords.
     pub(crate) passwords: Vec<String>,
     keys: Vec<(Access, String)>,
     channels: Vec<String>,
-    /// The last rule for a command counts. Without one, it is not allowed.
+    /// The last rule that covers a command decides. A command without a rule is not allowed.
     commands: Vec<CommandRule>,
     /// The rules for commands allow `ACL SETUSER`.
     is_administrator: bool,
@@ -53,17 +53,21 @@ impl CommandRule {
 }
 
 impl User {
-    /// A user with these rules, separated by spaces. It is off if this release does not know one of them: the
-    /// rule may have withdrawn a right.
+    /// Creates a user from rules that are separated by spaces. The user is switched off if this release does
+    /// not know one of the rules, because that rule may have withdrawn a right.
     pub(crate) fn parse(rules: &str) -> Self {
-        let (mut user, mut is_known) = (Self::default(), true);
+        let mut user = Self::default();
+        let mut is_known = true;
         for rule in rules.split(' ').filter(|rule| !rule.is_empty()) {
             if let Err(error) = user.apply(rule) {
                 tracing::warn!(code = "Q406", "a user cannot log in, because of the rule '{rule}': {error}");
                 is_known = false;
             }
         }
-        user.is_on &= is_known;
+
+        if !is_known {
+            user.is_on = false;
+        }
         user
     }
 
@@ -77,11 +81,18 @@ impl User {
         {
             return Err(format!("a rule has at most {MAX_PATTERN_BYTES} bytes, and no spaces"));
         }
+
         match rule.to_ascii_lowercase().as_str() {
             "on" => self.is_on = true,
             "off" => self.is_on = false,
-            "nopass" => (self.is_open, self.passwords) = (true, Vec::new()),
-            "resetpass" => (self.is_open, self.passwords) = (false, Vec::new()),
+            "nopass" => {
+                self.is_open = true;
+                self.passwords.clear();
+            }
+            "resetpass" => {
+                self.is_open = false;
+                self.passwords.clear();
+            }
             "resetkeys" => self.keys.clear(),
             "resetchannels" => self.channels.clear(),
             "allkeys" => return self.apply("~*"),
@@ -96,47 +107,49 @@ impl User {
                 Some(("-", _)) => self.set_commands(false, &lower[1..])?,
                 Some(("~", pattern)) => self.add_keys(Access::FULL, pattern)?,
                 Some(("%", rest)) => {
-                    let (access, pattern) = rest.split_once('~').ok_or("Syntax error")?;
-                    let access = match access.to_ascii_lowercase().as_str() {
-                        "r" => Access::READ,
-                        "w" => Access::WRITE,
-                        "rw" | "wr" => Access::FULL,
-                        _ => return Err("Syntax error".to_owned()),
-                    };
+                    let (access, pattern) = parse_key_rule(rest).ok_or("Syntax error")?;
                     self.add_keys(access, pattern)?;
                 }
                 Some(("&", pattern)) if self.channels.iter().any(|channel| channel == pattern) => {}
                 Some(("&", pattern)) => self.channels.push(pattern.to_owned()),
-                Some(("#", hash)) => {
-                    if !super::password::is_hash(hash) {
-                        return Err("a hash begins with $argon2id$; use >password instead".to_owned());
-                    }
-                    self.is_open = false;
-                    if !self.passwords.iter().any(|password| password == hash) {
-                        self.passwords.push(hash.to_owned());
-                    }
-                }
-                Some(("!", hash)) => {
-                    let count = self.passwords.len();
-                    self.passwords.retain(|password| password != hash);
-                    if self.passwords.len() == count {
-                        return Err(
-                            "The password you are trying to remove from the user does not exist".to_owned()
-                        );
-                    }
-                }
+                Some(("#", hash)) => self.add_password(hash)?,
+                Some(("!", hash)) => self.remove_password(hash)?,
                 _ => return Err("Syntax error".to_owned()),
             },
         }
+
+        self.check_limits()
+    }
+
+    fn check_limits(&self) -> Result<(), String> {
         if self.passwords.len() > MAX_PASSWORDS {
             return Err(format!("a user has at most {MAX_PASSWORDS} passwords"));
         }
-        if [self.keys.len(), self.channels.len(), self.commands.len()]
-            .into_iter()
-            .any(|count| count > MAX_RULES)
-        {
+        let most_rules = self.keys.len().max(self.channels.len()).max(self.commands.len());
+        if most_rules > MAX_RULES {
             return Err(format!("a user has at most {MAX_RULES} rules of a kind"));
         }
+        Ok(())
+    }
+
+    fn add_password(&mut self, hash: &str) -> Result<(), String> {
+        if !super::password::is_hash(hash) {
+            return Err("a hash begins with $argon2id$; use >password instead".to_owned());
+        }
+
+        self.is_open = false;
+        if !self.passwords.iter().any(|password| password == hash) {
+            self.passwords.push(hash.to_owned());
+        }
+        Ok(())
+    }
+
+    fn remove_password(&mut self, hash: &str) -> Result<(), String> {
+        if !self.passwords.iter().any(|password| password == hash) {
+            return Err("The password you are trying to remove from the user does not exist".to_owned());
+        }
+
+        self.passwords.retain(|password| password != hash);
         Ok(())
     }
 
@@ -147,7 +160,7 @@ impl User {
         let is_valid = match (Row::find(command.as_bytes(), b""), subcommand) {
             (Some(_), Some(subcommand)) => CONTAINERS.contains(&command) && !subcommand.is_empty(),
             (Some(_), None) => true,
-            // Rules for Redis name commands that this server lacks.
+            // A rule that was written for Redis may name a command that this server lacks.
             (None, _) => {
                 categories.is_some() || command.starts_with(|first: char| first.is_ascii_alphabetic())
             }
@@ -155,6 +168,7 @@ impl User {
         if !is_valid {
             return Err("Unknown command or category name in ACL".to_owned());
         }
+
         // Earlier rules that the new one overrides are dropped.
         let is_covered = |old: &str| {
             scope == "@all"
@@ -165,6 +179,7 @@ impl User {
         if allows || scope != "@all" {
             self.commands.push(CommandRule { allows, scope: scope.to_owned(), categories });
         }
+
         self.is_administrator =
             Row::find(b"acl", b"setuser").is_some_and(|row| self.allows_command(row, b"setuser"));
         Ok(())
@@ -178,12 +193,14 @@ impl User {
                     .to_owned(),
             );
         }
+
         match self.keys.iter_mut().find(|(_, known)| known == pattern) {
             Some((known, _)) => {
                 *known = Access { reads: known.reads || access.reads, writes: known.writes || access.writes };
             }
             None => self.keys.push((access, pattern.to_owned())),
         }
+
         let is_all = |(access, pattern): &(Access, String)| *access == Access::FULL && pattern == "*";
         if self.keys.iter().any(is_all) {
             self.keys.retain(is_all);
@@ -191,24 +208,25 @@ impl User {
         Ok(())
     }
 
-    /// Returns true if this user may certainly do all that another one may.
+    /// Returns true if this user certainly has all permissions of another user. May return false even if it
+    /// has.
     pub(crate) fn includes(&self, other: &Self) -> bool {
         let has_keys = |(access, pattern): &(Access, String)| {
-            self.keys.iter().any(|(own, of)| own.includes(*access) && (of == pattern || of == "*"))
+            self.keys.iter().any(|(own_access, own_pattern)| {
+                own_access.includes(*access) && (own_pattern == pattern || own_pattern == "*")
+            })
         };
         let has_channels = |pattern: &String| self.allows_channel(pattern.as_bytes(), true);
-        let scopes = self
-            .commands
-            .iter()
-            .chain(&other.commands)
-            .map(|rule| &*rule.scope)
-            .chain(ROWS.iter().map(|row| row.name));
+
+        let rules = self.commands.iter().chain(&other.commands);
+        let scopes = rules.map(|rule| &*rule.scope).chain(ROWS.iter().map(|row| row.name));
         let mut commands = scopes.map(|scope| scope.split_once('|').unwrap_or((scope, "")));
         let has_command = |(command, subcommand): (&str, &str)| {
             let is_allowed = |user: &Self, row| user.allows_command(row, subcommand.as_bytes());
             Row::find(command.as_bytes(), subcommand.as_bytes())
                 .is_none_or(|row| is_allowed(self, row) || !is_allowed(other, row))
         };
+
         other.keys.iter().all(has_keys)
             && other.channels.iter().all(has_channels)
             && commands.all(has_command)
@@ -219,8 +237,8 @@ impl User {
         last.is_some_and(|rule| rule.allows)
     }
 
-    /// Returns true if the user is confined to a share of what all users have in common. A user who may run
-    /// `ACL SETUSER` could lift any limit, and has none.
+    /// Returns true if the user is limited to a share of the common resources. A user who may run `ACL
+    /// SETUSER` could lift any limit, and so is not a tenant.
     pub(crate) const fn is_tenant(&self) -> bool {
         !self.is_administrator
     }
@@ -247,7 +265,7 @@ impl User {
         })
     }
 
-    /// The rules for its login, without its passwords.
+    /// The rules about logging in, without the passwords.
     pub(crate) fn flags(&self) -> Vec<&'static str> {
         let state = if self.is_on { "on" } else { "off" };
         if self.is_open { vec![state, "nopass"] } else { vec![state] }
@@ -286,6 +304,18 @@ impl User {
         rules.retain(|rule| !rule.is_empty());
         rules.join(" ")
     }
+}
+
+/// Parses a rule such as `%R~pattern`, without its `%`.
+fn parse_key_rule(rule: &str) -> Option<(Access, &str)> {
+    let (access, pattern) = rule.split_once('~')?;
+    let access = match access.to_ascii_lowercase().as_str() {
+        "r" => Access::READ,
+        "w" => Access::WRITE,
+        "rw" | "wr" => Access::FULL,
+        _ => return None,
+    };
+    Some((access, pattern))
 }
 
 #[cfg(test)]
