@@ -1,4 +1,4 @@
-//! Commands about the node and its cluster, and what a node does without a request.
+//! Commands about the node and its cluster, and the node's background tasks.
 
 pub(crate) mod maintenance;
 pub(crate) mod members;
@@ -18,7 +18,7 @@ use quorate::groups::{Groups, Stall};
 use quorate::raft::{Member, MemberRole, Role, Status};
 use quorate::transaction::InDoubt;
 use quorate::{GroupId, NodeId, TxId};
-use quorate_kv::keyspace::{OperationReply, Query, Stats};
+use quorate_kv::keyspace::{OperationReply, Query};
 use std::time::Duration;
 
 /// Redis version in `INFO`, from which clients derive the available commands.
@@ -44,9 +44,15 @@ pub(crate) async fn execute(node: &Node, users: &Users, clients: &ClientList, co
         NodeCommand::Status => {
             let groups = node.inspect_or_default(|machine| {
                 let groups = machine.groups().iter().zip(machine.groups().statuses());
-                groups.map(|((id, group), status)| (id, group.status(), status.stall)).collect()
+                groups
+                    .map(|((id, group), status)| GroupReport {
+                        id,
+                        status: group.status(),
+                        stall: status.stall,
+                    })
+                    .collect()
             });
-            let format = |groups| format_status(groups, &node.cluster(), node.host.disk());
+            let format = |groups: Vec<_>| format_status(&groups, &node.cluster(), node.host.disk());
             groups.await.map_or_else(Value::from, format)
         }
         NodeCommand::Cluster(query) => slots::query(node, query).await,
@@ -72,8 +78,8 @@ pub(crate) async fn execute(node: &Node, users: &Users, clients: &ClientList, co
     }
 }
 
-/// The reply to `WAIT`. A majority of the voters has each acknowledged write, so this is the size of the
-/// smallest majority of any group, less one.
+/// The reply to `WAIT`. Every acknowledged write is on a majority of the voters. So the reply is the size of
+/// the smallest majority of any group, minus one.
 async fn count_replicas(node: &Node) -> Result<u64, Unavailable> {
     let count_voters = |members: Vec<Member>| {
         members.iter().filter(|member| member.role == MemberRole::Voter).count() as u64
@@ -87,18 +93,30 @@ async fn info(node: &Node, clients: &ClientList) -> Result<Value, Unavailable> {
     // From local state, so that `INFO` works without a quorum.
     let sizes =
         try_join_all(node.placement.groups().map(|group| node.query_local(group, Query::Stats))).await?;
-    let (keys, bytes) = sizes.into_iter().fold((0, 0), |sum, size| match size {
-        OperationReply::Stats(Stats { keys, bytes }) => (sum.0 + keys, sum.1 + bytes),
-        _ => sum,
-    });
+
+    let mut keys = 0;
+    let mut bytes = 0;
+    for size in sizes {
+        if let OperationReply::Stats(stats) = size {
+            keys += stats.keys;
+            bytes += stats.bytes;
+        }
+    }
+    let megabytes = bytes as f64 / f64::from(1 << 20);
+
     let id = groups.first().map_or(0, |(_, status)| status.id.get());
-    let (count, led) =
-        (groups.len(), groups.iter().filter(|(_, status)| status.role == Role::Leader).count());
-    let (version, run_id, cluster) =
-        (env!("CARGO_PKG_VERSION"), node.run_id, members::cluster_name(&node.cluster()));
-    let ((connected, blocked), uptime) = (clients.count(), node.timers.now().as_micros() / 1_000_000);
-    let (bits, days, megabytes) = (usize::BITS, uptime / 86_400, bytes as f64 / f64::from(1 << 20));
+    let cluster = members::cluster_name(&node.cluster());
+    let count = groups.len();
+    let led = groups.iter().filter(|(_, status)| status.role == Role::Leader).count();
     let role = if node.can_serve() { "master" } else { "slave" };
+
+    let version = env!("CARGO_PKG_VERSION");
+    let bits = usize::BITS;
+    let run_id = node.run_id;
+    let uptime = node.timers.now().as_micros() / 1_000_000;
+    let days = uptime / 86_400;
+    let (connected, blocked) = clients.count();
+
     Ok(Value::text(&format!(
         "# Server\r\nredis_version:{REDIS_VERSION}\r\nquorate_version:{version}\r\nredis_mode:standalone\r\n\
          arch_bits:{bits}\r\nrun_id:{run_id:040x}\r\nuptime_in_seconds:{uptime}\r\nuptime_in_days:{days}\r\n\
@@ -114,81 +132,105 @@ async fn info(node: &Node, clients: &ClientList) -> Result<Value, Unavailable> {
     )))
 }
 
-fn format_status(
-    groups: Vec<(GroupId, Status, Option<Stall>)>,
-    cluster: &cluster::Status,
-    disk: Option<DiskStatus>,
-) -> Value {
-    let stalls = groups.iter().filter_map(|(group, _, stall)| {
-        Some(Value::map([
-            ("group", Value::integer(group.get())),
-            ("cause", Value::text(&(*stall)?.to_string())),
-        ]))
+/// The state of one group on this node.
+struct GroupReport {
+    id: GroupId,
+    status: Status,
+    stall: Option<Stall>,
+}
+
+/// The reply to `QUORATE.STATUS`.
+fn format_status(groups: &[GroupReport], cluster: &cluster::Status, disk: Option<DiskStatus>) -> Value {
+    let stalls = groups.iter().filter_map(|group| {
+        let cause = group.stall?.to_string();
+        Some(Value::map([("group", Value::integer(group.id.get())), ("cause", Value::text(&cause))]))
     });
-    let stalls = Value::Array(stalls.collect());
-    let group = |(group, status, _): (GroupId, Status, _)| {
-        Value::map([
-            ("group", Value::integer(group.get())),
-            ("role", Value::text(&status.role.to_string())),
-            ("term", Value::integer(status.term.get())),
-            ("leader", status.leader.map(NodeId::get).map_or(Value::Null, Value::integer)),
-            ("commit", Value::integer(status.commit.get())),
-            ("applied", Value::integer(status.applied.get())),
-        ])
-    };
-    let format_disk = |DiskStatus { total_bytes, free_bytes, almost_full }| {
-        Value::map([
-            ("total-bytes", Value::integer(total_bytes)),
-            ("free-bytes", Value::integer(free_bytes)),
-            ("almost-full", Value::integer(almost_full.into())),
-        ])
-    };
-    let (mut lost, mut differing, mut diverged, mut others, mut histories) =
-        (Vec::new(), Vec::new(), Vec::new(), Vec::new(), Vec::new());
-    let number = |node: &NodeId| Value::integer(node.get());
     let voters = cluster
         .nodes
         .iter()
         .filter(|node| node.row.role == cluster::Role::Voter && node.state == cluster::NodeState::Active);
-    for problem in &cluster.problems {
-        match problem {
-            Problem::LostData(node) => lost.push(number(node)),
-            Problem::Differs { group, node } => {
-                differing.push(Value::map([("group", Value::integer(group.get())), ("node", number(node))]));
-            }
-            // The peers of such a node report it, and a dispute has two parties.
-            Problem::Outvoted { .. } | Problem::Quarantined { .. } | Problem::Disputed { .. } => {}
-            Problem::Diverged(node) => diverged.push(number(node)),
-            Problem::OtherCluster { address, .. } => others.push(Value::text(address)),
-            Problem::OtherHistory { address } => histories.push(Value::text(address)),
-            // `stalls` has the same from the groups, and earlier.
-            Problem::Stalled { .. } | Problem::TooOld { .. } => {}
-            // Only an application with its own storage can lose its state; the server has none.
-            Problem::LostState => {}
-            Problem::AwaitsId(_) => lost.extend(cluster.member.iter().map(|(_, id)| number(id))),
-            // A node with these has no ID, and reports them when it is asked for the members.
-            Problem::AwaitsNodes(_)
-            | Problem::NoCluster
-            | Problem::Unanswered
-            | Problem::AwaitsMajority
-            | Problem::ListsDiffer { .. }
-            | Problem::Unlisted { .. } => {}
-        }
-    }
+    let problems = ProblemLists::of(cluster);
+
     Value::map([
-        ("id", cluster.member.map_or(Value::Null, |(_, id)| number(&id))),
+        ("id", cluster.member.map_or(Value::Null, |(_, id)| node_value(id))),
         ("cluster", Value::text(&members::cluster_name(cluster))),
-        ("groups", Value::Array(groups.into_iter().map(group).collect())),
-        ("voters", Value::Array(voters.map(|node| number(&node.row.id)).collect())),
-        ("data-lost", Value::Array(lost)),
-        ("state-differs", Value::Array(differing)),
-        ("diverged", Value::Array(diverged)),
-        ("other-clusters", Value::Array(others)),
-        ("other-histories", Value::Array(histories)),
-        ("stalls", stalls),
+        ("groups", Value::Array(groups.iter().map(format_group).collect())),
+        ("voters", Value::Array(voters.map(|node| node_value(node.row.id)).collect())),
+        ("data-lost", Value::Array(problems.data_lost)),
+        ("state-differs", Value::Array(problems.state_differs)),
+        ("diverged", Value::Array(problems.diverged)),
+        ("other-clusters", Value::Array(problems.other_clusters)),
+        ("other-histories", Value::Array(problems.other_histories)),
+        ("stalls", Value::Array(stalls.collect())),
         ("refuses-data", Value::integer(cluster.refuses_data.into())),
         ("disk", disk.map_or(Value::Null, format_disk)),
     ])
+}
+
+fn format_group(GroupReport { id, status, .. }: &GroupReport) -> Value {
+    Value::map([
+        ("group", Value::integer(id.get())),
+        ("role", Value::text(&status.role.to_string())),
+        ("term", Value::integer(status.term.get())),
+        ("leader", status.leader.map_or(Value::Null, node_value)),
+        ("commit", Value::integer(status.commit.get())),
+        ("applied", Value::integer(status.applied.get())),
+    ])
+}
+
+fn format_disk(disk: DiskStatus) -> Value {
+    Value::map([
+        ("total-bytes", Value::integer(disk.total_bytes)),
+        ("free-bytes", Value::integer(disk.free_bytes)),
+        ("almost-full", Value::integer(disk.almost_full.into())),
+    ])
+}
+
+fn node_value(node: NodeId) -> Value {
+    Value::integer(node.get())
+}
+
+/// The problems of a cluster, sorted into the fields of `QUORATE.STATUS`.
+#[derive(Default)]
+struct ProblemLists {
+    data_lost: Vec<Value>,
+    state_differs: Vec<Value>,
+    diverged: Vec<Value>,
+    other_clusters: Vec<Value>,
+    other_histories: Vec<Value>,
+}
+
+impl ProblemLists {
+    fn of(cluster: &cluster::Status) -> Self {
+        let mut lists = Self::default();
+        for problem in &cluster.problems {
+            match problem {
+                Problem::LostData(node) => lists.data_lost.push(node_value(*node)),
+                Problem::AwaitsId(_) => lists.data_lost.extend(cluster.member.map(|(_, id)| node_value(id))),
+                Problem::Differs { group, node } => {
+                    let fields = [("group", Value::integer(group.get())), ("node", node_value(*node))];
+                    lists.state_differs.push(Value::map(fields));
+                }
+                Problem::Diverged(node) => lists.diverged.push(node_value(*node)),
+                Problem::OtherCluster { address, .. } => lists.other_clusters.push(Value::text(address)),
+                Problem::OtherHistory { address } => lists.other_histories.push(Value::text(address)),
+                // The peers of such a node report the difference, and a dispute has two parties.
+                Problem::Outvoted { .. } | Problem::Quarantined { .. } | Problem::Disputed { .. } => {}
+                // The field `stalls` reports these earlier, directly from the groups.
+                Problem::Stalled { .. } | Problem::TooOld { .. } => {}
+                // Only an application with its own storage can lose its state; the server has none.
+                Problem::LostState => {}
+                // A node with these problems has no ID, and reports them when it is asked for the members.
+                Problem::AwaitsNodes(_)
+                | Problem::NoCluster
+                | Problem::Unanswered
+                | Problem::AwaitsMajority
+                | Problem::ListsDiffer { .. }
+                | Problem::Unlisted { .. } => {}
+            }
+        }
+        lists
+    }
 }
 
 fn format_in_doubt(transactions: Vec<(InDoubt, Duration)>) -> Value {
@@ -214,20 +256,22 @@ fn format_in_doubt(transactions: Vec<(InDoubt, Duration)>) -> Value {
 /// resolved groups, or an error that names the groups without a quorum.
 async fn decide_heuristically(node: &Node, tx: TxId, commit: bool) -> Result<Value, Unavailable> {
     let in_doubt = node.inspect_or_default(in_doubt).await?;
-    let decisions = in_doubt.into_iter().map(|(one, _)| one).filter(|one| one.tx == tx).map(async |one| {
-        tracing::info!(
-            %tx, group = %one.group, commit,
-            "an operator forces the outcome of an in-doubt transaction"
-        );
-        (one.group, node.decide_heuristically(one.group, tx, commit).await)
+    let prepared = in_doubt.into_iter().map(|(prepared, _)| prepared).filter(|prepared| prepared.tx == tx);
+    let decisions = prepared.map(async |InDoubt { group, .. }| {
+        tracing::info!(%tx, %group, commit, "an operator forces the outcome of an in-doubt transaction");
+        (group, node.decide_heuristically(group, tx, commit).await)
     });
-    let (mut resolved, mut failed) = (0, Vec::new());
+
+    let mut resolved = 0;
+    let mut failed = Vec::new();
     for (group, forced) in join_all(decisions).await {
         match forced {
-            Ok(was_in_doubt) => resolved += u64::from(was_in_doubt),
+            Ok(true) => resolved += 1,
+            Ok(false) => {}
             Err(unavailable) => failed.push((group, unavailable)),
         }
     }
+
     let Some((_, unavailable)) = failed.first() else { return Ok(Value::integer(resolved)) };
     let groups = failed.iter().map(|(group, _)| group.get().to_string()).collect::<Vec<_>>().join(", ");
     Ok(Value::error(format!("{unavailable} (still in doubt in group {groups}; groups resolved: {resolved})")))
@@ -241,11 +285,13 @@ pub(crate) async fn status(node: &Node) -> Result<Vec<(GroupId, Status)>, Unavai
     .await
 }
 
-/// The transactions that groups of this node have prepared and whose outcomes they do not know, each with the
-/// time since.
+/// The transactions that are in doubt on this node: a group has prepared them, and does not know their
+/// outcome. Each comes with the time for which it has been in doubt.
 #[must_use]
 pub fn in_doubt(machine: &Machine) -> Vec<(InDoubt, Duration)> {
-    let age =
-        |one: &InDoubt| machine.groups().get(one.group).map(|group| group.time().since(one.received_at));
-    machine.in_doubt().map(|one| (one, age(&one).unwrap_or_default())).collect()
+    let age = |prepared: &InDoubt| {
+        let group = machine.groups().get(prepared.group)?;
+        Some(group.time().since(prepared.received_at))
+    };
+    machine.in_doubt().map(|prepared| (prepared, age(&prepared).unwrap_or_default())).collect()
 }

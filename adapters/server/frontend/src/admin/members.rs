@@ -14,9 +14,9 @@ use serde::{Deserialize, Serialize};
 pub struct SeedNodes {
     /// ID of the cluster, which the new node expects of its peers.
     pub cluster: ClusterId,
-    /// Its number of groups.
+    /// Number of groups in the cluster.
     pub groups: u64,
-    /// Peer addresses of its members.
+    /// Peer addresses of the members.
     pub peers: Vec<String>,
 }
 
@@ -53,12 +53,12 @@ pub(crate) fn own_id(status: &Status) -> NodeId {
     status.member.map(|(_, id)| id).unwrap_or_default()
 }
 
-/// The ID of the cluster, as people see it. Zero while this node has none.
+/// The ID of the cluster, formatted for display. Zero while this node is not a member.
 pub(crate) fn cluster_name(status: &Status) -> String {
     format!("{:016x}", status.member.map_or(0, |(cluster, _)| cluster.get()))
 }
 
-/// The nodes that any group still has, with their client addresses if known.
+/// The nodes that have not been removed, with their client addresses if known.
 pub fn addresses(status: &Status) -> impl Iterator<Item = (NodeId, Option<String>)> {
     present(status).map(|node| (node.row.id, client_address(node)))
 }
@@ -87,8 +87,8 @@ pub(crate) fn seed_nodes(status: &Status) -> Value {
     json(&SeedNodes { cluster, groups: status.groups, peers })
 }
 
-/// Members of each group after the changes that this node has applied. The groups keep these changes, even if
-/// nodes fail.
+/// The members of each group, according to the changes that this node has applied. These changes are
+/// committed, so they survive node failures.
 pub(crate) async fn applied(node: &Node) -> Result<Vec<(GroupId, Vec<Member>)>, Unavailable> {
     let members = |(id, group): (GroupId, &Group)| (id, group.applied_members().to_vec());
     node.inspect_or_default(move |machine| machine.groups().iter().map(members).collect()).await
@@ -96,43 +96,52 @@ pub(crate) async fn applied(node: &Node) -> Result<Vec<(GroupId, Vec<Member>)>, 
 
 /// `QUORATE.NODES`.
 pub(crate) async fn describe(node: &Node) -> Result<Value, Unavailable> {
-    let (groups, status) = (applied(node).await?, node.cluster());
-    let describe = |node: &NodeStatus| {
-        let NodeStatus { row, state, settled_groups, .. } = node;
-        let count = |roles: &[MemberRole]| {
-            let members = groups.iter().flat_map(|(_, members)| members);
-            members.filter(|member| member.id == row.id && roles.contains(&member.role)).count()
-        };
-        NodeMembership {
-            id: row.id.get(),
-            state: match (state, row.role) {
-                (NodeState::Joining, Role::Learner) if row.joining.is_none() => {
-                    format!("demoted ({settled_groups}/{})", status.groups)
-                }
-                (NodeState::Joining, _) => format!("joining ({settled_groups}/{})", status.groups),
-                (NodeState::Leaving, _) => format!("leaving ({settled_groups}/{})", status.groups),
-                (NodeState::Removed, _) => "removed".to_owned(),
-                (NodeState::Active, Role::Voter) => "member".to_owned(),
-                (NodeState::Active, Role::Spare) => "spare".to_owned(),
-                (NodeState::Active, Role::Learner) => "learner".to_owned(),
-            },
-            leadership: leadership_name(row.leadership).to_owned(),
-            address: client_address(node),
-            peer_address: row.node.address.clone(),
-            removed: row.removal.is_some(),
-            spare: row.role == Role::Spare,
-            groups: groups.len(),
-            voter_in: count(&[MemberRole::Voter, MemberRole::Incoming]),
-            learner_in: count(&[MemberRole::Learner]),
-            leaving: if *state == NodeState::Leaving {
-                groups.len().saturating_sub(*settled_groups)
-            } else {
-                0
-            },
-        }
+    let groups = applied(node).await?;
+    let status = node.cluster();
+    if status.member.is_none() {
+        return Ok(no_member(&status));
+    }
+
+    let nodes: Vec<_> = status.nodes.iter().map(|node| membership(node, &status, &groups)).collect();
+    Ok(json(&nodes))
+}
+
+fn membership(node: &NodeStatus, status: &Status, groups: &[(GroupId, Vec<Member>)]) -> NodeMembership {
+    let NodeStatus { row, state, settled_groups, .. } = node;
+    let count = |roles: &[MemberRole]| {
+        let members = groups.iter().flat_map(|(_, members)| members);
+        members.filter(|member| member.id == row.id && roles.contains(&member.role)).count()
     };
-    let nodes = || json(&status.nodes.iter().map(describe).collect::<Vec<_>>());
-    Ok(if status.member.is_some() { nodes() } else { no_member(&status) })
+    let leaving = if *state == NodeState::Leaving { groups.len().saturating_sub(*settled_groups) } else { 0 };
+
+    NodeMembership {
+        id: row.id.get(),
+        state: state_name(node, status.groups),
+        leadership: leadership_name(row.leadership).to_owned(),
+        address: client_address(node),
+        peer_address: row.node.address.clone(),
+        removed: row.removal.is_some(),
+        spare: row.role == Role::Spare,
+        groups: groups.len(),
+        voter_in: count(&[MemberRole::Voter, MemberRole::Incoming]),
+        learner_in: count(&[MemberRole::Learner]),
+        leaving,
+    }
+}
+
+/// The text for [`NodeMembership::state`].
+fn state_name(NodeStatus { row, state, settled_groups, .. }: &NodeStatus, groups: u64) -> String {
+    match (state, row.role) {
+        (NodeState::Joining, Role::Learner) if row.joining.is_none() => {
+            format!("demoted ({settled_groups}/{groups})")
+        }
+        (NodeState::Joining, _) => format!("joining ({settled_groups}/{groups})"),
+        (NodeState::Leaving, _) => format!("leaving ({settled_groups}/{groups})"),
+        (NodeState::Removed, _) => "removed".to_owned(),
+        (NodeState::Active, Role::Voter) => "member".to_owned(),
+        (NodeState::Active, Role::Spare) => "spare".to_owned(),
+        (NodeState::Active, Role::Learner) => "learner".to_owned(),
+    }
 }
 
 /// Changes the members.
@@ -156,7 +165,7 @@ fn client_address(node: &NodeStatus) -> Option<String> {
     Some(node.row.node.client_address.clone()).filter(|address| !address.is_empty())
 }
 
-/// The reply of a node without an ID, with what it waits for.
+/// The error reply of a node without an ID. It lists the problems that keep the node from joining.
 fn no_member(status: &Status) -> Value {
     let problems: String = status.problems.iter().map(|problem| format!("; {problem}")).collect();
     Value::error(format!("CLUSTERDOWN this node is not a member of a cluster yet{problems}"))

@@ -1,7 +1,8 @@
 //! `SENTINEL` and `ROLE` as clients use them: to find a node that can serve.
 //!
-//! Each node accepts all commands. So it presents itself as the master of the only service, and the others as
-//! its replicas and as further sentinels. A node that cannot serve names another one as the master.
+//! Every node accepts all commands. So each node presents itself as the master of the only service, and the
+//! other nodes as its replicas and as further sentinels. A node that cannot serve names another node as the
+//! master.
 
 use super::slots::{NO_NODE, Shard, shards};
 use crate::command::{SERVICE, SentinelQuery};
@@ -12,14 +13,15 @@ pub(crate) async fn query(node: &Node, query: SentinelQuery) -> Value {
     // Clients ask the next sentinel if this one knows no master, but some give up after an error.
     let mut others = shards(node, 1).await;
     others.sort_by_key(|shard| !shard.is_own);
-    let own = (!others.is_empty()).then(|| others.remove(0));
-    let master = own.as_ref().map(|shard| state(shard, SERVICE, "master", others.len()));
+    let master_shard = if others.is_empty() { None } else { Some(others.remove(0)) };
+    let master = master_shard.as_ref().map(|shard| state(shard, SERVICE, "master", others.len()));
     let list = |kind| {
         let name = |shard: &Shard| format!("{}:{}", shard.host, shard.port);
         Value::Array(others.iter().map(|shard| state(shard, &name(shard), kind, others.len())).collect())
     };
+
     match query {
-        SentinelQuery::MasterAddress => own.as_ref().map_or(Value::NullArray, |shard| {
+        SentinelQuery::MasterAddress => master_shard.as_ref().map_or(Value::NullArray, |shard| {
             Value::Array(vec![Value::text(&shard.host), Value::text(&shard.port.to_string())])
         }),
         SentinelQuery::Master => master.unwrap_or(Value::NullArray),
@@ -35,6 +37,7 @@ pub(crate) async fn role(node: &Node) -> Value {
     if node.can_serve() {
         return Value::Array(vec![Value::text("master"), Value::Integer(0), Value::Array(Vec::new())]);
     }
+
     let Some(Shard { host, port, .. }) = shards.first() else { return Value::error(NO_NODE) };
     let [role, host, link] = ["slave", host, "sync"].map(Value::text);
     Value::Array(vec![role, host, Value::integer((*port).into()), link, Value::Integer(-1)])

@@ -1,7 +1,7 @@
 //! `CLUSTER` as clients of Redis Cluster use it: to find the other nodes.
 //!
-//! Every node accepts commands on all keys, so the slots only spread clients over the nodes. Those of a node
-//! that cannot serve belong to the others, and no client is ever redirected.
+//! Every node accepts commands on all keys, so the slots only spread clients over the nodes. A node that
+//! cannot serve gets no slots, and no client is ever redirected.
 
 use super::members;
 use crate::command::ClusterQuery;
@@ -38,11 +38,14 @@ pub(crate) async fn query(node: &Node, query: ClusterQuery) -> Value {
     if query == ClusterQuery::MyId {
         return Value::text(&format_id(members::own_id(&node.cluster())));
     }
-    // Clients forget the nodes that a reply lacks. With a single one, they would not survive its failure.
+
+    // Clients forget the nodes that a reply omits. A client that knew only one node would not survive that
+    // node's failure.
     let shards = shards(node, 2).await;
     if shards.is_empty() {
         return Value::error(NO_NODE);
     }
+
     match query {
         ClusterQuery::Info => Value::text(&format!(
             "cluster_enabled:1\r\ncluster_state:ok\r\ncluster_slots_assigned:{SLOTS}\r\n\
@@ -53,21 +56,26 @@ pub(crate) async fn query(node: &Node, query: ClusterQuery) -> Value {
         ClusterQuery::Nodes => Value::text(&shards.iter().map(format_line).collect::<String>()),
         ClusterQuery::Slots => Value::Array(shards.iter().map(slot_range).collect()),
         ClusterQuery::Shards => Value::Array(shards.iter().map(format_shard).collect()),
-        ClusterQuery::MyId => unreachable!("it has its reply"),
+        ClusterQuery::MyId => unreachable!("handled above"),
     }
 }
 
-/// Waits a moment for the `wanted` number of shards, as far as the cluster has so many nodes.
+/// Returns the shards. Waits up to [`MAX_WAIT`] until there are `wanted` shards, or as many as the cluster
+/// has nodes.
 pub(super) async fn shards(node: &Node, wanted: usize) -> Vec<Shard> {
-    let (changes, ends_at) = (node.waits.subscribe(Topic::Cluster), node.timers.after(MAX_WAIT));
+    let changes = node.waits.subscribe(Topic::Cluster);
+    let ends_at = node.timers.after(MAX_WAIT);
     loop {
         let cluster = node.cluster();
         let settled =
-            cluster.nodes.iter().filter(|one| one.row.joining.is_none() && one.row.removal.is_none());
+            cluster.nodes.iter().filter(|peer| peer.row.joining.is_none() && peer.row.removal.is_none());
         let shards = current_shards(node, &cluster);
-        if shards.len() >= settled.count().clamp(1, wanted)
-            || node.timers.timeout_at(ends_at, changes.notified()).await.is_none()
-        {
+        if shards.len() >= settled.count().clamp(1, wanted) {
+            return shards;
+        }
+
+        let change = node.timers.timeout_at(ends_at, changes.notified()).await;
+        if change.is_none() {
             return shards;
         }
     }
@@ -76,15 +84,18 @@ pub(super) async fn shards(node: &Node, wanted: usize) -> Vec<Shard> {
 /// Divides the slots among the nodes that can serve and whose address is known. There may be none.
 fn current_shards(node: &Node, cluster: &Status) -> Vec<Shard> {
     // Rule frontend.route.serving: Clients are sent only to nodes that can serve them.
-    let serving = cluster.nodes.iter().filter(|one| one.can_serve);
-    let nodes = serving.filter_map(|one| {
-        let (id, (host, port)) = (one.row.id, one.row.node.client_address.rsplit_once(':')?);
-        let (host, is_own) = (host.trim_matches(['[', ']']).to_owned(), id == members::own_id(cluster));
+    let serving = cluster.nodes.iter().filter(|peer| peer.can_serve);
+    let nodes = serving.filter_map(|peer| {
+        let id = peer.row.id;
+        let (host, port) = peer.row.node.client_address.rsplit_once(':')?;
+        let host = host.trim_matches(['[', ']']).to_owned();
+        let is_own = id == members::own_id(cluster);
         let shard = Shard { id: format_id(id), host, port: port.parse().ok()?, slots: (0, 0), is_own };
-        // The connection to a process that was killed ends long before its last greeting is old.
+        // A killed process loses its connection long before its last greeting expires.
         (is_own || node.host.is_connected(id)).then_some(shard)
     });
     let mut shards: Vec<_> = nodes.collect();
+
     let count = shards.len() as u64;
     for (at, shard) in (0..).zip(&mut shards) {
         shard.slots = (at * SLOTS / count, (at + 1) * SLOTS / count - 1);

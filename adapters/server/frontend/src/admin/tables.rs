@@ -12,19 +12,24 @@ use std::collections::BTreeMap;
 /// Maximum number of sessions in a reply.
 const MAX_LISTED: usize = 1_000;
 
-/// A row for each tenant and table: its part in all groups, and in the group where that is largest.
+/// `QUORATE.USAGE`: one row for each tenant and table. A row has the tenant's total usage, and its largest
+/// usage in one group.
 pub(super) async fn usage(node: &Node, users: &Users) -> Result<Value, Unavailable> {
     node.catch_up_all().await?;
     users.read_applied().await?;
+
     let mut rows = BTreeMap::<_, (u64, u64)>::new();
     for group in node.placement.groups() {
         for (table, usage) in node.inspect_group(group, |service, _| service.usage()).await? {
             for account in usage.tenants() {
                 let (sum, max) = rows.entry((account, table)).or_default();
-                (*sum, *max) = (*sum + usage.of(account), usage.of(account).max(*max));
+                let used = usage.of(account);
+                *sum += used;
+                *max = used.max(*max);
             }
         }
     }
+
     let name = users.account_names();
     let rows = rows.into_iter().map(|((account, table), (sum, max))| {
         Value::Array(vec![name(account), Value::text(table), Value::integer(sum), Value::integer(max)])
@@ -32,22 +37,26 @@ pub(super) async fn usage(node: &Node, users: &Users) -> Result<Value, Unavailab
     Ok(Value::Array(rows.collect()))
 }
 
-/// The first sessions with a higher number than `after`.
+/// `LOCK.SESSIONS`: the first sessions whose numbers are greater than `after`.
 pub(super) async fn sessions(node: &Node, users: &Users, after: u64) -> Result<Value, Unavailable> {
     node.catch_up_all().await?;
     users.read_applied().await?;
-    let (numbering, count, mut sessions) = (node.numbering(), node.placement.count(), BTreeMap::new());
+
+    let numbering = node.numbering();
+    let count = node.placement.count();
+    let mut sessions = BTreeMap::new();
     for group in node.placement.groups() {
         let read = move |service: &Service, now| {
             let listed = service.locks.leases(now).filter_map(|(id, lease)| {
                 let number = numbering.to_client(client_session((group, count), id, lease.client).get());
-                (number > after && !is_subsession(lease.client))
-                    .then(|| (number, (service.session_account(id), lease)))
+                let is_listed = number > after && !is_subsession(lease.client);
+                is_listed.then(|| (number, (service.session_account(id), lease)))
             });
             listed.take(MAX_LISTED).collect::<Vec<_>>()
         };
         sessions.extend(node.inspect_group(group, read).await?);
     }
+
     let name = users.account_names();
     let rows =
         sessions.into_iter().take(MAX_LISTED).map(|(number, (account, Lease { ttl, remaining, .. }))| {
@@ -60,11 +69,13 @@ pub(super) async fn sessions(node: &Node, users: &Users, after: u64) -> Result<V
 pub(super) async fn break_lock(node: &Node, name: Name) -> Result<Value, Unavailable> {
     let group = node.placement.group(&name);
     let was_held = node.administer(group, Command::BreakLock(name)).await?;
-    // The next entry passes the lock on.
+    // The next entry grants the lock to the next waiter, so an empty one follows.
     node.command(group, keyspace::Command::Transaction(Transaction::default())).await?;
     Ok(Value::Integer(was_held.into()))
 }
 
 pub(super) async fn delete_saga(node: &Node, name: Blob) -> Result<Value, Unavailable> {
-    Ok(Value::Integer(node.administer(node.placement.group(&name), Command::DeleteSaga(name)).await?.into()))
+    let group = node.placement.group(&name);
+    let was_deleted = node.administer(group, Command::DeleteSaga(name)).await?;
+    Ok(Value::Integer(was_deleted.into()))
 }
