@@ -1,5 +1,5 @@
-//! The commands: [one row](table) for each, and functions that parse a request into an operation on the
-//! keyspace, the lock table, the saga table, the node or the connection.
+//! The commands. Each has [one row](table) in a table, and a function that parses a request into an operation
+//! on the keyspace, the lock table, the saga table, the node or the connection.
 
 mod acl;
 mod channels;
@@ -36,10 +36,10 @@ pub(crate) const NOT_ALLOWED: &str = "ERR This Redis command is not allowed from
 /// Prefix of the keys that clients cannot write. Databases other than 0 store their keys under it.
 pub(crate) const RESERVED_PREFIX: &[u8] = b"quorate:";
 
-/// A request, or the reply that refuses it.
+/// A parsed command, or the error reply that refuses the request.
 pub(crate) type ParseResult = Result<ParsedCommand, Value>;
 
-/// What the meaning of a request depends on.
+/// The inputs, besides the request itself, that parsing depends on.
 #[derive(Clone, Copy)]
 pub(crate) struct Context<'c> {
     pub(crate) scripts: &'c ScriptCache,
@@ -62,7 +62,8 @@ pub(crate) fn wrong_arity(name: &str) -> Value {
 }
 
 pub(crate) fn unknown_subcommand(request: &Request<'_>) -> Value {
-    let (command, subcommand) = (escaped_excerpt(request.part(0)), escaped_excerpt(request.part(1)));
+    let command = escaped_excerpt(request.part(0));
+    let subcommand = escaped_excerpt(request.part(1));
     Value::error(format!("ERR unknown subcommand '{subcommand}' of '{command}'"))
 }
 

@@ -6,10 +6,10 @@ use super::{
 };
 use crate::resp::{Request, Value};
 
-/// Bits of a password without a number, and the most that can be asked for.
+/// Default and maximum number of bits of a generated password.
 const PASSWORD_BITS: u16 = 256;
 const MAX_PASSWORD_BITS: u16 = 4096;
-/// Number of entries that `ACL LOG` shows without a number.
+/// Default number of entries that `ACL LOG` shows.
 const LOG_ENTRIES: usize = 10;
 /// The subcommands, each with its minimum and maximum number of parts.
 const SUBCOMMANDS: [(&str, usize, usize); 10] = [
@@ -32,7 +32,9 @@ pub(super) fn acl(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     if !(min..=max).contains(&request.len()) {
         return Err(wrong_arity(&format!("acl|{name}")));
     }
-    let (has_argument, number) = (request.len() > 2, request.integer(2));
+
+    let has_argument = request.len() > 2;
+    let number = request.integer(2);
     let command = match name {
         "setuser" => AclCommand::SetUser { name: request.blob(2), rules: request.blobs(3) },
         "getuser" => AclCommand::GetUser(request.blob(2)),

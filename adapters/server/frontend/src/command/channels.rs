@@ -13,12 +13,12 @@ pub(super) fn publish(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     Ok(ParsedCommand::Write(WriteOperation::Publish(message), AnswerFormat::Receivers(0)))
 }
 
-pub(super) fn subscribe(request: &Request<'_>, topic: ChannelKind) -> ParseResult {
-    Ok(ParsedCommand::Connection(ConnectionCommand::Subscribe(topic, request.blobs(1))))
+pub(super) fn subscribe(request: &Request<'_>, kind: ChannelKind) -> ParseResult {
+    Ok(ParsedCommand::Connection(ConnectionCommand::Subscribe(kind, request.blobs(1))))
 }
 
-pub(super) fn unsubscribe(request: &Request<'_>, topic: ChannelKind) -> ParseResult {
-    Ok(ParsedCommand::Connection(ConnectionCommand::Unsubscribe(topic, request.blobs(1))))
+pub(super) fn unsubscribe(request: &Request<'_>, kind: ChannelKind) -> ParseResult {
+    Ok(ParsedCommand::Connection(ConnectionCommand::Unsubscribe(kind, request.blobs(1))))
 }
 
 /// `PUBSUB CHANNELS [pattern]`, `PUBSUB NUMSUB [channel ...]` and `PUBSUB NUMPAT`.

@@ -8,7 +8,7 @@ use quorate_kv::keyspace::{
 };
 use std::time::Duration;
 
-/// The arguments after the key, and further ones.
+/// The arguments after the key, followed by `added`.
 fn arguments(request: &Request<'_>, added: &[&str]) -> Vec<Blob> {
     let added = added.iter().map(|text| Blob::from(*text));
     (2..request.len()).map(|at| request.blob(at)).chain(added).collect()
@@ -20,12 +20,13 @@ pub(super) fn write(
     format: AnswerFormat,
     added: &[&str],
 ) -> ParseResult {
-    let (key, arguments) = (request.blob(1), arguments(request, added));
+    let key = request.blob(1);
+    let arguments = arguments(request, added);
     Ok(ParsedCommand::Write(WriteOperation::Collection { key, command, arguments }, format))
 }
 
-/// `XADD`. The option `NOMKSTREAM` may follow the limit, and is moved before it, where the keyspace expects
-/// it.
+/// `XADD`. Clients may put `NOMKSTREAM` after the trimming options. The keyspace expects it before them, so
+/// it is moved there.
 pub(super) fn add_entry(
     request: &Request<'_>,
     command: CollectionCommand,
@@ -49,7 +50,8 @@ pub(super) fn read(
     format: AnswerFormat,
     added: &[&str],
 ) -> ParseResult {
-    let (key, arguments) = (request.blob(1), arguments(request, added));
+    let key = request.blob(1);
+    let arguments = arguments(request, added);
     Ok(ParsedCommand::Query(Query::Collection { key, command, arguments }, format))
 }
 
@@ -74,7 +76,7 @@ pub(super) fn pop(
     write(request, command, if request.len() == 2 { AnswerFormat::SingleScore } else { format }, added)
 }
 
-/// An argument by which all nodes choose the same members.
+/// A random seed as an argument, so that all nodes choose the same members.
 pub(super) fn random(context: &Context<'_>) -> String {
     (context.random >> 1).to_string()
 }
@@ -102,11 +104,15 @@ fn parse_move(request: &Request<'_>) -> Result<ListMove, Value> {
 
 /// A command that waits until it finds an element. Its last argument is the timeout.
 pub(super) fn wait(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
-    let (taking, mut call) = (parse_taking(request)?, procedure::call(request, element::take));
+    let taking = parse_taking(request)?;
+    let mut call = procedure::call(request, element::take);
     if let Taking::Move(_) = taking {
+        // A move waits only for its source.
         call.keys.truncate(1);
     }
-    Ok(ParsedCommand::Wait(Awaited::Element(taking, call), parse_timeout(request.part(request.len() - 1))?))
+
+    let timeout = parse_timeout(request.part(request.len() - 1))?;
+    Ok(ParsedCommand::Wait(Awaited::Element(taking, call), timeout))
 }
 
 pub(super) fn parse_taking(request: &Request<'_>) -> Result<Taking, Value> {

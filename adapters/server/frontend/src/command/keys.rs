@@ -15,10 +15,10 @@ use quorate_kv::keyspace::{
 const MAX_COUNT: u32 = 1_000;
 
 pub(super) fn set(request: &Request<'_>, context: &Context<'_>) -> ParseResult {
-    Ok(match parse_set(request, context.unix_millis())? {
-        (write, None) => ParsedCommand::Write(write, AnswerFormat::Plain),
-        (_, Some(_)) => return run(request, string::set_if),
-    })
+    match parse_set(request, context.unix_millis())? {
+        (write, None) => Ok(ParsedCommand::Write(write, AnswerFormat::Plain)),
+        (_, Some(_)) => run(request, string::set_if),
+    }
 }
 
 /// The operation of a `SET`, and the position of its option `IFEQ` or `IFNE`.
@@ -26,10 +26,15 @@ pub(super) fn parse_set(
     request: &Request<'_>,
     unix_millis: u64,
 ) -> Result<(WriteOperation, Option<usize>), Value> {
-    let (mut condition, mut expiry, mut get, mut comparison) = (None, None, false, None);
+    let mut condition = None;
+    let mut expiry = None;
+    let mut get = false;
+    let mut comparison = None;
+
     let mut at = 3;
     while at < request.len() {
-        let (is_option, has_argument) = (|word| request.is(at, word), at + 1 < request.len());
+        let is_option = |word| request.is(at, word);
+        let has_argument = at + 1 < request.len();
         if is_option("nx") {
             set_option(&mut condition, Condition::IfAbsent)?;
         } else if is_option("xx") {
@@ -50,7 +55,9 @@ pub(super) fn parse_set(
         }
         at += 1;
     }
-    Ok((set_change(request, 2, condition.unwrap_or_default(), expiry.unwrap_or_default(), get), comparison))
+
+    let write = set_operation(request, 2, condition.unwrap_or_default(), expiry.unwrap_or_default(), get);
+    Ok((write, comparison))
 }
 
 /// Sets an option. Repeating it, or giving another one that excludes it, is a syntax error.
@@ -62,7 +69,7 @@ fn set_option<T>(option: &mut Option<T>, value: T) -> Result<(), Value> {
 }
 
 /// A `Set` of the request's first key to the part at position `value`.
-fn set_change(
+fn set_operation(
     request: &Request<'_>,
     value: usize,
     condition: Condition,
@@ -89,7 +96,7 @@ pub(super) fn mset(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
 
 pub(super) fn setnx(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     Ok(ParsedCommand::Write(
-        set_change(request, 2, Condition::IfAbsent, Expiry::Never, false),
+        set_operation(request, 2, Condition::IfAbsent, Expiry::Never, false),
         AnswerFormat::WasSet,
     ))
 }
@@ -99,7 +106,7 @@ pub(super) fn setex(request: &Request<'_>, context: &Context<'_>) -> ParseResult
     let (name, unit) =
         if request.is(0, "setex") { ("setex", Unit::Seconds) } else { ("psetex", Unit::Millis) };
     let expiry = unit.positive(name, request.integer(2), context.unix_millis())?;
-    Ok(ParsedCommand::Write(set_change(request, 3, Condition::Always, expiry, false), AnswerFormat::Plain))
+    Ok(ParsedCommand::Write(set_operation(request, 3, Condition::Always, expiry, false), AnswerFormat::Plain))
 }
 
 pub(super) fn delifeq(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
@@ -109,14 +116,14 @@ pub(super) fn delifeq(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
 
 pub(super) fn getset(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     Ok(ParsedCommand::Write(
-        set_change(request, 2, Condition::Always, Expiry::Never, true),
+        set_operation(request, 2, Condition::Always, Expiry::Never, true),
         AnswerFormat::Plain,
     ))
 }
 
 /// Replaces the value by one that expires at once, and returns the previous value.
 pub(super) fn getdel(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
-    let change = set_change(request, 2, Condition::IfPresent, Expiry::In { millis: 0 }, true);
+    let change = set_operation(request, 2, Condition::IfPresent, Expiry::In { millis: 0 }, true);
     Ok(ParsedCommand::Write(change, AnswerFormat::Plain))
 }
 
@@ -152,12 +159,12 @@ const KINDS: [ValueKind; 6] = [
 
 /// The reply to `DUMP` for a value.
 pub(super) fn dump_value(kind: ValueKind, value: &[u8]) -> Value {
-    let number = KINDS.iter().position(|other| other.name() == kind.name()).unwrap_or_default();
+    let number = KINDS.iter().position(|known| known.name() == kind.name()).unwrap_or_default();
     Value::Bulk([&[number as u8], value].concat().into())
 }
 
-/// `DUMP key [FROM position]`. With a position, the reply has the next one, the revision of the key, and a
-/// part of the value.
+/// `DUMP key [FROM position]`. With a position, the reply has the next position, the revision of the key, and
+/// a part of the value.
 pub(super) fn dump(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     let format = match request.len() {
         2 => AnswerFormat::Dump,
@@ -184,17 +191,17 @@ pub(super) fn parse_restore(request: &Request<'_>, unix_millis: u64) -> Result<W
     if (4..request.len()).any(|at| !request.is(at, "replace") && !request.is(at, "absttl")) {
         return Err(syntax_error());
     }
+
     let invalid_ttl = || Value::error("ERR Invalid TTL value, must be >= 0");
     let unit = if has("absttl") { Unit::UnixMillis } else { Unit::Millis };
     let expiry = match request.integer(2).filter(|number| *number >= 0).ok_or_else(invalid_ttl)? {
         0 => Expiry::Never,
         number => unit.expiry(number, unix_millis).ok_or_else(invalid_ttl)?,
     };
-    let kind = request
-        .part(3)
-        .split_first()
-        .and_then(|(kind, value)| Some((*KINDS.get(usize::from(*kind))?, value)));
-    let (kind, value) = kind.ok_or_else(|| refusal_error(OperationError::Malformed))?;
+
+    let malformed = || refusal_error(OperationError::Malformed);
+    let (kind_number, value) = request.part(3).split_first().ok_or_else(malformed)?;
+    let kind = *KINDS.get(usize::from(*kind_number)).ok_or_else(malformed)?;
     Ok(WriteOperation::Restore { key: request.blob(1), kind, value: value.into(), expiry })
 }
 
@@ -206,7 +213,10 @@ pub(super) fn dbsize(_: &Request<'_>, _: &Context<'_>) -> ParseResult {
 pub(super) fn scan(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     let cursor = request.integer(1).and_then(|cursor| u64::try_from(cursor).ok());
     let cursor = cursor.ok_or_else(|| Value::error("ERR invalid cursor"))?;
-    let (mut count, mut pattern, mut kind) = (10, None, None);
+
+    let mut count = 10;
+    let mut pattern = None;
+    let mut kind = None;
     for at in (2..request.len()).step_by(2) {
         if at + 1 == request.len() {
             return Err(syntax_error());
@@ -218,13 +228,14 @@ pub(super) fn scan(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
         } else if request.is(at, "type") {
             kind = KINDS.into_iter().find(|kind| request.is(at + 1, kind.name()));
             if kind.is_none() {
-                // There are no keys of other types.
+                // No key has an unknown type, and this pattern matches nothing.
                 pattern = Some("[]".into());
             }
         } else {
             return Err(syntax_error());
         }
     }
+
     Ok(scan_command(ScanKind::Some { cursor, count: count.min(MAX_COUNT), pattern, kind }))
 }
 
@@ -244,7 +255,8 @@ fn scan_command(kind: ScanKind) -> ParsedCommand {
     ParsedCommand::Scan(Scan { database: Database::default(), kind })
 }
 
-/// With a value, only its holder gets a token; without, the reply is the token of the current holder.
+/// `FENCE key [value]`. With a value, the client gets a token only if the key holds that value. Without one,
+/// the reply is the token of the current holder.
 pub(super) fn fence(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     let key = request.blob(1);
     if request.len() == 3 {
@@ -284,6 +296,7 @@ pub(super) fn expire(request: &Request<'_>, context: &Context<'_>) -> ParseResul
     let units = [("pexpire", Unit::Millis), ("expireat", Unit::UnixSeconds), ("pexpireat", Unit::UnixMillis)];
     let (name, unit) =
         units.into_iter().find(|(name, _)| request.is(0, name)).unwrap_or(("expire", Unit::Seconds));
+
     let options = ["nx", "xx", "gt", "lt"];
     if let Some(at) = (3..request.len()).find(|at| !options.iter().any(|option| request.is(*at, option))) {
         return Err(Value::error(format!(
@@ -295,7 +308,7 @@ pub(super) fn expire(request: &Request<'_>, context: &Context<'_>) -> ParseResul
         [false, false, false, false] => None,
         [true, false, false, false] => Some(DeadlineCondition::IfNone),
         [false, true, false, false] => Some(DeadlineCondition::IfAny),
-        // A key without a deadline counts as one with the latest.
+        // A key without a deadline counts as expiring later than any other.
         [false, _, true, false] => Some(DeadlineCondition::IfLater),
         [false, false, false, true] => Some(DeadlineCondition::IfEarlier),
         [false, true, false, true] => Some(DeadlineCondition::IfAnyAndEarlier),
@@ -306,6 +319,7 @@ pub(super) fn expire(request: &Request<'_>, context: &Context<'_>) -> ParseResul
             return Err(Value::error("ERR GT and LT options at the same time are not compatible"));
         }
     };
+
     let number = request.integer(2).ok_or_else(not_an_integer)?;
     let expiry = unit.expiry(number, context.unix_millis()).ok_or_else(|| invalid_expire(name))?;
     Ok(ParsedCommand::Write(set_expiry(request.blob(1), expiry, condition), AnswerFormat::Plain))
@@ -338,10 +352,8 @@ pub(super) fn decrby(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
 }
 
 fn add_integer(key: Blob, by: Option<i64>) -> ParseResult {
-    Ok(ParsedCommand::Write(
-        WriteOperation::Add { key, delta: by.ok_or_else(not_an_integer)? },
-        AnswerFormat::Plain,
-    ))
+    let delta = by.ok_or_else(not_an_integer)?;
+    Ok(ParsedCommand::Write(WriteOperation::Add { key, delta }, AnswerFormat::Plain))
 }
 
 /// Unit of an expiry argument.
@@ -373,10 +385,12 @@ impl Unit {
             Self::Seconds | Self::UnixSeconds => number.checked_mul(1_000)?,
         };
         let positive = u64::try_from(millis).unwrap_or(0);
+
         Some(match self {
-            // As in Redis, the time of expiry has to be a number, too.
             Self::Seconds | Self::Millis => {
-                millis.checked_add_unsigned(now_millis).map(|_| Expiry::In { millis: positive })?
+                // As in Redis, the absolute time of expiry must not overflow either.
+                millis.checked_add_unsigned(now_millis)?;
+                Expiry::In { millis: positive }
             }
             Self::UnixSeconds | Self::UnixMillis => {
                 Expiry::At(TimeOfDay { unix_millis: positive, millis: positive.saturating_sub(now_millis) })
@@ -384,7 +398,7 @@ impl Unit {
         })
     }
 
-    /// The same for a command that needs a positive number.
+    /// Like [`expiry`](Self::expiry), for a command that requires a positive number.
     pub(super) fn positive(
         self,
         command: &str,

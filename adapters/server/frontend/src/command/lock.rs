@@ -44,7 +44,7 @@ pub(crate) struct ListedLock {
 
 /// Session that holds a lock or waits for it.
 pub(crate) struct Participant {
-    /// The number that its client uses; `None` if it has expired.
+    /// The session number that the client knows. `None` if the session has expired.
     pub(crate) session: Option<SessionId>,
     /// Token of a holder.
     pub(crate) token: Option<Token>,
@@ -73,38 +73,46 @@ pub(super) fn close(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
 
 /// `LOCK.ACQUIRE session name [wait-ms] [SHARED | LIMIT n] [VALUE value] [DELAY ms] [DETECT]`
 pub(super) fn acquire(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
-    let (session, name) = (session(request)?, name(request, 2)?);
+    let session = session(request)?;
+    let name = name(request, 2)?;
+
     let has_wait = request.len() > 3 && !OPTIONS.iter().any(|option| request.is(3, option));
     let wait = match has_wait.then(|| millis(request, 3, "wait time")).transpose()? {
         None => Wait::Unlimited,
         Some(Duration::ZERO) => Wait::No,
         Some(duration) => Wait::AtMost(duration),
     };
-    let first = 3 + usize::from(has_wait);
-    Ok(ParsedCommand::Lock(if request.len() == first {
+
+    let first_option = if has_wait { 4 } else { 3 };
+    let command = if request.len() == first_option {
         Command::Acquire { session, name, wait }
     } else {
-        Command::AcquireWith { options: options(request, first)?.into(), session, name, wait }
-    }))
+        Command::AcquireWith { options: options(request, first_option)?.into(), session, name, wait }
+    };
+    Ok(ParsedCommand::Lock(command))
 }
 
 /// `LOCK.UPDATE session name token [SHARED | LIMIT n] [VALUE value] [DELAY ms]`
 pub(super) fn update(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
-    let (session, name) = (session(request)?, name(request, 2)?);
-    let (token, options) = (Token::new(number(request, 3, "token")?), options(request, 4)?.into());
+    let session = session(request)?;
+    let name = name(request, 2)?;
+    let token = Token::new(number(request, 3, "token")?);
+    let options = options(request, 4)?.into();
     Ok(ParsedCommand::Lock(Command::Update { options, session, name, token }))
 }
 
 /// `LOCK.OBSERVE name revision [wait-ms]`
 pub(super) fn observe(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
-    let (name, seen) = (name(request, 1)?, Revision::new(number(request, 2, "revision")?));
+    let name = name(request, 1)?;
+    let seen = Revision::new(number(request, 2, "revision")?);
     let wait = (request.len() > 3).then(|| millis(request, 3, "wait time")).transpose()?;
     Ok(ParsedCommand::LockQuery(LockQuery::Observe { name, seen, wait }))
 }
 
 /// `LOCK.ACQUIREALL session wait-ms name [name ...]`
 pub(super) fn acquire_all(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
-    let (session, wait) = (session(request)?, millis(request, 2, "wait time")?);
+    let session = session(request)?;
+    let wait = millis(request, 2, "wait time")?;
     let names = (3..request.len()).map(|index| name(request, index)).collect::<Result<_, _>>()?;
     Ok(ParsedCommand::LockSet(LockSet { session, names, wait }))
 }
@@ -119,11 +127,12 @@ pub(super) fn list(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
 
 /// `LOCK.SESSIONS [AFTER session]`
 pub(super) fn sessions(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
-    Ok(ParsedCommand::Node(NodeCommand::Sessions(match find_after(request)? {
+    let after = match find_after(request)? {
         Some(at) => number(request, at, "session")?,
         None if request.len() == 1 => 0,
         None => return Err(syntax_error()),
-    })))
+    };
+    Ok(ParsedCommand::Node(NodeCommand::Sessions(after)))
 }
 
 /// `LOCK.BREAK name`
@@ -142,7 +151,8 @@ pub(super) fn find_after(request: &Request<'_>) -> Result<Option<usize>, Value> 
 
 /// `LOCK.RELEASE session name token`
 pub(super) fn release(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
-    let (session, name) = (session(request)?, name(request, 2)?);
+    let session = session(request)?;
+    let name = name(request, 2)?;
     let token = Token::new(number(request, 3, "token")?);
     Ok(ParsedCommand::Lock(Command::Release { session, name, token }))
 }
@@ -171,7 +181,7 @@ pub(crate) fn reply_value(reply: &Reply, account: Account) -> Value {
     }
 }
 
-/// The error reply to a request with the number of a session or a claim of another cluster.
+/// The error reply for a session number or claim token that another cluster has issued.
 pub(crate) fn wrong_cluster() -> Value {
     Value::error(
         "WRONGCLUSTER this session or token belongs to another cluster, or to the one from which this one \
@@ -180,8 +190,8 @@ pub(crate) fn wrong_cluster() -> Value {
     )
 }
 
-/// The error reply when a request would wait for sessions that wait for it. It names them and their locks,
-/// unless they have stopped waiting meanwhile.
+/// The error reply for a request that would deadlock. The reply names the sessions in the cycle and the locks
+/// that they wait for, unless they have stopped waiting meanwhile.
 pub(crate) fn cycle_error(cycle: Vec<(SessionId, Name)>) -> Value {
     let waits = cycle.iter().map(|(session, name)| format!("session {} waits for '{name}'", session.get()));
     let waits = waits.collect::<Vec<_>>().join(", ");
@@ -235,7 +245,7 @@ fn limit_error(limit: Limit, account: Account) -> Value {
     full_error(what, capacity, account.is_tenant() && limit != Limit::Waiters, remedy)
 }
 
-/// The error reply when a table is full, or the share of a tenant in it.
+/// The error reply when a table is full, or a tenant has used up its share of the table.
 pub(super) fn full_error(what: &str, capacity: usize, is_share: bool, remedy: &str) -> Value {
     let (limit, scope) = match is_share {
         true => (share(capacity as u64), " (the share of this user in a group; less if that is nearly full)"),
@@ -259,9 +269,10 @@ fn name(request: &Request<'_>, index: usize) -> Result<Name, Value> {
     Name::new(request.part(index)).ok_or_else(too_long)
 }
 
-/// The options from this part on.
+/// Parses the options that start at position `first`.
 fn options(request: &Request<'_>, first: usize) -> Result<LockOptions, Value> {
-    let (mut options, mut parts) = (LockOptions::default(), first..request.len());
+    let mut options = LockOptions::default();
+    let mut parts = first..request.len();
     while let Some(option) = parts.next() {
         let mut argument = || parts.next().ok_or_else(syntax_error);
         if request.is(option, "shared") {

@@ -22,9 +22,9 @@ pub(crate) enum ParsedCommand {
     Fence(OwnFence),
     /// A script or a procedure.
     Script(ScriptCall),
-    /// A command that waits, at most for this time. `None` stands for no limit.
+    /// A blocking command and its timeout. `None` stands for no limit.
     Wait(Awaited, Option<Duration>),
-    /// Goes through all keys.
+    /// A command that iterates over all keys.
     Scan(Scan),
     Lock(LockCommand),
     LockQuery(lock::LockQuery),
@@ -40,8 +40,8 @@ pub(crate) enum ParsedCommand {
 }
 
 impl ParsedCommand {
-    /// Changes the names of a database to keys in the keyspace, and counts the receivers of a message on this
-    /// node.
+    /// Translates the key names of a database to keys of the keyspace. For `PUBLISH`, counts the receivers on
+    /// this node instead.
     pub(crate) fn locate(&mut self, database: Database, channels: &Channels) {
         let mut locate = |key: &mut Blob| *key = database.key(key);
         match self {
@@ -52,8 +52,12 @@ impl ParsedCommand {
             Self::Write(write, _) => write.map_keys(&mut locate),
             Self::Query(query, _) => query.map_keys(&mut locate),
             Self::Fence(fence) => locate(&mut fence.key),
-            Self::Connection(ConnectionCommand::Watch(keys)) => keys.iter_mut().for_each(locate),
-            // The keys of each command in it are changed when it runs.
+            Self::Connection(ConnectionCommand::Watch(keys)) => {
+                for key in keys {
+                    locate(key);
+                }
+            }
+            // The keys of each command in a script are translated when that command runs.
             Self::Script(call) | Self::Wait(Awaited::Element(_, call), _) => call.database = database,
             Self::Wait(Awaited::Entries(read), _) => locate(&mut read.key),
             Self::Scan(scan) => scan.database = database,
@@ -71,8 +75,8 @@ impl ParsedCommand {
 /// What a client waits for.
 #[derive(Debug)]
 pub(crate) enum Awaited {
-    /// An element of the first key of the call that has one. The call runs in `MULTI` and in scripts, where
-    /// nothing waits.
+    /// An element of the first of the call's keys that has one. The call itself runs only inside `MULTI` or a
+    /// script, where nothing waits.
     Element(Taking, ScriptCall),
     /// Entries of a stream.
     Entries(StreamRead),
@@ -81,15 +85,15 @@ pub(crate) enum Awaited {
 /// How a client takes an element.
 #[derive(Clone, Debug)]
 pub(crate) enum Taking {
-    /// With this command, from a list or a sorted set.
+    /// Pops from a list or a sorted set with this command.
     Pop(CollectionCommand),
-    /// To another list. Both have the names that the client uses.
+    /// Moves to another list. The keys are the client's names, without the prefix of the database.
     Move(ListMove),
 }
 
 impl Taking {
-    /// The reply to a client that has popped from a key: its name, and an element or a member with its score.
-    /// `None` if there was none.
+    /// The reply to a blocking pop: the name of the key, followed by an element, or by a member and its
+    /// score. `None` if the key had no element.
     pub(crate) fn reply(name: &Blob, popped: OperationReply) -> Option<Value> {
         let element = match AnswerFormat::SingleScore.value(popped) {
             Value::Null => Vec::new(),
@@ -184,7 +188,7 @@ pub(crate) enum NodeCommand {
     Acl(AclCommand),
     /// `QUORATE.USAGE`.
     Usage,
-    /// `LOCK.SESSIONS`, with higher numbers than this one.
+    /// `LOCK.SESSIONS`: lists the sessions after this number.
     Sessions(u64),
     /// `LOCK.BREAK`.
     BreakLock(quorate::lock_service::Name),

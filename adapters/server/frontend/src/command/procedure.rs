@@ -1,4 +1,4 @@
-//! Commands that need several operations on the keyspace. They run as scripts do, on copies of their keys.
+//! Commands that need several operations on the keyspace. Like scripts, they run on copies of their keys.
 //!
 //! A procedure checks everything before its first write, so an error changes nothing.
 
@@ -71,18 +71,21 @@ impl<'k> Keys<'k> {
     }
 
     fn execute(&mut self, operation: impl Into<Operation>) -> Outcome<OperationReply> {
-        let (mut operation, database) = (operation.into(), self.database);
+        let database = self.database;
+        let mut operation = operation.into();
         match &mut operation {
             Operation::Write(write) => write.map_keys(&mut |key| *key = database.key(key)),
             Operation::Query(query) => query.map_keys(&mut |key| *key = database.key(key)),
         }
+
         match (self.execute)(operation).map_err(Failure::Aborted)? {
             OperationReply::Error(error) => Err(refusal_error(error).into()),
             reply => Ok(reply),
         }
     }
 
-    /// A write after an earlier one of the same command. If it fails, nothing changes.
+    /// Executes a write that follows an earlier write of the same command. A failure aborts the whole
+    /// transaction, so that the earlier write does not take effect alone.
     fn write_or_abort(&mut self, write: WriteOperation) -> Outcome<OperationReply> {
         match self.execute(write) {
             Err(Failure::Refused(error)) => Err(Failure::Aborted(Aborted(error))),
@@ -91,19 +94,17 @@ impl<'k> Keys<'k> {
     }
 
     fn item(&mut self, key: &Blob) -> Outcome<Option<Item>> {
-        Ok(if let OperationReply::Item(item) = self.execute(Query::Item { key: key.clone() })? {
-            item
-        } else {
-            None
-        })
+        match self.execute(Query::Item { key: key.clone() })? {
+            OperationReply::Item(item) => Ok(item),
+            _ => Ok(None),
+        }
     }
 
     fn string(&mut self, key: &Blob) -> Outcome<Option<Blob>> {
-        Ok(if let OperationReply::Value(value) = self.execute(Query::Get { key: key.clone() })? {
-            value
-        } else {
-            None
-        })
+        match self.execute(Query::Get { key: key.clone() })? {
+            OperationReply::Value(value) => Ok(value),
+            _ => Ok(None),
+        }
     }
 }
 

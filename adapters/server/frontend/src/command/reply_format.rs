@@ -55,20 +55,7 @@ impl ReplyFormat {
             (Self::Fence | Self::Transaction(_), Ok(Reply::Operation(answer))) => {
                 AnswerFormat::Plain.value(answer)
             }
-            (Self::Transaction(queue), Ok(Reply::Transaction(answers))) => {
-                let mut answers = answers.into_iter();
-                let mut next = || answers.next().unwrap_or(OperationReply::ConditionFailed);
-                let value = |queued| match queued {
-                    QueuedReply::Fixed(value) => value,
-                    QueuedReply::Answer(format) => format.value(next()),
-                    QueuedReply::Fence => OwnFence::value(next(), next()),
-                    QueuedReply::Stream(read) => read.value(next()),
-                    QueuedReply::Script(_) | QueuedReply::Scan(_) => {
-                        unreachable!("the interpreter runs these transactions")
-                    }
-                };
-                Value::Array(queue.into_iter().map(value).collect())
-            }
+            (Self::Transaction(queue), Ok(Reply::Transaction(answers))) => exec_value(queue, answers),
             (Self::Fence, Ok(Reply::Transaction(answers))) => {
                 match <[OperationReply; 2]>::try_from(answers) {
                     Ok([held, fence]) => OwnFence::value(held, fence),
@@ -80,6 +67,26 @@ impl ReplyFormat {
     }
 }
 
+/// The reply to `EXEC`. Each queued request consumes the replies to its operations.
+fn exec_value(queue: Vec<QueuedReply>, answers: Vec<OperationReply>) -> Value {
+    let mut answers = answers.into_iter();
+    let mut next = || answers.next().unwrap_or(OperationReply::ConditionFailed);
+    let value = |queued| match queued {
+        QueuedReply::Fixed(value) => value,
+        QueuedReply::Answer(format) => format.value(next()),
+        QueuedReply::Fence => {
+            let held = next();
+            let fence = next();
+            OwnFence::value(held, fence)
+        }
+        QueuedReply::Stream(read) => read.value(next()),
+        QueuedReply::Script(_) | QueuedReply::Scan(_) => {
+            unreachable!("the interpreter runs these transactions")
+        }
+    };
+    Value::Array(queue.into_iter().map(value).collect())
+}
+
 /// Reply format of an operation. Replies that a format does not convert use [`default_value`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AnswerFormat {
@@ -89,13 +96,13 @@ pub(crate) enum AnswerFormat {
     WasSet,
     /// `TTL` and `PTTL`: the time to live, rounded to a unit, at this Unix time.
     TimeToLive { unit_millis: u64, unix_millis: u64 },
-    /// `EXPIRETIME` and `PEXPIRETIME`: the same as a Unix time.
+    /// `EXPIRETIME` and `PEXPIRETIME`: the deadline as a Unix time, rounded to a unit.
     Deadline { unit_millis: u64, unix_millis: u64 },
     /// `STRLEN`: length of the value.
     Length,
     /// `TYPE`: name of the type.
     TypeName,
-    /// `HMSET`: the number of fields is no part of the reply.
+    /// `HMSET`: `OK` instead of the number of fields.
     Done,
     /// Alternating fields and values.
     Map,
@@ -156,18 +163,7 @@ impl AnswerFormat {
                 let pairs = pairs(values, double).into_iter();
                 Value::Array(pairs.flat_map(|(member, score)| [member, score]).collect())
             }
-            (Self::Entries, OperationReply::Values(values)) => {
-                let entry = |[id, fields]: [Option<Blob>; 2]| {
-                    let fields = fields.iter().flat_map(|fields| parts(fields));
-                    Value::Array(vec![
-                        value(id),
-                        Value::Array(fields.map(|part| Value::Bulk(part.into())).collect()),
-                    ])
-                };
-                let mut values = values.into_iter();
-                let entries = std::iter::from_fn(|| Some([values.next()?, values.next()?]));
-                Value::Array(entries.map(entry).collect())
-            }
+            (Self::Entries, OperationReply::Values(values)) => entries_value(values),
             // `RESTORE` could not accept so large a value.
             (Self::Dump, OperationReply::Item(Some(item))) if item.value.len() > VALUE_BYTES => {
                 refusal_error(OperationError::ValueTooLong)
@@ -197,7 +193,20 @@ impl AnswerFormat {
     }
 }
 
-/// `millis` gets the time to live, and the deadline if that is a time of day.
+/// Converts alternating IDs and encoded fields to the entries of a stream.
+fn entries_value(values: Vec<Option<Blob>>) -> Value {
+    let entry = |[id, fields]: [Option<Blob>; 2]| {
+        let fields = fields.iter().flat_map(|fields| parts(fields));
+        Value::Array(vec![value(id), Value::Array(fields.map(|part| Value::Bulk(part.into())).collect())])
+    };
+
+    let mut values = values.into_iter();
+    let entries = std::iter::from_fn(|| Some([values.next()?, values.next()?]));
+    Value::Array(entries.map(entry).collect())
+}
+
+/// Formats a time, rounded to a unit. `millis` computes that time from the time to live, and from the Unix
+/// deadline if the key has one.
 fn in_unit(remaining: Remaining, unit_millis: u64, millis: impl Fn(u64, Option<u64>) -> u64) -> Value {
     let millis = match remaining {
         Remaining::Absent => return Value::Integer(-2),
@@ -227,7 +236,7 @@ fn default_value(answer: OperationReply) -> Value {
         OperationReply::Done => Value::OK,
         OperationReply::ConditionFailed => Value::Null,
         OperationReply::Integer(number) => Value::Integer(number),
-        OperationReply::Value(one) => value(one),
+        OperationReply::Value(bytes) => value(bytes),
         OperationReply::Values(values) => Value::Array(values.into_iter().map(value).collect()),
         OperationReply::Compared { equal, .. } => Value::Integer(equal.into()),
         OperationReply::Remaining(remaining) => in_unit(remaining, 1, |millis, _| millis),

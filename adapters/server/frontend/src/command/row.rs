@@ -16,7 +16,7 @@ pub(crate) struct Row {
     pub(crate) parse: fn(&Request<'_>, &Context<'_>) -> ParseResult,
 }
 
-/// The use of a key by a command. The pattern of a user allows either or both.
+/// The kind of access that a command needs to a key, or that a user's pattern grants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Access {
     pub(crate) reads: bool,
@@ -28,7 +28,7 @@ impl Access {
     pub(crate) const WRITE: Self = Self { reads: false, writes: true };
     /// Changes a value, and reveals something of it.
     pub(crate) const FULL: Self = Self { reads: true, writes: true };
-    /// Names a key, and no more.
+    /// Only names a key.
     pub(crate) const NONE: Self = Self { reads: false, writes: false };
 
     pub(crate) const fn includes(self, needed: Self) -> bool {
@@ -36,23 +36,35 @@ impl Access {
     }
 }
 
-/// Stands for the position of a key if a command may use any.
+/// Replaces the position of a key if a command may use any key.
 pub(crate) const EVERY_KEY: usize = usize::MAX;
 
-/// Visits the position of each key of a request, with its use.
+/// Visits the position of each key of a request, with the access that it needs.
 type FindKeys = fn(&Request<'_>, &mut dyn FnMut(usize, Access));
 
 /// The names in a request for which a user needs a permission.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Keys {
     pub(crate) kind: NameKind,
-    /// The first position, the last one, and the step, as `COMMAND` returns them. A negative one counts from
-    /// the end.
-    pub(super) positions: (usize, isize, usize),
-    /// The use of the first one, and of the others.
+    pub(super) positions: Positions,
+    /// The access to the first name, and to the others.
     pub(super) access: (Access, Access),
     /// Replaces `positions` and `access`, if options or numbers in the request matter.
     pub(super) find: Option<FindKeys>,
+}
+
+/// The positions of the names in a request, as `COMMAND` returns them.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Positions {
+    /// Zero if the request has no names at fixed positions.
+    pub(super) first: usize,
+    /// Counts from the end if it is negative.
+    pub(super) last: isize,
+    pub(super) step: usize,
+}
+
+impl Positions {
+    pub(super) const NONE: Self = Self { first: 0, last: 0, step: 0 };
 }
 
 /// What the names in a request stand for.
@@ -69,8 +81,8 @@ impl Keys {
     pub(crate) fn visit(&self, request: &Request<'_>, visit: &mut dyn FnMut(usize, Access)) {
         match (self.find, self.positions) {
             (Some(find), _) => find(request, visit),
-            (None, (0, ..)) => {}
-            (None, (first, last, step)) => {
+            (None, Positions { first: 0, .. }) => {}
+            (None, Positions { first, last, step }) => {
                 let last =
                     usize::try_from(last).unwrap_or_else(|_| request.len().saturating_add_signed(last));
                 for at in (first..request.len().min(last + 1)).step_by(step) {
@@ -124,27 +136,30 @@ impl Categories {
     }
 }
 
-/// When a connection may handle a command. Its [class](crate::connection) then says what it may run beside.
+/// Flags that say when a connection may handle a command. The [class](crate::connection) of its call then
+/// decides which requests may run beside it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Order(pub(super) u8);
 
-/// When this node knows the users of the cluster, and the client is logged in.
+/// The default: the command runs once this node knows the users of the cluster, and the client is logged in.
 pub(super) const USUAL: u8 = 0;
-/// Also before this node knows the users: it needs no majority. Its list may be outdated then, so
-/// the reply shows nothing of keys, settings or other clients.
+/// The command needs no majority, and also runs before this node knows the users. The node's list may be
+/// outdated then, so the reply must reveal no keys, settings or other clients.
 pub(super) const LOCAL: u8 = 1;
-/// Also before the client is logged in.
+/// The command also runs before the client is logged in.
 pub(super) const GUEST: u8 = 1 << 1;
-/// Also while a client of RESP2 is subscribed.
+/// The command also runs while a RESP2 client is subscribed.
 pub(super) const SUBSCRIBED: u8 = 1 << 2;
-/// Not before the earlier requests have completed: it takes effect, or looks at what others change, when it
-/// is handled.
+/// The command takes effect, or reads what other requests change, as soon as it is handled. So it waits until
+/// the earlier requests have completed.
 pub(super) const AT_ONCE: u8 = 1 << 3;
-/// Also while earlier subscriptions wait for their confirmations.
+/// The command also runs while earlier subscriptions wait for their confirmations.
 pub(super) const SUBSCRIBES: u8 = 1 << 4;
-/// Never in a script: the command would act before the script's writes commit, and again at each retry.
+/// The command is not allowed in a script. It would act before the script's writes commit, and again at each
+/// retry.
 pub(super) const NO_SCRIPT: u8 = 1 << 5;
-/// As `NO_SCRIPT`, and with a line in the audit log: it changes the cluster or its users, or needs all keys.
+/// Like `NO_SCRIPT`, and the command is written to the audit log. It changes the cluster or its users, or
+/// needs all keys.
 pub(super) const AUDITED: u8 = 1 << 6 | NO_SCRIPT;
 
 impl Order {
@@ -163,11 +178,12 @@ impl Row {
         Self::find(request.part(0), request.part(1))
     }
 
-    /// The row of a subcommand, if that has one, or else of its command.
+    /// The row of a subcommand if it has its own, and otherwise the row of its command.
     pub(crate) fn find(command: &[u8], subcommand: &[u8]) -> Option<&'static Self> {
         let at = super::ROWS
             .iter()
             .position(|row| command.eq_ignore_ascii_case(row.name.as_bytes()) && !row.is_subcommand())?;
+
         let mut subcommands =
             super::ROWS[at + 1..].iter().map_while(|row| Some((row, row.name.split_once('|')?.1)));
         let found = subcommands.find(|(_, name)| subcommand.eq_ignore_ascii_case(name.as_bytes()));
@@ -189,9 +205,13 @@ impl Row {
 
     /// The entry in the reply to `COMMAND`. Clients choose a node by its flags and positions.
     pub(super) fn describe(&self) -> Value {
-        let ((min, max), Keys { kind, positions, find, .. }) = (self.arity, self.keys);
+        let (min, max) = self.arity;
+        let arity = if min == max { min as i64 } else { -(min as i64) };
+
+        let Keys { kind, positions, find, .. } = self.keys;
+        let Positions { first, last, step } = if kind == NameKind::Key { positions } else { Positions::NONE };
+
         let is_in = |category| self.categories.intersects(Categories(category));
-        let (first, last, step) = if kind == NameKind::Key { positions } else { (0, 0, 0) };
         let flags = [
             ("readonly", is_in(READ)),
             ("write", is_in(WRITE)),
@@ -199,7 +219,7 @@ impl Row {
             ("movablekeys", find.is_some() && is_in(SCRIPTING | STREAM)),
         ];
         let flags = flags.into_iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| Value::simple(flag));
-        let arity = min as i64 * if min == max { 1 } else { -1 };
+
         let mut entry = vec![Value::text(self.name), Value::Integer(arity), Value::Array(flags.collect())];
         entry.extend([first as i64, last as i64, step as i64].map(Value::Integer));
         Value::Array(entry)

@@ -42,8 +42,13 @@ pub(crate) enum SagaRequest {
 
 /// `SAGA.START saga [TIMEOUT ms] [KEEP ms] STEP queue payload [PIVOT] [STEP ...]`
 pub(super) fn start(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
-    let (saga, mut steps, mut pivot) = (name(request, 1, "saga name")?, Vec::new(), None);
-    let (mut timeout, mut keep, mut at) = (None, DEFAULT_KEEP, 2);
+    let saga = name(request, 1, "saga name")?;
+    let mut steps = Vec::new();
+    let mut pivot = None;
+    let mut timeout = None;
+    let mut keep = DEFAULT_KEEP;
+
+    let mut at = 2;
     while at < request.len() {
         let arguments = request.len() - at - 1;
         if request.is(at, "step") && arguments >= 2 {
@@ -63,7 +68,8 @@ pub(super) fn start(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
             return Err(syntax_error());
         }
     }
-    // In other commands, 0 means no limit. Here it would undo each saga.
+
+    // In other commands, 0 means no limit. Here it would undo the saga at once.
     if timeout == Some(Duration::ZERO) {
         return Err(Value::error("ERR timeout must be positive; leave TIMEOUT out for no deadline"));
     }
@@ -80,33 +86,38 @@ pub(super) fn start(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
 
 /// `SAGA.CLAIM queue worker ttl-ms [wait-ms]`
 pub(super) fn claim(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
-    let (queue, worker) = (name(request, 1, "queue name")?, name(request, 2, "worker name")?);
+    let queue = name(request, 1, "queue name")?;
+    let worker = name(request, 2, "worker name")?;
     let wait = if request.len() > 4 { millis(request, 4, "wait time")? } else { Duration::ZERO };
-    let (ttl, wait) = (ttl(request, 3)?, wait.min(MAX_WAIT));
-    Ok(ParsedCommand::Saga(SagaRequest::Claim { queue, worker, ttl, wait }))
+    let ttl = ttl(request, 3)?;
+    Ok(ParsedCommand::Saga(SagaRequest::Claim { queue, worker, ttl, wait: wait.min(MAX_WAIT) }))
 }
 
 /// `SAGA.TAKE saga worker ttl-ms`
 pub(super) fn take(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
-    let (worker, ttl) = (name(request, 2, "worker name")?, ttl(request, 3)?);
+    let worker = name(request, 2, "worker name")?;
+    let ttl = ttl(request, 3)?;
     change(request, |saga| Command::Claim { worker, ttl, work: Work::Saga(saga) })
 }
 
 /// `SAGA.RENEW saga token ttl-ms`
 pub(super) fn renew(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
-    let (token, ttl) = (token(request)?, ttl(request, 3)?);
+    let token = token(request)?;
+    let ttl = ttl(request, 3)?;
     change(request, |saga| Command::Renew { saga, token, ttl })
 }
 
 /// `SAGA.DONE saga token [result]`
 pub(super) fn done(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
-    let (token, result) = (token(request)?, optional_text(request, 3, "result")?);
+    let token = token(request)?;
+    let result = optional_text(request, 3, "result")?;
     change(request, |saga| Command::Answer { saga, token, answer: Answer::Done(result) })
 }
 
 /// `SAGA.FAIL saga token RETRY|FINAL [reason]`
 pub(super) fn fail(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
-    let (token, reason) = (token(request)?, optional_text(request, 4, "reason")?);
+    let token = token(request)?;
+    let reason = optional_text(request, 4, "reason")?;
     let answer = match (request.is(3, "retry"), request.is(3, "final")) {
         (true, _) => Answer::Retry(reason),
         (_, true) => Answer::Failed(reason),
@@ -137,8 +148,9 @@ pub(super) fn list(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     if matches!(request.len(), 1 | 3) {
         return Ok(ParsedCommand::Saga(SagaRequest::List(None, after)));
     }
-    let status =
-        [Running, Compensating, Stuck, Done, Undone].into_iter().find(|one| request.is(1, status_name(*one)));
+
+    let statuses = [Running, Compensating, Stuck, Done, Undone];
+    let status = statuses.into_iter().find(|status| request.is(1, status_name(*status)));
     let unknown = || Value::error("ERR status must be running, compensating, stuck, done or undone");
     Ok(ParsedCommand::Saga(SagaRequest::List(Some(status.ok_or_else(unknown)?), after)))
 }
@@ -187,9 +199,15 @@ pub(crate) fn saga_value(
             StepStatus::Failed => "failed",
             StepStatus::Undone => "undone",
         };
-        let (result, error) = (optional(result), optional(error));
-        Value::Array(vec![Value::Bulk(queue), Value::Bulk(payload), Value::text(status), result, error])
+        Value::Array(vec![
+            Value::Bulk(queue),
+            Value::Bulk(payload),
+            Value::text(status),
+            optional(result),
+            optional(error),
+        ])
     };
+
     let SagaSummary { status, attempts, worker, has_timed_out, .. } = summary;
     Value::Array(vec![
         Value::text(status_name(status)),
@@ -203,7 +221,8 @@ pub(crate) fn saga_value(
 /// An element of the reply to `SAGA.LIST`.
 pub(crate) fn summary_value(summary: SagaSummary<Blob>) -> Value {
     let SagaSummary { saga, status, attempts, worker, .. } = summary;
-    let (status, attempts) = (Value::text(status_name(status)), Value::integer(attempts.into()));
+    let status = Value::text(status_name(status));
+    let attempts = Value::integer(attempts.into());
     Value::Array(vec![Value::Bulk(saga), status, attempts, optional(worker)])
 }
 

@@ -1,5 +1,5 @@
-//! Script commands. The scripts of lock libraries are recognized, and replaced by single operations on the
-//! keyspace, which take one entry of the log. An interpreter runs all others.
+//! Script commands. The scripts of known lock libraries are replaced by single operations on the keyspace,
+//! which take one log entry. An interpreter runs all other scripts.
 //!
 //! A script is recognized by the SHA-1 of its body. The same script with other white space runs in the
 //! interpreter. A script is replaced only for arguments and users for which the operation does exactly what
@@ -29,7 +29,7 @@ const EXACT_MILLIS: i64 = 1 << 46;
 #[derive(Debug)]
 pub(crate) struct ScriptCall {
     pub(crate) database: Database,
-    /// The names of the keys that are known before it runs.
+    /// The names of the keys that are known before the code runs.
     pub(crate) keys: Vec<Blob>,
     pub(crate) code: Code,
 }
@@ -52,11 +52,11 @@ impl ScriptCall {
     /// Approximate size in memory.
     pub(crate) fn size_bytes(&self) -> usize {
         let size = |parts: &[Blob]| parts.iter().map(|part| part.len() + size_of::<Blob>()).sum::<usize>();
-        size(&self.keys)
-            + match &self.code {
-                Code::Lua(call) => call.body.len() + size(&call.arguments),
-                Code::Procedure(_, request) => request.size_bytes(),
-            }
+        let code_bytes = match &self.code {
+            Code::Lua(call) => call.body.len() + size(&call.arguments),
+            Code::Procedure(_, request) => request.size_bytes(),
+        };
+        size(&self.keys) + code_bytes
     }
 }
 
@@ -67,6 +67,7 @@ pub(super) fn eval(request: &Request<'_>, context: &Context<'_>) -> ParseResult 
     if count > request.len() - 3 {
         return Err(Value::error("ERR Number of keys can't be greater than number of args"));
     }
+
     let script = if request.is(0, "eval") || request.is(0, "eval_ro") {
         context.scripts.evaluate(request.part(1))
     } else {
@@ -77,6 +78,7 @@ pub(super) fn eval(request: &Request<'_>, context: &Context<'_>) -> ParseResult 
     };
     let is_read_only = request.is(0, "eval_ro") || request.is(0, "evalsha_ro");
     let keys: Vec<_> = (3..3 + count).map(|at| request.blob(at)).collect();
+
     let body = match script {
         Script::Lock(script) => match translate(script, &keys, request) {
             Some(operation) if !is_read_only && (context.may_run)(script, &keys) => return Ok(operation),
@@ -117,44 +119,39 @@ fn translate(script: LockScript, keys: &[Blob], request: &Request<'_>) -> Option
     // A script that reads several values stops halfway at a key of another type, and an operation does not.
     // So of the scripts for several keys, only the one that reads no value is replaced.
     let takes_many_keys = script.kind == ScriptKind::Create;
-    if request.len() < first + script.argument_count() || keys.len() > 1 && !takes_many_keys {
+    let lacks_arguments = request.len() < first + script.argument_count();
+    if lacks_arguments || (keys.len() > 1 && !takes_many_keys) {
         return None;
     }
-    let (key, keys, value) = (keys.first()?.clone(), keys.to_vec(), request.blob(first));
+
+    let key = keys.first()?.clone();
+    let keys = keys.to_vec();
+    let value = request.blob(first);
     let millis =
         request.integer(first + 1).filter(|millis| (1..EXACT_MILLIS).contains(millis)).map(i64::unsigned_abs);
     // A script for one key returns 0 or 1; one for several keys returns their number.
     let count = if script.takes_many_keys { AnswerFormat::Plain } else { AnswerFormat::AnyCount };
+
     let extension = match script.kind {
         ScriptKind::Delete => {
-            return Some(ParsedCommand::Write(
-                WriteOperation::CompareDelete { keys, value },
-                AnswerFormat::Plain,
-            ));
+            let delete = WriteOperation::CompareDelete { keys, value };
+            return Some(ParsedCommand::Write(delete, AnswerFormat::Plain));
         }
         ScriptKind::DeleteOrAbsent => {
-            return Some(ParsedCommand::Write(
-                WriteOperation::CompareDelete { keys, value },
-                AnswerFormat::EqualOrAbsent,
-            ));
+            let delete = WriteOperation::CompareDelete { keys, value };
+            return Some(ParsedCommand::Write(delete, AnswerFormat::EqualOrAbsent));
         }
         ScriptKind::Held => {
-            return Some(ParsedCommand::Query(
-                Query::RemainingIfEqual { key, value },
-                AnswerFormat::HeldMillis,
-            ));
+            let query = Query::RemainingIfEqual { key, value };
+            return Some(ParsedCommand::Query(query, AnswerFormat::HeldMillis));
         }
         ScriptKind::ExpireOrCreate => {
-            return Some(ParsedCommand::Write(
-                WriteOperation::CompareOrCreate { key, value, millis: millis? },
-                count,
-            ));
+            let write = WriteOperation::CompareOrCreate { key, value, millis: millis? };
+            return Some(ParsedCommand::Write(write, count));
         }
         ScriptKind::Create => {
-            return Some(ParsedCommand::Write(
-                WriteOperation::CreateAll { keys, value, millis: millis? },
-                count,
-            ));
+            let create = WriteOperation::CreateAll { keys, value, millis: millis? };
+            return Some(ParsedCommand::Write(create, count));
         }
         ScriptKind::Expire | ScriptKind::ExpireIfPositive => Extension::Replace,
         // The third argument of redis-py says whether the time is added.
@@ -166,8 +163,6 @@ fn translate(script: LockScript, keys: &[Blob], request: &Request<'_>) -> Option
             Extension::ReplaceExpiring
         }
     };
-    Some(ParsedCommand::Write(
-        WriteOperation::CompareExpire { keys, value, millis: millis?, extension },
-        count,
-    ))
+    let expire = WriteOperation::CompareExpire { keys, value, millis: millis?, extension };
+    Some(ParsedCommand::Write(expire, count))
 }

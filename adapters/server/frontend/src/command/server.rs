@@ -47,13 +47,15 @@ pub(super) fn select(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
 }
 
 pub(super) fn hello(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
-    let (mut version, mut name, mut login, mut at) = (None, None, None, 1);
-    if request.len() > 1 {
-        let Some(number @ 2..=3) = request.integer(1) else {
-            return Err(Value::error("NOPROTO unsupported protocol version"));
-        };
-        (version, at) = (Some(number), 2);
-    }
+    let version = match request.integer(1) {
+        _ if request.len() == 1 => None,
+        Some(number @ 2..=3) => Some(number),
+        _ => return Err(Value::error("NOPROTO unsupported protocol version")),
+    };
+
+    let mut name = None;
+    let mut login = None;
+    let mut at = 2;
     while at < request.len() {
         if request.is(at, "setname") && at + 1 < request.len() {
             name = Some(client_name(request, at + 1)?);
@@ -68,8 +70,8 @@ pub(super) fn hello(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     Ok(ParsedCommand::Connection(ConnectionCommand::Hello { version, name, login }))
 }
 
-/// Client names have the length limit of keys, since the connection keeps them, and no spaces, since `CLIENT
-/// LIST` has them.
+/// Checks a client name. It has the length limit of keys, because the connection keeps it. It has no spaces,
+/// because spaces separate the fields of `CLIENT LIST`.
 fn client_name(request: &Request<'_>, index: usize) -> Result<Blob, Value> {
     match request.part(index) {
         name if name.len() > KEY_BYTES => {
@@ -127,8 +129,12 @@ pub(super) fn command(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
 fn find_keys(request: &Request<'_>) -> ParseResult {
     let row = Row::of(request).ok_or_else(|| Value::error("ERR Invalid command specified"))?;
     let mut keys = Vec::new();
-    row.keys
-        .visit(request, &mut |at, _| keys.extend((at != EVERY_KEY).then(|| Value::Bulk(request.blob(at)))));
+    row.keys.visit(request, &mut |at, _| {
+        if at != EVERY_KEY {
+            keys.push(Value::Bulk(request.blob(at)));
+        }
+    });
+
     if request.len() < row.arity.0 {
         Err(Value::error("ERR Invalid arguments specified for command"))
     } else if row.keys.kind == NameKind::Key && (row.keys.find.is_some() || !keys.is_empty()) {
@@ -164,6 +170,7 @@ pub(super) fn sentinel(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     ];
     let query = queries.into_iter().find(|(name, _)| request.is(1, name));
     let (_, query) = query.ok_or_else(|| unknown_subcommand(request))?;
+
     match query {
         SentinelQuery::Masters => {}
         _ if request.part(2) == SERVICE.as_bytes() => {}
@@ -182,7 +189,7 @@ pub(super) fn wait(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     }
 }
 
-/// Settings that tools read at their start.
+/// `CONFIG GET`, for the settings that tools read when they start.
 pub(super) fn config(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     const SETTINGS: &[(&str, &str)] = &[
         ("save", ""),
@@ -199,6 +206,7 @@ pub(super) fn config(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
             escaped_excerpt(request.part(1))
         )));
     }
+
     let requested =
         |name: &str| (2..request.len()).any(|index| request.is(index, name) || request.part(index) == b"*");
     let settings = SETTINGS.iter().filter(|(name, _)| requested(name));
@@ -257,6 +265,7 @@ pub(super) fn decide_heuristically(request: &Request<'_>, _: &Context<'_>) -> Pa
         ))
     };
     let tx = parse_transaction_id(request.part(1)).ok_or_else(unknown)?;
+
     let commit = request.is(2, "commit");
     if !commit && !request.is(2, "abort") {
         return Err(Value::error("ERR outcome must be 'commit' or 'abort'"));

@@ -10,11 +10,11 @@ use std::time::Duration;
 pub(crate) struct StreamRead {
     /// The stream as the client names it.
     pub(crate) name: Blob,
-    /// The same as a key of the keyspace.
+    /// The stream's key in the keyspace.
     pub(crate) key: Blob,
     /// The entry after which the read begins.
     pub(crate) id: Blob,
-    /// Maximum number of entries; 0 if there is none.
+    /// Maximum number of entries. 0 stands for no limit.
     limit: Blob,
 }
 
@@ -25,7 +25,7 @@ impl StreamRead {
         Query::Collection { key: self.key.clone(), command, arguments }
     }
 
-    /// The reply to the client, from that to the query.
+    /// Converts the reply to the query into the reply to the client.
     pub(crate) fn value(&self, reply: OperationReply) -> Value {
         match AnswerFormat::Entries.value(reply) {
             Value::Array(entries) if entries.is_empty() => Value::NullArray,
@@ -43,7 +43,9 @@ pub(super) fn key_position(request: &Request<'_>) -> Option<usize> {
 /// `XREAD [COUNT count] [BLOCK millis] STREAMS key id`
 pub(super) fn read(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     let key_at = key_position(request).ok_or_else(syntax_error)?;
-    let (mut timeout, mut limit) = (Some(Duration::ZERO), Blob::from("0"));
+
+    let mut timeout = Some(Duration::ZERO);
+    let mut limit = Blob::from("0");
     for at in (1..key_at - 1).step_by(2) {
         if request.is(at, "count") {
             limit = request.blob(at + 1);
@@ -55,9 +57,11 @@ pub(super) fn read(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
             return Err(syntax_error());
         }
     }
+
     if request.len() != key_at + 2 {
         return Err(Value::error("ERR XREAD takes one stream and one ID: send a request for each stream"));
     }
-    let (name, id) = (request.blob(key_at), request.blob(key_at + 1));
+    let name = request.blob(key_at);
+    let id = request.blob(key_at + 1);
     Ok(ParsedCommand::Wait(Awaited::Entries(StreamRead { key: name.clone(), name, id, limit }), timeout))
 }

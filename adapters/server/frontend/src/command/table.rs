@@ -249,11 +249,11 @@ const fn row(
     Row { name, arity, keys, categories: Categories(categories), order: Order(order), parse }
 }
 
-const NONE: Keys = Keys { kind: NameKind::Key, positions: (0, 0, 0), access: (R, R), find: None };
+const NONE: Keys = Keys { kind: NameKind::Key, positions: Positions::NONE, access: (R, R), find: None };
 /// The command reveals or changes keys that it does not name.
 const ALL_KEYS: Keys = found(0, |_, visit| visit(EVERY_KEY, RW));
 /// Keys, each before its value.
-const PAIRS: Keys = Keys { positions: (1, -1, 2), access: (W, W), ..NONE };
+const PAIRS: Keys = Keys { positions: Positions { first: 1, last: -1, step: 2 }, access: (W, W), ..NONE };
 const SAGA_STEPS: Keys = Keys { kind: NameKind::Name, ..found(0, of_saga) };
 
 const fn key(access: Access) -> Keys {
@@ -261,7 +261,7 @@ const fn key(access: Access) -> Keys {
 }
 
 const fn keys(first: usize, last: isize, of_first: Access, of_others: Access) -> Keys {
-    Keys { positions: (first, last, 1), access: (of_first, of_others), ..NONE }
+    Keys { positions: Positions { first, last, step: 1 }, access: (of_first, of_others), ..NONE }
 }
 
 const fn names(first: usize, last: isize, access: Access) -> Keys {
@@ -274,7 +274,7 @@ const fn channels(kind: NameKind, last: isize) -> Keys {
 
 /// `first` is the position of a key that is always there, or 0.
 const fn found(first: usize, find: fn(&Request<'_>, &mut Visit<'_>)) -> Keys {
-    Keys { positions: (first, first as isize, first), find: Some(find), ..NONE }
+    Keys { positions: Positions { first, last: first as isize, step: first }, find: Some(find), ..NONE }
 }
 
 type Visit<'v> = dyn FnMut(usize, Access) + 'v;
@@ -284,32 +284,39 @@ fn of_set(request: &Request<'_>, visit: &mut Visit<'_>) {
     visit(1, if (3..request.len()).any(reveals) { RW } else { W });
 }
 
-/// The options stand before the first score.
+/// `ZADD` reveals a score only with `INCR`. Its options precede the first score.
 fn of_zadd(request: &Request<'_>, visit: &mut Visit<'_>) {
     let is_option =
         |at: &usize| ["nx", "xx", "gt", "lt", "ch", "incr"].iter().any(|option| request.is(*at, option));
-    visit(1, if (2..request.len()).take_while(is_option).any(|at| request.is(at, "incr")) { RW } else { W });
+    let increments = (2..request.len()).take_while(is_option).any(|at| request.is(at, "incr"));
+    visit(1, if increments { RW } else { W });
 }
 
-/// Each command of the script is checked, too.
+/// The declared keys need no particular access here, because each command of the script is checked when it
+/// runs.
 fn of_script(request: &Request<'_>, visit: &mut Visit<'_>) {
     let count = request.integer(2).and_then(|count| usize::try_from(count).ok()).unwrap_or(0);
-    (3..request.len().min(count.saturating_add(3))).for_each(|at| visit(at, Access::NONE));
+    for at in 3..request.len().min(count.saturating_add(3)) {
+        visit(at, Access::NONE);
+    }
 }
 
 fn of_streams(request: &Request<'_>, visit: &mut Visit<'_>) {
-    stream::key_position(request).into_iter().for_each(|at| visit(at, R));
+    if let Some(at) = stream::key_position(request) {
+        visit(at, R);
+    }
 }
 
 fn of_saga(request: &Request<'_>, visit: &mut Visit<'_>) {
     visit(1, RW);
     let mut at = 2;
     while at + 1 < request.len() {
-        let is_step = request.is(at, "step");
-        if is_step {
+        if request.is(at, "step") {
             visit(at + 1, W);
+            at += 3;
+        } else {
+            at += 1;
         }
-        at += if is_step { 3 } else { 1 };
     }
 }
 
@@ -317,9 +324,8 @@ fn of_saga(request: &Request<'_>, visit: &mut Visit<'_>) {
 #[must_use]
 pub fn command_table() -> String {
     let line = |category: &str| {
-        let rows = ROWS
-            .iter()
-            .filter(|row| Categories::named(category).is_some_and(|one| row.categories.intersects(one)));
+        let categories = Categories::named(category)?;
+        let rows = ROWS.iter().filter(|row| row.categories.intersects(categories));
         let mut names: Vec<_> =
             rows.map(|row| format!("`{}`", row.name.replace('|', " ").to_uppercase())).collect();
         names.sort_by_key(|name| name.replace('`', ""));

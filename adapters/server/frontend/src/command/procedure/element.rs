@@ -10,8 +10,8 @@ use quorate_kv::keyspace::{
     HashCommand, OperationReply, Query, SetCommand, SortedSetCommand, WriteOperation,
 };
 
-/// `HSCAN`, `SSCAN` and `ZSCAN`. A page goes through the whole collection, so it is not made on the thread of
-/// the node. Its size does not depend on `COUNT`.
+/// `HSCAN`, `SSCAN` and `ZSCAN`. Building a page iterates over the whole collection, so it runs as a
+/// procedure and not on the node's thread. The size of a page does not depend on `COUNT`.
 pub(crate) fn scan(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
     if request.integer(2).is_none_or(i64::is_negative) {
         return Err(error("invalid cursor"));
@@ -21,28 +21,35 @@ pub(crate) fn scan(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
         Some(b's') => (Set(SetCommand::Scan), 1),
         _ => (SortedSet(SortedSetCommand::Scan), 2),
     };
-    let (mut pattern, mut shown, mut at) = (None, width, 3);
+
+    let mut pattern = None;
+    let mut shown = width;
+    let mut at = 3;
     while at < request.len() {
         if request.is(at, "novalues") && request.is(0, "hscan") {
-            (shown, at) = (1, at + 1);
+            shown = 1;
+            at += 1;
         } else if request.is(at, "match") && at + 1 < request.len() {
-            (pattern, at) = (Some(request.part(at + 1)), at + 2);
+            pattern = Some(request.part(at + 1));
+            at += 2;
         } else if request.is(at, "count") && integer(request, at + 1)? > 0 {
             at += 2;
         } else {
             return Err(syntax_error().into());
         }
     }
+
     let query = Query::Collection { key: request.blob(1), command, arguments: vec![request.blob(2)] };
     let OperationReply::Values(page) = keys.execute(query)? else { unreachable!("a page has values") };
     let page: Vec<_> = page.into_iter().flatten().collect();
     let Some((cursor, parts)) = page.split_first() else {
         unreachable!("a page begins with the next cursor")
     };
-    let pattern = pattern.map(|pattern| (pattern.len() <= MAX_PATTERN_BYTES).then(|| Pattern::new(pattern)));
-    let is_found = |name: &[u8]| {
-        pattern.as_ref().is_none_or(|valid| valid.as_ref().is_some_and(|pattern| pattern.is_match(name)))
-    };
+
+    // A pattern that is too long matches nothing.
+    let compiled = pattern.filter(|pattern| pattern.len() <= MAX_PATTERN_BYTES).map(Pattern::new);
+    let is_found =
+        |name: &[u8]| pattern.is_none() || compiled.as_ref().is_some_and(|compiled| compiled.is_match(name));
     let found =
         parts.chunks_exact(width).filter(|record| is_found(&record[0])).flat_map(|record| &record[..shown]);
     Ok(Value::Array(vec![
@@ -59,9 +66,11 @@ pub(crate) fn take(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
         }
         Taking::Pop(command) => command,
     };
+
     for key in (1..request.len() - 1).map(|at| request.blob(at)) {
         let pop = WriteOperation::Collection { key: key.clone(), command, arguments: Vec::new() };
-        if let Some(reply) = Taking::reply(&key, keys.execute(pop)?) {
+        let popped = keys.execute(pop)?;
+        if let Some(reply) = Taking::reply(&key, popped) {
             return Ok(reply);
         }
     }

@@ -16,8 +16,10 @@ pub(crate) fn restore(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
 }
 
 pub(crate) fn rename(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
-    let (from, to) = (request.blob(1), request.blob(2));
+    let from = request.blob(1);
+    let to = request.blob(2);
     let item = keys.item(&from)?.ok_or_else(|| error("no such key"))?;
+
     if from != to {
         keys.execute(copy_of(item, from.clone(), to))?;
         keys.write_or_abort(WriteOperation::Delete { keys: vec![from] })?;
@@ -27,10 +29,12 @@ pub(crate) fn rename(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
 
 /// The operation that gives a key the value and the deadline of another one.
 fn copy_of(Item { value, remaining, .. }: Item, from: Blob, to: Blob) -> WriteOperation {
-    // The value does not fit into a log entry. `Copy` does without it, but needs both keys in one group.
+    // Such a value does not fit into a log entry. `Copy` does not carry the value, but needs both keys in one
+    // group.
     if value.len() > VALUE_BYTES {
         return WriteOperation::Copy { from, to };
     }
+
     let expiry = match remaining {
         Remaining::Absent | Remaining::Unlimited => Expiry::Never,
         Remaining::Millis(millis) => Expiry::In { millis: millis.max(1) },

@@ -7,7 +7,7 @@ use sha1::{Digest, Sha1};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
-/// Maximum number of scripts of either origin, and their total size.
+/// Maximum number and total size of the scripts in a partition, separately for `SCRIPT LOAD` and for `EVAL`.
 const MAX_LOADED: usize = 1024;
 const MAX_LOADED_BYTES: usize = 16 << 20;
 
@@ -29,12 +29,12 @@ pub(crate) enum Script {
     Lua(Blob),
 }
 
-/// The scripts that clients have sent, by SHA-1. All users can call all scripts, but each tenant has room of
-/// its own, so it displaces or flushes none of another user.
+/// The scripts that clients have sent, by SHA-1. All users can call all scripts. But each tenant has its own
+/// partition, so it cannot evict or flush the scripts of another user.
 #[derive(Debug)]
 pub(crate) struct ScriptCache {
-    own: Arc<Room>,
-    all: Arc<Mutex<Vec<Weak<Room>>>>,
+    own: Arc<Partition>,
+    all: Arc<Mutex<Vec<Weak<Partition>>>>,
 }
 
 impl Default for ScriptCache {
@@ -44,12 +44,14 @@ impl Default for ScriptCache {
     }
 }
 
+/// The scripts of one tenant, or those of all administrators.
 #[derive(Debug, Default)]
-struct Room {
-    is_share: bool,
-    /// Those of `SCRIPT LOAD`. Their clients may never send them again, so no other script takes their room.
+struct Partition {
+    is_tenant: bool,
+    /// The scripts from `SCRIPT LOAD`. Their clients may never send them again, so `EVAL` must not evict
+    /// them.
     loaded: Mutex<Scripts>,
-    /// Those of `EVAL`.
+    /// The scripts from `EVAL`.
     evaluated: Mutex<Scripts>,
 }
 
@@ -64,10 +66,12 @@ impl Scripts {
         if let Some(script) = self.by_digest.get(digest) {
             return script.clone();
         }
+
         if self.by_digest.len() == MAX_LOADED || self.bytes + body.len() > MAX_LOADED_BYTES {
             // Clients send a script again if it is missing.
             *self = Self::default();
         }
+
         self.bytes += body.len();
         let script = known::by_digest(digest).map_or_else(|| Script::Lua(body.into()), Script::Lock);
         self.by_digest.entry(digest.to_owned()).or_insert(script).clone()
@@ -77,8 +81,9 @@ impl Scripts {
 impl ScriptCache {
     /// The cache of a tenant.
     pub(crate) fn share(&self) -> Self {
-        let (own, mut all) = (Arc::new(Room { is_share: true, ..Room::default() }), self.all.lock());
-        all.retain(|room| room.strong_count() > 0);
+        let own = Arc::new(Partition { is_tenant: true, ..Partition::default() });
+        let mut all = self.all.lock();
+        all.retain(|partition| partition.strong_count() > 0);
         all.push(Arc::downgrade(&own));
         Self { own, all: Arc::clone(&self.all) }
     }
@@ -86,12 +91,13 @@ impl ScriptCache {
     /// The script with this SHA-1.
     pub(crate) fn find(&self, digest: &[u8]) -> Option<Script> {
         let digest = str::from_utf8(digest).ok()?.to_ascii_lowercase();
-        let find = |scripts: &Mutex<Scripts>| scripts.lock().by_digest.get(&digest).cloned();
-        let find = |room: &Room| find(&room.loaded).or_else(|| find(&room.evaluated));
+        let get = |scripts: &Mutex<Scripts>| scripts.lock().by_digest.get(&digest).cloned();
+        let find = |partition: &Partition| get(&partition.loaded).or_else(|| get(&partition.evaluated));
+
         known::by_digest(&digest)
             .map(Script::Lock)
             .or_else(|| find(&self.own))
-            .or_else(|| self.all.lock().iter().find_map(|room| find(&*room.upgrade()?)))
+            .or_else(|| self.all.lock().iter().find_map(|partition| find(&*partition.upgrade()?)))
     }
 
     /// Stores a script of `SCRIPT LOAD`, and returns its SHA-1.
@@ -108,9 +114,10 @@ impl ScriptCache {
 
     /// Removes the scripts of a tenant, or for an administrator those of all users.
     pub(super) fn flush(&self) {
-        for room in self.all.lock().iter().filter_map(Weak::upgrade) {
-            if !self.own.is_share || Arc::ptr_eq(&room, &self.own) {
-                (*room.loaded.lock(), *room.evaluated.lock()) = Default::default();
+        for partition in self.all.lock().iter().filter_map(Weak::upgrade) {
+            if !self.own.is_tenant || Arc::ptr_eq(&partition, &self.own) {
+                *partition.loaded.lock() = Scripts::default();
+                *partition.evaluated.lock() = Scripts::default();
             }
         }
     }
@@ -181,9 +188,12 @@ mod tests {
     fn evaluated_scripts_evict_only_each_other() {
         let scripts = ScriptCache::default();
         let loaded = scripts.load(b"return 'loaded'");
-        (0..=MAX_LOADED).for_each(|number| _ = scripts.evaluate(format!("return {number}").as_bytes()));
+        for number in 0..=MAX_LOADED {
+            scripts.evaluate(format!("return {number}").as_bytes());
+        }
         assert_eq!(scripts.find(digest(b"return 0").as_bytes()), None);
         assert!(scripts.find(loaded.as_bytes()).is_some());
+
         scripts.flush();
         assert_eq!(scripts.find(loaded.as_bytes()), None);
     }
