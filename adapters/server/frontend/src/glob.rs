@@ -1,12 +1,12 @@
-//! The patterns of Redis for keys and channels.
+//! The glob patterns of Redis, for keys and channels.
 
 use std::ops::RangeInclusive;
 
-/// Maximum length of a pattern, since each key may be compared with all of it for each of its bytes.
+/// Maximum length of a pattern. It bounds the work for each byte of a key.
 pub(crate) const MAX_PATTERN_BYTES: usize = 256;
 
-/// Compares a text with a pattern as Redis does: `*` stands for any bytes, `?` for one, `[a-c]` and `[^a-c]`
-/// for one of a set, and `\` takes the special meaning from the next one.
+/// Compares a text with a pattern as Redis does. `*` matches any bytes, `?` one byte, and `[a-c]` and
+/// `[^a-c]` one byte of a set. `\` escapes the next byte.
 pub(crate) fn is_match(pattern: &[u8], text: &[u8]) -> bool {
     compare(pattern, text, |rest, text| Automaton::new(rest).accepts(text))
 }
@@ -15,7 +15,8 @@ pub(crate) fn is_match(pattern: &[u8], text: &[u8]) -> bool {
 #[derive(Debug)]
 pub(crate) struct Pattern {
     pub(crate) bytes: Box<[u8]>,
-    /// For the pattern from its first star on, unless it ends there.
+    /// The automaton for the pattern from its first star on. `None` if there is no star, or nothing follows
+    /// it.
     rest: Option<Automaton>,
 }
 
@@ -42,18 +43,23 @@ impl Pattern {
 /// `compare_rest` gets the pattern from its first star on, and the text that is left.
 fn compare(mut pattern: &[u8], mut text: &[u8], compare_rest: impl Fn(&[u8], &[u8]) -> bool) -> bool {
     if text.is_empty() {
-        // Not even `**` matches it in Redis.
+        // In Redis, not even `**` matches the empty text.
         return matches!(pattern, [] | [b'*']);
     }
+
     // Up to the first star there is one way to match, and most patterns end there.
     while let Some((element, others)) = split(pattern)
         && element != Element::Star
     {
         match text {
-            [byte, rest @ ..] if element.accepts(*byte) => (pattern, text) = (others, rest),
+            [byte, rest @ ..] if element.accepts(*byte) => {
+                pattern = others;
+                text = rest;
+            }
             _ => return false,
         }
     }
+
     match pattern {
         [] => text.is_empty(),
         [b'*'] => true,
@@ -90,15 +96,16 @@ impl Element<'_> {
 /// Removes the next member of a set from a pattern, and returns its bytes. Returns `None` at a `]` or at the
 /// end. As in Redis, a `]` can be the end of a range, the ends can come in any order, and bytes are signed.
 fn take_member(pattern: &mut &[u8]) -> Option<RangeInclusive<i8>> {
-    let (one, other, rest) = match *pattern {
+    let (range, rest) = match *pattern {
         [] | [b']', ..] => return None,
-        [b'\\', literal, rest @ ..] => (literal, literal, rest),
-        [one, b'-', other, rest @ ..] => (one, other, rest),
-        [literal, rest @ ..] => (literal, literal, rest),
+        [b'\\', literal, rest @ ..] => ([literal, literal], rest),
+        [first, b'-', last, rest @ ..] => ([first, last], rest),
+        [literal, rest @ ..] => ([literal, literal], rest),
     };
     *pattern = rest;
-    let (one, other) = (one.cast_signed(), other.cast_signed());
-    Some(one.min(other)..=one.max(other))
+
+    let [first, last] = range.map(|end| end.cast_signed());
+    Some(first.min(last)..=first.max(last))
 }
 
 /// Splits a pattern after its first element.
@@ -111,25 +118,24 @@ fn split(pattern: &[u8]) -> Option<(Element<'_>, &[u8])> {
             let members = set.strip_prefix(b"^").unwrap_or(set);
             let mut rest = members;
             while take_member(&mut rest).is_some() {}
-            Some((
-                Element::Set { members, is_negated: members.len() < set.len() },
-                rest.get(1..).unwrap_or_default(),
-            ))
+
+            let element = Element::Set { members, is_negated: members.len() < set.len() };
+            Some((element, rest.get(1..).unwrap_or_default()))
         }
         [b'\\', literal, rest @ ..] | [literal, rest @ ..] => Some((Element::Literal(*literal), rest)),
     }
 }
 
-/// Compares a text with a pattern that has stars, of which each may stand for any number of bytes. Follows
-/// all ways to match at once, with a bit for each number of elements that match the text so far (Baeza-Yates
-/// and Gonnet, *A new approach to text searching*, 1992). So no pattern takes more than a few steps for a
-/// byte.
+/// Matches a pattern with stars in linear time, by the shift-and algorithm (Baeza-Yates and Gonnet, *A new
+/// approach to text searching*, 1992). It follows all ways to match at once: bit `n` is set if the first `n`
+/// elements match the text so far. So no pattern takes more than a few steps for each byte.
 #[derive(Debug)]
 struct Automaton {
-    /// The elements that accept each byte, and those before which there is a star.
+    /// For each byte, the elements that accept it.
     accepting: Box<[Bits; 256]>,
+    /// The elements that follow a star.
     after_star: Bits,
-    /// The number of elements. A pattern with more than there are bits matches nothing.
+    /// The number of elements, without the stars. A pattern with more elements than bits matches nothing.
     count: usize,
 }
 
@@ -137,18 +143,28 @@ type Bits = [u64; MAX_PATTERN_BYTES / 64];
 
 impl Automaton {
     fn new(mut pattern: &[u8]) -> Self {
-        let (mut accepting, mut after_star, mut count) =
-            (Box::new([Bits::default(); 256]), Bits::default(), 0);
-        while let Some((element, rest)) = split(pattern).filter(|_| count < MAX_PATTERN_BYTES) {
-            let (word, bit) = (count / 64, 1 << (count % 64));
+        let mut accepting = Box::new([Bits::default(); 256]);
+        let mut after_star = Bits::default();
+        let mut count = 0;
+
+        while count < MAX_PATTERN_BYTES
+            && let Some((element, rest)) = split(pattern)
+        {
+            let word = count / 64;
+            let bit = 1 << (count % 64);
             match element {
                 Element::Star => after_star[word] |= bit,
                 Element::Literal(literal) => accepting[usize::from(literal)][word] |= bit,
-                Element::Any | Element::Set { .. } => (0..=u8::MAX)
-                    .filter(|byte| element.accepts(*byte))
-                    .for_each(|byte| accepting[usize::from(byte)][word] |= bit),
+                Element::Any | Element::Set { .. } => {
+                    for byte in (0..=u8::MAX).filter(|byte| element.accepts(*byte)) {
+                        accepting[usize::from(byte)][word] |= bit;
+                    }
+                }
             }
-            count += usize::from(element != Element::Star);
+
+            if element != Element::Star {
+                count += 1;
+            }
             pattern = rest;
         }
         Self { accepting, after_star, count }
@@ -157,6 +173,7 @@ impl Automaton {
     fn accepts(&self, text: &[u8]) -> bool {
         let mut matching = Bits::default();
         matching[0] = 1;
+
         for byte in text {
             let mut carry = 0;
             for (word, matching) in matching.iter_mut().enumerate() {
@@ -165,6 +182,7 @@ impl Automaton {
                 carry = accepted >> 63;
             }
         }
+
         matching.get(self.count / 64).is_some_and(|word| word >> (self.count % 64) & 1 == 1)
     }
 }
@@ -195,7 +213,9 @@ mod tests {
             assert!(!is_match(pattern.as_bytes(), &text));
             started.elapsed()
         };
-        let (short, long) = (time("*b*"), time(&format!("*{}b*", "a".repeat(250))));
+
+        let short = time("*b*");
+        let long = time(&format!("*{}b*", "a".repeat(250)));
         assert!(long < 50 * short, "{short:?}, {long:?}");
     }
 

@@ -24,7 +24,7 @@ const MAX_IDLE_BYTES: usize = 64 * 1024;
 /// A malformed request. The connection must be closed, since the start of the next request is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ProtocolError {
-    /// Another byte than the kind of the expected frame.
+    /// A frame starts with the wrong type byte.
     Unexpected { expected: u8, got: u8 },
     /// The number of parts is invalid or more than [`MAX_PARTS`].
     InvalidPartCount,
@@ -36,7 +36,7 @@ pub(crate) enum ProtocolError {
     LineTooLong,
     /// A quote in a line of text is not closed.
     UnbalancedQuotes,
-    /// A request for a web server.
+    /// The request looks like HTTP.
     Http,
 }
 
@@ -93,6 +93,7 @@ impl RequestDecoder {
                 return Ok(Some(parse(&parts.request())));
             }
         }
+
         let Some(length) = self.scanner.scan_request(&self.buffer)? else {
             return Ok(None);
         };
@@ -127,6 +128,7 @@ impl Scanner {
             }
             *self = Self { at: end, remaining_parts: Some(parts) };
         }
+
         while self.remaining_parts > Some(0) {
             let Some((length, start)) = header(buffer, self.at, b'$', ProtocolError::InvalidLength)? else {
                 return Ok(None);
@@ -143,6 +145,7 @@ impl Scanner {
             }
             *self = Self { at: end, remaining_parts: self.remaining_parts.map(|left| left - 1) };
         }
+
         let length = self.at;
         *self = Self::default();
         Ok(Some(length))
@@ -162,6 +165,7 @@ fn header(
     if got != kind {
         return Err(ProtocolError::Unexpected { expected: kind, got });
     }
+
     let Some(digits) = rest.iter().take(MAX_HEADER_BYTES).position(|byte| *byte == b'\r') else {
         return if rest.len() < MAX_HEADER_BYTES { Ok(None) } else { Err(error) };
     };
@@ -171,6 +175,7 @@ fn header(
         Some(b'\n') => (),
         Some(_) => return Err(error),
     }
+
     let number =
         str::from_utf8(number).ok().filter(|number| number.bytes().all(|byte| byte.is_ascii_digit()));
     let number = number.and_then(|number| number.parse().ok()).ok_or(error)?;
@@ -238,7 +243,9 @@ pub(crate) struct Parts {
 impl Parts {
     pub(crate) fn of<'p>(parts: impl IntoIterator<Item = &'p [u8]>) -> Self {
         let mut all = Self::default();
-        parts.into_iter().for_each(|part| all.push(part));
+        for part in parts {
+            all.push(part);
+        }
         all
     }
 

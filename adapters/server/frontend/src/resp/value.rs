@@ -40,7 +40,7 @@ pub enum Value {
     Set(Vec<Value>),
     /// Array of pairs; in RESP2 an array of alternating values.
     Pairs(Vec<(Value, Value)>),
-    /// A message that is no reply to a request; in RESP2 an array.
+    /// An out-of-band message, such as one of pub/sub; in RESP2 an array.
     Push(Vec<Value>),
     /// Map from streams to their entries; in RESP2 an array of pairs.
     Streams(Vec<(Value, Value)>),
@@ -79,18 +79,18 @@ impl Value {
 
     /// Approximate size in memory.
     pub(crate) fn weight(&self) -> usize {
-        size_of::<Self>()
-            + match self {
-                Self::Integer(_) | Self::Null | Self::NullArray => 0,
-                Self::Simple(text) | Self::Error(text) => text.len(),
-                Self::Bulk(bytes) | Self::Double(bytes) => bytes.len(),
-                Self::Array(values) | Self::Set(values) | Self::Push(values) => {
-                    values.iter().map(Self::weight).sum()
-                }
-                Self::Map(pairs) | Self::Pairs(pairs) | Self::Streams(pairs) => {
-                    pairs.iter().map(|(name, value)| name.weight() + value.weight()).sum()
-                }
+        let content_bytes = match self {
+            Self::Integer(_) | Self::Null | Self::NullArray => 0,
+            Self::Simple(text) | Self::Error(text) => text.len(),
+            Self::Bulk(bytes) | Self::Double(bytes) => bytes.len(),
+            Self::Array(values) | Self::Set(values) | Self::Push(values) => {
+                values.iter().map(Self::weight).sum()
             }
+            Self::Map(pairs) | Self::Pairs(pairs) | Self::Streams(pairs) => {
+                pairs.iter().map(|(name, value)| name.weight() + value.weight()).sum()
+            }
+        };
+        size_of::<Self>() + content_bytes
     }
 
     /// Appends the value to `out`.
@@ -101,19 +101,18 @@ impl Value {
             }
             (Self::Set(values), Protocol::Resp3) => encode_items(b'~', values, protocol, out),
             (Self::Push(values), Protocol::Resp3) => encode_items(b'>', values, protocol, out),
-            (Self::Map(pairs) | Self::Pairs(pairs) | Self::Streams(pairs), _) => {
-                let (kind, length) = match (self, protocol) {
-                    (Self::Map(_) | Self::Streams(_), Protocol::Resp3) => (b'%', pairs.len()),
-                    (Self::Streams(_), Protocol::Resp2) | (_, Protocol::Resp3) => (b'*', pairs.len()),
-                    (_, Protocol::Resp2) => (b'*', 2 * pairs.len()),
-                };
-                encode_length(kind, length, out);
+            (Self::Map(pairs) | Self::Streams(pairs), Protocol::Resp3) => {
+                encode_length(b'%', pairs.len(), out);
+                encode_flattened(pairs, protocol, out);
+            }
+            (Self::Map(pairs) | Self::Pairs(pairs), Protocol::Resp2) => {
+                encode_length(b'*', 2 * pairs.len(), out);
+                encode_flattened(pairs, protocol, out);
+            }
+            (Self::Pairs(pairs), Protocol::Resp3) | (Self::Streams(pairs), Protocol::Resp2) => {
+                encode_length(b'*', pairs.len(), out);
                 for (first, second) in pairs {
-                    if let (Self::Pairs(_), Protocol::Resp3) | (Self::Streams(_), Protocol::Resp2) =
-                        (self, protocol)
-                    {
-                        encode_length(b'*', 2, out);
-                    }
+                    encode_length(b'*', 2, out);
                     first.encode(protocol, out);
                     second.encode(protocol, out);
                 }
@@ -149,7 +148,7 @@ impl Value {
         };
         let end = resp2::encode::extend_encode_borrowed(out, &frame, false);
         // The codec reserves too many bytes for some integers.
-        out.truncate(end.expect("the codec makes the room it needs"));
+        out.truncate(end.expect("the codec grows the buffer"));
     }
 
     fn encode_resp3(&self, out: &mut BytesMut) {
@@ -170,13 +169,23 @@ impl Value {
             | Self::Streams(_) => unreachable!("the codec does not encode these"),
         };
         let end = resp3::encode::complete::extend_encode_borrowed(out, &frame, false);
-        out.truncate(end.expect("the codec makes the room it needs"));
+        out.truncate(end.expect("the codec grows the buffer"));
     }
 }
 
 fn encode_items(kind: u8, items: &[Value], protocol: Protocol, out: &mut BytesMut) {
     encode_length(kind, items.len(), out);
-    items.iter().for_each(|item| item.encode(protocol, out));
+    for item in items {
+        item.encode(protocol, out);
+    }
+}
+
+/// Encodes the values of all pairs one after the other, without a header.
+fn encode_flattened(pairs: &[(Value, Value)], protocol: Protocol, out: &mut BytesMut) {
+    for (first, second) in pairs {
+        first.encode(protocol, out);
+        second.encode(protocol, out);
+    }
 }
 
 fn encode_length(kind: u8, length: usize, out: &mut BytesMut) {
