@@ -1,5 +1,5 @@
-//! Runs Lua scripts and procedures as optimistic transactions: takes a copy of the keyspace, runs them in a
-//! job, and commits their writes if none of the keys that they have read has changed.
+//! Runs Lua scripts and procedures as optimistic transactions. A job runs the script on a copy of the
+//! keyspace. The script's writes then commit if none of the keys that it has read has changed.
 
 mod dry_run;
 mod execute;
@@ -30,7 +30,7 @@ pub(crate) enum ScriptTransaction {
     Script(ScriptCall),
     /// The requests of a `MULTI` transaction, some of which are scripts.
     Multi {
-        /// The watched keys, and the operations of the requests that are no scripts.
+        /// The watched keys, and the operations of all requests that are not scripts.
         write_set: WriteSet,
         /// A reply for each request.
         replies: Vec<QueuedReply>,
@@ -38,7 +38,7 @@ pub(crate) enum ScriptTransaction {
 }
 
 impl ScriptTransaction {
-    /// The keys that are known before it runs.
+    /// The keys that are known before the transaction runs.
     fn keys(&self) -> Vec<Blob> {
         let script_keys =
             |call: &ScriptCall| -> Vec<_> { call.keys.iter().map(|name| call.database.key(name)).collect() };
@@ -53,8 +53,11 @@ impl ScriptTransaction {
                     | QueuedReply::Scan(_)
                     | QueuedReply::Fence => None,
                 });
+
                 let mut keys: BTreeSet<_> = scripts.flatten().collect();
-                <Service>::keys(write_set, &mut |key, _| _ = keys.insert(key.into()));
+                <Service>::keys(write_set, &mut |key, _| {
+                    keys.insert(key.into());
+                });
                 keys.into_iter().collect()
             }
         }

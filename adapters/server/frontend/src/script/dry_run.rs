@@ -13,7 +13,7 @@ use quorate_kv::keyspace::Blob;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-/// Runs a script, and returns its reply. No key exists at first, and its writes are dropped.
+/// Runs a script on an empty keyspace, and returns its reply. The script's writes are discarded.
 ///
 /// ```
 /// use quorate_frontend::{ScriptLimits, Value, Worker, dry_run_script};
@@ -28,6 +28,7 @@ use std::time::Duration;
 #[must_use]
 pub fn dry_run_script(worker: &mut Worker, body: &[u8], keys: &[&str], limits: ScriptLimits) -> Value {
     static PLACEMENT: LazyLock<Arc<Placement>> = LazyLock::new(|| Placement::new(1).into());
+
     let code = Code::Lua(LuaCall { body: body.into(), arguments: Vec::new(), is_read_only: false });
     let call = ScriptCall {
         database: Database::default(),
@@ -42,6 +43,7 @@ pub fn dry_run_script(worker: &mut Worker, body: &[u8], keys: &[&str], limits: S
         unix: Duration::ZERO,
         rng: Rng::new(0).into(),
     };
+
     let mut keys = ReadSet::new(Vec::new(), Arc::clone(&PLACEMENT));
     interpreter::run(worker, &environment, &ScriptTransaction::Script(call), &mut keys)
         .unwrap_or_else(|Aborted(reply)| reply)

@@ -1,4 +1,4 @@
-//! The attempts at a script.
+//! Executes a script: copies its keys, runs it, commits its writes, and retries after a conflict.
 
 use super::interpreter::{self, Environment};
 use super::read_set::{ReadSet, RunTime};
@@ -24,7 +24,8 @@ use std::sync::Arc;
 const INTERPRETERS: usize = 8;
 const INTERPRETER_FAILED: &str = "ERR the interpreter failed; nothing was changed";
 
-/// Keys, each with the entry that had last changed it when a script read it.
+/// The keys that a script has read, each with the index of its last change at that time. `None` for an absent
+/// key.
 type Revisions = Vec<(Blob, Option<Index>)>;
 
 /// The scripts of a node.
@@ -33,7 +34,7 @@ pub(crate) struct Scripts {
     node: Arc<Node>,
     pub(crate) cache: ScriptCache,
     limits: ScriptLimits,
-    /// A job holds its permit, since it goes on if the client disconnects.
+    /// The job itself holds the permit, because it continues even if the client disconnects.
     interpreters: Semaphore,
 }
 
@@ -46,14 +47,27 @@ struct Needs {
     lists: bool,
 }
 
+/// The result of the job that runs a script.
+struct Run {
+    reply: Result<Value, Aborted>,
+    /// The script has listed the names of keys.
+    lists: bool,
+    /// The keys that the script has read, and its writes.
+    transaction: Transaction,
+    permit: Permit,
+}
+
+/// The result of one attempt.
 enum Attempt {
+    /// The reply is final, and nothing was written.
     Ended(Value),
     Committed(Value),
-    /// The script has written nothing. Its reply counts if its copies were one state.
+    /// The script has written nothing. Its reply is valid if the copies of its keys were one consistent
+    /// state.
     Read(Value, Revisions),
     /// Others changed a key before the script could commit, or its copy was stale.
     Conflict(Revisions),
-    /// The copy cannot be used.
+    /// The script has to run again on a new copy.
     Stale,
 }
 
@@ -62,7 +76,7 @@ impl Scripts {
         Self { node, cache: ScriptCache::default(), limits, interpreters: Semaphore::new(INTERPRETERS) }
     }
 
-    /// The scripts of the tenant who has this view of the node. They run one at a time.
+    /// Returns the share of the tenant to whom `node` belongs. A tenant's scripts run one at a time.
     pub(crate) fn share(&self, node: Arc<Node>) -> Self {
         Self {
             node,
@@ -74,54 +88,64 @@ impl Scripts {
 
     /// Stores a script if its syntax is valid, and returns its digest.
     pub(crate) async fn load(&self, body: Blob) -> Result<Value, Value> {
-        let (permit, checked) = (self.permit(self.node.timers.after(REQUEST_TIMEOUT)).await?, body.clone());
-        let checked = self.node.run_job(move |_| (interpreter::check_syntax(&checked), permit)).await;
-        checked.ok_or_else(|| Value::error(INTERPRETER_FAILED))?.0?;
+        let permit = self.permit(self.node.timers.after(REQUEST_TIMEOUT)).await?;
+        let source = body.clone();
+        let checked = self.node.run_job(move |_| (interpreter::check_syntax(&source), permit)).await;
+        let (syntax, permit) = checked.ok_or_else(|| Value::error(INTERPRETER_FAILED))?;
+        drop(permit);
+        syntax?;
+
         Ok(Value::text(&self.cache.load(&body)))
     }
 
-    /// Executes a script and returns its reply. Starts again while other clients change the same keys.
+    /// Executes a script and returns its reply. Retries while other clients change the same keys.
     pub(crate) async fn execute(
         &self,
         script: Arc<ScriptTransaction>,
         caller: Option<Arc<Caller>>,
     ) -> Result<Value, Aborted> {
-        let (mut attempts, mut needs) =
-            (Attempts::new(&self.node), Needs { keys: script.keys(), ..Needs::default() });
+        let mut attempts = Attempts::new(&self.node);
+        let mut needs = Needs { keys: script.keys(), ..Needs::default() };
         let mut turn = match needs.keys.first() {
             Some(key) => Some(attempts.queue(key).await?),
             None => None,
         };
+
         loop {
-            // A script that only reads makes no other one fail.
+            // A script that only reads causes no conflicts, so it does not wait for reservations.
             attempts.next(if needs.only_reads { &[] } else { &needs.keys }).await?;
-            let read;
-            (read, needs.only_reads) =
-                match self.attempt(&script, caller.clone(), &mut needs, attempts.ends_at).await? {
-                    Attempt::Ended(value) => return Ok(value),
-                    Attempt::Committed(value) => {
-                        attempts.on_committed();
+
+            let read = match self.attempt(&script, caller.clone(), &mut needs, attempts.ends_at).await? {
+                Attempt::Ended(value) => return Ok(value),
+                Attempt::Committed(value) => {
+                    attempts.on_committed();
+                    return Ok(value);
+                }
+                Attempt::Read(value, read) => {
+                    drop(turn.take());
+                    // The copy comes from this node, which may lag. Without this check, the client could miss
+                    // a write that was already acknowledged.
+                    //
+                    // Rule script.read: The reply of a read-only script is valid only if its keys have not
+                    // changed.
+                    if are_unchanged(&self.node, &read).await? {
                         return Ok(value);
                     }
-                    Attempt::Read(value, read) => {
-                        drop(turn.take());
-                        // Rule script.read: The reply of a script that only reads counts if its keys have not
-                        // changed.
-                        if are_unchanged(&self.node, &read).await? {
-                            return Ok(value);
-                        }
-                        (read, true)
-                    }
-                    Attempt::Conflict(read) => {
-                        attempts.on_conflict(read.iter().map(|(key, _)| key));
-                        (read, false)
-                    }
-                    Attempt::Stale => continue,
-                };
+                    needs.only_reads = true;
+                    read
+                }
+                Attempt::Conflict(read) => {
+                    attempts.on_conflict(read.iter().map(|(key, _)| key));
+                    needs.only_reads = false;
+                    read
+                }
+                Attempt::Stale => continue,
+            };
             needs.keys = read.into_iter().map(|(key, _)| key).collect();
         }
     }
 
+    /// Waits for a free interpreter, and for the tenant's turn.
     async fn permit(&self, ends_at: Instant) -> Result<Permit, Unavailable> {
         let permit = async {
             match &self.node.tenant {
@@ -144,44 +168,54 @@ impl Scripts {
         if needs.lists {
             await_decisions(node).await?;
         }
+
         // If the last attempt only read, this one gets all its keys at one moment. It needs no check
         // afterwards, so writers cannot make it retry for ever.
         let latest = if needs.only_reads { read_at_once(node, &needs.keys).await? } else { Vec::new() };
-        let (read_at_once, permit) = (latest.len(), self.permit(ends_at).await?);
-        // After the wait for the permit, so that the copies are not stale.
+        let latest_count = latest.len();
+        let permit = self.permit(ends_at).await?;
+        // The copy is taken after the wait for the permit, so that it is as fresh as possible.
         let (mut keys, held) = self.copy(latest, &needs.keys).await?;
-        if let ScriptTransaction::Multi { write_set, .. } = &**script
-            && write_set
-                .transaction
-                .watched
-                .iter()
-                .any(|(key, revision)| keys.transaction.revision(key) != *revision)
-        {
+        if has_changed_watched_key(script, &keys) {
             return Ok(Attempt::Ended(Value::NullArray));
         }
-        let (script, mut environment) = (Arc::clone(script), Environment::new(node, caller, self.limits));
+
+        let script = Arc::clone(script);
+        let mut environment = Environment::new(node, caller, self.limits);
         let run = move |worker: &mut Worker| {
             environment.time = RunTime::start(worker.stopwatch);
-            let value = interpreter::run(worker, &environment, &script, &mut keys);
-            (value, !keys.patterns.is_empty(), keys.transaction.into_transaction(), permit)
+            let reply = interpreter::run(worker, &environment, &script, &mut keys);
+            Run {
+                reply,
+                lists: !keys.patterns.is_empty(),
+                transaction: keys.transaction.into_transaction(),
+                permit,
+            }
         };
-        let (value, lists, transaction, permit) =
+        let Run { reply, lists, transaction, permit } =
             node.run_job(run).await.ok_or(Aborted(Value::error(INTERPRETER_FAILED)))?;
-        // A commit can take long, if its group has no quorum.
+        // The interpreter is released before the commit, which can take long if its group has no quorum.
         drop(permit);
-        let value = value?;
-        if lists && !std::mem::replace(&mut needs.lists, true) || !are_held(node, held).await? {
+        let value = reply?;
+
+        // A listing is valid only on a copy that was taken after `await_decisions`.
+        if lists && !needs.lists {
+            needs.lists = true;
             return Ok(Attempt::Stale);
         }
+        if !are_held(node, held).await? {
+            return Ok(Attempt::Stale);
+        }
+
         if !transaction.operations.is_empty() {
             return commit_writes(node, value, transaction).await;
         }
-        let is_one_state = !lists && transaction.watched.len() == read_at_once;
+        let is_one_state = !lists && transaction.watched.len() == latest_count;
         Ok(if is_one_state { Attempt::Ended(value) } else { Attempt::Read(value, transaction.watched) })
     }
 
-    /// Copies the keyspaces, and loads these keys unless `latest` has them. Also returns the names that
-    /// sessions hold.
+    /// Copies the keyspaces, and loads `keys` from the copy unless `latest` has them. Also returns those of
+    /// the keys that lock sessions hold.
     async fn copy(
         &self,
         latest: Vec<(Blob, Option<Item>)>,
@@ -201,12 +235,23 @@ impl Scripts {
             (keyspaces.collect(), names.into_iter().map(|(_, name)| name).collect())
         };
         let (keyspaces, held): (Vec<KeyspaceCopy>, Vec<Blob>) = self.node.inspect(copy).await?;
+
         let mut read = ReadSet::new(keyspaces, Arc::clone(&self.node.placement));
-        latest.into_iter().try_for_each(|(key, item)| read.add(key, item))?;
+        for (key, item) in latest {
+            read.add(key, item)?;
+        }
         read.load(keys.to_vec())?;
-        held.iter().for_each(|name| read.transaction.hold(name.clone()));
+        for name in &held {
+            read.transaction.hold(name.clone());
+        }
         Ok((read, held))
     }
+}
+
+/// Returns true if the script is part of a `MULTI` transaction, and a key of `WATCH` has changed in the copy.
+fn has_changed_watched_key(script: &ScriptTransaction, keys: &ReadSet) -> bool {
+    let ScriptTransaction::Multi { write_set, .. } = script else { return false };
+    write_set.transaction.watched.iter().any(|(key, revision)| keys.transaction.revision(key) != *revision)
 }
 
 async fn commit_writes(node: &Node, value: Value, transaction: Transaction) -> Result<Attempt, Aborted> {
@@ -214,8 +259,10 @@ async fn commit_writes(node: &Node, value: Value, transaction: Transaction) -> R
         return Err(Aborted(Value::error(DISKS_FULL)));
     }
     transaction.check_limits().map_err(|refused| Aborted(refusal_error(refused)))?;
+
     let read = transaction.watched.clone();
-    // A command such as `LMOVE` must not remove an element for which there is no room elsewhere.
+    // Either all writes commit or none. Otherwise `LMOVE` could remove an element for which its target has no
+    // space.
     Ok(match commit_all(node, transaction).await? {
         TransactionOutcome::Committed(_) => Attempt::Committed(value),
         TransactionOutcome::Aborted(AbortReason::Error(refused)) => Attempt::Ended(refusal_error(refused)),
@@ -226,7 +273,8 @@ async fn commit_writes(node: &Node, value: Value, transaction: Transaction) -> R
     })
 }
 
-/// Returns true if sessions still hold these names, so that a script was right not to get them as keys.
+/// Returns true if lock sessions still hold these names. The script was then right to treat them as
+/// unavailable for keys.
 async fn are_held(node: &Node, names: Vec<Blob>) -> Result<bool, Unavailable> {
     let check =
         |name: Blob| node.read_locks(node.placement.group(&name), move |table, _| is_held(table, &name));
@@ -246,6 +294,7 @@ async fn read_at_once(node: &Node, keys: &[Blob]) -> Result<Vec<(Blob, Option<It
             Reply::Operation(_) | Reply::Conflict => Vec::new(),
         }
     };
+
     let found = |(key, reply): (&Blob, _)| {
         if let OperationReply::Item(item) = reply { Some((key.clone(), item)) } else { None }
     };
@@ -267,12 +316,10 @@ async fn are_unchanged(node: &Node, revisions: &Revisions) -> Result<bool, Abort
             _ => return Ok(false),
         }
     }
-    let latest = try_join_all(
-        present
-            .iter()
-            .map(|(key, _)| node.query(node.placement.group(key), Query::Revision { key: key.clone() })),
-    )
-    .await?;
+
+    let query =
+        |(key, _): &(Blob, _)| node.query(node.placement.group(key), Query::Revision { key: key.clone() });
+    let latest = try_join_all(present.iter().map(query)).await?;
     Ok(latest.into_iter().zip(&present).all(|(reply, (_, read))| match reply {
         OperationReply::Revision(Some(revision)) => Some(revision.modified) == *read,
         _ => false,

@@ -1,7 +1,7 @@
 //! The functions that `library.lua` gets from the host.
 //!
-//! Each takes at most three values, and returns a result, or nil and the reason. It raises an error only to
-//! abort the script: an error of Rust is an object in Lua, with memory that no limit counts.
+//! Each function takes at most three values, and returns a result, or nil and the reason. A function raises
+//! an error only to abort the script: a Rust error becomes a Lua object whose memory no limit counts.
 
 use super::limits::{self, NO_MEMORY};
 use super::pattern::{self, Captured};
@@ -17,27 +17,31 @@ use mlua::{
 /// Maximum length of the name of compiled code. Lua shows less.
 const MAX_NAME_BYTES: usize = 256;
 
-/// The arguments of each function. `mlua` takes a reference for each, while the memory is still limited.
+/// The arguments of each function. Their number is fixed, because `mlua` takes a reference for each while the
+/// memory is still limited.
 pub(super) type Arguments = (Value, Value, Value);
 
-/// Makes a function for Lua, which runs while the limit of the allocator is suspended.
+/// Wraps a function for Lua. Its body runs while the limit of the allocator is suspended.
 pub(super) fn function<A: FromLuaMulti, R: IntoLua>(
     body: impl Fn(&Lua, A) -> Result<R>,
 ) -> impl Fn(&Lua, Arguments) -> Result<(Value, Value)> {
     move |lua, arguments| {
         limits::suspend(lua)?;
+
         let arguments = arguments.into_lua_multi(lua).and_then(|values| A::from_lua_multi(values, lua));
         let result = arguments.and_then(|arguments| body(lua, arguments)?.into_lua(lua));
         let results = match result {
             Ok(value) => (value, Value::Nil),
             Err(error) => (Value::Nil, reason(lua, error)?),
         };
+
         limits::resume(lua)?;
         Ok(results)
     }
 }
 
-/// The text of an error. Aborts the script if Lua cannot take it, which happens at the end of its stack.
+/// The text of an error as a Lua value. Aborts the script if Lua cannot store the text, which happens when
+/// its stack is full.
 fn reason(lua: &Lua, error: Error) -> Result<Value> {
     let text = match error {
         Error::RuntimeError(text) | Error::SyntaxError { message: text, .. } => text,
@@ -100,15 +104,16 @@ pub(super) fn compile(lua: &Lua, body: &[u8], name: &str) -> Result<Function> {
             "a script has at most {MAX_SOURCE_BYTES} bytes; pass data as arguments"
         )));
     }
+
     // The parser of Lua 5.1 keeps a name that the garbage collector may free.
     lua.gc_stop();
-    // Compiled code is not checked, and can read any memory.
+    // Only text is accepted. Lua does not verify bytecode, which could read any memory.
     let compiled = lua.load(body).set_name(name).set_mode(ChunkMode::Text).into_function();
     lua.gc_restart();
     compiled
 }
 
-/// Ends trusted code, and aborts the script if the error that it has caught is the lack of memory.
+/// Ends trusted code. Aborts the script if the caught error is an out-of-memory error.
 fn check(lua: &Lua, caught: Value) -> Result<bool> {
     if caught.as_string().is_some_and(|reason| *reason == NO_MEMORY) {
         limits::abort(lua, limits::out_of_memory())?;
@@ -116,18 +121,20 @@ fn check(lua: &Lua, caught: Value) -> Result<bool> {
     limits::set_trusted(lua, false).map(|()| true)
 }
 
-fn operate_on_bits(_: &Lua, (name, one, other): (LuaString, f64, f64)) -> Result<Option<i32>> {
-    let (one, other) = (one as i64 as i32, other as i64 as i32);
-    let count = other as u32 % 32;
+fn operate_on_bits(_: &Lua, (name, left, right): (LuaString, f64, f64)) -> Result<Option<i32>> {
+    let left = left as i64 as i32;
+    let right = right as i64 as i32;
+    let count = right as u32 % 32;
+
     Ok(match &*name.as_bytes() {
-        b"band" => Some(one & other),
-        b"bor" => Some(one | other),
-        b"bxor" => Some(one ^ other),
-        b"lshift" => Some(one << count),
-        b"rshift" => Some((one as u32 >> count) as i32),
-        b"arshift" => Some(one >> count),
-        b"rol" => Some(one.rotate_left(count)),
-        b"ror" => Some(one.rotate_right(count)),
+        b"band" => Some(left & right),
+        b"bor" => Some(left | right),
+        b"bxor" => Some(left ^ right),
+        b"lshift" => Some(left << count),
+        b"rshift" => Some((left as u32 >> count) as i32),
+        b"arshift" => Some(left >> count),
+        b"rol" => Some(left.rotate_left(count)),
+        b"ror" => Some(left.rotate_right(count)),
         _ => None,
     })
 }
@@ -139,6 +146,7 @@ fn search(lua: &Lua, (text, pattern, from): (LuaString, LuaString, f64)) -> Resu
     let from = if from < 0.0 { (text.len() as f64 + from) as usize } else { (from - 1.0) as usize };
     let found = pattern::find(&text, &pattern.as_bytes(), from.min(text.len())).map_err(Error::runtime)?;
     let Some(found) = found else { return Ok(None) };
+
     let mut values = vec![Value::Integer(found.start as i64 + 1), Value::Integer(found.end as i64)];
     for capture in found.captures {
         values.push(match capture {

@@ -30,7 +30,8 @@ const REPLIES_BYTES: usize = 8 << 20;
 const MAX_RETAINED_BYTES: usize = SMALL_BYTES - (1 << 20);
 /// Maximum number of compiled scripts in an interpreter.
 const MAX_COMPILED: usize = 64;
-/// References that `mlua` has room for from the start: the compiled scripts, and the values of a call.
+/// Number of references for which `mlua` reserves space at the start: the compiled scripts, and the values of
+/// a call.
 const RESERVED_REFERENCES: usize = MAX_COMPILED + 64;
 /// Maximum depth of a reply.
 const REPLY_DEPTH: usize = 32;
@@ -47,19 +48,24 @@ pub(super) struct Environment {
     pub(super) caller: Option<Arc<Caller>>,
     pub(super) limits: ScriptLimits,
     pub(super) time: RunTime,
-    /// The time of day at its start.
+    /// The time of day at the start of the script.
     pub(super) unix: Duration,
     pub(super) rng: RefCell<Rng>,
 }
 
 impl Environment {
     pub(super) fn new(node: &Node, caller: Option<Arc<Caller>>, limits: ScriptLimits) -> Self {
-        let (time, unix, rng) =
-            (RunTime::start(Duration::default), node.timers.unix(), Rng::new(node.random_number()).into());
-        Self { channels: Arc::clone(&node.channels), caller, limits, time, unix, rng }
+        Self {
+            channels: Arc::clone(&node.channels),
+            caller,
+            limits,
+            time: RunTime::start(Duration::default),
+            unix: node.timers.unix(),
+            rng: Rng::new(node.random_number()).into(),
+        }
     }
 
-    /// Fails if the time of a script has passed since `started`.
+    /// Fails if more than the time limit of a script has passed since `started`.
     fn check_time(&self, started: Duration) -> Result<(), Aborted> {
         if self.time.elapsed().saturating_sub(started) > self.limits.time {
             Err(self.limits.timeout())
@@ -78,6 +84,7 @@ fn split_shebang(body: &[u8]) -> mlua::Result<(&[u8], bool)> {
     if !body.starts_with(b"#!") || body.len() > MAX_SOURCE_BYTES {
         return Ok((body, false));
     }
+
     // The code keeps the end of the line, so errors have the right line numbers.
     let (line, code) = body.split_at(body.iter().position(|byte| *byte == b'\n').unwrap_or(body.len()));
     let mut words = str::from_utf8(line).unwrap_or_default().split_ascii_whitespace();
@@ -86,6 +93,7 @@ fn split_shebang(body: &[u8]) -> mlua::Result<(&[u8], bool)> {
     if is_lua && flags.clone().all(|flag| FLAGS.contains(&flag)) {
         return Ok((code, flags.any(|flag| flag == "no-writes")));
     }
+
     let message = format!("begin with #!lua, and optionally flags= with some of {}", FLAGS[1..].join(","));
     Err(Error::SyntaxError { message, incomplete_input: false })
 }
@@ -109,8 +117,10 @@ pub(super) fn run(
         ScriptTransaction::Script(call) => return run_call(worker, environment, call, transaction),
         ScriptTransaction::Multi { write_set, replies } => (&write_set.transaction.operations, replies),
     };
-    let (mut operations, mut values) = (operations.iter(), Vec::new());
-    let mut room = REPLIES_BYTES;
+
+    let mut operations = operations.iter();
+    let mut values = Vec::new();
+    let mut free_bytes = REPLIES_BYTES;
     for reply in replies {
         let value = match reply {
             QueuedReply::Fixed(value) => value.clone(),
@@ -125,19 +135,19 @@ pub(super) fn run(
                 read.value(transaction.execute(read.query().into())?)
             }
             QueuedReply::Fence => {
-                operations.by_ref().take(2).for_each(drop);
+                // Skips both operations of the fence.
+                operations.nth(1);
                 Value::error(NOT_ALLOWED)
             }
         };
-        room = match room.checked_sub(value.weight()) {
-            Some(room) if environment.time.elapsed() < TRANSACTION_TIME_LIMIT => room,
-            Some(_) => {
-                let error =
-                    format!("ERR transaction with scripts ran for more than {TRANSACTION_TIME_LIMIT:?}");
-                return Err(Aborted(Value::error(error)));
-            }
-            None => return Err(Aborted(Value::error("ERR the replies are too large"))),
-        };
+
+        free_bytes = free_bytes
+            .checked_sub(value.weight())
+            .ok_or_else(|| Aborted(Value::error("ERR the replies are too large")))?;
+        if environment.time.elapsed() >= TRANSACTION_TIME_LIMIT {
+            let error = format!("ERR transaction with scripts ran for more than {TRANSACTION_TIME_LIMIT:?}");
+            return Err(Aborted(Value::error(error)));
+        }
         values.push(value);
     }
     Ok(Value::Array(values))
@@ -150,28 +160,33 @@ fn run_call(
     transaction: &mut ReadSet,
 ) -> Result<Value, Aborted> {
     let Code::Lua(lua_call) = &call.code else { return run_procedure(environment, call, transaction) };
+
     let idle = worker.interpreter.take().and_then(|idle| idle.downcast::<Interpreter>().ok());
     let mut interpreter = idle.map_or_else(|| Interpreter::new().map(Box::new), Ok).map_err(aborted_by)?;
     let result = interpreter.evaluate(environment, call, lua_call, transaction);
+
     // An interpreter whose script was aborted is not used again. As in Redis, an error of the script itself
     // is a reply, and the writes before it take effect.
     if let Some(aborted) = limits::finish(&interpreter.lua) {
         return Err(aborted);
     }
     let reply = result.map_err(aborted_by)?;
-    if interpreter.shrink() {
+
+    let is_small = interpreter.shrink();
+    if is_small {
         worker.interpreter = Some(interpreter);
     }
     Ok(reply)
 }
 
-/// Scripts can call procedures, and no other scripts.
+/// Runs a procedure, and refuses Lua code: a script can call procedures, but no other script.
 fn run_procedure(
     environment: &Environment,
     call: &ScriptCall,
     transaction: &mut ReadSet,
 ) -> Result<Value, Aborted> {
     let Code::Procedure(procedure, request) = &call.code else { return Ok(Value::error(NOT_ALLOWED)) };
+
     let started = environment.time.elapsed();
     let mut execute =
         |operation| environment.check_time(started).and_then(|()| transaction.execute(operation));
@@ -197,8 +212,10 @@ impl Interpreter {
     fn new() -> mlua::Result<Self> {
         let lua = Lua::new_with(StdLib::STRING | StdLib::TABLE | StdLib::MATH, LuaOptions::default())?;
         limits::suspend(&lua)?;
-        // `mlua` keeps references on a stack of Lua. If that fails to grow, nothing catches the error.
+        // `mlua` keeps references on a Lua stack. If that stack fails to grow, nothing catches the error and
+        // the process ends. So the stack is grown here, while memory is not limited.
         drop((0..RESERVED_REFERENCES).map(|_| lua.globals()).collect::<Vec<_>>());
+
         let host = host::functions(&lua)?;
         let start = lua.load(LIBRARY).set_name("=library").call(&host)?;
         Ok(Self { lua, host, start, compiled: HashMap::new() })
@@ -219,6 +236,7 @@ impl Interpreter {
             compiled => compiled?,
         };
         let is_read_only = lua_call.is_read_only || split_shebang(&lua_call.body)?.1;
+
         let Self { lua, host, start, .. } = self;
         limits::start(lua, environment.limits, environment.time);
         let transaction = RefCell::new(transaction);
@@ -236,18 +254,23 @@ impl Interpreter {
         };
         let table = |texts: &[Blob]| {
             let table = lua.create_table_with_capacity(texts.len(), 0)?;
-            texts.iter().try_for_each(|text| table.raw_push(limits::create_string(lua, text)?))?;
+            for text in texts {
+                table.raw_push(limits::create_string(lua, text)?)?;
+            }
             Ok::<_, Error>(table)
         };
+
         lua.scope(|scope| {
             host.set("execute", scope.create_function(host::function(execute))?)?;
-            // `redis.call` raises tables, which only Lua can catch.
             let seed = environment.rng.borrow_mut().next() as u32;
+            // `redis.call` raises tables, which only Lua can catch. So the library runs the script.
             let ended = start.call((script, table(&call.keys)?, table(&lua_call.arguments)?, seed));
             limits::suspend(lua)?;
+
             let (has_ended, result): (bool, LuaValue) = ended?;
             if has_ended {
-                to_reply(lua, &result, REPLY_DEPTH, &mut REPLY_BYTES.clone())
+                let mut free_bytes = REPLY_BYTES;
+                to_reply(lua, &result, REPLY_DEPTH, &mut free_bytes)
             } else {
                 Ok(to_error(&result))
             }
@@ -258,6 +281,7 @@ impl Interpreter {
         if let Some(script) = self.compiled.get(body) {
             return Ok(script.clone());
         }
+
         let script = compile(&self.lua, split_shebang(body)?.0, CHUNK_NAME)?;
         if self.compiled.len() == MAX_COMPILED {
             self.compiled.clear();
@@ -269,13 +293,19 @@ impl Interpreter {
     /// Collects garbage if there is much. Returns whether the interpreter is small enough for another script.
     fn shrink(&self) -> bool {
         let is_small = || self.lua.used_memory() <= MAX_RETAINED_BYTES;
-        is_small() || self.lua.gc_collect().is_ok() && is_small()
+        if is_small() {
+            return true;
+        }
+
+        let collected = self.lua.gc_collect();
+        collected.is_ok() && is_small()
     }
 }
 
 /// The request for the first `count` values of a table, or the reply that refuses them.
 fn to_parts(arguments: &Table, count: usize) -> mlua::Result<Result<Parts, Value>> {
-    let (mut parts, mut bytes) = (Parts::default(), 0);
+    let mut parts = Parts::default();
+    let mut bytes = 0;
     for index in 1..=count {
         match arguments.raw_get(index)? {
             LuaValue::String(text) => {
@@ -303,7 +333,8 @@ fn request(
     transaction: &mut ReadSet,
     parts: &Parts,
 ) -> Result<Value, Aborted> {
-    let (request, scripts) = (parts.request(), ScriptCache::default());
+    let request = parts.request();
+    let scripts = ScriptCache::default();
     let row = Row::of(&request);
     let inputs = ParseInputs {
         scripts: &scripts,
@@ -311,7 +342,10 @@ fn request(
         random: environment.rng.borrow_mut().next(),
     };
     let mut command = acl::parse(&request, row, environment.caller.as_deref(), Place::Script, inputs);
-    command.iter_mut().for_each(|command| command.locate(database, &environment.channels));
+    if let Ok(command) = &mut command {
+        command.locate(database, &environment.channels);
+    }
+
     let writes = matches!(command, Ok(ParsedCommand::Write(..)))
         || row.is_some_and(|row| row.categories.intersects(Categories::WRITE));
     let (operation, format) = match command {
@@ -322,7 +356,7 @@ fn request(
             return run_procedure(environment, &call, transaction);
         }
         Ok(ParsedCommand::Write(write, format)) => (Operation::Write(write), format),
-        // A token is not known before the script has ended.
+        // A fencing token is not known before the script has committed.
         Ok(ParsedCommand::Query(Query::FencingToken { .. }, _)) => return Ok(Value::error(NOT_ALLOWED)),
         Ok(ParsedCommand::Query(query, format)) => (Operation::Query(query), format),
         Ok(ParsedCommand::Wait(Awaited::Entries(read), _)) => {
@@ -350,29 +384,36 @@ fn list_names(
     transaction: &mut ReadSet,
 ) -> Result<Value, Aborted> {
     let is_count = matches!(kind, ScanKind::Count);
-    let (pattern, wanted, is_scan) = match kind {
-        ScanKind::All { pattern } => (pattern, None, false),
-        ScanKind::Count => ("*".into(), None, false),
-        ScanKind::Some { pattern, kind, .. } => (pattern.unwrap_or_else(|| "*".into()), kind, true),
+    let is_scan = matches!(kind, ScanKind::Some { .. });
+    let (pattern, wanted) = match kind {
+        ScanKind::All { pattern } => (pattern, None),
+        ScanKind::Count => ("*".into(), None),
+        ScanKind::Some { pattern, kind, .. } => (pattern.unwrap_or_else(|| "*".into()), kind),
         ScanKind::Delete { .. } => return Ok(Value::error(NOT_ALLOWED)),
     };
     if pattern.len() > MAX_PATTERN_BYTES {
         return Ok(Value::error(format!("ERR the pattern is longer than {MAX_PATTERN_BYTES} bytes")));
     }
-    let (started, compiled) = (environment.time.elapsed(), Pattern::new(&pattern));
+
+    let started = environment.time.elapsed();
+    let compiled = Pattern::new(&pattern);
     let is_selected = |name: &Blob| {
         let is_visible = environment.caller.as_ref().is_some_and(|caller| caller.sees(name));
         environment.check_time(started).map(|()| is_visible && compiled.is_match(name))
     };
     transaction.load_matching(database, &pattern, is_selected)?;
+
     let keys = transaction
         .transaction
         .keys()
         .filter(|(_, kind)| wanted.is_none_or(|wanted| wanted.name() == kind.name()));
     let mut names = Vec::new();
     for name in keys.filter_map(|(key, _)| database.name(key)) {
-        names.extend(is_selected(&name)?.then_some(Value::Bulk(name)));
+        if is_selected(&name)? {
+            names.push(Value::Bulk(name));
+        }
     }
+
     if is_count {
         return Ok(Value::integer(names.len() as u64));
     }
@@ -389,6 +430,7 @@ fn to_lua(lua: &Lua, value: &Value) -> mlua::Result<LuaValue> {
         }
         Ok(LuaValue::Table(table))
     };
+
     match value {
         Value::Simple(text) => table("ok", text),
         Value::Error(text) => table("err", text),
@@ -406,14 +448,16 @@ fn to_lua(lua: &Lua, value: &Value) -> mlua::Result<LuaValue> {
     }
 }
 
-/// The reply for the result of a script. `room` is what is left of the maximum size of a reply.
-fn to_reply(lua: &Lua, result: &LuaValue, depth: usize, room: &mut usize) -> mlua::Result<Value> {
+/// Converts the result of a script to a reply, and subtracts the reply's size from `free_bytes`.
+fn to_reply(lua: &Lua, result: &LuaValue, depth: usize, free_bytes: &mut usize) -> mlua::Result<Value> {
     let mut take = |text: Option<&mlua::String>| {
         let bytes = size_of::<Value>() + text.map_or(0, |text| text.as_bytes().len());
-        *room = room.checked_sub(bytes).ok_or_else(|| Error::runtime("the reply is too large"))?;
+        *free_bytes =
+            free_bytes.checked_sub(bytes).ok_or_else(|| Error::runtime("the reply is too large"))?;
         Ok::<_, Error>(())
     };
     take(result.as_string())?;
+
     let table = match result {
         LuaValue::Boolean(true) => return Ok(Value::Integer(1)),
         LuaValue::Integer(number) => return Ok(Value::Integer(*number)),
@@ -422,6 +466,7 @@ fn to_reply(lua: &Lua, result: &LuaValue, depth: usize, room: &mut usize) -> mlu
         LuaValue::Table(table) => table,
         _ => return Ok(Value::Null),
     };
+
     // A look-up is slow in a table whose keys collide.
     limits::check(lua)?;
     if let LuaValue::String(text) = table.raw_get("err")? {
@@ -432,9 +477,13 @@ fn to_reply(lua: &Lua, result: &LuaValue, depth: usize, room: &mut usize) -> mlu
         take(Some(&text))?;
         return Ok(Value::Simple(first_line(&text.as_bytes()).into()));
     }
+
     let depth = depth.checked_sub(1).ok_or_else(|| Error::runtime("the reply is nested too deeply"))?;
     let values = table.sequence_values::<LuaValue>();
-    values.map(|value| to_reply(lua, &value?, depth, room)).collect::<mlua::Result<_>>().map(Value::Array)
+    values
+        .map(|value| to_reply(lua, &value?, depth, free_bytes))
+        .collect::<mlua::Result<_>>()
+        .map(Value::Array)
 }
 
 /// The reply for the error that ended a script, or that it returned.
@@ -464,7 +513,7 @@ fn first_line(text: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    /// The process ends if they do.
+    /// If creating a reference had to allocate while memory is limited, the process would end.
     #[test]
     fn references_of_a_call_need_no_memory() {
         let mut interpreter = Interpreter::new().expect("the library is valid");

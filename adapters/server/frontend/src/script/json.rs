@@ -8,7 +8,7 @@ use std::io::Write;
 
 /// Maximum depth of tables.
 const MAX_DEPTH: usize = 128;
-/// A table with a greater index is an array only if at least half of the elements exist.
+/// An array whose highest index exceeds this is refused unless at least half of its elements exist.
 const DENSE: usize = 10;
 
 pub(super) fn encode(lua: &Lua, value: &Value) -> Result<Vec<u8>> {
@@ -21,6 +21,7 @@ pub(super) fn decode(lua: &Lua, text: &[u8]) -> Result<Value> {
     if text.len() > MAX_ENCODED_BYTES {
         return Err(Error::runtime(format!("Cannot parse a text of more than {MAX_ENCODED_BYTES} bytes")));
     }
+
     // The parser refuses a depth of more than 128.
     let mut parser = serde_json::Deserializer::from_slice(text);
     let value = Decoder(lua).deserialize(&mut parser).map_err(Error::runtime)?;
@@ -31,6 +32,7 @@ pub(super) fn decode(lua: &Lua, text: &[u8]) -> Result<Value> {
 fn append(lua: &Lua, value: &Value, depth: usize, text: &mut Vec<u8>) -> Result<()> {
     limits::check(lua)?;
     check_size(text.len())?;
+
     match value {
         Value::Nil | Value::LightUserData(_) => text.extend(b"null"),
         Value::Boolean(value) => text.extend(value.to_string().as_bytes()),
@@ -42,16 +44,7 @@ fn append(lua: &Lua, value: &Value, depth: usize, text: &mut Vec<u8>) -> Result<
             let depth =
                 depth.checked_sub(1).ok_or_else(|| Error::runtime("Cannot serialise, excessive depth"))?;
             match array_len(lua, table)? {
-                Some(len) => {
-                    text.push(b'[');
-                    for index in 1..=len {
-                        if index > 1 {
-                            text.push(b',');
-                        }
-                        append(lua, &table.raw_get(index)?, depth, text)?;
-                    }
-                    text.push(b']');
-                }
+                Some(len) => append_array(lua, table, len, depth, text)?,
                 None => append_object(lua, table, depth, text)?,
             }
         }
@@ -62,6 +55,18 @@ fn append(lua: &Lua, value: &Value, depth: usize, text: &mut Vec<u8>) -> Result<
             )));
         }
     }
+    Ok(())
+}
+
+fn append_array(lua: &Lua, table: &Table, len: usize, depth: usize, text: &mut Vec<u8>) -> Result<()> {
+    text.push(b'[');
+    for index in 1..=len {
+        if index > 1 {
+            text.push(b',');
+        }
+        append(lua, &table.raw_get(index)?, depth, text)?;
+    }
+    text.push(b']');
     Ok(())
 }
 
@@ -87,7 +92,8 @@ fn append_object(lua: &Lua, table: &Table, depth: usize, text: &mut Vec<u8>) -> 
 
 /// The length of a table whose keys are positive integers. `None` if it is an object.
 fn array_len(lua: &Lua, table: &Table) -> Result<Option<usize>> {
-    let (mut len, mut count) = (0, 0);
+    let mut len = 0;
+    let mut count = 0;
     for pair in table.pairs::<Value, Value>() {
         limits::check(lua)?;
         match pair?.0 {
@@ -96,6 +102,7 @@ fn array_len(lua: &Lua, table: &Table) -> Result<Option<usize>> {
         }
         count += 1;
     }
+
     if len > DENSE && len > 2 * count {
         return Err(Error::runtime("Cannot serialise table: excessively sparse array"));
     }
@@ -128,7 +135,7 @@ fn append_string(string: &[u8], text: &mut Vec<u8>) -> Result<()> {
     Ok(())
 }
 
-/// Makes values of Lua while a text is parsed, so that they count as memory of the script.
+/// Creates Lua values while a text is parsed, so that they count towards the script's memory.
 #[derive(Clone, Copy)]
 struct Decoder<'l>(&'l Lua);
 

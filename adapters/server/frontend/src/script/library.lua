@@ -20,7 +20,7 @@ local format, match, rep = string.format, string.match, string.rep
 local concat, getn, insert, remove, sort = table.concat, table.getn, table.insert, table.remove, table.sort
 local floor, max, min = math.floor, math.max, math.min
 
--- The `pcall` of Lua itself does not make room for the results of the function.
+-- The `pcall` of Lua itself does not grow the stack for the results of the function.
 local function protect(call, ...)
     local results, count
     local function keep(...) results, count = { ... }, select("#", ...) end
@@ -122,7 +122,7 @@ local function distrust(result)
     return result
 end
 
--- These make garbage of several times the size of their result.
+-- These functions allocate several times the size of their result, so they run as trusted code.
 function string.rep(text, count)
     if text == "" then return "" end
     host.trust()
@@ -157,7 +157,7 @@ local function shift(list, first, last, step)
     end
 end
 
--- The functions of Lua get the calls that shift nothing, and those with invalid arguments.
+-- Lua's own functions handle the calls that shift nothing, and those with invalid arguments.
 function table.insert(list, ...)
     local position = select("#", ...) == 2 and tonumber((...))
     if not position or type(list) ~= "table" then return insert(list, ...) end
@@ -228,7 +228,7 @@ function string.find(text, pattern, from, is_plain)
 end
 
 -- The comparison is a function of Lua, which can be interrupted. It cannot reach the copy, so it cannot make
--- `sort` add a key right after the garbage collector has made room for a larger table.
+-- `sort` add a key right after the garbage collector has freed memory for a larger table.
 function table.sort(list, is_less)
     local copy, length = {}, getn(list)
     for at = 1, length do copy[at] = rawget(list, at) end

@@ -1,13 +1,13 @@
 //! Limits the time and the memory of a script. `docs/internals/decisions/0011-lua-scripts.md` explains the
 //! design, with measurements.
 //!
-//! The limits are checked between the instructions of Lua, and in each loop of the host. Nothing can
-//! interrupt a *step*, which is what happens between two checks, so the memory that a step may take is
-//! limited as well.
+//! The limits are checked between Lua instructions, and in each loop of the host. A *step* is the work
+//! between two checks. Nothing can interrupt a step, so the memory that one step may allocate is limited as
+//! well.
 //!
 //! The allocator refuses memory only while Lua code runs. The host uses Lua in places where nothing catches
-//! an error, and Lua ends the process then. So the host runs between [`suspend`] and [`resume`], and calls
-//! [`check`].
+//! an error, and an uncaught error ends the process. So the host runs between [`suspend`] and [`resume`], and
+//! calls [`check`] itself.
 
 use super::read_set::RunTime;
 use crate::command::procedure::Aborted;
@@ -18,17 +18,18 @@ use std::time::Duration;
 /// Maximum memory of a script.
 const MEMORY_BYTES: usize = 32 << 20;
 /// Maximum growth of the memory in a step. Lua rehashes a table in one instruction, which takes quadratic
-/// time if the keys collide. This is room for [`MAX_TABLE_KEYS`], and not for twice as many.
+/// time if the keys collide. This limit allows a table of [`MAX_TABLE_KEYS`], but not one twice as large.
 const STEP_BYTES: usize = 9 << 19;
 /// Maximum number of keys in a table, besides those of its array.
 pub(super) const MAX_TABLE_KEYS: usize = 1 << 16;
-/// An interpreter with more memory is checked after each instruction: one that compares or converts large
-/// strings is slow, and one that frees memory would leave it to the others of its step.
+/// An interpreter with more memory is checked after each instruction. An instruction that compares or
+/// converts large strings is slow. An instruction that frees memory would leave that memory to the other
+/// instructions of its step.
 pub(super) const SMALL_BYTES: usize = 5 << 19;
 /// Instructions in a step of a small interpreter.
 const STEP_INSTRUCTIONS: u32 = 10;
-/// The same after a quarter of the time. An instruction can repeat a rehash that took most of the time so
-/// far.
+/// Instructions in a step once a quarter of the time limit has passed. An instruction can repeat a rehash
+/// that has taken most of the time so far.
 const LATE_STEP_INSTRUCTIONS: u32 = 3;
 /// Instructions in a step of trusted code.
 const TRUSTED_STEP_INSTRUCTIONS: u32 = 100;
@@ -40,7 +41,7 @@ pub(super) const NO_MEMORY: &str = "not enough memory";
 /// How long a script may run. It ends at the first limit that it reaches.
 #[derive(Clone, Copy, Debug)]
 pub struct ScriptLimits {
-    /// Time, by the stopwatch of its [`Worker`](crate::Worker).
+    /// Time limit, as measured by the stopwatch of the [`Worker`](crate::Worker).
     pub time: Duration,
     /// Number of checks of the limits. Unlike the time, it does not depend on the machine.
     pub steps: u64,
@@ -75,10 +76,11 @@ impl Meter {
         lua.app_data_mut().ok_or_else(|| Error::runtime("no script is running"))
     }
 
-    /// Returns the time for which the script has run, if it may go on.
+    /// Counts a step. Returns the time for which the script has run, or fails if the script must stop.
     fn check(&mut self, used_bytes: usize) -> Result<Duration> {
         self.steps += 1;
         let elapsed = self.time.elapsed().saturating_sub(self.started);
+
         let aborted = if let Some(earlier) = self.aborted.take() {
             earlier
         } else if used_bytes > self.max_bytes {
@@ -90,6 +92,7 @@ impl Meter {
         } else {
             return Ok(elapsed);
         };
+
         self.aborted = Some(aborted);
         Err(Error::runtime("the script was aborted"))
     }
@@ -114,7 +117,7 @@ pub(super) fn finish(lua: &Lua) -> Option<Aborted> {
     lua.remove_app_data::<Meter>()?.aborted
 }
 
-/// Fails if the script has reached a limit or was aborted, and from then on at each call.
+/// Fails if the script has reached a limit or was aborted. All later calls then fail too.
 pub(super) fn check(lua: &Lua) -> Result<()> {
     Meter::of(lua)?.check(lua.used_memory()).map(drop)
 }
@@ -125,14 +128,15 @@ pub(super) fn create_string(lua: &Lua, bytes: &[u8]) -> Result<mlua::Value> {
     lua.create_string(bytes).map(mlua::Value::String)
 }
 
-/// Ends the script at the next check, with this reply unless it has one. The script changes nothing.
+/// Aborts the script at the next check, so that it changes nothing. If it is aborted twice, the first reply
+/// counts.
 pub(super) fn abort(lua: &Lua, reply: Aborted) -> Result<()> {
     Meter::of(lua)?.aborted.get_or_insert(reply);
     Ok(())
 }
 
-/// Sets whether only code of the library runs. Its steps may take all memory: the keys of its tables are
-/// strings, and their rehash takes no longer than their insertions took.
+/// Sets whether only library code runs. A step of such code may take all memory: its tables have string keys,
+/// so a rehash takes no longer than the insertions took.
 pub(super) fn set_trusted(lua: &Lua, is_trusted: bool) -> Result<()> {
     Meter::of(lua)?.is_trusted = is_trusted;
     Ok(())
@@ -146,10 +150,12 @@ pub(super) fn suspend(lua: &Lua) -> Result<()> {
 
 /// Checks the limits, and sets those of the next step of Lua code.
 pub(super) fn resume(lua: &Lua) -> Result<()> {
-    let (mut meter, used_bytes) = (Meter::of(lua)?, lua.used_memory());
+    let mut meter = Meter::of(lua)?;
+    let used_bytes = lua.used_memory();
     // The check also keeps the limit above the used memory. Otherwise the garbage collector could fail to
     // shrink a stack.
     let elapsed = meter.check(used_bytes)?;
+
     let (instructions, bytes) = if meter.is_trusted {
         (TRUSTED_STEP_INSTRUCTIONS, MEMORY_BYTES)
     } else if used_bytes > SMALL_BYTES {
@@ -159,7 +165,9 @@ pub(super) fn resume(lua: &Lua) -> Result<()> {
     } else {
         (STEP_INSTRUCTIONS, STEP_BYTES)
     };
-    if meter.step_instructions.replace(instructions) != Some(instructions) {
+
+    if meter.step_instructions != Some(instructions) {
+        meter.step_instructions = Some(instructions);
         let triggers = HookTriggers::new().every_nth_instruction(instructions);
         lua.set_global_hook(triggers, |lua, _| resume(lua).map(|()| VmState::Continue))?;
     }

@@ -26,7 +26,9 @@ pub(super) fn decode(lua: &Lua, mut bytes: &[u8]) -> Result<Table> {
     if bytes.len() > MAX_ENCODED_BYTES {
         return Err(Error::runtime(format!("Cannot unpack more than {MAX_ENCODED_BYTES} bytes")));
     }
-    let (values, mut count) = (lua.create_table()?, 0);
+
+    let values = lua.create_table()?;
+    let mut count = 0;
     while !bytes.is_empty() {
         count += 1;
         values.raw_set(count, read(lua, &mut bytes, MAX_DEPTH)?)?;
@@ -40,6 +42,7 @@ fn append(lua: &Lua, value: &LuaValue, depth: usize, bytes: &mut Vec<u8>) -> Res
     if bytes.len() + value.as_string().map_or(0, |text| text.as_bytes().len()) > MAX_ENCODED_BYTES {
         return Err(Error::runtime(format!("Cannot pack more than {MAX_ENCODED_BYTES} bytes")));
     }
+
     let scalar = match value {
         LuaValue::Boolean(value) => Value::Boolean(*value),
         LuaValue::Integer(number) => Value::from(*number),
@@ -63,12 +66,16 @@ fn append(lua: &Lua, value: &LuaValue, depth: usize, bytes: &mut Vec<u8>) -> Res
 
 /// A table whose keys are the numbers from 1 on becomes an array.
 fn append_table(lua: &Lua, table: &Table, depth: usize, bytes: &mut Vec<u8>) -> Result<()> {
-    let (mut count, mut highest) = (0, 0);
+    let mut count = 0;
+    let mut highest = 0;
     for pair in table.pairs::<LuaValue, LuaValue>() {
-        highest = highest.max(if let LuaValue::Integer(index @ 1..) = pair?.0 { index } else { i64::MAX });
+        // Any key other than a positive integer rules out an array.
+        let index = if let LuaValue::Integer(index @ 1..) = pair?.0 { index } else { i64::MAX };
+        highest = highest.max(index);
         limits::check(lua)?;
         count += 1;
     }
+
     if highest == count {
         write_array_len(bytes, count as u32).map_err(Error::runtime)?;
         for value in table.sequence_values::<LuaValue>() {
@@ -76,6 +83,7 @@ fn append_table(lua: &Lua, table: &Table, depth: usize, bytes: &mut Vec<u8>) -> 
         }
         return Ok(());
     }
+
     write_map_len(bytes, count as u32).map_err(Error::runtime)?;
     for pair in table.pairs::<LuaValue, LuaValue>() {
         let (key, value) = pair?;
@@ -90,7 +98,8 @@ fn read(lua: &Lua, bytes: &mut &[u8], depth: usize) -> Result<LuaValue> {
     limits::check(lua)?;
     match bytes.first().copied().map(Marker::from_u8) {
         Some(Marker::FixArray(_) | Marker::Array16 | Marker::Array32) => {
-            let (table, depth) = (lua.create_table()?, descend(depth)?);
+            let table = lua.create_table()?;
+            let depth = descend(depth)?;
             let len = read_array_len(bytes).map_err(bad_format)?;
             for index in 1..=len {
                 let value = read(lua, bytes, depth)?;
@@ -103,11 +112,14 @@ fn read(lua: &Lua, bytes: &mut &[u8], depth: usize) -> Result<LuaValue> {
             Ok(LuaValue::Table(table))
         }
         Some(Marker::FixMap(_) | Marker::Map16 | Marker::Map32) => {
-            let (table, depth) = (lua.create_table()?, descend(depth)?);
+            let table = lua.create_table()?;
+            let depth = descend(depth)?;
             let len = read_map_len(bytes).map_err(bad_format)?;
             check_keys(len)?;
             for _ in 0..len {
-                table.raw_set(read(lua, bytes, depth)?, read(lua, bytes, depth)?)?;
+                let key = read(lua, bytes, depth)?;
+                let value = read(lua, bytes, depth)?;
+                table.raw_set(key, value)?;
             }
             Ok(LuaValue::Table(table))
         }

@@ -1,5 +1,5 @@
-//! Searches for Lua patterns (Lua 5.1 reference manual, 5.4.1) with a limit on the steps. The functions of
-//! Lua itself may take exponential time, and nothing can interrupt them.
+//! Searches for Lua patterns (Lua 5.1 reference manual, 5.4.1) with a limit on the steps. Lua's own pattern
+//! functions may take exponential time, and nothing can interrupt them.
 
 /// Maximum number of steps of a search. They take well below a second.
 const MAX_STEPS: usize = 5_000_000;
@@ -22,7 +22,7 @@ pub(super) struct Match<'t> {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Captured<'t> {
     Text(&'t [u8]),
-    /// Of the capture `()`: the number of bytes before it.
+    /// The empty capture `()`: the number of bytes before it.
     Position(usize),
 }
 
@@ -39,6 +39,7 @@ pub(super) fn find<'t>(
         [b'^', rest @ ..] => (rest, from),
         _ => (pattern, text.len()),
     };
+
     let mut search = Search { text, pattern, captures: Vec::new(), steps: 0, depth: 0 };
     for start in from..=last {
         search.captures.clear();
@@ -92,43 +93,30 @@ impl Search<'_, '_> {
         end
     }
 
+    /// Matches the pattern from position `item` against the text from position `at`.
     fn run_items(&mut self, mut at: usize, mut item: usize) -> Result<Option<usize>, &'static str> {
         loop {
             self.count_step(0)?;
             match self.pattern.get(item..).unwrap_or_default() {
                 [] => return Ok(Some(at)),
-                [b'(', rest @ ..] => {
-                    let is_position = rest.first() == Some(&b')');
-                    let extent = if is_position { Extent::Position } else { Extent::Open };
-                    self.captures.push(Capture { start: at, extent });
-                    let end = self.run(at, item + 1 + usize::from(is_position))?;
-                    if end.is_none() {
-                        self.captures.pop();
-                    }
-                    return Ok(end);
-                }
-                [b')', ..] => {
-                    let open = self.captures.iter().rposition(|capture| capture.extent == Extent::Open);
-                    let open = open.ok_or("invalid pattern capture")?;
-                    self.captures[open].extent = Extent::Closed(at);
-                    let end = self.run(at, item + 1)?;
-                    if end.is_none() {
-                        self.captures[open].extent = Extent::Open;
-                    }
-                    return Ok(end);
-                }
+                [b'(', b')', ..] => return self.open_capture(at, item + 2, Extent::Position),
+                [b'(', ..] => return self.open_capture(at, item + 1, Extent::Open),
+                [b')', ..] => return self.close_capture(at, item + 1),
                 [b'$'] => return Ok((at == self.text.len()).then_some(at)),
                 [b'%', b'b', rest @ ..] => {
                     let [open, close, ..] = *rest else { return Err("unbalanced pattern") };
                     let Some(end) = self.balanced(at, open, close)? else { return Ok(None) };
-                    (at, item) = (end, item + 4);
+                    at = end;
+                    item += 4;
                 }
                 [b'%', b'f', rest @ ..] => {
                     if rest.first() != Some(&b'[') {
                         return Err("missing '[' after '%f' in pattern");
                     }
-                    let (set, end) = (item + 2, self.item_end(item + 2)?);
+                    let set = item + 2;
+                    let end = self.item_end(set)?;
                     self.steps += (end - set) / STEP_BYTES;
+
                     let before = at.checked_sub(1).map_or(0, |before| self.text[before]);
                     let after = self.text.get(at).copied().unwrap_or(0);
                     if self.is_in_item(before, set, end) || !self.is_in_item(after, set, end) {
@@ -142,14 +130,16 @@ impl Search<'_, '_> {
                     let Some(Capture { start, extent: Extent::Closed(end) }) = capture else {
                         return Err("invalid capture index");
                     };
+
                     let captured = &self.text[*start..*end];
                     let pairs = captured.iter().zip(&self.text[at..]);
-                    let equal = pairs.take_while(|(one, other)| one == other).count();
+                    let equal = pairs.take_while(|(expected, found)| expected == found).count();
                     self.count_step(equal)?;
                     if equal < captured.len() {
                         return Ok(None);
                     }
-                    (at, item) = (at + captured.len(), item + 2);
+                    at += captured.len();
+                    item += 2;
                 }
                 _ => {
                     let end = self.item_end(item)?;
@@ -166,12 +156,45 @@ impl Search<'_, '_> {
                         Some(b'*') => return self.longest(at, item, end, 0),
                         Some(b'+') => return self.longest(at, item, end, 1),
                         Some(b'-') => return self.shortest(at, item, end),
-                        _ if self.matches(at, item, end) => (at, item) = (at + 1, end),
+                        _ if self.matches(at, item, end) => {
+                            at += 1;
+                            item = end;
+                        }
                         _ => return Ok(None),
                     }
                 }
             }
         }
+    }
+
+    /// Starts a capture, and matches the rest of the pattern. Removes the capture again if the rest does not
+    /// match.
+    fn open_capture(
+        &mut self,
+        at: usize,
+        item: usize,
+        extent: Extent,
+    ) -> Result<Option<usize>, &'static str> {
+        self.captures.push(Capture { start: at, extent });
+        let end = self.run(at, item)?;
+        if end.is_none() {
+            self.captures.pop();
+        }
+        Ok(end)
+    }
+
+    /// Ends the innermost open capture, and matches the rest of the pattern. Reopens the capture if the rest
+    /// does not match.
+    fn close_capture(&mut self, at: usize, item: usize) -> Result<Option<usize>, &'static str> {
+        let open = self.captures.iter().rposition(|capture| capture.extent == Extent::Open);
+        let open = open.ok_or("invalid pattern capture")?;
+
+        self.captures[open].extent = Extent::Closed(at);
+        let end = self.run(at, item)?;
+        if end.is_none() {
+            self.captures[open].extent = Extent::Open;
+        }
+        Ok(end)
     }
 
     /// Repeats an item as often as possible, but at least `least` times.
@@ -187,6 +210,7 @@ impl Search<'_, '_> {
             self.count_step(end - item)?;
             count += 1;
         }
+
         for count in (least..=count).rev() {
             if let Some(found) = self.run(at + count, end + 1)? {
                 return Ok(Some(found));
@@ -214,6 +238,7 @@ impl Search<'_, '_> {
         if self.text.get(at) != Some(&open) {
             return Ok(None);
         }
+
         let mut level = 1;
         for next in at + 1..self.text.len() {
             self.count_step(0)?;
@@ -235,7 +260,8 @@ impl Search<'_, '_> {
             Some(b'%') if item + 1 == self.pattern.len() => Err("malformed pattern (ends with '%')"),
             Some(b'%') => Ok(item + 2),
             Some(b'[') => {
-                let mut at = item + 1 + usize::from(self.pattern.get(item + 1) == Some(&b'^'));
+                let is_negated = self.pattern.get(item + 1) == Some(&b'^');
+                let mut at = if is_negated { item + 2 } else { item + 1 };
                 loop {
                     // The first member may be `]`.
                     let member = self.pattern.get(at).ok_or("malformed pattern (missing ']')")?;
@@ -269,8 +295,7 @@ impl Search<'_, '_> {
 
 fn is_in_set(byte: u8, mut members: &[u8]) -> bool {
     loop {
-        let is_member;
-        (is_member, members) = match members {
+        let (is_member, rest) = match members {
             [] => return false,
             [b'%', class, rest @ ..] => (is_in_class(byte, *class), rest),
             [first, b'-', last, rest @ ..] => ((*first..=*last).contains(&byte), rest),
@@ -279,6 +304,7 @@ fn is_in_set(byte: u8, mut members: &[u8]) -> bool {
         if is_member {
             return true;
         }
+        members = rest;
     }
 }
 
@@ -353,7 +379,9 @@ mod tests {
         let too_long = Err("the search for this pattern takes too long");
         let nearly = format!("{}x", "a".repeat(9_999)).repeat(4);
         assert_eq!(bounds(&format!("{}b{nearly}", "a".repeat(10_000)), "^(a*)b.-%1"), too_long);
-        let (text, set) = ("a".repeat(400_000), format!("[a{}]", "b".repeat(250)));
+
+        let text = "a".repeat(400_000);
+        let set = format!("[a{}]", "b".repeat(250));
         for pattern in [format!("^{set}*$"), format!("^{set}-$"), format!("{set}c"), format!("%f{set}c")] {
             assert_eq!(bounds(&text, &pattern), too_long);
         }

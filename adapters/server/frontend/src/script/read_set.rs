@@ -39,7 +39,8 @@ impl RunTime {
     }
 }
 
-/// A transaction on the keyspaces as one node had applied them. They may be stale, which shows when it ends.
+/// An optimistic transaction on copies of the keyspaces, as one node had applied them. If the copies are
+/// stale, that is detected when the transaction ends.
 #[derive(Debug)]
 pub(super) struct ReadSet {
     pub(super) transaction: OptimisticTransaction,
@@ -69,8 +70,9 @@ impl ReadSet {
         if self.transaction.contains(&key) {
             return Ok(());
         }
+
         self.count += 1;
-        // The copies of collections share them.
+        // Only strings count, because the copy of a collection shares its memory with the keyspace.
         self.bytes += item.as_ref().and_then(|item| item.value.string()).map_or(0, |value| value.len());
         if self.count > KEYS {
             return Err(Aborted(refusal_error(OperationError::TooManyKeys)));
@@ -80,23 +82,23 @@ impl ReadSet {
                 "ERR the keys of the script have more than {COPIES_BYTES} bytes"
             ))));
         }
+
         self.transaction.load(key, item);
         Ok(())
     }
 
     pub(super) fn load(&mut self, keys: Vec<Blob>) -> Result<(), Aborted> {
-        keys.into_iter().try_for_each(|key| {
-            let item = self
-                .keyspaces
-                .get(group_index(self.placement.group(&key)))
-                .and_then(|keyspace| keyspace.item(&key));
-            self.add(key, item)
-        })
+        for key in keys {
+            let keyspace = self.keyspaces.get(group_index(self.placement.group(&key)));
+            let item = keyspace.and_then(|keyspace| keyspace.item(&key));
+            self.add(key, item)?;
+        }
+        Ok(())
     }
 
     /// Executes an operation on the copies.
     pub(super) fn execute(&mut self, operation: Operation) -> Result<OperationReply, Aborted> {
-        // The second attempt has all keys.
+        // The first attempt may report missing keys. The second one has all of them.
         loop {
             match self.transaction.execute(operation.clone()) {
                 Ok(reply) => return Ok(reply),
@@ -115,14 +117,19 @@ impl ReadSet {
         if self.patterns.contains(&(database, pattern.clone())) {
             return Ok(());
         }
-        // Each goes through all keys of the cluster.
+        // Each pattern iterates over all keys of the cluster.
         if self.patterns.len() == MAX_PATTERNS {
             return Err(Aborted(Value::error("ERR too many patterns in one script or transaction")));
         }
         self.patterns.push((database, pattern.clone()));
+
         let mut keys = Vec::new();
         for key in self.keyspaces.iter().flat_map(KeyspaceCopy::keys) {
-            if keys.len() <= KEYS && database.name(key).map_or(Ok(false), |name| is_selected(&name))? {
+            // One key beyond the limit is enough to make `load` fail.
+            if keys.len() <= KEYS
+                && let Some(name) = database.name(key)
+                && is_selected(&name)?
+            {
                 keys.push(key.clone());
             }
         }

@@ -1,4 +1,4 @@
-//! `struct` for scripts: numbers and texts as bytes, by a format such as `Lc0`.
+//! `struct` for scripts: packs numbers and strings into bytes, according to a format such as `Lc0`.
 
 use super::limits::{self, MAX_ENCODED_BYTES};
 use mlua::{Error, IntoLua, Lua, Table, Value as LuaValue};
@@ -17,6 +17,14 @@ enum Kind {
     Terminated,
 }
 
+/// One value of a format.
+struct Field {
+    kind: Kind,
+    size: usize,
+    /// The number of bytes that are skipped before the value, to align it.
+    padding: usize,
+}
+
 /// A format that is read from the start.
 struct Format<'f> {
     rest: &'f [u8],
@@ -29,8 +37,8 @@ impl<'f> Format<'f> {
         Self { rest, is_big_endian: false, alignment: 1 }
     }
 
-    /// The kind and the size of the next value, and the number of bytes before it at this position.
-    fn next(&mut self, position: usize) -> Result<Option<(Kind, usize, usize)>, String> {
+    /// Returns the next field, which is aligned for this position in the data.
+    fn next(&mut self, position: usize) -> Result<Option<Field>, String> {
         while let [letter, rest @ ..] = self.rest {
             self.rest = rest;
             let integer = if letter.is_ascii_lowercase() { Kind::Signed } else { Kind::Unsigned };
@@ -61,11 +69,12 @@ impl<'f> Format<'f> {
                 b's' => (Kind::Terminated, 0),
                 _ => return Err(format!("invalid format option '{}'", letter.escape_ascii())),
             };
+
             let is_text = matches!(kind, Kind::Text | Kind::Terminated);
             let unit = if is_text { 1 } else { size.min(self.alignment) };
             // As in Redis, also for sizes that are no power of 2.
             let padding = (unit - (position & (unit - 1))) & (unit - 1);
-            return Ok(Some((kind, size, padding)));
+            return Ok(Some(Field { kind, size, padding }));
         }
         Ok(None)
     }
@@ -82,7 +91,7 @@ impl<'f> Format<'f> {
         number.filter(|number| *number <= MAX_ENCODED_BYTES).ok_or_else(|| "integral size overflow".into())
     }
 
-    /// Brings the bytes of a number into the order of the format, or back.
+    /// Converts the bytes of a number between little-endian order and the order of the format.
     fn order(&self, bytes: &mut [u8]) {
         if self.is_big_endian {
             bytes.reverse();
@@ -92,12 +101,16 @@ impl<'f> Format<'f> {
 
 /// Packs the values of a table, one after the other.
 pub(super) fn pack(lua: &Lua, format: &[u8], values: &Table) -> mlua::Result<Vec<u8>> {
-    let (mut format, mut bytes, mut index) = (Format::new(format), Vec::new(), 0);
+    let mut format = Format::new(format);
+    let mut bytes = Vec::new();
+    let mut index = 0;
     let too_large = || Error::runtime(format!("Cannot pack more than {MAX_ENCODED_BYTES} bytes"));
-    while let Some((kind, size, padding)) = format.next(bytes.len()).map_err(Error::runtime)? {
+
+    while let Some(Field { kind, size, padding }) = format.next(bytes.len()).map_err(Error::runtime)? {
         limits::check(lua)?;
         bytes.resize(bytes.len() + padding, 0);
         let start = bytes.len();
+
         let value: LuaValue = if kind == Kind::Padding {
             LuaValue::Nil
         } else {
@@ -107,6 +120,7 @@ pub(super) fn pack(lua: &Lua, format: &[u8], values: &Table) -> mlua::Result<Vec
         let expected =
             |kind| Error::runtime(format!("bad argument #{} to 'pack' ({kind} expected)", index + 1));
         let number = || lua.coerce_number(value.clone()).ok().flatten().ok_or_else(|| expected("number"));
+
         match kind {
             Kind::Padding => bytes.push(0),
             Kind::Signed | Kind::Unsigned => {
@@ -135,9 +149,12 @@ pub(super) fn pack(lua: &Lua, format: &[u8], values: &Table) -> mlua::Result<Vec
                     return Err(too_large());
                 }
                 bytes.extend_from_slice(text);
-                bytes.extend((kind == Kind::Terminated).then_some(0));
+                if kind == Kind::Terminated {
+                    bytes.push(0);
+                }
             }
         }
+
         if bytes.len() > MAX_ENCODED_BYTES {
             return Err(too_large());
         }
@@ -145,13 +162,15 @@ pub(super) fn pack(lua: &Lua, format: &[u8], values: &Table) -> mlua::Result<Vec
     Ok(bytes)
 }
 
-/// Unpacks values from a position on, counted from 1. Returns a table with them and the position after them,
-/// and with their number as `n`.
+/// Unpacks values, starting at position `from`, which counts from 1. Returns a table with the values,
+/// followed by the next position. Its field `n` is the number of these items.
 pub(super) fn unpack(lua: &Lua, format: &[u8], data: &[u8], from: usize) -> mlua::Result<Table> {
     let mut format = Format::new(format);
     let mut position = from.checked_sub(1).ok_or_else(|| Error::runtime("offset must be 1 or greater"))?;
-    let (values, mut count) = (lua.create_table()?, 0);
-    while let Some((kind, mut size, padding)) = format.next(position).map_err(Error::runtime)? {
+    let values = lua.create_table()?;
+    let mut count = 0;
+
+    while let Some(Field { kind, mut size, padding }) = format.next(position).map_err(Error::runtime)? {
         limits::check(lua)?;
         position += padding;
         let rest = data.get(position..).ok_or_else(|| Error::runtime(TOO_SHORT))?;
@@ -168,7 +187,11 @@ pub(super) fn unpack(lua: &Lua, format: &[u8], data: &[u8], from: usize) -> mlua
                 .ok_or_else(|| Error::runtime("unfinished string in data"))?;
         }
         let part = rest.get(..size).ok_or_else(|| Error::runtime(TOO_SHORT))?;
-        position += size + usize::from(kind == Kind::Terminated);
+        position += size;
+        if kind == Kind::Terminated {
+            position += 1;
+        }
+
         let mut bytes = [0; 8];
         if !matches!(kind, Kind::Text | Kind::Terminated) {
             bytes[..size].copy_from_slice(part);
@@ -189,6 +212,7 @@ pub(super) fn unpack(lua: &Lua, format: &[u8], data: &[u8], from: usize) -> mlua
         count += 1;
         values.raw_set(count, value?)?;
     }
+
     values.raw_set(count + 1, position + 1)?;
     values.raw_set("n", count + 1)?;
     Ok(values)
@@ -196,8 +220,9 @@ pub(super) fn unpack(lua: &Lua, format: &[u8], data: &[u8], from: usize) -> mlua
 
 /// The number of bytes of a format without texts of unknown length.
 pub(super) fn size(format: &[u8]) -> mlua::Result<usize> {
-    let (mut format, mut position) = (Format::new(format), 0);
-    while let Some((kind, size, padding)) = format.next(position).map_err(Error::runtime)? {
+    let mut format = Format::new(format);
+    let mut position = 0;
+    while let Some(Field { kind, size, padding }) = format.next(position).map_err(Error::runtime)? {
         if size == 0 {
             let length = if kind == Kind::Text { "length" } else { "size" };
             return Err(Error::runtime(format!("variable-{length} format in struct.size")));
