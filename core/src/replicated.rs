@@ -1,7 +1,7 @@
 //! Replicated applications: a deterministic state machine on every node, kept identical by Raft.
 //!
 //! **Guarantees.** All nodes apply the same commands at the same cluster times in the same order. An accepted
-//! command takes effect at most once, even if it is retried or the leader changes. The commands of a session
+//! command takes effect at most once, even if it is retried or the leader changes. The commands of a node
 //! take effect in order. Queries are linearizable. Every accepted request has one outcome: its reply, or a
 //! [`Failure`] that says what is known.
 //!
@@ -13,12 +13,12 @@
 //!                  +- sent again -+  after a loss or a change of leader
 //! ```
 //!
-//! **How it works.** Every node accepts requests. A command belongs to a session (Raft 8, thesis 6.3): the
-//! node's own, or one that a client has opened. The node forwards it to the leader, and repeats this until it
-//! has applied the command itself. Sessions cache the replies to their commands, as part of the replicated
-//! state and its snapshots. So a repeated command returns its old reply and has no second effect. A query
-//! waits for a read index (thesis 6.4), then until this node has applied that entry. Time enters the state
-//! only through the log.
+//! **How it works.** Every node accepts requests. A command belongs to the session of its node (Raft 8,
+//! thesis 6.3). The node forwards the command to the leader, and repeats this until it has applied the
+//! command itself. Sessions cache the replies to their commands, as part of the replicated state and its
+//! snapshots. So a repeated command returns its old reply and has no second effect. A query waits for a read
+//! index (thesis 6.4), then until this node has applied that entry. Time enters the state only through the
+//! log.
 
 mod admission;
 mod apply;
@@ -66,8 +66,8 @@ use forward::Delivery;
 use pending::{PendingChange, PendingCommands, PendingQuery};
 use session::Sessions;
 
-/// The session for commands that were requested on this node without one.
-#[derive(Clone, Copy, Debug)]
+/// The session of the commands that were requested on this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum OwnSession {
     /// No session was needed yet, or the last one expired.
     Absent,
@@ -174,7 +174,6 @@ pub struct Replicated<A: Application, S: Space, const SESSIONS: usize = 16, cons
     readable: (ReadTicket, Index),
     /// The same for the latest read that Raft has confirmed.
     confirmed: (ReadTicket, Index),
-    expired: Option<Ticket>,
     pending_change: Option<PendingChange>,
 
     // Tasks in progress.
@@ -400,7 +399,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Mach
             return Err(Refusal { request, reason });
         }
         let ticket = match request {
-            Request::Command(command) => self.enqueue_own(command),
+            Request::Command(command) => self.enqueue(command),
             Request::Query(query) => {
                 let (ticket, read_ticket) = (self.next_ticket(), self.raft.request_read_index(now));
                 let fits = self
@@ -410,18 +409,6 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Mach
                 assert!(fits, "the queue has space, as `admit` checked");
                 ticket
             }
-            Request::OpenSession { client_id } => {
-                self.enqueue(false, LogOperation::OpenSession { client_id })
-            }
-            Request::Submit { session, sequence, acknowledged, command } => {
-                let ticket = self.enqueue(
-                    false,
-                    LogOperation::Apply { session, sequence, acknowledged, command: Some(command) },
-                );
-                self.complete_if_applied(self.pending_commands.len() - 1);
-                ticket
-            }
-            Request::CloseSession { session } => self.enqueue(false, LogOperation::CloseSession { session }),
             Request::ChangeMembership(change) => match self.raft.change_membership(now, change) {
                 Ok(entry) => {
                     let ticket = self.next_ticket();
@@ -488,8 +475,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Mach
         let tick = self.next_tick().map(|time| self.clock.instant_at(time));
         let command_timeout = self
             .pending_commands
-            .oldest_request_at()
-            .map(|requested_at| requested_at.after(self.limits.request_timeout));
+            .oldest_awaited()
+            .map(|(_, requested_at)| requested_at.after(self.limits.request_timeout));
         let query_timeout = self
             .pending_queries
             .get(0)

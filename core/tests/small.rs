@@ -148,9 +148,9 @@ fn requests_and_messages_of_absent_parts_are_refused() {
     let (ids, now) = ([1, 2].map(NodeId::new), Instant::default());
     let blank = StoredState { records: core::iter::empty(), snapshots: &[] };
     let mut node = Follower::restore(&Settings::new(ids[0], &ids), 1, now, blank).unwrap();
-    let requests = [Request::Query(()), Request::Command(()), Request::OpenSession { client_id: 1 }];
+    let requests = [Request::Query(()), Request::Command(())];
     let reasons = requests.map(|request| node.request(now, request).unwrap_err().reason);
-    assert_eq!(reasons, [Reason::Unsupported; 3]);
+    assert_eq!(reasons, [Reason::Unsupported; 2]);
     // `ReadIndex` and its reply, `TimeoutNow`, `Forward`, `Flush` and its reply.
     for message in [&[0, 8, 1, 3][..], &[0, 9, 1, 3, 5], &[0, 10, 1, 5], &[1, 0], &[2, 3], &[3, 3, 5]] {
         assert_eq!(Follower::decode_message(message).err(), Some(Malformed::Content));

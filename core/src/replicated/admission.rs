@@ -1,7 +1,8 @@
 //! Admission control: which requests a node accepts, how it queues them, and when they expire.
 
-use super::pending::{PendingCommand, PendingState};
-use super::{ENVELOPE_BYTES, LogOperation, OwnSession, Reason, Replicated, Request, SessionId, Ticket};
+use super::{
+    ENVELOPE_BYTES, LogOperation, OwnSession, Reason, Replicated, Request, Sequence, SessionId, Ticket,
+};
 use crate::space::Window;
 use crate::{Application, Instant, Space, codec};
 
@@ -11,22 +12,24 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// Checks a request. Its command is replaced by the one that other nodes decode, so that all apply the
     /// same.
     pub(super) fn admit(&self, request: &mut Request<A>) -> Result<(), Reason> {
-        let (command, is_own) = match request {
-            Request::Query(_) if !S::READS => return Err(Reason::Unsupported),
-            Request::Command(command) => (Some(command), true),
-            Request::Submit { command, .. } => (Some(command), false),
-            Request::OpenSession { .. } | Request::CloseSession { .. } => (None, false),
-            Request::Query(_) if self.pending_queries.len() >= S::REQUESTS => return Err(Reason::Busy),
-            Request::ChangeMembership(_) if self.pending_change.is_some() => return Err(Reason::Busy),
-            Request::Query(_) | Request::ChangeMembership(_) => return Ok(()),
-        };
+        match request {
+            Request::Command(command) => self.admit_command(command),
+            Request::Query(_) if !S::READS => Err(Reason::Unsupported),
+            Request::Query(_) if self.pending_queries.len() >= S::REQUESTS => Err(Reason::Busy),
+            Request::ChangeMembership(_) if self.pending_change.is_some() => Err(Reason::Busy),
+            Request::Query(_) | Request::ChangeMembership(_) => Ok(()),
+        }
+    }
+
+    fn admit_command(&self, command: &mut A::Command) -> Result<(), Reason> {
         if !S::FORWARDING {
             return Err(Reason::Unsupported);
         }
         if self.is_exhausted() {
             return Err(Reason::Exhausted);
         }
-        let command_bytes = command.as_deref().map_or(0, codec::encoded_bytes);
+
+        let command_bytes = codec::encoded_bytes(command);
         let limit_bytes = self.max_command_bytes();
         // Rule replicated.command.size: A command that does not fit into a message is refused.
         if command_bytes > limit_bytes {
@@ -37,15 +40,17 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         {
             return Err(Reason::Snapshot(refused));
         }
+
         // One place is reserved for opening the node's own session.
         let is_full = self.pending_commands.len() + 1 >= S::REQUESTS
             || self.pending_commands.size_bytes() + command_bytes as u64 > self.raft.config().window_bytes
-            || is_own && self.own_in_flight() >= REPLIES as u64;
+            || self.own_in_flight() >= REPLIES as u64;
         if is_full {
             return Err(Reason::Busy);
         }
+
         // Rule replicated.command.decodes: The log holds a command as other nodes decode it, or not at all.
-        if let Some(command) = command.filter(|_| S::ENCODING_CHECKS && A::CHECKS_COMMANDS) {
+        if S::ENCODING_CHECKS && A::CHECKS_COMMANDS {
             *command = codec::round_trip(command).map_err(Reason::Encoding)?;
         }
         Ok(())
@@ -73,66 +78,56 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         Ticket(self.last_ticket)
     }
 
-    /// Adds a pending command or session operation.
-    pub(super) fn enqueue(&mut self, is_own: bool, operation: LogOperation<A::Command>) -> Ticket {
-        let ticket = self.next_ticket();
+    /// Adds a command to the node's own session, which is opened if necessary.
+    pub(super) fn enqueue(&mut self, command: A::Command) -> Ticket {
         if self.pending_commands.len() == 0 {
             self.note_progress();
         }
-        self.pending_commands.push(
-            PendingCommand {
-                ticket,
-                requested_at: self.now,
-                is_own_session: is_own,
-                state: PendingState::InFlight,
-            },
-            operation,
-        );
+        if self.own_session == OwnSession::Absent {
+            self.open_session();
+        }
+
+        let session = match self.own_session {
+            OwnSession::Open(session) => session,
+            // The command gets its session once that is open, and is not sent before.
+            OwnSession::Absent | OwnSession::Opening(_) => SessionId::default(),
+        };
+        self.own_sequence = self.own_sequence.next();
+        let operation = LogOperation::Apply {
+            session,
+            sequence: self.own_sequence,
+            acknowledged: self.own_acknowledged,
+            command: Some(command),
+        };
+
+        let ticket = self.next_ticket();
+        self.pending_commands.push(self.now, Some(ticket), operation);
         ticket
     }
 
-    /// Adds a command of the node's own session, which is opened if necessary.
-    pub(super) fn enqueue_own(&mut self, command: A::Command) -> Ticket {
-        if let OwnSession::Absent = self.own_session {
-            let client_id = self.rng.next();
-            self.own_session = OwnSession::Opening(client_id);
-            (self.own_sequence, self.own_acknowledged) = Default::default();
-            self.pending_commands.push(
-                PendingCommand {
-                    ticket: Ticket(0),
-                    requested_at: self.now,
-                    is_own_session: true,
-                    state: PendingState::Detached,
-                },
-                LogOperation::OpenSession { client_id },
-            );
-        }
-        self.own_sequence = self.own_sequence.next();
-        let session = match self.own_session {
-            OwnSession::Open(session) => session,
-            OwnSession::Absent | OwnSession::Opening(_) => SessionId::default(),
-        };
-        let (sequence, acknowledged) = (self.own_sequence, self.own_acknowledged);
-        self.enqueue(true, LogOperation::Apply { session, sequence, acknowledged, command: Some(command) })
+    fn open_session(&mut self) {
+        let client_id = self.rng.next();
+        self.own_session = OwnSession::Opening(client_id);
+        self.own_sequence = Sequence::default();
+        self.own_acknowledged = Sequence::default();
+        self.pending_commands.push(self.now, None, LogOperation::OpenSession { client_id });
     }
 
-    /// Removes the oldest request that has exceeded its timeout. Its outcome is unknown.
+    /// Expires the oldest request that has exceeded its timeout, and returns its ticket.
     #[cfg_attr(target_pointer_width = "32", inline(never))]
-    pub(super) fn expire_requests(&mut self) {
-        let micros =
-            self.now.as_micros().checked_sub(crate::time::duration_to_micros(self.limits.request_timeout));
-        let Some(expired_before) = micros.map(Instant::from_micros) else { return };
-        if self.expired.is_none() {
-            self.expired = self
-                .pending_commands
-                .first_requested_before(expired_before)
-                .and_then(|at| self.pending_commands.expire(at));
-        }
-        if S::READS
-            && self.expired.is_none()
-            && self.pending_queries.get(0).is_some_and(|query| query.requested_at <= expired_before)
+    pub(super) fn expire_request(&mut self) -> Option<Ticket> {
+        let timeout_micros = crate::time::duration_to_micros(self.limits.request_timeout);
+        let expired_before = Instant::from_micros(self.now.as_micros().checked_sub(timeout_micros)?);
+
+        if let Some((at, requested_at)) = self.pending_commands.oldest_awaited()
+            && requested_at <= expired_before
         {
-            self.expired = self.pending_queries.pop_front().map(|query| query.ticket);
+            return self.pending_commands.expire(at);
         }
+        if S::READS && self.pending_queries.get(0)?.requested_at <= expired_before {
+            return self.pending_queries.pop_front().map(|query| query.ticket);
+        }
+
+        None
     }
 }

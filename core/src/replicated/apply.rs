@@ -2,7 +2,7 @@
 
 use super::pending::CommandOutcome;
 use super::session::{CachedReply, Dedup};
-use super::{Failure, LogOperation, OwnSession, Pace, Replicated, SessionId, StampedOperation};
+use super::{Failure, LogOperation, OwnSession, Pace, Replicated, Sequence, SessionId, StampedOperation};
 use crate::application::{Application, EntryMeta};
 use crate::{Index, Position, Space};
 
@@ -58,42 +58,25 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
                 self.on_session_opened(*client_id, session);
                 self.forget_evicted_session();
             }
-            LogOperation::CloseSession { session } => {
-                let closed = self.sessions.close(*session).is_some();
-                let outcome = || {
-                    if closed {
-                        CommandOutcome::Closed
-                    } else {
-                        CommandOutcome::Failed(Failure::SessionExpired)
-                    }
-                };
-                let is_match = |pending: &LogOperation<_>| match pending {
-                    LogOperation::CloseSession { session: closing } => closing == session,
-                    LogOperation::Tick
-                    | LogOperation::OpenSession { .. }
-                    | LogOperation::Upgrade { .. }
-                    | LogOperation::Apply { .. } => false,
-                };
-                self.complete_commands(usize::MAX, &outcome, &is_match);
-            }
             LogOperation::Apply { session, command: Some(command), .. }
                 if A::IS_STAMPED && *session == SessionId::default() =>
             {
                 self.application.apply(entry, command);
             }
-            LogOperation::Apply { session, sequence: _, acknowledged, command } => {
-                let dedup = self.sessions.deduplicate(operation);
+            LogOperation::Apply { session, sequence, acknowledged, command } => {
+                let mut dedup = self.sessions.deduplicate(operation);
                 self.sessions.record_use(*session, *acknowledged, entry.index);
-                // Rule session.once: A command takes effect once, even if its client retries it.
+
+                // Rule session.once: A command takes effect once, even if its node sends it again.
                 if let Dedup::New = dedup {
                     let reply = command.as_ref().map(|command| self.application.apply(entry, command));
-                    self.sessions.cache_reply(*session, reply.clone(), entry);
-                    self.complete_command(
-                        operation,
-                        Dedup::Duplicate(CachedReply { reply, index: entry.index, time: entry.time }),
-                    );
-                } else {
-                    self.complete_command(operation, dedup);
+                    let cached = CachedReply { reply, index: entry.index, time: entry.time };
+                    self.sessions.cache_reply(*session, cached.clone());
+                    dedup = Dedup::Executed(cached);
+                }
+
+                if self.own_session == OwnSession::Open(*session) {
+                    self.on_own_command(*sequence, dedup);
                 }
             }
         }
@@ -101,73 +84,50 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
     /// Returns true if an operation was executed before, so that it needs no new log entry.
     pub(super) fn is_applied(&self, operation: &LogOperation<A::Command>) -> bool {
-        matches!(self.sessions.deduplicate(operation), Dedup::Duplicate(_))
+        matches!(self.sessions.deduplicate(operation), Dedup::Executed(_))
     }
 
     fn on_session_opened(&mut self, client_id: u64, session: SessionId) {
-        if matches!(self.own_session, OwnSession::Opening(number) if number == client_id) {
-            self.own_session = OwnSession::Open(session);
-            self.pending_commands.set_own_session(session);
-        }
-        let is_match = |pending: &LogOperation<_>| match pending {
-            LogOperation::OpenSession { client_id: opening } => *opening == client_id,
-            LogOperation::Tick
-            | LogOperation::CloseSession { .. }
-            | LogOperation::Upgrade { .. }
-            | LogOperation::Apply { .. } => false,
-        };
-        self.complete_commands(usize::MAX, &|| CommandOutcome::Opened(session), &is_match);
-    }
-
-    fn complete_commands(
-        &mut self,
-        max_count: usize,
-        outcome: &dyn Fn() -> CommandOutcome<A::Reply>,
-        is_match: &dyn Fn(&LogOperation<A::Command>) -> bool,
-    ) {
-        // Only the oldest command counts as progress. If others complete before it, it may be lost.
-        if self.pending_commands.complete(max_count, outcome, is_match) {
-            self.note_progress();
-        }
-    }
-
-    /// Completes the requests for a command that was executed or rejected, if they were made on this node.
-    fn complete_command(&mut self, operation: &LogOperation<A::Command>, dedup: Dedup<A::Reply>) {
-        let &LogOperation::Apply { session, sequence, .. } = operation else { return };
-        if matches!(dedup, Dedup::Gap | Dedup::New) {
-            // An earlier command of the session is still in flight. This one is sent again.
-            self.is_out_of_order = true;
+        if self.own_session != OwnSession::Opening(client_id) {
             return;
         }
-        let is_own = matches!(self.own_session, OwnSession::Open(own) if own == session);
-        if is_own && matches!(dedup, Dedup::Failed(Failure::SessionExpired)) {
-            return self.on_own_session_expired(session);
-        }
-        if is_own && sequence <= self.own_acknowledged
-            || !is_own && !self.pending_commands.has_client_sessions()
-        {
-            return;
-        }
-        let outcome = || match &dedup {
-            Dedup::Duplicate(CachedReply { reply: Some(reply), index, time }) => {
-                CommandOutcome::Applied { reply: reply.clone(), index: *index, time: *time }
-            }
-            Dedup::Failed(failure) => CommandOutcome::Failed(*failure),
-            // The entry has no command. Either the request has expired, and then it has its outcome already,
-            // or the leader found the command too large.
-            Dedup::Duplicate(CachedReply { reply: None, .. }) => CommandOutcome::Failed(Failure::TooLarge),
-            Dedup::Gap | Dedup::New => CommandOutcome::Failed(Failure::TimedOut),
-        };
-        let is_match = |pending: &LogOperation<A::Command>| pending.command_id() == Some((session, sequence));
-        if is_own {
-            self.own_acknowledged = sequence.min(self.own_sequence);
-        }
-        // A command of the node's own session has one request. A client may have submitted its command
-        // several times.
-        self.complete_commands(if is_own { 1 } else { usize::MAX }, &outcome, &is_match);
+
+        self.own_session = OwnSession::Open(session);
+        self.pending_commands.complete_oldest(None);
+        self.pending_commands.set_session(session);
+        self.note_progress();
     }
 
-    /// An idle node whose session has made room for newer ones opens another with its next command.
+    /// Acts on the verdict of the node's own session on one of its commands.
+    fn on_own_command(&mut self, sequence: Sequence, dedup: Dedup<A::Reply>) {
+        match dedup {
+            Dedup::Executed(cached) => self.complete_command(sequence, cached),
+            // An earlier command is missing from the log, so this one has to be sent again after it.
+            Dedup::Gap => self.is_out_of_order = true,
+            Dedup::SessionExpired => self.on_own_session_expired(),
+            Dedup::New | Dedup::OutOfRange => {}
+        }
+    }
+
+    /// Completes the oldest command in flight, unless the reply belongs to a late copy of an earlier one.
+    fn complete_command(&mut self, sequence: Sequence, cached: CachedReply<A::Reply>) {
+        let is_oldest = self.own_in_flight() > 0 && sequence == self.own_acknowledged.next();
+        if !is_oldest {
+            return;
+        }
+
+        let outcome = match cached.reply {
+            Some(reply) => CommandOutcome::Applied { reply, index: cached.index, time: cached.time },
+            // The entry has no command. Either the request has expired, and then no caller waits any more, or
+            // the leader found the command too large.
+            None => CommandOutcome::Failed(Failure::TooLarge),
+        };
+        self.pending_commands.complete_oldest(Some(outcome));
+        self.own_acknowledged = sequence;
+        self.note_progress();
+    }
+
+    /// An idle node whose session was evicted opens another one with its next command.
     fn forget_evicted_session(&mut self) {
         // Rule session.evicted: Restarts of other nodes leave no command of an idle node in doubt.
         if let OwnSession::Open(own) = self.own_session
@@ -178,16 +138,16 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         }
     }
 
-    /// The node's own session was removed in favour of newer ones. The outcome of its commands in flight is
-    /// unknown.
-    fn on_own_session_expired(&mut self, session: SessionId) {
+    /// The node's own session was evicted, and its cached replies with it. So the node cannot tell whether
+    /// its commands in flight were executed, and must not send them again in a new session.
+    fn on_own_session_expired(&mut self) {
+        for _ in 0..self.own_in_flight() {
+            self.pending_commands.complete_oldest(Some(CommandOutcome::Failed(Failure::SessionExpired)));
+        }
+
         self.own_session = OwnSession::Absent;
-        (self.own_sequence, self.own_acknowledged) = Default::default();
-        let outcome = || CommandOutcome::Failed(Failure::SessionExpired);
-        let is_match = |pending: &LogOperation<A::Command>| {
-            pending.command_id().is_some_and(|(pending_session, _)| pending_session == session)
-        };
-        self.complete_commands(usize::MAX, &outcome, &is_match);
+        self.own_acknowledged = self.own_sequence;
+        self.note_progress();
     }
 
     /// Continues from a state that was loaded from a snapshot. The snapshot may cover pending commands of
@@ -200,28 +160,22 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if !S::FORWARDING {
             return;
         }
+
         if let OwnSession::Opening(client) = self.own_session
             && let Some(session) = self.sessions.find_by_client(client)
         {
             self.on_session_opened(client, session);
         }
         self.forget_evicted_session();
-        let mut place = 0;
-        while place < self.pending_commands.len() {
-            let before = self.pending_commands.len();
-            self.complete_if_applied(place);
-            // Completed commands at the front were removed, so the next one has moved forward.
-            place = (place + 1).saturating_sub(before - self.pending_commands.len());
-        }
-    }
 
-    /// Completes a pending command if its session has cached the reply.
-    pub(super) fn complete_if_applied(&mut self, place: usize) {
-        let Some((_, operation)) = self.pending_commands.get(place) else { return };
-        let dedup = self.sessions.deduplicate(operation);
-        if let Dedup::Duplicate(_) = dedup {
-            let operation = operation.clone();
-            self.complete_command(&operation, dedup);
+        for _ in 0..self.own_in_flight() {
+            let Some(operation @ &LogOperation::Apply { sequence, .. }) =
+                self.pending_commands.oldest_in_flight()
+            else {
+                break;
+            };
+            let Dedup::Executed(cached) = self.sessions.deduplicate(operation) else { break };
+            self.complete_command(sequence, cached);
         }
     }
 

@@ -146,7 +146,6 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             pending_queries: Default::default(),
             readable: Default::default(),
             confirmed: Default::default(),
-            expired: None,
             pending_change: None,
             leader_route: Default::default(),
             is_out_of_order: false,

@@ -35,7 +35,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// out of order, since its own log loses none.
     pub(super) fn delivery_deadline(&self) -> Option<Instant> {
         let may_be_lost = self.raft.leader_first_index().is_none() || self.is_out_of_order;
-        if !S::FORWARDING || self.pending_commands.sent_count == 0 || !may_be_lost {
+        if !S::FORWARDING || !self.pending_commands.awaits_leader() || !may_be_lost {
             return None;
         }
         let (since, default_timeout) = match self.delivery {
@@ -60,7 +60,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             }
         };
         if is_lost {
-            (self.pending_commands.sent_count, self.is_out_of_order) = (0, false);
+            self.pending_commands.resend();
+            self.is_out_of_order = false;
             self.note_progress();
         }
         is_lost

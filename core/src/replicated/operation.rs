@@ -22,13 +22,8 @@ pub enum LogOperation<C> {
     Tick,
     /// Opens a session.
     OpenSession {
-        /// A random number chosen by the client. Retrying with the same number returns the same session.
+        /// A random number that the node has chosen. A repeated entry with it opens no second session.
         client_id: u64,
-    },
-    /// Closes a session.
-    CloseSession {
-        /// The session to close.
-        session: SessionId,
     },
     /// Executes a command if it is the next one of its session.
     Apply {
@@ -71,14 +66,6 @@ impl<C> LogOperation<C> {
             application.stamp(command);
         }
     }
-
-    /// Identifies a command: its session, and its number in the session.
-    pub(super) const fn command_id(&self) -> Option<(SessionId, Sequence)> {
-        match self {
-            Self::Apply { session, sequence, .. } => Some((*session, *sequence)),
-            Self::Tick | Self::OpenSession { .. } | Self::CloseSession { .. } | Self::Upgrade { .. } => None,
-        }
-    }
 }
 
 impl<C: Serialize> LogOperation<C> {
@@ -86,7 +73,7 @@ impl<C: Serialize> LogOperation<C> {
     pub(super) fn size_bytes(&self) -> usize {
         match self {
             Self::Tick => 1,
-            Self::OpenSession { .. } | Self::CloseSession { .. } | Self::Upgrade { .. } => 10,
+            Self::OpenSession { .. } | Self::Upgrade { .. } => 10,
             // Rule replicated.size: Logs and batches count the measured size of a command.
             Self::Apply { command, .. } => 16 + command.as_ref().map_or(0, encoded_bytes),
         }

@@ -246,7 +246,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             self.leader_route = route;
             self.deferred = Default::default();
             // Rule session.resend: Pending commands are sent again when the leader changes.
-            self.pending_commands.sent_count = 0;
+            self.pending_commands.resend();
             self.note_progress();
             self.propose_unlogged_time();
         }
@@ -256,46 +256,29 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         }
     }
 
-    /// The end of the commands that can be sent. Commands of the node's own session wait until it is open.
+    /// The end of the operations that can be sent. Commands wait until their session is open.
     fn sendable_end(&self) -> usize {
-        if let OwnSession::Open(_) = self.own_session {
-            return self.pending_commands.len();
+        match self.own_session {
+            OwnSession::Open(_) => self.pending_commands.len(),
+            OwnSession::Absent | OwnSession::Opening(_) => self.pending_commands.after_oldest(),
         }
-        let is_waiting_for_session = |at: &usize| {
-            self.pending_commands.get(*at).is_some_and(|(command, operation)| {
-                command.is_own_session
-                    && command.is_in_flight()
-                    && matches!(operation, LogOperation::Apply { .. })
-            })
-        };
-        (self.pending_commands.sent_count..self.pending_commands.len())
-            .find(is_waiting_for_session)
-            .unwrap_or(self.pending_commands.len())
     }
 
     /// On a leader, appends pending commands to the log.
     fn propose_pending(&mut self) {
-        if !S::FORWARDING
-            || self.raft.leader_first_index().is_none()
-            || self.pending_commands.sent_count == self.pending_commands.len()
-        {
+        if !S::FORWARDING || self.raft.leader_first_index().is_none() {
             return;
         }
-        let end = self.sendable_end();
-        while self.pending_commands.sent_count < end {
-            if !self.pending_commands.is_in_flight(self.pending_commands.sent_count) {
-                self.pending_commands.sent_count += 1;
-                continue;
-            }
-            self.pending_commands.set_acknowledged(self.pending_commands.sent_count, self.own_acknowledged);
-            let Some((_, operation)) = self.pending_commands.get(self.pending_commands.sent_count) else {
-                return;
-            };
+
+        for at in self.pending_commands.sent_count()..self.sendable_end() {
+            let Some(operation) = self.pending_commands.prepare(at, self.own_acknowledged) else { return };
             let operation = operation.clone();
-            if self.is_waiting_for_transfer() || !self.propose_or_defer(operation) {
+
+            let is_proposed = !self.is_waiting_for_transfer() && self.propose_or_defer(operation);
+            if !is_proposed {
                 return;
             }
-            self.pending_commands.sent_count += 1;
+            self.pending_commands.mark_sent(at + 1);
         }
     }
 
@@ -368,22 +351,18 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// On a follower, sends pending commands to the leader.
     fn plan_forward(&mut self) -> Option<ReplicatedPlan<A>> {
         let to = self.leader_route.0.filter(|_| S::FORWARDING && self.raft.leader_first_index().is_none())?;
-        if self.pending_commands.sent_count == self.pending_commands.len() {
+        let from = self.pending_commands.sent_count();
+        let sendable_end = self.sendable_end();
+        if from >= sendable_end {
             return None;
         }
-        let until = self.sendable_end();
-        // Completed commands are skipped: their numbers may belong to other commands of a newer session.
-        self.pending_commands.sent_count = (self.pending_commands.sent_count..until)
-            .find(|&at| self.pending_commands.is_in_flight(at))
-            .unwrap_or(until);
-        let from = self.pending_commands.sent_count;
-        if from >= until {
-            return None;
+
+        let until = self.pending_commands.batch_end(sendable_end, self.raft.config().append_bytes as u64);
+        for at in from..until {
+            self.pending_commands.prepare(at, self.own_acknowledged);
         }
-        let until = self.pending_commands.batch_end(until, self.raft.config().append_bytes as u64);
-        let until = (from..until).find(|&at| !self.pending_commands.is_in_flight(at)).unwrap_or(until);
-        (from..until).for_each(|at| self.pending_commands.set_acknowledged(at, self.own_acknowledged));
-        self.pending_commands.sent_count = until;
+        self.pending_commands.mark_sent(until);
+
         Some(ReplicatedPlan::Forward { to, from, until })
     }
 
@@ -409,8 +388,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if !S::FORWARDING && !S::READS {
             return None;
         }
-        self.expire_requests();
-        let ticket = self.expired.take()?;
+
+        let ticket = self.expire_request()?;
         Some(ReplicatedPlan::RequestCompleted { ticket, outcome: Outcome::Failed(super::Failure::TimedOut) })
     }
 

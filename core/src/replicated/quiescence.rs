@@ -38,7 +38,6 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     pub(crate) fn quiescent_state(&self, absent: &dyn Fn(NodeId) -> bool) -> Option<QuiescentState> {
         // Rule quiesce.commands: A node with pending commands does not quiesce.
         let idle = self.pending_commands.len() == 0
-            && self.expired.is_none()
             && self.deferred(0).is_none()
             && !self.is_snapshot_loaded
             && !self.is_writing_snapshot

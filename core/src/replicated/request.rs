@@ -1,6 +1,6 @@
 //! Requests of the application, and their outcomes.
 
-use super::{RefusedSnapshot, Sequence, SessionId};
+use super::RefusedSnapshot;
 use crate::application::{Application, EntryMeta};
 use crate::codec::EncodingError;
 use crate::command;
@@ -11,33 +11,10 @@ use serde::{Deserialize, Serialize};
 /// A request of the application.
 #[derive(Clone, Debug)]
 pub enum Request<A: Application> {
-    /// Executes a command in this node's own session.
+    /// Executes a command once. The commands of a node take effect in the order of their requests.
     Command(A::Command),
     /// Reads from the application, on any node.
     Query(A::Query),
-    /// Opens a session for a client.
-    OpenSession {
-        /// A random number chosen by the client. Retrying with the same number, on any node, returns the same
-        /// session.
-        client_id: u64,
-    },
-    /// Executes a command in a client's session.
-    Submit {
-        /// The session of the command.
-        session: SessionId,
-        /// The number of the command in its session. The first is 1. A number that `acknowledged` does not
-        /// cover must be used before the next one.
-        sequence: Sequence,
-        /// The client has received all replies up to this number, so the session may delete them.
-        acknowledged: Sequence,
-        /// A retry under the same number returns the cached reply, whatever its command is.
-        command: A::Command,
-    },
-    /// Closes a client's session.
-    CloseSession {
-        /// The session to close.
-        session: SessionId,
-    },
     /// Changes the members of the cluster. Only the leader accepts it.
     ChangeMembership(MembershipChange),
 }
@@ -90,9 +67,7 @@ impl core::error::Error for Reason {}
 /// The outcome of a request.
 #[derive(Debug)]
 pub enum Outcome<A: Application> {
-    /// The session is open.
-    Opened(SessionId),
-    /// The command was executed, by this request or an earlier attempt.
+    /// The command was executed.
     Applied {
         /// The reply of the application.
         reply: A::Reply,
@@ -101,8 +76,6 @@ pub enum Outcome<A: Application> {
     },
     /// The reply to a query.
     Queried(A::QueryReply),
-    /// The session is closed.
-    Closed,
     /// The change of the members is committed.
     MembersChanged,
     /// The request failed, or its outcome is unknown.
@@ -114,12 +87,9 @@ pub enum Outcome<A: Application> {
 pub enum Failure {
     /// The cluster did not confirm the request in time. A command may still take effect, at most once.
     TimedOut,
-    /// The session does not exist: it was closed, or removed in favour of newer ones. The command had no
-    /// effect, unless an earlier attempt was executed.
+    /// The session of this node was evicted in favour of newer ones, and its cached replies with it. The
+    /// command may have taken effect. The next command opens a new session.
     SessionExpired,
-    /// The client has acknowledged the reply to this command before, or the command is too far ahead of its
-    /// acknowledgements.
-    OutOfOrder,
     /// The command had no effect: it is too large for the leader, whose `append_bytes` is less than that of
     /// this node.
     TooLarge,

@@ -1,6 +1,6 @@
-//! Client sessions, which execute each command once and in order (Raft 8, thesis 6.3).
+//! Sessions, which execute each command once and in order (Raft 8, thesis 6.3).
 
-use super::{Call, CallStatus, Failure, LogOperation};
+use super::{Call, CallStatus, LogOperation};
 use crate::codec::{
     self, BufferFull, EncodingError, Malformed, Sink, decode, decode_numbers, encode, encode_numbers,
 };
@@ -65,11 +65,13 @@ pub(super) enum Dedup<R> {
     /// The next command, which has to be executed.
     New,
     /// An executed command, with its cached reply.
-    Duplicate(CachedReply<R>),
+    Executed(CachedReply<R>),
     /// An earlier command of the session is missing.
     Gap,
-    /// The command cannot be executed.
-    Failed(Failure),
+    /// The reply to the command was acknowledged already, or the session could not cache it.
+    OutOfRange,
+    /// The session was evicted, or never opened.
+    SessionExpired,
 }
 
 impl<R, S, const SESSIONS: usize, const REPLIES: usize> Sessions<R, S, SESSIONS, REPLIES>
@@ -109,11 +111,6 @@ where
         self.list.iter_mut().for_each(|session| session.replies.shrink_to_fit());
     }
 
-    pub(super) fn close(&mut self, session: SessionId) -> Option<()> {
-        let at = self.list.iter().position(|other| other.id == session)?;
-        self.list.remove(at).map(|_| ())
-    }
-
     pub(super) fn contains(&self, id: SessionId) -> bool {
         self.list.iter().any(|session| session.id == id)
     }
@@ -130,17 +127,17 @@ where
         };
         // Rule session.expired: A command of an expired session is rejected.
         let Some(session) = self.list.iter().find(|other| other.id == session) else {
-            return Dedup::Failed(Failure::SessionExpired);
+            return Dedup::SessionExpired;
         };
         let acknowledged = session.acknowledged.max(acknowledged);
         let last = Sequence(session.acknowledged.0 + session.replies.len() as u64).max(acknowledged);
         // Rule session.acknowledged: A command whose reply was acknowledged is not executed again.
         if sequence <= acknowledged || sequence.0 - acknowledged.0 > REPLIES as u64 {
-            return Dedup::Failed(Failure::OutOfOrder);
+            return Dedup::OutOfRange;
         }
         let offset = usize::try_from(sequence.0 - session.acknowledged.0 - 1).unwrap_or(usize::MAX);
         match session.replies.get(offset) {
-            Some(cached) => Dedup::Duplicate(cached.clone()),
+            Some(cached) => Dedup::Executed(cached.clone()),
             // Rule session.order: The commands of a session are executed in order.
             None if sequence == last.next() => Dedup::New,
             None => Dedup::Gap,
@@ -158,9 +155,8 @@ where
     }
 
     /// Caches the reply to the next command of a session.
-    pub(super) fn cache_reply(&mut self, session: SessionId, reply: Option<R>, entry: EntryMeta) {
+    pub(super) fn cache_reply(&mut self, session: SessionId, cached: CachedReply<R>) {
         let Some(session) = self.list.iter_mut().find(|other| other.id == session) else { return };
-        let cached = CachedReply { reply, index: entry.index, time: entry.time };
         let fits = session.replies.push_back(cached).is_ok();
         assert!(fits, "a command beyond the cache of its session is not executed");
     }

@@ -158,10 +158,9 @@ where
                 self.on_query_reply(task_id, group, reply);
             }
             replicated::Outcome::Queried(QueryReply::Blocked(..)) => {}
-            replicated::Outcome::Failed(_)
-            | replicated::Outcome::Opened(_)
-            | replicated::Outcome::Closed
-            | replicated::Outcome::MembersChanged => self.on_unconfirmed(task_id, group),
+            replicated::Outcome::Failed(_) | replicated::Outcome::MembersChanged => {
+                self.on_unconfirmed(task_id, group)
+            }
         }
 
         // The locks were granted while this reply was on its way, and no further notification will come.
@@ -315,10 +314,9 @@ where
             replicated::Outcome::Failed(replicated::Failure::TooLarge) => {
                 Outcome::Failed(Failure::CapacityExceeded)
             }
-            replicated::Outcome::Failed(_)
-            | replicated::Outcome::Opened(_)
-            | replicated::Outcome::Closed
-            | replicated::Outcome::MembersChanged => Outcome::Failed(Failure::TimedOut),
+            replicated::Outcome::Failed(_) | replicated::Outcome::MembersChanged => {
+                Outcome::Failed(Failure::TimedOut)
+            }
         };
         self.report_outcome(ticket, outcome);
     }

@@ -277,30 +277,29 @@ impl Application for Sum {
     }
 }
 
-fn operations() -> [LogOperation<u32>; 5] {
+fn operations() -> [LogOperation<u32>; 4] {
     let (session, sequence, acknowledged) = (SessionId::new(9), Sequence::new(2), Sequence::new(1));
     [
         LogOperation::Tick,
         LogOperation::OpenSession { client_id: 7 },
-        LogOperation::CloseSession { session },
         LogOperation::Apply { session, sequence, acknowledged, command: Some(200) },
         LogOperation::Apply { session, sequence, acknowledged, command: None },
     ]
 }
 
 /// The encoded [`operations`].
-const OPERATIONS: [u8; 17] = [0, 1, 7, 2, 9, 3, 9, 2, 1, 1, 0xC8, 1, 3, 9, 2, 1, 0];
+const OPERATIONS: [u8; 15] = [0, 1, 7, 2, 9, 2, 1, 1, 0xC8, 1, 2, 9, 2, 1, 0];
 
 #[test]
 fn forwarded_operation_bytes_are_stable() {
     let operations = operations();
     let forward = replicated::Message::Forward(Batch::from_slice(&operations));
-    assert_message_bytes::<ReplicatedNode>(&forward, &[&[1, 5], &OPERATIONS[..]].concat());
+    assert_message_bytes::<ReplicatedNode>(&forward, &[&[1, 4], &OPERATIONS[..]].concat());
 }
 
 #[test]
 fn upgrade_bytes_are_stable() {
-    assert_eq!(decode_exact(&[4, 2]), Ok(LogOperation::<u32>::Upgrade { version: 2 }));
+    assert_eq!(decode_exact(&[3, 2]), Ok(LogOperation::<u32>::Upgrade { version: 2 }));
 }
 
 #[test]
@@ -327,17 +326,24 @@ fn wrapped_raft_message_bytes_are_stable() {
     );
 }
 
-/// The whole state of a node on which one client opened a session and sent two commands.
+/// The whole state of a leader, after a follower has opened a session and sent two commands.
 fn snapshot_bytes<S: Space>() -> Vec<u8> {
-    let mut cluster = Driver::<Replicated<Sum, S>>::of(1, Settings::new);
+    let mut cluster = Driver::<Replicated<Sum, S>>::of(2, Settings::new);
     cluster.expire(1);
-    cluster.request(1, replicated::Request::OpenSession { client_id: 7 });
-    // The second entry opened the session. The first is the empty entry of the leader.
-    let session = SessionId::new(2);
-    for (number, command) in [(1, 5), (2, 195)] {
-        let (sequence, acknowledged) = (Sequence::new(number), Sequence::default());
-        cluster.request(1, replicated::Request::Submit { session, sequence, acknowledged, command });
-    }
+    cluster.run();
+
+    // The first entry is the empty one of the leader, so the second one opens the session.
+    let command = |number, command| LogOperation::Apply {
+        session: SessionId::new(2),
+        sequence: Sequence::new(number),
+        acknowledged: Sequence::default(),
+        command: Some(command),
+    };
+    let operations = [LogOperation::OpenSession { client_id: 7 }, command(1, 5), command(2, 195)];
+    cluster.receive(2, 1, replicated::Message::Forward(Batch::from_slice(&operations)));
+    cluster.drain(1);
+    cluster.run();
+
     encoded(|sink| cluster.node(1).snapshot().write(sink))
 }
 
@@ -348,7 +354,7 @@ fn snapshot_bytes_are_stable() {
     let replies = [1, 5, 3, 0, 1, 0xC8, 1, 4, 0];
     let sum = [0xC8, 1];
     let state = [&sessions[..], &session, &replies, &sum].concat();
-    let (time, members) = ([0], [1, 1, 1]);
+    let (time, members) = ([0], [2, 1, 1, 2, 1]);
     let expected = [&[1], &time[..], &members, &state].concat();
     assert_eq!(snapshot_bytes::<Fixed<3, 8>>(), expected);
     assert_eq!(snapshot_bytes::<Heap<3, 8>>(), expected);

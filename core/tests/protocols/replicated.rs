@@ -14,12 +14,12 @@ use quorate::groups::Groups;
 use quorate::multi_raft::GroupMachine;
 use quorate::raft::{self, Role};
 use quorate::replicated::{
-    DetachedState, Event, Failure, Message, Outcome, Reason, Request, Sequence, SessionId, Settings,
-    WallClock,
+    DetachedState, Event, Failure, LogOperation, Message, Outcome, Reason, Request, Sequence, SessionId,
+    Settings, WallClock,
 };
 use quorate::space::Heap;
 use quorate::{
-    DurableMachine, GroupId, Instant, Machine, NodeId, Position, Replicated, Snapshot, SnapshotId,
+    Batch, DurableMachine, GroupId, Instant, Machine, NodeId, Position, Replicated, Snapshot, SnapshotId,
     SnapshotRequest, SnapshotResult, StoredState, Timestamp,
 };
 use std::time::Duration;
@@ -105,19 +105,17 @@ impl Cluster {
         }
     }
 
-    fn open(&mut self, id: u64, client_id: u64) -> SessionId {
-        match self.request_outcome(id, Request::OpenSession { client_id }) {
-            Outcome::Opened(session) => session,
-            other => panic!("{other:?}"),
-        }
+    /// Passes operations to a leader, as if a follower had forwarded them.
+    fn forward(&mut self, leader: u64, operations: &[LogOperation<SumCommand>]) {
+        self.receive(leader % 3 + 1, leader, Message::Forward(Batch::from_slice(operations)));
+        self.drain(leader);
     }
 
-    fn submit(&mut self, id: u64, session: SessionId, sequence: u64, acknowledged: u64) -> Outcome<Sum> {
-        let (sequence, acknowledged) = (Sequence::new(sequence), Sequence::new(acknowledged));
-        self.request_outcome(
-            id,
-            Request::Submit { session, sequence, acknowledged, command: SumCommand::Add(1) },
-        )
+    /// Lets a leader append entries that change nothing.
+    fn pad_log(&mut self, leader: u64, entries: usize) {
+        for _ in 0..entries {
+            self.forward(leader, &[LogOperation::Tick]);
+        }
     }
 
     /// Heals the network, and runs for a second. Only `count` chunks arrive, each followed by a checkpoint.
@@ -228,34 +226,6 @@ fn reused_seed_does_not_return_old_replies() {
 }
 
 #[test]
-fn retry_on_any_node_returns_the_identical_reply() {
-    let mut cluster = Cluster::new();
-    let session = cluster.open(1, 77);
-    assert_eq!(cluster.open(2, 77), session, "opening again returns the same session");
-    let first = format!("{:?}", cluster.submit(1, session, 1, 0));
-    cluster.add(3, 100);
-    assert_eq!(format!("{:?}", cluster.submit(2, session, 1, 0)), first);
-    assert_eq!(format!("{:?}", cluster.submit(3, session, 1, 0)), first);
-}
-
-#[test]
-fn snapshot_contains_the_cached_replies() {
-    let mut cluster = Cluster::new();
-    let session = cluster.open(1, 77);
-    let first = format!("{:?}", cluster.submit(1, session, 1, 0));
-    for _ in 0..40 {
-        cluster.add(2, 1);
-    }
-    assert!(cluster.hosts.values().all(|host| !host.disk.snapshots.is_empty()), "the log was compacted");
-    for id in 1..=3 {
-        cluster.restart(id);
-    }
-    cluster.advance(Duration::from_secs(2));
-    assert_eq!(format!("{:?}", cluster.submit(3, session, 1, 0)), first);
-    assert!(matches!(cluster.request_outcome(1, Request::Query(())), Outcome::Queried(41)));
-}
-
-#[test]
 fn loading_a_snapshot_is_reported_to_the_application() {
     let mut cluster = Cluster::new();
     let behind = cluster.follower();
@@ -313,9 +283,7 @@ fn nearly_full_log_is_compacted_even_for_few_entries() {
     assert!(cluster.hosts.values().all(|host| host.disk.snapshots.is_empty()));
     let leader = cluster.leader();
     cluster.lose(is_acknowledgement);
-    for client_id in 100..130 {
-        cluster.request(leader, Request::OpenSession { client_id });
-    }
+    cluster.pad_log(leader, 30);
     cluster.advance(Duration::from_millis(100));
     assert!(cluster.hosts.values().all(|host| !host.disk.snapshots.is_empty()), "each node compacts its log");
     cluster.heal();
@@ -329,8 +297,7 @@ fn requests_without_a_quorum_time_out() {
     let mut cluster = Cluster::new();
     cluster.add(1, 1);
     cluster.isolated = vec![2, 3];
-    let requests =
-        [Request::Command(SumCommand::Add(5)), Request::Query(()), Request::OpenSession { client_id: 5 }];
+    let requests = [Request::Command(SumCommand::Add(5)), Request::Query(())];
     let tickets = requests.map(|request| cluster.request(1, request));
     cluster.advance(Duration::from_secs(8));
     for ticket in tickets {
@@ -377,26 +344,6 @@ fn all_replicas_have_identical_state() {
 }
 
 #[test]
-fn lost_command_is_resent_while_others_progress() {
-    let mut cluster = Cluster::new();
-    let follower = cluster.follower();
-    let (quiet, busy) = (cluster.open(1, 1), cluster.open(1, 2));
-    let (sequence, acknowledged) = (Sequence::new(1), Sequence::new(0));
-    let submit = Request::Submit { session: quiet, sequence, acknowledged, command: SumCommand::Add(1) };
-    let expired = cluster.request(follower, submit);
-    cluster.in_flight.clear();
-    for number in 1..=20 {
-        let (sequence, acknowledged) = (Sequence::new(number), Sequence::new(number - 1));
-        cluster.request(
-            follower,
-            Request::Submit { session: busy, sequence, acknowledged, command: SumCommand::Add(1) },
-        );
-        cluster.advance(Duration::from_millis(100));
-    }
-    assert_outcome!(cluster, follower, expired, Outcome::Applied { .. });
-}
-
-#[test]
 fn tick_without_log_space_does_not_busy_loop() {
     let mut cluster = Cluster::new();
     cluster.request_outcome(1, Request::Command(SumCommand::Alarm(Duration::from_secs(2))));
@@ -404,9 +351,7 @@ fn tick_without_log_space_does_not_busy_loop() {
     let others = (1..=3).filter(|&id| id != leader);
     cluster.isolated = others.collect();
     cluster.now = cluster.now.after(Duration::from_millis(900));
-    for client_id in 0..28 {
-        cluster.request(leader, Request::OpenSession { client_id });
-    }
+    cluster.pad_log(leader, 28);
     let end = cluster.now.after(Duration::from_millis(200));
     cluster.now = end;
     assert_eq!(cluster.node(leader).status().role, Role::Leader);
@@ -442,7 +387,9 @@ impl Cluster {
         let mut cluster = Self::of(1, Settings::new);
         cluster.host(1).holds_snapshots = true;
         cluster.expire(1);
-        (0..20).for_each(|client_id| _ = cluster.request(1, Request::OpenSession { client_id }));
+        for _ in 0..19 {
+            cluster.request(1, Request::Command(SumCommand::Add(0)));
+        }
         let [snapshot] = cluster.host(1).held_snapshots[..] else { panic!("it requests one snapshot") };
         (cluster, snapshot)
     }

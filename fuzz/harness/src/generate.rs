@@ -239,8 +239,7 @@ pub fn operation<A: FuzzApplication>(tape: &mut Tape<'_>) -> LogOperation<A::Com
     let session = replicated::SessionId::new(index(tape));
     match tape.below(8) {
         0 => LogOperation::Tick,
-        1 | 2 => LogOperation::OpenSession { client_id: tape.below(6) as u64 },
-        3 => LogOperation::CloseSession { session },
+        1..=3 => LogOperation::OpenSession { client_id: tape.below(6) as u64 },
         _ => {
             let (sequence, acknowledged) = (tape.number_near(&[1, 2, 3, 4]), tape.number_near(&[0, 0, 1, 2]));
             let command = (tape.byte() < 240).then(|| A::generate_command(tape));
@@ -259,16 +258,7 @@ pub fn stamped<A: FuzzApplication>(tape: &mut Tape<'_>) -> StampedOperation<A::C
 /// A request for a replicated application.
 pub fn request<A: FuzzApplication>(tape: &mut Tape<'_>) -> Request<A> {
     match tape.below(4) {
-        0 => Request::Command(A::generate_command(tape)),
         1 => Request::Query(A::generate_query(tape)),
-        _ => match operation::<A>(tape) {
-            LogOperation::Tick | LogOperation::Upgrade { .. } => Request::OpenSession { client_id: 1 },
-            LogOperation::OpenSession { client_id } => Request::OpenSession { client_id },
-            LogOperation::CloseSession { session } => Request::CloseSession { session },
-            LogOperation::Apply { session, sequence, acknowledged, command } => {
-                let command = command.unwrap_or_else(|| A::generate_command(tape));
-                Request::Submit { session, sequence, acknowledged, command }
-            }
-        },
+        _ => Request::Command(A::generate_command(tape)),
     }
 }

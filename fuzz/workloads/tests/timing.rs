@@ -28,7 +28,7 @@ type Space = Heap<5, 256>;
 type OneGroup = Replicated<Values, Space>;
 type ManyGroups = TransactionManager<Values, Space>;
 
-/// Keeps the last value, and locks nothing.
+/// Keeps the last value that is not empty, and locks nothing.
 #[derive(Debug, Default)]
 struct Values {
     last: String,
@@ -43,7 +43,9 @@ impl Application for Values {
     type Notification = ();
 
     fn apply(&mut self, _: EntryMeta, value: &String) {
-        self.last.clone_from(value);
+        if !value.is_empty() {
+            self.last.clone_from(value);
+        }
     }
     fn query(&self, _: Timestamp, (): &()) {}
     fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
@@ -392,11 +394,10 @@ fn snapshot_crosses_a_slow_link_once() {
         cluster.crash(follower);
         cluster.request(leader, 0, OneGroup::write(0, "first".into()));
         cluster.run_for(5 * SECOND);
-        // The log is compacted after the large value, since no later command is applied: they only open
-        // sessions.
+        // The log is compacted after the large value, since empty commands leave it in place.
         cluster.request(leader, 0, OneGroup::write(0, "v".repeat(500_000)));
-        for client_id in 0..200 {
-            cluster.request(leader, 0, replicated::Request::OpenSession { client_id });
+        for _ in 0..200 {
+            cluster.request(leader, 0, OneGroup::write(0, String::new()));
             cluster.run_for(SECOND / 20);
         }
         let (before, restarted_at) = (cluster.workload().sent_bytes, cluster.now());

@@ -57,7 +57,7 @@ fn log_on_disk_never_yields_an_entry_that_was_not_committed() {
     cluster.add(old, 1);
     cluster.isolated.push(old);
     cluster.request(old, Request::Command(SumCommand::Add(1_000)));
-    (0..28).for_each(|client_id| _ = cluster.request(old, Request::OpenSession { client_id }));
+    cluster.pad_log(old, 28);
     cluster.advance(Duration::from_secs(2));
     cluster.restart(old);
     assert_eq!(cluster.node(old).application().total, 1, "a full window does not evict it");

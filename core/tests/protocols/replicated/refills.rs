@@ -74,7 +74,7 @@ fn refill_refuses_a_copy_from_before_the_applied_entry() {
 fn refill_request_tells_the_leader_of_a_commit() {
     let mut cluster = Cluster::with(with_durable_state);
     let (leader, follower) = (cluster.leader(), cluster.follower());
-    cluster.request(leader, Request::OpenSession { client_id: 1 });
+    cluster.pad_log(leader, 1);
     let applied = cluster.node(leader).last_entry();
     assert!(cluster.node(leader).status().commit < applied.index);
     let request =

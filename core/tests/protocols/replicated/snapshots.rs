@@ -7,9 +7,7 @@ fn snapshot_is_written_only_if_it_frees_enough_log() {
     let mut cluster = Cluster::new();
     let leader = cluster.leader();
     cluster.advance(Duration::from_secs(1));
-    for client_id in 0..26 {
-        cluster.request(leader, Request::OpenSession { client_id });
-    }
+    cluster.pad_log(leader, 26);
     cluster.advance(Duration::from_secs(1));
     let snapshots = cluster.hosts[&leader].written_snapshots.len();
     assert!((1..=3).contains(&snapshots), "{snapshots} snapshots for 26 entries");

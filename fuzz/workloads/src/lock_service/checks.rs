@@ -1,6 +1,6 @@
 //! Compares the replies to clients with the guarantees of the lock service.
 
-use super::client::{Connection, Pending};
+use super::client::{LockClient, Pending};
 use super::steps::lock;
 use super::workload::{Clients, KEYS, Path, Table};
 use crate::checks::replicated::fastest_micros;
@@ -9,7 +9,7 @@ use quorate::lock_service::{Notification, Reply, SessionId};
 use quorate::replicated::{Failure, Outcome};
 use quorate::{EntryMeta, Index, Instant};
 use quorate_kv::service::LockCommand as Command;
-use quorate_sim::{At, BrokenInvariant, Check, WorkloadContext, ensure};
+use quorate_sim::{At, BrokenInvariant, Check, ensure};
 use quorate_specification::lease::Step;
 use serde_json::json;
 use std::time::Duration;
@@ -19,56 +19,27 @@ const RETRY_TIME: Duration = Duration::from_millis(200);
 
 impl Clients {
     /// A request completed on a node.
-    pub(super) fn check_outcome(
-        &mut self,
-        at: At,
-        id: u64,
-        outcome: Outcome<Table>,
-        context: &mut WorkloadContext<super::Machine>,
-    ) -> Check {
+    pub(super) fn check_outcome(&mut self, at: At, id: u64, outcome: Outcome<Table>) -> Check {
         self.count_paths(&outcome);
         self.verdict.clone()?;
         self.check_closed()?;
-        if let (Outcome::Applied { reply, entry }, Some(first)) = (&outcome, self.replies.get_mut(&id)) {
-            let (reply, is_repeated) = ((reply.clone(), *entry), first.is_some());
-            let first = first.get_or_insert_with(|| reply.clone());
-            ensure(*first == reply, "a repeated command gets the same reply", || {
-                format!("{first:?}, then {reply:?}")
-            })?;
-            if is_repeated {
-                self.hit(Path::ToldTwice);
-            }
-        }
-        let take = |(client, connection): (usize, &mut Connection)| {
-            Some((client, connection.pending.take_if(|pending| pending.id == id)?))
-        };
-        let Some((client, pending)) = self.connections.iter_mut().enumerate().find_map(take) else {
-            return Ok(());
-        };
+
+        let is_waiting = |owner: &LockClient| owner.pending.as_ref().is_some_and(|pending| pending.id == id);
+        let Some(client) = self.clients.iter().position(is_waiting) else { return Ok(()) };
         match outcome {
-            Outcome::Opened(session) => self.connections[client].session = Some(session),
             Outcome::Applied { reply, entry } => {
-                self.on_reply(client, at.now.as_micros(), &pending, reply, entry)?;
+                let pending = self.clients[client].pending.take().expect("the client waits");
+                self.on_reply(client, at.now.as_micros(), &pending, reply, entry)
             }
-            Outcome::Queried(_) | Outcome::Closed | Outcome::MembersChanged => {}
-            Outcome::Failed(Failure::TimedOut) => {
+            Outcome::Failed(Failure::TimedOut | Failure::SessionExpired) => {
+                self.clients[client].abandon_pending();
                 self.hit(Path::Unconfirmed);
-                self.connections[client].pending = Some(pending);
-                self.send(client, at.now.as_micros(), context);
+                Ok(())
             }
-            Outcome::Failed(Failure::SessionExpired) => {
-                self.hit(Path::Evicted);
-                self.connections[client] = Connection::default();
-                self.clients[client].inputs.extend(pending.call.map(Input::InDoubt));
-            }
-            Outcome::Failed(Failure::OutOfOrder | Failure::TooLarge) => {
-                return Err(BrokenInvariant::new(
-                    "a client's next command is in order",
-                    format!("{pending:?}"),
-                ));
+            Outcome::Failed(Failure::TooLarge) | Outcome::Queried(_) | Outcome::MembersChanged => {
+                Err(BrokenInvariant::new("a command is applied, or in doubt", format!("{outcome:?}")))
             }
         }
-        Ok(())
     }
 
     /// Compares the holders that have closed with the latest state of the lock table.
@@ -97,6 +68,8 @@ impl Clients {
                 let rule = "a holder accepts no grant after the end of its lease";
                 ensure(!status.remaining(now).is_zero(), rule, || format!("{owner:?}"))?;
             }
+            // The holder assumes that a command in doubt does not take effect after a later one.
+            Status::Closed(_) if owner.may_open_late => {}
             Status::Closed(_) => _ = self.closed.insert(owner.number),
             Status::Abandoned(_) if status != before => self.hit(Path::Abandoned),
             Status::Pending | Status::Closing(_) | Status::Abandoned(_) => {}
@@ -132,7 +105,6 @@ impl Clients {
             Outcome::Applied { reply: Reply::Cancelled, .. } => self.hit(Path::Cancelled),
             Outcome::Applied { reply: Reply::NotHeld, .. } => self.hit(Path::NotHeld),
             Outcome::Applied { reply: Reply::Deadlock, .. } => self.hit(Path::Deadlock),
-            Outcome::Failed(Failure::OutOfOrder) => self.hit(Path::OutOfOrder),
             _ => {}
         }
         let locks = self.replicas.reference.model.model.locks.values();
@@ -154,11 +126,11 @@ impl Clients {
         reply: Reply,
         entry: EntryMeta,
     ) -> Check {
-        let (Some(command), Some(call)) = (&pending.command, pending.call) else { return Ok(()) };
+        let Pending { command, call, .. } = pending;
         self.reported = self.reported.max(entry.index);
         self.record_history(client, now, pending, &reply);
         let owner = &mut self.clients[client];
-        owner.inputs.push_back(Input::Replied(call, reply.clone()));
+        owner.inputs.push_back(Input::Replied(*call, reply.clone()));
         match (command.acquires(), reply) {
             (Some((session, _)), Reply::Granted { token }) => {
                 self.grants.on_granted(owner.lock, session, token, owner.is_exclusive())?;
@@ -200,16 +172,16 @@ impl Clients {
     /// Adds an operation to the history, for external checkers. A history has exclusive locks only.
     fn record_history(&mut self, client: usize, now: u64, pending: &Pending, reply: &Reply) {
         let owner = &self.clients[client];
-        let (op, session) = match (pending.command.as_ref().and_then(Command::acquires), &pending.command) {
+        let (op, session) = match (pending.command.acquires(), &pending.command) {
             (Some((session, _)), _) if owner.is_exclusive() => ("acquire", session),
-            (_, &Some(Command::Close { session })) if owner.is_exclusive() && owner.was_granted => {
+            (_, &Command::Close { session }) if owner.is_exclusive() && owner.was_granted => {
                 ("release", session)
             }
             _ => return,
         };
         let mut line = json!({
             "client": owner.number, "op": op, "key": KEYS[owner.lock], "session": session.get(),
-            "call": pending.first_sent_micros, "return": now,
+            "call": pending.sent_micros, "return": now,
             "ok": matches!(reply, Reply::Granted { .. } | Reply::Closed),
         });
         if let (Reply::Granted { token }, Some(line)) = (reply, line.as_object_mut()) {

@@ -1,35 +1,23 @@
 //! A client of the lock service: a [`LeaseHolder`] for each request, and its connection to the cluster. The
-//! connection has one request at a time, and repeats it on other nodes until it gets a reply.
+//! connection has one command at a time, which it sends once, to any node. Without a reply the command is in
+//! doubt, and the holder repeats it.
 
+use quorate::Instant;
 use quorate::lock_service::lease_holder::{Action, Call, Input, LeaseHolder, Status};
 use quorate::lock_service::{LockOptions, Name, Reply, SessionId, Token, Ttl, Value, Wait};
-use quorate::{Instant, replicated};
 use quorate_kv::service::LockCommand as Command;
 use quorate_sim::SimRng;
 use std::collections::VecDeque;
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-/// The request that a connection repeats.
+/// The command for which a connection waits.
 #[derive(Debug)]
 pub(super) struct Pending {
     pub(super) id: u64,
-    /// `None` opens the client session, in which each command takes effect once.
-    pub(super) command: Option<Command>,
-    /// The call that awaits the reply. `None` once it was reported as in doubt.
-    pub(super) call: Option<Call>,
-    /// Time of the first and of the last attempt.
-    pub(super) first_sent_micros: u64,
-    pub(super) last_sent_micros: u64,
-}
-
-/// A connection to the cluster.
-#[derive(Debug, Default)]
-pub(super) struct Connection {
-    pub(super) session: Option<replicated::SessionId>,
-    /// Sequence number of the last command.
-    pub(super) sequence: u64,
-    pub(super) pending: Option<Pending>,
+    pub(super) command: Command,
+    pub(super) call: Call,
+    pub(super) sent_micros: u64,
 }
 
 /// One request for a lock, from its first call until its holder has finished.
@@ -43,6 +31,9 @@ pub(super) struct LockClient {
     /// Number of acquires that were sent. Only the first one tells the place in the queue.
     pub(super) acquire_count: u32,
     pub(super) was_granted: bool,
+    pub(super) pending: Option<Pending>,
+    /// An `Open` is in doubt. It may take effect after the holder has closed its session.
+    pub(super) may_open_late: bool,
     /// The calls that wait for the connection, and the events that wait for the next step.
     pub(super) calls: VecDeque<Call>,
     pub(super) inputs: VecDeque<Input>,
@@ -67,6 +58,8 @@ impl LockClient {
             options: (rng.below(3) > 0).then(|| random_options(rng)),
             acquire_count: 0,
             was_granted: false,
+            pending: None,
+            may_open_late: false,
             calls: VecDeque::new(),
             inputs: VecDeque::new(),
             suspended_until: now,
@@ -84,6 +77,14 @@ impl LockClient {
                 Command::AcquireWith { options, session, name, wait }
             }
             (command, _) => command,
+        }
+    }
+
+    /// Stops waiting for the pending command, which may still take effect.
+    pub(super) fn abandon_pending(&mut self) {
+        if let Some(Pending { call, .. }) = self.pending.take() {
+            self.may_open_late |= matches!(call.action, Action::Open(..));
+            self.inputs.push_back(Input::InDoubt(call));
         }
     }
 

@@ -1,11 +1,11 @@
-//! A client that follows no protocol: it holds several locks, uses stale tokens and sessions, cancels and
-//! repeats its requests, and skips sequence numbers. The reference checks each reply.
+//! A client that follows no protocol: it holds several locks, uses stale tokens and sessions, and cancels and
+//! repeats its requests. The reference checks each reply.
 
 use super::client::random_options;
 use super::model::Model;
 use super::workload::{LockReference, Table};
 use quorate::lock_service::{Name, Query, SessionId, Token, Ttl, Wait};
-use quorate::replicated::{self, Request, Sequence};
+use quorate::replicated::Request;
 use quorate_kv::service::LockCommand as Command;
 use quorate_sim::SimRng;
 use std::time::Duration;
@@ -18,9 +18,8 @@ const SESSIONS: u64 = 4;
 /// The client. It looks at the reference, so that most of its requests are almost right.
 #[derive(Debug, Default)]
 pub(super) struct ErraticClient {
-    /// Its last lock session and its last client session, which may have ended.
+    /// Its last lock session, which may have ended.
     session: Option<SessionId>,
-    client_session: replicated::SessionId,
 }
 
 impl ErraticClient {
@@ -31,21 +30,9 @@ impl ErraticClient {
         rng: &mut SimRng,
     ) -> Request<Table> {
         let command = self.next_command(&reference.model.model, names, rng);
-        let open = reference.sessions.open.iter().find(|(_, session)| session.client_id == FIRST_NUMBER);
-        let last = open.map_or(0, |(_, session)| session.last);
-        self.client_session = open.map_or(self.client_session, |(id, _)| *id);
-        let session = self.client_session;
-        match rng.below(64) {
-            0 => Request::CloseSession { session },
-            1..4 => Request::OpenSession { client_id: FIRST_NUMBER },
-            4..6 => Request::Query(Query::Totals),
-            6..8 => Request::Query(Query::Locks { after: command.name().cloned() }),
-            8..20 => {
-                let sequence = last.saturating_add_signed(rng.choose(&[-7, -1, 0, 1, 1, 1, 1, 1, 1, 2]));
-                let acknowledged = sequence.saturating_sub(rng.choose(&[0, 1, 2, 8, 8, 8, 8, 9]));
-                let (sequence, acknowledged) = (Sequence::new(sequence), Sequence::new(acknowledged));
-                Request::Submit { session, sequence, acknowledged, command }
-            }
+        match rng.below(32) {
+            0 => Request::Query(Query::Totals),
+            1 => Request::Query(Query::Locks { after: command.name().cloned() }),
             _ => Request::Command(command),
         }
     }

@@ -1,19 +1,19 @@
 //! The clients of the lock service, and the calls from the simulator.
 
-use super::client::{Connection, LockClient, Pending};
+use super::client::{LockClient, Pending};
 use super::comparison::Comparison;
 use super::erratic::ErraticClient;
 use super::grants::GrantChecker;
 use crate::checks::replicated::{Checked, Liveness, ModelledClients, Node, NodeSpace, Reference, Replicas};
 use quorate::lock_service::lease_holder::{Input, Reason, Status};
-use quorate::lock_service::{self, LockOptions, Name, Query, Reply};
+use quorate::lock_service::{self, LockOptions, Name, Query};
 use quorate::raft::Role;
-use quorate::replicated::{Outcome, Request, Sequence};
-use quorate::{Application, EntryMeta, Index, Instant, NodeId};
+use quorate::replicated::{Outcome, Request};
+use quorate::{Application, Index, Instant, NodeId};
 use quorate_kv::service::LockCommand as Command;
 use quorate_sim::internals::hash_snapshot;
 use quorate_sim::{At, Check, SimRng, WorkloadContext};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Limits for the sessions, the holders and the waiters.
@@ -27,26 +27,19 @@ pub(super) type LockReference = Reference<Table, Comparison, 10, 8>;
 
 /// Names of the locks.
 pub(super) const KEYS: [&str; 6] = ["anvil", "bellows", "crucible", "die", "ember", "forge"];
-/// Timeout after which a client sends a request to another node.
-const RETRY_AFTER_MICROS: u64 = 400_000;
+/// The time for which a connection waits for a reply: under faults, and in the liveness phase.
+const REPLY_TIMEOUT_MICROS: u64 = 400_000;
+const LIVENESS_REPLY_TIMEOUT_MICROS: u64 = 2_000_000;
 /// Longest time between two steps of a client that is not suspended.
 const LONGEST_STEP: Duration = Duration::from_millis(61);
-/// Maximum number of completed requests that the workload keeps, to compare repeated replies.
-const MAX_REMEMBERED: usize = 512;
 
 quorate_sim::paths! {
     /// Rare paths that many seeds must reach together.
     pub enum Path {
         /// The leader changed.
         LeaderChanged = "lock: leader changed",
-        /// A client sent a command to a second node before the first one replied.
-        SentAgain = "lock: command repeated on another node",
-        /// A command received two replies, which were equal.
-        ToldTwice = "lock: command received two equal replies",
-        /// A node reported an unknown outcome.
+        /// A client stopped waiting for a command that may still take effect.
         Unconfirmed = "lock: outcome unknown",
-        /// The service evicted a client session to make room for others.
-        Evicted = "lock: client session evicted",
         /// A session expired.
         Expired = "lock: session expired",
         /// A lock passed to the next session in its wait queue.
@@ -83,8 +76,6 @@ quorate_sim::paths! {
         Cancelled = "lock: request cancelled",
         /// A command had a wrong token.
         NotHeld = "lock: wrong token refused",
-        /// A command had a sequence number that its session does not accept.
-        OutOfOrder = "lock: command out of order refused",
         /// A lock was unavailable after the lease of its holder had expired.
         Delayed = "lock: unavailable during a delay",
     }
@@ -106,9 +97,6 @@ pub struct Clients {
     erratic: Option<ErraticClient>,
     pub(super) grants: GrantChecker,
     pub(super) clients: Vec<LockClient>,
-    pub(super) connections: Vec<Connection>,
-    /// The first reply to each of the last commands.
-    pub(super) replies: BTreeMap<u64, Option<(Reply, EntryMeta)>>,
     /// The numbers of the holders that have reported their sessions as closed.
     pub(super) closed: BTreeSet<u64>,
     /// The last entry whose reply or grant a node has reported.
@@ -139,8 +127,6 @@ impl Clients {
             erratic,
             grants: GrantChecker::of(KEYS.len()),
             clients: (1..=count).map(client).collect(),
-            connections: (1..=count).map(|_| Connection::default()).collect(),
-            replies: BTreeMap::new(),
             closed: BTreeSet::new(),
             reported: Index::default(),
             verdict: Ok(()),
@@ -153,60 +139,38 @@ impl Clients {
         self.replicas.base.coverage.hit(path as usize);
     }
 
-    /// Begins the next request of a client. Its connection completes the last command, without a holder.
+    /// Begins the next request of a client. The last command of the previous one may still take effect.
     fn replace_client(&mut self, client: usize, now: Instant, rng: &mut SimRng) {
         self.clients[client] = LockClient::new(now, self.replicas.base.next_tag(), self.name_count, rng);
-        self.connections[client].pending.iter_mut().for_each(|pending| pending.call = None);
     }
 
-    /// Sends the pending request of a connection to a random node.
-    pub(super) fn send(&mut self, client: usize, now: u64, context: &mut WorkloadContext<Machine>) {
-        let Connection { pending: Some(pending), session, sequence } = &mut self.connections[client] else {
-            return;
-        };
-        pending.last_sent_micros = now;
-        let request = match (pending.command.clone(), *session) {
-            (Some(command), Some(session)) => {
-                let (sequence, acknowledged) = (Sequence::new(*sequence), Sequence::new(*sequence - 1));
-                Request::Submit { session, sequence, acknowledged, command }
-            }
-            _ => Request::OpenSession { client_id: pending.id },
-        };
-        self.replicas.send(pending.id, request, context);
-    }
-
-    /// Repeats the pending request of a connection, or sends the next call.
+    /// Sends the next call of a client to a random node, unless the client waits for a reply.
     fn step_connection(&mut self, client: usize, now: u64, context: &mut WorkloadContext<Machine>) {
-        let (connection, owner) = (&mut self.connections[client], &mut self.clients[client]);
-        if let Some(pending) = &mut connection.pending {
-            if !self.replicas.base.is_healed && context.rng.below(16) == 0 {
-                owner.inputs.extend(pending.call.take().map(Input::InDoubt));
-            }
-            if now > pending.last_sent_micros + RETRY_AFTER_MICROS {
-                self.hit(Path::SentAgain);
-                self.send(client, now, context);
+        let owner = &mut self.clients[client];
+        if let Some(pending) = &owner.pending {
+            let is_healed = self.replicas.base.is_healed;
+            let timeout = if is_healed { LIVENESS_REPLY_TIMEOUT_MICROS } else { REPLY_TIMEOUT_MICROS };
+            let is_disconnected = !is_healed && context.rng.below(16) == 0;
+            if is_disconnected || now > pending.sent_micros + timeout {
+                owner.abandon_pending();
+                self.hit(Path::Unconfirmed);
             }
             return;
         }
-        if owner.calls.is_empty() {
-            return;
-        }
-        let call = connection.session.and_then(|_| owner.calls.pop_front());
-        let command = call.map(|call| owner.command(call, &self.names));
-        owner.acquire_count += u32::from(command.as_ref().and_then(Command::acquires).is_some());
-        connection.sequence += u64::from(call.is_some());
-        self.replicas.reference.model.steps.on_call(owner.number, Instant::from_micros(now));
-        if let Some(Command::Close { .. }) = command {
-            self.hit(Path::Closed);
+
+        let Some(call) = owner.calls.pop_front() else { return };
+        let command = owner.command(call, &self.names);
+        if command.acquires().is_some() {
+            owner.acquire_count += 1;
         }
         let id = self.replicas.base.next_tag();
-        self.replies.insert(id, None);
-        if self.replies.len() > MAX_REMEMBERED {
-            self.replies.pop_first();
+        owner.pending = Some(Pending { id, command: command.clone(), call, sent_micros: now });
+        self.replicas.reference.model.steps.on_call(owner.number, Instant::from_micros(now));
+
+        if let Command::Close { .. } = command {
+            self.hit(Path::Closed);
         }
-        self.connections[client].pending =
-            Some(Pending { id, command, call, first_sent_micros: now, last_sent_micros: now });
-        self.send(client, now, context);
+        self.replicas.send(id, Request::Command(command), context);
     }
 
     /// The owner of a holder uses its lock, and may give up, crash or be suspended.
@@ -235,7 +199,6 @@ impl Clients {
         match rng.below(400) {
             0 => {
                 hit(Path::ClientCrashed);
-                self.connections[client] = Connection::default();
                 self.replace_client(client, now, rng);
             }
             // Some client always sends commands, so that the checks of the timing can expect writes.
@@ -297,8 +260,7 @@ impl ModelledClients<8> for Clients {
             owner.holder.release(now);
         }
         let is_busy = !owner.calls.is_empty() || !owner.inputs.is_empty();
-        if is_busy || self.connections[client].pending.is_some() || now.since(owner.stepped_at) > LONGEST_STEP
-        {
+        if is_busy || owner.pending.is_some() || now.since(owner.stepped_at) > LONGEST_STEP {
             owner.delayed_at = now;
         }
         owner.stepped_at = now;
@@ -332,9 +294,9 @@ impl ModelledClients<8> for Clients {
         at: At,
         id: u64,
         outcome: Outcome<Table>,
-        context: &mut WorkloadContext<Machine>,
+        _: &mut WorkloadContext<Machine>,
     ) -> Check {
-        self.check_outcome(at, id, outcome, context)
+        self.check_outcome(at, id, outcome)
     }
 
     fn on_notification(&mut self, _: At, notice: &<Table as Application>::Notification) -> Check {

@@ -217,7 +217,7 @@ impl BurstClients {
                 self.on_lost(id);
                 return Ok(());
             }
-            Outcome::Opened(_) | Outcome::Closed | Outcome::MembersChanged => {
+            Outcome::MembersChanged => {
                 return Err(BrokenInvariant::new(
                     "an outcome answers its request",
                     format!("{group}: {outcome:?}"),

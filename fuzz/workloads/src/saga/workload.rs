@@ -313,7 +313,7 @@ impl ModelledClients<16> for Clients {
                 self.repeat(client, now, context);
                 Ok(())
             }
-            Outcome::Opened(_) | Outcome::Queried(_) | Outcome::Closed | Outcome::MembersChanged => Ok(()),
+            Outcome::Queried(_) | Outcome::MembersChanged => Ok(()),
         }
     }
 

@@ -10,7 +10,7 @@ use crate::checks::raft::History;
 use crate::checks::timeouts::{Timeouts, check_deadline};
 use quorate::raft::{Content, Record, Role, Status};
 use quorate::replicated::{
-    Event, Failure, LogOperation, Outcome, Request, Sequence, SessionId, Settings, StampedOperation, Ticket,
+    Event, Failure, LogOperation, Outcome, Request, Settings, StampedOperation, Ticket,
 };
 use quorate::{Application, EntryMeta, Index, Machine, NodeId, Replicated, Space, Term, Timestamp};
 use quorate::{raft, replicated};
@@ -50,9 +50,6 @@ enum Expectation<A: Application> {
     Command(A::Command, Index),
     /// A query, and its replies in all states since the node accepted it.
     Query(A::Query, Vec<A::QueryReply>),
-    Open(u64),
-    Submit(SessionId, Sequence),
-    Close(SessionId),
 }
 
 /// An entry that the reference has applied.
@@ -100,7 +97,7 @@ type WrittenEntry<C> = (StampedOperation<C>, Stamp);
 #[derive(Debug)]
 pub(crate) struct Reference<A: Application, M, const SESSIONS: usize, const REPLIES: usize> {
     pub(crate) model: M,
-    pub(crate) sessions: SessionModel<SESSIONS, REPLIES>,
+    sessions: SessionModel<SESSIONS, REPLIES>,
     application: A,
     /// Indexed by log index. The first one is the initial state.
     log: Vec<AppliedEntry<A>>,
@@ -156,9 +153,6 @@ where
         let expectation = match request {
             Request::Command(command) => Expectation::Command(command.clone(), self.applied()),
             Request::Query(query) => Expectation::Query(query.clone(), Vec::new()),
-            Request::OpenSession { client_id } => Expectation::Open(*client_id),
-            Request::Submit { session, sequence, .. } => Expectation::Submit(*session, *sequence),
-            Request::CloseSession { session } => Expectation::Close(*session),
             Request::ChangeMembership(_) => return,
         };
         self.sent.push((node, tag, expectation));
@@ -328,7 +322,6 @@ where
         match operation {
             LogOperation::Tick | LogOperation::Upgrade { .. } => {}
             LogOperation::OpenSession { client_id } => self.sessions.open(index, client_id),
-            LogOperation::CloseSession { session } => _ = self.sessions.open.remove(&session),
             LogOperation::Apply { session, sequence, acknowledged, command } => {
                 return self.sessions.submit(index, session, sequence, acknowledged).then_some(command)?;
             }
@@ -344,7 +337,7 @@ where
     }
 
     fn check_outcome(&mut self, at: At, ticket: Ticket, outcome: &Outcome<A>) -> Check {
-        let Self { replicas, sessions, log, .. } = self;
+        let Self { replicas, log, .. } = self;
         let replica = &mut replicas[node_index(at.node)];
         let expectation = replica.pending.remove(&ticket);
         let expectation =
@@ -360,21 +353,6 @@ where
             (Expectation::Command(command, after), Outcome::Applied { reply, entry }) => {
                 let before = std::mem::replace(&mut replica.last_own_command, entry.index);
                 executed(entry, reply) == Some(command) && entry.index > before.max(*after)
-            }
-            (Expectation::Submit(session, sequence), Outcome::Applied { reply, entry }) => {
-                executed(entry, reply).is_some()
-                    && sessions.executed.get(&(*session, *sequence)) == Some(&entry.index)
-            }
-            (Expectation::Submit(session, sequence), Outcome::Failed(Failure::OutOfOrder)) => {
-                sessions.out_of_order.contains(&(*session, *sequence))
-            }
-            (
-                Expectation::Submit(session, _) | Expectation::Close(session),
-                Outcome::Failed(Failure::SessionExpired),
-            )
-            | (Expectation::Close(session), Outcome::Closed) => !sessions.open.contains_key(session),
-            (Expectation::Open(client), Outcome::Opened(session)) => {
-                sessions.clients.get(session) == Some(client)
             }
             (Expectation::Query(_, replies), Outcome::Queried(reply)) => replies.contains(reply),
             _ => false,
@@ -434,10 +412,8 @@ where
 
 fn copy_of<A: Application<QueryReply: Clone>>(outcome: &Outcome<A>) -> Outcome<A> {
     match outcome {
-        Outcome::Opened(session) => Outcome::Opened(*session),
         Outcome::Applied { reply, entry } => Outcome::Applied { reply: reply.clone(), entry: *entry },
         Outcome::Queried(reply) => Outcome::Queried(reply.clone()),
-        Outcome::Closed => Outcome::Closed,
         Outcome::MembersChanged => Outcome::MembersChanged,
         Outcome::Failed(failure) => Outcome::Failed(*failure),
     }

@@ -1,29 +1,23 @@
-//! Model of the client sessions of a replicated application (thesis 6.3).
+//! Model of the sessions of a replicated application (thesis 6.3).
 
 use quorate::Index;
 use quorate::replicated::{Sequence, SessionId};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// An open session.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Session {
-    pub(crate) client_id: u64,
+struct Session {
+    client_id: u64,
     last_used: Index,
     acknowledged: u64,
     /// Number of the last command that was executed or acknowledged.
-    pub(crate) last: u64,
+    last: u64,
 }
 
-/// The open sessions, and what became of all sessions and commands.
+/// The open sessions.
 #[derive(Debug, Default)]
-pub(crate) struct SessionModel<const SESSIONS: usize, const REPLIES: usize> {
-    pub(crate) open: BTreeMap<SessionId, Session>,
-    /// The client of each session that was ever opened.
-    pub(super) clients: BTreeMap<SessionId, u64>,
-    /// The entry that executed each command.
-    pub(super) executed: BTreeMap<(SessionId, Sequence), Index>,
-    /// Commands that were acknowledged already, or too far ahead.
-    pub(super) out_of_order: BTreeSet<(SessionId, Sequence)>,
+pub(super) struct SessionModel<const SESSIONS: usize, const REPLIES: usize> {
+    open: BTreeMap<SessionId, Session>,
 }
 
 impl<const SESSIONS: usize, const REPLIES: usize> SessionModel<SESSIONS, REPLIES> {
@@ -36,9 +30,9 @@ impl<const SESSIONS: usize, const REPLIES: usize> SessionModel<SESSIONS, REPLIES
             let oldest = self.open.values().map(|session| session.last_used).min();
             self.open.retain(|_, session| Some(session.last_used) != oldest);
         }
+
         let id = SessionId::new(index.get());
         self.open.insert(id, Session { client_id, last_used: index, acknowledged: 0, last: 0 });
-        self.clients.insert(id, client_id);
     }
 
     /// Returns whether the entry at `index` executes its command.
@@ -53,14 +47,11 @@ impl<const SESSIONS: usize, const REPLIES: usize> SessionModel<SESSIONS, REPLIES
         session.last_used = index;
         session.acknowledged = session.acknowledged.max(acknowledged.get());
         session.last = session.last.max(session.acknowledged);
-        if !(session.acknowledged + 1..=session.acknowledged + REPLIES as u64).contains(&sequence.get()) {
-            self.out_of_order.insert((id, sequence));
-            return false;
-        }
-        let is_next = sequence.get() == session.last + 1;
+
+        let has_space = sequence.get() <= session.acknowledged + REPLIES as u64;
+        let is_next = has_space && sequence.get() == session.last + 1;
         if is_next {
             session.last += 1;
-            self.executed.insert((id, sequence), index);
         }
         is_next
     }
