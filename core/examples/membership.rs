@@ -10,7 +10,7 @@ mod driver;
 mod fleet;
 
 use fleet::Fleet;
-use quorate::space::Fixed;
+use quorate::fixed_space;
 use quorate::swim::{Status, Swim};
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ const MEMBERS: u64 = 30;
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// One contact, 16 members in a message, and 32 in the table.
-type Space = Fixed<1, 1, 1, 16>;
+type Space = fixed_space! { nodes: 1, log_entries: 1, chunk_bytes: 1, requests: 16 };
 
 fn main() {
     println!("a member takes {} bytes, and allocates none", size_of::<Swim<Space, 32>>());

@@ -13,11 +13,11 @@ mod lock_world;
 mod world;
 
 use lock_world::{DIGESTS, LockNode, STEPS, make_random_request, settings};
-use quorate::space::Fixed;
+use quorate::fixed_space;
 use world::World;
 
 /// Three nodes with 32 log entries in memory, snapshot chunks of 64 bytes, and four pending requests each.
-type Space = Fixed<3, 32, 64, 4>;
+type Space = fixed_space! { nodes: 3, log_entries: 32, chunk_bytes: 64, requests: 4 };
 
 fn main() {
     println!("a node takes {} bytes and allocates none", size_of::<LockNode<Space>>());

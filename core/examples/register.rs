@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 /// Three nodes, with 12 waiting answers and 4 requests each. None of them allocates memory.
-type Space = Fixed<3, 12, 1, 4>;
+type Space = fixed_space! { nodes: 3, log_entries: 12, chunk_bytes: 1, requests: 4 };
 type Node = Registers<Update<u64>, Space, 1>;
 
 const COUNT: Update<u64> = Update::With(|value| Some(value + 1));

@@ -8,3 +8,4 @@ pub mod quorum;
 pub(crate) mod rng;
 pub mod space;
 pub(crate) mod time;
+pub(crate) mod wall_time;

@@ -49,10 +49,10 @@
 //! ```
 //! use core::cell::RefCell;
 //! use quorate::raft::{Config, Request};
-//! use quorate::{Input, Instant, Machine, NodeId, Output, Raft, space::Fixed};
+//! use quorate::{Input, Instant, Machine, NodeId, Output, Raft, fixed_space};
 //!
 //! /// Three nodes, up to 64 entries in memory, and no allocator.
-//! type Node = Raft<u32, Fixed<3, 64>>;
+//! type Node = Raft<u32, fixed_space! { nodes: 3, log_entries: 64 }>;
 //!
 //! let ids = [1, 2, 3].map(NodeId::new);
 //! let start = |id: NodeId| Node::new(Config::new(id, &ids), id.get(), Instant::default());
@@ -168,7 +168,8 @@ pub use {
     textbook::{election, three_phase},
 };
 
-pub use application::{Application, EntryMeta, Timestamp, WallTime};
+pub use application::{Application, EntryMeta, Timestamp};
+pub use base::wall_time::WallTime;
 pub use batch::Batch;
 pub use bounded::Bounded;
 pub use cluster_config::ClusterConfig;

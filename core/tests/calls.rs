@@ -4,13 +4,15 @@
 mod driver;
 
 use driver::Driver;
+use quorate::fixed_space;
 use quorate::replicated::{Call, CallStatus, Settings};
-use quorate::space::{Fixed, parts};
+use quorate::space::Compact;
 use quorate::{EntryMeta, Replicated, Rng, State};
 
 const CLIENTS: usize = 5;
 
-type Node = Replicated<Latest, Fixed<1, 256, 64, 1, false, { parts::NONE }, 32>, 3, 1>;
+type Node =
+    Replicated<Latest, fixed_space! { nodes: 1, log_entries: 256, requests: 1, profile: Compact }, 3, 1>;
 
 /// The last command of each client.
 #[derive(Debug, Default, serde::Serialize, serde::Deserialize)]

@@ -1,4 +1,4 @@
-//! A `Space` without optional parts and with narrow numbers. `.ci/run` also runs this with
+//! The compact profile, with its narrow numbers. `.ci/run` also runs this with
 //! `--cfg quorate_narrow`.
 
 #[path = "support/driver.rs"]
@@ -8,15 +8,16 @@ use core::time::Duration;
 use driver::disk::{Disk, encoded};
 use driver::{Driver, Envelope};
 use quorate::codec::Malformed;
+use quorate::fixed_space;
 use quorate::raft::{self, Config, Role};
 use quorate::replicated::{Reason, Request, Settings};
-use quorate::space::{Fixed, parts};
+use quorate::space::Compact;
 use quorate::{
     DurableMachine, EntryMeta, Instant, Machine, NodeId, Raft, Replicated, RestoreError, SnapshotId, State,
     StoredState,
 };
 
-type Small = Fixed<3, 16, 64, 4, false, { parts::NONE }, 32>;
+type Small = fixed_space! { requests: 4, profile: Compact };
 /// Only node 1 runs.
 type Cluster = Driver<Raft<u8, Small>>;
 

@@ -12,7 +12,7 @@ use embassy_futures::select::{Either3, select3};
 use embassy_sync::{blocking_mutex::raw::NoopRawMutex, channel::Channel};
 use embassy_time::Timer;
 use quorate::crdt::{Actor, BoundedCounter, Document, Full, OrSet, Replica, Versions};
-use quorate::space::Fixed;
+use quorate::fixed_space;
 use quorate::{ClusterConfig, ClusterId, DurableMachine, Input, Instant, Machine, NodeId, Rng, Unrestored};
 use quorate_embassy::Radio;
 use quorate_radio::{Flash, FlashOptions, Link, LinkConfig, MachineOutput, MessageKind, StoredMachine};
@@ -26,7 +26,7 @@ const GATES: usize = 5;
 const PLACES: u32 = 500;
 const CLUSTER: ClusterId = ClusterId::new(7);
 
-type Space = Fixed<GATES, 1, 1, 8>;
+type Space = fixed_space! { nodes: GATES, log_entries: 1, chunk_bytes: 1, requests: 8 };
 type Board = Replica<Hall, Space>;
 
 /// The shared state of the gates.

@@ -5,7 +5,8 @@ use crate::{ConfigError, DutyCycle, FlashOptions, Link, LinkConfig, Phy};
 use core::ops::Range;
 use core::time::Duration;
 use embedded_storage::nor_flash::NorFlash;
-use quorate::space::{Fixed, parts};
+use quorate::fixed_space;
+use quorate::space::Compact;
 use quorate::{Bounded, ClusterId, NodeId, Replicated, Rng};
 
 /// Length of the longest command, and of the longest reply.
@@ -29,7 +30,15 @@ const SESSIONS: usize = 12;
 /// The machine of a [`Member`](crate::Member). It queues no commands, since boards repeat their
 /// [calls](quorate::replicated::Call).
 pub type Machine<A, const NODES: usize, const CHANGES: bool> =
-    Replicated<A, Fixed<NODES, WINDOW, 64, 1, CHANGES, { parts::UPGRADES | parts::PACING }, 32>, SESSIONS, 1>;
+    Replicated<A, Space<NODES, CHANGES>, SESSIONS, 1>;
+
+type Space<const NODES: usize, const CHANGES: bool> = fixed_space! {
+    nodes: NODES,
+    log_entries: WINDOW,
+    requests: 1,
+    membership_changes: CHANGES,
+    profile: Compact,
+};
 
 /// The link of a [`Member`](crate::Member) or a [`Client`](crate::Client). It has no peer table, because
 /// members and clients detect duplicates themselves.

@@ -18,10 +18,11 @@ use embedded_storage::nor_flash::NorFlash;
 use postcard::experimental::max_size::MaxSize;
 use quorate::cluster::Finding;
 use quorate::codec::{self, Malformed};
+use quorate::fixed_space;
 use quorate::paxos::Change;
 use quorate::paxos::register::{self, Outcome, Registers, Request};
 use quorate::paxos::synod::{Acceptor, Ballot};
-use quorate::space::{Fixed, parts};
+use quorate::space::Compact;
 use quorate::{DurableMachine, Input, Instant, Machine as _, NodeId, Unrestored};
 
 const MAX_NODES: usize = 7;
@@ -30,7 +31,11 @@ const RECORD_BYTES: usize = MAX_COMMAND_BYTES + (MAX_NODES + 2) * u64::POSTCARD_
 /// See [`Flash::read_log`].
 const BUFFER_BYTES: usize = 2 * RECORD_BYTES + 72;
 
-type Machine<C, const NODES: usize> = Registers<C, Fixed<NODES, 2, 1, 1, false, { parts::NONE }>, 1>;
+type Machine<C, const NODES: usize> = Registers<
+    C,
+    fixed_space! { nodes: NODES, log_entries: 2, chunk_bytes: 1, requests: 1, profile: Compact },
+    1,
+>;
 
 /// The large parts of a [`RegisterMember`]. Keep it in a variable that is never moved.
 pub struct RegisterMemory<C: Change, const NODES: usize> {

@@ -3,14 +3,16 @@
 //! [`Fixed`] stores items inline and needs no allocator. [`Heap`] (feature `alloc`) allocates as it fills.
 //! Both have the same limits, and a machine behaves identically with either.
 
-use crate::NodeId;
+use crate::{NodeId, WallTime};
 use core::fmt::Debug;
+use core::marker::PhantomData;
 use core::ops::{Deref, DerefMut};
+use serde::{Serialize, de::DeserializeOwned};
 
-/// A family of bounded collections, with the limits of a machine as constants.
+/// A family of bounded collections, with the limits of a machine as constants: [`Fixed`] or [`Heap`].
 ///
 /// Machines take a `Space` as a type parameter, so their limits are known at compile time.
-pub trait Space: Copy + Debug + 'static {
+pub trait Space: sealed::Sealed + Copy + Debug + 'static {
     /// Maximum number of nodes in a cluster, this one included. At most 64, or 32 on a 32-bit chip. A cluster
     /// that adds members needs one more.
     const PEERS: usize;
@@ -18,38 +20,34 @@ pub trait Space: Copy + Debug + 'static {
     const WINDOW: usize;
     /// Maximum number of snapshot bytes in a message.
     const CHUNK: usize;
-    /// Maximum number of pending requests of each kind. One of them is reserved for the node itself, so at
-    /// least 2 with [`parts::FORWARDING`].
+    /// Maximum number of pending requests of each kind. The [`Standard`] profile reserves one for the node
+    /// itself, and so needs at least 2.
     const REQUESTS: usize;
     /// True if the members of a cluster can change. Without it, a chip has no code for that.
     const MEMBERSHIP_CHANGES: bool;
-    /// See [`parts::READS`].
-    const READS: bool = true;
-    /// See [`parts::FORWARDING`].
-    const FORWARDING: bool = true;
-    /// See [`parts::LEADERSHIP_TRANSFER`].
-    const LEADERSHIP_TRANSFER: bool = true;
-    /// See [`parts::ADAPTIVE_TIMING`].
-    const ADAPTIVE_TIMING: bool = true;
-    /// See [`parts::COMMIT_NOTICES`].
-    const COMMIT_NOTICES: bool = true;
-    /// See [`parts::ENCODING_CHECKS`].
-    const ENCODING_CHECKS: bool = true;
-    /// See [`parts::UPGRADES`].
-    const UPGRADES: bool = false;
-    /// See [`parts::PACING`].
-    const PACING: bool = false;
-    /// The width of the IDs of nodes, of terms and of indexes, from 8 to 64. Raft refuses settings, records
-    /// and messages with greater numbers, and [stops](crate::Raft::is_exhausted) before its own overflow.
-    ///
-    /// A firmware whose spaces have at most 32 bits can be built with `--cfg quorate_narrow`. [`NodeId`],
-    /// [`Term`](crate::Term) and [`Index`](crate::Index) then take half the memory and less code. Behaviour
-    /// and formats stay the same, and a wider space does not compile. The IDs of all other machines then have
-    /// to be below 2³² − 1 as well.
-    const NUMBER_BITS: u32 = 64;
     /// True if the collections are on the heap. It affects default settings, and a few settings have no
     /// effect without it.
-    const IS_ON_HEAP: bool = false;
+    const IS_ON_HEAP: bool;
+
+    /// The set of optional features.
+    type Profile: Profile;
+
+    /// Reads and queries (thesis 6.4). [`Standard`] only.
+    const READS: bool = !Self::Profile::IS_COMPACT;
+    /// Each node accepts commands, and forwards them to the leader in its own session. [`Standard`] only.
+    const FORWARDING: bool = !Self::Profile::IS_COMPACT;
+    /// Leadership transfer (thesis 3.10). Membership changes need it in each profile, to remove a leader.
+    const LEADERSHIP_TRANSFER: bool = !Self::Profile::IS_COMPACT || Self::MEMBERSHIP_CHANGES;
+    /// Timeouts follow the network and the disk, and a leader whose disk hangs steps down. [`Standard`] only.
+    const ADAPTIVE_TIMING: bool = !Self::Profile::IS_COMPACT;
+    /// Messages and records that carry only a commit index. [`Standard`] only.
+    const COMMIT_NOTICES: bool = !Self::Profile::IS_COMPACT;
+    /// A node decodes each command and each snapshot before it stores them. [`Standard`] only.
+    const ENCODING_CHECKS: bool = !Self::Profile::IS_COMPACT;
+    /// A leader repeats entries with each heartbeat, and slows commands for a snapshot. [`Compact`] only.
+    const PACING: bool = Self::Profile::IS_COMPACT;
+    /// The width of node IDs, terms and indexes: 64, or the parameter of [`Compact`].
+    const NUMBER_BITS: u32 = Self::Profile::NUMBER_BITS;
 
     /// One item per node, up to [`PEERS`](Self::PEERS).
     type PeerList<T: Debug>: List<T>;
@@ -71,49 +69,89 @@ pub trait Space: Copy + Debug + 'static {
     type HeapOnly<T: Debug + Default>: HeapOnly<T>;
 }
 
-/// The optional parts of [`Raft`](crate::Raft) and [`Replicated`](crate::Replicated), for the parameter
-/// `PARTS` of [`Fixed`]. Combine them with `|`. A chip has no code for the others.
+/// The optional features of [`Raft`](crate::Raft) and [`Replicated`](crate::Replicated): [`Standard`] or
+/// [`Compact`]. The other machines ignore the profile.
 ///
-/// All nodes of a cluster need the same parts: a node drops the messages of one that it lacks. `FORWARDING`
-/// and `UPGRADES` also decide what the store means, so they stay the same for the life of the cluster.
+/// The profile decides the format of messages and records. So all nodes of a cluster have the same one, for
+/// the life of the cluster.
+pub trait Profile: sealed::Sealed + Copy + Debug + Eq + 'static {
+    /// True for [`Compact`].
+    const IS_COMPACT: bool;
+    /// The width of node IDs, terms and indexes.
+    const NUMBER_BITS: u32;
+
+    /// The time of day as a log entry holds it. It takes no byte in the compact profile.
+    type LoggedWallTime: Copy + Debug + Default + Eq + Serialize + DeserializeOwned + 'static;
+
+    /// Converts a time of day for the log.
+    fn to_logged(time: WallTime) -> Self::LoggedWallTime;
+
+    /// The time of day of a log entry.
+    fn from_logged(time: Self::LoggedWallTime) -> WallTime;
+}
+
+/// The profile with all features. It is the default, and the profile of the heap.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Standard {}
+
+impl Profile for Standard {
+    const IS_COMPACT: bool = false;
+    const NUMBER_BITS: u32 = 64;
+
+    type LoggedWallTime = WallTime;
+
+    fn to_logged(time: WallTime) -> WallTime {
+        time
+    }
+
+    fn from_logged(time: WallTime) -> WallTime {
+        time
+    }
+}
+
+/// The profile for a small chip with a short log, on a slow and lossy channel.
 ///
-/// ```
-/// use quorate::space::{Fixed, Space, parts};
+/// - A node queues no commands, and refuses queries. The leader takes [calls](crate::replicated::Call), and a
+///   client reads with a command.
+/// - Entries have no time of day.
+/// - The [`election_timeout`](crate::raft::Config::election_timeout) grows only on a node whose election is
+///   slow or fails, so it has to cover the longest gap between two heartbeats.
+/// - The commit index is [piggybacked](crate::raft::CommitPropagation::Piggybacked), and
+///   [not saved](crate::raft::Config::saves_idle_commit) while the log is idle.
+/// - Nothing checks that commands and snapshots [decode again](crate::codec::round_trip). A type that fails
+///   to makes the store unreadable, so test the application on a host.
+/// - With each heartbeat, a leader repeats the entries that are not acknowledged. It slows commands while a
+///   follower receives a snapshot, so that the log lasts until the transfer ends.
 ///
-/// type Small = Fixed<3, 16, 64, 4, false, { parts::READS | parts::ENCODING_CHECKS }>;
-/// assert!(Small::READS && !Small::FORWARDING);
-/// ```
-pub mod parts {
-    /// Elections, the log, snapshots and the sessions of clients alone.
-    pub const NONE: u8 = 0;
-    /// Reads and queries (thesis 6.4). Without this part they are refused, and a client reads with a command.
-    pub const READS: u8 = 1;
-    /// Any node accepts commands, and has a session of its own. Without this part, a node queues none, and
-    /// the leader takes [calls](crate::replicated::Call).
-    pub const FORWARDING: u8 = 1 << 1;
-    /// Leadership transfer (thesis 3.10). Membership changes include it, to remove a leader.
-    pub const LEADERSHIP_TRANSFER: u8 = 1 << 2;
-    /// Timeouts follow the network and the disk, and a leader steps down if its disk hangs. Without this
-    /// part, [`election_timeout`](crate::raft::Config::election_timeout) grows only on a node whose election
-    /// is slow or fails, and has to cover the longest gap between two heartbeats.
-    pub const ADAPTIVE_TIMING: u8 = 1 << 3;
-    /// Messages and records that carry only a commit index. Without this part, the index is
-    /// [piggybacked](crate::raft::CommitPropagation::Piggybacked), and
-    /// [not saved](crate::raft::Config::saves_idle_commit) while the log is idle.
-    pub const COMMIT_NOTICES: u8 = 1 << 4;
-    /// A node decodes each command and each snapshot before it stores them. Without this part, a type that
-    /// does not [decode again](crate::codec::round_trip) makes the store unreadable: test the application on
-    /// a host.
-    pub const ENCODING_CHECKS: u8 = 1 << 5;
-    /// The log and the snapshots hold the version of the application, which
-    /// [`upgrade`](crate::Replicated::upgrade) raises. On the heap, a `Replica` does that.
-    pub const UPGRADES: u8 = 1 << 6;
-    /// For a short log on a slow, lossy channel. With each heartbeat, a leader repeats what is not
-    /// acknowledged. It slows commands while a follower receives a snapshot, so that the log lasts until the
-    /// transfer ends. The heap has [a log on the disk](crate::replicated::Settings::log_bytes) for that.
-    pub const PACING: u8 = 1 << 7;
-    /// The parts of the heap, and the default.
-    pub const STANDARD: u8 = !(UPGRADES | PACING);
+/// Node IDs, terms and indexes have `NUMBER_BITS` bits, from 8 to 64. Raft refuses settings, records and
+/// messages with greater numbers, and [stops](crate::Raft::is_exhausted) before its own overflow.
+///
+/// A firmware whose Raft nodes have at most 32 bits can be built with `--cfg quorate_narrow`. [`NodeId`],
+/// [`Term`](crate::Term) and [`Index`](crate::Index) then take half the memory and less code. Behaviour and
+/// formats stay the same, and a wider node does not compile. The IDs of all other machines then have to be
+/// below 2³² − 1 as well.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Compact<const NUMBER_BITS: u32 = 32> {}
+
+impl<const NUMBER_BITS: u32> Profile for Compact<NUMBER_BITS> {
+    const IS_COMPACT: bool = true;
+    const NUMBER_BITS: u32 = NUMBER_BITS;
+
+    type LoggedWallTime = ();
+
+    fn to_logged(_: WallTime) {}
+
+    fn from_logged((): ()) -> WallTime {
+        WallTime::UNIX_EPOCH
+    }
+}
+
+/// Only the combinations of features in this module are tested, so no other crate may define another one.
+mod sealed {
+    pub trait Sealed {}
+
+    impl Sealed for super::Standard {}
+    impl<const NUMBER_BITS: u32> Sealed for super::Compact<NUMBER_BITS> {}
 }
 
 /// A value that exists only [on the heap](Space::IS_ON_HEAP).
@@ -190,6 +228,7 @@ pub fn retain<T>(list: &mut impl List<T>, mut keep: impl FnMut(&mut T) -> bool) 
             kept_count += 1;
         }
     }
+
     for at in (kept_count..list.len()).rev() {
         let _ = list.remove(at);
     }
@@ -226,13 +265,18 @@ pub trait Window<T>: Default + Debug {
         if from >= to {
             return (&[], &[]);
         }
-        let (a, b) = self.as_slices();
-        if let Some(part) = a.get(from..to) {
+
+        let (front, back) = self.as_slices();
+        if let Some(part) = front.get(from..to) {
             return (part, &[]);
         }
-        let split = |at: usize| (at.min(a.len()), at.saturating_sub(a.len()).min(b.len()));
-        let ((a0, b0), (a1, b1)) = (split(from), split(to));
-        (a.get(a0..a1).unwrap_or_default(), b.get(b0..b1).unwrap_or_default())
+
+        let in_front = |at: usize| at.min(front.len());
+        let in_back = |at: usize| at.saturating_sub(front.len()).min(back.len());
+        (
+            front.get(in_front(from)..in_front(to)).unwrap_or_default(),
+            back.get(in_back(from)..in_back(to)).unwrap_or_default(),
+        )
     }
 
     /// Number of items from `from` to before `to` that precede the first one for which `predicate` is false.
@@ -244,35 +288,82 @@ pub trait Window<T>: Default + Debug {
     }
 }
 
-/// Collections that store their items inline, without an allocator.
+/// Declares a [`Fixed`] space by the names of its capacities, in any order.
 ///
-/// | parameter | limits | in [`Space`] |
+/// | name | limits | default |
 /// |---|---|---|
-/// | `MAX_NODES` | the nodes of a cluster, and one more if it can grow | `PEERS` |
-/// | `LOG_ENTRIES` | the entries since the last snapshot | `WINDOW` |
-/// | `CHUNK_BYTES` | the part of a snapshot in one message | `CHUNK` |
-/// | `MAX_REQUESTS` | the requests in flight on one node | `REQUESTS` |
-/// | `MEMBERSHIP_CHANGES` | whether nodes can be added and removed | `MEMBERSHIP_CHANGES` |
-/// | `PARTS` | the other optional [`parts`] | a constant for each |
-/// | `NUMBER_BITS` | IDs, terms and indexes | `NUMBER_BITS` |
+/// | `nodes` | the nodes of a cluster, and one more if it can grow | 3 |
+/// | `log_entries` | the entries since the last snapshot | 16 |
+/// | `chunk_bytes` | the part of a snapshot in one message | 64 |
+/// | `requests` | the requests in flight on one node | `log_entries` |
+/// | `membership_changes` | whether nodes can be added and removed | `false` |
+/// | `profile` | the other optional features: [`Standard`] or [`Compact`] | `Standard` |
 ///
 /// ```
-/// use quorate::{Raft, Space, space::Fixed};
+/// use quorate::space::Compact;
+/// use quorate::{Raft, Space, fixed_space};
 ///
-/// type Small = Fixed<4, 64>;
-/// assert_eq!(Small::WINDOW, 64);
+/// type Small = fixed_space! { nodes: 4, log_entries: 64 };
+/// assert_eq!((Small::PEERS, Small::WINDOW, Small::REQUESTS), (4, 64, 64));
 /// assert!(core::mem::size_of::<Raft<u32, Small>>() < 5 * 1024);
+///
+/// type Board = fixed_space! { profile: Compact, requests: 1 };
+/// assert!(Board::PACING && !Board::READS);
 /// ```
+#[macro_export]
+macro_rules! fixed_space {
+    // The brackets hold the parameters so far. Each rule takes one name, and replaces its parameter.
+    (@ [$n:expr] [$l:expr] [$c:expr] [$r:expr] [$m:expr] [$p:ty]) => {
+        $crate::space::Fixed<{ $n }, { $l }, { $c }, { $r }, { $m }, $p>
+    };
+    (@ $n:tt $l:tt $c:tt [] $m:tt $p:tt) => {
+        $crate::fixed_space!(@ $n $l $c $l $m $p)
+    };
+    (@ $n:tt $l:tt $c:tt $r:tt $m:tt $p:tt nodes: $value:expr $(, $($rest:tt)*)?) => {
+        $crate::fixed_space!(@ [$value] $l $c $r $m $p $($($rest)*)?)
+    };
+    (@ $n:tt $l:tt $c:tt $r:tt $m:tt $p:tt log_entries: $value:expr $(, $($rest:tt)*)?) => {
+        $crate::fixed_space!(@ $n [$value] $c $r $m $p $($($rest)*)?)
+    };
+    (@ $n:tt $l:tt $c:tt $r:tt $m:tt $p:tt chunk_bytes: $value:expr $(, $($rest:tt)*)?) => {
+        $crate::fixed_space!(@ $n $l [$value] $r $m $p $($($rest)*)?)
+    };
+    (@ $n:tt $l:tt $c:tt $r:tt $m:tt $p:tt requests: $value:expr $(, $($rest:tt)*)?) => {
+        $crate::fixed_space!(@ $n $l $c [$value] $m $p $($($rest)*)?)
+    };
+    (@ $n:tt $l:tt $c:tt $r:tt $m:tt $p:tt membership_changes: $value:expr $(, $($rest:tt)*)?) => {
+        $crate::fixed_space!(@ $n $l $c $r [$value] $p $($($rest)*)?)
+    };
+    (@ $n:tt $l:tt $c:tt $r:tt $m:tt $p:tt profile: $value:ty $(, $($rest:tt)*)?) => {
+        $crate::fixed_space!(@ $n $l $c $r $m [$value] $($($rest)*)?)
+    };
+    (@ $($unknown:tt)*) => {
+        compile_error! {
+            "expected `nodes`, `log_entries`, `chunk_bytes`, `requests`, `membership_changes` or `profile`, \
+             and a colon"
+        }
+    };
+    ($($named:tt)*) => {
+        $crate::fixed_space!(@ [3] [16] [64] [] [false] [$crate::space::Standard] $($named)*)
+    };
+}
+
+/// Collections that store their items inline, without an allocator. Declare one with
+/// [`fixed_space!`](crate::fixed_space), which names the parameters.
 #[derive(Clone, Copy, Debug)]
-pub enum Fixed<
+pub struct Fixed<
     const MAX_NODES: usize = 3,
     const LOG_ENTRIES: usize = 16,
     const CHUNK_BYTES: usize = 64,
     const MAX_REQUESTS: usize = LOG_ENTRIES,
     const MEMBERSHIP_CHANGES: bool = false,
-    const PARTS: u8 = { parts::STANDARD },
-    const NUMBER_BITS: u32 = 64,
-> {}
+    P: Profile = Standard,
+>(PhantomData<P>);
+
+impl<const N: usize, const L: usize, const C: usize, const R: usize, const M: bool, P: Profile> sealed::Sealed
+    for Fixed<N, L, C, R, M, P>
+{
+}
 
 impl<
     const MAX_NODES: usize,
@@ -280,24 +371,17 @@ impl<
     const CHUNK_BYTES: usize,
     const MAX_REQUESTS: usize,
     const MEMBERSHIP_CHANGES: bool,
-    const PARTS: u8,
-    const NUMBER_BITS: u32,
-> Space for Fixed<MAX_NODES, LOG_ENTRIES, CHUNK_BYTES, MAX_REQUESTS, MEMBERSHIP_CHANGES, PARTS, NUMBER_BITS>
+    P: Profile,
+> Space for Fixed<MAX_NODES, LOG_ENTRIES, CHUNK_BYTES, MAX_REQUESTS, MEMBERSHIP_CHANGES, P>
 {
     const PEERS: usize = MAX_NODES;
     const WINDOW: usize = LOG_ENTRIES;
     const CHUNK: usize = CHUNK_BYTES;
     const REQUESTS: usize = MAX_REQUESTS;
     const MEMBERSHIP_CHANGES: bool = MEMBERSHIP_CHANGES;
-    const READS: bool = PARTS & parts::READS != 0;
-    const FORWARDING: bool = PARTS & parts::FORWARDING != 0;
-    const LEADERSHIP_TRANSFER: bool = PARTS & parts::LEADERSHIP_TRANSFER != 0 || MEMBERSHIP_CHANGES;
-    const ADAPTIVE_TIMING: bool = PARTS & parts::ADAPTIVE_TIMING != 0;
-    const COMMIT_NOTICES: bool = PARTS & parts::COMMIT_NOTICES != 0;
-    const ENCODING_CHECKS: bool = PARTS & parts::ENCODING_CHECKS != 0;
-    const UPGRADES: bool = PARTS & parts::UPGRADES != 0;
-    const PACING: bool = PARTS & parts::PACING != 0;
-    const NUMBER_BITS: u32 = NUMBER_BITS;
+    const IS_ON_HEAP: bool = false;
+
+    type Profile = P;
     type PeerList<T: Debug> = heapless::Vec<T, MAX_NODES>;
     type Window<T: Debug> = heapless::Deque<T, LOG_ENTRIES>;
     type Requests<T: Debug> = heapless::Deque<T, MAX_REQUESTS>;
@@ -322,13 +406,18 @@ impl<T: Debug, const N: usize> List<T> for heapless::Vec<T, N> {
         if self.is_full() {
             return Err(item);
         }
-        self.iter_mut().skip(at).for_each(|place| core::mem::swap(place, &mut item));
+
+        for slot in self.iter_mut().skip(at) {
+            core::mem::swap(slot, &mut item);
+        }
         self.push(item)
     }
 
     fn remove(&mut self, at: usize) -> Option<T> {
         let mut item = if at < self.len() { self.pop()? } else { return None };
-        self.iter_mut().skip(at).rev().for_each(|place| core::mem::swap(place, &mut item));
+        for slot in self.iter_mut().skip(at).rev() {
+            core::mem::swap(slot, &mut item);
+        }
         Some(item)
     }
 
@@ -414,14 +503,14 @@ pub use self::heap::{BoundedDeque, BoundedVec, Heap};
 
 #[cfg(feature = "alloc")]
 mod heap {
-    use super::{Debug, Deref, DerefMut, List, NodeId, Space, Window};
+    use super::{Debug, Deref, DerefMut, List, NodeId, Space, Standard, Window, sealed};
     use alloc::collections::VecDeque;
     use alloc::vec::Vec;
 
     /// Collections that allocate as they fill, with the same parameters and limits as
     /// [`Fixed`](super::Fixed). The members of a cluster can change by default.
     ///
-    /// Unused places cost nothing, so the defaults leave room: a plain `Heap` allows 15 members.
+    /// Unused capacity costs nothing, so the defaults are generous: a plain `Heap` allows 15 members.
     #[derive(Clone, Copy, Debug)]
     pub enum Heap<
         const MAX_NODES: usize = 16,
@@ -430,6 +519,11 @@ mod heap {
         const MAX_REQUESTS: usize = LOG_ENTRIES,
         const MEMBERSHIP_CHANGES: bool = true,
     > {}
+
+    impl<const N: usize, const L: usize, const C: usize, const R: usize, const M: bool> sealed::Sealed
+        for Heap<N, L, C, R, M>
+    {
+    }
 
     impl<
         const MAX_NODES: usize,
@@ -445,6 +539,8 @@ mod heap {
         const REQUESTS: usize = MAX_REQUESTS;
         const MEMBERSHIP_CHANGES: bool = MEMBERSHIP_CHANGES;
         const IS_ON_HEAP: bool = true;
+
+        type Profile = Standard;
         type PeerList<T: Debug> = BoundedVec<T, MAX_NODES>;
         type Window<T: Debug> = BoundedDeque<T, LOG_ENTRIES>;
         type Requests<T: Debug> = BoundedDeque<T, MAX_REQUESTS>;

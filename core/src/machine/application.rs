@@ -1,7 +1,7 @@
 //! The interface for the state that [`Replicated`](crate::Replicated) replicates.
 
-use crate::Index;
 use crate::codec::{BufferFull, Malformed, Sink};
+use crate::{Index, WallTime};
 use core::fmt::Debug;
 use core::time::Duration;
 use serde::{Serialize, de::DeserializeOwned};
@@ -38,37 +38,6 @@ impl Timestamp {
     }
 }
 
-/// The time of day, in microseconds since 1970, as a clock has shown it. Unlike a [`Timestamp`] it goes on
-/// during an outage, and it jumps in both directions when a clock is set or another node leads.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, serde::Deserialize,
-)]
-#[serde(transparent)]
-pub struct WallTime(u64);
-
-impl WallTime {
-    /// The time `span` after the beginning of 1970, in UTC.
-    pub const fn from_unix(span: Duration) -> Self {
-        Self(crate::time::duration_to_micros(span))
-    }
-
-    /// The time since the beginning of 1970. Add it to `UNIX_EPOCH` for a `SystemTime`.
-    pub const fn as_unix(self) -> Duration {
-        crate::time::duration_from_micros(self.0)
-    }
-
-    /// The time `span` later.
-    #[must_use]
-    pub const fn after(self, span: Duration) -> Self {
-        Self(self.0.saturating_add(crate::time::duration_to_micros(span)))
-    }
-
-    /// Duration since `earlier`; zero if `earlier` is not in the past.
-    pub const fn since(self, earlier: Self) -> Duration {
-        crate::time::duration_from_micros(self.0.saturating_sub(earlier.0))
-    }
-}
-
 /// What the log says about an entry. It is identical on all nodes, and in each replay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryMeta {
@@ -88,7 +57,7 @@ pub struct EntryMeta {
 impl EntryMeta {
     /// An entry of version 1, without a time of day.
     pub const fn new(index: Index, time: Timestamp) -> Self {
-        Self { index, time, wall_time: WallTime(0), version: 1 }
+        Self { index, time, wall_time: WallTime::UNIX_EPOCH, version: 1 }
     }
 }
 

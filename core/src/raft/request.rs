@@ -56,7 +56,7 @@ pub enum Reason {
     NotCompactable,
     /// The members cannot be changed in this way now.
     Membership(ChangeRefusal),
-    /// The [`Space`](crate::Space) lacks the [part](crate::space::parts) for this request.
+    /// The [profile](crate::space::Profile) lacks the feature for this request.
     Unsupported,
     /// Indexes or terms have [reached the end](super::Raft::is_exhausted) of their width.
     Exhausted,
@@ -74,7 +74,7 @@ impl fmt::Display for Reason {
             Self::TooLarge { limit_bytes } => command::explain_too_large(*limit_bytes, f),
             Self::Encoding(error) => write!(f, "the command cannot be stored, because {error}"),
             Self::Unsupported => {
-                f.write_str("this node has no code for the request: add its part to the `Space`")
+                f.write_str("this node has no code for the request: use the profile `Standard`")
             }
             Self::Exhausted => {
                 f.write_str("the log has run out of numbers: raise `NUMBER_BITS` on all nodes")

@@ -16,9 +16,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         }
         let Some((at, content)) = self.next_entry() else { return false };
         let upgrade = match content {
-            Some(StampedOperation { operation: LogOperation::Upgrade { version }, .. }) if S::UPGRADES => {
-                version
-            }
+            Some(StampedOperation { operation: LogOperation::Upgrade { version }, .. }) => version,
             Some(_) | None => 0,
         };
         // Rule replicated.upgrade.outdated: A release applies nothing under a version that it does not know.

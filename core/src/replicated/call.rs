@@ -12,8 +12,7 @@ use crate::{Application, EntryMeta, Index, Instant, Space, codec};
 /// in the order of their last use. So the call is new if its client has no session, and none that was used
 /// after `since` has been removed.
 ///
-/// Calls replace [`Request`](super::Request)s for commands in a space without
-/// [`FORWARDING`](crate::space::parts::FORWARDING).
+/// Calls replace [`Request`](super::Request)s for commands in the [`Compact`](crate::space::Compact) profile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Call {
     /// The ID of the client.
@@ -71,7 +70,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         call: &Call,
         command: Option<A::Command>,
     ) -> Result<(), Reason> {
-        const { assert!(!S::FORWARDING, "calls need a space without `FORWARDING`") };
+        const { assert!(!S::FORWARDING, "calls need the profile `Compact`") };
         self.advance_clock(now);
         if self.is_exhausted() {
             return Err(Reason::Exhausted);

@@ -1,4 +1,4 @@
-//! Paces commands while a follower receives a snapshot, with [`PACING`](crate::space::parts::PACING).
+//! Paces commands while a follower receives a snapshot, in the [compact](crate::space::Compact) profile.
 //!
 //! The follower then needs all entries after that snapshot. If a short log fills first, the next snapshot
 //! restarts the transfer, maybe for ever. So the leader spreads the free places of its log over the transfer.

@@ -388,12 +388,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if version != VERSION {
             return Err(Malformed::Version(version).into());
         }
-        if S::UPGRADES {
-            self.version = match decode(&mut bytes)? {
-                version if (1..=A::VERSION).contains(&version) => version,
-                version => return Err(Malformed::Version(version).into()),
-            };
-        }
+        self.version = match decode(&mut bytes)? {
+            version if (1..=A::VERSION).contains(&version) => version,
+            version => return Err(Malformed::Version(version).into()),
+        };
         let mut members = S::PeerList::<Member>::default();
         for _ in 0..decode::<u64>(&mut bytes)? {
             members.push(decode(&mut bytes)?).map_err(|_| TooManyMembers)?;

@@ -202,7 +202,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Spli
                 Output::Event(Event::ReadEntries { first })
             }
             ReplicatedPlan::FillAbandoned(fill) if S::IS_ON_HEAP => Output::Event(Event::FillAbandoned(fill)),
-            // A node never plans the output of a part that it lacks.
+            // Outputs of features that the profile lacks are never planned.
             ReplicatedPlan::SnapshotLoaded
             | ReplicatedPlan::Forward { .. }
             | ReplicatedPlan::Flush { .. }

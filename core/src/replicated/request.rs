@@ -42,7 +42,7 @@ pub enum Reason {
     Snapshot(RefusedSnapshot),
     /// The members cannot be changed on this node, or not now.
     Membership(raft::Reason),
-    /// The [`Space`](crate::Space) lacks the [part](crate::space::parts) for this request.
+    /// The [profile](crate::space::Profile) lacks the feature for this request.
     Unsupported,
     /// Indexes or terms have [reached the end](crate::Raft::is_exhausted) of their width.
     Exhausted,

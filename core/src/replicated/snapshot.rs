@@ -36,7 +36,7 @@ pub struct StateSnapshot<'a, A: Application, S: Space, const SESSIONS: usize, co
     sessions: &'a Sessions<A::Reply, S, SESSIONS, REPLIES>,
     time: Timestamp,
     needs_state: bool,
-    version: Option<u8>,
+    version: u8,
 }
 
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Snapshot
@@ -49,8 +49,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Snap
     #[cfg(feature = "alloc")]
     fn freeze(&self) -> Option<crate::FrozenSnapshot> {
         // A frozen state has the layout of this release.
-        let rest =
-            self.application.freeze().filter(|_| self.version.is_none_or(|version| version == A::VERSION))?;
+        let rest = self.application.freeze().filter(|_| self.version == A::VERSION)?;
         let mut encoded = alloc::vec::Vec::new();
         self.write_header(&mut encoded).ok()?;
         Some(alloc::boxed::Box::new(PartlyEncoded { encoded, rest }))
@@ -68,7 +67,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// Encodes everything but the application.
     fn write_header(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
         encode(&(VERSION, self.time), sink)?;
-        sink.put(self.version.as_slice())?;
+        sink.put(&[self.version])?;
         encode(&(self.members.len() as u64), sink)?;
         self.members.iter().try_for_each(|member| encode(member, sink))?;
         self.sessions.write_snapshot(sink)
@@ -97,7 +96,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             sessions: &self.sessions,
             time,
             needs_state,
-            version: self.snapshot_version(),
+            version: self.version(),
         }
     }
 

@@ -43,7 +43,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         }
         let checked = self.sessions.check_replies().map_err(RefusedSnapshot::Reply).and_then(|()| {
             codec::check_readable(
-                &|sink| write_application(&self.application, self.snapshot_version(), sink),
+                &|sink| write_application(&self.application, self.version(), sink),
                 &|bytes| A::restore(bytes).is_ok(),
             )
             .map_err(RefusedSnapshot::State)

@@ -1,4 +1,4 @@
-//! The version of the application in the log, with [`UPGRADES`](crate::space::parts::UPGRADES).
+//! The version of the application in the log.
 //!
 //! Version 1 is in force at first. An [`Upgrade`](LogOperation::Upgrade) entry puts a later one in force, and
 //! all nodes migrate in that entry. The driver decides when: only it knows the releases that the members run.
@@ -15,7 +15,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// upgrade before any snapshot has the new version.
     pub const fn version(&self) -> u8 {
         // A first release has no code for any other.
-        if !S::UPGRADES || A::VERSION == 1 { 1 } else { self.version }
+        if A::VERSION == 1 { 1 } else { self.version }
     }
 
     /// Returns true if the next committed entry puts a version in force that this release does not know. The
@@ -37,17 +37,12 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// On a leader, appends the entry that puts `version` in force, unless an upgrade is under way or the log
     /// is full. Repeat the call until [`version`](Self::version) has risen.
     pub fn upgrade(&mut self, now: Instant, version: u8) {
-        let is_due = S::UPGRADES && self.version() < version && version <= A::VERSION;
+        let is_due = self.version() < version && version <= A::VERSION;
         if is_due && self.raft.leader_first_index().is_some() && !self.is_upgrading() {
             self.advance_clock(now);
             self.update_route();
             self.propose(LogOperation::Upgrade { version });
         }
-    }
-
-    /// The version whose layout a snapshot has, if that is logged.
-    pub(super) fn snapshot_version(&self) -> Option<u8> {
-        S::UPGRADES.then_some(self.version())
     }
 
     /// Runs the migrations up to `version`, in the entry that puts it in force.
@@ -60,15 +55,18 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 }
 
-/// Encodes an application for the release of `version`, or else for its own.
+/// Encodes an application so that the release of `version` can read it.
 pub(super) fn write_application<A: Application>(
     application: &A,
-    version: Option<u8>,
+    version: u8,
     sink: &mut dyn Sink,
 ) -> Result<(), BufferFull> {
-    match version {
-        // Rule replicated.upgrade.layout: A snapshot has the layout of the version in force.
-        Some(version) if A::VERSION > 1 => application.write_snapshot_for(version, sink),
-        Some(_) | None => application.write_snapshot(sink),
+    // Until an upgrade is finished, a node may return to its previous release, or receive this snapshot while
+    // it runs that release.
+    // Rule replicated.upgrade.layout: A snapshot has the layout of the active version.
+    if A::VERSION > 1 {
+        return application.write_snapshot_for(version, sink);
     }
+
+    application.write_snapshot(sink)
 }

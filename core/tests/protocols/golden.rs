@@ -355,7 +355,7 @@ fn snapshot_bytes_are_stable() {
     let sum = [0xC8, 1];
     let state = [&sessions[..], &session, &replies, &sum].concat();
     let (time, members) = ([0], [2, 1, 1, 2, 1]);
-    let expected = [&[1], &time[..], &members, &state].concat();
+    let expected = [&[1], &time[..], &[1], &members, &state].concat();
     assert_eq!(snapshot_bytes::<Fixed<3, 8>>(), expected);
     assert_eq!(snapshot_bytes::<Heap<3, 8>>(), expected);
 }

@@ -1,10 +1,11 @@
-//! Simulates the configuration of a board: its [parts], calls of more clients than there are sessions, and
-//! numbers so narrow that many runs use them up.
+//! Simulates the configuration of a board: its [profile](Compact), calls of more clients than there are
+//! sessions, and numbers so narrow that many runs use them up.
 
 use crate::checks::replicated::{Base, Checked, Liveness, ReplicatedClients, random_elections, start_timers};
+use quorate::fixed_space;
 use quorate::raft::{Config, Role};
 use quorate::replicated::{Call, CallStatus, Message, Settings, Ticket};
-use quorate::space::{Fixed, parts};
+use quorate::space::Compact;
 use quorate::{EntryMeta, Index, Instant, NodeId, Replicated, Rng, State};
 use quorate_sim::{At, Check, NodeView, WorkloadContext, ensure};
 use std::time::Duration;
@@ -16,7 +17,13 @@ const NUMBER_BITS: u32 = 8;
 /// The greatest term and index.
 const LAST: u64 = (1 << NUMBER_BITS) - 2;
 
-type Space = Fixed<16, WINDOW, 16, 1, false, { parts::UPGRADES | parts::PACING }, NUMBER_BITS>;
+type Space = fixed_space! {
+    nodes: 16,
+    log_entries: WINDOW,
+    chunk_bytes: 16,
+    requests: 1,
+    profile: Compact<NUMBER_BITS>,
+};
 /// A node that notices a call which takes effect twice.
 pub type Machine = Replicated<Latest, Space, SESSIONS, 1>;
 type Context = WorkloadContext<Machine>;

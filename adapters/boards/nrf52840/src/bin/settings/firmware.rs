@@ -10,7 +10,7 @@ use core::time::Duration;
 use embassy_futures::select::{Either3, select3};
 use embassy_time::Timer;
 use quorate::codec::BufferFull;
-use quorate::space::Fixed;
+use quorate::fixed_space;
 use quorate::two_phase::coordinator::{self, AbortReason, Outcome};
 use quorate::two_phase::{self, ByRole, Transaction, participant};
 use quorate::{DurableMachine, Input, Instant, Machine, NodeId, TxId, Unrestored};
@@ -25,7 +25,7 @@ const BOARDS: [NodeId; 3] = [NodeId::new(1), NodeId::new(2), NodeId::new(3)];
 const RECORD_BYTES: u32 = 768;
 const LOG_BYTES: usize = 2 * RECORD_BYTES as usize + 72;
 
-type Space = Fixed<3, 2>;
+type Space = fixed_space! { nodes: 3, log_entries: 2 };
 type Commit = two_phase::TwoPhase<Settings, Space>;
 type CommitLink = Link<3, 512, 128>;
 

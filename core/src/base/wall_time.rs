@@ -1,0 +1,37 @@
+//! The time of day.
+
+use core::time::Duration;
+use serde::{Deserialize, Serialize};
+
+/// The time of day, in microseconds since 1970, as a clock has shown it. Unlike a
+/// [`Timestamp`](crate::Timestamp) it continues during an outage, and it jumps in both directions when a
+/// clock is set or another node leads.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct WallTime(u64);
+
+impl WallTime {
+    /// The beginning of 1970. An entry has this time if its leader knew no time of day.
+    pub const UNIX_EPOCH: Self = Self(0);
+
+    /// The time `span` after the beginning of 1970, in UTC.
+    pub const fn from_unix(span: Duration) -> Self {
+        Self(crate::time::duration_to_micros(span))
+    }
+
+    /// The time since the beginning of 1970. Add it to `UNIX_EPOCH` for a `SystemTime`.
+    pub const fn as_unix(self) -> Duration {
+        crate::time::duration_from_micros(self.0)
+    }
+
+    /// The time `span` later.
+    #[must_use]
+    pub const fn after(self, span: Duration) -> Self {
+        Self(self.0.saturating_add(crate::time::duration_to_micros(span)))
+    }
+
+    /// Duration since `earlier`; zero if `earlier` is not in the past.
+    pub const fn since(self, earlier: Self) -> Duration {
+        crate::time::duration_from_micros(self.0.saturating_sub(earlier.0))
+    }
+}
