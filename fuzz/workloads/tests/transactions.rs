@@ -2,9 +2,9 @@
 
 mod support;
 
-use quorate_sim::Simulation;
+use quorate_sim::{Faults, Simulation};
 use quorate_workloads::{Corner, SimulatedMachine};
-use support::assert_passes_corner;
+use support::{assert_passes_corner, assert_passes_path, machine};
 
 #[test]
 #[ignore = "slow: .ci/deep runs it"]
@@ -17,4 +17,13 @@ fn seeds_with_two_and_three_nodes_pass() {
 #[ignore = "slow: .ci/deep runs it"]
 fn old_copy_becomes_ready_under_its_new_id() {
     assert_passes_corner("xa", Corner::ReadyUnderNewId, 0..100);
+}
+
+/// Some of these survivors are deposed leaders, whose last entries decide otherwise than the lost majority
+/// has.
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
+fn recovery_decides_nothing_from_an_uncommitted_entry() {
+    let runs = (0..400).map(|seed| machine("xa").run(Simulation::new(seed, 3, Faults::none())));
+    assert_passes_path("a new cluster began from survivors", 25, runs);
 }
