@@ -5,7 +5,7 @@
 //! ```
 
 use quorate::paxos::register::{Config, Event, Message, Outcome, Registers, Request};
-use quorate::{Input, Instant, Machine, NodeId, Output, paxos::Update, space::Fixed};
+use quorate::{Input, Instant, Machine, NodeId, Output, fixed_space, paxos::Update};
 use std::collections::VecDeque;
 use std::time::Duration;
 

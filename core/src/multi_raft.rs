@@ -75,7 +75,7 @@ pub use output::{Message, WithGroup};
 pub use quiescence::QuiescentGroup;
 
 use crate::raft::Member;
-use crate::{GroupId, Input, Instant, Machine, NodeId, Output, Receipt, SplitPoll};
+use crate::{GroupId, Input, Instant, Machine, NodeId, Output, Receipt, SplitPoll, WallTime};
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::vec::Vec;
 use durable_machine::Timing;
@@ -121,6 +121,8 @@ pub struct Counters {
 pub struct MultiRaft<M> {
     id: NodeId,
     now: Instant,
+    /// The time of day, which each group gets with its next input.
+    wall_time: WallTime,
     timing: Timing,
     incarnation: u64,
     /// Sorted by ID.
@@ -326,9 +328,10 @@ impl<M: GroupMachine> MultiRaft<M> {
 
     /// Queues a group that may have outputs, unless it is queued already.
     fn enqueue(&mut self, index: usize) {
-        if let Some(group) = self.groups.get_mut(index)
-            && !group.is_queued
-        {
+        let Some(group) = self.groups.get_mut(index) else { return };
+        group.machine.on_wall_time(self.wall_time);
+
+        if !group.is_queued {
             group.is_queued = true;
             self.ready.push_back(index);
         }

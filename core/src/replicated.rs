@@ -40,6 +40,7 @@ mod request;
 mod session;
 mod snapshot;
 mod snapshot_check;
+mod tick;
 mod upgrade;
 
 pub use call::{Call, CallStatus};
@@ -53,18 +54,23 @@ pub use session::{Sequence, SessionId};
 pub(crate) use snapshot::PartlyEncoded;
 pub use snapshot::StateSnapshot;
 pub use snapshot_check::RefusedSnapshot;
+pub use upgrade::UpgradeError;
 
 use crate::application::{Application, Timestamp};
 use crate::groups::Trust;
 use crate::raft::{self, Member, Raft, ReadTicket, Status};
-use crate::space::{HeapOnly, Window};
-use crate::{Index, Input, Instant, Machine, NodeId, Output, Position, Rng, Space, SplitPoll, Term};
+use crate::space::{HeapOnly, Profile, Window};
+use crate::{
+    Index, Input, Instant, Machine, NodeId, Output, Position, Rng, Space, SplitPoll, Term, WallTime,
+};
 use clock::ClusterClock;
 use core::time::Duration;
 use durable_machine::Limits;
 use forward::Delivery;
 use pending::{PendingChange, PendingCommands, PendingQuery};
 use session::Sessions;
+use tick::HostTimer;
+use upgrade::RequiredVersion;
 
 /// The session of the commands that were requested on this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -161,9 +167,14 @@ pub struct Replicated<A: Application, S: Space, const SESSIONS: usize = 16, cons
     commit_index: Index,
     /// The state was loaded from a snapshot, and the application was not informed yet.
     is_snapshot_loaded: bool,
-    /// The version of the application that is in force.
+    /// The active version of the application.
     version: u8,
     is_outdated: bool,
+
+    // Inputs of the host.
+    required_version: RequiredVersion,
+    wall_time: <S::Profile as Profile>::LoggedWallTime,
+    host_timer: S::HeapOnly<HostTimer>,
 
     // Requests of this node.
     last_ticket: u64,
@@ -202,7 +213,7 @@ pub struct Replicated<A: Application, S: Space, const SESSIONS: usize = 16, cons
     limits: Limits,
 
     // Large fields.
-    raft: Raft<StampedOperation<A::Command>, S>,
+    raft: Raft<StampedOperation<A::Command, S::Profile>, S>,
     pending_commands: PendingCommands<A, S>,
     deferred: S::HeapOnly<deferral::Deferred<A::Command, S>>,
     pending_queries: S::Requests<PendingQuery<A>>,
@@ -307,6 +318,14 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.clock.estimate(self.now)
     }
 
+    /// Sets the time of day for the entries that this node appends as leader, until the next call. The
+    /// application gets it as [`EntryMeta::wall_time`](crate::EntryMeta::wall_time). Does not compile in the
+    /// compact profile, whose entries have none.
+    pub fn set_wall_time(&mut self, time: WallTime) {
+        const { assert!(!S::Profile::IS_COMPACT, "the profile `Compact` logs no time of day") };
+        self.wall_time = S::Profile::to_logged(time);
+    }
+
     /// The time by which the election timeout exceeds its minimum.
     #[cfg(feature = "alloc")]
     pub(crate) const fn election_timeout_growth(&self) -> Duration {
@@ -325,21 +344,6 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
     fn advance_clock(&mut self, now: Instant) {
         self.now = self.now.max(now);
-    }
-
-    /// Cluster time of the next tick in the log: at the application's deadline, and before that once per
-    /// `tick_interval`, since a cluster that restarts continues from the last logged time.
-    fn next_tick(&self) -> Option<Timestamp> {
-        // A full log accepts no tick. This is evaluated again once it has space.
-        let may_tick = self.clock.is_running()
-            && self.raft.accepts_command(ENVELOPE_BYTES)
-            && !self.is_tick_waiting_for_transfer();
-        let due = self.application.deadline().filter(|_| may_tick)?;
-        let latest = self.last_stamp.max(self.clock.applied()).after(self.limits.tick_interval);
-        // Rule replicated.tick.due: A command does not serve the deadline that it has set itself.
-        let is_new = self.ends_with_command && self.applied.index == self.raft.last_entry().index;
-        // The log already has an entry at or after the deadline.
-        Some(if due <= self.last_stamp && !is_new { latest } else { due.min(latest) })
     }
 
     /// Commands of the node's own session whose replies it has not received yet.
@@ -389,8 +393,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Mach
     type Request = Request<A>;
     type Ticket = Ticket;
     type Refusal = Refusal<A>;
-    type Message<'a> = Message<'a, A::Command>;
-    type Record<'a> = raft::Record<'a, StampedOperation<A::Command>>;
+    type Message<'a> = Message<'a, A::Command, S::Profile>;
+    type Record<'a> = raft::Record<'a, StampedOperation<A::Command, S::Profile>>;
     type Event<'a> = Event<'a, A, S, SESSIONS, REPLIES>;
 
     fn request(&mut self, now: Instant, mut request: Request<A>) -> Result<Ticket, Refusal<A>> {
@@ -422,7 +426,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Mach
         Ok(ticket)
     }
 
-    fn handle(&mut self, now: Instant, input: Input<Message<'_, A::Command>>) {
+    fn handle(&mut self, now: Instant, input: Input<Message<'_, A::Command, S::Profile>>) {
         self.advance_clock(now);
         match input {
             Input::Message { from, message: Message::Raft(message) } => {
@@ -433,8 +437,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Mach
                 }
                 self.raft.handle(now, Input::Message { from, message });
             }
-            Input::Message { from, message: Message::Forward(operations) } if S::FORWARDING => {
-                self.on_forward(from, operations)
+            Input::Message { from, message: Message::Forward { version, operations } } if S::FORWARDING => {
+                self.on_forward(from, version, operations)
             }
             Input::Message { from, message: Message::Flush { id } } if S::FORWARDING => {
                 self.on_flush(from, id)

@@ -69,6 +69,7 @@ pub struct RawNode<S: Service> {
     resolver: Resolver,
     rng: Rng,
     now: Instant,
+    wall_time: WallTime,
     phase: Phase,
     disk: Option<DiskSpace>,
 }
@@ -138,7 +139,18 @@ impl<S: Service> RawNode<S> {
         let store = Store::new(storage, Arc::clone(&metrics), now);
         let outputs = Outputs::new(service, network, store, metrics);
 
-        Ok(Self { machine, outputs, settings, limits, resolver, rng, now, phase: Phase::Running, disk: None })
+        Ok(Self {
+            machine,
+            outputs,
+            settings,
+            limits,
+            resolver,
+            rng,
+            now,
+            wall_time: WallTime::UNIX_EPOCH,
+            phase: Phase::Running,
+            disk: None,
+        })
     }
 
     /// Sets the monotonic time and the time of day for the calls that follow. The monotonic time never goes
@@ -147,7 +159,8 @@ impl<S: Service> RawNode<S> {
     /// Read `now` after receiving the requests and bytes that you pass next. With an older time, the node
     /// could serve a read under a lease that has expired.
     pub fn set_time(&mut self, now: Instant, wall_time: WallTime) {
-        self.outputs.service.set_wall_time(wall_time, &self.machine);
+        self.wall_time = wall_time;
+        self.machine.set_wall_time(wall_time);
         self.now = self.now.max(now);
         self.outputs.network.set_time(self.now);
     }
@@ -349,6 +362,7 @@ impl<S: Service> RawNode<S> {
             Stored::Reloaded(contents) => {
                 let restored = restore(&self.settings, *contents, self.rng.next(), *now);
                 *machine = restored.map_err(StopReason::Restore)?;
+                machine.set_wall_time(self.wall_time);
             }
             Stored::Measured(None) | Stored::Postponed(_) | Stored::Nothing => {}
         }

@@ -22,6 +22,7 @@ use joining::Joining;
 use quorate::codec::{Malformed, Sink};
 use quorate::raft::{self, Role};
 use quorate::replicated::{Event, Message};
+use quorate::space::Compact;
 use quorate::{Bounded, DurableMachine, Index, Instant, Machine as _, NodeId, codec};
 use serve::{MAX_SERVED, Origin};
 use sleep::Sleep;
@@ -298,7 +299,7 @@ fn earlier(first: Option<Instant>, second: Option<Instant>) -> Option<Instant> {
 
 /// Classifies a message for the link. A heartbeat is a beacon if the follower has the leader's `last` entry,
 /// and the heartbeat reports that entry as committed. No heartbeat is a beacon if `last` is `None`.
-fn kind_of<C>(message: &Message<'_, C>, last: Option<Index>) -> MessageKind {
+fn kind_of<C>(message: &Message<'_, C, Compact>, last: Option<Index>) -> MessageKind {
     let &Message::Raft(raft::Message::Heartbeat { matched, leader_commit, .. }) = message else {
         return MessageKind::Peer;
     };

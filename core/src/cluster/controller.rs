@@ -131,6 +131,8 @@ impl Controller {
     /// Steers the groups that this node leads. On the leader of the table, proposes the next correction.
     pub(super) fn tick(&mut self, node: &mut LocalNode, groups: &mut dyn Groups) {
         node.follow_version(self.table().version);
+        // Rule cluster.version.groups: The groups activate the version that the cluster uses.
+        groups.require_version(node.record.identity.version);
         let has_leader = self.table.status().leader.is_some();
         self.leaderless = if has_leader { Duration::ZERO } else { self.leaderless + node.elapsed };
         self.has_had_leader |= has_leader;

@@ -197,9 +197,10 @@ impl<M: DurableMachine> Settings<M> {
                 return join(Directory::Unusable(Some(identity), Loss::Damaged));
             }
         };
-        if machine.as_groups().is_none() {
+        let Some(groups) = machine.as_groups() else {
             return Err(RestoreError::InvalidSettings("only a machine with Raft groups has managed members"));
-        }
+        };
+        groups.require_version(identity.version);
 
         let peers = Peers::new(config.node.clone(), config.list_hash(), process);
         let controller = Controller::new(config.clone(), table);

@@ -15,7 +15,7 @@ use crate::multi_raft::GroupMachine;
 use crate::replicated::output::ReplicatedPlan;
 use crate::{
     DurableMachine, GroupId, Index, Input, Instant, Machine, Membership, NodeId, Output, OutputOf, SplitPoll,
-    Write,
+    WallTime, Write,
 };
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -141,6 +141,15 @@ impl<M: DurableMachine> Cluster<M> {
         member.node.comparisons.confirmed(group)
     }
 
+    /// Sets the time of day for the entries that the groups append on this node, until the next call.
+    pub fn set_wall_time(&mut self, time: WallTime) {
+        if let State::Member(_, machine) = &mut self.state
+            && let Some(groups) = machine.as_groups()
+        {
+            groups.set_wall_time(time);
+        }
+    }
+
     /// Why this node has stopped, until [`Event::Stopped`] has reported that.
     pub const fn stop(&self) -> Option<&Stop> {
         if let State::Stopped(stop) = &self.state { stop.as_ref() } else { None }
@@ -243,6 +252,11 @@ impl<M: DurableMachine> Cluster<M> {
             Fact::Digest(digest) => {
                 let id = member.node.id();
                 self.on_digest(id, digest);
+            }
+            Fact::Deadline(deadline) => {
+                if let Some(groups) = machine.as_groups() {
+                    groups.set_deadline(deadline);
+                }
             }
             Fact::Damage => member.node.lose(Loss::Damaged),
             Fact::LostState => {

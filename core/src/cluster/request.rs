@@ -8,7 +8,7 @@ use super::settings::Identity;
 use super::status::{Problem, Status, Stop};
 use super::table::{Leadership, Proposal, Rejection, Role};
 use crate::replicated::{self, StampedOperation};
-use crate::{NodeId, raft};
+use crate::{NodeId, Timestamp, raft};
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use core::fmt;
@@ -61,6 +61,9 @@ pub enum Fact {
     /// [`Problem::Outvoted`], until it has asked the driver to load a snapshot from a leader. That snapshot
     /// replaces the state, even if the application stores a later one itself.
     Digest(Digest),
+    /// The cluster time at which a state that the application keeps outside the machine has work to do. A
+    /// leader appends a tick then. Only a single [`Replicated`](crate::Replicated) acts on this fact.
+    Deadline(Option<Timestamp>),
     /// The store cannot read a snapshot or a part of its log.
     Damage,
     /// The application has lost the state that it stores itself, and the snapshot of this node lacks it.

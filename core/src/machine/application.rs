@@ -47,10 +47,10 @@ pub struct EntryMeta {
     /// Cluster time at which the entry is applied. Use it for leases and timeouts.
     pub time: Timestamp,
     /// The leader's time of day when it appended the entry. Use it for dates, and for what is due at a
-    /// certain hour. Only a `Replica` logs it: elsewhere it is zero.
+    /// certain hour. It is zero on a board, and in a loop that does not
+    /// [set it](crate::Replicated::set_wall_time).
     pub wall_time: WallTime,
-    /// The version of the application that is in force. It rises when an upgrade is finished. A `Replica` and
-    /// a board log it: elsewhere it is 1.
+    /// The active version of the application. It rises when an upgrade is finished.
     pub version: u8,
 }
 
@@ -94,9 +94,6 @@ pub trait Application: Debug + Default + 'static {
     /// one is committed, and otherwise within a millisecond.
     const NOTIFIES_CLIENTS: bool = true;
 
-    /// Whether the leader calls [`stamp`](Self::stamp) and [`tick_command`](Self::tick_command).
-    const IS_STAMPED: bool = false;
-
     /// The longest time for which a leader holds back a command that [can wait](Self::can_wait).
     const MAX_DEFERRAL: Duration = Duration::ZERO;
 
@@ -138,21 +135,11 @@ pub trait Application: Debug + Default + 'static {
         alloc::vec::Vec::new()
     }
 
-    /// Lets the leader add what only it knows to a command that it appends, such as its time of day. Called
-    /// only if [`IS_STAMPED`](Self::IS_STAMPED).
-    fn stamp(&self, _command: &mut Self::Command) {}
-
     /// Returns true if no client gains from an early commit of this command, as when it only joins a long
     /// queue. The leader then appends it just before the next command that cannot wait, so both share a sync.
     /// Called only on the heap, and if [`MAX_DEFERRAL`](Self::MAX_DEFERRAL) is set.
     fn can_wait(&self, _command: &Self::Command) -> bool {
         false
-    }
-
-    /// A command that the leader stamps and appends in the place of an empty entry, when the
-    /// [`deadline`](Self::deadline) needs one. Called only if [`IS_STAMPED`](Self::IS_STAMPED).
-    fn tick_command(&self) -> Option<Self::Command> {
-        None
     }
 
     /// Advances cluster time to `now.time` and executes everything that is due. Called before each command,

@@ -7,7 +7,7 @@ use core::fmt;
 use serde::{Deserialize, Serialize};
 #[cfg(feature = "alloc")]
 use {
-    crate::{GroupId, Index, Instant, Term},
+    crate::{GroupId, Index, Instant, Term, Timestamp, WallTime},
     alloc::vec::Vec,
     core::time::Duration,
 };
@@ -24,6 +24,18 @@ pub trait Groups {
 
     /// Spreads the preferred leaders of the groups over these nodes. All nodes pass the same list.
     fn spread_leaders(&mut self, _nodes: &[NodeId]) {}
+
+    /// Reports that all members can run this version of the application, and that the decision to use it is
+    /// final. Each group activates it before any later command of this node, as far as its application knows
+    /// the version.
+    fn require_version(&mut self, version: u8);
+
+    /// Sets the time of day for the entries that this node appends, until the next call.
+    fn set_wall_time(&mut self, time: WallTime);
+
+    /// Reports the cluster time at which a state outside the machine has work to do. A leader appends a tick
+    /// then. Only a single group on the heap acts on that.
+    fn set_deadline(&mut self, _deadline: Option<Timestamp>) {}
 
     /// Reports that the application has lost the state that it stores itself. The node keeps its log and its
     /// vote, and applies nothing until a leader has sent it a snapshot. The default ignores the call.

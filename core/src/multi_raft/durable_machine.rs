@@ -155,6 +155,7 @@ impl<M: GroupMachine + DurableMachine> DurableMachine for MultiRaft<M> {
         Self {
             id,
             now,
+            wall_time: Default::default(),
             timing,
             incarnation: 0,
             groups,

@@ -4,7 +4,9 @@ use super::MultiRaft;
 use crate::groups::{GroupStatus, Groups, Trust};
 use crate::raft::output::RaftPlan;
 use crate::raft::{Member, QuiescentState, WantedMember};
-use crate::{Application, Command, GroupId, Instant, NodeId, Raft, Replicated, Space, SplitPoll, replicated};
+use crate::{
+    Application, Command, GroupId, Instant, NodeId, Raft, Replicated, Space, SplitPoll, WallTime, replicated,
+};
 use alloc::vec::Vec;
 
 /// A group stays awake for this long after it was steered, because a leader changes the members only while it
@@ -76,6 +78,14 @@ pub trait GroupMachine: SplitPoll {
 
     /// Releases unused memory before the group becomes quiescent, possibly for a long time.
     fn shrink_to_fit(&mut self) {}
+
+    /// Handles the report of [`Groups::require_version`]. Returns true if the machine may have new outputs.
+    fn on_required_version(&mut self, _version: u8) -> bool {
+        false
+    }
+
+    /// Receives the time of [`Groups::set_wall_time`], before each input.
+    fn on_wall_time(&mut self, _time: WallTime) {}
 
     /// Handles the report of [`Groups::set_lacks_space`].
     fn on_disk_state(&mut self, _lacks_space: bool) {}
@@ -187,6 +197,14 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Grou
         Some(self.group_status())
     }
 
+    fn on_required_version(&mut self, version: u8) -> bool {
+        self.require_version(version)
+    }
+
+    fn on_wall_time(&mut self, time: WallTime) {
+        Groups::set_wall_time(self, time);
+    }
+
     fn on_disk_state(&mut self, lacks_space: bool) {
         self.set_lacks_space(lacks_space);
     }
@@ -217,6 +235,21 @@ impl<M: GroupMachine> Groups for MultiRaft<M> {
             group.steered_until = self.now.after_micros(STEERED_MICROS);
         }
         self.assert_invariants();
+    }
+
+    fn require_version(&mut self, version: u8) {
+        for index in 0..self.groups.len() {
+            let has_work =
+                self.groups.get_mut(index).is_some_and(|group| group.machine.on_required_version(version));
+            if has_work {
+                self.wake_and_queue(index);
+            }
+        }
+    }
+
+    /// A node may have thousands of idle groups, so each gets the time only when it has an input.
+    fn set_wall_time(&mut self, time: WallTime) {
+        self.wall_time = time;
     }
 
     fn spread_leaders(&mut self, nodes: &[NodeId]) {

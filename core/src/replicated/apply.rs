@@ -4,6 +4,7 @@ use super::pending::CommandOutcome;
 use super::session::{CachedReply, Dedup};
 use super::{Failure, LogOperation, OwnSession, Pace, Replicated, Sequence, SessionId, StampedOperation};
 use crate::application::{Application, EntryMeta};
+use crate::space::Profile;
 use crate::{Index, Position, Space};
 
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
@@ -14,54 +15,52 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if S::IS_ON_HEAP && self.pace == Pace::Paused {
             return false;
         }
-        let Some((at, content)) = self.next_entry() else { return false };
-        let upgrade = match content {
+        let Some((position, content)) = self.next_entry() else { return false };
+
+        let new_version = match content {
             Some(StampedOperation { operation: LogOperation::Upgrade { version }, .. }) => version,
             Some(_) | None => 0,
         };
         // Rule replicated.upgrade.outdated: A release applies nothing under a version that it does not know.
-        if upgrade > A::VERSION {
+        if new_version > A::VERSION {
             self.is_outdated = true;
             return false;
         }
+
         if S::IS_ON_HEAP && self.pace == Pace::One {
             self.pace = Pace::Paused;
         }
+        self.applied = position;
         let stamp = content.as_ref().map(|stamped| stamped.time);
-        let entry = EntryMeta::new(at.index, self.clock.on_applied(at.term, stamp, self.now));
-        self.migrate(entry, upgrade);
-        let entry = EntryMeta { version: self.version(), ..entry };
-        self.applied = at;
-        if let Some(StampedOperation { operation, .. }) = content {
+        let time = self.clock.on_applied(position.term, stamp, self.now);
+
+        if let Some(StampedOperation { wall_time, operation, .. }) = &content {
+            let wall_time = S::Profile::from_logged(*wall_time);
+            let mut entry = EntryMeta { wall_time, ..EntryMeta::new(position.index, time) };
+            self.migrate(entry, new_version);
+            entry.version = self.version();
+
             self.application.tick(entry);
-            if S::FORWARDING {
-                self.apply(entry, &operation);
-            } else {
-                self.apply_call(entry, &operation);
-            }
+            self.apply(entry, operation);
+
             // Nobody reads these events. Only a `Replica` has watchers, and it applies commands outside this
             // machine.
             #[cfg(feature = "alloc")]
             drop(self.application.take_events());
         }
-        self.clock.on_role(self.raft.status().term, self.raft.leader_first_index(), at.index, self.now);
+
+        self.clock.on_role(self.raft.status().term, self.raft.leader_first_index(), position.index, self.now);
         true
     }
 
     fn apply(&mut self, entry: EntryMeta, operation: &LogOperation<A::Command>) {
         match operation {
-            LogOperation::Tick | LogOperation::Upgrade { .. } => {}
-            LogOperation::OpenSession { client_id } => {
+            LogOperation::OpenSession { client_id } if S::FORWARDING => {
                 let session = self.sessions.open(*client_id, entry.index);
                 self.on_session_opened(*client_id, session);
                 self.forget_evicted_session();
             }
-            LogOperation::Apply { session, command: Some(command), .. }
-                if A::IS_STAMPED && *session == SessionId::default() =>
-            {
-                self.application.apply(entry, command);
-            }
-            LogOperation::Apply { session, sequence, acknowledged, command } => {
+            LogOperation::Apply { session, sequence, acknowledged, command } if S::FORWARDING => {
                 let mut dedup = self.sessions.deduplicate(operation);
                 self.sessions.record_use(*session, *acknowledged, entry.index);
 
@@ -77,6 +76,15 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
                     self.on_own_command(*sequence, dedup);
                 }
             }
+            LogOperation::Call { call, command } if !S::FORWARDING => {
+                self.apply_call(entry, call, command.as_ref())
+            }
+            // The last three belong to the other profile, and no leader of this cluster appends them.
+            LogOperation::Tick
+            | LogOperation::Upgrade { .. }
+            | LogOperation::OpenSession { .. }
+            | LogOperation::Apply { .. }
+            | LogOperation::Call { .. } => {}
         }
     }
 
@@ -185,8 +193,6 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// The commands that this node has in memory and has not applied, the latest first. They may never
     /// commit. After a restart they follow the snapshot, until a leader is known.
     pub fn unapplied(&self) -> impl Iterator<Item = &A::Command> {
-        self.raft.unapplied().filter_map(|entry| {
-            if let LogOperation::Apply { command, .. } = &entry.operation { command.as_ref() } else { None }
-        })
+        self.raft.unapplied().filter_map(|entry| entry.operation.command())
     }
 }

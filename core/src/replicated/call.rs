@@ -1,7 +1,8 @@
 //! Commands of any number of clients, each in one entry, for a node that queues none.
 
-use super::{LogOperation, Reason, Replicated, Sequence, SessionId};
+use super::{LogOperation, Reason, Replicated};
 use crate::{Application, EntryMeta, Index, Instant, Space, codec};
+use serde::{Deserialize, Serialize};
 
 /// Identifies a command of a client that has one in flight at a time, and repeats it until it has the reply.
 ///
@@ -13,7 +14,7 @@ use crate::{Application, EntryMeta, Index, Instant, Space, codec};
 /// after `since` has been removed.
 ///
 /// Calls replace [`Request`](super::Request)s for commands in the [`Compact`](crate::space::Compact) profile.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Call {
     /// The ID of the client.
     pub client: u64,
@@ -34,14 +35,6 @@ pub enum CallStatus<'a, R> {
     Applied(Index, Option<&'a R>),
     /// The call is refused, since it may have been applied, or its client has made a later one.
     Stale,
-}
-
-impl Call {
-    /// The entry of a call. Its client names the session, and acknowledges the log up to `since`.
-    const fn operation<C>(&self, command: Option<C>) -> LogOperation<C> {
-        let (sequence, acknowledged) = (Sequence::new(self.number), Sequence::new(self.since.get()));
-        LogOperation::Apply { session: SessionId::new(self.client), sequence, acknowledged, command }
-    }
 }
 
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
@@ -83,7 +76,12 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             && self.accepts_calls()
             && !self.delays_calls()
             && call.since <= self.applied.index;
-        if is_ready && self.propose_or_defer(call.operation(command)) { Ok(()) } else { Err(Reason::Busy) }
+        if !is_ready {
+            return Err(Reason::Busy);
+        }
+
+        let is_appended = self.propose(LogOperation::Call { call: *call, command });
+        if is_appended { Ok(()) } else { Err(Reason::Busy) }
     }
 
     /// Looks a call up in the sessions.
@@ -91,19 +89,12 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.sessions.call_status(call)
     }
 
-    pub(super) fn apply_call(&mut self, entry: EntryMeta, operation: &LogOperation<A::Command>) {
-        let LogOperation::Apply { session, sequence, acknowledged, command } = operation else { return };
-        let mut apply = || command.as_ref().map(|command| self.application.apply(entry, command));
-        let call =
-            Call { client: session.get(), number: sequence.get(), since: Index::new(acknowledged.get()) };
-        // Only a tick command has no number.
-        if A::IS_STAMPED && call.number == 0 {
-            return drop(apply());
-        }
+    pub(super) fn apply_call(&mut self, entry: EntryMeta, call: &Call, command: Option<&A::Command>) {
         // Rule call.once: A call is checked again when it is applied, since earlier entries may have made it
         // stale.
-        if matches!(self.sessions.call_status(&call), CallStatus::New) {
-            self.sessions.record_call(&call, apply(), entry);
+        if matches!(self.sessions.call_status(call), CallStatus::New) {
+            let reply = command.map(|command| self.application.apply(entry, command));
+            self.sessions.record_call(call, reply, entry);
         }
     }
 }

@@ -79,7 +79,6 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     fn can_wait(&self, operation: &LogOperation<A::Command>) -> bool {
-        let LogOperation::Apply { command: Some(command), .. } = operation else { return false };
-        self.application.can_wait(command)
+        operation.command().is_some_and(|command| self.application.can_wait(command))
     }
 }

@@ -212,7 +212,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     pub fn apply(&mut self, command: &A::Command) -> A::Reply {
         let node = &mut self.0;
         node.applied.index = node.applied.index.next();
-        let entry = EntryMeta::new(node.applied.index, node.clock.applied());
+        let entry =
+            EntryMeta { version: node.version(), ..EntryMeta::new(node.applied.index, node.clock.applied()) };
         node.application.tick(entry);
         let reply = node.application.apply(entry, command);
         while node.application.next_notification().is_some() {}
@@ -233,7 +234,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     /// The first record of that node, once the snapshot is stored under this ID.
-    pub fn checkpoint(&self, snapshot: SnapshotId) -> Record<'_, StampedOperation<A::Command>> {
+    pub fn checkpoint(&self, snapshot: SnapshotId) -> Record<'_, StampedOperation<A::Command, S::Profile>> {
         Record::Checkpoint {
             term: self.0.raft.status().term,
             vote: None,

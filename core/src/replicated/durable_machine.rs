@@ -138,6 +138,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             is_snapshot_loaded: false,
             version: 1,
             is_outdated: false,
+            required_version: Default::default(),
+            wall_time: Default::default(),
+            host_timer: Default::default(),
             last_ticket: 0,
             pending_commands: PendingCommands::default(),
             own_session: OwnSession::Absent,
@@ -215,11 +218,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
         match message {
             Message::Raft(message) => {
                 encode(&0_u8, sink)?;
-                Raft::<StampedOperation<A::Command>, S>::encode_message(message, sink)
+                Raft::<StampedOperation<A::Command, S::Profile>, S>::encode_message(message, sink)
             }
             _ if !S::FORWARDING => Err(BufferFull),
-            Message::Forward(operations) => {
-                encode(&1_u8, sink)?;
+            Message::Forward { version, operations } => {
+                sink.put(&[1, *version])?;
                 encode_batch(operations, sink)
             }
             Message::Flush { id } => encode_numbers(&[2, *id], sink),
@@ -230,9 +233,12 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
     fn decode_message(mut bytes: &[u8]) -> Result<Self::Message<'_>, Malformed> {
         let input = &mut bytes;
         let message = match decode::<u8>(input)? {
-            0 => return Raft::<StampedOperation<A::Command>, S>::decode_message(bytes).map(Message::Raft),
+            0 => {
+                return Raft::<StampedOperation<A::Command, S::Profile>, S>::decode_message(bytes)
+                    .map(Message::Raft);
+            }
             _ if !S::FORWARDING => return Err(Malformed::Content),
-            1 => Message::Forward(decode_batch(input)?),
+            1 => Message::Forward { version: decode(input)?, operations: decode_batch(input)? },
             2 => Message::Flush { id: decode(input)? },
             3 => {
                 let [id, last] = decode_numbers(input)?;
@@ -245,17 +251,17 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
 
     fn is_urgent(message: &Self::Message<'_>) -> bool {
         match message {
-            Message::Raft(message) => Raft::<StampedOperation<A::Command>, S>::is_urgent(message),
-            Message::Forward(_) | Message::Flush { .. } => false,
+            Message::Raft(message) => Raft::<StampedOperation<A::Command, S::Profile>, S>::is_urgent(message),
+            Message::Forward { .. } | Message::Flush { .. } => false,
             Message::FlushReply { .. } => true,
         }
     }
 
     fn encode_record(
-        record: &Record<'_, StampedOperation<A::Command>>,
+        record: &Record<'_, StampedOperation<A::Command, S::Profile>>,
         sink: &mut impl Sink,
     ) -> Result<(), BufferFull> {
-        Raft::<StampedOperation<A::Command>, S>::encode_record(record, sink)
+        Raft::<StampedOperation<A::Command, S::Profile>, S>::encode_record(record, sink)
     }
 
     fn outcome(event: Self::Event<'_>) -> Result<(Ticket, Outcome<A>), Self::Event<'_>> {
@@ -286,8 +292,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
         if let Event::SnapshotRefused(refused) = event { Some(refused) } else { None }
     }
 
-    fn record_kind<'r>(record: &'r Record<'_, StampedOperation<A::Command>>) -> RecordKind<'r> {
-        Raft::<StampedOperation<A::Command>, S>::record_kind(record)
+    fn record_kind<'r>(record: &'r Record<'_, StampedOperation<A::Command, S::Profile>>) -> RecordKind<'r> {
+        Raft::<StampedOperation<A::Command, S::Profile>, S>::record_kind(record)
     }
 
     fn pace(&mut self) -> bool {

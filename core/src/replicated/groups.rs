@@ -2,8 +2,8 @@
 
 use super::Replicated;
 use crate::groups::{GroupStatus, Groups, Stall, Trust, WantedMember};
-use crate::space::HeapOnly;
-use crate::{Application, GroupId, Index, Instant, NodeId, Space};
+use crate::space::{HeapOnly, Profile};
+use crate::{Application, GroupId, Index, Instant, NodeId, Space, Timestamp, WallTime};
 use alloc::vec::Vec;
 
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
@@ -56,6 +56,20 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Grou
 
     fn steer(&mut self, now: Instant, _: GroupId, wanted: &[WantedMember]) {
         self.change_towards(now, wanted);
+    }
+
+    fn require_version(&mut self, version: u8) {
+        self.require_version(version);
+    }
+
+    fn set_wall_time(&mut self, time: WallTime) {
+        self.wall_time = S::Profile::to_logged(time);
+    }
+
+    fn set_deadline(&mut self, deadline: Option<Timestamp>) {
+        if let Some(timer) = self.host_timer.get_mut() {
+            timer.deadline = deadline;
+        }
     }
 
     fn lose_state(&mut self) {

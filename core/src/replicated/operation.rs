@@ -1,16 +1,24 @@
 //! Entries of the replicated log.
+//!
+//! Each entry has the same header, whichever host runs the node: the cluster time, and the leader's time of
+//! day. The version of the application is no part of it. Only an [`Upgrade`](LogOperation::Upgrade) entry
+//! changes the version.
 
-use super::{Sequence, SessionId};
+use super::{Call, Sequence, SessionId};
 use crate::codec::encoded_bytes;
-use crate::{Application, Command, Timestamp};
+use crate::space::{Profile, Standard};
+use crate::{Command, Timestamp};
 use core::fmt::Debug;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// An entry of the replicated log: an operation and its time.
+/// An entry of the replicated log: an operation, and the time at which the leader appended it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StampedOperation<C> {
-    /// Cluster time at which the leader appended the entry.
+#[serde(bound(serialize = "C: Serialize", deserialize = "C: Deserialize<'de>"))]
+pub struct StampedOperation<C, P: Profile = Standard> {
+    /// The leader's estimate of cluster time.
     pub time: Timestamp,
+    /// The leader's time of day. The compact profile has none.
+    pub wall_time: P::LoggedWallTime,
     /// Applied after the application's tick to that time.
     pub operation: LogOperation<C>,
 }
@@ -20,50 +28,56 @@ pub struct StampedOperation<C> {
 pub enum LogOperation<C> {
     /// Advances cluster time, without any other effect.
     Tick,
-    /// Opens a session.
+    /// Opens the session of a node. Only in the standard profile.
     OpenSession {
         /// A random number that the node has chosen. A repeated entry with it opens no second session.
         client_id: u64,
     },
-    /// Executes a command if it is the next one of its session.
+    /// Executes a command if it is the next one of its session. Only in the standard profile.
     Apply {
-        /// The session of the command. A [tick command](Application::tick_command) has the default one.
+        /// The session of the node that has accepted the command.
         session: SessionId,
         /// The number of the command in its session.
         sequence: Sequence,
-        /// The client has received all replies up to this number.
+        /// That node has received all replies up to this number.
         acknowledged: Sequence,
         /// The command. `None` skips the number of a command whose request expired, or that is too large for
         /// the leader.
         command: Option<C>,
     },
-    /// Puts a version of the application in force: see [`Replicated::upgrade`](super::Replicated::upgrade).
+    /// Executes the command of a call, if the call is new. Only in the compact profile.
+    Call {
+        /// Identifies the command among those of all clients.
+        call: Call,
+        /// `None` only records the call, so that no earlier call of its client takes effect afterwards.
+        command: Option<C>,
+    },
+    /// Activates a version of the application: see [`Replicated::upgrade`](super::Replicated::upgrade).
     Upgrade {
         /// The new version. An earlier one has no effect.
         version: u8,
     },
 }
 
-impl<C: Clone + Debug + Serialize + DeserializeOwned + 'static> Command for StampedOperation<C> {
+impl<C, P> Command for StampedOperation<C, P>
+where
+    C: Clone + Debug + Serialize + DeserializeOwned + 'static,
+    P: Profile,
+{
     /// The node that accepted the command has checked it, and its size is measured.
     const IS_VERIFIED: bool = true;
 
     fn size_bytes(&self) -> usize {
-        8 + self.operation.size_bytes()
+        size_of::<Timestamp>() + size_of::<P::LoggedWallTime>() + self.operation.size_bytes()
     }
 }
 
 impl<C> LogOperation<C> {
-    /// Lets an application add to an operation on the leader.
-    pub(super) fn stamp(&mut self, application: &impl Application<Command = C>) {
-        if let Self::Tick = self
-            && let command @ Some(_) = application.tick_command()
-        {
-            let (session, sequence, acknowledged) = Default::default();
-            *self = Self::Apply { session, sequence, acknowledged, command };
-        }
-        if let Self::Apply { command: Some(command), .. } = self {
-            application.stamp(command);
+    /// The command of the application, if the operation has one.
+    pub const fn command(&self) -> Option<&C> {
+        match self {
+            Self::Apply { command, .. } | Self::Call { command, .. } => command.as_ref(),
+            Self::Tick | Self::OpenSession { .. } | Self::Upgrade { .. } => None,
         }
     }
 }
@@ -75,7 +89,7 @@ impl<C: Serialize> LogOperation<C> {
             Self::Tick => 1,
             Self::OpenSession { .. } | Self::Upgrade { .. } => 10,
             // Rule replicated.size: Logs and batches count the measured size of a command.
-            Self::Apply { command, .. } => 16 + command.as_ref().map_or(0, encoded_bytes),
+            Self::Apply { .. } | Self::Call { .. } => 16 + self.command().map_or(0, encoded_bytes),
         }
     }
 }

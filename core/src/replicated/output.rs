@@ -10,17 +10,22 @@ use crate::batch::Batch;
 use crate::codec::encoded_bytes;
 use crate::raft::output::{EventPlan, RaftPlan};
 use crate::raft::{self, AbandonedFill, Content, Status};
-use crate::space::Window;
+use crate::space::{HeapOnly, Profile, Standard, Window};
 use crate::{Index, NodeId, Output, OutputOf, Position, SnapshotId, Space, SplitPoll};
 use core::fmt;
 
 /// A message between peers.
 #[derive(Debug)]
-pub enum Message<'a, C> {
+pub enum Message<'a, C, P: Profile = Standard> {
     /// A message of Raft.
-    Raft(raft::Message<'a, StampedOperation<C>>),
+    Raft(raft::Message<'a, StampedOperation<C, P>>),
     /// Operations that were requested on the sender, for the leader's log.
-    Forward(Batch<'a, LogOperation<C>>),
+    Forward {
+        /// The version of the application that has to be active before them. 0 if the sender requires none.
+        version: u8,
+        /// In the order of their session.
+        operations: Batch<'a, LogOperation<C>>,
+    },
     /// Follows forwarded operations that have made no progress, and asks the leader where its log ends.
     Flush {
         /// Identifies the request.
@@ -134,6 +139,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Spli
 
     fn plan_output(&mut self) -> Option<ReplicatedPlan<A>> {
         self.update_route();
+        // Rule replicated.upgrade.idle: An upgrade takes effect without a command.
+        if self.raft.leader_first_index().is_some() {
+            self.propose_required_version();
+        }
         self.propose_pending();
         self.propose_tick();
         if Self::DEFERS {
@@ -186,7 +195,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Spli
                 Output::Event(event) => Output::Event(self.build_event(event)),
             },
             ReplicatedPlan::Forward { to, from, until } if S::FORWARDING => {
-                Output::Send { to, message: Message::Forward(self.pending_commands.operations(from, until)) }
+                let version = self.required_version.latest;
+                let operations = self.pending_commands.operations(from, until);
+                Output::Send { to, message: Message::Forward { version, operations } }
             }
             ReplicatedPlan::Flush { to, id } if S::FORWARDING => {
                 Output::Send { to, message: Message::Flush { id } }
@@ -245,6 +256,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if self.leader_route != route {
             self.leader_route = route;
             self.deferred = Default::default();
+            // Rule replicated.upgrade.again: An upgrade that was lost with a leadership is appended again.
+            self.required_version.appended = 0;
             // Rule session.resend: Pending commands are sent again when the leader changes.
             self.pending_commands.resend();
             self.note_progress();
@@ -253,6 +266,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.clock.on_role(status.term, self.raft.leader_first_index(), self.applied.index, self.now);
         if self.raft.leader_first_index().is_none() {
             self.last_stamp = Timestamp::default();
+            self.record_tick(Timestamp::default());
         }
     }
 
@@ -283,17 +297,33 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     /// Appends an operation to the leader's log. Returns whether there was space.
-    pub(super) fn propose(&mut self, mut operation: LogOperation<A::Command>) -> bool {
-        let is_command = !matches!(operation, LogOperation::Tick);
-        if A::IS_STAMPED {
-            operation.stamp(&self.application);
-        }
+    pub(super) fn propose(&mut self, operation: LogOperation<A::Command>) -> bool {
+        // Rule replicated.upgrade.first: The required version precedes each operation in the log.
+        let has_version = self.propose_required_version();
+        has_version && self.append(operation)
+    }
+
+    /// Appends an operation with its header. Returns whether there was space.
+    pub(super) fn append(&mut self, operation: LogOperation<A::Command>) -> bool {
+        let is_tick = matches!(operation, LogOperation::Tick);
         let time = self.clock.stamp(self.now).max(self.last_stamp);
-        let proposed = self.raft.propose(self.now, StampedOperation { time, operation }).is_ok();
-        if proposed {
-            (self.last_stamp, self.ends_with_command) = (time, is_command);
+        let entry = StampedOperation { time, wall_time: self.wall_time, operation };
+        if self.raft.propose(self.now, entry).is_err() {
+            return false;
         }
-        proposed
+
+        self.last_stamp = time;
+        self.ends_with_command = !is_tick;
+        if is_tick {
+            self.record_tick(time);
+        }
+        true
+    }
+
+    fn record_tick(&mut self, time: Timestamp) {
+        if let Some(timer) = self.host_timer.get_mut() {
+            timer.last_tick = time;
+        }
     }
 
     /// On a new leader, logs the time that has passed under its predecessor since the last entry.
@@ -308,25 +338,27 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         let is_current = !(1..first.since(self.applied.index)).any(is_stamped);
         if let Some(time) = self.clock.unlogged_time()
             && is_current
-            && self.application.deadline().is_some()
+            && self.has_deadline()
         {
             self.last_stamp = self.last_stamp.max(time);
             self.propose(LogOperation::Tick);
         }
     }
 
-    fn propose_tick(&mut self) {
-        if self.next_tick().is_some_and(|time| time <= self.clock.estimate(self.now)) {
-            self.propose(LogOperation::Tick);
-        }
-    }
-
     /// Appends the operations of another node to the leader's log, as long as there is space. The other node
     /// repeats the remaining ones.
-    pub(super) fn on_forward(&mut self, from: NodeId, operations: Batch<'_, LogOperation<A::Command>>) {
-        if self.raft.leader_first_index().is_none() || !self.raft.is_peer(from) {
+    pub(super) fn on_forward(
+        &mut self,
+        from: NodeId,
+        version: u8,
+        operations: Batch<'_, LogOperation<A::Command>>,
+    ) {
+        if self.raft.leader_first_index().is_none() || !self.raft.is_peer(from) || version > A::VERSION {
             return;
         }
+
+        // Rule replicated.upgrade.forward: A leader adopts the version that a follower requires.
+        self.require_version(version);
         // Rule clock.batch: A leader that was elected since the last poll sets its clock before it stamps an
         // entry.
         self.update_route();
@@ -413,7 +445,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
     fn build_event(
         &self,
-        event: raft::Event<'_, StampedOperation<A::Command>>,
+        event: raft::Event<'_, StampedOperation<A::Command, S::Profile>>,
     ) -> Event<'_, A, S, SESSIONS, REPLIES> {
         match event {
             raft::Event::Status(_) | raft::Event::Committed { .. } | raft::Event::Readable { .. } => {
@@ -427,7 +459,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     /// The next committed entry that is not applied: its position, and its operation unless it is empty.
-    pub(super) fn next_entry(&self) -> Option<(Position, Option<StampedOperation<A::Command>>)> {
+    pub(super) fn next_entry(&self) -> Option<(Position, Option<StampedOperation<A::Command, S::Profile>>)> {
         if self.applied.index >= self.commit_index {
             return None;
         }

@@ -9,12 +9,12 @@ use crate::{Application, Instant, NodeId, Raft, Space};
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     Replicated<A, S, SESSIONS, REPLIES>
 {
-    pub(crate) const fn raft(&self) -> &Raft<StampedOperation<A::Command>, S> {
+    pub(crate) const fn raft(&self) -> &Raft<StampedOperation<A::Command, S::Profile>, S> {
         &self.raft
     }
 
     /// The Raft node, for a call at the time `now`.
-    pub(crate) fn raft_at(&mut self, now: Instant) -> &mut Raft<StampedOperation<A::Command>, S> {
+    pub(crate) fn raft_at(&mut self, now: Instant) -> &mut Raft<StampedOperation<A::Command, S::Profile>, S> {
         self.advance_clock(now);
         &mut self.raft
     }
@@ -43,7 +43,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             && !self.is_writing_snapshot
             // Rule quiesce.timers: A state machine with a deadline does not quiesce, since its time comes
             // from the log.
-            && self.application.deadline().is_none();
+            && !self.has_deadline();
         // Rule quiesce.snapshot: A node quiesces only after the snapshot that is due.
         let is_idle =
             |rest: &QuiescentState| idle && rest.last.index == self.applied.index && !self.is_snapshot_due();

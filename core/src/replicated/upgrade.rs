@@ -1,25 +1,68 @@
 //! The version of the application in the log.
 //!
-//! Version 1 is in force at first. An [`Upgrade`](LogOperation::Upgrade) entry puts a later one in force, and
-//! all nodes migrate in that entry. The driver decides when: only it knows the releases that the members run.
+//! Version 1 is active at first. An [`Upgrade`](LogOperation::Upgrade) entry activates a later one, and all
+//! nodes migrate their state in that entry. Nothing else changes the version, on any host.
+//!
+//! The host decides when to upgrade, because only it knows the releases that the members run. It calls
+//! [`upgrade`](Replicated::upgrade) on the leader. A [`Cluster`](crate::cluster::Cluster) first commits its
+//! decision in a log of its own, and then *requires* that version of each node:
+//!
+//! - A leader appends the upgrade before any other operation.
+//! - A follower names the required version whenever it forwards commands, since its leader may not know of
+//! the   decision yet.
+//!
+//! So a command that a node has accepted under a version is never applied under an earlier one.
 
 use super::{LogOperation, Replicated, StampedOperation};
 use crate::codec::{BufferFull, Sink};
 use crate::raft::Content;
 use crate::{Application, EntryMeta, Instant, Space};
+use core::fmt;
+
+/// Why a node has not appended an upgrade.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UpgradeError {
+    /// The version is later than [`Application::VERSION`].
+    UnknownVersion,
+    /// This node does not lead.
+    NotLeader,
+    /// Another upgrade is not applied yet, or the log is full.
+    Busy,
+}
+
+impl fmt::Display for UpgradeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::UnknownVersion => "this release does not know the version: install a later one first",
+            Self::NotLeader => "this node is not the leader: upgrade through the leader",
+            Self::Busy => "another upgrade is under way, or the log is full: retry later",
+        })
+    }
+}
+
+impl core::error::Error for UpgradeError {}
+
+/// The versions that a node has to log before its commands.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct RequiredVersion {
+    /// The latest version that the host or a follower has required.
+    pub(super) latest: u8,
+    /// The latest version that this node has appended for that reason, in its present leadership.
+    pub(super) appended: u8,
+}
 
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     Replicated<A, S, SESSIONS, REPLIES>
 {
-    /// The version in force after the last applied entry. A [`Status`](super::Event::Status) event follows an
+    /// The active version after the last applied entry. A [`Status`](super::Event::Status) event follows an
     /// upgrade before any snapshot has the new version.
     pub const fn version(&self) -> u8 {
         // A first release has no code for any other.
         if A::VERSION == 1 { 1 } else { self.version }
     }
 
-    /// Returns true if the next committed entry puts a version in force that this release does not know. The
-    /// node applies nothing more, and a later release continues from its store.
+    /// Returns true if the next committed entry activates a version that this release does not know. The node
+    /// applies nothing more, and a later release continues from its store.
     pub const fn is_outdated(&self) -> bool {
         self.is_outdated
     }
@@ -34,18 +77,61 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         })
     }
 
-    /// On a leader, appends the entry that puts `version` in force, unless an upgrade is under way or the log
-    /// is full. Repeat the call until [`version`](Self::version) has risen.
-    pub fn upgrade(&mut self, now: Instant, version: u8) {
-        let is_due = self.version() < version && version <= A::VERSION;
-        if is_due && self.raft.leader_first_index().is_some() && !self.is_upgrading() {
-            self.advance_clock(now);
-            self.update_route();
-            self.propose(LogOperation::Upgrade { version });
+    /// On the leader, appends the entry that activates `version`. Call it only when all members run a release
+    /// that knows the version. Does nothing if the version is active already.
+    ///
+    /// The entry can be lost with its leader, so repeat the call until [`version`](Self::version) has risen.
+    ///
+    /// # Errors
+    /// This release does not know the version, or this node cannot append the entry now.
+    pub fn upgrade(&mut self, now: Instant, version: u8) -> Result<(), UpgradeError> {
+        if version <= self.version() {
+            return Ok(());
         }
+        if version > A::VERSION {
+            return Err(UpgradeError::UnknownVersion);
+        }
+        if self.raft.leader_first_index().is_none() {
+            return Err(UpgradeError::NotLeader);
+        }
+        if self.is_upgrading() {
+            return Err(UpgradeError::Busy);
+        }
+
+        self.advance_clock(now);
+        self.update_route();
+        let is_appended = self.propose(LogOperation::Upgrade { version });
+        if is_appended { Ok(()) } else { Err(UpgradeError::Busy) }
     }
 
-    /// Runs the migrations up to `version`, in the entry that puts it in force.
+    /// Makes `version` precede all later commands of this node, as far as this release knows it. Returns true
+    /// if that is news.
+    pub(crate) fn require_version(&mut self, version: u8) -> bool {
+        let version = version.min(A::VERSION);
+        let is_news = version > self.required_version.latest.max(1);
+        if is_news {
+            self.required_version.latest = version;
+        }
+
+        is_news
+    }
+
+    /// On a leader, appends the required version if the log may lack it. Returns false if it had no space.
+    pub(super) fn propose_required_version(&mut self) -> bool {
+        let RequiredVersion { latest, appended } = self.required_version;
+        let is_due = S::FORWARDING && A::VERSION > 1 && latest > self.version.max(appended);
+        if !is_due {
+            return true;
+        }
+
+        let is_appended = self.append(LogOperation::Upgrade { version: latest });
+        if is_appended {
+            self.required_version.appended = latest;
+        }
+        is_appended
+    }
+
+    /// Runs the migrations up to `version`, in the entry that activates it.
     pub(super) fn migrate(&mut self, entry: EntryMeta, version: u8) {
         while self.version() < version.min(A::VERSION) {
             self.version += 1;

@@ -183,12 +183,17 @@ fn collect_keys(visit: impl FnOnce(&mut dyn FnMut(&[u8], Mode))) -> Vec<(Key, Mo
 impl<A: Transactional<Query: Clone>> Application for Participant<A> {
     const CHECKS_SNAPSHOTS: bool = A::CHECKS_SNAPSHOTS;
     const MAX_DEFERRAL: core::time::Duration = A::MAX_DEFERRAL;
+    const VERSION: u8 = A::VERSION;
 
     type Command = CommandOf<A>;
     type Reply = ReplyOf<A>;
     type Query = Query<A::Query>;
     type QueryReply = QueryReply<A::QueryReply, A::Query>;
     type Notification = NotificationOf<A>;
+
+    fn migrate(&mut self, now: EntryMeta) {
+        self.application.migrate(now);
+    }
 
     fn can_wait(&self, command: &CommandOf<A>) -> bool {
         matches!(command, Command::Application(command) if self.application.can_wait(command))
@@ -290,7 +295,13 @@ impl<A: Transactional<Query: Clone>> Application for Participant<A> {
     }
 
     fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-        self.encode(sink)
+        self.encode_own_state(sink)?;
+        self.application.write_snapshot(sink)
+    }
+
+    fn write_snapshot_for(&self, version: u8, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+        self.encode_own_state(sink)?;
+        self.application.write_snapshot_for(version, sink)
     }
 
     fn load_snapshot(&mut self, bytes: &[u8]) -> Result<(), Malformed> {

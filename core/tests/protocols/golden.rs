@@ -5,10 +5,11 @@
 
 use crate::driver::Driver;
 use crate::driver::disk::encoded;
+use quorate::WallTime;
 use quorate::codec::{BufferFull, Malformed, Sink, decode_exact, encode};
 use quorate::raft::{Campaign, Content, Entry, Message, Record, Round};
 use quorate::replicated::{self, LogOperation, Sequence, SessionId, Settings, StampedOperation};
-use quorate::space::{Fixed, Heap};
+use quorate::space::{Compact, Fixed, Heap};
 use quorate::{
     Application, Batch, DurableMachine, EntryMeta, Index, Instant, NodeId, Position, Raft, Replicated,
     Snapshot, SnapshotId, Space, StoredState, Term, Timestamp,
@@ -293,19 +294,29 @@ const OPERATIONS: [u8; 15] = [0, 1, 7, 2, 9, 2, 1, 1, 0xC8, 1, 2, 9, 2, 1, 0];
 #[test]
 fn forwarded_operation_bytes_are_stable() {
     let operations = operations();
-    let forward = replicated::Message::Forward(Batch::from_slice(&operations));
-    assert_message_bytes::<ReplicatedNode>(&forward, &[&[1, 4], &OPERATIONS[..]].concat());
+    let forward = replicated::Message::Forward { version: 3, operations: Batch::from_slice(&operations) };
+    assert_message_bytes::<ReplicatedNode>(&forward, &[&[1, 3, 4], &OPERATIONS[..]].concat());
 }
 
 #[test]
 fn upgrade_bytes_are_stable() {
-    assert_eq!(decode_exact(&[3, 2]), Ok(LogOperation::<u32>::Upgrade { version: 2 }));
+    assert_eq!(decode_exact(&[4, 2]), Ok(LogOperation::<u32>::Upgrade { version: 2 }));
+}
+
+#[test]
+fn entry_of_a_call_has_no_time_of_day() {
+    let call = replicated::Call { client: 7, number: 2, since: Index::new(5) };
+    let operation = LogOperation::Call { call, command: Some(9) };
+    let entry =
+        StampedOperation::<u32, Compact> { time: Timestamp::from_micros(3), wall_time: (), operation };
+    assert_eq!(decode_exact(&[3, 3, 7, 2, 5, 1, 9]), Ok(entry));
 }
 
 #[test]
 fn wrapped_raft_message_bytes_are_stable() {
     let time = Timestamp::from_micros(1000);
-    let stamped = StampedOperation { time, operation: LogOperation::OpenSession { client_id: 7 } };
+    let wall_time = WallTime::from_unix(core::time::Duration::from_micros(6));
+    let stamped = StampedOperation { time, wall_time, operation: LogOperation::OpenSession { client_id: 7 } };
     let entries = [Entry { term: Term::new(2), content: Content::Command(stamped) }];
     let (entries, leader_commit) = (Batch::from_slice(&entries), Index::new(4));
     let append = Message::AppendEntries {
@@ -318,11 +329,11 @@ fn wrapped_raft_message_bytes_are_stable() {
     };
     assert_message_bytes::<ReplicatedNode>(
         &replicated::Message::Raft(append),
-        &[0, 2, 0xAC, 2, 2, 5, 4, 9, 0, 1, 2, 1, 0xE8, 7, 1, 7],
+        &[0, 2, 0xAC, 2, 2, 5, 4, 9, 0, 1, 2, 1, 0xE8, 7, 6, 1, 7],
     );
     assert_record_bytes::<ReplicatedNode>(
         &Record::Append { after: Index::new(5), commit: Index::new(4), entries },
-        &[1, 1, 5, 4, 1, 2, 1, 0xE8, 7, 1, 7],
+        &[1, 1, 5, 4, 1, 2, 1, 0xE8, 7, 6, 1, 7],
     );
 }
 
@@ -340,7 +351,11 @@ fn snapshot_bytes<S: Space>() -> Vec<u8> {
         command: Some(command),
     };
     let operations = [LogOperation::OpenSession { client_id: 7 }, command(1, 5), command(2, 195)];
-    cluster.receive(2, 1, replicated::Message::Forward(Batch::from_slice(&operations)));
+    cluster.receive(
+        2,
+        1,
+        replicated::Message::Forward { version: 0, operations: Batch::from_slice(&operations) },
+    );
     cluster.drain(1);
     cluster.run();
 

@@ -5,6 +5,7 @@ mod refills;
 mod sessions;
 mod snapshots;
 mod time;
+mod upgrades;
 
 use crate::driver::assert_outcome;
 use crate::driver::disk::{Checkpoint, Disk, Job, encoded};
@@ -107,7 +108,11 @@ impl Cluster {
 
     /// Passes operations to a leader, as if a follower had forwarded them.
     fn forward(&mut self, leader: u64, operations: &[LogOperation<SumCommand>]) {
-        self.receive(leader % 3 + 1, leader, Message::Forward(Batch::from_slice(operations)));
+        self.receive(
+            leader % 3 + 1,
+            leader,
+            Message::Forward { version: 0, operations: Batch::from_slice(operations) },
+        );
         self.drain(leader);
     }
 

@@ -252,7 +252,7 @@ pub fn operation<A: FuzzApplication>(tape: &mut Tape<'_>) -> LogOperation<A::Com
 /// An operation with its time.
 pub fn stamped<A: FuzzApplication>(tape: &mut Tape<'_>) -> StampedOperation<A::Command> {
     let time = Timestamp::from_micros(tape.number_near(&[0, 1_000, 1_000_000, 100_000_000]));
-    StampedOperation { time, operation: operation::<A>(tape) }
+    StampedOperation { time, wall_time: Default::default(), operation: operation::<A>(tape) }
 }
 
 /// A request for a replicated application.

@@ -347,7 +347,7 @@ impl<M: DurableMachine + 'static> FirstNode<M> {
         group: GroupId,
         state: &'s DetachedState<A, S, SESSIONS, REPLIES>,
         body: Option<Body<'_>>,
-        wrap: impl FnOnce(Record<'s, StampedOperation<A::Command>>) -> M::Record<'s>,
+        wrap: impl FnOnce(Record<'s, StampedOperation<A::Command, S::Profile>>) -> M::Record<'s>,
     ) -> Result<(), StorageError> {
         let last_included = state.last_included();
         let mut head = Vec::new();

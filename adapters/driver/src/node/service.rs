@@ -4,7 +4,7 @@ use std::io;
 
 use quorate::cluster::{Cluster, DiskSpace};
 use quorate::codec::Malformed;
-use quorate::{DurableMachine, Instant, Machine, NodeId, WallTime};
+use quorate::{DurableMachine, Instant, Machine, NodeId};
 
 use super::reason::StopReason;
 use super::store::Store;
@@ -50,9 +50,6 @@ pub trait Service: Sized + Send + 'static {
     fn capacity(&self, limits: &Limits) -> usize {
         usize::MAX
     }
-
-    /// Takes the time of day for the calls that follow.
-    fn set_wall_time(&mut self, now: WallTime, machine: &Cluster<Self::Machine>) {}
 
     /// Takes a request. The service answers it now, or keeps its reply until the machine has an outcome.
     fn on_request(&mut self, now: Instant, request: Self::Request, machine: &mut Cluster<Self::Machine>);

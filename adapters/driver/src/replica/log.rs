@@ -1,6 +1,5 @@
 //! The machine under a replica. It is the same for all applications.
 
-use std::cell::Cell;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,7 +8,7 @@ use quorate::codec::{BufferFull, Malformed, Sink, decode, encode};
 use quorate::lock_service::lease_holder::{Action, Input};
 use quorate::lock_service::{self, Command, LockOptions, LockTable, SessionId, Token, Wait};
 use quorate::replicated::{Request, Settings};
-use quorate::{Application, EntryMeta, Index, NodeId, Replicated, Timestamp, WallTime, raft, space::Heap};
+use quorate::{Application, EntryMeta, Index, NodeId, Replicated, Timestamp, raft, space::Heap};
 use serde::{Deserialize, Serialize};
 
 use super::call::{Fence, LockCall, LockName, MAX_NAME_BYTES, owner_of};
@@ -58,44 +57,26 @@ pub(super) type Detached = quorate::replicated::DetachedState<Feed, Space, SESSI
 pub struct Feed {
     /// The last entry that was passed on.
     pub(super) last: EntryMeta,
+    /// The value of `last` before the present entry.
+    previous: EntryMeta,
     executions: Executions,
     locks: Locks,
     next: Option<Delivery>,
-    pub(super) local: Cell<Local>,
-}
-
-/// What a node knows apart from its log. Only a leader acts on it, so it may lag.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Local {
-    /// The time at which the application has work to do.
-    pub(super) deadline: Option<Timestamp>,
-    pub(super) wall_time: WallTime,
-    /// The version that all members have agreed on.
-    pub(super) version: u8,
 }
 
 /// A command of the log.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Proposal {
-    /// The least version that is in force from this entry on.
-    version: u8,
-    /// The leader sets it.
-    wall_time: WallTime,
-    pub(super) operation: Operation,
-}
-
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) enum Operation {
-    /// Only lets time pass.
-    Tick,
+#[expect(private_interfaces, reason = "other crates cannot name this type")]
+pub enum Operation {
     /// All replicas compute their digests.
     Compare,
+    /// A command of the application.
     Command(Encoded),
-    /// With the deadline of the application, which the leader sets.
-    Lock(Box<LockCall>, Option<Timestamp>),
+    /// A call to the lock table.
+    Lock(Box<LockCall>),
 }
 
-/// What the log has done with a proposal.
+/// What the log has done with an operation.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Verdict {
     /// It is passed on.
@@ -138,7 +119,7 @@ pub enum Delivery {
 #[derive(Debug)]
 pub struct Entry {
     pub(super) meta: EntryMeta,
-    /// The version that was in force before.
+    /// The version that was active before.
     pub(super) previous_version: u8,
     pub(super) command: Option<Bytes>,
     /// A client may repeat the command, so the journal keeps its reply.
@@ -155,13 +136,6 @@ pub(super) enum Comparison {
     All,
     /// Only those replies, because a later comparison is waiting, or the last one has just ended.
     Replies,
-}
-
-impl Proposal {
-    pub(super) fn new(operation: Operation) -> Self {
-        let version = if let Operation::Command(command) = &operation { command.version } else { 0 };
-        Self { version, wall_time: WallTime::default(), operation }
-    }
 }
 
 impl Encoded {
@@ -265,13 +239,14 @@ impl Feed {
             || waiters.iter().any(|waiter| waiter.session == session && waiter.name != *name)
     }
 
-    /// Returns true if the application gets the entry of a lock call, as one that only lets time pass. Most
-    /// of them would only cost it a commit, and fill its backlog while it is slow.
-    fn is_due(&self, entry: EntryMeta, deadline: Option<Timestamp>) -> bool {
-        // Rule replica.locks.deadline: The leader adds no tick for a deadline that an entry has passed.
-        let passes_deadline = deadline.is_some_and(|due| self.last.time < due && due <= entry.time);
-        let ends_gap = entry.index.get().saturating_sub(self.last.index.get()) >= MAX_WITHHELD_ENTRIES;
-        passes_deadline || ends_gap
+    /// Takes the present entry back, unless the application has had none for a long time. The entry of a lock
+    /// call would only cost the application a commit, and fill its backlog while it is slow.
+    fn withhold_entry(&mut self) {
+        let gap = self.last.index.get().saturating_sub(self.previous.index.get());
+        if gap < MAX_WITHHELD_ENTRIES {
+            self.last = self.previous;
+            self.next = None;
+        }
     }
 }
 
@@ -280,65 +255,55 @@ impl Application for Feed {
     /// The command of the application was checked when it was [encoded](Encoded::new).
     const CHECKS_COMMANDS: bool = false;
     const NOTIFIES_CLIENTS: bool = false;
-    const IS_STAMPED: bool = true;
+    /// Commands pass as bytes, so any version will do. The applier refuses one that its release lacks.
+    const VERSION: u8 = u8::MAX;
 
-    type Command = Proposal;
+    type Command = Operation;
     type Reply = Verdict;
     type Query = ();
     type QueryReply = ();
     type Notification = Delivery;
 
-    fn stamp(&self, proposal: &mut Proposal) {
-        let local = self.local.get();
-        proposal.wall_time = local.wall_time;
-        proposal.version = proposal.version.max(local.version);
-        if let Operation::Lock(_, deadline) = &mut proposal.operation {
-            *deadline = local.deadline;
-        }
-    }
-
-    fn tick_command(&self) -> Option<Proposal> {
-        Some(Proposal::new(Operation::Tick))
-    }
-
-    /// An entry without a proposal, such as the opening of a session, has neither a version nor a time of
-    /// day. So the application does not get it.
+    /// Begins the delivery of an entry. If the entry has an operation, `apply` completes or withholds it.
     fn tick(&mut self, entry: EntryMeta) {
         Application::tick(&mut self.locks, entry);
-    }
 
-    fn apply(&mut self, entry: EntryMeta, proposal: &Proposal) -> Verdict {
-        // Rule replica.locks.apart: Locks do not pass through the application.
-        if let Operation::Lock(call, deadline) = &proposal.operation
-            && !self.is_due(entry, *deadline)
-        {
-            return Verdict::Lock(self.lock(entry, call));
-        }
-
-        let previous_version = self.last.version;
-        // Rule replica.version.rises: The version in force never falls, although a leader may lag.
-        let version = previous_version.max(proposal.version);
-        self.last = EntryMeta { version, wall_time: proposal.wall_time, ..entry };
-        let comparison = matches!(proposal.operation, Operation::Compare).then_some(Comparison::All);
-        let mut entry = Entry {
-            meta: self.last,
-            previous_version,
+        self.previous = self.last;
+        self.last = entry;
+        self.next = Some(Delivery::Entry(Entry {
+            meta: entry,
+            previous_version: self.previous.version,
             command: None,
             keeps_reply: false,
             forgotten: Vec::new(),
-            comparison,
+            comparison: None,
+        }));
+    }
+
+    fn apply(&mut self, meta: EntryMeta, operation: &Operation) -> Verdict {
+        let Some(Delivery::Entry(mut entry)) = self.next.take() else {
+            unreachable!("a tick precedes each command");
         };
-        let verdict = match &proposal.operation {
-            Operation::Tick | Operation::Compare => Verdict::Accepted,
+
+        let verdict = match operation {
+            Operation::Compare => {
+                entry.comparison = Some(Comparison::All);
+                Verdict::Accepted
+            }
             Operation::Command(command) => self.admit(command, &mut entry),
-            Operation::Lock(call, _) => Verdict::Lock(self.lock(self.last, call)),
+            Operation::Lock(call) => Verdict::Lock(self.lock(meta, call)),
         };
         self.next = Some(Delivery::Entry(entry));
+
+        // Rule replica.locks.apart: Locks do not pass through the application.
+        if matches!(operation, Operation::Lock(_)) {
+            self.withhold_entry();
+        }
         verdict
     }
 
     fn deadline(&self) -> Option<Timestamp> {
-        self.local.get().deadline.into_iter().chain(Application::deadline(&self.locks)).min()
+        Application::deadline(&self.locks)
     }
 
     fn next_notification(&mut self) -> Option<Delivery> {
@@ -370,7 +335,7 @@ impl Application for Feed {
 }
 
 pub(super) const fn version_of(request: &Request<Feed>) -> u8 {
-    if let Request::Command(proposal) = request { proposal.version } else { 0 }
+    if let Request::Command(Operation::Command(command)) = request { command.version } else { 0 }
 }
 
 /// The settings of a node without an ID.
@@ -396,21 +361,22 @@ pub(super) fn disk_options() -> quorate_disk::Options {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use quorate::WallTime;
     use quorate::lock_service::{Reply, Ttl};
 
     #[test]
     fn command_and_head_have_their_golden_bytes() {
         let (mut feed, mut bytes) = (Feed::default(), Vec::new());
         let command = Encoded { version: 2, bytes: Bytes::from_static(b"abc"), id: None, fence: None };
-        let mut proposal = Proposal::new(Operation::Command(command));
+        let operation = Operation::Command(command);
+        encode(&operation, &mut bytes).expect("a vector is never full");
+        assert_eq!(bytes, b"\x01\x02\x03abc\x00\x00");
+
         let wall_time = WallTime::from_unix(Duration::from_micros(9));
-        feed.local.set(Local { deadline: None, wall_time, version: 3 });
-        feed.stamp(&mut proposal);
-        encode(&proposal, &mut bytes).expect("a vector is never full");
-        assert_eq!(bytes, b"\x03\x09\x02\x02\x03abc\x00\x00");
-        let entry = EntryMeta::new(Index::new(300), Timestamp::from_micros(5));
+        let entry =
+            EntryMeta { index: Index::new(300), time: Timestamp::from_micros(5), wall_time, version: 3 };
         Application::tick(&mut feed, entry);
-        Application::apply(&mut feed, entry, &proposal);
+        Application::apply(&mut feed, entry, &operation);
         bytes.clear();
         feed.write_snapshot(&mut bytes).expect("a vector is never full");
         assert_eq!(bytes, [0xac, 0x02, 5, 9, 3, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0]);
@@ -430,11 +396,11 @@ mod tests {
             patience: None,
             is_of_client: true,
         };
-        let mut proposal = Proposal::new(Operation::Lock(Box::new(call), None));
-        feed.stamp(&mut proposal);
+        let operation = Operation::Lock(Box::new(call));
 
         let entry = EntryMeta::new(Index::new(at), Timestamp::from_micros(at));
-        let Verdict::Lock(reply) = Application::apply(feed, entry, &proposal) else {
+        Application::tick(feed, entry);
+        let Verdict::Lock(reply) = Application::apply(feed, entry, &operation) else {
             panic!("it is a lock call")
         };
         reply
@@ -468,23 +434,12 @@ mod tests {
     }
 
     #[test]
-    fn application_gets_only_the_lock_call_that_passes_its_deadline() {
+    fn application_gets_a_lock_call_only_after_a_long_gap() {
         let mut feed = Feed::default();
-        feed.local.set(Local { deadline: Some(Timestamp::from_micros(2)), ..Local::default() });
-        let is_delivered = [1, 2, 3].map(|at| {
+        let is_delivered = [1, MAX_WITHHELD_ENTRIES, MAX_WITHHELD_ENTRIES + 1].map(|at| {
             open(&mut feed, at, at);
             feed.next_notification().is_some()
         });
         assert_eq!(is_delivered, [false, true, false]);
-    }
-
-    #[test]
-    fn proposal_of_a_leader_that_lags_does_not_lower_the_version() {
-        let mut feed = Feed::default();
-        for (index, version) in [(1, 2), (2, 1)] {
-            let entry = EntryMeta::new(Index::new(index), Timestamp::default());
-            Application::apply(&mut feed, entry, &Proposal { version, ..Proposal::new(Operation::Tick) });
-            assert_eq!(feed.last.version, 2);
-        }
     }
 }

@@ -17,9 +17,7 @@ use std::time::Duration;
 use quorate::cluster::{self, Cluster, DiskSpace, Fact};
 use quorate::codec::Malformed;
 use quorate::replicated::{self, Ticket};
-use quorate::{
-    ClusterId, EntryMeta, Index, Instant, Machine, NodeId, Position, Snapshot, Timestamp, WallTime, raft,
-};
+use quorate::{ClusterId, EntryMeta, Index, Instant, Machine, NodeId, Position, Snapshot, Timestamp, raft};
 use tracing::warn;
 
 use super::applier::{Applied, Done, Frozen, Job, Outcome, Purpose, Task};
@@ -27,7 +25,7 @@ use super::backlog::Backlog;
 use super::comparisons::Comparisons;
 use super::history::History;
 use super::lock_waits::LockWaits;
-use super::log::{CommandLog, Delivery, Local};
+use super::log::{CommandLog, Delivery};
 use super::query::Handler;
 use super::state_directory::state_directory;
 use super::submission::{Request, Submission};
@@ -88,7 +86,10 @@ pub struct StateService<S: StateMachine> {
     committed: Index,
     /// The last entry for the application.
     delivered: EntryMeta,
-    local: Local,
+    /// The cluster time at which the application has work to do.
+    state_deadline: Option<Timestamp>,
+    /// The version that all members have agreed on.
+    cluster_version: u8,
     comparisons: Comparisons,
     /// The time since which the log is full, and waits for a snapshot.
     full_since: Option<Instant>,
@@ -174,7 +175,8 @@ impl<S: StateMachine> StateService<S> {
             committed: Index::default(),
             body: None,
             delivered: EntryMeta::default(),
-            local: Local::default(),
+            state_deadline: None,
+            cluster_version: 0,
             comparisons: Comparisons::new(timeout),
             full_since: None,
             overflow: None,
@@ -253,11 +255,6 @@ impl<S: StateMachine> Service for StateService<S> {
 
     const HAS_STATE: bool = true;
 
-    fn set_wall_time(&mut self, now: WallTime, machine: &Cluster<CommandLog>) {
-        self.local.wall_time = now;
-        machine.machine().into_iter().for_each(|log| log.application().local.set(self.local));
-    }
-
     fn on_request(&mut self, now: Instant, request: Request<S>, machine: &mut Cluster<CommandLog>) {
         self.now = now;
         self.open_state(machine);
@@ -289,8 +286,9 @@ impl<S: StateMachine> Service for StateService<S> {
         self.facts.drain(..).for_each(|fact| _ = machine.request(now, cluster::Request::Fact(fact)));
         self.follow_verdict(machine);
         self.release_snapshot(machine);
-        self.local.version = machine.status().version;
-        machine.machine().into_iter().for_each(|log| log.application().local.set(self.local));
+        self.cluster_version = machine.status().version;
+        // Facts are never refused.
+        let _ = machine.request(now, cluster::Request::Fact(Fact::Deadline(self.state_deadline)));
         if now >= self.watch_at {
             self.watch(machine);
         }
@@ -375,7 +373,7 @@ impl<S: StateMachine> Service for StateService<S> {
         self.clients.on_job_done();
         self.note_defect(done.applier.defect());
         let is_trusted = self.difference.is_none();
-        let Self { backlog, observer, local, facts, comparisons, history, .. } = self;
+        let Self { backlog, observer, state_deadline, facts, comparisons, history, .. } = self;
         let mut is_damaged = false;
         let outcome = backlog.on_done(now, done, |effects, applier, took| {
             is_damaged = effects.damage.is_some();
@@ -385,7 +383,7 @@ impl<S: StateMachine> Service for StateService<S> {
             }
             observer.on_applied(shown, applier.applied());
             history.on_applied(applier.applied(), std::mem::take(&mut effects.events), effects.gap);
-            local.deadline = applier.deadline;
+            *state_deadline = applier.deadline;
             if effects.has_hashed_state {
                 comparisons.on_cost(now, took);
             }
@@ -458,7 +456,7 @@ impl<S: StateMachine> Service for StateService<S> {
         self.freezes.drain(..).for_each(|reply| _ = reply.answer(Err(error.clone())));
         self.backlog.close(self.now);
         self.orders.retain(|order| matches!(order, Order::Run(_)));
-        (self.member, self.body, self.local.deadline, self.leader) = (None, None, None, None);
+        (self.member, self.body, self.state_deadline, self.leader) = (None, None, None, None);
         (self.delivered, self.pending_commands, self.facts, self.overflow, self.is_stopping) =
             Default::default();
         (self.has_ended, self.is_report_due, self.is_lost) = (is_final, true, false);

@@ -30,7 +30,6 @@ impl<A: Bounded> Application for Observed<A> {
     const CHECKS_SNAPSHOTS: bool = A::CHECKS_SNAPSHOTS;
     const CHECKS_COMMANDS: bool = A::CHECKS_COMMANDS;
     const NOTIFIES_CLIENTS: bool = A::NOTIFIES_CLIENTS;
-    const IS_STAMPED: bool = A::IS_STAMPED;
     const VERSION: u8 = A::VERSION;
 
     type Command = A::Command;
@@ -56,14 +55,6 @@ impl<A: Bounded> Application for Observed<A> {
 
     fn migrate(&mut self, entry: EntryMeta) {
         self.state.migrate(entry);
-    }
-
-    fn stamp(&self, command: &mut A::Command) {
-        self.state.stamp(command);
-    }
-
-    fn tick_command(&self) -> Option<A::Command> {
-        self.state.tick_command()
     }
 
     fn deadline(&self) -> Option<Timestamp> {

@@ -162,8 +162,7 @@ impl Probe {
         if version > seen.allowed_version {
             return Err(format!("entry {index} has version {version} before the upgrade is finished"));
         }
-        // The timers of a stamped application also need commands of a leader.
-        if last_tick.index.get() == seen.applied() && state.deadline().is_some() && !A::IS_STAMPED {
+        if last_tick.index.get() == seen.applied() && state.deadline().is_some() {
             seen.last_with_timer = Some((*last_tick, bytes));
         }
         Ok(())

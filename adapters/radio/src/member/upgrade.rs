@@ -17,6 +17,7 @@ use embedded_storage::nor_flash::NorFlash;
 use heapless::Vec;
 use quorate::codec::Malformed;
 use quorate::replicated::{CallStatus, Message};
+use quorate::space::Compact;
 use quorate::{Application, Bounded, DurableMachine, Input, Instant, Machine as _, NodeId, raft};
 
 /// Marks the version before a message as that of the sender's firmware.
@@ -36,7 +37,7 @@ const fn ticks(micros: u64) -> u32 {
 }
 
 /// The version byte before a message.
-pub(super) const fn prefix<A: Application>(message: &Message<'_, A::Command>, active: u8) -> u8 {
+pub(super) const fn prefix<A: Application>(message: &Message<'_, A::Command, Compact>, active: u8) -> u8 {
     if let Message::Raft(raft::Message::HeartbeatReply { .. }) = message {
         FIRMWARE_FLAG | A::VERSION
     } else {
@@ -114,7 +115,9 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             return;
         }
         if A::VERSION > 1 && finishes && self.may_finish(now, origin) {
-            return self.stored.machine.upgrade(now, origin.version);
+            // The board repeats its request until the version is active.
+            let _ = self.stored.machine.upgrade(now, origin.version);
+            return;
         }
 
         // A new leader may not have heard each member yet, so it does not refuse the upgrade.
@@ -158,7 +161,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             // Rule radio.upgrade.applied: A member stores the version of an upgrade that it has applied.
             self.admission.raise_version(self.stored.machine.version());
             // Rule radio.upgrade.first: A new cluster begins with the version of its founders.
-            self.stored.machine.upgrade(now, self.admission.version);
+            let _ = self.stored.machine.upgrade(now, self.admission.version);
         }
         Ok(())
     }

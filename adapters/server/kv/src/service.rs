@@ -282,6 +282,7 @@ const DIGEST_ROWS: u64 = 256;
 impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS: usize> Application
     for Service<BYTES, SESSIONS, LOCKS, WAITERS>
 {
+    const VERSION: u8 = crate::VERSION;
     /// The state can take hundreds of megabytes, too much to check at run time. Tests cover the encoding.
     const CHECKS_SNAPSHOTS: bool = false;
     /// Longer than a lock takes to pass to the next waiter, also with slow disks.

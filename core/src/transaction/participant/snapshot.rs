@@ -16,11 +16,6 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 
 impl<A: Transactional> Participant<A> {
-    pub(super) fn encode(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-        self.encode_own_state(sink)?;
-        self.application.write_snapshot(sink)
-    }
-
     pub(super) fn freeze(&self) -> Option<FrozenSnapshot> {
         let rest = self.application.freeze()?;
         let mut encoded = Vec::new();
@@ -29,7 +24,7 @@ impl<A: Transactional> Participant<A> {
     }
 
     /// Encodes everything but the application.
-    fn encode_own_state(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+    pub(super) fn encode_own_state(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
         codec::encode(&(VERSION, self.latest_timestamp, self.grants_due_at), sink)?;
         codec::encode(&(self.transactions.pending(), self.transactions.records()), sink)?;
         self.lock_manager.write_snapshot(sink)

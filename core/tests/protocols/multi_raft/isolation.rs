@@ -36,7 +36,7 @@ fn request_for_an_unknown_group_is_handed_back() {
 #[test]
 fn message_for_an_unknown_group_is_dropped_and_counted() {
     let mut cluster = Cluster::new(four_groups);
-    let message = replicated::Message::Forward(quorate::Batch::empty());
+    let message = replicated::Message::Forward { version: 0, operations: quorate::Batch::empty() };
     let input = Input::Message { from: node(NODES[1]), message: Message::Group { group: group(9), message } };
     let node = cluster.node_mut(NODES[0]);
     while node.poll().is_some() {}

@@ -341,7 +341,7 @@ fn follower_with_an_unforwarded_command_stays_active() {
     let (leader, number) = led_group(&cluster);
     let follower = cluster.followers(number)[0];
     let is_lost = |envelope: &Envelope| {
-        matches!(envelope.decoded(), Message::Group { message: replicated::Message::Forward(_), .. })
+        matches!(envelope.decoded(), Message::Group { message: replicated::Message::Forward { .. }, .. })
     };
     cluster.submit(leader, number, add(1));
     let ticket = cluster.submit(follower, number, add(1));

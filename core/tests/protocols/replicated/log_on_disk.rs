@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// The window has 32 entries of about 20 bytes.
+/// The window has 32 entries of about 40 bytes.
 fn on_disk<const LOG_BYTES: u64>(id: u64) -> Settings<Space> {
     Settings { log_bytes: LOG_BYTES, snapshot_entries: 6, ..settings(id) }
 }
@@ -179,7 +179,7 @@ fn transfer_ends_although_the_leader_writes_many_windows() {
 #[test]
 fn fill_is_abandoned_at_the_limit_or_on_a_full_disk() {
     for (is_full, advice) in [(false, "Raise the size"), (true, "Free some space")] {
-        let mut cluster = Cluster::with(on_disk::<2000>);
+        let mut cluster = Cluster::with(on_disk::<2600>);
         let (leader, follower) = begin_transfer(&mut cluster);
         cluster.flood(leader, 50);
         assert_eq!(cluster.hosts[&leader].app.abandoned_fills, []);
@@ -314,6 +314,9 @@ fn follower_that_answers_and_stores_nothing_holds_the_log_only_once() {
 #[test]
 fn fill_ends_for_a_follower_that_always_has_entries_in_flight() {
     let mut cluster = Cluster::with(on_disk::<100_000>);
+    // A leader keeps trailing entries up to the size of its snapshot. With a second session, that is one
+    // entry.
+    cluster.add(cluster.follower(), 0);
     let (leader, follower) = begin_transfer(&mut cluster);
     cluster.isolated.clear();
     while cluster.hosts[&follower].app.loaded_snapshots.is_empty() {

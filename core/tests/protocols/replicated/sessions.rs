@@ -127,8 +127,10 @@ fn snapshot_completes_the_commands_that_it_covers() {
     let tickets =
         [10, 100].map(|number| cluster.request(follower, Request::Command(SumCommand::Add(number))));
     cluster.lose(move |sent| sent.to == follower);
+    cluster.run();
     for _ in 0..40 {
-        cluster.add(leader, 0);
+        cluster.pad_log(leader, 1);
+        cluster.advance(Duration::from_millis(30));
     }
     cluster.heal();
     cluster.advance(Duration::from_secs(2));

@@ -1,6 +1,7 @@
 //! Cluster time across changes of leader.
 
 use super::*;
+use quorate::WallTime;
 
 #[test]
 fn cluster_time_advances_on_every_node() {
@@ -132,4 +133,48 @@ fn command_in_the_batch_of_the_last_vote_gets_the_current_time() {
     let outcome = cluster.outcome(sender, ticket);
     let Some(Outcome::Applied { entry, .. }) = outcome else { panic!("{outcome:?}") };
     assert!(entry.time.as_micros() >= 30_000_000, "{entry:?}");
+}
+
+#[test]
+fn deadline_of_the_host_gets_a_tick_although_a_command_has_passed_it() {
+    let mut cluster = Cluster::with(with_rare_ticks);
+    let leader = cluster.leader();
+    let due = cluster.node(leader).time();
+
+    // The entry is later than the deadline, and still in flight when the host reports.
+    cluster.advance(Duration::from_millis(10));
+    cluster.forward(leader, &[LogOperation::OpenSession { client_id: 7 }]);
+    let before = cluster.node(leader).last_entry().index;
+    cluster.act(leader, |node, _| node.set_deadline(Some(due)));
+    assert_eq!(cluster.node(leader).last_entry().index, before.next());
+
+    cluster.advance(Duration::from_secs(1));
+    assert_eq!(cluster.node(leader).last_entry().index, before.next(), "one tick serves the deadline");
+}
+
+/// Replies with the time of day of the entry.
+#[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
+struct Calendar;
+
+impl quorate::State for Calendar {
+    type Command = ();
+    type Reply = WallTime;
+
+    fn apply(&mut self, entry: quorate::EntryMeta, (): &()) -> WallTime {
+        entry.wall_time
+    }
+}
+
+#[test]
+fn command_has_the_time_of_day_of_the_leader() {
+    let mut cluster = Driver::<Replicated<Calendar, Space>>::of(3, Settings::new);
+    cluster.expire(1);
+    cluster.run();
+
+    let date_of = |id| WallTime::from_unix(Duration::from_secs(1000 * id));
+    for id in 1..=3 {
+        cluster.node_mut(id).set_wall_time(date_of(id));
+    }
+    let outcome = cluster.request_outcome(2, Request::Command(()));
+    assert!(matches!(outcome, Outcome::Applied { reply, .. } if reply == date_of(1)), "{outcome:?}");
 }

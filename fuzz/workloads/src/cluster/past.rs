@@ -44,7 +44,11 @@ pub(super) fn age<M: Shape>(settings: &Settings<M>, starts: u64, disk: &mut Disk
     let term = Term::new(1);
     let entry = |operation| Entry {
         term,
-        content: Content::Command(StampedOperation { time: Default::default(), operation }),
+        content: Content::Command(StampedOperation {
+            time: Default::default(),
+            wall_time: Default::default(),
+            operation,
+        }),
     };
     let entries: Vec<_> =
         [LogOperation::OpenSession { client_id: 1 }].into_iter().chain(operations).map(entry).collect();

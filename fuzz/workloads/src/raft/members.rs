@@ -440,7 +440,7 @@ impl ExploredWorkload<Machine> for Checked<Operators> {
     fn is_obsolete(machine: &Machine, message: &Message<'_, CounterCommand>) -> bool {
         match message {
             Message::Raft(message) => is_obsolete(&machine.status(), message),
-            Message::Forward(_) | Message::Flush { .. } | Message::FlushReply { .. } => false,
+            Message::Forward { .. } | Message::Flush { .. } | Message::FlushReply { .. } => false,
         }
     }
 }

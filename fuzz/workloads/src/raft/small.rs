@@ -164,7 +164,7 @@ impl ReplicatedClients<Machine> for Clients {
         Ok(())
     }
 
-    fn on_sent(&mut self, at: At, _: NodeId, message: &Message<'_, Command>) -> Check {
+    fn on_sent(&mut self, at: At, _: NodeId, message: &Message<'_, Command, Compact<NUMBER_BITS>>) -> Check {
         let is_raft = matches!(message, Message::Raft(_));
         ensure(is_raft, "a node without forwarding forwards nothing", || at.node.to_string())
     }

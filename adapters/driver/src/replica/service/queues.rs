@@ -10,7 +10,7 @@ use quorate::{Index, Instant, Machine};
 use super::{Difference, MAX_QUEUED_BYTES, MAX_WAITERS, PERIODS_PER_TIMEOUT, StateService};
 use crate::replica::backlog::Waiter;
 use crate::replica::call::Call;
-use crate::replica::log::{CommandLog, Feed, Operation, Proposal, Verdict};
+use crate::replica::log::{CommandLog, Feed, Operation, Verdict};
 use crate::replica::submission::{Request, RequestKind, Submission};
 use crate::replica::{Error, ErrorKind, StateMachine};
 
@@ -67,7 +67,7 @@ impl<S: StateMachine> StateService<S> {
                 _ if submission.arrived_at().after(self.timeout) <= self.now => Err(Some(self.unavailable())),
                 // Rule replica.locks.stall: Locks do not wait for the application.
                 Submission::Lock(call, _) if self.applies_log() => {
-                    propose(machine, self.now, Operation::Lock(call.clone(), None))
+                    propose(machine, self.now, Operation::Lock(call.clone()))
                 }
                 Submission::Lock(..) => Err(None),
                 _ if !is_open => Err(None),
@@ -126,7 +126,7 @@ impl<S: StateMachine> StateService<S> {
     /// migrations in it. Before it, a restored cluster shows an old index, from which no watch can start.
     pub(super) fn awaits_first_entry(&self) -> bool {
         let first = self.cluster.map(|cluster| cluster.first_index(self.committed)).unwrap_or_default();
-        let awaits_migrations = self.delivered.index == Index::default() && self.local.version > 1;
+        let awaits_migrations = self.delivered.index == Index::default() && self.cluster_version > 1;
         // Rule replica.restore.index: A restored cluster serves no read before its own first entry.
         awaits_migrations || self.delivered.index < first
     }
@@ -134,10 +134,9 @@ impl<S: StateMachine> StateService<S> {
     /// Proposes the entries that no caller asks for.
     pub(super) fn propose_own(&mut self, machine: &mut Cluster<CommandLog>) {
         let (is_leader, is_ready) = (self.report.status.is_leader, self.is_open());
-        let lacks_entry = self.delivered.version < self.local.version || self.awaits_first_entry();
-        // Rule replica.upgrade.entry: An upgrade takes effect without a command.
-        if is_ready && is_leader && lacks_entry {
-            let _ = propose(machine, self.now, Operation::Tick);
+        // An idle cluster would never append that entry, and a comparison changes no state.
+        if is_ready && is_leader && self.awaits_first_entry() {
+            let _ = propose(machine, self.now, Operation::Compare);
         }
         // Only a later comparison ends a dispute, and no caller gets a command into the log meanwhile.
         let is_disputed = self.difference.as_ref().is_some_and(Difference::is_disputed);
@@ -167,7 +166,7 @@ fn propose(
     now: Instant,
     operation: Operation,
 ) -> Result<Ticket, Option<Error>> {
-    request(machine, now, replicated::Request::Command(Proposal::new(operation)))
+    request(machine, now, replicated::Request::Command(operation))
 }
 
 /// The error is `None` if the machine may take the request later.

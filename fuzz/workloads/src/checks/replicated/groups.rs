@@ -5,6 +5,7 @@ use crate::checks::raft::{History, TimingChecker};
 use quorate::multi_raft::{self, MultiRaft};
 use quorate::raft::{Record, Status};
 use quorate::replicated::{Event, Message};
+use quorate::space::Profile;
 use quorate::transaction::{self, TransactionManager, Transactional};
 use quorate::{Application, DurableMachine, GroupId, NodeId, Replicated, Space};
 use quorate_sim::{At, BrokenInvariant, Check};
@@ -102,7 +103,13 @@ impl<T> Base<T> {
         path.into_iter().for_each(|path| self.coverage.hit(path));
     }
 
-    fn on_sent<C: Serialize>(&mut self, at: At, to: NodeId, id: GroupId, message: &Message<'_, C>) -> Check {
+    fn on_sent<C: Serialize, P: Profile>(
+        &mut self,
+        at: At,
+        to: NodeId,
+        id: GroupId,
+        message: &Message<'_, C, P>,
+    ) -> Check {
         let Message::Raft(message) = message else { return Ok(()) };
         let Group { history, has_new_leader, .. } = self.group(id);
         let leaders = history.leader_count();

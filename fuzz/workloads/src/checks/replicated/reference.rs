@@ -287,7 +287,8 @@ where
         let (index, &AppliedEntry { time, notifications, .. }) = (self.applied().next(), self.last());
         let mut entry =
             AppliedEntry { time, is_stamped: false, executed: None, notifications, hashes: (None, None) };
-        if let Some((StampedOperation { time, operation }, stamped)) = self.written.remove(&(index, term)) {
+        if let Some((StampedOperation { time, operation, .. }, stamped)) = self.written.remove(&(index, term))
+        {
             (entry.time, entry.is_stamped) = (entry.time.max(time), true);
             let command = self.command_to_execute(index, operation);
             self.model.check_stamp(index, &stamped, command.as_ref())?;
@@ -320,7 +321,7 @@ where
         operation: LogOperation<A::Command>,
     ) -> Option<A::Command> {
         match operation {
-            LogOperation::Tick | LogOperation::Upgrade { .. } => {}
+            LogOperation::Tick | LogOperation::Upgrade { .. } | LogOperation::Call { .. } => {}
             LogOperation::OpenSession { client_id } => self.sessions.open(index, client_id),
             LogOperation::Apply { session, sequence, acknowledged, command } => {
                 return self.sessions.submit(index, session, sequence, acknowledged).then_some(command)?;

@@ -1,0 +1,69 @@
+//! Ticks: entries that only let time pass, so that timers expire in an idle cluster.
+//!
+//! A leader appends a tick at the next deadline. Before that, it appends one in each `tick_interval`, because
+//! a cluster whose nodes all restart continues from the last logged time.
+//!
+//! A deadline comes from the [application](Application::deadline), or from the host if that applies the
+//! commands outside this machine. The application sees each entry, so any entry serves its deadline. A host
+//! may withhold commands from its state, so only a tick serves the host's deadline.
+
+use super::{ENVELOPE_BYTES, LogOperation, Replicated};
+use crate::space::HeapOnly;
+use crate::{Application, Space, Timestamp};
+
+/// The timer of a state that the host keeps outside the machine.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct HostTimer {
+    pub(super) deadline: Option<Timestamp>,
+    /// The time of the last tick that this node has appended in its present leadership.
+    pub(super) last_tick: Timestamp,
+}
+
+impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
+    Replicated<A, S, SESSIONS, REPLIES>
+{
+    /// Returns true if the application or the host waits for a time.
+    pub(super) fn has_deadline(&self) -> bool {
+        let host_deadline = self.host_timer.get().and_then(|timer| timer.deadline);
+        self.application.deadline().is_some() || host_deadline.is_some()
+    }
+
+    /// On a leader, appends a tick if one is due.
+    pub(super) fn propose_tick(&mut self) {
+        if self.next_tick().is_some_and(|time| time <= self.clock.estimate(self.now)) {
+            self.propose(LogOperation::Tick);
+        }
+    }
+
+    /// The cluster time at which this node appends the next tick.
+    pub(super) fn next_tick(&self) -> Option<Timestamp> {
+        // A full log accepts no tick. This is evaluated again once it has space.
+        let may_tick = self.clock.is_running()
+            && self.raft.accepts_command(ENVELOPE_BYTES)
+            && !self.is_tick_waiting_for_transfer();
+        if !may_tick {
+            return None;
+        }
+
+        let for_application = self.application.deadline().map(|due| self.tick_for(due, self.last_stamp));
+        let Some(&HostTimer { deadline: Some(due), last_tick }) = self.host_timer.get() else {
+            return for_application;
+        };
+
+        // Rule replicated.tick.host: Only a tick serves the deadline of the host.
+        let for_host = self.tick_for(due, last_tick);
+        Some(for_application.map_or(for_host, |time| time.min(for_host)))
+    }
+
+    /// The time of the next tick for a deadline, if the log serves the deadlines up to `served`.
+    fn tick_for(&self, due: Timestamp, served: Timestamp) -> Timestamp {
+        let periodic = self.last_stamp.max(self.clock.applied()).after(self.limits.tick_interval);
+
+        // The state ticks before a command. So a deadline that the last command has set needs another entry,
+        // even if it is not later than that command.
+        // Rule replicated.tick.due: A command does not serve the deadline that it has set itself.
+        let is_new = self.ends_with_command && self.applied.index == self.raft.last_entry().index;
+        let is_served = due <= served && !is_new;
+        if is_served { periodic } else { due.min(periodic) }
+    }
+}

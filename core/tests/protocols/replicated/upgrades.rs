@@ -1,0 +1,116 @@
+//! The version of the application in the log.
+
+use crate::driver::{Driver, assert_outcome};
+use quorate::groups::Groups;
+use quorate::raft::Role;
+use quorate::replicated::{Outcome, Request, Settings, UpgradeError};
+use quorate::space::Heap;
+use quorate::{EntryMeta, Replicated, State};
+use std::time::Duration;
+
+/// Counts its migrations.
+#[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
+struct Migrations(u8);
+
+impl State for Migrations {
+    const VERSION: u8 = 3;
+
+    type Command = ();
+    /// The version of the entry, and the number of migrations before it.
+    type Reply = (u8, u8);
+
+    fn apply(&mut self, entry: EntryMeta, (): &()) -> (u8, u8) {
+        (entry.version, self.0)
+    }
+
+    fn migrate(&mut self, _: EntryMeta) {
+        self.0 += 1;
+    }
+}
+
+type Cluster = Driver<Replicated<Migrations, Heap<3, 32, 16>>>;
+
+/// Three nodes, of which the first one leads. Each has opened its session.
+fn started() -> Cluster {
+    let mut cluster = Cluster::of(3, Settings::new);
+    cluster.expire(1);
+    cluster.run();
+    for id in 1..=3 {
+        assert_eq!(command(&mut cluster, id), (1, 0));
+    }
+    cluster
+}
+
+fn command(cluster: &mut Cluster, id: u64) -> (u8, u8) {
+    match cluster.request_outcome(id, Request::Command(())) {
+        Outcome::Applied { reply, .. } => reply,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn upgrade_runs_each_migration_once_and_survives_a_snapshot() {
+    let mut cluster = started();
+    assert_eq!(cluster.act(1, |node, now| node.upgrade(now, 3)), Ok(()));
+    for _ in 0..40 {
+        assert_eq!(command(&mut cluster, 1), (3, 2));
+    }
+
+    assert!(!cluster.host(2).disk.snapshots.is_empty(), "the log was compacted");
+    cluster.restart(2);
+    assert_eq!(cluster.node(2).version(), 3);
+    assert_eq!(command(&mut cluster, 2), (3, 2));
+}
+
+#[test]
+fn upgrade_that_cannot_be_appended_is_refused() {
+    let mut cluster = started();
+    assert_eq!(cluster.act(2, |node, now| node.upgrade(now, 2)), Err(UpgradeError::NotLeader));
+    assert_eq!(cluster.act(1, |node, now| node.upgrade(now, 4)), Err(UpgradeError::UnknownVersion));
+
+    assert_eq!(cluster.act(1, |node, now| node.upgrade(now, 2)), Ok(()));
+    assert_eq!(cluster.act(1, |node, now| node.upgrade(now, 3)), Err(UpgradeError::Busy));
+}
+
+#[test]
+fn required_version_becomes_active_without_a_command() {
+    let mut cluster = started();
+    cluster.act(1, |node, _| node.require_version(2));
+    cluster.advance(Duration::from_millis(100));
+    assert_eq!([1, 2, 3].map(|id| cluster.node(id).version()), [2; 3]);
+}
+
+#[test]
+fn required_version_is_limited_to_that_of_the_release() {
+    let mut cluster = started();
+    cluster.act(1, |node, _| node.require_version(9));
+    assert_eq!(command(&mut cluster, 1), (3, 2));
+}
+
+#[test]
+fn version_of_a_follower_precedes_its_command_at_a_leader_that_lags() {
+    let mut cluster = started();
+    cluster.act(2, |node, _| node.require_version(2));
+    assert_eq!(command(&mut cluster, 2), (2, 1));
+}
+
+#[test]
+fn required_version_is_appended_again_after_its_entry_was_lost() {
+    let mut cluster = started();
+    cluster.isolated = vec![1];
+    cluster.act(1, |node, _| node.require_version(2));
+    cluster.advance(Duration::from_secs(2));
+    cluster.heal();
+    cluster.advance(Duration::from_secs(2));
+    assert_eq!(cluster.node(1).version(), 1, "the next leader has replaced the entry");
+
+    for id in [2, 3] {
+        cluster.act(id, |node, now| node.hand_over(now, Some(quorate::NodeId::new(1))));
+    }
+    cluster.advance(Duration::from_millis(500));
+    assert_eq!(cluster.node(1).status().role, Role::Leader);
+
+    let ticket = cluster.request(3, Request::Command(()));
+    cluster.advance(Duration::from_millis(100));
+    assert_outcome!(cluster, 3, ticket, Outcome::Applied { reply: (2, 1), .. });
+}
