@@ -94,7 +94,10 @@ impl fmt::Display for Malformed {
             Self::Trailing => f.write_str("bytes after the end of the content"),
             Self::Checksum => f.write_str("checksum mismatch"),
             Self::Version(version) => {
-                write!(f, "format version {version} is not supported, this build uses version {VERSION}")
+                write!(
+                    f,
+                    "format version {version} is not supported: use the build that has written the data"
+                )
             }
             Self::Cluster(cluster) => {
                 write!(f, "the frame belongs to cluster {}: check the peer addresses", cluster.get())

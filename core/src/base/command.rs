@@ -29,6 +29,10 @@ pub trait Command: Clone + Debug + Serialize + DeserializeOwned + 'static {
     /// skip both checks. If the claim is wrong, a node may store a log that it cannot read back.
     const IS_VERIFIED: bool = false;
 
+    /// The first byte of each record of a [`Raft`](crate::Raft) log with these commands. A node refuses
+    /// records with another one, and so does not take an earlier encoding of the type for damage.
+    const RECORD_VERSION: u8 = codec::VERSION;
+
     /// Size of the encoding, which counts toward the limits of logs and messages. The default measures it.
     ///
     /// Override this method if the type has a quicker way. The result may be too large, but a command whose

@@ -9,8 +9,8 @@ use super::membership::MEMBERS_MISSING;
 use super::message::{Campaign, Round};
 use super::{Config, Event, Message, Raft, Record, Ticket};
 use crate::codec::{
-    BufferFull, Malformed, Sink, VERSION, decode, decode_batch, decode_bool, decode_into, decode_numbers,
-    encode, encode_batch, encode_numbers,
+    BufferFull, Malformed, Sink, decode, decode_batch, decode_bool, decode_into, decode_numbers, encode,
+    encode_batch, encode_numbers,
 };
 use crate::{
     Command, DurableMachine, Index, Instant, Position, RecordKind, Records, RestoreError, Retained,
@@ -282,11 +282,11 @@ fn decode_snapshot_id(input: &mut &[u8]) -> Result<SnapshotId, Malformed> {
     Ok(SnapshotId { digest, ..SnapshotId::new(position(term, index), size) })
 }
 
-fn encode_record<C: Serialize, S: Space>(
+fn encode_record<C: Command, S: Space>(
     record: &Record<'_, C>,
     sink: &mut dyn Sink,
 ) -> Result<(), BufferFull> {
-    sink.put(&[VERSION])?;
+    sink.put(&[C::RECORD_VERSION])?;
     match record {
         Record::HardState { term, vote } => encode(&(0_u8, term, vote), sink),
         Record::Append { after, commit, entries } => {
@@ -321,12 +321,10 @@ fn encode_record<C: Serialize, S: Space>(
 }
 
 /// Decodes a record from all of `bytes`.
-pub(super) fn decode_record<C: DeserializeOwned, S: Space>(
-    mut bytes: &[u8],
-) -> Result<Record<'_, C>, Malformed> {
+pub(super) fn decode_record<C: Command, S: Space>(mut bytes: &[u8]) -> Result<Record<'_, C>, Malformed> {
     let input = &mut bytes;
     let version = decode::<u8>(input)?;
-    if version != VERSION {
+    if version != C::RECORD_VERSION {
         return Err(Malformed::Version(version));
     }
 

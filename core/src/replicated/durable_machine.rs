@@ -2,13 +2,13 @@
 
 use super::clock::ClusterClock;
 use super::forward::Delivery;
+use super::operation::format_version;
 use super::output::{Event, Message};
 use super::session::Sessions;
 use super::{Outcome, OwnSession, Pace, PendingCommands, Replicated, StampedOperation, Ticket};
 use crate::application::{Application, Timestamp};
 use crate::codec::{
-    BufferFull, Malformed, Sink, VERSION, decode, decode_batch, decode_numbers, encode, encode_batch,
-    encode_numbers,
+    BufferFull, Malformed, Sink, decode, decode_batch, decode_numbers, encode, encode_batch, encode_numbers,
 };
 use crate::raft::{Config, Member, Raft, Record, TooManyMembers};
 use crate::rng::mix;
@@ -391,7 +391,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             return Ok(());
         }
         let (version, time): (u8, Timestamp) = decode(&mut bytes)?;
-        if version != VERSION {
+        if version != format_version::<S::Profile>() {
             return Err(Malformed::Version(version).into());
         }
         self.version = match decode(&mut bytes)? {

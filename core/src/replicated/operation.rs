@@ -59,6 +59,11 @@ pub enum LogOperation<C> {
     },
 }
 
+/// The version of the format of entries and snapshots. Each profile has its own format.
+pub(super) const fn format_version<P: Profile>() -> u8 {
+    if P::IS_COMPACT { 1 } else { 2 }
+}
+
 impl<C, P> Command for StampedOperation<C, P>
 where
     C: Clone + Debug + Serialize + DeserializeOwned + 'static,
@@ -66,6 +71,7 @@ where
 {
     /// The node that accepted the command has checked it, and its size is measured.
     const IS_VERIFIED: bool = true;
+    const RECORD_VERSION: u8 = format_version::<P>();
 
     fn size_bytes(&self) -> usize {
         size_of::<Timestamp>() + size_of::<P::LoggedWallTime>() + self.operation.size_bytes()

@@ -1,12 +1,13 @@
 //! Snapshots of the replicated state: their encoding, and when a node writes one.
 
 use super::Replicated;
+use super::operation::format_version;
 use super::output::ReplicatedPlan;
 use super::session::Sessions;
 use super::upgrade::write_application;
 use crate::application::{Application, Timestamp};
 use crate::bounded::{Bounded, NUMBER_BYTES};
-use crate::codec::{BufferFull, Sink, VERSION, encode};
+use crate::codec::{BufferFull, Sink, encode};
 use crate::raft::Member;
 use crate::{Index, Snapshot, Space};
 
@@ -66,7 +67,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 {
     /// Encodes everything but the application.
     fn write_header(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-        encode(&(VERSION, self.time), sink)?;
+        encode(&(format_version::<S::Profile>(), self.time), sink)?;
         sink.put(&[self.version])?;
         encode(&(self.members.len() as u64), sink)?;
         self.members.iter().try_for_each(|member| encode(member, sink))?;

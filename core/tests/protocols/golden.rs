@@ -333,8 +333,19 @@ fn wrapped_raft_message_bytes_are_stable() {
     );
     assert_record_bytes::<ReplicatedNode>(
         &Record::Append { after: Index::new(5), commit: Index::new(4), entries },
-        &[1, 1, 5, 4, 1, 2, 1, 0xE8, 7, 6, 1, 7],
+        &[2, 1, 5, 4, 1, 2, 1, 0xE8, 7, 6, 1, 7],
     );
+}
+
+#[test]
+fn log_without_the_time_of_day_is_refused_and_not_taken_for_damage() {
+    let records = [&[1, 1, 0, 0, 1, 1, 1, 0xE8, 7, 0][..]].into_iter();
+    let id = NodeId::new(1);
+    let stored = StoredState { records, snapshots: &[] };
+
+    let error = ReplicatedNode::restore(&Settings::new(id, &[id]), 1, Instant::default(), stored).err();
+    assert_eq!(error, Some(Malformed::Version(1).into()));
+    assert!(error.is_some_and(|error| !error.is_damaged()));
 }
 
 /// The whole state of a leader, after a follower has opened a session and sent two commands.
@@ -370,7 +381,7 @@ fn snapshot_bytes_are_stable() {
     let sum = [0xC8, 1];
     let state = [&sessions[..], &session, &replies, &sum].concat();
     let (time, members) = ([0], [2, 1, 1, 2, 1]);
-    let expected = [&[1], &time[..], &[1], &members, &state].concat();
+    let expected = [&[2], &time[..], &[1], &members, &state].concat();
     assert_eq!(snapshot_bytes::<Fixed<3, 8>>(), expected);
     assert_eq!(snapshot_bytes::<Heap<3, 8>>(), expected);
 }

@@ -14,7 +14,7 @@ pub type LockNode<S> = Replicated<LockTable<S, 4, 4, 4, 32>, S, 4, 4>;
 /// same digest, in every build and on every platform.
 pub const STEPS: u32 = 20_000;
 pub const DIGESTS: [(u64, u64); 3] =
-    [(1, 0x71139a684accbf72), (2, 0xe90e385114be222d), (3, 0x4ed7bf29b003e0f2)];
+    [(1, 0xa13fecfb743b4e24), (2, 0xae0d4a1c026f75fd), (3, 0x96be6bb4ea741c3e)];
 
 /// Settings for messages of at most two small frames.
 pub fn settings<S: Space>(id: NodeId) -> Settings<S> {
