@@ -1,4 +1,4 @@
-//! Commands of any number of clients, each in one entry, for a node that queues none.
+//! Calls: commands that the leader appends directly, without a queue or an entry that opens a session.
 
 use super::{LogOperation, Reason, Replicated};
 use crate::{Application, EntryMeta, Index, Instant, Space, codec};
@@ -9,17 +9,17 @@ use serde::{Deserialize, Serialize};
 /// A call takes effect at most once, and never after a later call of its client. That holds for ever,
 /// although only the last `SESSIONS` clients have a session. The first call of a client opens one.
 ///
-/// The proof is `since`. A call that was applied has used its session after that index. Sessions are removed
-/// in the order of their last use. So the call is new if its client has no session, and none that was used
-/// after `since` has been removed.
+/// The index `since` makes that possible. If the call was applied, its session was used after that index.
+/// Sessions are evicted in the order of their last use. So a call without a session is new, provided that no
+/// evicted session was used after `since`.
 ///
 /// Calls replace [`Request`](super::Request)s for commands in the [`Compact`](crate::space::Compact) profile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Call {
     /// The ID of the client.
     pub client: u64,
-    /// Greater than 0, and than that of the client's earlier calls. A client that has lost count begins at
-    /// random.
+    /// Greater than 0, and greater than the numbers of the client's earlier calls. A client that has lost
+    /// count starts at a random number.
     pub number: u64,
     /// An index up to which the call is known to have had no effect: one that a node had applied before the
     /// client first sent the call, or one at which the call was [new](CallStatus::New).
@@ -31,7 +31,7 @@ pub struct Call {
 pub enum CallStatus<'a, R> {
     /// The call has had no effect so far.
     New,
-    /// This entry has applied the call. It has a reply if it had a command.
+    /// The call was applied in this entry. A call with a command has a reply.
     Applied(Index, Option<&'a R>),
     /// The call is refused, since it may have been applied, or its client has made a later one.
     Stale,
@@ -47,7 +47,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
     /// Returns true if the log is full, or waits for a follower that catches up.
     pub fn delays_calls(&self) -> bool {
-        self.is_waiting_for_transfer() || self.is_log_nearly_full() && !self.is_exhausted()
+        self.is_waiting_for_transfer() || (self.is_log_nearly_full() && !self.is_exhausted())
     }
 
     /// Appends a call to the log. No event follows: its [status](Self::call_status) changes, unless this node
@@ -65,6 +65,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     ) -> Result<(), Reason> {
         const { assert!(!S::FORWARDING, "calls need the profile `Compact`") };
         self.advance_clock(now);
+
         if self.is_exhausted() {
             return Err(Reason::Exhausted);
         }
@@ -72,6 +73,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if command.as_ref().map_or(0, codec::encoded_bytes) > limit_bytes {
             return Err(Reason::TooLarge { limit_bytes });
         }
+
         let is_ready = call.number > 0
             && self.accepts_calls()
             && !self.delays_calls()

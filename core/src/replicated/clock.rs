@@ -13,16 +13,22 @@
 
 use crate::{Index, Instant, Term, Timestamp};
 
+/// A cluster time, and the local time at which it was current. Estimates count from here.
+#[derive(Clone, Copy, Debug, Default)]
+struct Anchor {
+    time: Timestamp,
+    at: Instant,
+}
+
 /// A node's knowledge of cluster time.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ClusterClock {
     /// The time of the last applied entry.
     applied: Timestamp,
-    /// A cluster time, and the local time at which it was current.
-    anchor: (Timestamp, Instant),
+    anchor: Anchor,
     /// The term in which this node leads and keeps its anchor.
     leading_term: Option<Term>,
-    /// The local time of the last message between this node and a leader or, if it led, a follower.
+    /// The local time of the last message from a leader. A leader counts the replies of its followers.
     heard_at: Instant,
 }
 
@@ -34,19 +40,18 @@ impl ClusterClock {
 
     /// The clock of a state from a snapshot.
     pub(super) const fn starting_at(time: Timestamp, now: Instant) -> Self {
-        Self { applied: time, anchor: (time, now), leading_term: None, heard_at: now }
+        Self { applied: time, anchor: Anchor { time, at: now }, leading_term: None, heard_at: now }
     }
 
     /// The estimated cluster time.
     pub(super) fn estimate(&self, now: Instant) -> Timestamp {
-        let (time, at) = self.anchor;
+        let Anchor { time, at } = self.anchor;
         self.applied.max(time.after(now.since(at)))
     }
 
     /// The local time at which cluster time will reach `time`, estimated.
     pub(super) fn instant_at(&self, time: Timestamp) -> Instant {
-        let (anchor_time, at) = self.anchor;
-        at.after(time.since(anchor_time))
+        self.anchor.at.after(time.since(self.anchor.time))
     }
 
     /// The timestamp for a new entry.
@@ -59,7 +64,7 @@ impl ClusterClock {
         self.leading_term.is_some()
     }
 
-    /// The cluster had a leader at this local time.
+    /// Records that the cluster had a leader at this local time.
     pub(super) const fn on_leader_heard(&mut self, now: Instant) {
         self.heard_at = now;
     }
@@ -75,15 +80,20 @@ impl ClusterClock {
         // Rule clock.monotonic: Replicated time never goes back.
         self.applied = self.applied.max(stamp.unwrap_or_default());
         assert!(self.applied >= before, "replicated time never goes back");
-        self.leading_term.take_if(|leading| *leading != term);
+
+        if self.leading_term.is_some_and(|leading| leading != term) {
+            self.leading_term = None;
+        }
+
         // Rule clock.leader: The entries of a leader do not slow its own clock.
         let is_follower = self.leading_term.is_none();
-        // On a leader, an entry is ahead if it has the time that passed under the previous one.
-        let is_ahead = self.applied > self.anchor.0.after(now.since(self.anchor.1));
+        // An entry is ahead of its leader's clock if it adds the time that passed under the previous leader.
+        let is_ahead = self.applied > self.anchor.time.after(now.since(self.anchor.at));
         // Rule clock.unstamped: An entry without a timestamp does not discard the time since the last one.
         if stamp.is_some() && (is_follower || is_ahead) {
-            self.anchor = (self.applied, now);
+            self.anchor = Anchor { time: self.applied, at: now };
         }
+
         self.applied
     }
 
@@ -93,7 +103,7 @@ impl ClusterClock {
         let leads = first.is_some_and(|first| first <= applied);
         // Rule clock.start: The clock of a new leader starts at the time of the last applied entry.
         if leads && self.leading_term != Some(term) {
-            self.anchor = (self.applied, now);
+            self.anchor = Anchor { time: self.applied, at: now };
         }
         self.leading_term = leads.then_some(term);
     }
@@ -114,6 +124,7 @@ mod tests {
         clock.on_applied(Term::new(1), Some(Timestamp::from_micros(100)), at(0));
         clock.on_role(Term::new(2), Some(Index::new(9)), Index::new(8), at(0));
         assert_eq!(clock.stamp(at(50)).as_micros(), 100);
+
         clock.on_applied(Term::new(2), None, at(60));
         clock.on_role(Term::new(2), Some(Index::new(9)), Index::new(9), at(60));
         assert_eq!(clock.stamp(at(70)).as_micros(), 110);
@@ -124,10 +135,12 @@ mod tests {
         let mut clock = ClusterClock::default();
         clock.on_applied(Term::new(1), None, at(0));
         clock.on_role(Term::new(1), Some(Index::new(1)), Index::new(1), at(0));
+
         for step in 1..=10 {
             let stamp = clock.stamp(at(step * 100));
             clock.on_applied(Term::new(1), Some(stamp), at(step * 100 + 90));
         }
+
         assert_eq!(clock.estimate(at(2000)).as_micros(), 2000);
         assert_eq!(clock.instant_at(Timestamp::from_micros(3000)), at(0).after(Duration::from_micros(3000)));
     }

@@ -1,18 +1,19 @@
-//! The state of a group apart from its cluster, from which a new cluster starts.
+//! Recovery: turns the log of a surviving node into the first snapshot of a new cluster.
 //!
 //! If a majority of the nodes is lost for good, the other nodes never elect a leader again. An operator can
 //! then start a new cluster from the log of one of them, as with `RecoverCluster` of hashicorp/raft: the
 //! whole log is applied, and written as a snapshot that has a new node as its only member. Other new nodes
 //! join that one.
 //!
-//! - Every entry of the log takes effect, also if it may not be committed: it may have been acknowledged.
+//! - Every entry of the log takes effect, even if it is not known to be committed: a client may have its
+//!   reply.
 //! - Only the entries up to [`DetachedState::known_commit`] are sure to have taken effect in the old cluster.
 //!   A later one may come from a deposed leader, and the lost nodes may have decided otherwise. So it must
 //!   decide nothing about a resource that outlives the cluster.
-//! - The new log continues at an index that the [time of day](WallClock) gives, and that rises faster than
-//!   any log. So the new cluster gives out no fencing token or ID of a session that an earlier one has,
-//!   whichever data each had.
-//! - Cluster time continues with the last entry, so no lease ends early.
+//! - The new log continues at an index that is derived from the [time of day](WallClock), and that rises
+//!   faster than any log grows. So the new cluster repeats no fencing token or session ID of an earlier
+//!   cluster, whichever data each of them started from.
+//! - Cluster time continues with the last entry, so no lease expires early.
 
 use super::snapshot::StateSnapshot;
 use super::{Replicated, StampedOperation};
@@ -30,20 +31,21 @@ const EARLIEST: u64 = 1_735_689_600;
 /// In the year 2242 an index exceeds 53 bits, and is no longer exact in Lua and JavaScript.
 const LATEST: u64 = (1 << 53) / ENTRIES_PER_SECOND;
 
-/// The time of day at which a new cluster begins with old data. Both times count from 1970.
+/// The time of day at which a new cluster is bootstrapped from old data. Both times count from 1970.
 ///
-/// The data cannot show what other clusters have made of them, so only the clock orders these clusters. A
-/// clock that is behind the data is refused. One that is only behind an earlier restore goes unnoticed.
+/// Several clusters may be restored from the same data, and the data do not show that. So only the clock
+/// orders these clusters. A clock that is behind the data is refused. A clock that is only behind an earlier
+/// restore goes unnoticed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WallClock {
     /// The reading of this machine's clock.
     pub now: Duration,
-    /// A time that had come when the data were written, such as that of a backup. Zero if none is known.
+    /// A time at or before the writing of the data, such as the date of a backup. Zero if none is known.
     pub written_at: Duration,
 }
 
 impl WallClock {
-    /// A log of a cluster that has begun with old data is beyond this index, and no other log reaches it.
+    /// The log of a restored cluster starts beyond this index, and no other log reaches it.
     pub const MIN_INDEX: Index = Index::new(EARLIEST * ENTRIES_PER_SECOND);
 
     /// The index after which the new log continues, if the old one ends with `last`.
@@ -54,11 +56,13 @@ impl WallClock {
         if !(EARLIEST..LATEST).contains(&self.now.as_secs()) {
             return Err(WrongClock::NotSet);
         }
+
         let fraction = u64::from(self.now.subsec_nanos()) * ENTRIES_PER_SECOND / 1_000_000_000;
         // Rule recover.indexes: The clock alone gives the index, so that no log gets ahead of a later
         // restore.
         let index = Index::new(self.now.as_secs() * ENTRIES_PER_SECOND + fraction);
-        // Rule recover.clock: A clock that is behind the data begins no cluster.
+
+        // Rule recover.clock: A clock that is behind the data bootstraps no cluster.
         if index <= last || self.now < self.written_at {
             let written = self.written_at.as_secs().max(last.get() / ENTRIES_PER_SECOND);
             return Err(WrongClock::Behind {
@@ -84,7 +88,8 @@ const DROPPED_BITS: u32 = 53 - INDEX_BITS;
 /// ```
 /// use quorate::{ClusterId, Index};
 ///
-/// let (old, first) = (ClusterId::new(0x1234_5678 << 32), Index::new(1_800_000_000 << 20));
+/// let old = ClusterId::new(0x1234_5678 << 32);
+/// let first = Index::new(1_800_000_000 << 20);
 /// let new = old.successor(first);
 /// assert_eq!((new.family(), new.first_index(first.next())), (old.family(), first));
 /// assert_eq!(old.first_index(Index::new(100)), Index::new(0));
@@ -111,10 +116,10 @@ impl ClusterId {
     }
 }
 
-/// A clock by which fencing tokens would not rise.
+/// Why the clock cannot be used: new fencing tokens might not exceed the old ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WrongClock {
-    /// It shows a time before 2025 or after 2242.
+    /// The clock shows a time before 2025 or after 2242.
     NotSet,
     /// The data are from a later time.
     Behind {
@@ -166,33 +171,39 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     ) -> Result<Self, WrongClock> {
         let last = node.last_entry();
         let index = clock.index_after(last.index)?;
+
         Self::apply_log(&mut node, notify);
         assert!(node.applied == last, "a node loads its snapshot before it applies its log");
+
         node.applied.index = index;
         Ok(Self(node))
     }
 
-    /// Applies the log of such a node as far as it is in memory. Returns the entry that the node then has to
-    /// [read from the disk](crate::SnapshotRequest::ReadEntries). The node must not run afterwards.
+    /// Applies the log of a restored node as far as it is in memory. Returns the entry that the node then has
+    /// to [read from the disk](crate::SnapshotRequest::ReadEntries). The node must not run afterwards.
     pub fn apply_log(
         node: &mut Replicated<A, S, SESSIONS, REPLIES>,
         mut notify: impl FnMut(A::Notification),
     ) -> Option<Index> {
         node.commit_index = node.last_entry().index;
         while node.apply_next() {
-            core::iter::from_fn(|| node.application.next_notification()).for_each(&mut notify);
+            while let Some(notification) = node.application.next_notification() {
+                notify(notification);
+            }
         }
-        (node.applied.index < node.commit_index).then(|| {
-            node.raft.await_entries(node.applied.index);
-            node.applied.index.next()
-        })
+        if node.applied.index >= node.commit_index {
+            return None;
+        }
+
+        node.raft.await_entries(node.applied.index);
+        Some(node.applied.index.next())
     }
 
     /// The index up to which the log of a restored node is known to be committed. `claims` has the
     /// [last committed entry](Replicated::last_known_committed) of each other survivor.
     ///
-    /// It does not count how many logs have an entry: a leader may replace one that a majority has stored
-    /// (Raft 5.4.2).
+    /// The number of logs that have an entry proves nothing: a leader may replace one that a majority has
+    /// stored (Raft 5.4.2).
     pub fn known_commit(
         node: &Replicated<A, S, SESSIONS, REPLIES>,
         claims: impl IntoIterator<Item = Position>,
@@ -208,12 +219,13 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.0.application()
     }
 
-    /// Applies a command in the place of the next entry.
+    /// Applies a command as if it were the next entry. Its notifications are dropped.
     pub fn apply(&mut self, command: &A::Command) -> A::Reply {
         let node = &mut self.0;
         node.applied.index = node.applied.index.next();
         let entry =
             EntryMeta { version: node.version(), ..EntryMeta::new(node.applied.index, node.clock.applied()) };
+
         node.application.tick(entry);
         let reply = node.application.apply(entry, command);
         while node.application.next_notification().is_some() {}
@@ -233,7 +245,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.0.applied
     }
 
-    /// The first record of that node, once the snapshot is stored under this ID.
+    /// The first record of the new cluster's node, once the snapshot is stored under this ID.
     pub fn checkpoint(&self, snapshot: SnapshotId) -> Record<'_, StampedOperation<A::Command, S::Profile>> {
         Record::Checkpoint {
             term: self.0.raft.status().term,

@@ -29,26 +29,28 @@ pub struct Settings<S: Space> {
     /// [`Failure::TimedOut`](super::Failure::TimedOut).
     pub request_timeout: Duration,
     /// Time after which a follower asks whether its forwarded commands were lost, and asks again. Set it to a
-    /// round trip on a network that loses many messages. By default it is the election timeout, and then the
-    /// heartbeat interval.
+    /// round trip on a network that loses many messages. By default, the follower first asks after the
+    /// election timeout, and repeats that at the heartbeat interval.
     pub forward_timeout: Option<Duration>,
     /// Maximum interval between log entries while the application has a deadline. If all nodes restart,
     /// cluster time continues from the last entry, so a deadline is late by up to this interval.
     pub tick_interval: Duration,
-    /// Number of log entries that triggers a snapshot. A log that is smaller than the last snapshot may
-    /// become half longer, so that a large state is written less often. A leader keeps its log for a follower
-    /// that catches up, until it is nearly full.
+    /// Number of log entries that triggers a snapshot. There are two exceptions. A log that is smaller than
+    /// the last snapshot may grow by another half, so that a large state is written less often. And a leader
+    /// keeps its log for a follower that catches up, until the log is nearly full.
     pub snapshot_entries: usize,
     /// Total size of log entries that triggers a snapshot, with the same exceptions.
     pub snapshot_bytes: u64,
-    /// The size of the entries that a leader keeps on the disk for a follower, from the first chunk of a
-    /// snapshot until that follower has caught up. The entries of any node may take a quarter more, and two
-    /// windows. What the store adds to them, such as padding, does not count.
+    /// The total size of the entries that a leader keeps on the disk for a follower, from the first chunk of
+    /// a snapshot until that follower has caught up. On any node, the entries may exceed this by a quarter,
+    /// plus two windows. The overhead of the store, such as padding, does not count.
     ///
-    /// Memory then holds only the tail of the log: entries leave it at `snapshot_entries` or
-    /// `snapshot_bytes`, and the driver has to [read them](SnapshotRequest::ReadEntries) on request. A
-    /// snapshot then waits for a 32nd of this size, and that of a large state until the log is as large. The
-    /// default is 0: the whole log is in memory. Has an effect only on the heap.
+    /// With this setting, memory holds only the tail of the log. Entries are evicted at `snapshot_entries` or
+    /// `snapshot_bytes`, and the driver has to [read them](SnapshotRequest::ReadEntries) on request. A few
+    /// large entries cause a snapshot only when they reach a 32nd of this size. The snapshot of a large state
+    /// waits until the log is as large as that state.
+    ///
+    /// The default is 0: the whole log is in memory. Has an effect only on the heap.
     pub log_bytes: u64,
     /// The application stores its state itself. A snapshot then [needs the
     /// state](crate::Snapshot::needs_state) only if a follower waits for it. The default is false. Has an
@@ -104,19 +106,23 @@ impl Limits {
         {
             return Err(RestoreError::InvalidSettings("`forward_timeout` is 0"));
         }
-        let (entries, bytes) = raft.proposal_limits();
-        let largest = raft.append_bytes as u64;
-        let fits = (1..=entries).contains(&self.snapshot_entries)
-            && self.snapshot_bytes.saturating_add(largest) <= bytes;
-        if fits {
-            Ok(())
-        } else {
-            Err(RestoreError::InvalidSettings(
+
+        // If the log refused proposals before a snapshot is due, it would stay full for ever.
+        let (max_entries, max_bytes) = raft.proposal_limits();
+        let largest_entry_bytes = raft.append_bytes as u64;
+        let fits = (1..=max_entries).contains(&self.snapshot_entries)
+            && self.snapshot_bytes.saturating_add(largest_entry_bytes) <= max_bytes;
+        if !fits {
+            return Err(RestoreError::InvalidSettings(
                 "`snapshot_entries` or `snapshot_bytes` exceeds the limit at which proposals are refused",
-            ))
+            ));
         }
+        Ok(())
     }
 }
+
+/// The Raft node under a replicated application.
+type Log<A, S> = Raft<StampedOperation<<A as Application>::Command, <S as Space>::Profile>, S>;
 
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> DurableMachine
     for Replicated<A, S, SESSIONS, REPLIES>
@@ -124,7 +130,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
     type Settings = Settings<S>;
     type Outcome = Outcome<A>;
 
-    #[cfg_attr(target_pointer_width = "32", inline(never))] // So that it is built in its place.
+    #[cfg_attr(target_pointer_width = "32", inline(never))] // Builds the value in place.
     fn unrestored(settings: &Settings<S>, now: Instant) -> Self {
         Self {
             raft: Raft::unrestored(settings.raft.clone(), settings.log_bytes, now),
@@ -174,41 +180,56 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
         stored: StoredState<'_, impl Records>,
     ) -> Result<(), RestoreError> {
         self.limits.check(self.raft.config())?;
+
         self.raft.restore_in_place(seed, stored)?;
         self.rng = Rng::new(mix(self.raft.incarnation()));
         self.commit_index = self.raft.last_applied();
+
+        // A follower that received a snapshot without the state would have nothing to restore.
         // Rule replicated.state.restart: After a restart, a node does not know whether its snapshot has the
         // state.
         if self.is_state_durable() {
             self.raft.withhold_snapshot();
         }
+
         self.assert_invariants();
         Ok(())
     }
 
     fn checkpoint(&mut self, now: Instant) {
         self.advance_clock(now);
-        if !self.raft.release_disk(now) {
-            // A fill frees the log when it ends.
-            self.is_snapshot_requested |=
-                self.can_compact() && !self.raft.is_filling(false) && !self.is_state_doubted();
+
+        let is_checkpoint_cheap = self.raft.release_disk(now);
+        if !is_checkpoint_cheap {
+            // A snapshot frees the log instead. If a follower is catching up, the log is freed afterwards.
+            if self.can_compact() && !self.raft.is_filling(false) && !self.is_state_doubted() {
+                self.is_snapshot_requested = true;
+            }
             return;
         }
+
         // A checkpoint would delete the unfinished snapshot. Completing the snapshot writes a checkpoint as
         // well.
+        if self.is_writing_snapshot {
+            return;
+        }
+
+        // It would also delete a snapshot that is being received, and a slow transfer might never finish.
         // Rule replicated.checkpoint.transfer: A checkpoint does not end a transfer that advances.
-        if !self.is_writing_snapshot && !self.raft.take_transfer_progress() {
+        let is_transfer_advancing = self.raft.take_transfer_progress();
+        if !is_transfer_advancing {
             self.raft.checkpoint(now);
         }
     }
 
     fn free_storage(&mut self, now: Instant) {
         self.advance_clock(now);
+
         if self.can_compact() {
             self.raft.release_disk(now);
             self.is_snapshot_requested = true;
         } else {
-            // A transfer has to give way to a lack of space.
+            // Space matters more than a snapshot transfer, so its progress must not prevent the checkpoint.
             self.raft.take_transfer_progress();
             self.checkpoint(now);
         }
@@ -218,7 +239,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
         match message {
             Message::Raft(message) => {
                 encode(&0_u8, sink)?;
-                Raft::<StampedOperation<A::Command, S::Profile>, S>::encode_message(message, sink)
+                Log::<A, S>::encode_message(message, sink)
             }
             _ if !S::FORWARDING => Err(BufferFull),
             Message::Forward { version, operations } => {
@@ -234,8 +255,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
         let input = &mut bytes;
         let message = match decode::<u8>(input)? {
             0 => {
-                return Raft::<StampedOperation<A::Command, S::Profile>, S>::decode_message(bytes)
-                    .map(Message::Raft);
+                return Log::<A, S>::decode_message(bytes).map(Message::Raft);
             }
             _ if !S::FORWARDING => return Err(Malformed::Content),
             1 => Message::Forward { version: decode(input)?, operations: decode_batch(input)? },
@@ -246,12 +266,13 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             }
             _ => return Err(Malformed::Content),
         };
+
         if bytes.is_empty() { Ok(message) } else { Err(Malformed::Trailing) }
     }
 
     fn is_urgent(message: &Self::Message<'_>) -> bool {
         match message {
-            Message::Raft(message) => Raft::<StampedOperation<A::Command, S::Profile>, S>::is_urgent(message),
+            Message::Raft(message) => Log::<A, S>::is_urgent(message),
             Message::Forward { .. } | Message::Flush { .. } => false,
             Message::FlushReply { .. } => true,
         }
@@ -261,7 +282,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
         record: &Record<'_, StampedOperation<A::Command, S::Profile>>,
         sink: &mut impl Sink,
     ) -> Result<(), BufferFull> {
-        Raft::<StampedOperation<A::Command, S::Profile>, S>::encode_record(record, sink)
+        Log::<A, S>::encode_record(record, sink)
     }
 
     fn outcome(event: Self::Event<'_>) -> Result<(Ticket, Outcome<A>), Self::Event<'_>> {
@@ -289,15 +310,19 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
         {
             return Some(abandoned);
         }
-        if let Event::SnapshotRefused(refused) = event { Some(refused) } else { None }
+        if let Event::SnapshotRefused(refused) = event {
+            return Some(refused);
+        }
+        None
     }
 
     fn record_kind<'r>(record: &'r Record<'_, StampedOperation<A::Command, S::Profile>>) -> RecordKind<'r> {
-        Raft::<StampedOperation<A::Command, S::Profile>, S>::record_kind(record)
+        Log::<A, S>::record_kind(record)
     }
 
     fn pace(&mut self) -> bool {
         self.pace = Pace::One;
+
         S::IS_ON_HEAP
             && self.applied.index < self.commit_index
             && self.raft.entry(self.applied.index.next()).is_some()
@@ -338,24 +363,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
         result: SnapshotResult<'_>,
     ) -> Result<(), RestoreError> {
         self.advance_clock(now);
+
         match result {
-            SnapshotResult::Written(snapshot) => {
-                // Entries are worth keeping while they take less than a copy. A durable state may have any
-                // size.
-                let copy_bytes = if self.is_state_durable() { u64::MAX } else { snapshot.size_bytes };
-                let trailing_bytes = if self.is_snapshot_requested { 0 } else { copy_bytes };
-                (self.is_writing_snapshot, self.is_snapshot_requested) = (false, false);
-                // Raft refuses a snapshot that a later one has overtaken.
-                let is_compacted =
-                    self.raft.compact(now, snapshot, self.applied.index, trailing_bytes).is_ok();
-                // Rule replicated.state.omitted: A snapshot that was written without the state is withheld.
-                if self.is_state_durable() && self.omits_state && is_compacted {
-                    self.raft.withhold_snapshot();
-                }
-                if self.is_state_doubted() {
-                    self.raft.withhold_snapshot();
-                }
-            }
+            SnapshotResult::Written(snapshot) => self.on_snapshot_written(now, snapshot),
             SnapshotResult::Abandoned(_) => self.is_writing_snapshot = false,
             SnapshotResult::Read { to, snapshot, offset, bytes } => {
                 self.raft.handle_snapshot_chunk(now, to, snapshot, offset, bytes);
@@ -367,6 +377,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
                 return Ok(self.raft.handle_stored_record(now, record)?);
             }
         }
+
         self.assert_invariants();
         Ok(())
     }
@@ -380,6 +391,28 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.applied.index > self.raft.snapshot().map_or(Index::default(), |last| last.last_included.index)
     }
 
+    /// Replaces the log by a snapshot that has become durable.
+    #[inline(always)]
+    fn on_snapshot_written(&mut self, now: Instant, snapshot: SnapshotId) {
+        // The log keeps trailing entries for slow followers, as long as they are smaller than a copy of the
+        // state. The snapshot of a durable state does not show the size of such a copy.
+        let copy_bytes = if self.is_state_durable() { u64::MAX } else { snapshot.size_bytes };
+        let trailing_bytes = if self.is_snapshot_requested { 0 } else { copy_bytes };
+        self.is_writing_snapshot = false;
+        self.is_snapshot_requested = false;
+
+        // Raft refuses a snapshot that a later one has overtaken.
+        let is_compacted = self.raft.compact(now, snapshot, self.applied.index, trailing_bytes).is_ok();
+
+        // Rule replicated.state.omitted: A snapshot that was written without the state is withheld.
+        if self.is_state_durable() && self.omits_state && is_compacted {
+            self.raft.withhold_snapshot();
+        }
+        if self.is_state_doubted() {
+            self.raft.withhold_snapshot();
+        }
+    }
+
     /// Restores the state from a snapshot, if Raft waits for this one.
     fn load_snapshot(
         &mut self,
@@ -390,20 +423,23 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if !self.raft.awaits_snapshot_load(snapshot) {
             return Ok(());
         }
-        let (version, time): (u8, Timestamp) = decode(&mut bytes)?;
-        if version != format_version::<S::Profile>() {
-            return Err(Malformed::Version(version).into());
+
+        let (format, time): (u8, Timestamp) = decode(&mut bytes)?;
+        if format != format_version::<S::Profile>() {
+            return Err(Malformed::Version(format).into());
         }
         self.version = match decode(&mut bytes)? {
             version if (1..=A::VERSION).contains(&version) => version,
             version => return Err(Malformed::Version(version).into()),
         };
+
         let mut members = S::PeerList::<Member>::default();
         for _ in 0..decode::<u64>(&mut bytes)? {
             members.push(decode(&mut bytes)?).map_err(|_| TooManyMembers)?;
         }
         self.sessions.load_snapshot(&mut bytes)?;
         self.application.load_snapshot(bytes)?;
+
         self.clock = ClusterClock::starting_at(time, now);
         self.raft.handle_snapshot_loaded(now, snapshot, &members)?;
         self.on_snapshot_loaded(snapshot.last_included);

@@ -14,6 +14,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.raft.lacks_state()
     }
 
+    /// Stops applying entries until a leader has sent a snapshot.
     fn request_copy(&mut self) {
         self.commit_index = self.applied.index;
         self.raft.lose_state(self.applied.index);
@@ -21,12 +22,15 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
     pub(crate) fn group_status(&self) -> GroupStatus {
         let status = self.status();
+
         // One leader after the other may fail before it has waited long enough to report a stall. So a leader
         // counts as stalled until it commits its first entry.
-        let is_untried = self.raft.leader_first_index().is_some_and(|first| status.commit < first);
-        let stays = |id| self.raft.members().iter().any(|member| member.id == id && member.role.is_member());
+        let is_unproven_leader = self.raft.leader_first_index().is_some_and(|first| status.commit < first);
+
         let members = self.applied_members();
-        let applied = members.iter().filter(|member| member.role.is_member());
+        let stays = |id| self.raft.members().iter().any(|member| member.id == id && member.role.is_member());
+        let member_ids = members.iter().filter(|member| member.role.is_member()).map(|member| member.id);
+
         GroupStatus {
             group: GroupId::default(),
             term: status.term,
@@ -35,13 +39,13 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             commit: self.raft.announced_commit(),
             applied: status.applied,
             members: members.to_vec(),
-            departing: applied.map(|member| member.id).filter(|id| !stays(*id)).collect(),
+            departing: member_ids.filter(|id| !stays(*id)).collect(),
             outdated_followers: self.outdated_followers().collect(),
             has_successor: self.has_successor(),
             has_diverged: self.has_diverged(),
             lacks_state: self.raft.lacks_state(),
             is_filling: self.raft.is_filling(false),
-            stall: self.stall().or(is_untried.then_some(Stall::NoQuorum)),
+            stall: self.stall().or(is_unproven_leader.then_some(Stall::NoQuorum)),
             election_timeout: self.election_timeout(),
         }
     }
@@ -87,6 +91,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Grou
         if trust != Trust::Full {
             self.raft.withdraw_snapshots();
         }
+
         if trust == Trust::Revoked {
             self.request_copy();
         } else if previous == Trust::Revoked {
@@ -105,7 +110,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Grou
 
     fn hand_over(&mut self, now: Instant, to: Option<NodeId>) {
         match to {
-            Some(to) => _ = self.raft_at(now).transfer_leadership(now, to),
+            Some(to) => {
+                self.raft_at(now).transfer_leadership(now, to);
+            }
             None => self.raft_at(now).resign(now),
         }
     }

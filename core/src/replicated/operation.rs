@@ -1,7 +1,7 @@
 //! Entries of the replicated log.
 //!
 //! Each entry has the same header, whichever host runs the node: the cluster time, and the leader's time of
-//! day. The version of the application is no part of it. Only an [`Upgrade`](LogOperation::Upgrade) entry
+//! day. The header has no version of the application. Only an [`Upgrade`](LogOperation::Upgrade) entry
 //! changes the version.
 
 use super::{Call, Sequence, SessionId};
@@ -19,7 +19,7 @@ pub struct StampedOperation<C, P: Profile = Standard> {
     pub time: Timestamp,
     /// The leader's time of day. The compact profile has none.
     pub wall_time: P::LoggedWallTime,
-    /// Applied after the application's tick to that time.
+    /// The operation, which is applied after the application's tick to `time`.
     pub operation: LogOperation<C>,
 }
 
@@ -39,7 +39,7 @@ pub enum LogOperation<C> {
         session: SessionId,
         /// The number of the command in its session.
         sequence: Sequence,
-        /// That node has received all replies up to this number.
+        /// The node has received all replies up to this number.
         acknowledged: Sequence,
         /// The command. `None` skips the number of a command whose request expired, or that is too large for
         /// the leader.
@@ -89,7 +89,8 @@ impl<C> LogOperation<C> {
 }
 
 impl<C: Serialize> LogOperation<C> {
-    /// The size of the command, and an allowance for the numbers, which change while it is pending.
+    /// The size of the command, plus a fixed allowance for the numbers. Those change while the operation is
+    /// pending, and its size must not.
     pub(super) fn size_bytes(&self) -> usize {
         match self {
             Self::Tick => 1,

@@ -68,9 +68,11 @@ pub(super) struct PendingCommands<A: Application, S: Space> {
     commands: S::Requests<PendingCommand<A>>,
     /// The operation of each command. They have a queue of their own, so that a message can borrow them.
     operations: S::Requests<WindowSlot<LogOperation<A::Command>>>,
+    /// The number of operations at the front that have completed.
     completed_count: usize,
+    /// The number of operations at the front that have completed or were sent.
     sent_count: usize,
-    /// The size of all operations that were ever added.
+    /// The total size of all operations that were ever added. Each slot records this sum at its end.
     total_bytes: u64,
 }
 
@@ -131,7 +133,8 @@ impl<A: Application, S: Space> PendingCommands<A, S> {
         Some(operation)
     }
 
-    /// The end of a batch of unsent operations before `end` with at most `bytes`, but at least one operation.
+    /// The position after the next batch of unsent operations. The batch stops at `end`, and has at most
+    /// `bytes`, unless its first operation alone is larger.
     pub(super) fn batch_end(&self, end: usize, bytes: u64) -> usize {
         let start_bytes = match self.sent_count.checked_sub(1) {
             Some(before) => self.operations.get(before).map_or(0, |slot| slot.end_bytes),
@@ -163,7 +166,7 @@ impl<A: Application, S: Space> PendingCommands<A, S> {
         Some(&slot.item)
     }
 
-    /// Completes that operation. The opening of the session has no outcome.
+    /// Completes the oldest operation in flight. An operation that opens the session has no outcome.
     pub(super) fn complete_oldest(&mut self, outcome: Option<CommandOutcome<A::Reply>>) {
         let Some(command) = self.commands.get_mut(self.completed_count) else { return };
 

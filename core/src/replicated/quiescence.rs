@@ -1,4 +1,4 @@
-//! Quiescence of a replicated application: when a node in a group has no work.
+//! Quiescence: tells `MultiRaft` when a replicated application has no work.
 
 use super::output::ReplicatedPlan;
 use super::{Replicated, StampedOperation};
@@ -35,19 +35,22 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         }
     }
 
-    pub(crate) fn quiescent_state(&self, absent: &dyn Fn(NodeId) -> bool) -> Option<QuiescentState> {
+    /// The state in which this node can quiesce, or `None` if it has work.
+    pub(crate) fn quiescent_state(&self, is_absent: &dyn Fn(NodeId) -> bool) -> Option<QuiescentState> {
         // Rule quiesce.commands: A node with pending commands does not quiesce.
-        let idle = self.pending_commands.len() == 0
+        let is_idle = self.pending_commands.len() == 0
             && self.deferred(0).is_none()
             && !self.is_snapshot_loaded
             && !self.is_writing_snapshot
             // Rule quiesce.timers: A state machine with a deadline does not quiesce, since its time comes
             // from the log.
             && !self.has_deadline();
+
         // Rule quiesce.snapshot: A node quiesces only after the snapshot that is due.
-        let is_idle =
-            |rest: &QuiescentState| idle && rest.last.index == self.applied.index && !self.is_snapshot_due();
-        self.raft.quiescent_state(absent).filter(is_idle)
+        let can_quiesce = |state: &QuiescentState| {
+            is_idle && state.last.index == self.applied.index && !self.is_snapshot_due()
+        };
+        self.raft.quiescent_state(is_absent).filter(can_quiesce)
     }
 
     pub(crate) fn shrink_to_fit(&mut self) {

@@ -44,7 +44,7 @@ pub enum Reason {
     Membership(raft::Reason),
     /// The [profile](crate::space::Profile) lacks the feature for this request.
     Unsupported,
-    /// Indexes or terms have [reached the end](crate::Raft::is_exhausted) of their width.
+    /// Indexes or terms have [reached their maximum](crate::Raft::is_exhausted).
     Exhausted,
 }
 
@@ -71,7 +71,8 @@ pub enum Outcome<A: Application> {
     Applied {
         /// The reply of the application.
         reply: A::Reply,
-        /// Index and time of the execution.
+        /// Index and cluster time of the execution. Sessions cache neither the time of day nor the version,
+        /// so those two fields have their defaults.
         entry: EntryMeta,
     },
     /// The reply to a query.

@@ -19,13 +19,14 @@ name! {
     Sequence, "#"
 }
 
-/// A client that restarts numbers its [`Call`]s from a random start. So only numbers this close show an
-/// order.
+/// The greatest distance at which the numbers of two [`Call`]s show their order. A client that restarts
+/// continues at a random number, so a more distant number may belong to an earlier run.
 const MAX_CALL_GAP: u64 = 256;
 
-/// The reply to a command, kept until the client acknowledges it. `None` if the command was skipped.
+/// The reply to a command, kept until the client acknowledges it.
 #[derive(Clone, Debug)]
 pub(super) struct CachedReply<R> {
+    /// `None` if the command was skipped.
     pub(super) reply: Option<R>,
     pub(super) index: Index,
     pub(super) time: Timestamp,
@@ -33,7 +34,7 @@ pub(super) struct CachedReply<R> {
 
 #[derive(Debug)]
 struct Session<R: Debug, S: Space, const REPLIES: usize> {
-    /// For a [`Call`], its index `since`.
+    /// The ID of the session. The session of a [`Call`] has none, and stores the index `since` here.
     id: SessionId,
     /// A random number chosen by the client. Opening a session again with the same number returns this one.
     client_id: u64,
@@ -44,6 +45,12 @@ struct Session<R: Debug, S: Space, const REPLIES: usize> {
     acknowledged: Sequence,
     /// The replies after `acknowledged`, without gaps.
     replies: S::Queue<CachedReply<R>, REPLIES>,
+}
+
+impl<R: Debug, S: Space, const REPLIES: usize> Session<R, S, REPLIES> {
+    fn cached_replies(&self) -> impl Iterator<Item = &CachedReply<R>> {
+        (0..self.replies.len()).filter_map(|at| self.replies.get(at))
+    }
 }
 
 /// All sessions, oldest first. Part of the replicated state.
@@ -86,11 +93,13 @@ where
             session.last_used = index;
             return session.id;
         }
+
         if self.list.len() == SESSIONS {
             let oldest = self.list.iter().enumerate().min_by_key(|(_, session)| session.last_used);
             let oldest = oldest.map_or(0, |(at, _)| at);
             self.list.remove(oldest);
         }
+
         let id = SessionId(index.get());
         let session = Session {
             id,
@@ -108,7 +117,9 @@ where
     #[cfg(feature = "alloc")]
     pub(super) fn shrink_to_fit(&mut self) {
         self.list.shrink_to_fit();
-        self.list.iter_mut().for_each(|session| session.replies.shrink_to_fit());
+        for session in self.list.iter_mut() {
+            session.replies.shrink_to_fit();
+        }
     }
 
     pub(super) fn contains(&self, id: SessionId) -> bool {
@@ -120,26 +131,30 @@ where
         self.list.iter().find(|session| session.client_id == client_id).map(|session| session.id)
     }
 
-    /// Compares a command with the earlier ones of its session, without changing it.
+    /// Compares a command with the earlier ones of its session. Any other operation counts as new.
     pub(super) fn deduplicate<C>(&self, operation: &LogOperation<C>) -> Dedup<R> {
         let &LogOperation::Apply { session, sequence, acknowledged, .. } = operation else {
             return Dedup::New;
         };
+
+        // The replies of an evicted session are gone, so its commands cannot be told from repeated ones.
         // Rule session.expired: A command of an expired session is rejected.
         let Some(session) = self.list.iter().find(|other| other.id == session) else {
             return Dedup::SessionExpired;
         };
+
         let acknowledged = session.acknowledged.max(acknowledged);
-        let last = Sequence(session.acknowledged.0 + session.replies.len() as u64).max(acknowledged);
+        let last_executed = Sequence(session.acknowledged.0 + session.replies.len() as u64).max(acknowledged);
         // Rule session.acknowledged: A command whose reply was acknowledged is not executed again.
         if sequence <= acknowledged || sequence.0 - acknowledged.0 > REPLIES as u64 {
             return Dedup::OutOfRange;
         }
+
         let offset = usize::try_from(sequence.0 - session.acknowledged.0 - 1).unwrap_or(usize::MAX);
         match session.replies.get(offset) {
             Some(cached) => Dedup::Executed(cached.clone()),
             // Rule session.order: The commands of a session are executed in order.
-            None if sequence == last.next() => Dedup::New,
+            None if sequence == last_executed.next() => Dedup::New,
             None => Dedup::Gap,
         }
     }
@@ -148,7 +163,9 @@ where
     pub(super) fn record_use(&mut self, session: SessionId, acknowledged: Sequence, index: Index) {
         let Some(session) = self.list.iter_mut().find(|other| other.id == session) else { return };
         session.last_used = index;
-        while session.acknowledged < acknowledged && session.replies.pop_front().is_some() {
+
+        while session.acknowledged < acknowledged && !session.replies.is_empty() {
+            session.replies.pop_front();
             session.acknowledged = session.acknowledged.next();
         }
         session.acknowledged = session.acknowledged.max(acknowledged);
@@ -164,32 +181,39 @@ where
     /// Compares a call with the last one of its client. The sessions of calls are in the order of their last
     /// use.
     pub(super) fn call_status(&self, call: &Call) -> CallStatus<'_, R> {
-        let is_new = if let Some(session) = self.list.iter().find(|session| session.client_id == call.client)
-        {
-            let last = session.acknowledged.0.wrapping_add(1);
-            if let Some(cached) = session.replies.get(0).filter(|_| call.number == last) {
+        let session = self.list.iter().find(|session| session.client_id == call.client);
+        let is_new = if let Some(session) = session {
+            let last_number = session.acknowledged.0.wrapping_add(1);
+            if let Some(cached) = session.replies.get(0).filter(|_| call.number == last_number) {
                 return CallStatus::Applied(cached.index, cached.reply.as_ref());
             }
+
             // Rule call.gap: Only numbers that are close show the order of two calls.
-            let follows = call.number > last && call.number - last <= MAX_CALL_GAP;
-            // Rule call.later: A call follows one that its client had given up only if it is later in both
-            // ways.
+            let follows = call.number > last_number && call.number - last_number <= MAX_CALL_GAP;
+            // Rule call.later: A call follows one that its client had given up only if both its number and
+            // its index `since` are later.
             let is_later = follows && call.since.get() >= session.id.0;
+
+            // A call that had no effect up to the last use of the session has had none at all.
             is_later || call.since >= session.last_used
         } else {
+            // Sessions are evicted only from a full list, and were used before its oldest session.
             let oldest = self.list.first().filter(|_| self.list.len() == SESSIONS);
             // Rule call.floor: A call without a session is refused if a removed session may have applied it.
             oldest.is_none_or(|oldest| call.since >= oldest.last_used)
         };
+
         if is_new && call.number > 0 { CallStatus::New } else { CallStatus::Stale }
     }
 
-    /// Replaces the session of a client, or else the least recently used one if there is no room.
+    /// Records an applied call in a new session. That replaces the client's previous session, or else the
+    /// least recently used one if the list is full.
     pub(super) fn record_call(&mut self, call: &Call, reply: Option<R>, entry: EntryMeta) {
-        let own = self.list.iter().position(|session| session.client_id == call.client);
-        if own.is_some() || self.list.len() == SESSIONS {
-            self.list.remove(own.unwrap_or(0));
+        let previous = self.list.iter().position(|session| session.client_id == call.client);
+        if previous.is_some() || self.list.len() == SESSIONS {
+            self.list.remove(previous.unwrap_or(0));
         }
+
         let mut session = Session::<R, S, REPLIES> {
             id: SessionId(call.since.get()),
             client_id: call.client,
@@ -204,38 +228,53 @@ where
 
     /// Checks that each cached reply can be decoded from a snapshot.
     pub(super) fn check_replies(&self) -> Result<(), EncodingError> {
-        let queues = self.list.iter().map(|session| &session.replies);
-        let cached = queues.flat_map(|replies| (0..replies.len()).filter_map(|at| replies.get(at)));
-        cached
-            .filter_map(|cached| cached.reply.as_ref())
-            .try_for_each(|reply| codec::round_trip(reply).map(drop))
+        for session in self.list.iter() {
+            for cached in session.cached_replies() {
+                if let Some(reply) = &cached.reply {
+                    codec::round_trip(reply)?;
+                }
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
         encode(&(self.list.len() as u64), sink)?;
-        self.list.iter().try_for_each(|session| {
+
+        for session in self.list.iter() {
             let Session { id, client_id, last_used, acknowledged, replies } = session;
             encode_numbers(&[id.0, *client_id, last_used.get(), acknowledged.0, replies.len() as u64], sink)?;
-            (0..replies.len()).filter_map(|at| replies.get(at)).try_for_each(|cached| {
+
+            for cached in session.cached_replies() {
                 encode(&cached.reply, sink)?;
-                encode_numbers(&[cached.index.get(), cached.time.as_micros()], sink)
-            })
-        })
+                encode_numbers(&[cached.index.get(), cached.time.as_micros()], sink)?;
+            }
+        }
+        Ok(())
     }
 
     /// Replaces all sessions with those that [`write_snapshot`](Self::write_snapshot) encoded.
     pub(super) fn load_snapshot(&mut self, input: &mut &[u8]) -> Result<(), Malformed> {
         self.list.clear();
+
         for _ in 0..decode::<u64>(input)? {
-            let [id, client_id, last_used, acknowledged, replies] = decode_numbers(input)?;
-            acknowledged.checked_add(replies).ok_or(Malformed::Content)?;
-            let (id, last_used, acknowledged) =
-                (SessionId(id), Index::new(last_used), Sequence(acknowledged));
-            let session = Session { id, client_id, last_used, acknowledged, replies: Default::default() };
+            let [id, client_id, last_used, acknowledged, reply_count] = decode_numbers(input)?;
+            // `deduplicate` adds these two numbers.
+            acknowledged.checked_add(reply_count).ok_or(Malformed::Content)?;
+
+            let session = Session {
+                id: SessionId(id),
+                client_id,
+                last_used: Index::new(last_used),
+                acknowledged: Sequence(acknowledged),
+                replies: Default::default(),
+            };
             self.list.push(session).map_err(|_| Malformed::Content)?;
             let Some(session) = self.list.last_mut() else { return Err(Malformed::Content) };
-            for _ in 0..replies {
-                let (reply, [index, time]) = (decode(input)?, decode_numbers(input)?);
+
+            for _ in 0..reply_count {
+                let reply = decode(input)?;
+                let [index, time] = decode_numbers(input)?;
                 let cached =
                     CachedReply { reply, index: Index::new(index), time: Timestamp::from_micros(time) };
                 // Rule session.snapshot: A snapshot holds the cached replies, so a later retry is not

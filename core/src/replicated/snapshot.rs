@@ -11,11 +11,41 @@ use crate::codec::{BufferFull, Sink, encode};
 use crate::raft::Member;
 use crate::{Index, Snapshot, Space};
 
-/// A few large entries reach the threshold in bytes. They cause at most this many snapshots while a log on
-/// the disk grows by its limit.
+/// A few large entries suffice to reach `snapshot_bytes`. They cause at most this many snapshots while a log
+/// on the disk grows by its limit.
 const SNAPSHOTS_PER_LIMIT: u64 = 32;
 
-/// A state of which the first part is encoded already.
+/// The size of a part of the log, or a threshold for it.
+#[derive(Clone, Copy)]
+struct LogSize {
+    entries: usize,
+    bytes: u64,
+}
+
+impl LogSize {
+    #[inline(always)]
+    const fn new((entries, bytes): (usize, u64)) -> Self {
+        Self { entries, bytes }
+    }
+
+    /// Returns true if neither the entries nor the bytes have reached the threshold.
+    #[inline(always)]
+    const fn is_below(self, threshold: Self) -> bool {
+        self.entries < threshold.entries && self.bytes < threshold.bytes
+    }
+
+    #[inline(always)]
+    const fn half(self) -> Self {
+        Self { entries: self.entries.div_ceil(2), bytes: self.bytes.div_ceil(2) }
+    }
+
+    #[inline(always)]
+    const fn one_and_a_half(self) -> Self {
+        Self { entries: self.entries + self.entries / 2, bytes: self.bytes + self.bytes / 2 }
+    }
+}
+
+/// A snapshot whose first part is encoded already.
 #[cfg(feature = "alloc")]
 pub(crate) struct PartlyEncoded {
     pub(crate) encoded: alloc::vec::Vec<u8>,
@@ -49,8 +79,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Snap
 
     #[cfg(feature = "alloc")]
     fn freeze(&self) -> Option<crate::FrozenSnapshot> {
-        // A frozen state has the layout of this release.
+        // A frozen state has the layout of this release, which a node on an earlier version must not write.
         let rest = self.application.freeze().filter(|_| self.version == A::VERSION)?;
+
         let mut encoded = alloc::vec::Vec::new();
         self.write_header(&mut encoded).ok()?;
         Some(alloc::boxed::Box::new(PartlyEncoded { encoded, rest }))
@@ -69,8 +100,12 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     fn write_header(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
         encode(&(format_version::<S::Profile>(), self.time), sink)?;
         sink.put(&[self.version])?;
+
         encode(&(self.members.len() as u64), sink)?;
-        self.members.iter().try_for_each(|member| encode(member, sink))?;
+        for member in self.members.iter() {
+            encode(member, sink)?;
+        }
+
         self.sessions.write_snapshot(sink)
     }
 }
@@ -89,107 +124,168 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 {
     /// The replicated state after the last applied entry.
     pub fn snapshot(&self) -> StateSnapshot<'_, A, S, SESSIONS, REPLIES> {
-        let members = self.raft.members_at(self.applied.index);
-        let (time, needs_state) = (self.clock.applied(), !(self.is_writing_snapshot && self.omits_state));
         StateSnapshot {
-            members,
+            members: self.raft.members_at(self.applied.index),
             application: &self.application,
             sessions: &self.sessions,
-            time,
-            needs_state,
+            time: self.clock.applied(),
+            needs_state: !(self.is_writing_snapshot && self.omits_state),
             version: self.version(),
         }
     }
 
+    /// Asks the driver to write a snapshot, if one is due.
     pub(super) fn plan_write_snapshot(&mut self) -> Option<ReplicatedPlan<A>> {
         if self.is_writing_snapshot || !self.is_snapshot_due() {
             return None;
         }
-        // A partial checkpoint deletes no later snapshot, and may wait for the space that a requested one
-        // frees.
+
+        // A checkpoint in progress would delete the new snapshot. A partial checkpoint does not, and it may
+        // be waiting for the very space that a requested snapshot frees.
         if self.raft.is_checkpointing() && !(self.raft.has_spans() && self.is_snapshot_requested) {
             return None;
         }
+
         // Rule replicated.snapshot.decodes: A snapshot that cannot be read back does not replace the log.
         if let Err(refused) = self.check_snapshot() {
             return Some(ReplicatedPlan::SnapshotRefused(refused));
         }
+
         self.is_writing_snapshot = true;
         self.omits_state = self.is_state_durable() && !self.raft.is_snapshot_needed();
         Some(ReplicatedPlan::WriteSnapshot)
     }
 
-    /// Writes a snapshot, or moves entries out of memory, or back.
+    /// The next work for a log on the disk: writes a snapshot, evicts entries from memory, or reads them
+    /// back.
     pub(super) fn plan_log_on_disk(&mut self) -> Option<ReplicatedPlan<A>> {
         if let Some(plan) = self.plan_write_snapshot() {
             return Some(plan);
         }
-        let (len, size_bytes) = self.raft.window_usage();
-        let (entries, bytes) = (self.limits.snapshot_entries, self.limits.snapshot_bytes);
-        if len >= entries || size_bytes >= bytes {
-            let is_full = self.is_log_nearly_full();
-            // A snapshot that is being written or put off soon frees the window, without a second checkpoint.
-            let may_wait = len < entries + entries / 2 && size_bytes < bytes + bytes / 2 && !is_full;
-            let waits = may_wait && (self.is_writing_snapshot || self.raft.is_log_needed(self.applied.index));
-            if !waits && self.raft.evict_if_due(self.applied.index, is_full) {
-                return self.plan_raft();
-            }
+
+        let has_evicted = self.evict_if_due();
+        if has_evicted {
+            return self.plan_raft();
         }
-        let read = self.raft.plan_read_entries(self.applied.index).map(ReplicatedPlan::ReadEntries);
-        read.or_else(|| self.raft.take_abandoned_fill().map(ReplicatedPlan::FillAbandoned))
+
+        if let Some(first) = self.raft.plan_read_entries(self.applied.index) {
+            return Some(ReplicatedPlan::ReadEntries(first));
+        }
+        self.raft.take_abandoned_fill().map(ReplicatedPlan::FillAbandoned)
     }
 
-    /// Returns true if the log is long enough to be replaced by a snapshot.
+    /// Evicts entries from memory if the window has reached the threshold. Returns whether it did.
+    fn evict_if_due(&mut self) -> bool {
+        let window = LogSize::new(self.raft.window_usage());
+        let threshold = self.snapshot_threshold();
+        if window.is_below(threshold) {
+            return false;
+        }
+
+        // A snapshot that is being written or postponed soon frees the window, without a second checkpoint.
+        let is_full = self.is_log_nearly_full();
+        let can_wait = window.is_below(threshold.one_and_a_half()) && !is_full;
+        if can_wait && (self.is_writing_snapshot || self.raft.is_log_needed(self.applied.index)) {
+            return false;
+        }
+
+        self.raft.evict_if_due(self.applied.index, is_full)
+    }
+
+    /// Returns true if a snapshot should replace the log now.
     pub(super) fn is_snapshot_due(&self) -> bool {
-        let is_on_disk = self.raft.is_log_on_disk();
-        let (len, size_bytes) = if is_on_disk {
-            self.raft.log_usage_to(self.last_entry().index)
-        } else {
-            self.raft.window_usage()
-        };
-        let (entries, bytes) = (self.limits.snapshot_entries, self.limits.snapshot_bytes);
+        let log = self.uncompacted_size();
         let is_awaited = self.is_snapshot_requested || self.raft.awaits_snapshot();
+
+        // The last snapshot and the log after it let a corrected program rebuild the state.
         // Rule replicated.doubted.log: A state that may be wrong replaces the log only for lack of space.
         if self.is_state_doubted() && !self.is_snapshot_requested && !self.needs_space() {
             return false;
         }
-        if len < entries && size_bytes < bytes && !is_awaited || self.is_snapshot_postponed(is_awaited) {
+        if log.is_below(self.snapshot_threshold()) && !is_awaited {
             return false;
         }
-        let (base, last_size) = self
-            .raft
-            .snapshot()
-            .map_or((Index::default(), 0), |last| (last.last_included.index, last.size_bytes));
-        // Each snapshot writes the whole state again, so a log that is smaller may grow by half.
-        let is_cheaper =
-            size_bytes < last_size && len < entries + entries / 2 && size_bytes < bytes + bytes / 2;
-        // Rule replicated.snapshot.needed: A leader keeps its log for a follower that catches up, while there
-        // is space.
-        let mut keeps_log = is_cheaper || self.raft.is_log_needed(self.applied.index);
-        let (freed_entries, freed_bytes) = self.raft.log_usage_to(self.applied.index);
-        if is_on_disk {
-            keeps_log &= len < S::WINDOW && size_bytes < self.raft.config().window_bytes;
-            // Thesis 5.1.2: a large state is written when that frees as much of the log.
-            keeps_log |= freed_bytes < last_size && bytes < last_size || self.raft.is_filling(true);
-            keeps_log |= len < entries
-                && freed_bytes < self.raft.disk_usage().map_or(0, |usage| usage.1 / SNAPSHOTS_PER_LIMIT);
-            // Rule replicated.snapshot.limit: A log that has reached its limit on the disk is compacted.
-            keeps_log &= !self.raft.exceeds_disk_limit(0);
+        if self.is_snapshot_postponed(is_awaited) || !self.has_state_to_write() {
+            return false;
         }
-        // A snapshot must free at least half of the threshold. Otherwise each applied entry could cause
-        // another snapshot while many commands are in flight.
-        let frees_too_little = freed_entries < entries.div_ceil(2) && freed_bytes < bytes.div_ceil(2);
+
+        // A node with a nearly full log rejects entries, and the leader may need that node for a quorum. So
+        // lack of space overrides all reasons to wait.
+        is_awaited || self.is_snapshot_worthwhile(log) || self.needs_space()
+    }
+
+    /// Returns true if this node has a state from which a new snapshot would be of any use.
+    fn has_state_to_write(&self) -> bool {
+        // Rule replicated.state.lost: A node without the state writes no snapshot.
+        if self.raft.lacks_state() {
+            return false;
+        }
+
+        let compacted = self.raft.snapshot().map_or(Index::default(), |last| last.last_included.index);
         // Rule replicated.state.again: A withheld snapshot is written again at the same index, because no
         // later entry may commit without the follower that needs it.
         let is_repeated = self.raft.is_snapshot_withheld() && self.raft.is_snapshot_needed();
-        // A node with a nearly full log rejects entries, and the leader may need it for a quorum.
-        (self.applied.index > base || is_repeated && self.applied.index == base && base > Index::default())
-            // Rule replicated.state.lost: A node without the state writes no snapshot.
-            && !self.raft.lacks_state()
-            && (is_awaited || !(keeps_log || frees_too_little) || self.needs_space())
+
+        self.applied.index > compacted
+            || (is_repeated && self.applied.index == compacted && compacted > Index::default())
     }
 
-    /// Returns true if only a snapshot lets the log grow. Entries that can leave memory need none for that.
+    /// Returns true if a snapshot is worth its cost, although nobody waits for it and the `log` has space.
+    fn is_snapshot_worthwhile(&self, log: LogSize) -> bool {
+        let threshold = self.snapshot_threshold();
+        let state_bytes = self.raft.snapshot().map_or(0, |last| last.size_bytes);
+        let freed = LogSize::new(self.raft.log_usage_to(self.applied.index));
+
+        // A snapshot must free at least half of the threshold. Otherwise each applied entry could cause
+        // another snapshot while many commands are in flight.
+        if freed.is_below(threshold.half()) {
+            return false;
+        }
+
+        // Each snapshot writes the whole state again, so a log that is smaller may grow by half.
+        let is_log_cheaper = log.bytes < state_bytes && log.is_below(threshold.one_and_a_half());
+        // Rule replicated.snapshot.needed: A leader keeps its log for a follower that catches up, while there
+        // is space.
+        let is_log_needed = self.raft.is_log_needed(self.applied.index);
+        let prefers_log = is_log_cheaper || is_log_needed;
+        if !self.raft.is_log_on_disk() {
+            return !prefers_log;
+        }
+
+        // Rule replicated.snapshot.limit: A log that has reached its limit on the disk is compacted.
+        if self.raft.exceeds_disk_limit(0) {
+            return true;
+        }
+
+        let window = LogSize { entries: S::WINDOW, bytes: self.raft.config().window_bytes };
+        let stays_in_memory = prefers_log && log.is_below(window);
+        // Thesis 5.1.2: a large state is written when that frees as many bytes of the log.
+        let is_state_too_large = freed.bytes < state_bytes && threshold.bytes < state_bytes;
+        let is_sending_snapshot = self.raft.is_filling(true);
+        let min_freed_bytes =
+            self.raft.disk_usage().map_or(0, |(_, limit_bytes)| limit_bytes / SNAPSHOTS_PER_LIMIT);
+        let has_few_large_entries = log.entries < threshold.entries && freed.bytes < min_freed_bytes;
+
+        !(stays_in_memory || is_state_too_large || is_sending_snapshot || has_few_large_entries)
+    }
+
+    /// The size of the log after the last snapshot.
+    fn uncompacted_size(&self) -> LogSize {
+        if self.raft.is_log_on_disk() {
+            LogSize::new(self.raft.log_usage_to(self.last_entry().index))
+        } else {
+            LogSize::new(self.raft.window_usage())
+        }
+    }
+
+    /// The size of the log at which a snapshot is usually due.
+    #[inline(always)]
+    const fn snapshot_threshold(&self) -> LogSize {
+        LogSize { entries: self.limits.snapshot_entries, bytes: self.limits.snapshot_bytes }
+    }
+
+    /// Returns true if only a snapshot lets the log grow. A log on the disk evicts entries instead, until it
+    /// exceeds its limit there.
     fn needs_space(&self) -> bool {
         self.is_log_nearly_full() && (!self.raft.is_log_on_disk() || self.raft.exceeds_disk_limit(1))
     }

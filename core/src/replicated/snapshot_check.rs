@@ -1,7 +1,7 @@
 //! The check that a state can be read back, before a snapshot of it replaces the log.
 //!
 //! A node that fails the check keeps its log, so a corrected application still finds every command. The node
-//! runs on until the log is full, and repeats the check as the state changes.
+//! keeps running until the log is full, and repeats the check as the state changes.
 
 use super::Replicated;
 use super::upgrade::write_application;
@@ -9,7 +9,7 @@ use crate::codec::{self, EncodingError};
 use crate::{Application, Index, Space};
 use core::fmt;
 
-/// Checks of a refused state while the log grows by the entries that trigger a snapshot.
+/// How often a refused state is checked again while the log grows by `snapshot_entries`.
 const RETRIES_PER_THRESHOLD: usize = 8;
 
 /// The part of the replicated state that could not be read back from a snapshot, and why.
@@ -41,32 +41,33 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if !(S::ENCODING_CHECKS && A::CHECKS_SNAPSHOTS) {
             return Ok(());
         }
-        let checked = self.sessions.check_replies().map_err(RefusedSnapshot::Reply).and_then(|()| {
-            codec::check_readable(
-                &|sink| write_application(&self.application, self.version(), sink),
-                &|bytes| A::restore(bytes).is_ok(),
-            )
-            .map_err(RefusedSnapshot::State)
-        });
-        self.refused_snapshot = checked.err().map(|refused| (self.applied.index, refused));
-        checked
+
+        let result = self.check_encodings();
+        self.refused_snapshot = result.err().map(|refused| (self.applied.index, refused));
+        result
+    }
+
+    fn check_encodings(&self) -> Result<(), RefusedSnapshot> {
+        self.sessions.check_replies().map_err(RefusedSnapshot::Reply)?;
+
+        codec::check_readable(&|sink| write_application(&self.application, self.version(), sink), &|bytes| {
+            A::restore(bytes).is_ok()
+        })
+        .map_err(RefusedSnapshot::State)
     }
 
     /// Returns true if the last check failed, and the state has changed too little for another.
     pub(super) fn is_snapshot_postponed(&self, is_awaited: bool) -> bool {
-        self.last_refused_snapshot().is_some_and(|(checked_at, _)| {
-            // A full log lets the state change no further, and an idle cluster would keep a new node waiting.
-            let has_room = self.raft.accepts_command(self.raft.config().append_bytes);
-            let pause = if has_room && !is_awaited {
-                self.limits.snapshot_entries / RETRIES_PER_THRESHOLD
-            } else {
-                0
-            };
-            self.applied.index.since(checked_at) <= pause as u64
-        })
+        let Some((checked_at, _)) = self.last_refused_snapshot() else { return false };
+
+        // The check usually waits for several entries, but those may never come: the log may be full, or the
+        // cluster may be idle while a new node waits for the snapshot. Then any change of the state counts.
+        let can_wait = !self.is_log_nearly_full() && !is_awaited;
+        let pause_entries = if can_wait { self.limits.snapshot_entries / RETRIES_PER_THRESHOLD } else { 0 };
+        self.applied.index.since(checked_at) <= pause_entries as u64
     }
 
-    /// The last check, if it failed. A chip has no code for that if its application is not checked.
+    /// The last check, if it failed. Always `None` without checks, so that firmware omits the code.
     pub(super) fn last_refused_snapshot(&self) -> Option<(Index, RefusedSnapshot)> {
         self.refused_snapshot.filter(|_| S::ENCODING_CHECKS && A::CHECKS_SNAPSHOTS)
     }
