@@ -20,6 +20,9 @@
 //! index (thesis 6.4), then until this node has applied that entry. Time enters the state only through the
 //! log.
 
+// A command passes through `admission`, `pending`, `forward` (on a follower), `propose` (on the leader) and
+// `apply`, which consults `session`. The function `plan_output` in `output` drives these steps.
+
 mod admission;
 mod apply;
 mod call;
@@ -34,6 +37,7 @@ mod groups;
 mod operation;
 pub(crate) mod output;
 mod pending;
+mod propose;
 #[cfg(feature = "alloc")]
 mod quiescence;
 mod request;
@@ -83,11 +87,30 @@ enum OwnSession {
     Open(SessionId),
 }
 
+/// The leader to which a node sends its commands.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Route {
+    leader: Option<NodeId>,
+    term: Term,
+}
+
+/// A read index that Raft has confirmed (thesis 6.4).
+#[derive(Clone, Copy, Debug, Default)]
+struct ConfirmedRead {
+    /// The last read that the index serves.
+    through: ReadTicket,
+    /// The state must include this entry before it answers those reads.
+    index: Index,
+}
+
 /// How many entries the application may apply: see [`DurableMachine::pace`](crate::DurableMachine::pace).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Pace {
+    /// All committed entries.
     Free,
+    /// One more entry.
     One,
+    /// None, until the driver allows the next one.
     Paused,
 }
 
@@ -128,12 +151,13 @@ enum Pace {
 /// }
 ///
 /// // A cluster of one node, with storage that never fails.
-/// let (id, now) = (NodeId::new(1), Instant::default());
+/// let id = NodeId::new(1);
+/// let mut now = Instant::default();
 /// let nothing = StoredState { records: core::iter::empty(), snapshots: &[] };
 /// let settings = Settings::new(id, &[id]);
 /// let mut node = Replicated::<Sum, Fixed<1, 16>, 4, 8>::restore(&settings, 7, now, nothing)?;
 /// let ticket = node.request(now, Request::Command(42)).expect("the node has no other requests");
-/// let mut now = now;
+///
 /// let reply = loop {
 ///     match node.poll() {
 ///         Some(Output::Save(write)) => {
@@ -169,6 +193,7 @@ pub struct Replicated<A: Application, S: Space, const SESSIONS: usize = 16, cons
     is_snapshot_loaded: bool,
     /// The active version of the application.
     version: u8,
+    /// The next entry activates a version that this release does not know.
     is_outdated: bool,
 
     // Inputs of the host.
@@ -179,21 +204,23 @@ pub struct Replicated<A: Application, S: Space, const SESSIONS: usize = 16, cons
     // Requests of this node.
     last_ticket: u64,
     own_session: OwnSession,
+    /// The number of the latest command in that session.
     own_sequence: Sequence,
+    /// This node has the replies to its commands up to this number.
     own_acknowledged: Sequence,
-    /// Queries up to this read may be answered once this entry is applied.
-    readable: (ReadTicket, Index),
-    /// The same for the latest read that Raft has confirmed.
-    confirmed: (ReadTicket, Index),
+    /// The read index for which the oldest queries wait.
+    readable: ConfirmedRead,
+    /// The latest read index.
+    confirmed: ConfirmedRead,
     pending_change: Option<PendingChange>,
 
     // Tasks in progress.
-    /// The leader to which pending commands were sent, and its term.
-    leader_route: (Option<NodeId>, Term),
+    /// The leader to which pending commands were sent.
+    leader_route: Route,
     /// A command reached the log before its predecessor in the session, and must be sent again.
     is_out_of_order: bool,
     delivery: Delivery,
-    /// The follower that waits for the answer to a `Flush`, and the ID of that.
+    /// The follower that waits for the reply to a `Flush`, and the ID of that `Flush`.
     pending_flush: Option<(NodeId, u64)>,
     /// The latest time that this node has assigned as leader.
     last_stamp: Timestamp,
@@ -203,12 +230,13 @@ pub struct Replicated<A: Application, S: Space, const SESSIONS: usize = 16, cons
     is_writing_snapshot: bool,
     /// A snapshot is due although the log is short, because storage is almost full.
     is_snapshot_requested: bool,
+    /// See [`Settings::is_state_durable`].
     is_state_durable: bool,
     /// The snapshot that is being written lacks the state.
     omits_state: bool,
     pace: Pace,
     trust: S::HeapOnly<Trust>,
-    /// The last state that was checked for a snapshot, if it failed.
+    /// The index and the result of the last check of a snapshot, if that check failed.
     refused_snapshot: Option<(Index, RefusedSnapshot)>,
     limits: Limits,
 
@@ -250,8 +278,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.raft.last_entry()
     }
 
-    /// The last entry that this node knows to be committed. After a restart it is the one that its records
-    /// name, which may lack the last commits before the stop.
+    /// The last entry that this node knows to be committed. After a restart, the node knows only the commit
+    /// index in its records, which may lack the last commits before the stop.
     pub fn last_known_committed(&self) -> Position {
         self.raft.last_known_committed()
     }
@@ -282,7 +310,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.raft.outdated_followers()
     }
 
-    /// Returns true if this node has met another history than its own: see [`Raft::has_diverged`].
+    /// Returns true if this node has met a history that contradicts its own: see [`Raft::has_diverged`].
     pub const fn has_diverged(&self) -> bool {
         self.raft.has_diverged()
     }
@@ -297,12 +325,12 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.raft.followers()
     }
 
-    /// Returns true if this node is the leader, and another one may take over: see [`Raft::has_successor`].
+    /// Returns true if this node is the leader, and another node may take over: see [`Raft::has_successor`].
     pub fn has_successor(&self) -> bool {
         self.raft.has_successor()
     }
 
-    /// Returns true if this node hands its leadership over: see [`Raft::is_transferring`].
+    /// Returns true if this node is transferring its leadership: see [`Raft::is_transferring`].
     pub fn is_transferring(&self) -> bool {
         self.raft.is_transferring()
     }
@@ -332,21 +360,26 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.election_timeout().saturating_sub(self.raft.config().election_timeout)
     }
 
-    /// See [`Settings::is_state_durable`]. A chip has no code for that.
+    /// See [`Settings::is_state_durable`]. Always false without the heap, so that firmware omits the code.
     const fn is_state_durable(&self) -> bool {
         S::IS_ON_HEAP && self.is_state_durable
     }
 
-    /// Returns true if the state may differ from that of the other replicas. A chip has no code for that.
+    /// Returns true if the state may differ from that of the other replicas. Always false without the heap.
     fn is_state_doubted(&self) -> bool {
         self.trust.get().is_some_and(|trust| *trust != Trust::Full)
+    }
+
+    #[inline(always)]
+    fn is_leader(&self) -> bool {
+        self.raft.leader_first_index().is_some()
     }
 
     fn advance_clock(&mut self, now: Instant) {
         self.now = self.now.max(now);
     }
 
-    /// Commands of the node's own session whose replies it has not received yet.
+    /// The number of commands in the node's own session that have no reply yet.
     const fn own_in_flight(&self) -> u64 {
         self.own_sequence.get() - self.own_acknowledged.get()
     }
@@ -358,6 +391,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if !S::FORWARDING {
             return;
         }
+
         assert!(self.own_acknowledged <= self.own_sequence, "only replies to sent commands are acknowledged");
         assert!(
             self.own_in_flight() <= REPLIES as u64,
@@ -365,6 +399,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         );
         let is_absent = matches!(self.own_session, OwnSession::Absent);
         assert!(!is_absent || self.own_in_flight() == 0, "own commands have a session");
+
         let max_pending_bytes = self.raft.config().window_bytes + ENVELOPE_BYTES as u64;
         assert!(
             self.pending_commands.size_bytes() <= max_pending_bytes,
@@ -374,8 +409,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 }
 
-/// Returns true for the messages that only a leader sends or receives, also without new entries.
-const fn is_sign_of_a_leader<C>(message: &raft::Message<'_, C>) -> bool {
+/// Returns true for the messages that a leader sends or receives even while it has no new entries.
+const fn shows_live_leader<C>(message: &raft::Message<'_, C>) -> bool {
     matches!(
         message,
         raft::Message::Heartbeat { .. }
@@ -402,17 +437,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Mach
         if let Err(reason) = self.admit(&mut request) {
             return Err(Refusal { request, reason });
         }
+
         let ticket = match request {
             Request::Command(command) => self.enqueue(command),
-            Request::Query(query) => {
-                let (ticket, read_ticket) = (self.next_ticket(), self.raft.request_read_index(now));
-                let fits = self
-                    .pending_queries
-                    .push_back(PendingQuery { ticket, requested_at: self.now, query, read_ticket })
-                    .is_ok();
-                assert!(fits, "the queue has space, as `admit` checked");
-                ticket
-            }
+            Request::Query(query) => self.enqueue_query(now, query),
             Request::ChangeMembership(change) => match self.raft.change_membership(now, change) {
                 Ok(entry) => {
                     let ticket = self.next_ticket();
@@ -422,17 +450,19 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Mach
                 Err(reason) => return Err(Refusal { request, reason: Reason::Membership(reason) }),
             },
         };
+
         self.assert_invariants();
         Ok(ticket)
     }
 
     fn handle(&mut self, now: Instant, input: Input<Message<'_, A::Command, S::Profile>>) {
         self.advance_clock(now);
+
         match input {
             Input::Message { from, message: Message::Raft(message) } => {
                 // Rule clock.heard: Cluster time counts up to the last message of a leader, which may be a
                 // transfer.
-                if is_sign_of_a_leader(&message) {
+                if shows_live_leader(&message) {
                     self.clock.on_leader_heard(self.now);
                 }
                 self.raft.handle(now, Input::Message { from, message });
@@ -449,17 +479,19 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Mach
             Input::Message { .. } => {}
             Input::Saved(receipt) => self.raft.handle(now, Input::Saved(receipt)),
             Input::Wake => {
-                // A leader whose full log waits for a snapshot notices if its disk hangs.
-                if S::ADAPTIVE_TIMING
+                // A leader whose full log waits for a snapshot saves no records. It needs a probe to notice
+                // that its disk hangs.
+                let is_blocked_leader = S::ADAPTIVE_TIMING
                     && self.is_writing_snapshot
-                    && self.raft.leader_first_index().is_some()
-                    && self.is_log_nearly_full()
-                {
+                    && self.is_leader()
+                    && self.is_log_nearly_full();
+                if is_blocked_leader {
                     self.raft.probe_disk();
                 }
                 self.raft.handle(now, Input::Wake);
             }
         }
+
         self.assert_invariants();
     }
 
@@ -470,12 +502,13 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Mach
     }
 
     fn deadline(&self) -> Option<Instant> {
-        let mut raft = self.raft.next_deadline();
+        let mut earliest = self.raft.next_deadline();
         if Self::DEFERS
             && let Some(until) = self.deferral_deadline()
         {
-            raft = raft.min(until);
+            earliest = earliest.min(until);
         }
+
         let tick = self.next_tick().map(|time| self.clock.instant_at(time));
         let command_timeout = self
             .pending_commands
@@ -490,7 +523,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Mach
             .pending_change
             .filter(|_| S::MEMBERSHIP_CHANGES)
             .map(|change| change.requested_at.after(self.limits.request_timeout));
-        let others = [tick, command_timeout, query_timeout, change_timeout, self.delivery_deadline()];
-        Some(others.iter().fold(raft, |first, other| other.map_or(first, |other| other.min(first))))
+
+        let deadlines = [tick, command_timeout, query_timeout, change_timeout, self.delivery_deadline()];
+        for deadline in &deadlines {
+            earliest = deadline.map_or(earliest, |deadline| deadline.min(earliest));
+        }
+        Some(earliest)
     }
 }

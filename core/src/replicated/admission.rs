@@ -1,5 +1,6 @@
 //! Admission control: which requests a node accepts, how it queues them, and when they expire.
 
+use super::pending::PendingQuery;
 use super::{
     ENVELOPE_BYTES, LogOperation, OwnSession, Reason, Replicated, Request, Sequence, SessionId, Ticket,
 };
@@ -9,8 +10,8 @@ use crate::{Application, Instant, Space, codec};
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     Replicated<A, S, SESSIONS, REPLIES>
 {
-    /// Checks a request. Its command is replaced by the one that other nodes decode, so that all apply the
-    /// same.
+    /// Checks whether this node accepts a request. Replaces a command by its decoded encoding, so that this
+    /// node applies the same value as the other nodes.
     pub(super) fn admit(&self, request: &mut Request<A>) -> Result<(), Reason> {
         match request {
             Request::Command(command) => self.admit_command(command),
@@ -41,7 +42,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             return Err(Reason::Snapshot(refused));
         }
 
-        // One place is reserved for opening the node's own session.
+        // One slot is reserved for the operation that opens the node's own session.
         let is_full = self.pending_commands.len() + 1 >= S::REQUESTS
             || self.pending_commands.size_bytes() + command_bytes as u64 > self.raft.config().window_bytes
             || self.own_in_flight() >= REPLIES as u64;
@@ -61,13 +62,14 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.raft.config().append_bytes.saturating_sub(ENVELOPE_BYTES)
     }
 
-    /// Returns true if more than a quarter of the capacity for such requests is free.
+    /// Returns true if more than a quarter of the capacity for this kind of request is free.
     #[cfg(feature = "alloc")]
     pub(crate) fn has_spare_capacity(&self, request: &Request<A>) -> bool {
         let is_spare = |in_use: u64, capacity: u64| in_use < capacity - capacity / 4;
         if let Request::Query(_) = request {
             return is_spare(self.pending_queries.len() as u64, S::REQUESTS as u64);
         }
+
         is_spare(self.own_in_flight(), REPLIES as u64)
             && is_spare(self.pending_commands.len() as u64, S::REQUESTS as u64)
             && is_spare(self.pending_commands.size_bytes(), self.raft.config().window_bytes)
@@ -89,7 +91,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
         let session = match self.own_session {
             OwnSession::Open(session) => session,
-            // The command gets its session once that is open, and is not sent before.
+            // A placeholder: the command is not sent until the session is open and has an ID.
             OwnSession::Absent | OwnSession::Opening(_) => SessionId::default(),
         };
         self.own_sequence = self.own_sequence.next();
@@ -102,6 +104,18 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
         let ticket = self.next_ticket();
         self.pending_commands.push(self.now, Some(ticket), operation);
+        ticket
+    }
+
+    /// Queues a query, and asks Raft for a read index.
+    #[inline(always)]
+    pub(super) fn enqueue_query(&mut self, now: Instant, query: A::Query) -> Ticket {
+        let ticket = self.next_ticket();
+        let read_ticket = self.raft.request_read_index(now);
+
+        let pending = PendingQuery { ticket, requested_at: self.now, query, read_ticket };
+        let fits = self.pending_queries.push_back(pending).is_ok();
+        assert!(fits, "the queue has space, as `admit` checked");
         ticket
     }
 

@@ -4,6 +4,7 @@ use super::pending::CommandOutcome;
 use super::session::{CachedReply, Dedup};
 use super::{Failure, LogOperation, OwnSession, Pace, Replicated, Sequence, SessionId, StampedOperation};
 use crate::application::{Application, EntryMeta};
+use crate::raft::Content;
 use crate::space::Profile;
 use crate::{Index, Position, Space};
 
@@ -53,6 +54,21 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         true
     }
 
+    /// The next committed entry that is not applied: its position, and its operation unless it is empty.
+    fn next_entry(&self) -> Option<(Position, Option<StampedOperation<A::Command, S::Profile>>)> {
+        if self.applied.index >= self.commit_index {
+            return None;
+        }
+
+        let index = self.applied.index.next();
+        let entry = self.raft.entry(index)?;
+        let content = match &entry.content {
+            Content::Noop | Content::Placeholder | Content::Membership(_) | Content::LeaveJoint => None,
+            Content::Command(stamped) => Some(stamped.clone()),
+        };
+        Some((Position { term: entry.term, index }, content))
+    }
+
     fn apply(&mut self, entry: EntryMeta, operation: &LogOperation<A::Command>) {
         match operation {
             LogOperation::OpenSession { client_id } if S::FORWARDING => {
@@ -79,12 +95,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             LogOperation::Call { call, command } if !S::FORWARDING => {
                 self.apply_call(entry, call, command.as_ref())
             }
-            // The last three belong to the other profile, and no leader of this cluster appends them.
-            LogOperation::Tick
-            | LogOperation::Upgrade { .. }
-            | LogOperation::OpenSession { .. }
-            | LogOperation::Apply { .. }
-            | LogOperation::Call { .. } => {}
+            // The tick and the migrations have run already.
+            LogOperation::Tick | LogOperation::Upgrade { .. } => {}
+            // These belong to the other profile, so no leader of this cluster appends them.
+            LogOperation::OpenSession { .. } | LogOperation::Apply { .. } | LogOperation::Call { .. } => {}
         }
     }
 
@@ -104,7 +118,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.note_progress();
     }
 
-    /// Acts on the verdict of the node's own session on one of its commands.
+    /// Handles an applied entry with a command of this node.
     fn on_own_command(&mut self, sequence: Sequence, dedup: Dedup<A::Reply>) {
         match dedup {
             Dedup::Executed(cached) => self.complete_command(sequence, cached),
@@ -133,7 +147,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.note_progress();
     }
 
-    /// An idle node whose session was evicted opens another one with its next command.
+    /// Forgets the node's own session if it was evicted while idle, so that the next command opens a new one.
+    /// In the evicted session, that command would fail with an unknown outcome.
     fn forget_evicted_session(&mut self) {
         // Rule session.evicted: Restarts of other nodes leave no command of an idle node in doubt.
         if let OwnSession::Open(own) = self.own_session
@@ -174,6 +189,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         }
         self.forget_evicted_session();
 
+        // This node never applies the entries in the snapshot, so it takes their replies from the session.
         for _ in 0..self.own_in_flight() {
             let Some(operation @ &LogOperation::Apply { sequence, .. }) =
                 self.pending_commands.oldest_in_flight()
@@ -191,7 +207,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     /// The commands that this node has in memory and has not applied, the latest first. They may never
-    /// commit. After a restart they follow the snapshot, until a leader is known.
+    /// commit. After a restart, these are all commands after the snapshot until a leader is known.
     pub fn unapplied(&self) -> impl Iterator<Item = &A::Command> {
         self.raft.unapplied().filter_map(|entry| entry.operation.command())
     }

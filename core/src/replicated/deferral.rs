@@ -7,18 +7,30 @@
 use super::{LogOperation, Replicated};
 use crate::space::{HeapOnly, Window};
 use crate::{Application, Instant, Space};
+use core::fmt::Debug;
 
-/// A leader defers no more commands than these, which are worth a sync of their own.
+/// The maximum number of deferred commands. That many are worth a sync of their own.
 const MAX_DEFERRED: usize = 16;
 
-/// The deferred commands, oldest first, and the end of their wait. Without one, they only wait for space in
-/// the log.
-pub(super) type Deferred<C, S> = (<S as Space>::Queue<LogOperation<C>, MAX_DEFERRED>, Option<Instant>);
+/// The commands that a leader has deferred.
+#[derive(Debug)]
+pub(super) struct Deferred<C: Debug, S: Space> {
+    /// Oldest first.
+    queue: S::Queue<LogOperation<C>, MAX_DEFERRED>,
+    /// The end of the wait. `None` if the commands only wait for space in the log.
+    until: Option<Instant>,
+}
+
+impl<C: Debug, S: Space> Default for Deferred<C, S> {
+    fn default() -> Self {
+        Self { queue: Default::default(), until: None }
+    }
+}
 
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     Replicated<A, S, SESSIONS, REPLIES>
 {
-    /// Other applications have no code for this.
+    /// True if the application defers commands. For any other, the compiler omits this module.
     pub(super) const DEFERS: bool = S::IS_ON_HEAP && !A::MAX_DEFERRAL.is_zero();
 
     /// Appends an operation of a session to the leader's log, now or soon. Returns whether there was space.
@@ -27,15 +39,17 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if !Self::DEFERS {
             return self.propose(operation);
         }
+
         if self.can_wait(&operation)
-            && let Some((queue, until)) =
-                self.deferred.get_mut().filter(|(queue, _)| queue.len() < MAX_DEFERRED)
+            && let Some(deferred) = self.deferred.get_mut()
+            && deferred.queue.len() < MAX_DEFERRED
         {
-            if queue.is_empty() {
-                *until = Some(self.now.after(A::MAX_DEFERRAL));
+            if deferred.queue.is_empty() {
+                deferred.until = Some(self.now.after(A::MAX_DEFERRAL));
             }
-            return queue.push_back(operation).is_ok();
+            return deferred.queue.push_back(operation).is_ok();
         }
+
         // Rule replicated.defer.order: No command overtakes a deferred one.
         let has_space = self.propose_deferred();
         has_space && self.propose(operation)
@@ -45,18 +59,18 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     pub(super) fn propose_deferred(&mut self) -> bool {
         while let Some(operation) = self.deferred(0).cloned() {
             let is_proposed = self.propose(operation);
-            if let Some((queue, until)) = self.deferred.get_mut() {
-                *until = None;
+            if let Some(deferred) = self.deferred.get_mut() {
+                deferred.until = None;
                 if !is_proposed {
                     return false;
                 }
-                queue.pop_front();
+                deferred.queue.pop_front();
             }
         }
         true
     }
 
-    /// Ends the wait if a write is due anyway, or its time is over.
+    /// Ends the wait if a write is due anyway, or the wait has expired.
     pub(super) fn propose_if_due(&mut self) {
         if self.raft.has_unsaved() || self.deferral_deadline().is_none_or(|until| until <= self.now) {
             self.propose_deferred();
@@ -65,17 +79,19 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
     /// Ends the wait if an applied entry has made a deferred command urgent.
     pub(super) fn propose_urgent(&mut self) {
-        if !(0..MAX_DEFERRED).map_while(|at| self.deferred(at)).all(|operation| self.can_wait(operation)) {
+        let can_all_wait =
+            (0..MAX_DEFERRED).map_while(|at| self.deferred(at)).all(|operation| self.can_wait(operation));
+        if !can_all_wait {
             self.propose_deferred();
         }
     }
 
     pub(super) fn deferral_deadline(&self) -> Option<Instant> {
-        self.deferred.get()?.1
+        self.deferred.get()?.until
     }
 
     pub(super) fn deferred(&self, at: usize) -> Option<&LogOperation<A::Command>> {
-        self.deferred.get().filter(|_| Self::DEFERS)?.0.get(at)
+        self.deferred.get().filter(|_| Self::DEFERS)?.queue.get(at)
     }
 
     fn can_wait(&self, operation: &LogOperation<A::Command>) -> bool {

@@ -1,19 +1,21 @@
-//! Finds out whether forwarded commands were lost, or merely take long.
+//! Forwards the commands of a follower to the leader, and finds out whether they were lost or are only slow.
 //!
 //! On a narrow link a large command takes longer than any timeout, and each copy would delay it further. So a
 //! follower whose commands make no progress first sends a `Flush` behind them. The leader answers with the
 //! end of its log. A command that is still pending when the follower has applied that entry was lost or
 //! refused, and is sent again.
 
-use super::Replicated;
 use super::output::ReplicatedPlan;
+use super::{LogOperation, OwnSession, Replicated};
 use crate::application::Application;
+use crate::batch::Batch;
+use crate::codec::encoded_bytes;
 use crate::{Index, Instant, NodeId, Space};
 
-/// What a node does about commands that it has sent.
+/// A node's knowledge of the commands that it has sent.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Delivery {
-    /// The commands were sent at this time, or the oldest one completed.
+    /// At this time, the commands were sent or the oldest one completed.
     Progressing { since: Instant },
     /// The follower repeats a `Flush` with this ID until the leader answers.
     Flushing { id: u64, sent_at: Instant },
@@ -24,6 +26,80 @@ pub(super) enum Delivery {
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     Replicated<A, S, SESSIONS, REPLIES>
 {
+    /// The position after the last pending operation that can be sent. Commands wait until their session is
+    /// open.
+    pub(super) fn sendable_end(&self) -> usize {
+        match self.own_session {
+            OwnSession::Open(_) => self.pending_commands.len(),
+            OwnSession::Absent | OwnSession::Opening(_) => self.pending_commands.after_oldest(),
+        }
+    }
+
+    /// On a follower, sends pending commands to the leader.
+    pub(super) fn plan_forward(&mut self) -> Option<ReplicatedPlan<A>> {
+        let to = self.leader_route.leader.filter(|_| S::FORWARDING && !self.is_leader())?;
+        let from = self.pending_commands.sent_count();
+        let sendable_end = self.sendable_end();
+        if from >= sendable_end {
+            return None;
+        }
+
+        let until = self.pending_commands.batch_end(sendable_end, self.raft.config().append_bytes as u64);
+        for at in from..until {
+            self.pending_commands.prepare(at, self.own_acknowledged);
+        }
+        self.pending_commands.mark_sent(until);
+
+        Some(ReplicatedPlan::Forward { to, from, until })
+    }
+
+    /// On a leader, appends the operations of a follower, as long as the log has space. The follower repeats
+    /// the remaining ones.
+    pub(super) fn on_forward(
+        &mut self,
+        from: NodeId,
+        version: u8,
+        operations: Batch<'_, LogOperation<A::Command>>,
+    ) {
+        if !self.is_leader() || !self.raft.is_peer(from) || version > A::VERSION {
+            return;
+        }
+
+        // Rule replicated.upgrade.forward: A leader adopts the version that a follower requires.
+        self.require_version(version);
+        // Rule clock.batch: A leader that was elected since the last poll sets its clock before it stamps an
+        // entry.
+        self.update_route();
+
+        // An error only ends the loop.
+        let _ = operations.try_for_each_owned(|operation| {
+            let is_accepted = self.accept_forwarded(operation);
+            if is_accepted { Ok(()) } else { Err(()) }
+        });
+
+        // Rule replicated.notice.forward: A follower learns at once that its commands are committed.
+        self.raft.announce_commit_to(from);
+    }
+
+    /// Appends a forwarded operation, unless it was applied before. Returns false if the log cannot accept it
+    /// now.
+    #[inline(always)]
+    fn accept_forwarded(&mut self, mut operation: LogOperation<A::Command>) -> bool {
+        // The session executes commands in order, so dropping the whole operation would block all later
+        // commands of the sender. With an empty operation, the sender reports `TooLarge` and continues.
+        // Rule replicated.forward.size: The leader skips the number of a command that is too large for it.
+        if let LogOperation::Apply { command, .. } = &mut operation
+            && command.as_ref().is_some_and(|command| encoded_bytes(command) > self.max_command_bytes())
+        {
+            *command = None;
+        }
+
+        if self.is_applied(&operation) {
+            return true;
+        }
+        !self.is_waiting_for_transfer() && self.propose_or_defer(operation)
+    }
+
     /// Restarts the wait for the pending commands.
     pub(super) const fn note_progress(&mut self) {
         if S::FORWARDING {
@@ -34,10 +110,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// The time at which to check on the commands that were sent. A leader repeats only commands that arrived
     /// out of order, since its own log loses none.
     pub(super) fn delivery_deadline(&self) -> Option<Instant> {
-        let may_be_lost = self.raft.leader_first_index().is_none() || self.is_out_of_order;
+        let may_be_lost = !self.is_leader() || self.is_out_of_order;
         if !S::FORWARDING || !self.pending_commands.awaits_leader() || !may_be_lost {
             return None;
         }
+
         let (since, default_timeout) = match self.delivery {
             Delivery::Progressing { since } => (since, self.raft.election_timeout()),
             Delivery::Flushing { sent_at, .. } => (sent_at, self.raft.config().heartbeat_interval),
@@ -51,12 +128,13 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if !S::FORWARDING {
             return false;
         }
+
         let is_lost = match self.delivery {
             // Rule replicated.forward.slow: A follower sends a command again only if the leader has not
             // appended it.
             Delivery::Flushed { last } => last <= self.applied.index,
             Delivery::Progressing { .. } | Delivery::Flushing { .. } => {
-                self.raft.leader_first_index().is_some() && self.is_delivery_overdue()
+                self.is_leader() && self.is_delivery_overdue()
             }
         };
         if is_lost {
@@ -71,7 +149,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.delivery_deadline().is_some_and(|deadline| deadline <= self.now)
     }
 
-    /// The leader's answer to a `Flush`, or the next `Flush` of a follower.
+    /// The leader's reply to a `Flush`, or the next `Flush` of a follower.
     pub(super) fn plan_flush(&mut self) -> Option<ReplicatedPlan<A>> {
         if !S::FORWARDING {
             return None;
@@ -79,7 +157,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if let Some((to, id)) = self.pending_flush.take() {
             return Some(ReplicatedPlan::FlushReply { to, id });
         }
-        let to = self.leader_route.0.filter(|_| self.is_delivery_overdue())?;
+
+        let to = self.leader_route.leader.filter(|_| self.is_delivery_overdue())?;
         let id = match self.delivery {
             Delivery::Flushing { id, .. } => id,
             Delivery::Progressing { .. } | Delivery::Flushed { .. } => self.now.as_micros(),
@@ -88,18 +167,23 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         Some(ReplicatedPlan::Flush { to, id })
     }
 
-    /// A request of another follower replaces this one, which is the same as a lost message.
+    /// Schedules the reply to a `Flush`. The leader remembers one request only. A follower whose request is
+    /// replaced repeats it, as after a lost message.
     pub(super) fn on_flush(&mut self, from: NodeId, id: u64) {
-        let is_its_leader = self.raft.leader_first_index().is_some() && self.raft.is_peer(from);
-        // The answer promises that the log has all commands which have arrived.
-        if is_its_leader && (!Self::DEFERS || self.propose_deferred()) {
+        if !self.is_leader() || !self.raft.is_peer(from) {
+            return;
+        }
+
+        // The reply promises that the log has all commands which have arrived, so none may stay deferred.
+        let is_log_complete = !Self::DEFERS || self.propose_deferred();
+        if is_log_complete {
             self.pending_flush = Some((from, id));
         }
     }
 
     pub(super) fn on_flush_reply(&mut self, from: NodeId, answered: u64, last: Index) {
         let is_awaited = matches!(self.delivery, Delivery::Flushing { id, .. } if id == answered);
-        if is_awaited && self.leader_route.0 == Some(from) {
+        if is_awaited && self.leader_route.leader == Some(from) {
             self.delivery = Delivery::Flushed { last };
         }
     }

@@ -1,16 +1,15 @@
 //! Outputs of a replicated application, derived from its state.
 
-use super::pending::PendingChange;
+use super::pending::{PendingChange, PendingQuery};
 use super::{
-    Failure, LogOperation, Outcome, OwnSession, RefusedSnapshot, Replicated, StampedOperation, StateSnapshot,
-    Ticket,
+    ConfirmedRead, Failure, LogOperation, Outcome, RefusedSnapshot, Replicated, StampedOperation,
+    StateSnapshot, Ticket,
 };
-use crate::application::{Application, Timestamp};
+use crate::application::Application;
 use crate::batch::Batch;
-use crate::codec::encoded_bytes;
 use crate::raft::output::{EventPlan, RaftPlan};
-use crate::raft::{self, AbandonedFill, Content, Status};
-use crate::space::{HeapOnly, Profile, Standard, Window};
+use crate::raft::{self, AbandonedFill, Status};
+use crate::space::{Profile, Standard, Window};
 use crate::{Index, NodeId, Output, OutputOf, Position, SnapshotId, Space, SplitPoll};
 use core::fmt;
 
@@ -23,7 +22,7 @@ pub enum Message<'a, C, P: Profile = Standard> {
     Forward {
         /// The version of the application that has to be active before them. 0 if the sender requires none.
         version: u8,
-        /// In the order of their session.
+        /// The operations, in the order of the sender's session.
         operations: Batch<'a, LogOperation<C>>,
     },
     /// Follows forwarded operations that have made no progress, and asks the leader where its log ends.
@@ -58,7 +57,7 @@ pub enum Event<'a, A: Application, S: Space, const SESSIONS: usize, const REPLIE
         last_included: Position,
     },
     /// A snapshot was due, but could not have been read back. The node keeps its log, and refuses commands
-    /// once that is full. Correct the encoding and restart the node.
+    /// once the log is full. Correct the encoding and restart the node.
     SnapshotRefused(RefusedSnapshot),
     /// The role, the term, the leader or the [version](Replicated::version) changed.
     Status(Status),
@@ -87,10 +86,10 @@ pub enum Event<'a, A: Application, S: Space, const SESSIONS: usize, const REPLIE
     },
     /// Read entries of a [log on the disk](super::Settings::log_bytes).
     ReadEntries {
-        /// Index of the first one.
+        /// Index of the first entry to read.
         first: Index,
     },
-    /// A follower that was being filled has to begin again with a new snapshot.
+    /// The catch-up of a follower was abandoned, and has to restart with a new snapshot.
     FillAbandoned(AbandonedFill),
 }
 
@@ -139,15 +138,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Spli
 
     fn plan_output(&mut self) -> Option<ReplicatedPlan<A>> {
         self.update_route();
-        // Rule replicated.upgrade.idle: An upgrade takes effect without a command.
-        if self.raft.leader_first_index().is_some() {
-            self.propose_required_version();
-        }
-        self.propose_pending();
-        self.propose_tick();
-        if Self::DEFERS {
-            self.propose_if_due();
-        }
+        self.propose_due();
+
+        // Each round applies one entry, and only after all outputs of the previous entry were returned.
         loop {
             if let Some(plan) = self.plan_raft() {
                 return Some(plan);
@@ -155,7 +148,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Spli
             if let Some(plan) = self.plan_forward() {
                 return Some(plan);
             }
-            if core::mem::take(&mut self.is_snapshot_loaded) {
+            if self.is_snapshot_loaded {
+                self.is_snapshot_loaded = false;
                 return Some(ReplicatedPlan::SnapshotLoaded);
             }
             if let Some(notification) = self.application.next_notification() {
@@ -168,16 +162,19 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Spli
             if let Some((ticket, outcome)) = self.pending_commands.take_completed() {
                 return Some(ReplicatedPlan::RequestCompleted { ticket, outcome: outcome.into() });
             }
-            if !self.apply_next() && !self.resend_if_lost() {
+
+            let has_progressed = self.apply_next() || self.resend_if_lost();
+            if !has_progressed {
                 break;
             }
+
             if Self::DEFERS {
                 self.propose_urgent();
             }
-            // The entry may have opened the node's own session, for which commands wait. Lost ones are due as
-            // well.
+            // Commands may have become sendable: the entry has opened their session, or they were lost.
             self.propose_pending();
         }
+
         self.plan_flush()
             .or_else(|| self.plan_change_outcome())
             .or_else(|| self.plan_query_reply())
@@ -213,7 +210,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Spli
                 Output::Event(Event::ReadEntries { first })
             }
             ReplicatedPlan::FillAbandoned(fill) if S::IS_ON_HEAP => Output::Event(Event::FillAbandoned(fill)),
-            // Outputs of features that the profile lacks are never planned.
+            // Only the first of these occurs here. The others belong to features that the profile lacks, and
+            // are never planned. They share this arm so that firmware has no code for them.
             ReplicatedPlan::SnapshotLoaded
             | ReplicatedPlan::Forward { .. }
             | ReplicatedPlan::Flush { .. }
@@ -240,7 +238,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             match plan {
                 RaftPlan::Event(EventPlan::Committed { to, .. }) => self.commit_index = to,
                 RaftPlan::Event(EventPlan::Readable { through, read_index }) => {
-                    self.confirmed = (through, read_index);
+                    self.confirmed = ConfirmedRead { through, index: read_index };
                 }
                 RaftPlan::Save(_) | RaftPlan::Send { .. } | RaftPlan::Event(_) => {
                     return Some(ReplicatedPlan::Raft(plan));
@@ -249,169 +247,24 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         }
     }
 
-    /// Follows a change of the leader: pending commands are sent again, and a new leader sets its clock.
-    pub(super) fn update_route(&mut self) {
-        let status = self.raft.status();
-        let route = (status.leader, status.term);
-        if self.leader_route != route {
-            self.leader_route = route;
-            self.deferred = Default::default();
-            // Rule replicated.upgrade.again: An upgrade that was lost with a leadership is appended again.
-            self.required_version.appended = 0;
-            // Rule session.resend: Pending commands are sent again when the leader changes.
-            self.pending_commands.resend();
-            self.note_progress();
-            self.propose_unlogged_time();
-        }
-        self.clock.on_role(status.term, self.raft.leader_first_index(), self.applied.index, self.now);
-        if self.raft.leader_first_index().is_none() {
-            self.last_stamp = Timestamp::default();
-            self.record_tick(Timestamp::default());
-        }
-    }
-
-    /// The end of the operations that can be sent. Commands wait until their session is open.
-    fn sendable_end(&self) -> usize {
-        match self.own_session {
-            OwnSession::Open(_) => self.pending_commands.len(),
-            OwnSession::Absent | OwnSession::Opening(_) => self.pending_commands.after_oldest(),
-        }
-    }
-
-    /// On a leader, appends pending commands to the log.
-    fn propose_pending(&mut self) {
-        if !S::FORWARDING || self.raft.leader_first_index().is_none() {
-            return;
-        }
-
-        for at in self.pending_commands.sent_count()..self.sendable_end() {
-            let Some(operation) = self.pending_commands.prepare(at, self.own_acknowledged) else { return };
-            let operation = operation.clone();
-
-            let is_proposed = !self.is_waiting_for_transfer() && self.propose_or_defer(operation);
-            if !is_proposed {
-                return;
-            }
-            self.pending_commands.mark_sent(at + 1);
-        }
-    }
-
-    /// Appends an operation to the leader's log. Returns whether there was space.
-    pub(super) fn propose(&mut self, operation: LogOperation<A::Command>) -> bool {
-        // Rule replicated.upgrade.first: The required version precedes each operation in the log.
-        let has_version = self.propose_required_version();
-        has_version && self.append(operation)
-    }
-
-    /// Appends an operation with its header. Returns whether there was space.
-    pub(super) fn append(&mut self, operation: LogOperation<A::Command>) -> bool {
-        let is_tick = matches!(operation, LogOperation::Tick);
-        let time = self.clock.stamp(self.now).max(self.last_stamp);
-        let entry = StampedOperation { time, wall_time: self.wall_time, operation };
-        if self.raft.propose(self.now, entry).is_err() {
-            return false;
-        }
-
-        self.last_stamp = time;
-        self.ends_with_command = !is_tick;
-        if is_tick {
-            self.record_tick(time);
-        }
-        true
-    }
-
-    fn record_tick(&mut self, time: Timestamp) {
-        if let Some(timer) = self.host_timer.get_mut() {
-            timer.last_tick = time;
-        }
-    }
-
-    /// On a new leader, logs the time that has passed under its predecessor since the last entry.
-    #[cold]
-    fn propose_unlogged_time(&mut self) {
-        let Some(first) = self.raft.leader_first_index() else { return };
-        let is_stamped = |count| {
-            let entry = self.raft.entry(self.applied.index.forward(count));
-            entry.is_none_or(|entry| matches!(entry.content, Content::Command(_)))
-        };
-        // Rule clock.unlogged: A new leader adds time only if it has applied all timestamps in its log.
-        let is_current = !(1..first.since(self.applied.index)).any(is_stamped);
-        if let Some(time) = self.clock.unlogged_time()
-            && is_current
-            && self.has_deadline()
-        {
-            self.last_stamp = self.last_stamp.max(time);
-            self.propose(LogOperation::Tick);
-        }
-    }
-
-    /// Appends the operations of another node to the leader's log, as long as there is space. The other node
-    /// repeats the remaining ones.
-    pub(super) fn on_forward(
-        &mut self,
-        from: NodeId,
-        version: u8,
-        operations: Batch<'_, LogOperation<A::Command>>,
-    ) {
-        if self.raft.leader_first_index().is_none() || !self.raft.is_peer(from) || version > A::VERSION {
-            return;
-        }
-
-        // Rule replicated.upgrade.forward: A leader adopts the version that a follower requires.
-        self.require_version(version);
-        // Rule clock.batch: A leader that was elected since the last poll sets its clock before it stamps an
-        // entry.
-        self.update_route();
-        let _ = operations.try_for_each_owned(|mut operation| {
-            if let LogOperation::Apply { command, .. } = &mut operation {
-                // Rule replicated.forward.size: The leader skips the number of a command that is too large
-                // for it. The sender then reports that, and its later commands go on.
-                command.take_if(|command| encoded_bytes(command) > self.max_command_bytes());
-            }
-            if self.is_applied(&operation)
-                || !self.is_waiting_for_transfer() && self.propose_or_defer(operation)
-            {
-                Ok(())
-            } else {
-                Err(())
-            }
-        });
-        // Rule replicated.notice.forward: A follower learns at once that its commands are committed.
-        self.raft.announce_commit_to(from);
-    }
-
-    /// On a follower, sends pending commands to the leader.
-    fn plan_forward(&mut self) -> Option<ReplicatedPlan<A>> {
-        let to = self.leader_route.0.filter(|_| S::FORWARDING && self.raft.leader_first_index().is_none())?;
-        let from = self.pending_commands.sent_count();
-        let sendable_end = self.sendable_end();
-        if from >= sendable_end {
-            return None;
-        }
-
-        let until = self.pending_commands.batch_end(sendable_end, self.raft.config().append_bytes as u64);
-        for at in from..until {
-            self.pending_commands.prepare(at, self.own_acknowledged);
-        }
-        self.pending_commands.mark_sent(until);
-
-        Some(ReplicatedPlan::Forward { to, from, until })
-    }
-
     /// The reply to the oldest query, once the state includes its read index.
     fn plan_query_reply(&mut self) -> Option<ReplicatedPlan<A>> {
-        let first =
-            self.pending_queries.get(0).filter(|first| S::READS && first.read_ticket <= self.confirmed.0)?;
+        let is_confirmed = |query: &&PendingQuery<A>| S::READS && query.read_ticket <= self.confirmed.through;
+        let oldest = self.pending_queries.get(0).filter(is_confirmed)?;
+
+        // Under a steady load of reads and writes, the latest read index may always be ahead of the state. A
+        // query that waited for that index would starve.
         // Rule read.steady: Later reads do not raise the index for which a query waits.
-        if first.read_ticket > self.readable.0 {
+        if oldest.read_ticket > self.readable.through {
             self.readable = self.confirmed;
         }
         // Rule read.applied: A query is answered only after the state reaches its read index.
-        if self.readable.1 > self.applied.index {
+        if self.readable.index > self.applied.index {
             return None;
         }
-        let (ticket, reply) =
-            (first.ticket, self.application.query(self.clock.estimate(self.now), &first.query));
+
+        let ticket = oldest.ticket;
+        let reply = self.application.query(self.clock.estimate(self.now), &oldest.query);
         self.pending_queries.pop_front();
         Some(ReplicatedPlan::RequestCompleted { ticket, outcome: Outcome::Queried(reply) })
     }
@@ -422,13 +275,14 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         }
 
         let ticket = self.expire_request()?;
-        Some(ReplicatedPlan::RequestCompleted { ticket, outcome: Outcome::Failed(super::Failure::TimedOut) })
+        Some(ReplicatedPlan::RequestCompleted { ticket, outcome: Outcome::Failed(Failure::TimedOut) })
     }
 
     /// Reports that a membership change was committed, replaced by another entry, or not committed in time.
     fn plan_change_outcome(&mut self) -> Option<ReplicatedPlan<A>> {
         let PendingChange { ticket, requested_at, entry } =
             self.pending_change.filter(|_| S::MEMBERSHIP_CHANGES)?;
+
         let outcome = if self.applied.index < entry.index {
             if self.now < requested_at.after(self.limits.request_timeout) {
                 return None;
@@ -439,6 +293,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         } else {
             Outcome::Failed(Failure::TimedOut)
         };
+
         self.pending_change = None;
         Some(ReplicatedPlan::RequestCompleted { ticket, outcome })
     }
@@ -456,19 +311,5 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
                 Event::ReadSnapshot { to, snapshot, offset, len }
             }
         }
-    }
-
-    /// The next committed entry that is not applied: its position, and its operation unless it is empty.
-    pub(super) fn next_entry(&self) -> Option<(Position, Option<StampedOperation<A::Command, S::Profile>>)> {
-        if self.applied.index >= self.commit_index {
-            return None;
-        }
-        let index = self.applied.index.next();
-        let entry = self.raft.entry(index)?;
-        let content = match &entry.content {
-            Content::Noop | Content::Placeholder | Content::Membership(_) | Content::LeaveJoint => None,
-            Content::Command(stamped) => Some(stamped.clone()),
-        };
-        Some((Position { term: entry.term, index }, content))
     }
 }

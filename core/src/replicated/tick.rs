@@ -3,7 +3,7 @@
 //! A leader appends a tick at the next deadline. Before that, it appends one in each `tick_interval`, because
 //! a cluster whose nodes all restart continues from the last logged time.
 //!
-//! A deadline comes from the [application](Application::deadline), or from the host if that applies the
+//! A deadline comes from the [application](Application::deadline), or from a host that applies the
 //! commands outside this machine. The application sees each entry, so any entry serves its deadline. A host
 //! may withhold commands from its state, so only a tick serves the host's deadline.
 
@@ -30,14 +30,22 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
     /// On a leader, appends a tick if one is due.
     pub(super) fn propose_tick(&mut self) {
-        if self.next_tick().is_some_and(|time| time <= self.clock.estimate(self.now)) {
+        let is_due = self.next_tick().is_some_and(|time| time <= self.clock.estimate(self.now));
+        if is_due {
             self.propose(LogOperation::Tick);
+        }
+    }
+
+    /// Records the time up to which the log serves the deadline of the host.
+    pub(super) fn record_tick(&mut self, time: Timestamp) {
+        if let Some(timer) = self.host_timer.get_mut() {
+            timer.last_tick = time;
         }
     }
 
     /// The cluster time at which this node appends the next tick.
     pub(super) fn next_tick(&self) -> Option<Timestamp> {
-        // A full log accepts no tick. This is evaluated again once it has space.
+        // A full log accepts no tick. The next poll or deadline checks again.
         let may_tick = self.clock.is_running()
             && self.raft.accepts_command(ENVELOPE_BYTES)
             && !self.is_tick_waiting_for_transfer();

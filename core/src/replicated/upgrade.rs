@@ -9,7 +9,7 @@
 //!
 //! - A leader appends the upgrade before any other operation.
 //! - A follower names the required version whenever it forwards commands, since its leader may not know of
-//! the   decision yet.
+//!   the decision yet.
 //!
 //! So a command that a node has accepted under a version is never applied under an earlier one.
 
@@ -47,7 +47,7 @@ impl core::error::Error for UpgradeError {}
 pub(super) struct RequiredVersion {
     /// The latest version that the host or a follower has required.
     pub(super) latest: u8,
-    /// The latest version that this node has appended for that reason, in its present leadership.
+    /// The latest required version that this node has appended in its present leadership.
     pub(super) appended: u8,
 }
 
@@ -57,7 +57,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// The active version after the last applied entry. A [`Status`](super::Event::Status) event follows an
     /// upgrade before any snapshot has the new version.
     pub const fn version(&self) -> u8 {
-        // A first release has no code for any other.
+        // The constant lets the compiler omit upgrades from a first release.
         if A::VERSION == 1 { 1 } else { self.version }
     }
 
@@ -69,12 +69,16 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
     /// Returns true if the log holds an upgrade that is not applied.
     pub fn is_upgrading(&self) -> bool {
-        (1..=self.last_entry().index.since(self.applied.index)).any(|count| {
+        let is_upgrade = |offset| {
+            let content = self.raft.entry(self.applied.index.forward(offset)).map(|entry| &entry.content);
             matches!(
-                self.raft.entry(self.applied.index.forward(count)).map(|entry| &entry.content),
+                content,
                 Some(Content::Command(StampedOperation { operation: LogOperation::Upgrade { .. }, .. }))
             )
-        })
+        };
+
+        let unapplied_count = self.last_entry().index.since(self.applied.index);
+        (1..=unapplied_count).any(is_upgrade)
     }
 
     /// On the leader, appends the entry that activates `version`. Call it only when all members run a release
@@ -91,7 +95,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if version > A::VERSION {
             return Err(UpgradeError::UnknownVersion);
         }
-        if self.raft.leader_first_index().is_none() {
+        if !self.is_leader() {
             return Err(UpgradeError::NotLeader);
         }
         if self.is_upgrading() {
@@ -105,18 +109,19 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     /// Makes `version` precede all later commands of this node, as far as this release knows it. Returns true
-    /// if that is news.
+    /// if the required version has risen.
     pub(crate) fn require_version(&mut self, version: u8) -> bool {
         let version = version.min(A::VERSION);
-        let is_news = version > self.required_version.latest.max(1);
-        if is_news {
+        let has_risen = version > self.required_version.latest.max(1);
+        if has_risen {
             self.required_version.latest = version;
         }
 
-        is_news
+        has_risen
     }
 
-    /// On a leader, appends the required version if the log may lack it. Returns false if it had no space.
+    /// On a leader, appends the required version if the log may lack it. Returns false if the log had no
+    /// space.
     pub(super) fn propose_required_version(&mut self) -> bool {
         let RequiredVersion { latest, appended } = self.required_version;
         let is_due = S::FORWARDING && A::VERSION > 1 && latest > self.version.max(appended);

@@ -1,0 +1,117 @@
+//! The leader's side: appends operations to the log, each with its header.
+
+use super::{LogOperation, Replicated, Route, StampedOperation};
+use crate::raft::Content;
+use crate::{Application, Space, Timestamp};
+
+impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
+    Replicated<A, S, SESSIONS, REPLIES>
+{
+    /// Follows a change of the leader or the term: pending commands are sent again, and a new leader sets its
+    /// clock.
+    pub(super) fn update_route(&mut self) {
+        let status = self.raft.status();
+        let route = Route { leader: status.leader, term: status.term };
+        if self.leader_route != route {
+            self.leader_route = route;
+            self.deferred = Default::default();
+            // Rule replicated.upgrade.again: An upgrade that was lost with a leadership is appended again.
+            self.required_version.appended = 0;
+            // The next leader may lack any entry that is not committed. If it has the entry, the session
+            // discards the second copy.
+            // Rule session.resend: Pending commands are sent again when the leader changes.
+            self.pending_commands.resend();
+            self.note_progress();
+            self.propose_unlogged_time();
+        }
+
+        self.clock.on_role(status.term, self.raft.leader_first_index(), self.applied.index, self.now);
+        if !self.is_leader() {
+            self.last_stamp = Timestamp::default();
+            self.record_tick(Timestamp::default());
+        }
+    }
+
+    /// On a leader, appends all operations that are due.
+    #[inline(always)]
+    pub(super) fn propose_due(&mut self) {
+        // Rule replicated.upgrade.idle: An upgrade takes effect without a command.
+        if self.is_leader() {
+            self.propose_required_version();
+        }
+        self.propose_pending();
+        self.propose_tick();
+        if Self::DEFERS {
+            self.propose_if_due();
+        }
+    }
+
+    /// On a leader, appends the pending commands of this node, as long as the log has space.
+    pub(super) fn propose_pending(&mut self) {
+        if !S::FORWARDING || !self.is_leader() {
+            return;
+        }
+
+        for at in self.pending_commands.sent_count()..self.sendable_end() {
+            let Some(operation) = self.pending_commands.prepare(at, self.own_acknowledged) else { return };
+            let operation = operation.clone();
+
+            let is_proposed = !self.is_waiting_for_transfer() && self.propose_or_defer(operation);
+            if !is_proposed {
+                return;
+            }
+            self.pending_commands.mark_sent(at + 1);
+        }
+    }
+
+    /// Appends an operation to the leader's log, after an upgrade if one is required. Returns whether there
+    /// was space.
+    pub(super) fn propose(&mut self, operation: LogOperation<A::Command>) -> bool {
+        // Otherwise a command of a new version could be applied to a state that has not been migrated.
+        // Rule replicated.upgrade.first: The required version precedes each operation in the log.
+        let has_version = self.propose_required_version();
+        has_version && self.append(operation)
+    }
+
+    /// Appends an operation with its header. Returns whether there was space.
+    pub(super) fn append(&mut self, operation: LogOperation<A::Command>) -> bool {
+        let is_tick = matches!(operation, LogOperation::Tick);
+        let time = self.clock.stamp(self.now).max(self.last_stamp);
+        let entry = StampedOperation { time, wall_time: self.wall_time, operation };
+
+        let is_appended = self.raft.propose(self.now, entry).is_ok();
+        if !is_appended {
+            return false;
+        }
+
+        self.last_stamp = time;
+        self.ends_with_command = !is_tick;
+        if is_tick {
+            self.record_tick(time);
+        }
+        true
+    }
+
+    /// On a new leader, logs the time that has passed under its predecessor since the last entry. Otherwise
+    /// cluster time would stand still while leaders change more often than ticks are due.
+    #[cold]
+    fn propose_unlogged_time(&mut self) {
+        let Some(first) = self.raft.leader_first_index() else { return };
+        let may_have_timestamp = |offset| {
+            let entry = self.raft.entry(self.applied.index.forward(offset));
+            entry.is_none_or(|entry| matches!(entry.content, Content::Command(_)))
+        };
+
+        // The estimate of this node counts from the last applied timestamp, and is known to be safe only
+        // against that one. A later entry may have renewed a lease, which the added time would shorten.
+        // Rule clock.unlogged: A new leader adds time only if it has applied all timestamps in its log.
+        let is_current = !(1..first.since(self.applied.index)).any(may_have_timestamp);
+        if let Some(time) = self.clock.unlogged_time()
+            && is_current
+            && self.has_deadline()
+        {
+            self.last_stamp = self.last_stamp.max(time);
+            self.propose(LogOperation::Tick);
+        }
+    }
+}
