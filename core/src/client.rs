@@ -2,7 +2,8 @@
 //!
 //! **Guarantees.** A command takes effect at most once, however often it is repeated. Each request has one
 //! outcome within the timeout. A failure says whether the request may have had an effect. All
-//! requests go to one cluster, until that is restored from its data: the caller then learns it by a failure.
+//! requests go to one cluster, until that cluster is restored from its data. A failure then informs the
+//! caller.
 //!
 //! **Assumes.** Clients choose random IDs. A connection keeps its messages in order.
 //!
@@ -12,9 +13,9 @@
 //!     +-----Response-------+
 //! ```
 //!
-//! **How it works.** [`Session`] numbers its commands, and acknowledges those that have ended, as in RIFL
+//! **How it works.** [`Session`] numbers its commands, and acknowledges those that have completed, as in RIFL
 //! (Lee et al., SOSP 2015, section 4). [`Executions`] is part of the replicated state, and remembers the
-//! entry of each command that may come again.
+//! entry of each command that a client may repeat.
 //!
 //! A session is never opened or closed. Instead, a command names an index that was committed before its first
 //! attempt. When the table has to forget a session, it remembers the last entry that used it. A command with

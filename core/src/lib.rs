@@ -39,7 +39,7 @@
 //! machine returns its actions from [`poll`](Machine::poll) only:
 //!
 //! - [`Output::Save`]: write a record to disk, then return the [`Receipt`] that its [`Write`] turns into.
-//!   Messages that depend on the record do not exist before, so no driver can send them too early
+//!   Messages that depend on the record do not exist until then, so no driver can send them too early
 //!   ([`durable`]).
 //! - [`Output::Send`]: send a message to a peer. The network may lose it.
 //! - [`Output::Event`]: inform the application.
@@ -57,7 +57,8 @@
 //! let ids = [1, 2, 3].map(NodeId::new);
 //! let start = |id: NodeId| Node::new(Config::new(id, &ids), id.get(), Instant::default());
 //! let nodes = ids.map(|id| (id, RefCell::new(start(id).expect("valid settings"))));
-//! let (mut is_proposed, mut applied) = (false, Vec::new());
+//! let mut is_proposed = false;
+//! let mut applied = Vec::new();
 //!
 //! while applied.len() < 3 {
 //!     // Sleep until the first node has something to do.
@@ -65,9 +66,12 @@
 //!     for (_, node) in &nodes {
 //!         node.borrow_mut().handle(now, Input::Wake); // has no effect before the deadline
 //!         // Only the leader accepts a command.
-//!         is_proposed = is_proposed || node.borrow_mut().request(now, Request::Propose(42)).is_ok();
+//!         if !is_proposed {
+//!             is_proposed = node.borrow_mut().request(now, Request::Propose(42)).is_ok();
+//!         }
 //!     }
-//!     // Messages cause others, so each node has several turns.
+//!
+//!     // Messages cause replies, so each node has several turns.
 //!     for (id, node) in nodes.iter().cycle().take(9) {
 //!         let mut node = node.borrow_mut();
 //!         while let Some(output) = node.poll() {
@@ -93,7 +97,7 @@
 //! - [`raft`]: consensus on a log of commands.
 //! - [`replicated`]: a deterministic `Application` on every node, with exactly-once commands
 //!   and linearizable reads.
-//! - [`cluster`]: how a cluster begins, grows, heals and is upgraded, and which node has lost data.
+//! - [`cluster`]: how a cluster bootstraps, grows, heals and is upgraded, and which node has lost data.
 //! - [`lock_service`]: an application with leases, locks, wait queues and fencing tokens.
 //! - [`saga`]: an application that completes or undoes work in several steps, and work queues.
 //! - `multi_raft` (feature `alloc`): many Raft groups on one node. Idle groups send no messages.

@@ -19,8 +19,8 @@ use core::fmt::Debug;
 ///
 /// The application calls `request`, which may refuse. The driver reports events to [`handle`], which accepts
 /// them all, and takes actions from [`poll`]. Each action borrows from the machine: the driver encodes it or
-/// executes it before the next call. It may execute actions in any order and concurrently, but must write
-/// records in the order of `poll`. It may call `handle` any number of times before `poll`.
+/// executes it before the next call. The driver may execute actions in any order and concurrently, but
+/// must write records in the order of `poll`. It may call `handle` any number of times before `poll`.
 ///
 /// [`handle`]: Machine::handle
 /// [`poll`]: Machine::poll

@@ -23,7 +23,7 @@ pub trait Space: sealed::Sealed + Copy + Debug + 'static {
     /// Maximum number of pending requests of each kind. The [`Standard`] profile reserves one for the node
     /// itself, and so needs at least 2.
     const REQUESTS: usize;
-    /// True if the members of a cluster can change. Without it, a chip has no code for that.
+    /// True if the members of a cluster can change. If false, the compiler omits the code for changes.
     const MEMBERSHIP_CHANGES: bool;
     /// True if the collections are on the heap. It affects default settings, and a few settings have no
     /// effect without it.
@@ -111,20 +111,20 @@ impl Profile for Standard {
 
 /// The profile for a small chip with a short log, on a slow and lossy channel.
 ///
-/// - A node queues no commands, and refuses queries. The leader takes [calls](crate::replicated::Call), and a
-///   client reads with a command.
+/// - A node queues no commands, and refuses queries. The leader accepts [calls](crate::replicated::Call), and
+///   a client reads with a command.
 /// - Entries have no time of day.
 /// - The [`election_timeout`](crate::raft::Config::election_timeout) grows only on a node whose election is
 ///   slow or fails, so it has to cover the longest gap between two heartbeats.
 /// - The commit index is [piggybacked](crate::raft::CommitPropagation::Piggybacked), and
 ///   [not saved](crate::raft::Config::saves_idle_commit) while the log is idle.
-/// - Nothing checks that commands and snapshots [decode again](crate::codec::round_trip). A type that fails
-///   to makes the store unreadable, so test the application on a host.
+/// - Nothing checks that commands and snapshots [decode again](crate::codec::round_trip). A type that does
+///   not decode makes the store unreadable, so test the application on a host.
 /// - With each heartbeat, a leader repeats the entries that are not acknowledged. It slows commands while a
 ///   follower receives a snapshot, so that the log lasts until the transfer ends.
 ///
 /// Node IDs, terms and indexes have `NUMBER_BITS` bits, from 8 to 64. Raft refuses settings, records and
-/// messages with greater numbers, and [stops](crate::Raft::is_exhausted) before its own overflow.
+/// messages with greater numbers, and [stops](crate::Raft::is_exhausted) before its own numbers overflow.
 ///
 /// A firmware whose Raft nodes have at most 32 bits can be built with `--cfg quorate_narrow`. [`NodeId`],
 /// [`Term`](crate::Term) and [`Index`](crate::Index) then take half the memory and less code. Behaviour and
@@ -210,7 +210,12 @@ pub trait List<T>: Default + Debug + Deref<Target = [T]> + DerefMut {
     /// Creates a list of the first items, up to the capacity.
     fn from_items(items: impl IntoIterator<Item = T>) -> Self {
         let mut list = Self::default();
-        let _ = items.into_iter().try_for_each(|item| list.push(item));
+        for item in items {
+            let is_full = list.push(item).is_err();
+            if is_full {
+                break;
+            }
+        }
         list
     }
 }
@@ -219,14 +224,19 @@ pub trait List<T>: Default + Debug + Deref<Target = [T]> + DerefMut {
 pub fn retain<T>(list: &mut impl List<T>, mut keep: impl FnMut(&mut T) -> bool) {
     let mut kept_count = 0;
     for at in 0..list.len() {
-        if list.get_mut(at).is_some_and(&mut keep) {
-            if let Some((front, back)) = list.split_at_mut_checked(at)
-                && let (Some(hole), Some(item)) = (front.get_mut(kept_count), back.first_mut())
-            {
-                core::mem::swap(hole, item);
-            }
-            kept_count += 1;
+        let is_kept = list.get_mut(at).is_some_and(&mut keep);
+        if !is_kept {
+            continue;
         }
+
+        // Moves the item into the first hole, if an earlier item has left one.
+        if let Some((front, back)) = list.split_at_mut_checked(at)
+            && let Some(hole) = front.get_mut(kept_count)
+            && let Some(item) = back.first_mut()
+        {
+            core::mem::swap(hole, item);
+        }
+        kept_count += 1;
     }
 
     for at in (kept_count..list.len()).rev() {
@@ -414,7 +424,11 @@ impl<T: Debug, const N: usize> List<T> for heapless::Vec<T, N> {
     }
 
     fn remove(&mut self, at: usize) -> Option<T> {
-        let mut item = if at < self.len() { self.pop()? } else { return None };
+        if at >= self.len() {
+            return None;
+        }
+
+        let mut item = self.pop()?;
         for slot in self.iter_mut().skip(at).rev() {
             core::mem::swap(slot, &mut item);
         }
@@ -592,7 +606,7 @@ mod heap {
         }
 
         fn remove(&mut self, at: usize) -> Option<T> {
-            (at < self.0.len()).then(|| self.0.remove(at))
+            if at < self.0.len() { Some(self.0.remove(at)) } else { None }
         }
 
         fn clear(&mut self) {

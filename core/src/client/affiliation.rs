@@ -1,9 +1,9 @@
 //! The cluster that a client belongs to.
 //!
-//! An address says nothing about that: it may pass to another cluster of the same program. So a client stays
-//! with the first cluster that has served it, and leaves that only for a successor, which was restored from
-//! its data. A successor may also be a copy for tests, beside which the original runs. So the client first
-//! tries all its addresses, for longer than an election takes.
+//! An address does not identify a cluster: it may pass to another cluster of the same program. So a client
+//! stays with the first cluster that has served it. It leaves only for a successor, which was restored from
+//! the data of that cluster. A successor may also be a copy for tests, while the original still runs. So the
+//! client first tries all its addresses, for longer than an election takes.
 
 use super::Heartbeat;
 use crate::{Index, Instant};
@@ -17,8 +17,9 @@ pub(super) struct Affiliation {
     /// The own cluster, with the greatest version and index that it has shown.
     own: Option<Heartbeat>,
     search: Option<Search>,
-    /// The last addresses in a row that have led to an unrelated cluster, and whether the present one does.
+    /// The number of consecutive addresses before the present one that have led to an unrelated cluster.
     strangers: usize,
+    /// The present address leads to an unrelated cluster.
     is_at_stranger: bool,
 }
 
@@ -32,9 +33,11 @@ struct Search {
 /// What a client does with a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
+    /// The node belongs to the client's cluster.
     Use,
     /// The cluster of the node has replaced that of the client.
     Follow,
+    /// The client tries its next address.
     Leave,
 }
 
@@ -64,8 +67,8 @@ impl Affiliation {
             return Verdict::Leave;
         }
 
-        let new = Search { ends_at: now.after(SEARCH_TIME), addresses_left: addresses };
-        let search = self.search.get_or_insert(new);
+        let new_search = Search { ends_at: now.after(SEARCH_TIME), addresses_left: addresses };
+        let search = self.search.get_or_insert(new_search);
         // Rule client.cluster.search: A client follows a successor only if its own cluster does not serve it.
         if now < search.ends_at || search.addresses_left > 0 {
             return Verdict::Leave;
@@ -75,14 +78,14 @@ impl Affiliation {
         Verdict::Follow
     }
 
-    /// A node of the own cluster has named the active version.
+    /// Records the active version that a node of the own cluster has reported.
     pub(super) fn on_version(&mut self, version: u8) {
         if let Some(own) = &mut self.own {
             own.version = own.version.max(version);
         }
     }
 
-    /// The client turns to its next address.
+    /// Records that the client moves to its next address.
     pub(super) const fn on_next_address(&mut self) {
         self.strangers = if self.is_at_stranger { self.strangers.saturating_add(1) } else { 0 };
         self.is_at_stranger = false;

@@ -1,4 +1,4 @@
-//! The commands that were executed, and may come again. Part of the replicated state.
+//! The commands that were executed, and that a client may repeat. Part of the replicated state.
 
 use super::{CommandId, CommandName};
 use crate::Index;
@@ -32,14 +32,15 @@ pub struct Executions<const ROWS: usize = { 1 << 17 }, const KEYS: usize = MAX_K
     sessions: BTreeMap<u64, Row>,
     /// The client of each session, by the last entry that has used it.
     by_use: BTreeMap<Index, u64>,
-    /// By client and sequence number, with the hash of the command.
+    /// The index and the hash of each command, by client and sequence number.
     commands: BTreeMap<(u64, u64), (Index, u64)>,
-    /// No session that is forgotten was used after this entry.
+    /// No forgotten session was used after this entry.
     sessions_floor: Index,
-    /// With the hash of the command.
+    /// The index and the hash of each command with a key.
     keys: BTreeMap<String, (Index, u64)>,
-    /// Oldest first.
+    /// The keys, oldest first.
     key_order: VecDeque<String>,
+    /// No forgotten key was used after this entry.
     keys_floor: Index,
 }
 
@@ -52,16 +53,16 @@ struct Row {
     acknowledged: u64,
 }
 
-/// What the log has done with a command before.
+/// The earlier execution of a command, if there was one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Precedent {
-    /// Nothing, so it may be executed.
+    /// The command was not executed before, so it may be executed now.
     None,
-    /// It was executed in this entry.
+    /// The command was executed in this entry.
     Executed(Index),
     /// Another command was executed under its key or its number.
     Conflict,
-    /// An execution would be forgotten by now.
+    /// The command is too old: the table would have forgotten its execution by now.
     Unknown,
 }
 
@@ -85,48 +86,70 @@ impl<const ROWS: usize, const KEYS: usize> Executions<ROWS, KEYS> {
                 }
             }
         };
+
         // Rule client.forgotten: A command is not executed if the table may have forgotten it.
         if id.since < floor { Precedent::Unknown } else { Precedent::None }
     }
 
-    /// Notes the execution of a command without a precedent. Returns the entries whose replies no client can
-    /// ask for any more.
+    /// Records the execution of a command without a precedent. Returns the entries whose replies no client
+    /// can ask for any more.
     pub fn record(&mut self, id: &CommandId, command: &[u8], index: Index) -> Vec<Index> {
         let mut forgotten = Vec::new();
         match id.name {
             CommandName::Key(ref key) => {
                 self.keys.insert(key.clone(), (index, hash_of(command)));
                 self.key_order.push_back(key.clone());
-                if self.key_order.len() > KEYS
-                    && let Some((last, _)) = self.key_order.pop_front().and_then(|key| self.keys.remove(&key))
-                {
-                    self.keys_floor = last;
-                    forgotten.push(last);
-                }
+                self.evict_key(&mut forgotten);
             }
             CommandName::Numbered { client, sequence, acknowledged } => {
-                let new = Row { floor: self.sessions_floor, last_used: index, acknowledged };
-                let row = self.sessions.entry(client).or_insert(new);
-                self.by_use.remove(&row.last_used);
-                self.by_use.insert(index, client);
-                (row.last_used, row.acknowledged) = (index, row.acknowledged.max(acknowledged));
+                self.record_use(client, acknowledged, index);
                 self.forget(client, acknowledged, &mut forgotten);
                 self.commands.insert((client, sequence), (index, hash_of(command)));
-                while self.sessions.len() + self.commands.len() > ROWS
-                    && let Some((last_used, oldest)) = self.by_use.pop_first()
-                {
-                    self.sessions.remove(&oldest);
-                    self.sessions_floor = last_used;
-                    self.forget(oldest, u64::MAX, &mut forgotten);
-                }
+                self.evict_sessions(&mut forgotten);
             }
         }
         forgotten
     }
 
+    /// Records that the entry at `index` has used the session of a client. Creates the session if necessary.
+    fn record_use(&mut self, client: u64, acknowledged: u64, index: Index) {
+        let new_row = Row { floor: self.sessions_floor, last_used: index, acknowledged };
+        let row = self.sessions.entry(client).or_insert(new_row);
+
+        self.by_use.remove(&row.last_used);
+        self.by_use.insert(index, client);
+        row.last_used = index;
+        row.acknowledged = row.acknowledged.max(acknowledged);
+    }
+
+    /// Forgets the oldest key if there are too many.
+    fn evict_key(&mut self, forgotten: &mut Vec<Index>) {
+        if self.key_order.len() <= KEYS {
+            return;
+        }
+
+        let Some(oldest) = self.key_order.pop_front() else { return };
+        let Some((index, _)) = self.keys.remove(&oldest) else { return };
+        self.keys_floor = index;
+        forgotten.push(index);
+    }
+
+    /// Forgets the least recently used sessions while there are too many rows.
+    fn evict_sessions(&mut self, forgotten: &mut Vec<Index>) {
+        while self.sessions.len() + self.commands.len() > ROWS {
+            let Some((last_used, client)) = self.by_use.pop_first() else { return };
+            self.sessions.remove(&client);
+            self.sessions_floor = last_used;
+            self.forget(client, u64::MAX, forgotten);
+        }
+    }
+
+    /// Forgets the commands of a client up to the number `through`.
     fn forget(&mut self, client: u64, through: u64, forgotten: &mut Vec<Index>) {
         while let Some((&name, _)) = self.commands.range((client, 0)..=(client, through)).next() {
-            forgotten.extend(self.commands.remove(&name).map(|(index, _)| index));
+            if let Some((index, _)) = self.commands.remove(&name) {
+                forgotten.push(index);
+            }
         }
     }
 }

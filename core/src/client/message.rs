@@ -12,23 +12,23 @@ pub struct Request<C> {
     pub number: u64,
     /// `None` for a call that does no harm if it is executed twice.
     pub id: Option<CommandId>,
-    /// The same in all attempts.
+    /// The call, which is the same in all attempts.
     pub call: C,
 }
 
 /// Identifies a command in all its attempts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandId {
-    /// No attempt that this ID stands for is in the log up to this entry.
+    /// Up to this entry, the log has no attempt with this ID.
     pub since: Index,
-    /// What the attempts share.
+    /// The name that all attempts share.
     pub name: CommandName,
 }
 
 /// The name of a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CommandName {
-    /// Its place in a session.
+    /// A sequence number in the session of a client.
     Numbered {
         /// The random ID of the client.
         client: u64,
@@ -37,19 +37,19 @@ pub enum CommandName {
         /// The client has finished with all commands up to this number.
         acknowledged: u64,
     },
-    /// An idempotency key of the caller's, which all clients share.
+    /// An idempotency key that the caller has chosen. All clients share one namespace of keys.
     Key(String),
 }
 
 /// A message from a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response<A, E> {
-    /// The node can serve, and these are the addresses of the members. It repeats this, or one of the next
-    /// two messages, at least twice a second.
+    /// The node can serve, and these are the addresses of the members. A node sends `Ready`, `NotReady` or
+    /// `Stalled` at least twice a second.
     Ready(Heartbeat, Vec<String>),
     /// The node cannot serve at the moment.
     NotReady(E),
-    /// The end of an attempt.
+    /// The result of an attempt.
     Reply {
         /// The number of the request.
         number: u64,
@@ -65,7 +65,7 @@ pub enum Response<A, E> {
     Slow(u64),
 }
 
-/// What a node says about its cluster.
+/// A node's view of its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Heartbeat {
     /// A client stays with the first cluster that has served it, or with its
@@ -80,7 +80,7 @@ pub struct Heartbeat {
 /// An attempt that has no answer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refusal<E> {
-    /// The caller gets it if this attempt is the last one.
+    /// The error that the caller gets if this attempt is the last one.
     pub error: E,
     /// This attempt has taken effect, or still may.
     pub is_in_doubt: bool,
@@ -88,19 +88,19 @@ pub struct Refusal<E> {
     pub remedy: Remedy,
 }
 
-/// What may help after a [`Refusal`].
+/// What the client does after a [`Refusal`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Remedy {
-    /// Nothing: the log has refused this attempt, and refuses all others in the same way.
+    /// Give up: the log has refused this attempt, and refuses all others in the same way.
     Final,
-    /// Nothing: the request is not valid.
+    /// Give up: the request is not valid.
     None,
-    /// The same node, after a pause.
+    /// Retry on the same node, after a pause.
     Later,
-    /// Another node.
+    /// Retry on another node.
     Elsewhere,
-    /// Another node, unless all have refused the request in this way.
+    /// Retry on another node, unless all have refused the request in this way.
     AnyOther,
-    /// A later [`CommandId::since`], unless an earlier attempt is in doubt.
+    /// Retry with a later [`CommandId::since`], unless an earlier attempt is in doubt.
     NewId,
 }

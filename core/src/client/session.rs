@@ -8,16 +8,17 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-/// The requests that a session has at most. Its commands in flight are also less than this far apart.
+/// The maximum number of requests of a session. It also limits the distance between the sequence numbers of
+/// its commands in flight.
 pub const MAX_REQUESTS: usize = 4096;
-/// A session sends no further request while a node has this many of its bytes.
+/// A session sends no further request while this many bytes are in flight.
 pub const WINDOW_BYTES: usize = 4 << 20;
 const MAX_QUEUED_BYTES: usize = 64 << 20;
-/// Further requests that it takes if they are urgent.
+/// The number of urgent requests that a full session still accepts.
 const RESERVED_REQUESTS: usize = MAX_REQUESTS / 4;
 /// The number of further nodes that get a request after [`Remedy::AnyOther`].
 const MAX_OTHERS: usize = 5;
-/// Addresses that a node can add.
+/// The maximum number of addresses that a session learns from a node.
 const MAX_NODES: usize = 64;
 /// The time for which a node may be silent or not ready. It doubles up to twice while no node answers.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -40,9 +41,10 @@ const MIN_PAUSE_MICROS: u64 = 16_000;
 /// use quorate::client::{Action, Heartbeat, Input, Kind, Response, Session};
 /// use quorate::{ClusterId, Index, Instant};
 ///
-/// let (now, nodes) = (Instant::default(), vec![String::from("10.0.0.1:7501")]);
+/// let now = Instant::default();
+/// let nodes = vec![String::from("10.0.0.1:7501")];
 /// let mut session = Session::<&str, u32, ()>::new(now, 7, 1, nodes.clone(), Duration::from_secs(30));
-/// let number = session.request(now, "add 5", 5, Kind::Command).expect("there is room");
+/// let number = session.request(now, "add 5", 5, Kind::Command).expect("the session is not full");
 /// assert_eq!(session.poll(now), Some(Action::Connect(nodes[0].clone())));
 /// let heartbeat = Heartbeat { cluster: ClusterId::new(9), version: 1, index: Index::new(1) };
 /// session.handle(now, Input::Response(Response::Ready(heartbeat, nodes)));
@@ -63,17 +65,20 @@ pub struct Session<C, A, E> {
     /// The addresses that the session was given, then those of the other members.
     nodes: Vec<String>,
     seed_count: usize,
-    /// The place of the present node among them.
+    /// The index of the present node in `nodes`.
     node: usize,
     link: Link,
-    /// Attempts since the last answer, and connections since a node was ready.
+    /// The number of pauses since the last answer.
     setbacks: u32,
+    /// The number of connections that have timed out since the last heartbeat.
     silences: u32,
     requests: BTreeMap<u64, Pending<C, E>>,
-    /// The numbers of those that wait to be sent. With false for the urgent ones, which come first.
-    unsent: BTreeSet<(bool, u64)>,
-    /// The number of those that wait for another node, and the time until which the others may use this one.
-    held: (usize, Instant),
+    /// The numbers of the requests that wait to be sent, in the order of sending.
+    unsent: BTreeSet<(Priority, u64)>,
+    /// The number of requests that wait for another node.
+    held_count: usize,
+    /// While requests are held, the other requests may use the present node until this time.
+    held_until: Instant,
     /// The sequence numbers of the commands among the requests.
     sequences: BTreeSet<u64>,
     last_number: u64,
@@ -105,19 +110,25 @@ enum Link {
     Closing,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Priority {
+    Urgent,
+    Normal,
+}
+
 #[derive(Debug)]
 struct Pending<C, E> {
     call: C,
     stage: Stage,
-    is_urgent: bool,
-    /// It runs in the background, so the program may never see its failure.
+    priority: Priority,
+    /// The request runs in the background, so the program may never see its failure.
     is_background: bool,
     size_bytes: usize,
-    ends_at: Instant,
+    expires_at: Instant,
     name: Option<CommandName>,
-    /// Fixed by the first attempt.
+    /// The index of its [`CommandId`], which the first attempt sets.
     since: Option<Index>,
-    /// The nodes that have refused it with [`Remedy::AnyOther`].
+    /// The number of refusals with [`Remedy::AnyOther`].
     refusals: usize,
     /// The last refusal.
     error: Option<E>,
@@ -128,25 +139,25 @@ struct Pending<C, E> {
 enum Stage {
     Unsent,
     Sent,
-    /// It is sent, and keeps the application of its node busy.
+    /// The request was sent, and keeps the application of its node busy.
     Slow,
-    /// It waits for another node.
+    /// The request waits for another node.
     Held,
 }
 
 /// How the cluster recognises a repeated request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// It may be executed several times, as a query may.
+    /// The request may be executed several times, as a query may.
     Idempotent,
-    /// The same, for a small request that must not wait for others, such as the renewal of a lease.
+    /// A small idempotent request that must not wait for others, such as the renewal of a lease.
     Urgent,
-    /// The same, for a request that is always in flight, such as that of a watch. Its failure does not count
+    /// An idempotent request that is always in flight, such as that of a watch. Its failure does not count
     /// as the report of a restore.
     LongPoll,
-    /// The session gives it a number.
+    /// A command that the session numbers.
     Command,
-    /// It has a key, which outlasts the session.
+    /// A command with an idempotency key, which outlasts the session.
     Keyed(String),
 }
 
@@ -161,7 +172,7 @@ pub enum Input<A, E> {
     Disconnected,
 }
 
-/// Something to do for a session.
+/// An action for the driver of a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action<C, A, E> {
     /// Open a connection to this address.
@@ -170,7 +181,7 @@ pub enum Action<C, A, E> {
     Disconnect,
     /// Send this request on the connection.
     Send(Request<C>),
-    /// The request with this number has ended.
+    /// The request with this number has completed.
     Complete(u64, Result<A, Failure<E>>),
 }
 
@@ -188,13 +199,13 @@ pub struct Failure<E> {
 /// What has ended a request without an answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cause {
-    /// The error of a node.
+    /// A node has refused the request.
     Refused,
-    /// No node has answered it in time.
+    /// No node has answered the request in time.
     TimedOut,
     /// As `TimedOut`, while the session has met only nodes of an unrelated cluster.
     OtherCluster,
-    /// It has kept its node busy until the session had to leave. No other node gets it.
+    /// The request has kept its node busy until the session had to leave. It is not retried on another node.
     Slow,
     /// The cluster was restored from its data, and may lack commands that were answered. Later requests go to
     /// the new cluster.
@@ -223,7 +234,8 @@ impl<C: Clone, A, E> Session<C, A, E> {
             silences: 0,
             requests: BTreeMap::new(),
             unsent: BTreeSet::new(),
-            held: (0, now),
+            held_count: 0,
+            held_until: now,
             sequences: BTreeSet::new(),
             last_number: 0,
             last_sequence: 0,
@@ -233,14 +245,18 @@ impl<C: Clone, A, E> Session<C, A, E> {
         }
     }
 
-    /// Takes a call of about `size_bytes`, and returns the number of its request.
+    /// Accepts a call of about `size_bytes`, and returns the number of its request.
     ///
     /// # Errors
-    /// The session has [`MAX_REQUESTS`], or 64 MiB.
+    /// Returns the call if the session already holds [`MAX_REQUESTS`] requests, or 64 MiB.
     pub fn request(&mut self, now: Instant, call: C, size_bytes: usize, kind: Kind) -> Result<u64, C> {
-        let (count, is_urgent) = (self.requests.len() + self.completed.len(), kind == Kind::Urgent);
-        let is_full = count >= MAX_REQUESTS || self.queued_bytes >= MAX_QUEUED_BYTES;
-        if is_full && !is_urgent || count >= MAX_REQUESTS + RESERVED_REQUESTS {
+        let priority = if kind == Kind::Urgent { Priority::Urgent } else { Priority::Normal };
+        let count = self.requests.len() + self.completed.len();
+        let is_full = match priority {
+            Priority::Urgent => count >= MAX_REQUESTS + RESERVED_REQUESTS,
+            Priority::Normal => count >= MAX_REQUESTS || self.queued_bytes >= MAX_QUEUED_BYTES,
+        };
+        if is_full {
             return Err(call);
         }
 
@@ -261,10 +277,10 @@ impl<C: Clone, A, E> Session<C, A, E> {
         let request = Pending {
             call,
             stage: Stage::Unsent,
-            is_urgent,
+            priority,
             is_background,
             size_bytes,
-            ends_at: now.after(self.timeout),
+            expires_at: now.after(self.timeout),
             name,
             since: None,
             refusals: 0,
@@ -275,7 +291,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
         self.last_number += 1;
         self.queued_bytes += size_bytes;
         self.requests.insert(self.last_number, request);
-        self.unsent.insert((!is_urgent, self.last_number));
+        self.unsent.insert((priority, self.last_number));
 
         // Rule client.restore.reported: A caller that was idle during a restore learns of it too.
         if self.is_restore_unreported && !is_background {
@@ -311,16 +327,17 @@ impl<C: Clone, A, E> Session<C, A, E> {
         }
     }
 
-    /// The next action. Call it until it has none.
+    /// Returns the next action. Call it until it returns `None`.
     pub fn poll(&mut self, now: Instant) -> Option<Action<C, A, E>> {
         self.fail_hopeless(now);
         if let Some((number, result)) = self.completed.pop_front() {
             return Some(Action::Complete(number, result));
         }
+
         match self.link {
             Link::Paused { until } if until <= now => {
-                self.link =
-                    Link::Connecting { until: now.after(SILENCE_TIMEOUT * (1 << self.silences.min(2))) };
+                let timeout = SILENCE_TIMEOUT * (1 << self.silences.min(2));
+                self.link = Link::Connecting { until: now.after(timeout) };
                 self.nodes.get(self.node).cloned().map(Action::Connect)
             }
             Link::Connecting { until } | Link::Open { until, .. } if until <= now => {
@@ -336,7 +353,8 @@ impl<C: Clone, A, E> Session<C, A, E> {
             // Rule client.held: A request that only this node refuses does not take the connection from the
             // others.
             Link::Open { .. }
-                if self.held.0 > 0 && (self.held.0 == self.requests.len() || self.held.1 <= now) =>
+                if self.held_count > 0
+                    && (self.held_count == self.requests.len() || self.held_until <= now) =>
             {
                 Some(self.become_paused(now))
             }
@@ -350,25 +368,32 @@ impl<C: Clone, A, E> Session<C, A, E> {
 
     /// The time of the next [`poll`](Self::poll), if no input comes before.
     pub fn deadline(&self) -> Instant {
-        let link = match self.link {
+        let mut deadline = match self.link {
             Link::Paused { until } | Link::Connecting { until } | Link::Stalled { until } => until,
             Link::Open { until, send_at, .. } => send_at.map_or(until, |at| at.min(until)),
             Link::Closing => Instant::default(),
         };
-        let is_holding = self.held.0 > 0 && matches!(self.link, Link::Open { .. });
-        let link = if is_holding { link.min(self.held.1) } else { link };
-        self.requests.first_key_value().map_or(link, |(_, first)| first.ends_at.min(link))
+
+        if self.held_count > 0 && matches!(self.link, Link::Open { .. }) {
+            deadline = deadline.min(self.held_until);
+        }
+        if let Some((_, oldest)) = self.requests.first_key_value() {
+            deadline = deadline.min(oldest.expires_at);
+        }
+        deadline
     }
 
     fn on_response(&mut self, now: Instant, response: Response<A, E>) {
         match response {
             Response::Ready(heartbeat, members) => {
-                if self.admit(now, heartbeat) {
+                let is_admitted = self.admit(now, heartbeat);
+                if is_admitted {
                     self.on_ready(now, heartbeat.index, members);
                 }
             }
             Response::Stalled(heartbeat, _) => {
-                if self.admit(now, heartbeat) && !matches!(self.link, Link::Stalled { .. }) {
+                let is_admitted = self.admit(now, heartbeat);
+                if is_admitted && !matches!(self.link, Link::Stalled { .. }) {
                     self.link = Link::Stalled { until: now.after(SILENCE_TIMEOUT) };
                 }
             }
@@ -385,16 +410,19 @@ impl<C: Clone, A, E> Session<C, A, E> {
                 }
             }
             Response::Slow(number) => {
-                if let Some(request) = self.requests.get_mut(&number).filter(|it| it.stage == Stage::Sent) {
+                if let Some(request) = self.requests.get_mut(&number)
+                    && request.stage == Stage::Sent
+                {
                     request.stage = Stage::Slow;
                 }
             }
         }
     }
 
-    /// Returns true if the session may use the node with this heartbeat. Otherwise it leaves.
+    /// Returns true if the session may use the node with this heartbeat. Otherwise closes the link.
     fn admit(&mut self, now: Instant, heartbeat: Heartbeat) -> bool {
         self.silences = 0;
+
         let verdict = self.affiliation.on_heartbeat(now, heartbeat, self.nodes.len());
         match verdict {
             Verdict::Use => {}
@@ -405,6 +433,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
                 self.fail_all(Cause::Restored);
             }
         }
+
         verdict != Verdict::Leave
     }
 
@@ -432,15 +461,19 @@ impl<C: Clone, A, E> Session<C, A, E> {
             Ok(answer) => {
                 self.remove(number);
                 self.setbacks = 0;
-                return self.completed.push_back((number, Ok(answer)));
+                self.completed.push_back((number, Ok(answer)));
+                return;
             }
             Err(refusal) => refusal,
         };
 
         request.error = Some(error);
         // Rule client.doubt: A refusal says nothing about earlier attempts, unless it is that of the log.
-        request.is_in_doubt = is_in_doubt || request.is_in_doubt && remedy != Remedy::Final;
-        request.refusals += usize::from(remedy == Remedy::AnyOther);
+        request.is_in_doubt = is_in_doubt || (request.is_in_doubt && remedy != Remedy::Final);
+        if remedy == Remedy::AnyOther {
+            request.refusals += 1;
+        }
+
         let is_hopeless = match remedy {
             Remedy::Final | Remedy::None => true,
             Remedy::Later | Remedy::Elsewhere => false,
@@ -449,22 +482,35 @@ impl<C: Clone, A, E> Session<C, A, E> {
             // Rule client.since: A command keeps its ID once an attempt may have taken effect.
             Remedy::NewId => request.is_in_doubt,
         };
+
         if is_hopeless {
-            return self.fail(number, Cause::Refused);
+            self.fail(number, Cause::Refused);
         } else if request.stage == Stage::Slow {
-            return self.fail(number, Cause::Slow);
+            self.fail(number, Cause::Slow);
+        } else {
+            self.retry(now, number, remedy);
+        }
+    }
+
+    /// Schedules another attempt at a request that a node has refused.
+    fn retry(&mut self, now: Instant, number: u64, remedy: Remedy) {
+        let Some(request) = self.requests.get_mut(&number) else { return };
+        self.sent_bytes -= request.size_bytes;
+        if remedy == Remedy::NewId {
+            request.since = None;
         }
 
-        request.since.take_if(|_| remedy == Remedy::NewId);
-        self.sent_bytes -= request.size_bytes;
         if remedy == Remedy::AnyOther {
             request.stage = Stage::Held;
-            self.held =
-                (self.held.0 + 1, if self.held.0 == 0 { now.after(SILENCE_TIMEOUT) } else { self.held.1 });
+            if self.held_count == 0 {
+                self.held_until = now.after(SILENCE_TIMEOUT);
+            }
+            self.held_count += 1;
             return;
         }
+
         request.stage = Stage::Unsent;
-        self.unsent.insert((!request.is_urgent, number));
+        self.unsent.insert((request.priority, number));
         match (remedy, self.link) {
             (Remedy::Elsewhere, _) | (_, Link::Stalled { .. }) => self.link = Link::Closing,
             (_, Link::Open { until, index, send_at: None }) => {
@@ -474,6 +520,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
         }
     }
 
+    /// Leaves the present node, and schedules all requests for the next one.
     fn become_paused(&mut self, now: Instant) -> Action<C, A, E> {
         let slow = self.requests.iter().filter(|(_, request)| request.stage == Stage::Slow);
         // Rule client.slow: A request that has kept one node busy is not carried to the next.
@@ -485,18 +532,19 @@ impl<C: Clone, A, E> Session<C, A, E> {
             // Rule client.unanswered: An attempt without a reply may have taken effect.
             request.is_in_doubt |= request.is_sent();
             request.stage = Stage::Unsent;
-            self.unsent.insert((!request.is_urgent, *number));
+            self.unsent.insert((request.priority, *number));
         }
 
         self.affiliation.on_next_address();
         self.node = if self.node + 1 < self.nodes.len() { self.node + 1 } else { 0 };
         self.link = Link::Paused { until: self.end_of_pause(now) };
         self.sent_bytes = 0;
-        self.held.0 = 0;
+        self.held_count = 0;
         Action::Disconnect
     }
 
-    /// The clients of a node that has failed do not all arrive at the next one at once.
+    /// The end of a backoff. It is random, so that the clients of a failed node do not all reach the next
+    /// node at once.
     fn end_of_pause(&mut self, now: Instant) -> Instant {
         let longest = MIN_PAUSE_MICROS << self.setbacks.min(5);
         self.setbacks = self.setbacks.saturating_add(1);
@@ -505,14 +553,20 @@ impl<C: Clone, A, E> Session<C, A, E> {
 
     /// Returns true if a stalled node has a request that no other node may serve better.
     fn needs_stalled_node(&self) -> bool {
-        let is_served = |request: &Pending<C, E>| request.is_urgent || request.stage == Stage::Slow;
+        let is_served =
+            |request: &Pending<C, E>| request.priority == Priority::Urgent || request.stage == Stage::Slow;
         self.requests.values().any(|request| request.stage != Stage::Held && is_served(request))
     }
 
-    /// The next request for a node that has committed `index`. Without one, only an urgent request.
+    /// The next request for a node that has committed `index`. Without an index, only urgent requests are
+    /// sent.
     fn poll_request(&mut self, index: Option<Index>) -> Option<Request<C>> {
-        let has_room = index.is_some() && self.sent_bytes < WINDOW_BYTES;
-        let (may_wait, number) = *self.unsent.first().filter(|(may_wait, _)| !may_wait || has_room)?;
+        let &(priority, number) = self.unsent.first()?;
+        let has_capacity = index.is_some() && self.sent_bytes < WINDOW_BYTES;
+        if priority == Priority::Normal && !has_capacity {
+            return None;
+        }
+
         let request = self.requests.get_mut(&number)?;
         if let Some(CommandName::Numbered { sequence, acknowledged, .. }) = &mut request.name {
             // Rule client.acknowledge: A session acknowledges only the commands that have ended.
@@ -521,26 +575,29 @@ impl<C: Clone, A, E> Session<C, A, E> {
                 return None;
             }
         }
-        self.unsent.remove(&(may_wait, number));
+
+        self.unsent.remove(&(priority, number));
         request.stage = Stage::Sent;
         self.sent_bytes += request.size_bytes;
         request.since = request.since.or(index);
+
         let id = request.name.clone().zip(request.since).map(|(name, since)| CommandId { since, name });
         Some(Request { number, id, call: request.call.clone() })
     }
 
-    /// Ends the requests that are late, or that the cluster cannot serve.
+    /// Fails the requests that have expired, or that the cluster cannot serve.
     fn fail_hopeless(&mut self, now: Instant) {
         // Rule client.version: A client sends nothing to a cluster whose version it does not know.
         if let Some(own) = self.affiliation.own().filter(|own| own.version > self.release) {
             self.fail_all(Cause::Outdated(own.version));
         }
 
-        let is_astray = self.affiliation.strangers() >= self.nodes.len().max(1);
-        while let Some((&number, first)) = self.requests.first_key_value()
-            && first.ends_at <= now
+        let has_met_only_strangers = self.affiliation.strangers() >= self.nodes.len().max(1);
+        let cause = if has_met_only_strangers { Cause::OtherCluster } else { Cause::TimedOut };
+        while let Some((&number, oldest)) = self.requests.first_key_value()
+            && oldest.expires_at <= now
         {
-            self.fail(number, if is_astray { Cause::OtherCluster } else { Cause::TimedOut });
+            self.fail(number, cause);
         }
     }
 
@@ -559,11 +616,14 @@ impl<C: Clone, A, E> Session<C, A, E> {
 
     fn remove(&mut self, number: u64) -> Option<Pending<C, E>> {
         let request = self.requests.remove(&number)?;
+
         self.queued_bytes -= request.size_bytes;
         match request.stage {
-            Stage::Unsent => _ = self.unsent.remove(&(!request.is_urgent, number)),
+            Stage::Unsent => {
+                self.unsent.remove(&(request.priority, number));
+            }
             Stage::Sent | Stage::Slow => self.sent_bytes -= request.size_bytes,
-            Stage::Held => self.held.0 -= 1,
+            Stage::Held => self.held_count -= 1,
         }
         if let Some(CommandName::Numbered { sequence, .. }) = request.name {
             self.sequences.remove(&sequence);

@@ -38,7 +38,7 @@ impl Timestamp {
     }
 }
 
-/// What the log says about an entry. It is identical on all nodes, and in each replay.
+/// The metadata of a log entry. It is identical on all nodes, and in each replay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryMeta {
     /// Index of the entry in the log. Strictly increasing and never reused, so applications can derive IDs
@@ -47,7 +47,7 @@ pub struct EntryMeta {
     /// Cluster time at which the entry is applied. Use it for leases and timeouts.
     pub time: Timestamp,
     /// The leader's time of day when it appended the entry. Use it for dates, and for what is due at a
-    /// certain hour. It is zero on a board, and in a loop that does not
+    /// certain hour. It is zero on a board, and under a driver that does not
     /// [set it](crate::Replicated::set_wall_time).
     pub wall_time: WallTime,
     /// The active version of the application. It rises when an upgrade is finished.
@@ -69,7 +69,7 @@ impl Default for EntryMeta {
 
 /// A deterministic state machine. The same commands at the same times must give the same state, replies and
 /// notifications on every node, platform and build. So they depend on no clock, no randomness and no
-/// iteration order of a hash map. The bytes of a snapshot may: equal states need not have equal encodings.
+/// iteration order of a hash map. Snapshots are exempt: equal states need not have equal encodings.
 ///
 /// Limits of the state, such as the number of keys, must be identical on all nodes too. Define them in the
 /// type or in the code, not in the configuration of a node.
@@ -90,8 +90,8 @@ pub trait Application: Debug + Default + 'static {
     /// only if every value decodes to itself: otherwise a node may store a log that it cannot read.
     const CHECKS_COMMANDS: bool = true;
 
-    /// Whether clients on any node wait for notifications. Followers then learn at once that an entry with
-    /// one is committed, and otherwise within a millisecond.
+    /// Whether clients on any node wait for notifications. If so, followers learn at once that an entry with
+    /// a notification is committed. Otherwise they learn it within a millisecond.
     const NOTIFIES_CLIENTS: bool = true;
 
     /// The longest time for which a leader holds back a command that [can wait](Self::can_wait).
@@ -176,7 +176,7 @@ pub trait Application: Debug + Default + 'static {
     }
 
     /// A copy of the state that another thread encodes as [`write_snapshot`](Self::write_snapshot) does.
-    /// Implement it if the state is large and can be copied in constant time, because its parts are shared.
+    /// Implement it if the state is large, and shares its parts so that a copy takes constant time.
     #[cfg(feature = "alloc")]
     fn freeze(&self) -> Option<crate::FrozenSnapshot> {
         None

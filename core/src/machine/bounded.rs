@@ -5,8 +5,8 @@ use postcard::experimental::max_size::MaxSize;
 
 /// An application whose commands, replies and snapshots have a known largest encoding.
 ///
-/// A [`State`] is one if it, its commands and its replies derive postcard's [`MaxSize`]. So is a lock table
-/// without options.
+/// A [`State`] implements this trait if the state, its commands and its replies derive postcard's
+/// [`MaxSize`]. A lock table without options implements it too.
 ///
 /// ```
 /// use postcard::experimental::max_size::MaxSize;
@@ -32,7 +32,7 @@ pub trait Bounded: Application {
     const COMMAND_BYTES: usize;
     /// Length of the longest reply.
     const REPLY_BYTES: usize;
-    /// The most that [`write_snapshot`](Application::write_snapshot) writes.
+    /// Length of the longest output of [`write_snapshot`](Application::write_snapshot).
     const STATE_BYTES: usize;
 }
 

@@ -25,19 +25,19 @@ impl<S: Space> ClusterConfig<S> {
     }
 
     pub(crate) fn check(&self) -> Result<(), RestoreError> {
-        let is_twice = |(at, node): (usize, &NodeId)| self.index_of(*node) != Some(at);
-        let why = if self.index_of(self.id).is_none() {
+        let is_duplicate = |(at, node): (usize, &NodeId)| self.index_of(*node) != Some(at);
+        let reason = if self.index_of(self.id).is_none() {
             "the list of nodes lacks this one, or is longer than the capacity"
         } else if self.nodes.len() > NodeSet::MAX_NODES {
             "there are too many nodes"
-        } else if self.nodes.iter().enumerate().any(is_twice) {
+        } else if self.nodes.iter().enumerate().any(is_duplicate) {
             "a node is listed twice"
         } else if self.timeout.is_zero() {
             "the timeout is zero"
         } else {
             return Ok(());
         };
-        Err(RestoreError::InvalidSettings(why))
+        Err(RestoreError::InvalidSettings(reason))
     }
 
     pub(crate) fn index_of(&self, node: NodeId) -> Option<usize> {
@@ -63,8 +63,11 @@ impl<S: Space> ClusterConfig<S> {
     /// All other nodes for which `is_member` returns true.
     pub(crate) fn peers(&self, is_member: impl Fn(NodeId) -> bool) -> NodeSet {
         let mut peers = NodeSet::EMPTY;
-        let members = self.nodes.iter().enumerate().filter(|&(_, &node)| node != self.id && is_member(node));
-        members.for_each(|(index, _)| peers.insert(index));
+        for (index, &node) in self.nodes.iter().enumerate() {
+            if node != self.id && is_member(node) {
+                peers.insert(index);
+            }
+        }
         peers
     }
 }

@@ -171,7 +171,7 @@ pub struct Ledger {
     issued_epoch: Epoch,
     durable_epoch: Epoch,
     unsaved: bool,
-    /// Receipts of other machines, and of earlier runs of this one.
+    /// The number of ignored receipts: those of other machines, and of earlier runs of this one.
     foreign: u64,
 }
 
@@ -206,6 +206,7 @@ impl Ledger {
 
     /// Issues the write of a record. `closes_epoch` states that no staged change remains unsaved after it.
     pub const fn write<R>(&mut self, record: R, closes_epoch: bool) -> Write<R> {
+        // If an earlier write ended it, its receipt would release messages whose changes are not written yet.
         // Rule durable.epoch: Only a write that leaves nothing unsaved ends an epoch.
         if closes_epoch {
             self.issued_epoch = self.epoch();
@@ -221,6 +222,7 @@ impl Ledger {
             self.foreign += 1;
             return false;
         }
+
         let advanced = receipt.epoch.0 > self.durable_epoch.0;
         if advanced {
             self.durable_epoch = receipt.epoch;
@@ -262,8 +264,10 @@ mod tests {
         let early = ledger.write((), false).split().1.assert_durable();
         let closing = ledger.write((), true).split().1;
         assert!(ledger.open(&gated).is_none());
+
         ledger.accept(early);
         assert!(ledger.open(&gated).is_none(), "a write that leaves changes unsaved does not end the epoch");
+
         ledger.accept(closing.assert_durable());
         assert_eq!(ledger.open(&gated), Some(&"vote"));
     }
@@ -275,18 +279,21 @@ mod tests {
         let first = ledger.write((), true).split().1;
         ledger.stage();
         let later = ledger.gate(());
+
         ledger.accept(first.assert_durable());
         assert!(ledger.open(&later).is_none());
     }
 
     #[test]
     fn receipt_of_another_machine_is_dropped_and_counted() {
-        let (mut ours, mut theirs) = (Ledger::new(1), Ledger::new(2));
+        let mut ours = Ledger::new(1);
+        let mut theirs = Ledger::new(2);
         ours.stage();
         theirs.stage();
         let receipt = theirs.write((), true).split().1.assert_durable();
         let gated = ours.gate(());
         let _ = ours.write((), true);
+
         assert!(!ours.accept(receipt));
         assert!(ours.open(&gated).is_none());
         assert_eq!(ours.foreign(), 1);

@@ -28,7 +28,8 @@ pub enum Membership {
     Voters,
     /// The listed nodes take part at once, with whatever data they have. The machine copes with their loss.
     Listed,
-    /// The same for any node. The listed ones are only the first contacts, and the driver connects on demand.
+    /// Any node takes part at once. The listed nodes are only the first contacts, and the driver connects on
+    /// demand.
     Open,
 }
 
@@ -73,8 +74,8 @@ pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash> + fmt::D
     /// The bytes do not encode a message.
     fn decode_message(bytes: &[u8]) -> Result<Self::Message<'_>, Malformed>;
 
-    /// Returns true if this message should not wait behind others, as a heartbeat behind large entries. It is
-    /// small.
+    /// Returns true if this message should not wait behind others, as a heartbeat behind large entries.
+    /// Urgent messages are small.
     ///
     /// A driver may let urgent messages overtake the others, for example on a connection of their own. It
     /// should keep the order within each of the two classes.
@@ -109,7 +110,7 @@ pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash> + fmt::D
         None
     }
 
-    /// The problem that an event reports, if a person has to solve it. A driver with a log writes it there.
+    /// The problem that an event reports, if a person has to solve it. A driver should log it.
     fn problem<'e>(_event: &'e Self::Event<'_>) -> Option<&'e dyn fmt::Display> {
         None
     }
@@ -151,7 +152,7 @@ pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash> + fmt::D
     /// machine writes a checkpoint itself when that snapshot is complete. If the driver abandons the
     /// snapshot, it has to call this method again. A `Replicated` on the heap also ignores the call while it
     /// receives a snapshot that has advanced since the last one. If its log is on the disk, it writes a
-    /// snapshot instead of copying a long log, unless it fills a follower.
+    /// snapshot instead of copying a long log, unless a follower is catching up.
     fn checkpoint(&mut self, _now: Instant) {}
 
     /// [`checkpoint`](Self::checkpoint) for one group of a machine with many. Unknown groups are ignored.
@@ -160,7 +161,7 @@ pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash> + fmt::D
     }
 
     /// Frees storage that is almost full: replaces the log by a snapshot, or by a checkpoint if nothing was
-    /// applied since the last snapshot. Entries for a follower that is being filled stay, unless
+    /// applied since the last snapshot. Entries for a follower that is catching up stay, unless
     /// `Groups::set_lacks_space` was called.
     fn free_storage(&mut self, now: Instant) {
         self.checkpoint(now);
@@ -168,9 +169,9 @@ pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash> + fmt::D
 
     /// Lets the application apply one more entry. Returns true if one is waiting.
     ///
-    /// A machine applies all committed entries in `poll`, however long they take. From the first call on, it
-    /// applies one for each call. So a driver that calls this whenever `poll` has returned `None` can send
-    /// heartbeats in between.
+    /// By default, `poll` applies all committed entries, however long they take. After the first call of this
+    /// method, the machine applies one entry for each call. So a driver that calls it whenever `poll` has
+    /// returned `None` can send heartbeats between entries.
     fn pace(&mut self) -> bool {
         false
     }
@@ -219,7 +220,7 @@ pub struct Unrestored<M> {
 
 impl<M: DurableMachine> Unrestored<M> {
     /// Creates the machine without its stored state.
-    #[cfg_attr(target_pointer_width = "32", inline(never))] // So that it is built in its place.
+    #[cfg_attr(target_pointer_width = "32", inline(never))] // Builds the value in place.
     pub fn new(settings: &M::Settings, now: Instant) -> Self {
         Self { machine: M::unrestored(settings, now), is_unrestored: true }
     }
@@ -236,8 +237,10 @@ impl<M: DurableMachine> Unrestored<M> {
         seed: u64,
         stored: StoredState<'_, impl Records>,
     ) -> Result<&mut M, RestoreError> {
+        let was_unrestored = core::mem::take(&mut self.is_unrestored);
         // Rule machine.restore.once: A machine is restored once.
-        assert!(core::mem::take(&mut self.is_unrestored), "a machine is restored once");
+        assert!(was_unrestored, "a machine is restored once");
+
         self.machine.restore_in_place(seed, stored)?;
         Ok(&mut self.machine)
     }

@@ -1,4 +1,4 @@
-//! Events of an application, for those who watch it.
+//! Events of an application, for its watchers.
 
 use crate::codec::{self, EncodingError, InvalidValue};
 use alloc::string::{String, ToString};
@@ -6,7 +6,8 @@ use bytes::Bytes;
 use core::fmt;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// A value under a key, which an entry has caused. A `Replica` passes it to the watchers of that key.
+/// A key and a value that the application emits while it applies an entry. A `Replica` passes it to the
+/// watchers of that key.
 ///
 /// ```
 /// let event = quorate::Event::new("jobs/7", &(true, 3_u8));
@@ -33,8 +34,8 @@ impl Event {
     /// An event with the encoding of a value. Slashes divide a key into levels, and a watch may cover all
     /// keys below a level.
     ///
-    /// If the value [cannot be encoded](codec::encode_one_way), the event keeps its place, and its watchers
-    /// get the reason as an error.
+    /// If the value [cannot be encoded](codec::encode_one_way), the event is still delivered, and its
+    /// watchers get the reason as an error.
     pub fn new(key: impl Into<String>, value: &impl Serialize) -> Self {
         let fingerprint = codec::fingerprint(value);
         let value = codec::encode_one_way(value).map(Bytes::from).map_err(|error| error.to_string());
@@ -55,7 +56,7 @@ impl Event {
         codec::decode_checked(bytes).map_err(|cause| EventError::Undecodable(InvalidValue::of::<T>(cause)))
     }
 
-    /// The [fingerprint](codec::fingerprint) of the value, for a reader whose type may be another one.
+    /// The [fingerprint](codec::fingerprint) of the value, for a reader that may expect another type.
     pub const fn fingerprint(&self) -> u64 {
         self.fingerprint
     }

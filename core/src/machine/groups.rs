@@ -34,29 +34,29 @@ pub trait Groups {
     fn set_wall_time(&mut self, time: WallTime);
 
     /// Reports the cluster time at which a state outside the machine has work to do. A leader appends a tick
-    /// then. Only a single group on the heap acts on that.
+    /// at that time. Only a single group on the heap acts on this call.
     fn set_deadline(&mut self, _deadline: Option<Timestamp>) {}
 
     /// Reports that the application has lost the state that it stores itself. The node keeps its log and its
     /// vote, and applies nothing until a leader has sent it a snapshot. The default ignores the call.
     fn lose_state(&mut self) {}
 
-    /// Reports how far the state of a group can be trusted. Returns false if the machine ignores that, as the
-    /// default does.
+    /// Reports how far the state of a group can be trusted. Returns false if the machine ignores the call, as
+    /// the default does.
     fn set_trust(&mut self, _now: Instant, _group: GroupId, _trust: Trust) -> bool {
         false
     }
 
-    /// Reports whether the disk is almost full. Meanwhile a log on it keeps no entries for followers, and no
-    /// more unapplied ones than fit into memory. The default ignores that.
+    /// Reports whether the disk is almost full. While it is, a log on the disk keeps no entries for
+    /// followers, and only as many unapplied entries as fit into memory. The default ignores the call.
     fn set_lacks_space(&mut self, _lacks_space: bool) {}
 
     /// Names the voters that have lost their data. In a group of two voters, the other one then decides
-    /// alone. Repeat the call a few times a second. The default ignores it.
+    /// alone. Repeat the call a few times a second. The default ignores the call.
     fn set_lost_voters(&mut self, _now: Instant, _lost: &[NodeId]) {}
 
-    /// Transfers all leaderships to a node. Without one, this node hands over to any other, and refuses to
-    /// take over for a while.
+    /// Transfers all leaderships to a node. With `None`, this node hands over to any other node, and refuses
+    /// to lead for a while.
     fn hand_over(&mut self, now: Instant, to: Option<NodeId>);
 }
 
@@ -64,7 +64,7 @@ pub trait Groups {
 /// log and its vote in any case.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Trust {
-    /// No comparison speaks against the state.
+    /// No comparison has shown a difference.
     #[default]
     Full,
     /// The state may be wrong. The node applies entries, and gives no snapshot to a peer. It keeps its last
@@ -93,7 +93,7 @@ pub struct GroupStatus {
     pub applied: Index,
     /// The members after the last applied entry. Empty while this node does not know them.
     pub members: Vec<Member>,
-    /// Those of them that a later entry of the log removes.
+    /// The members that a later entry of the log removes.
     pub departing: Vec<NodeId>,
     /// On the leader: followers that have lost entries which they had acknowledged. They must not vote.
     pub outdated_followers: Vec<NodeId>,
@@ -143,7 +143,7 @@ pub enum MemberRole {
     Incoming,
     /// Ceases to be a voter: votes among the old voters.
     Outgoing,
-    /// Not a member any more. The list has the former member with the greatest ID, as IDs are not reused.
+    /// Not a member any more. The list keeps the former member with the greatest ID, so that no ID is reused.
     Former,
     /// Not a member, but it has sent messages to this node.
     Stranger,

@@ -46,8 +46,8 @@ impl SnapshotId {
     /// empty snapshot, and calls this for each part.
     #[must_use]
     pub fn followed_by(self, bytes: &[u8]) -> Self {
-        let (size_bytes, digest) =
-            (self.size_bytes + bytes.len() as u64, codec::continue_digest(self.digest, bytes));
+        let size_bytes = self.size_bytes + bytes.len() as u64;
+        let digest = codec::continue_digest(self.digest, bytes);
         Self { size_bytes, digest, ..self }
     }
 
@@ -75,8 +75,10 @@ impl fmt::Debug for SnapshotId {
         if self.group != GroupId::default() {
             debug.field("group", &self.group);
         }
-        debug.field("last_included", &self.last_included).field("size_bytes", &self.size_bytes);
-        debug.field("digest", &format_args!("{:016x}", self.digest)).finish()
+        debug.field("last_included", &self.last_included);
+        debug.field("size_bytes", &self.size_bytes);
+        debug.field("digest", &format_args!("{:016x}", self.digest));
+        debug.finish()
     }
 }
 
@@ -88,13 +90,13 @@ pub trait Snapshot {
     /// The sink is full.
     fn write(&self, sink: &mut dyn Sink) -> Result<(), BufferFull>;
 
-    /// Returns false if the snapshot may leave out a state that the application stores itself. No follower
-    /// gets it.
+    /// Returns false if the snapshot may leave out a state that the application stores itself. Such a
+    /// snapshot is never sent to a follower.
     fn needs_state(&self) -> bool {
         true
     }
 
-    /// A copy that another thread can encode while the machine goes on. `None` if a copy would take as long
+    /// A copy that another thread can encode while the machine continues. `None` if a copy would take as long
     /// as encoding the state.
     #[cfg(feature = "alloc")]
     fn freeze(&self) -> Option<FrozenSnapshot> {
@@ -217,17 +219,17 @@ pub enum SnapshotResult<'d> {
 impl SnapshotResult<'_> {
     /// The group of the result, and the result as the machine of that group expects it.
     pub(crate) const fn split_group(self) -> (GroupId, Self) {
-        let only = GroupId::new(0);
+        let single = GroupId::new(0);
         match self {
-            Self::Written(snapshot) => (snapshot.group, Self::Written(snapshot.in_group(only))),
-            Self::Abandoned(group) => (group, Self::Abandoned(only)),
+            Self::Written(snapshot) => (snapshot.group, Self::Written(snapshot.in_group(single))),
+            Self::Abandoned(group) => (group, Self::Abandoned(single)),
             Self::Read { to, snapshot, offset, bytes } => {
-                (snapshot.group, Self::Read { to, snapshot: snapshot.in_group(only), offset, bytes })
+                (snapshot.group, Self::Read { to, snapshot: snapshot.in_group(single), offset, bytes })
             }
             Self::Loaded { snapshot, bytes } => {
-                (snapshot.group, Self::Loaded { snapshot: snapshot.in_group(only), bytes })
+                (snapshot.group, Self::Loaded { snapshot: snapshot.in_group(single), bytes })
             }
-            Self::Entries { group, record } => (group, Self::Entries { group: only, record }),
+            Self::Entries { group, record } => (group, Self::Entries { group: single, record }),
         }
     }
 }

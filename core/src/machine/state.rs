@@ -42,8 +42,8 @@ use serde::{Serialize, de::DeserializeOwned};
 ///   time and the index of its entry, and do work that is due by [`EntryMeta::wall_time`].
 /// - **A tick at the deadline moves it**, to a later time or to `None`. A tick may do a bounded part of the
 ///   work, if further ticks at the same time finish it. No timer repeats for ever in less than a millisecond.
-/// - **[`decode`](Self::decode) undoes [`encode`](Self::encode) for each version**, while that version is in
-///   force. Only a field that a later [`migrate`](Self::migrate) sets may be lost.
+/// - **[`decode`](Self::decode) undoes [`encode`](Self::encode) for each version**, while that version is
+///   active. Only a field that a later [`migrate`](Self::migrate) sets may be lost.
 /// - **The value is the whole state.** A new process that decodes it acts as the old one. A `static` may hold
 ///   metrics or a cache, but nothing that changes a state or a reply.
 ///
@@ -75,7 +75,7 @@ pub trait State: Debug + Default + Serialize + DeserializeOwned + 'static {
         1
     }
 
-    /// The time at which [`tick`](Self::tick) has work to do, such as the end of a lease.
+    /// The time at which [`tick`](Self::tick) has work to do, such as the expiry of a lease.
     fn deadline(&self) -> Option<Timestamp> {
         None
     }
@@ -97,12 +97,12 @@ pub trait State: Debug + Default + Serialize + DeserializeOwned + 'static {
     }
 
     /// A hash that replicas compare now and then, or `None` to compare only replies. By default it is the
-    /// [digest](codec::digest) of all that serde encodes. Commands wait for it.
+    /// [digest](codec::digest) of all that serde encodes. Commands wait while it is computed.
     fn digest(&self) -> Option<u64> {
         Some(codec::digest(self))
     }
 
-    /// Encodes the state so that the release of `version` can read it. That is the version in force, so no
+    /// Encodes the state so that the release of `version` can read it. That is the active version, so no
     /// later migration has run. Only a release that changes the fields needs this function and the next one.
     ///
     /// # Errors
@@ -143,14 +143,16 @@ impl<S: State> Application for S {
     }
 
     fn digest(&self, version: u8) -> Option<u64> {
-        // Until its migration, a new field depends on the time at which a node has loaded the old layout.
+        // Before its migration, the value of a new field depends on when a node has loaded the old layout.
+        // Replicas agree only on the fields of the active version, so the state passes through that layout.
         #[cfg(feature = "alloc")]
         if version < <S as State>::VERSION {
             let mut bytes = alloc::vec::Vec::new();
             self.encode(version, &mut bytes).ok()?;
             return State::digest(&S::decode(version, &bytes).ok()?);
         }
-        (version == <S as State>::VERSION).then(|| State::digest(self))?
+
+        if version == <S as State>::VERSION { State::digest(self) } else { None }
     }
 
     #[cfg(feature = "alloc")]
@@ -177,13 +179,15 @@ impl<S: State> Application for S {
         self.encode(version, sink)
     }
 
-    // Its copies of the state take stack only while it runs.
+    // Not inlined, so that the temporary copies of the state occupy the stack only during this call.
     #[cfg_attr(target_pointer_width = "32", inline(never))]
     fn load_snapshot(&mut self, bytes: &[u8]) -> Result<(), Malformed> {
-        *self = match bytes.split_first().ok_or(Malformed::Content)? {
-            (&version, _) if version > <S as State>::VERSION => return Err(Malformed::Version(version)),
-            (&version, bytes) => S::decode(version, bytes)?,
-        };
+        let (&version, state) = bytes.split_first().ok_or(Malformed::Content)?;
+        if version > <S as State>::VERSION {
+            return Err(Malformed::Version(version));
+        }
+
+        *self = S::decode(version, state)?;
         Ok(())
     }
 }

@@ -11,8 +11,9 @@ use core::fmt;
 pub enum RecordKind<'a> {
     /// Append the record to the log.
     Log,
-    /// Append the record to the log. It replaces the entries of its group from `first` on, so an entry is in
-    /// the last record that begins with it or before it. The entries of a checkpoint follow its snapshot.
+    /// Append the record to the log. It replaces the entries of its group from `first` on. So an entry is in
+    /// the last record whose `first` is at most the index of that entry. The entries of a checkpoint follow
+    /// its snapshot.
     Entries {
         /// Index of its first entry, or of the next one if it has none.
         first: Index,
@@ -44,7 +45,7 @@ pub enum RecordKind<'a> {
 pub struct Retained {
     /// The first entry that stays in an earlier record.
     pub entries_from: Index,
-    /// The entry after the last of those. The entries of the checkpoint begin here.
+    /// The entry after the last one that stays. The entries of the checkpoint begin here.
     pub entries_until: Index,
     /// Snapshots stay if they include this entry, also those that are being written or received.
     pub snapshots_from: Index,
@@ -58,7 +59,7 @@ impl RecordKind<'_> {
             Self::Log | Self::Entries { .. } | Self::PartialCheckpoint(_) => self,
             // Rule groups.checkpoint: A checkpoint names the snapshot of its own group.
             Self::Checkpoint { snapshot } => {
-                Self::Checkpoint { snapshot: snapshot.map(|of| of.in_group(group)) }
+                Self::Checkpoint { snapshot: snapshot.map(|snapshot| snapshot.in_group(group)) }
             }
             Self::SnapshotChunk { snapshot, offset, bytes } => {
                 Self::SnapshotChunk { snapshot: snapshot.in_group(group), offset, bytes }
