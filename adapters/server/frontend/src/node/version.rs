@@ -1,8 +1,9 @@
 //! Upgrades of a cluster node by node.
 //!
 //! The [cluster](quorate::cluster) knows which version of the [commands](quorate_kv::VERSION) it uses, and
-//! raises it only while all members can read it. The first command of a later version asks for that. From
-//! then on, earlier releases neither start nor join. Before that, a node can go back to its previous release.
+//! raises it only while all members can read it. The first command of a later version requests the upgrade.
+//! From then on, earlier releases neither start nor join. Before that, a node can go back to its previous
+//! release.
 
 use super::{Node, REQUEST_TIMEOUT, Unavailable};
 use futures_util::future::{BoxFuture, FutureExt};
@@ -11,7 +12,7 @@ use quorate::transaction::Request;
 use quorate_kv::VERSION;
 use quorate_kv::service::Service;
 
-/// The versions of the commands as a release knows them. Tests run nodes of a later release beside this one.
+/// The versions of the commands that a release knows. Tests run nodes of a later release beside this one.
 #[derive(Clone, Copy, Debug)]
 pub struct Release {
     /// The latest version that the release can read.
@@ -29,7 +30,7 @@ fn version_of(request: &Request<Service>) -> u8 {
     match request {
         Request::Command { command, .. } => command.version(),
         Request::Transact { write_sets } => {
-            write_sets.iter().map(|(_, part)| part.transaction.version()).max().unwrap_or(1)
+            write_sets.iter().map(|(_, write_set)| write_set.transaction.version()).max().unwrap_or(1)
         }
         Request::Query { .. } | Request::DecideHeuristically { .. } => 1,
     }
@@ -39,8 +40,11 @@ impl Node {
     /// Waits briefly until this node is a member, then raises the cluster to `version` if it is below.
     pub(super) fn prepare_for(&self, version: u8) -> BoxFuture<'_, Result<(), Unavailable>> {
         async move {
-            self.timers.timeout(REQUEST_TIMEOUT, self.joined()).await.ok_or(Unavailable::NotMember)??;
-            if self.view.lock().accepts(version) { Ok(()) } else { self.use_version(version).await }
+            let joined = self.timers.timeout(REQUEST_TIMEOUT, self.joined()).await;
+            joined.ok_or(Unavailable::NotMember)??;
+
+            let is_active = self.view.lock().accepts(version);
+            if is_active { Ok(()) } else { self.use_version(version).await }
         }
         .boxed()
     }
@@ -59,9 +63,8 @@ impl Node {
             Reason::NotMember => Unavailable::NotMember,
             Reason::Busy | Reason::Fixed | Reason::Version(_) | Reason::Rejected(_) => Unavailable::Busy,
         })?;
-        self.timers
-            .timeout(REQUEST_TIMEOUT, self.wait_for(|view| view.accepts(version)))
-            .await
-            .ok_or(Unavailable::Stopped)
+
+        let activated = self.wait_for(|view| view.accepts(version));
+        self.timers.timeout(REQUEST_TIMEOUT, activated).await.ok_or(Unavailable::Stopped)
     }
 }
