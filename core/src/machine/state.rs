@@ -86,7 +86,9 @@ pub trait State: Debug + Default + Serialize + DeserializeOwned + 'static {
 
     /// Brings the state from the previous version to `entry.version`. All nodes call it once for each version
     /// from 2 on, in the entry that finishes the upgrade, and before anything else of that entry. A new
-    /// cluster goes through all versions in its first entry.
+    /// cluster of replicas or boards goes through all versions in its first entry. A bare
+    /// [`Replicated`](crate::Replicated) starts at version 1, and stays there until its driver
+    /// [upgrades](crate::Replicated::upgrade) it.
     fn migrate(&mut self, _entry: EntryMeta) {}
 
     /// Returns the events that the last entry has caused, in a command, a timer or a migration. Collect them

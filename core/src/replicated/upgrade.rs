@@ -11,7 +11,8 @@
 //! - A follower names the required version whenever it forwards commands, since its leader may not know of
 //!   the decision yet.
 //!
-//! So a command that a node has accepted under a version is never applied under an earlier one.
+//! So a command that a node has accepted under a version is never applied under an earlier one. A `Cluster`
+//! with fixed members makes no such decision: it requires no version, and its application stays at version 1.
 
 use super::{LogOperation, Replicated, StampedOperation};
 use crate::codec::{BufferFull, Sink};
