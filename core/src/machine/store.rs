@@ -101,8 +101,8 @@ pub struct StoredState<'s, R> {
     pub snapshots: &'s [(SnapshotId, u64)],
 }
 
-/// The reason why a node cannot be restored. Except after invalid settings or a window that is too small,
-/// replace it with a new node.
+/// The reason why a node cannot be restored. If its data [are damaged](Self::is_damaged), replace it with
+/// a new node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RestoreError {
@@ -158,6 +158,10 @@ impl From<Malformed> for RestoreError {
 impl fmt::Display for RestoreError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            // The data are intact, and all nodes have the same format. Replacing them would lose the cluster.
+            Self::Malformed(malformed @ Malformed::Version(_)) => {
+                return write!(f, "a stored record cannot be decoded ({malformed})");
+            }
             Self::Malformed(malformed) => write!(f, "a stored record cannot be decoded ({malformed})")?,
             Self::LogGap { last_before, first_after } => {
                 write!(f, "log entries are missing between {last_before} and {first_after}")?
@@ -181,3 +185,16 @@ impl fmt::Display for RestoreError {
 }
 
 impl core::error::Error for RestoreError {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::string::ToString;
+
+    #[test]
+    fn only_damage_advises_replacing_the_node() {
+        for error in [Malformed::Version(1), Malformed::Content].map(RestoreError::from) {
+            assert_eq!(error.to_string().contains("replace this node"), error.is_damaged(), "{error}");
+        }
+    }
+}
