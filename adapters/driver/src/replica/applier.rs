@@ -1,6 +1,9 @@
-//! The jobs of the application. They own its state while they run.
+//! The jobs of the application. A job owns the state while it runs.
+//!
+//! The node sees only the trait [`Applier`]. The type of the state stays behind it, in [`StateApplier`].
 
 use std::any::Any;
+use std::collections::VecDeque;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::PathBuf;
@@ -14,30 +17,34 @@ use tracing::info;
 use super::journal::Journal;
 use super::log::{Comparison, Entry};
 use super::state_directory::{OpenState, set_aside_others};
-use super::{DamagedState, Error, ErrorKind, StateError, StateMachine, find_cause};
+use super::updates::AnyChange;
+use super::{Change, DamagedState, Error, ErrorKind, StateError, StateMachine, find_cause};
 use crate::node::reason::panic_message;
 use crate::node::{Reply, Work};
 use crate::storage::{Body, StorageError, StoredBody};
 
-/// The application does not get all entries, so its indexes have small gaps. A gap beyond this size
-/// means that the cluster was begun anew from old data.
+/// The application does not get all entries, so its indexes have small gaps. A larger gap than this means
+/// that the cluster was bootstrapped from old data.
 const MAX_SKIPPED: u64 = 1 << 16;
 
-/// What a read has returned. Its handle knows the type.
+/// The result of a read, or the reply to a command. Its caller knows the type.
 pub(super) type Value = Box<dyn Any + Send>;
 
-type Read<S> = Box<dyn FnOnce(Seen<'_, S>) -> Value + Send>;
+pub(super) fn downcast<T: 'static>(value: Value) -> T {
+    *value.downcast().expect("a caller gets the result of its own request")
+}
 
-pub(super) struct Reader<S> {
-    call: Read<S>,
-    /// It is so short that the node may call it without a job.
+/// A function that reads the state.
+pub(super) struct Reader {
+    call: Box<dyn FnOnce(Seen<'_>) -> Value + Send>,
+    /// The function is so short that the node may call it without a job.
     pub(super) is_inline: bool,
-    /// It is the query of a client, and gets the blame if its job hangs after it has begun.
+    /// The function is the query of a client, and gets the blame if its job hangs after it has begun.
     pub(super) is_tracked: bool,
 }
 
-impl<S> Reader<S> {
-    pub(super) fn new<T: Send + 'static>(read: impl FnOnce(Seen<'_, S>) -> T + Send + 'static) -> Self {
+impl Reader {
+    pub(super) fn new<T: Send + 'static>(read: impl FnOnce(Seen<'_>) -> T + Send + 'static) -> Self {
         Self { call: Box::new(|seen| Box::new(read(seen))), is_inline: false, is_tracked: false }
     }
 
@@ -45,8 +52,8 @@ impl<S> Reader<S> {
         Self { is_inline: true, ..self }
     }
 
-    /// A read changes nothing, so the state is intact after its panic.
-    pub(super) fn call(self, seen: Seen<'_, S>) -> Result<Value, Error> {
+    /// A read changes nothing, so the state is intact after a panic.
+    pub(super) fn call(self, seen: Seen<'_>) -> Result<Value, Error> {
         catch_unwind(AssertUnwindSafe(|| (self.call)(seen))).map_err(|panic| {
             Error::new(ErrorKind::Refused, format!("the read panicked: {}", panic_message(&*panic)))
         })
@@ -54,8 +61,8 @@ impl<S> Reader<S> {
 }
 
 /// What a read sees.
-pub(super) struct Seen<'s, S> {
-    pub(super) state: &'s S,
+pub(super) struct Seen<'s> {
+    pub(super) state: &'s dyn Any,
     pub(super) journal: &'s Journal,
     /// The last entry that the state has.
     pub(super) index: Index,
@@ -63,18 +70,21 @@ pub(super) struct Seen<'s, S> {
     pub(super) time: Timestamp,
 }
 
-/// The last entry of a state, the head of its snapshot, and the body.
-pub(super) type Frozen = (Position, Vec<u8>, Body);
+impl<'s> Seen<'s> {
+    pub(super) fn state<S: 'static>(&self) -> &'s S {
+        self.state.downcast_ref().expect("a handle has the type of its state")
+    }
+}
 
 /// One or more calls of the application.
-pub struct Job<S: StateMachine> {
-    pub(super) applier: Box<Applier<S>>,
-    pub(super) task: Task<S>,
-    /// Set when nobody needs the rest of the work.
+pub struct Job {
+    pub(super) applier: Box<dyn Applier>,
+    pub(super) task: Task,
+    /// Set when the rest of the work is not needed any more.
     pub(super) is_cancelled: Arc<AtomicBool>,
 }
 
-pub(super) enum Task<S> {
+pub(super) enum Task {
     /// Closes the state, and opens the one in this directory.
     Open(Option<PathBuf>),
     /// Loads the body of a snapshot, unless the state has the entry with this index.
@@ -83,64 +93,127 @@ pub(super) enum Task<S> {
     Repair(Index, StoredBody),
     /// Makes the state durable, and copies it as [`OpenState::body`] does.
     Copy { needs_state: bool, purpose: Purpose },
-    /// Applies entries. If there are `reads`, even none, it then commits and runs them.
-    Apply { entries: Vec<Entry>, reads: Option<Vec<Reader<S>>>, time: Timestamp },
+    /// Applies entries. If `reads` is present, even empty, the job then commits the state and runs them.
+    Apply { entries: Vec<Entry>, reads: Option<Vec<Reader>>, time: Timestamp },
 }
 
 /// What a copy of the state is for.
 pub(super) enum Purpose {
     Snapshot,
-    Backup(Position, Vec<u8>, Reply<Result<Frozen, Error>>),
+    Backup(Backup),
+}
+
+/// A backup that waits for the copy of the state.
+pub(super) struct Backup {
+    pub(super) last: Position,
+    pub(super) head: Vec<u8>,
+    pub(super) reply: Reply<Result<Frozen, Error>>,
+}
+
+/// The contents of a backup: the head and the body of a snapshot that ends with the entry `last`.
+#[cfg_attr(not(feature = "backup"), allow(dead_code, reason = "backups read it"))]
+pub(super) struct Frozen {
+    pub(super) last: Position,
+    pub(super) head: Vec<u8>,
+    pub(super) body: Body,
+}
+
+impl Backup {
+    pub(super) fn finish(self, body: io::Result<Body>) {
+        let Self { last, head, reply } = self;
+        reply.answer(match body {
+            Ok(body) => Ok(Frozen { last, head, body }),
+            Err(error) => Err(Error::setup(format!("the state cannot be copied, because {error}"))),
+        });
+    }
 }
 
 /// The result of a [`Job`].
-pub struct Done<S: StateMachine> {
-    pub(super) applier: Box<Applier<S>>,
-    pub(super) effects: Effects<S>,
+pub struct Done {
+    pub(super) applier: Box<dyn Applier>,
+    pub(super) effects: Effects,
     /// The error ends the sentence "node stopped because".
-    pub(super) outcome: Result<Outcome<S>, String>,
+    pub(super) outcome: Result<Outcome, String>,
 }
 
 /// What the entries of a job have caused, also before a failure.
-pub(super) struct Effects<S: StateMachine> {
-    pub(super) applied: Vec<Applied<S>>,
+#[derive(Default)]
+pub(super) struct Effects {
+    /// The number of commands that were applied. The applier keeps them with their replies.
+    pub(super) commands: usize,
+    pub(super) last_command: Index,
     pub(super) events: Vec<(Index, Event)>,
     pub(super) digests: Vec<Digest>,
     pub(super) has_hashed_state: bool,
     /// The events up to this entry are unknown, because the state was opened or restored.
     pub(super) gap: Option<Index>,
-    /// The job has lacked the state, because that is damaged.
+    /// The job has lacked the state, because the state is damaged.
     pub(super) damage: Option<DamagedState>,
 }
 
-pub(super) struct Applied<S: StateMachine> {
-    pub(super) entry: EntryMeta,
-    pub(super) command: S::Command,
-    /// An error if the state has refused the command.
-    pub(super) reply: Result<S::Reply, Error>,
-    /// About the memory that these two take.
-    pub(super) size_bytes: usize,
-}
-
-pub(super) enum Outcome<S> {
+pub(super) enum Outcome {
     Unchanged,
     /// The state is another one, so commands are skipped.
     Replaced,
     /// The same, by a [`Task::Repair`].
     Repaired,
-    /// The state lacks entries that the log has dropped, and the snapshot has none.
+    /// The state lacks entries that the log has dropped, and the snapshot has no state.
     Lost,
     /// The snapshot cannot be read.
     Unreadable(StorageError),
     /// The process has no file descriptors at the moment.
-    Postponed(Task<S>),
+    Postponed(Task),
     Copied(Purpose, io::Result<Body>),
     /// The results of the reads.
     Read(Vec<Result<Value, Error>>),
 }
 
-/// The state of the application, with what the node has to know about it.
-pub(super) struct Applier<S> {
+impl Work for Job {
+    type Done = Done;
+
+    fn run(self) -> Done {
+        let Self { mut applier, task, is_cancelled } = self;
+        let mut effects = Effects::default();
+        let outcome = applier.run_job(task, &mut effects, &|| is_cancelled.load(Ordering::Relaxed));
+        Done { applier, effects, outcome }
+    }
+}
+
+/// The state of any application, as its node uses it.
+pub(super) trait Applier: Send {
+    /// Carries out a task, which may block. After an error or a panic, the state is closed.
+    fn run_job(
+        &mut self,
+        task: Task,
+        effects: &mut Effects,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<Outcome, String>;
+
+    /// The last entry that the state has.
+    fn applied(&self) -> Index;
+
+    fn is_committed(&self) -> bool;
+
+    /// What a read sees, if there is a state and it is committed.
+    fn show(&self, time: Timestamp) -> Option<Seen<'_>>;
+
+    /// The time at which the state has work to do, as of the last job.
+    fn deadline(&self) -> Option<Timestamp>;
+
+    /// What is wrong with the state: it is damaged, or has a [mistake](OpenState::mistake).
+    fn defect(&self) -> Option<Error>;
+
+    /// Copies the commands of the last job that the state has not refused.
+    fn changes(&self) -> Vec<AnyChange>;
+
+    /// Returns the reply to the command in an entry of the last job, and forgets the commands up to there.
+    fn take_reply(&mut self, index: Index) -> Option<Result<Value, Error>>;
+
+    fn forget_commands(&mut self);
+}
+
+/// The state of the application `S`, with what the node has to know about it.
+pub(super) struct StateApplier<S: StateMachine> {
     /// The directory of the state, while the node has an ID.
     directory: Option<PathBuf>,
     /// Also `None` while the state is lost.
@@ -149,48 +222,106 @@ pub(super) struct Applier<S> {
     damage: Option<DamagedState>,
     /// The node has had a state before, maybe under another ID.
     has_opened: bool,
-    /// The entry that is being applied, and whether it raises the version.
-    applying: Option<(Index, bool)>,
+    /// The entry that is being applied, for the message after a panic.
+    applying: Option<Applying>,
     /// A hash of all replies since the last comparison, if this node has computed all of them.
     replies_hash: Option<u64>,
-    /// The time at which the state has work to do.
-    pub(super) deadline: Option<Timestamp>,
+    deadline: Option<Timestamp>,
+    /// The commands of the last job. They keep their types here, so only a reply that a caller of this node
+    /// waits for needs a box.
+    commands: VecDeque<Applied<S>>,
 }
 
-impl<S: StateMachine> Work for Job<S> {
-    type Done = Done<S>;
+#[derive(Clone, Copy)]
+struct Applying {
+    index: Index,
+    runs_migration: bool,
+}
 
-    fn run(self) -> Done<S> {
-        let Self { mut applier, task, is_cancelled } = self;
-        let mut effects = Effects {
-            applied: Vec::new(),
-            events: Vec::new(),
-            digests: Vec::new(),
-            has_hashed_state: false,
-            gap: None,
-            damage: None,
-        };
+struct Applied<S: StateMachine> {
+    entry: EntryMeta,
+    command: S::Command,
+    command_bytes: usize,
+    /// An error if the state has refused the command.
+    reply: Result<S::Reply, Error>,
+}
+
+impl<S: StateMachine> Applier for StateApplier<S> {
+    fn run_job(
+        &mut self,
+        task: Task,
+        effects: &mut Effects,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<Outcome, String> {
         let run = || {
-            let outcome = applier.run(task, &mut effects, &|| is_cancelled.load(Ordering::Relaxed));
-            applier.deadline = applier.open.as_ref().and_then(OpenState::deadline);
-            outcome.map_err(|error| applier.explain(&error))
+            let outcome = self.run(task, effects, is_cancelled);
+            self.deadline = self.open.as_ref().and_then(OpenState::deadline);
+            outcome.map_err(|error| self.explain(&error))
         };
-        let outcome = catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
-            let at = applier.applying.map(|(index, migrates)| {
-                format!(" in entry {}{}", index.get(), if migrates { ", which runs a migration" } else { "" })
-            });
-            let at = at.unwrap_or_default();
-            Err(format!("its application panicked{at}: {}; correct it, and restart", panic_message(&*panic)))
-        });
+        let outcome = catch_unwind(AssertUnwindSafe(run));
+        let outcome = outcome.unwrap_or_else(|panic| Err(explain_panic(&*panic, self.applying)));
+
         if outcome.is_err() {
             // Rule replica.failed.closed: A state that has failed is not committed or called again.
-            let _ = catch_unwind(AssertUnwindSafe(|| applier.open = None));
+            let _ = catch_unwind(AssertUnwindSafe(|| self.open = None));
         }
-        Done { applier, effects, outcome }
+        outcome
+    }
+
+    fn applied(&self) -> Index {
+        self.open.as_ref().map(|open| open.applied).unwrap_or_default()
+    }
+
+    fn is_committed(&self) -> bool {
+        self.open.as_ref().is_none_or(OpenState::is_committed)
+    }
+
+    fn show(&self, time: Timestamp) -> Option<Seen<'_>> {
+        self.open.as_ref()?.show(time)
+    }
+
+    fn deadline(&self) -> Option<Timestamp> {
+        self.deadline
+    }
+
+    fn defect(&self) -> Option<Error> {
+        match &self.open {
+            Some(open) => open.mistake(),
+            None => self.damage.is_some().then(|| self.missing()),
+        }
+    }
+
+    fn changes(&self) -> Vec<AnyChange> {
+        let mut changes = Vec::new();
+        for Applied { entry, command, command_bytes, reply } in &self.commands {
+            let Ok(reply) = reply else { continue };
+            let size_bytes = command_bytes + codec::encoded_bytes(reply);
+            let change = Change::Applied { entry: *entry, command: command.clone(), reply: reply.clone() };
+            changes.push(AnyChange::Applied { change: Arc::new(change), size_bytes });
+        }
+        changes
+    }
+
+    fn take_reply(&mut self, index: Index) -> Option<Result<Value, Error>> {
+        while self.commands.front()?.entry.index < index {
+            self.commands.pop_front();
+        }
+
+        // Rule replica.reply.own: A caller gets the reply to its own command, or none.
+        let is_own = self.commands.front()?.entry.index == index;
+        if !is_own {
+            return None;
+        }
+        let reply = self.commands.pop_front()?.reply;
+        Some(reply.map(|reply| Box::new(reply) as Value))
+    }
+
+    fn forget_commands(&mut self) {
+        self.commands.clear();
     }
 }
 
-impl<S: StateMachine> Applier<S> {
+impl<S: StateMachine> StateApplier<S> {
     pub(super) const fn new() -> Self {
         Self {
             directory: None,
@@ -200,38 +331,18 @@ impl<S: StateMachine> Applier<S> {
             applying: None,
             replies_hash: None,
             deadline: None,
+            commands: VecDeque::new(),
         }
-    }
-
-    /// The last entry that the state has.
-    pub(super) fn applied(&self) -> Index {
-        self.open.as_ref().map(|open| open.applied).unwrap_or_default()
-    }
-
-    /// What a read sees, if there is a state and it is committed.
-    pub(super) fn show(&self, time: Timestamp) -> Option<Seen<'_, S>> {
-        self.open.as_ref()?.show(time)
-    }
-
-    /// What is wrong with the state: it is damaged, or has a [mistake](OpenState::mistake).
-    pub(super) fn defect(&self) -> Option<Error> {
-        match &self.open {
-            Some(open) => open.mistake(),
-            None => self.damage.is_some().then(|| self.missing()),
-        }
-    }
-
-    pub(super) fn is_committed(&self) -> bool {
-        self.open.as_ref().is_none_or(OpenState::is_committed)
     }
 
     fn run(
         &mut self,
-        task: Task<S>,
-        effects: &mut Effects<S>,
+        task: Task,
+        effects: &mut Effects,
         is_cancelled: &dyn Fn() -> bool,
-    ) -> Result<Outcome<S>, StateError> {
+    ) -> Result<Outcome, StateError> {
         self.close_if_damaged();
+
         let opened = match task {
             Task::Open(ref directory) => self.open(directory.clone()),
             Task::Restore(last, _) if self.open.as_ref().is_some_and(|open| last <= open.applied) => {
@@ -258,111 +369,142 @@ impl<S: StateMachine> Applier<S> {
                 return outcome;
             }
         };
+
         effects.gap = Some(self.applied());
-        opened.or_else(
-            |error| if lacks_descriptors(&error) { Ok(Outcome::Postponed(task)) } else { Err(error) },
-        )
+        match opened {
+            Err(error) if lacks_descriptors(&error) => Ok(Outcome::Postponed(task)),
+            opened => opened,
+        }
     }
 
-    fn open(&mut self, directory: Option<PathBuf>) -> Result<Outcome<S>, StateError> {
+    fn open(&mut self, directory: Option<PathBuf>) -> Result<Outcome, StateError> {
         self.commit()?;
         self.open = None;
         self.damage = None;
         self.directory = directory;
+
         // Without a directory, the state is only closed. The node may be stopping, so receivers of changes
         // get no `Skipped` yet.
         let Some(directory) = &self.directory else { return Ok(Outcome::Unchanged) };
         if S::IS_DURABLE {
             set_aside_others(directory)?;
         }
+
         // The snapshot of this node may follow and replace a damaged state, so only a later job reports it.
         let opened = OpenState::open(directory);
         self.open = self.unless_damaged(opened)?;
         self.replies_hash = (self.applied() == Index::default()).then_some(0);
-        Ok(if std::mem::replace(&mut self.has_opened, true) { Outcome::Replaced } else { Outcome::Unchanged })
+
+        let outcome = if self.has_opened { Outcome::Replaced } else { Outcome::Unchanged };
+        self.has_opened = true;
+        Ok(outcome)
     }
 
     fn restore(
         &mut self,
         body: &StoredBody,
-        success: Outcome<S>,
+        success: Outcome,
         is_cancelled: &dyn Fn() -> bool,
-    ) -> Result<Outcome<S>, StateError> {
+    ) -> Result<Outcome, StateError> {
         let Some(directory) = &self.directory else { return Ok(Outcome::Unchanged) };
-        (self.open, self.replies_hash) = (None, None);
+        self.open = None;
+        self.replies_hash = None;
+
         info!("restoring the state from a snapshot: this node counts as far behind until that has ended");
         match body.read(is_cancelled, |body| OpenState::restore(directory, body)) {
             Ok(restored) => self.open = restored?,
             Err(_) if is_cancelled() => return Ok(Outcome::Unchanged),
             Err(error) => return Ok(Outcome::Unreadable(error)),
         }
-        if self.open.is_some() {
-            self.damage = None;
-        }
+
         // Rule replica.state.lost: A state that lacks entries which the log has dropped is not used.
-        Ok(self.open.as_ref().map_or(Outcome::Lost, |open| {
-            info!(index = open.applied.get(), "restored the state from a snapshot");
-            success
-        }))
+        let Some(open) = &self.open else { return Ok(Outcome::Lost) };
+        info!(index = open.applied.get(), "restored the state from a snapshot");
+        self.damage = None;
+        Ok(success)
     }
 
     /// The inner error only fails the copy.
     fn copy(&mut self, needs_state: bool) -> Result<io::Result<Body>, StateError> {
         let Some(open) = &mut self.open else { return Ok(Err(io::Error::other(self.missing()))) };
         open.commit()?;
+
         // Rule replica.snapshot.sync: The state is durable before a snapshot replaces its log.
         match open.sync() {
             Err(error) if lacks_descriptors(&error) => return Ok(Err(io::Error::other(error))),
             synced => synced?,
         }
+
         match open.body(needs_state) {
             Err(error) if find_cause::<DamagedState>(&*error).is_some() => Err(error),
             body => Ok(body.map_err(io::Error::other)),
         }
     }
 
-    fn apply(&mut self, entry: &Entry, effects: &mut Effects<S>) -> Result<(), StateError> {
+    fn apply(&mut self, entry: &Entry, effects: &mut Effects) -> Result<(), StateError> {
         let Some(open) = &mut self.open else { return Ok(()) };
-        let (index, is_new) = (entry.meta.index, entry.meta.index > open.applied);
-        // A cluster that begins from a backup continues at a much higher index. The events in between are
-        // unknown, so a watch across them has to fail.
+        let index = entry.meta.index;
+        let is_new = index > open.applied;
+        // A cluster that is restored from a backup continues at a much higher index. The events in between
+        // are unknown, so a watch across them has to fail.
         if index.get().saturating_sub(open.applied.get()) > MAX_SKIPPED {
-            (effects.gap, effects.events) = (Some(Index::new(index.get() - 1)), Vec::new());
+            effects.gap = Some(Index::new(index.get() - 1));
+            effects.events.clear();
         }
-        self.applying = Some((index, entry.previous_version < entry.meta.version));
+
+        self.applying = Some(Applying { index, runs_migration: entry.previous_version < entry.meta.version });
         if let Some((command, reply)) = open.apply(entry)? {
             // The text of a refusal may differ between builds, as the name of a type does.
             let accepted = reply.as_ref().ok();
             self.replies_hash = self.replies_hash.map(|before| codec::digest(&(before, accepted)));
-            let size_bytes =
-                entry.command.as_ref().map_or(0, |bytes| bytes.len()) + codec::encoded_bytes(&accepted);
-            effects.applied.push(Applied { entry: entry.meta, command, reply, size_bytes });
+
+            let command_bytes = entry.command.as_ref().map_or(0, |bytes| bytes.len());
+            self.commands.push_back(Applied { entry: entry.meta, command, command_bytes, reply });
+            effects.commands += 1;
+            effects.last_command = index;
         }
         effects.events.extend(open.take_events().into_iter().map(|event| (index, event)));
-        if entry.comparison.is_some() && is_new {
-            let state = (entry.comparison == Some(Comparison::All)).then(|| open.digest()).transpose()?;
-            effects.has_hashed_state |= state.flatten().is_some();
-            effects.digests.push(Digest {
-                group: GroupId::default(),
-                index,
-                // Releases may encode equal values differently, so their digests are not compared.
-                scheme: S::VERSION,
-                // The states of an application without a digest count as equal.
-                state: state.map(Option::unwrap_or_default),
-                replies: self.replies_hash.replace(0),
-            });
-        }
-        // Rule replica.state.encoding: A state that cannot be stored is reported before its first snapshot.
-        if entry.comparison == Some(Comparison::All) && is_new {
-            open.check_encoding();
+
+        if is_new && let Some(comparison) = entry.comparison {
+            self.compare(index, comparison, effects)?;
         }
         self.applying = None;
         Ok(())
     }
 
-    fn read(&mut self, reads: Vec<Reader<S>>, time: Timestamp) -> Result<Outcome<S>, StateError> {
+    /// Computes the digests that the replicas compare after the entry `index`.
+    fn compare(
+        &mut self,
+        index: Index,
+        comparison: Comparison,
+        effects: &mut Effects,
+    ) -> Result<(), StateError> {
+        let Some(open) = &mut self.open else { return Ok(()) };
+        let state = match comparison {
+            Comparison::All => {
+                let digest = open.digest()?;
+                effects.has_hashed_state |= digest.is_some();
+                // The states of an application without a digest count as equal.
+                Some(digest.unwrap_or_default())
+            }
+            Comparison::Replies => None,
+        };
+
+        // Releases may encode equal values differently, so only digests of the same scheme are compared.
+        let scheme = S::VERSION;
+        let replies = self.replies_hash.replace(0);
+        effects.digests.push(Digest { group: GroupId::default(), index, scheme, state, replies });
+
+        // Rule replica.state.encoding: A state that cannot be stored is reported before its first snapshot.
+        if comparison == Comparison::All {
+            open.check_encoding();
+        }
+        Ok(())
+    }
+
+    fn read(&mut self, reads: Vec<Reader>, time: Timestamp) -> Result<Outcome, StateError> {
         self.commit()?;
-        let run = |read: Reader<S>| read.call(self.show(time).ok_or_else(|| self.missing())?);
+        let run = |read: Reader| read.call(self.show(time).ok_or_else(|| self.missing())?);
         let mut values = Vec::from_iter(reads.into_iter().map(run));
 
         self.close_if_damaged();
@@ -378,7 +520,7 @@ impl<S: StateMachine> Applier<S> {
         self.unless_damaged(committed).map(drop)
     }
 
-    fn apply_unless_damaged(&mut self, entry: &Entry, effects: &mut Effects<S>) -> Result<(), StateError> {
+    fn apply_unless_damaged(&mut self, entry: &Entry, effects: &mut Effects) -> Result<(), StateError> {
         let panic = match catch_unwind(AssertUnwindSafe(|| self.apply(entry, effects))) {
             Ok(applied) => return self.unless_damaged(applied).map(drop),
             Err(panic) => panic,
@@ -439,6 +581,17 @@ impl<S: StateMachine> Applier<S> {
             None => Error::new(ErrorKind::Unavailable, "this node has no state yet: wait until it is ready"),
         }
     }
+}
+
+fn explain_panic(panic: &(dyn Any + Send), applying: Option<Applying>) -> String {
+    let place = match applying {
+        Some(Applying { index, runs_migration: true }) => {
+            format!(" in entry {}, which runs a migration", index.get())
+        }
+        Some(Applying { index, runs_migration: false }) => format!(" in entry {}", index.get()),
+        None => String::new(),
+    };
+    format!("its application panicked{place}: {}; correct it, and restart", panic_message(panic))
 }
 
 fn lacks_descriptors(error: &StateError) -> bool {

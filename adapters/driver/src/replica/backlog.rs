@@ -1,4 +1,4 @@
-//! What the application has yet to do, in its order, and the callers who wait for that.
+//! The work that waits for the application, in its order, and the callers that wait for that work.
 //!
 //! One job at a time has the state. The callers stay here, so they get an answer in time although a job
 //! hangs.
@@ -10,28 +10,31 @@ use std::time::Duration;
 
 use quorate::{Index, Instant, Timestamp};
 
-use super::applier::{Applied, Applier, Done, Effects, Job, Outcome, Reader, Task, Value};
+use super::Error;
+use super::applier::{Applier, Done, Job, Outcome, Reader, Task, Value};
 use super::log::{Comparison, Entry};
-use super::{Error, StateMachine};
-use crate::node::Reply;
+use super::request::{Executed, Waiter};
+use super::state_type::StateType;
 
-/// What an entry counts without its command.
+/// The size of an entry without its command.
 const ENTRY_BYTES: usize = 128;
 /// A task counts as `max_bytes / MAX_TASKS`, so this many fill the backlog.
 const MAX_TASKS: usize = 4;
-/// Commands that are taken as the pace of an application which has not applied any.
+/// The assumed pace of an application that has not applied any command.
 const FIRST_PACE: usize = 64;
-/// Jobs into which the commands of one period are divided, so that their replies do not wait for each other.
+/// The commands of one period are divided into this many jobs, so that their replies do not wait for each
+/// other.
 const JOBS_PER_PERIOD: usize = 16;
-/// Entries, and reads, in one job.
+/// The most entries, and the most reads, in one job.
 const MAX_BATCH: usize = 4096;
-/// Time after which a task is repeated that has lacked file descriptors.
+/// The time after which a task is repeated that has lacked file descriptors.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-pub(super) struct Backlog<S: StateMachine> {
-    applier: Place<S>,
-    /// Each with the time since which it waits.
-    steps: VecDeque<(Instant, Step<S>)>,
+pub(super) struct Backlog {
+    activity: Activity,
+    is_state_durable: bool,
+    /// Each step with the time since which it waits.
+    steps: VecDeque<(Instant, Step)>,
     /// The size of the waiting steps and of those in the running job. The machine applies no further entry
     /// beyond `max_bytes`.
     size_bytes: usize,
@@ -40,12 +43,11 @@ pub(super) struct Backlog<S: StateMachine> {
     unapplied_commands: usize,
     /// The number of steps that jobs have taken.
     taken: u64,
-    /// In the order of their entries.
-    commands: VecDeque<(Index, CommandWaiter<S>)>,
-    /// Each follows this number of steps.
-    reads: VecDeque<(u64, Reader<S>, Waiter<Value>)>,
-    /// The commands that the application applies in a `period`, as far as that is known.
-    pub(super) pace: usize,
+    /// The callers of commands, in the order of their entries.
+    commands: VecDeque<(Index, Waiter<Executed>)>,
+    reads: VecDeque<WaitingRead>,
+    /// The number of commands that the application applies in a `period`, as measured by the last job.
+    pace: usize,
     period: Duration,
     retry_at: Option<Instant>,
     last_comparison: Index,
@@ -53,43 +55,49 @@ pub(super) struct Backlog<S: StateMachine> {
     refusal: Option<Error>,
 }
 
-/// A caller, with the time at which its request has come.
-pub(super) struct Waiter<T> {
-    pub(super) arrived_at: Instant,
-    pub(super) reply: Reply<Result<T, Error>>,
-}
-
-/// Waits for a reply, and the index of its entry.
-pub(super) type CommandWaiter<S> = Waiter<(<S as StateMachine>::Reply, Index)>;
-
-enum Step<S> {
+enum Step {
     Entry(Entry),
-    Task(Task<S>),
+    Task(Task),
 }
 
-/// Where the state is.
-enum Place<S> {
-    Here(Box<Applier<S>>),
-    Lent(Lent),
+struct WaitingRead {
+    /// The read runs once jobs have taken this many steps.
+    after_steps: u64,
+    read: Reader,
+    waiter: Waiter<Value>,
 }
 
-/// What a running job has.
-struct Lent {
-    began_at: Instant,
-    /// The time since which its oldest work waits.
+enum Activity {
+    Idle(Box<dyn Applier>),
+    /// The job has the applier.
+    Running(RunningJob),
+}
+
+/// What the backlog remembers about the job that runs.
+pub(super) struct RunningJob {
+    pub(super) began_at: Instant,
+    /// The time since which the oldest step of the job waits.
     due_since: Instant,
     size_bytes: usize,
-    /// After it, the state has this entry, or has skipped it.
+    /// After the job, the state has this entry, or has skipped it.
     through: Index,
-    /// `None` for a caller who has had an error meanwhile.
+    /// One caller for each read. `None` for a caller that has got an error meanwhile.
     readers: Vec<Option<Waiter<Value>>>,
     is_cancelled: Arc<AtomicBool>,
 }
 
-impl<S: StateMachine> Backlog<S> {
-    pub(super) fn new(period: Duration, max_bytes: usize) -> Self {
+impl RunningJob {
+    /// Returns true if the machine of the job has stopped meanwhile.
+    pub(super) fn is_cancelled(&self) -> bool {
+        self.is_cancelled.load(Ordering::Relaxed)
+    }
+}
+
+impl Backlog {
+    pub(super) fn new(state_type: StateType, period: Duration, max_bytes: usize) -> Self {
         Self {
-            applier: Place::Here(Box::new(Applier::new())),
+            activity: Activity::Idle((state_type.new_applier)()),
+            is_state_durable: state_type.is_durable,
             steps: VecDeque::new(),
             size_bytes: 0,
             max_bytes,
@@ -109,43 +117,51 @@ impl<S: StateMachine> Backlog<S> {
         if entry.comparison.is_some() {
             self.last_comparison = entry.meta.index;
         }
-        self.unapplied_commands += usize::from(entry.command.is_some());
+        if entry.command.is_some() {
+            self.unapplied_commands += 1;
+        }
         self.add(now, Step::Entry(entry));
     }
 
-    pub(super) fn add_task(&mut self, now: Instant, task: Task<S>) {
+    pub(super) fn add_task(&mut self, now: Instant, task: Task) {
         self.add(now, Step::Task(task));
     }
 
-    fn add(&mut self, now: Instant, step: Step<S>) {
+    fn add(&mut self, now: Instant, step: Step) {
         self.size_bytes += step.size_bytes(self.max_bytes);
         self.steps.push_back((now, step));
     }
 
-    /// A caller waits for the reply to the command with this index.
-    pub(super) fn add_command(&mut self, index: Index, waiter: CommandWaiter<S>) {
+    /// Adds a caller that waits for the reply to the command with this index.
+    pub(super) fn add_command(&mut self, index: Index, waiter: Waiter<Executed>) {
         match &self.refusal {
             Some(error) => waiter.fail(error.clone().in_doubt()),
             None => self.commands.push_back((index, waiter)),
         }
     }
 
-    pub(super) fn add_read(&mut self, read: Reader<S>, waiter: Waiter<Value>) {
+    pub(super) fn add_read(&mut self, read: Reader, waiter: Waiter<Value>) {
         if let Some(error) = &self.refusal {
             return waiter.fail(error.clone());
         }
+
         // Rule replica.read.inline: A read passes no entry that waits for the application.
-        if let (Place::Here(applier), true) = (&self.applier, read.is_inline && self.steps.is_empty())
+        let is_current = self.steps.is_empty();
+        if read.is_inline
+            && is_current
+            && let Activity::Idle(applier) = &self.activity
             && let Some(seen) = applier.show(Timestamp::default())
         {
             waiter.reply.answer(read.call(seen));
             return;
         }
+
         // Rule replica.read.order: A read follows all entries that the machine has applied.
-        self.reads.push_back((self.taken + self.steps.len() as u64, read, waiter));
+        let after_steps = self.taken + self.steps.len() as u64;
+        self.reads.push_back(WaitingRead { after_steps, read, waiter });
     }
 
-    /// Fails all present and future callers with this error, or serves them again without one.
+    /// Fails all present and future callers with this error, or serves callers again without one.
     pub(super) fn set_refusal(&mut self, refusal: Option<Error>) {
         if let Some(error) = &refusal {
             self.fail_waiters(Instant::from_micros(u64::MAX), &|| error.clone());
@@ -153,68 +169,77 @@ impl<S: StateMachine> Backlog<S> {
         self.refusal = refusal;
     }
 
-    /// The next job, unless one is running. `time` is that of the cluster.
-    pub(super) fn poll(&mut self, now: Instant, time: Timestamp) -> Option<Job<S>> {
+    /// Returns the next job, unless one is running. `time` is that of the cluster.
+    pub(super) fn poll(&mut self, now: Instant, time: Timestamp) -> Option<Job> {
         self.retry_at.take_if(|at| *at <= now);
-        let Place::Here(applier) = &self.applier else { return None };
-        // A state on disk commits in a job of its own, for which no reply waits.
-        let commits =
-            !applier.is_committed() || self.reads.front().is_some_and(|(after, ..)| *after <= self.taken);
-        if self.retry_at.is_some() || !commits && self.steps.is_empty() {
+        let Activity::Idle(applier) = &self.activity else { return None };
+        let is_read_due = self.reads.front().is_some_and(|read| read.after_steps <= self.taken);
+        let needs_commit = is_read_due || !applier.is_committed();
+        if self.retry_at.is_some() || !needs_commit && self.steps.is_empty() {
             return None;
         }
-        let due_since = self.steps.front().map_or(now, |(since, _)| *since);
-        let (readers, is_cancelled) = (Vec::new(), Arc::<AtomicBool>::default());
-        let mut lent = Lent {
+
+        let mut job = RunningJob {
             began_at: now,
-            due_since,
+            due_since: self.steps.front().map_or(now, |(since, _)| *since),
             size_bytes: 0,
             through: Index::default(),
-            readers,
-            is_cancelled,
+            readers: Vec::new(),
+            is_cancelled: Arc::default(),
         };
+        // A state on disk commits in a job of its own, so that no reply to a command waits for the commit.
         let task = match self.steps.front() {
-            Some((_, Step::Task(_))) if !commits => self.take_task(&mut lent),
-            Some((_, Step::Entry(..))) if !(commits && S::IS_DURABLE) => {
-                let entries = self.take_entries(&mut lent);
-                Task::Apply { entries, reads: (!S::IS_DURABLE).then(|| self.take_reads(&mut lent)), time }
+            Some((_, Step::Task(_))) if !needs_commit => self.take_task(&mut job),
+            Some((_, Step::Entry(_))) if !self.is_state_durable => {
+                let entries = self.take_entries(&mut job);
+                Task::Apply { entries, reads: Some(self.take_reads(&mut job)), time }
+            }
+            Some((_, Step::Entry(_))) if !needs_commit => {
+                Task::Apply { entries: self.take_entries(&mut job), reads: None, time }
             }
             Some(_) | None => {
-                Task::Apply { entries: Vec::new(), reads: Some(self.take_reads(&mut lent)), time }
+                Task::Apply { entries: Vec::new(), reads: Some(self.take_reads(&mut job)), time }
             }
         };
-        let is_cancelled = Arc::clone(&lent.is_cancelled);
-        match std::mem::replace(&mut self.applier, Place::Lent(lent)) {
-            Place::Here(applier) => Some(Job { applier, task, is_cancelled }),
-            Place::Lent(_) => unreachable!("the state was here"),
+
+        let is_cancelled = Arc::clone(&job.is_cancelled);
+        match std::mem::replace(&mut self.activity, Activity::Running(job)) {
+            Activity::Idle(applier) => Some(Job { applier, task, is_cancelled }),
+            Activity::Running(_) => unreachable!("no job was running"),
         }
     }
 
-    fn take_task(&mut self, lent: &mut Lent) -> Task<S> {
+    fn take_task(&mut self, job: &mut RunningJob) -> Task {
         let Some((_, Step::Task(task))) = self.steps.pop_front() else { unreachable!("a task is next") };
-        (self.taken, lent.size_bytes) = (self.taken + 1, self.max_bytes / MAX_TASKS);
+        self.taken += 1;
+
+        job.size_bytes = self.max_bytes / MAX_TASKS;
         if let Task::Restore(last, _) | Task::Repair(last, _) = task {
-            lent.through = last;
+            job.through = last;
         }
         task
     }
 
-    fn take_entries(&mut self, lent: &mut Lent) -> Vec<Entry> {
+    fn take_entries(&mut self, job: &mut RunningJob) -> Vec<Entry> {
         let count = self.batch_len();
         self.taken += count as u64;
-        let take = |(_, step): (_, Step<S>)| {
-            lent.size_bytes += step.size_bytes(self.max_bytes);
+
+        let mut entries = Vec::with_capacity(count);
+        for (_, step) in self.steps.drain(..count) {
+            job.size_bytes += step.size_bytes(self.max_bytes);
             let Step::Entry(mut entry) = step else { unreachable!("only entries were counted") };
-            lent.through = entry.meta.index;
-            self.unapplied_commands -= usize::from(entry.command.is_some());
+            job.through = entry.meta.index;
+            if entry.command.is_some() {
+                self.unapplied_commands -= 1;
+            }
             // A node that replays its log may find thousands of comparisons. It hashes its state only for the
             // last one.
-            if entry.meta.index < self.last_comparison {
-                entry.comparison = entry.comparison.and(Some(Comparison::Replies));
+            if entry.comparison.is_some() && entry.meta.index < self.last_comparison {
+                entry.comparison = Some(Comparison::Replies);
             }
-            entry
-        };
-        self.steps.drain(..count).map(take).collect()
+            entries.push(entry);
+        }
+        entries
     }
 
     /// The number of entries for the next job.
@@ -229,7 +254,9 @@ impl<S: StateMachine> Backlog<S> {
             let Step::Entry(entry) = step else { break };
             count += 1;
             // Rule replica.batch.commands: Entries without a command share a job, however low the pace is.
-            commands_left -= usize::from(entry.command.is_some());
+            if entry.command.is_some() {
+                commands_left -= 1;
+            }
             if commands_left == 0 {
                 break;
             }
@@ -237,118 +264,142 @@ impl<S: StateMachine> Backlog<S> {
         count
     }
 
-    fn take_reads(&mut self, lent: &mut Lent) -> Vec<Reader<S>> {
-        let count = self.reads.partition_point(|(after, ..)| *after <= self.taken).min(MAX_BATCH);
-        // All reads of a job see one state, in any order. No other read follows a tracked one.
-        self.reads.make_contiguous()[..count].sort_by_key(|(_, read, _)| read.is_tracked);
-        let wanted = self.reads.drain(..count).filter(|(.., waiter)| waiter.reply.is_waiting());
-        let reads;
-        (reads, lent.readers) = wanted.map(|(_, read, waiter)| (read, Some(waiter))).unzip();
+    fn take_reads(&mut self, job: &mut RunningJob) -> Vec<Reader> {
+        let count = self.reads.partition_point(|read| read.after_steps <= self.taken).min(MAX_BATCH);
+        // All reads of a job see one state, so their order is free. The tracked ones run last. Otherwise the
+        // query of a client could get the blame for another read that hangs after it.
+        self.reads.make_contiguous()[..count].sort_by_key(|waiting| waiting.read.is_tracked);
+
+        let mut reads = Vec::new();
+        for WaitingRead { read, waiter, .. } in self.reads.drain(..count) {
+            if waiter.reply.is_waiting() {
+                reads.push(read);
+                job.readers.push(Some(waiter));
+            }
+        }
         reads
     }
 
-    /// Takes the state back, and answers the callers. `observe` sees the commands before that. Returns what
-    /// is left to do.
-    pub(super) fn on_done(
-        &mut self,
-        now: Instant,
-        Done { applier, mut effects, outcome }: Done<S>,
-        observe: impl FnOnce(&mut Effects<S>, &Applier<S>, Duration),
-    ) -> Result<Outcome<S>, String> {
-        if let Place::Lent(lent) = &self.applier {
-            // The digests of an earlier machine could make a later one give up its state.
-            effects.digests.retain(|_| !lent.is_cancelled.load(Ordering::Relaxed));
-            effects.damage.take_if(|_| lent.is_cancelled.load(Ordering::Relaxed));
-            observe(&mut effects, &applier, now.since(lent.began_at));
+    /// The job whose result has just arrived.
+    pub(super) fn running_job(&self) -> &RunningJob {
+        match &self.activity {
+            Activity::Running(job) => job,
+            Activity::Idle(_) => unreachable!("a result comes from a job"),
         }
-        let Effects { applied, .. } = effects;
-        let Place::Lent(mut lent) = std::mem::replace(&mut self.applier, Place::Here(applier)) else {
-            unreachable!("a job has had the state")
+    }
+
+    /// Takes the applier back, and answers the callers. Returns what is left for the service to do.
+    pub(super) fn on_done(&mut self, now: Instant, done: Done) -> Result<Outcome, String> {
+        let Done { applier, effects, outcome } = done;
+        let Activity::Running(job) = std::mem::replace(&mut self.activity, Activity::Idle(applier)) else {
+            unreachable!("a result comes from a job")
         };
-        self.size_bytes -= lent.size_bytes;
+        self.size_bytes -= job.size_bytes;
+
         // Rule replica.outdated: The job for an earlier machine answers no caller of a later one.
-        if lent.is_cancelled.load(Ordering::Relaxed) {
+        if job.is_cancelled() {
+            self.applier().forget_commands();
             return outcome.map(|_| Outcome::Unchanged);
         }
-        if !applied.is_empty() {
-            let (period, took) = (self.period.as_micros(), now.since(lent.began_at).as_micros());
-            self.pace =
-                usize::try_from(applied.len() as u128 * period / took.max(1)).unwrap_or(usize::MAX).max(1);
+
+        if effects.commands > 0 {
+            self.measure_pace(effects.commands, now.since(job.began_at));
         }
-        for Applied { entry, reply, .. } in applied {
-            self.answer_commands(entry.index, Some(reply));
-        }
+        // A job that has failed has still applied its first commands.
+        let is_complete = !matches!(outcome, Ok(Outcome::Postponed(_)) | Err(_));
+        self.answer_commands(if is_complete { job.through } else { effects.last_command });
+
         match outcome {
             Ok(Outcome::Postponed(task)) => {
-                (self.taken, self.size_bytes) =
-                    (self.taken - 1, self.size_bytes + self.max_bytes / MAX_TASKS);
-                self.steps.push_front((lent.due_since, Step::Task(task)));
+                self.taken -= 1;
+                self.size_bytes += job.size_bytes;
+                self.steps.push_front((job.due_since, Step::Task(task)));
                 self.retry_at = Some(now.after(RETRY_DELAY));
                 Ok(Outcome::Unchanged)
             }
-            Ok(mut outcome) => {
-                self.answer_commands(lent.through, None);
-                if let Outcome::Read(values) = &mut outcome {
-                    let readers = lent.readers.into_iter().zip(values.drain(..));
-                    readers.for_each(|(waiter, value)| _ = waiter.map(|waiter| waiter.reply.answer(value)));
+            Ok(Outcome::Read(values)) => {
+                for (waiter, value) in job.readers.into_iter().zip(values) {
+                    if let Some(waiter) = waiter {
+                        waiter.reply.answer(value);
+                    }
                 }
-                Ok(outcome)
+                Ok(Outcome::Unchanged)
             }
+            Ok(outcome) => Ok(outcome),
             Err(failure) => {
-                // The node stops now. The readers return to the queue, where they get its reason.
-                let unread = || Reader::new(|_| ());
-                self.reads
-                    .extend(lent.readers.drain(..).flatten().map(|waiter| (self.taken, unread(), waiter)));
+                // The node stops now. The readers return to the queue, where they get the reason.
+                for waiter in job.readers.into_iter().flatten() {
+                    let read = Reader::new(|_| ());
+                    self.reads.push_back(WaitingRead { after_steps: self.taken, read, waiter });
+                }
                 Err(failure)
             }
         }
     }
 
-    /// Answers the callers of all commands up to an entry, whose `reply` may be known.
-    fn answer_commands(&mut self, through: Index, mut reply: Option<Result<S::Reply, Error>>) {
-        while self.commands.front().is_some_and(|(index, _)| *index <= through)
-            && let Some((index, waiter)) = self.commands.pop_front()
-        {
-            // Rule replica.reply.own: A caller gets the reply to its own command, or none.
-            let own = reply.take_if(|_| index == through).unwrap_or_else(|| Err(Error::reply_lost()));
-            waiter.reply.answer(own.map(|reply| (reply, index)));
+    fn applier(&mut self) -> &mut dyn Applier {
+        match &mut self.activity {
+            Activity::Idle(applier) => &mut **applier,
+            Activity::Running(_) => unreachable!("the job has ended"),
         }
     }
 
-    /// Ends the waits of the callers who have come up to a time, and forgets those who have left.
-    pub(super) fn fail_waiters(&mut self, arrived_until: Instant, error: &dyn Fn() -> Error) {
+    fn measure_pace(&mut self, commands: usize, took: Duration) {
+        let per_period = commands as u128 * self.period.as_micros() / took.as_micros().max(1);
+        self.pace = usize::try_from(per_period).unwrap_or(usize::MAX).max(1);
+    }
+
+    /// Answers the callers of all commands up to an entry. A command has no reply if the node has skipped it.
+    fn answer_commands(&mut self, through: Index) {
+        while self.commands.front().is_some_and(|(index, _)| *index <= through) {
+            let Some((index, waiter)) = self.commands.pop_front() else { break };
+            let reply = self.applier().take_reply(index).unwrap_or_else(|| Err(Error::reply_lost()));
+            waiter.reply.answer(reply.map(|reply| (reply, index)));
+        }
+        self.applier().forget_commands();
+    }
+
+    /// Fails the callers that have arrived at `cutoff` or earlier, and forgets those that have left.
+    pub(super) fn fail_waiters(&mut self, cutoff: Instant, error: &dyn Fn() -> Error) {
         for (index, waiter) in std::mem::take(&mut self.commands) {
-            self.commands
-                .extend(waiter.unless_late(arrived_until, || error().in_doubt()).map(|it| (index, it)));
+            if let Some(waiter) = waiter.unless_late(cutoff, || error().in_doubt()) {
+                self.commands.push_back((index, waiter));
+            }
         }
-        for (after, read, waiter) in std::mem::take(&mut self.reads) {
-            self.reads.extend(waiter.unless_late(arrived_until, error).map(|waiter| (after, read, waiter)));
+
+        for waiting in std::mem::take(&mut self.reads) {
+            if let Some(waiter) = waiting.waiter.unless_late(cutoff, error) {
+                self.reads.push_back(WaitingRead { waiter, ..waiting });
+            }
         }
-        if let Place::Lent(Lent { readers, .. }) = &mut self.applier {
-            readers
-                .iter_mut()
-                .for_each(|it| *it = it.take().and_then(|it| it.unless_late(arrived_until, error)));
+
+        if let Activity::Running(job) = &mut self.activity {
+            for reader in &mut job.readers {
+                *reader = reader.take().and_then(|waiter| waiter.unless_late(cutoff, error));
+            }
         }
     }
 
-    /// Drops all work for a machine that has ended, and closes its state.
+    /// Drops all work for a machine that has stopped, and closes the state.
     pub(super) fn close(&mut self, now: Instant) {
-        self.size_bytes -=
-            self.steps.drain(..).map(|(_, step)| step.size_bytes(self.max_bytes)).sum::<usize>();
+        for (_, step) in self.steps.drain(..) {
+            self.size_bytes -= step.size_bytes(self.max_bytes);
+        }
         self.unapplied_commands = 0;
         self.retry_at = None;
         self.last_comparison = Index::default();
-        if let Place::Lent(lent) = &self.applier {
-            lent.is_cancelled.store(true, Ordering::Relaxed);
+
+        if let Activity::Running(job) = &self.activity {
+            job.is_cancelled.store(true, Ordering::Relaxed);
         }
         self.add_task(now, Task::Open(None));
     }
 
     /// The time since which the oldest work waits for the application.
     pub(super) fn due_since(&self) -> Option<Instant> {
-        match &self.applier {
-            Place::Lent(lent) => Some(lent.due_since),
-            Place::Here(_) => self.steps.front().map(|(since, _)| *since),
+        match &self.activity {
+            Activity::Running(job) => Some(job.due_since),
+            Activity::Idle(_) => self.steps.front().map(|(since, _)| *since),
         }
     }
 
@@ -356,41 +407,50 @@ impl<S: StateMachine> Backlog<S> {
         self.retry_at
     }
 
-    pub(super) const fn has_room(&self) -> bool {
+    pub(super) const fn has_capacity(&self) -> bool {
         self.size_bytes < self.max_bytes
     }
 
-    /// The number of commands that no job has taken.
+    pub(super) const fn pace(&self) -> usize {
+        self.pace
+    }
+
+    /// The number of commands, of any node, that no job has taken.
     pub(super) const fn unapplied_commands(&self) -> usize {
         self.unapplied_commands
     }
 
+    /// The number of callers that wait here for the reply to a command.
     pub(super) fn waiting_commands(&self) -> usize {
         self.commands.len()
     }
 
     pub(super) fn waiters(&self) -> usize {
-        let readers =
-            if let Place::Lent(lent) = &self.applier { lent.readers.iter().flatten().count() } else { 0 };
+        let readers = match &self.activity {
+            Activity::Running(job) => job.readers.iter().flatten().count(),
+            Activity::Idle(_) => 0,
+        };
         self.commands.len() + self.reads.len() + readers
     }
-}
 
-impl<T> Waiter<T> {
-    pub(super) fn fail(self, error: Error) {
-        self.reply.answer(Err(error));
-    }
+    pub(super) fn assert_invariants(&self) {
+        assert!(self.unapplied_commands <= self.steps.len(), "only waiting commands are counted");
+        assert!(self.pace > 0, "the log always gets some commands");
 
-    fn unless_late(self, arrived_until: Instant, error: impl FnOnce() -> Error) -> Option<Self> {
-        if self.arrived_at > arrived_until {
-            return Some(self).filter(|waiter| waiter.reply.is_waiting());
+        if self.steps.is_empty() {
+            let running_bytes = match &self.activity {
+                Activity::Running(job) => job.size_bytes,
+                Activity::Idle(_) => 0,
+            };
+            assert_eq!(self.size_bytes, running_bytes, "only the bytes of unfinished steps are counted");
         }
-        self.fail(error());
-        None
+        if self.refusal.is_some() {
+            assert!(self.commands.is_empty(), "a state that is not trusted answers no command");
+        }
     }
 }
 
-impl<S> Step<S> {
+impl Step {
     fn size_bytes(&self, max_bytes: usize) -> usize {
         match self {
             Self::Entry(entry) => ENTRY_BYTES + entry.command.as_ref().map_or(0, |bytes| bytes.len()),

@@ -43,6 +43,11 @@ impl Parcel {
         Self::pack::<S, _>("its reply", reply).map_err(Error::after_effect)
     }
 
+    /// Decodes the reply to a command that was applied.
+    pub(super) fn unpack_reply<S: StateMachine>(&self) -> Result<S::Reply, Error> {
+        self.unpack::<S, _>("its reply").map_err(Error::after_effect)
+    }
+
     /// Decodes the value for the application `S`.
     pub(super) fn unpack<S: StateMachine, T>(&self, role: &str) -> Result<T, Error>
     where

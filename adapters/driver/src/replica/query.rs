@@ -1,6 +1,6 @@
 //! Reads that a client can send.
 
-use quorate::{Application, Timestamp, lock_service, saga};
+use quorate::Timestamp;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -8,9 +8,8 @@ use super::applier::Seen;
 use super::parcel::Parcel;
 use super::{DamagedState, Error, ErrorKind, StateError, StateMachine, find_cause};
 
-/// A read of the state `S` as a value. A client can send it if serde encodes it and its reply, and the nodes
-/// [serve it](super::ReplicaBuilder::serve_query). The queries of the lock table and of the saga table
-/// implement it.
+/// A read of the state `S` as a value. A client can send it if the nodes [serve
+/// it](super::ReplicaBuilder::serve_query). Serde has to encode the query and its reply.
 ///
 /// ```
 /// use quorate::Timestamp;
@@ -45,48 +44,24 @@ pub trait Query<S>: Send + 'static {
     }
 }
 
-// An implementation for the query of every `Application` would conflict with each query that another crate
-// writes for a state of this crate, such as `Redb`.
-impl<A, const NAME: usize> Query<A> for lock_service::Query<NAME>
-where
-    A: Application<Query = Self, QueryReply: Send>,
-{
-    type Reply = A::QueryReply;
-
-    fn run(self, table: &A, now: Timestamp) -> Result<A::QueryReply, StateError> {
-        Ok(table.query(now, &self))
-    }
-}
-
-impl<A, T: Send + 'static> Query<A> for saga::Query<T>
-where
-    A: Application<Query = Self, QueryReply: Send>,
-{
-    type Reply = A::QueryReply;
-
-    fn run(self, table: &A, now: Timestamp) -> Result<A::QueryReply, StateError> {
-        Ok(table.query(now, &self))
-    }
-}
-
 /// Runs a query from its encoding.
-pub(super) type Handler<S> = fn(&Parcel, Seen<'_, S>) -> Result<Parcel, Error>;
+pub(super) type Handler = fn(&Parcel, Seen<'_>) -> Result<Parcel, Error>;
 
-pub(super) fn run<S, Q: Query<S>>(query: Q, seen: &Seen<'_, S>) -> Result<Q::Reply, Error> {
-    query.run(seen.state, seen.time).map_err(|error| match find_cause::<DamagedState>(&*error) {
+pub(super) fn run<S: 'static, Q: Query<S>>(query: Q, seen: &Seen<'_>) -> Result<Q::Reply, Error> {
+    query.run(seen.state(), seen.time).map_err(|error| match find_cause::<DamagedState>(&*error) {
         // Another node can answer.
         Some(damage) => Error::new(ErrorKind::Unavailable, damage),
         None => Error::new(ErrorKind::Refused, format!("the query has failed: {error}")),
     })
 }
 
-pub(super) fn handle<S, Q>(parcel: &Parcel, seen: Seen<'_, S>) -> Result<Parcel, Error>
+pub(super) fn handle<S, Q>(parcel: &Parcel, seen: Seen<'_>) -> Result<Parcel, Error>
 where
     S: StateMachine,
     Q: Query<S, Reply: Serialize + DeserializeOwned> + Serialize + DeserializeOwned,
 {
     let query: Q = parcel.unpack::<S, _>("the query")?;
-    Parcel::pack::<S, _>("the reply to the query", &run(query, &seen)?)
+    Parcel::pack::<S, _>("the reply to the query", &run::<S, Q>(query, &seen)?)
 }
 
 /// The name of a type without its module and its parameters.

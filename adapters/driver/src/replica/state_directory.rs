@@ -253,7 +253,7 @@ impl<S: StateMachine> OpenState<S> {
         self.encoding_error.clone().or_else(|| self.refused_tick.as_ref().map(stuck))
     }
 
-    pub(super) fn show(&self, time: Timestamp) -> Option<Seen<'_, S>> {
+    pub(super) fn show(&self, time: Timestamp) -> Option<Seen<'_>> {
         let is_readable = self.is_committed() && self.damage().is_none();
         is_readable.then_some(Seen { state: &self.state, journal: &self.journal, index: self.applied, time })
     }

@@ -1,0 +1,38 @@
+//! The type of a state, as a value.
+//!
+//! The node is the same code for all applications, so a program does not compile it again for each type of
+//! state. Only the [applier](super::applier), the handles and the functions of this file know that type.
+
+use quorate::codec;
+
+use super::applier::{Applier, StateApplier, Value, downcast};
+use super::parcel::Parcel;
+use super::{Error, StateMachine};
+
+/// The constants of a [`StateMachine`], and the functions that need its types.
+#[derive(Clone, Copy)]
+pub(super) struct StateType {
+    pub(super) is_durable: bool,
+    /// The [`VERSION`](StateMachine::VERSION) of this program.
+    pub(super) release: u8,
+    pub(super) new_applier: fn() -> Box<dyn Applier>,
+    /// Decodes a command, and returns the first version that knows it. `None` if the bytes are no command.
+    pub(super) version_of: fn(&[u8]) -> Option<u8>,
+    /// Encodes the reply to a command for a client.
+    pub(super) pack_reply: fn(Value) -> Result<Parcel, Error>,
+    /// Decodes a reply that the journal has cached.
+    pub(super) unpack_reply: fn(&Parcel) -> Result<Value, Error>,
+}
+
+impl StateType {
+    pub(super) fn of<S: StateMachine>() -> Self {
+        Self {
+            is_durable: S::IS_DURABLE,
+            release: S::VERSION,
+            new_applier: || Box::new(StateApplier::<S>::new()),
+            version_of: |bytes| codec::decode_exact(bytes).ok().map(|command| S::version_of(&command)),
+            pack_reply: |reply| Parcel::of_reply::<S>(&downcast(reply)),
+            unpack_reply: |parcel| Ok(Box::new(parcel.unpack_reply::<S>()?)),
+        }
+    }
+}
