@@ -1,4 +1,6 @@
-//! Serves the calls that come as data. Those of a client may be anything.
+//! Turns the calls of clients into requests, and the verdicts of the log into answers.
+//!
+//! A call may contain any bytes, so this file checks them before they enter the log.
 
 use std::panic::catch_unwind;
 use std::sync::Arc;
@@ -6,182 +8,186 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use quorate::client::{CommandName, MAX_KEY_BYTES};
 use quorate::lock_service::{self, lease_holder::Action};
-use quorate::{Index, codec};
+use quorate::{Index, Instant};
 
 use super::StateService;
 use super::clients::Tracker;
+use crate::node::Reply;
 use crate::node::reply::map;
-use crate::replica::applier::{Reader, Seen, Value};
-use crate::replica::backlog::{CommandWaiter, Waiter};
-use crate::replica::call::{Answer, Call, LockCall};
+use crate::replica::applier::{Reader, Seen, Value, downcast};
+use crate::replica::call::{Answer, Call, LockCall, check_key};
 use crate::replica::lock_waits::LockWait;
 use crate::replica::log::{Encoded, Verdict};
 use crate::replica::parcel::Parcel;
-use crate::replica::submission::Submission;
-use crate::replica::{Error, ErrorKind, MAX_COMMAND_BYTES, StateMachine};
+use crate::replica::request::{Executed, Request, Waiter};
+use crate::replica::{Error, ErrorKind, MAX_COMMAND_BYTES};
 
-/// The replies to queries and to repeated commands that one job produces. Further ones are refused as
-/// overload.
-const MAX_QUERY_BYTES: usize = 32 << 20;
+/// The most bytes of a [`ReplyBudget`].
+const MAX_REPLY_BYTES: usize = 32 << 20;
 /// The longest key of a watch.
 const MAX_WATCHED_BYTES: usize = 1024;
 
-impl<S: StateMachine> StateService<S> {
-    pub(super) fn on_call(&mut self, call: Call, waiter: Waiter<Answer>) {
-        if let Some(granting) = call.granting_cluster() {
-            let Some(cluster) = self.cluster else { return waiter.fail(self.unavailable()) };
-            // Rule replica.grant.cluster: A grant counts only in the cluster that has made it.
-            if granting != cluster {
-                return waiter.fail(Error::lock_lost(
-                    "another cluster has granted it, or this one before its restore",
-                ));
-            }
+type AnswerReply = Reply<Result<Answer, Error>>;
+
+/// Counts the bytes that the running job has produced for queries and for repeated commands. A job may have
+/// thousands of them, each with a reply of megabytes. Clones share the count.
+#[derive(Clone, Default)]
+pub(super) struct ReplyBudget(Arc<AtomicUsize>);
+
+impl ReplyBudget {
+    pub(super) fn reset(&self) {
+        self.0.store(0, Ordering::Relaxed);
+    }
+
+    /// Produces a reply, or refuses that as overload if the budget is spent.
+    fn spend(&self, produce: impl FnOnce() -> Result<Parcel, Error>) -> Result<Parcel, Error> {
+        if self.0.load(Ordering::Relaxed) >= MAX_REPLY_BYTES {
+            return Err(Error::overloaded());
         }
 
+        let reply = produce()?;
+        self.0.fetch_add(reply.bytes.len(), Ordering::Relaxed);
+        Ok(reply)
+    }
+}
+
+impl StateService {
+    /// Serves the call of a client. `tracker` is for a query.
+    pub(super) fn on_call(&mut self, call: Call, reply: AnswerReply, tracker: Tracker) {
         match call {
-            Call::Command(command) => match version_of::<S>(&command) {
-                Ok(version) => {
-                    let answer = |(reply, index)| Ok(Answer::Value(index, Parcel::of_reply::<S>(&reply)?));
-                    self.queue(Submission::Command(Encoded { version, ..command }, waiter.and_then(answer)));
-                }
-                Err(error) => waiter.fail(error),
-            },
-            Call::Lock(call) => self.queue(Submission::Lock(call, waiter)),
-            Call::Query(name, query) => self.on_query(&name, query, waiter, None),
+            Call::Command(command) => self.on_command_call(command, reply),
+            Call::Lock(call) => self.accept(Request::Lock(call, reply)),
+            Call::Query(name, query) => self.on_query_call(&name, query, reply, tracker),
             Call::Index => {
-                let (read, waiter) = reading(waiter, |seen| Ok(Answer::Index(seen.index)));
-                self.queue(Submission::Read(read, waiter));
+                let (read, reply) = read_for(reply, |seen| Ok(Answer::Index(seen.index)));
+                self.accept(Request::Read(read, reply));
             }
-            Call::Events { key, .. } if key.len() > MAX_WATCHED_BYTES => {
-                waiter.fail(too_long(MAX_WATCHED_BYTES))
-            }
-            Call::Events { .. } if self.difference.is_some() => waiter.fail(self.obstacle()),
-            Call::Events { key, after, patience } => {
-                self.history.watch(key, after, self.now.after(patience.min(self.timeout)), waiter.reply);
+            Call::Events { key, after, timeout } => {
+                self.accept(Request::Watch { key, after, timeout, reply })
             }
         }
     }
 
-    /// The query of a client has a `tracker`.
-    pub(super) fn on_query(
-        &mut self,
-        name: &str,
-        query: Parcel,
-        waiter: Waiter<Answer>,
-        tracker: Option<Tracker>,
-    ) {
-        let Some(&handler) = self.queries.get(name) else {
-            let message = format!("the node does not know the query {name:.64}: start it with `serve_query`");
-            return waiter.fail(Error::new(ErrorKind::Outdated, message));
+    fn on_command_call(&mut self, command: Encoded, reply: AnswerReply) {
+        let version = match self.check_command(&command) {
+            Ok(version) => version,
+            Err(error) => {
+                reply.answer(Err(error));
+                return;
+            }
         };
-        let produced = Arc::clone(&self.query_bytes);
-        let is_tracked = tracker.is_some();
-        let (mut read, waiter) = reading(waiter, move |seen| {
-            tracker.as_ref().map_or(Ok(()), Tracker::begin)?;
-            Ok(Answer::Value(seen.index, within_budget(&produced, || handler(&query, seen))?))
-        });
 
-        read.is_tracked = is_tracked;
-        self.queue(Submission::Read(read, waiter));
+        let pack_reply = self.config.state_type.pack_reply;
+        let reply = map(reply, move |executed: Result<Executed, Error>| {
+            let (value, index) = executed?;
+            Ok(Answer::Value(index, pack_reply(value)?))
+        });
+        self.accept(Request::Command(Encoded { version, ..command }, reply));
+    }
+
+    /// Checks the command of a client, and returns the first version that knows it.
+    fn check_command(&self, command: &Encoded) -> Result<u8, Error> {
+        if command.bytes.len() > MAX_COMMAND_BYTES {
+            return Err(Error::new(ErrorKind::Refused, "the command is too large"));
+        }
+        if let Some(id) = &command.id
+            && let CommandName::Key(key) = &id.name
+        {
+            check_key(key, MAX_KEY_BYTES)?;
+        }
+
+        let version_of = self.config.state_type.version_of;
+        let bytes = &*command.bytes;
+        // Rule replica.call.decodes: No client can put a command in the log that stops the nodes.
+        let version = catch_unwind(|| version_of(bytes)).ok().flatten();
+        version.ok_or_else(|| {
+            let message = "the node cannot decode the command: run the same release on client and nodes";
+            Error::new(ErrorKind::Outdated, message)
+        })
+    }
+
+    fn on_query_call(&mut self, name: &str, query: Parcel, reply: AnswerReply, tracker: Tracker) {
+        let Some(&handler) = self.config.queries.get(name) else {
+            let message = format!("the node does not know the query {name:.64}: start it with `serve_query`");
+            reply.answer(Err(Error::new(ErrorKind::Outdated, message)));
+            return;
+        };
+
+        let budget = self.reply_budget.clone();
+        let (mut read, reply) = read_for(reply, move |seen| {
+            tracker.begin()?;
+            Ok(Answer::Value(seen.index, budget.spend(|| handler(&query, seen))?))
+        });
+        read.is_tracked = true;
+        self.admission.push(self.now, Request::Read(read, reply));
+    }
+
+    pub(super) fn add_watcher(&mut self, key: String, after: Index, until: Instant, reply: AnswerReply) {
+        if let Err(error) = check_key(&key, MAX_WATCHED_BYTES) {
+            reply.answer(Err(error));
+        } else if self.difference.is_some() {
+            reply.answer(Err(self.obstacle()));
+        } else {
+            self.history.watch(key, after, until, reply);
+        }
     }
 
     /// The log has judged the command in the entry `index`.
-    pub(super) fn on_verdict(&mut self, index: Index, verdict: &Verdict, waiter: CommandWaiter<S>) {
+    pub(super) fn on_verdict(&mut self, index: Index, verdict: &Verdict, waiter: Waiter<Executed>) {
         match *verdict {
             Verdict::Accepted => self.backlog.add_command(index, waiter),
-            Verdict::Repeated(first) => {
-                let produced = Arc::clone(&self.query_bytes);
-                let (read, Waiter { arrived_at, reply }) = reading(waiter, move |seen| {
-                    let cached = seen.journal.reply(first).ok_or_else(Error::reply_lost)?.clone()?;
-                    let cached = within_budget(&produced, || Ok(cached)).map_err(Error::in_doubt)?;
-                    let reply = cached.unpack::<S, _>("its reply").map_err(Error::after_effect)?;
-                    Ok((reply, first))
-                });
-                // Rule replica.repeated.doubt: A command that was executed has had its effect, whatever fails
-                // now.
-                let reply = map(reply, |result: Result<_, Error>| result.map_err(Error::in_doubt));
-                self.backlog.add_read(read, Waiter { arrived_at, reply });
+            Verdict::Repeated(first) => self.answer_from_journal(first, waiter),
+            Verdict::Conflict => {
+                let message =
+                    "the key or the number was used for another command: give each command its own key";
+                waiter.fail(Error::new(ErrorKind::Refused, message));
             }
-            Verdict::Conflict => waiter.fail(Error::new(
-                ErrorKind::Refused,
-                "the key or the number was used for another command: give each command its own key",
-            )),
             Verdict::Unknown => waiter.fail(Error::forgotten()),
             Verdict::LockLost | Verdict::Lock(_) => {
-                waiter.fail(Error::lock_lost("the log has refused the command"))
+                waiter.fail(Error::lock_lost("the log has refused the command"));
             }
         }
     }
 
-    pub(super) fn on_lock_reply(
+    /// Answers a repeated command with the cached reply of the entry `first`, which has executed it.
+    fn answer_from_journal(&mut self, first: Index, waiter: Waiter<Executed>) {
+        let budget = self.reply_budget.clone();
+        let unpack_reply = self.config.state_type.unpack_reply;
+        let (read, reply) = read_for(waiter.reply, move |seen| {
+            let cached = seen.journal.reply(first).ok_or_else(Error::reply_lost)?.clone()?;
+            let cached = budget.spend(|| Ok(cached)).map_err(Error::in_doubt)?;
+            Ok((unpack_reply(&cached)?, first))
+        });
+
+        // Rule replica.repeated.doubt: A command that was executed has had its effect, whatever fails now.
+        let reply = map(reply, |result: Result<_, Error>| result.map_err(Error::in_doubt));
+        self.backlog.add_read(read, Waiter { arrived_at: waiter.arrived_at, reply });
+    }
+
+    /// Answers a lock call, or withholds the answer while its holder waits in the queue of the lock.
+    pub(super) fn on_lock_outcome(
         &mut self,
         call: &LockCall,
-        reply: lock_service::Reply,
-        waiter: Waiter<Answer>,
+        outcome: lock_service::Reply,
+        reply: AnswerReply,
     ) {
-        let cluster = self.cluster.expect("only the log of a member has outcomes");
-        if let (lock_service::Reply::Queued { .. }, Action::Acquire(session), Some(patience)) =
-            (&reply, call.action, call.patience)
+        let cluster = self.log.cluster.expect("only the log of a member has outcomes");
+        if let lock_service::Reply::Queued { .. } = outcome
+            && let Action::Acquire(session) = call.action
+            && let Some(timeout) = call.patience
         {
-            let until = self.now.after(patience.min(self.timeout));
-            self.lock_waits.add(session, LockWait { cluster, until, reply: waiter.reply });
+            let until = self.now.after(timeout.min(self.config.timeout));
+            self.lock_waits.add(session, LockWait { cluster, until, reply });
         } else {
-            waiter.reply.answer(Ok(Answer::Lock(cluster, reply)));
+            reply.answer(Ok(Answer::Lock(cluster, outcome)));
         }
     }
 }
 
-impl<T: 'static> Waiter<T> {
-    /// The same caller, for a result that is converted first.
-    fn and_then<U>(self, convert: impl FnOnce(U) -> Result<T, Error> + Send + 'static) -> Waiter<U> {
-        Waiter {
-            arrived_at: self.arrived_at,
-            reply: map(self.reply, |result: Result<U, Error>| result.and_then(convert)),
-        }
-    }
-}
-
-/// A read whose result answers a caller.
-fn reading<S, T: Send + 'static>(
-    waiter: Waiter<T>,
-    read: impl FnOnce(Seen<'_, S>) -> Result<T, Error> + Send + 'static,
-) -> (Reader<S>, Waiter<Value>) {
-    let result = |value: Value| *value.downcast().expect("the node returns the value of this read");
-    (Reader::new(read), waiter.and_then(result))
-}
-
-/// Produces a reply, unless the present job has produced too many bytes.
-fn within_budget(
-    produced: &AtomicUsize,
-    produce: impl FnOnce() -> Result<Parcel, Error>,
-) -> Result<Parcel, Error> {
-    if produced.load(Ordering::Relaxed) >= MAX_QUERY_BYTES {
-        return Err(Error::overloaded());
-    }
-    produce().inspect(|reply| _ = produced.fetch_add(reply.bytes.len(), Ordering::Relaxed))
-}
-
-fn too_long(limit: usize) -> Error {
-    Error::new(ErrorKind::Refused, format!("the key is too long: shorten it to {limit} bytes"))
-}
-
-/// Checks a command, and returns the first version that knows it.
-fn version_of<S: StateMachine>(Encoded { bytes, id, .. }: &Encoded) -> Result<u8, Error> {
-    if bytes.len() > MAX_COMMAND_BYTES {
-        return Err(Error::new(ErrorKind::Refused, "the command is too large"));
-    } else if id
-        .as_ref()
-        .is_some_and(|id| matches!(&id.name, CommandName::Key(key) if key.len() > MAX_KEY_BYTES))
-    {
-        return Err(too_long(MAX_KEY_BYTES));
-    }
-    let bytes = &**bytes;
-    let version = catch_unwind(|| codec::decode_exact(bytes).ok().map(|command| S::version_of(&command)));
-    // Rule replica.call.decodes: No client can put a command in the log that stops the nodes.
-    version.ok().flatten().ok_or_else(|| {
-        Error::new(
-            ErrorKind::Outdated,
-            "the node cannot decode the command: run the same release on client and nodes",
-        )
-    })
+/// Makes a read whose result answers a caller.
+fn read_for<T: Send + 'static>(
+    reply: Reply<Result<T, Error>>,
+    read: impl FnOnce(Seen<'_>) -> Result<T, Error> + Send + 'static,
+) -> (Reader, Reply<Result<Value, Error>>) {
+    (Reader::new(read), map(reply, |value: Result<Value, Error>| value.and_then(downcast)))
 }

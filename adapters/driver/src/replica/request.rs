@@ -1,0 +1,98 @@
+//! The requests to the service of a replica.
+
+use std::time::Duration;
+
+use quorate::{ClusterId, Index, Instant};
+
+use super::Error;
+use super::applier::{Frozen, Reader, Value};
+use super::call::{Answer, LockCall};
+use super::log::Encoded;
+use crate::node::Reply;
+
+/// The reply of the application to a command, and the index of the command's entry.
+pub(super) type Executed = (Value, Index);
+
+/// A request to a replica, with the caller that waits for its result. The handles of the node make requests
+/// directly. The node makes one from each [`Call`](super::call::Call) of a client.
+#[allow(private_interfaces, reason = "the trait `Service` names this type, but no other crate uses it")]
+pub enum Request {
+    /// Appends a command to the log.
+    Command(Encoded, Reply<Result<Executed, Error>>),
+    /// Appends a call for the lock table to the log.
+    Lock(Box<LockCall>, Reply<Result<Answer, Error>>),
+    /// Reads the state after all commands that any node has answered.
+    Read(Reader, Reply<Result<Value, Error>>),
+    /// Reads the state as this node has it.
+    LocalRead(Reader, Reply<Result<Value, Error>>),
+    /// Waits up to `timeout` for events under a key, after an entry.
+    Watch { key: String, after: Index, timeout: Duration, reply: Reply<Result<Answer, Error>> },
+    /// Copies the state for a backup.
+    #[cfg_attr(not(feature = "backup"), allow(dead_code, reason = "backups need it"))]
+    Freeze(Reply<Result<Frozen, Error>>),
+}
+
+/// A caller, with the time at which its request has arrived.
+pub(super) struct Waiter<T> {
+    pub(super) arrived_at: Instant,
+    pub(super) reply: Reply<Result<T, Error>>,
+}
+
+impl Request {
+    /// Returns true if the request may change the state or the lock table.
+    pub(super) const fn is_write(&self) -> bool {
+        matches!(self, Self::Command(..) | Self::Lock(..))
+    }
+
+    pub(super) const fn is_command(&self) -> bool {
+        matches!(self, Self::Command(..))
+    }
+
+    /// Returns false once the caller has left.
+    pub(super) fn is_wanted(&self) -> bool {
+        match self {
+            Self::Command(_, reply) => reply.is_waiting(),
+            Self::Lock(_, reply) | Self::Watch { reply, .. } => reply.is_waiting(),
+            Self::Read(_, reply) | Self::LocalRead(_, reply) => reply.is_waiting(),
+            Self::Freeze(reply) => reply.is_waiting(),
+        }
+    }
+
+    /// The size of a command. Other requests are small, and count as zero.
+    pub(super) fn size_bytes(&self) -> usize {
+        if let Self::Command(command, _) = self { command.bytes.len() } else { 0 }
+    }
+
+    /// The cluster that has granted the lock on which the request relies.
+    pub(super) fn granting_cluster(&self) -> Option<ClusterId> {
+        match self {
+            Self::Command(command, _) => command.fence.as_ref().map(|fence| fence.cluster),
+            Self::Lock(call, _) => call.granting_cluster(),
+            Self::Read(..) | Self::LocalRead(..) | Self::Watch { .. } | Self::Freeze(_) => None,
+        }
+    }
+
+    pub(super) fn fail(self, error: Error) {
+        match self {
+            Self::Command(_, reply) => reply.answer(Err(error)),
+            Self::Lock(_, reply) | Self::Watch { reply, .. } => reply.answer(Err(error)),
+            Self::Read(_, reply) | Self::LocalRead(_, reply) => reply.answer(Err(error)),
+            Self::Freeze(reply) => reply.answer(Err(error)),
+        };
+    }
+}
+
+impl<T> Waiter<T> {
+    pub(super) fn fail(self, error: Error) {
+        self.reply.answer(Err(error));
+    }
+
+    /// Fails the caller if it has arrived at `cutoff` or earlier. Returns the caller if it still waits.
+    pub(super) fn unless_late(self, cutoff: Instant, error: impl FnOnce() -> Error) -> Option<Self> {
+        if self.arrived_at <= cutoff {
+            self.fail(error());
+            return None;
+        }
+        self.reply.is_waiting().then_some(self)
+    }
+}
