@@ -1,272 +1,298 @@
-//! The part of a node that keeps a [`StateMachine`]: it submits requests, turns the events of the log into
-//! jobs, and notices an application that hangs.
+//! The part of a node that keeps a [`StateMachine`](super::StateMachine). It submits requests to the log,
+//! turns the entries of the log into jobs, and notices an application that hangs.
+//!
+//! ```text
+//!  handles ----------> admission --> log --> backlog --> applier
+//!  clients --> calls ----^                      |
+//!                                               +--> replies, events, snapshots, health
+//! ```
 
+mod admission;
 mod calls;
 mod clients;
-mod confirmation;
 mod health;
-mod queues;
 mod repair;
+mod snapshots;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use quorate::cluster::{self, Cluster, DiskSpace, Fact};
 use quorate::codec::Malformed;
-use quorate::replicated::{self, Ticket};
-use quorate::{ClusterId, EntryMeta, Index, Instant, Machine, NodeId, Position, Snapshot, Timestamp, raft};
+use quorate::replicated;
+use quorate::{ClusterId, EntryMeta, Index, Instant, Machine, NodeId, Timestamp};
 use tracing::warn;
 
-use super::applier::{Applied, Done, Frozen, Job, Outcome, Purpose, Task};
+use super::applier::{Done, Job, Outcome, Purpose, Task};
 use super::backlog::Backlog;
 use super::comparisons::Comparisons;
 use super::history::History;
 use super::lock_waits::LockWaits;
-use super::log::{CommandLog, Delivery};
+use super::log::{CommandLog, Delivery, Entry};
 use super::query::Handler;
+use super::request::Request;
 use super::state_directory::state_directory;
-use super::submission::{Request, Submission};
-use super::{Error, ErrorKind, StateMachine, Status};
+use super::state_type::StateType;
+use super::updates::Publisher;
+use super::{Error, ErrorKind};
 use crate::limits::Limits;
 use crate::network::{ClientConnections, ConnectionId};
-use crate::node::{Conditions, Event, Order, Reply, Service, StopReason};
+use crate::node::{Conditions, Event, Order, Service, StopReason};
 use crate::storage::StoredBody;
+use admission::Admission;
+pub(super) use admission::MAX_WAITERS;
+use calls::ReplyBudget;
 use clients::Clients;
-use confirmation::HeldSnapshot;
+use health::Health;
+pub(super) use health::Report;
 use repair::Difference;
+use snapshots::Snapshots;
 
-/// The callers who wait, and the size of the commands that the log has not taken. Further ones are refused.
-pub(super) const MAX_WAITERS: usize = 1 << 16;
-const MAX_QUEUED_BYTES: usize = 256 << 20;
 /// A time at which all waits have ended.
 const NEVER: Instant = Instant::from_micros(u64::MAX);
-/// The log takes as many commands of a node as its application applies in this part of the timeout.
+/// The log accepts as many commands of a node as its application applies in this part of the timeout.
 const PERIODS_PER_TIMEOUT: u32 = 5;
 
-/// The [`Service`] of a replica.
-pub struct StateService<S: StateMachine> {
-    /// The data directory.
-    directory: PathBuf,
-    timeout: Duration,
-    observer: Box<dyn Observer<S>>,
+/// The [`Service`] of a replica. It is the same type for all applications.
+pub struct StateService {
+    config: Config,
+    phase: Phase,
     now: Instant,
-    watch_at: Instant,
-    /// Requests that the machine has not taken. They surely have no effect if they end here. Those for locks
-    /// have the first queue, so that overload ends no lease.
-    queued: [VecDeque<Submission<S>>; 2],
-    queued_bytes: usize,
-    /// The machine may take them now.
-    is_queue_due: bool,
-    /// The requests that the machine has taken and bounds, and the number of commands among them.
-    pending: BTreeMap<Ticket, Submission<S>>,
-    pending_commands: usize,
-    /// The backups that were asked for since the last step.
-    freezes: Vec<Reply<Result<Frozen, Error>>>,
+    log: LogView,
+
+    // Requests on their way into the log, and callers that wait for something else.
+    admission: Admission,
+    clients: Clients,
     lock_waits: LockWaits,
     history: History,
+
+    // Work for the application.
+    backlog: Backlog,
+    orders: VecDeque<Order<Job>>,
+    reply_budget: ReplyBudget,
+    snapshots: Snapshots,
+
+    // Checks of the state and of the node.
+    comparisons: Comparisons,
+    difference: Option<Difference>,
+    health: Health,
+}
+
+/// The settings of the service.
+pub(super) struct Config {
+    pub(super) state_type: StateType,
+    /// The data directory.
+    pub(super) directory: PathBuf,
+    pub(super) timeout: Duration,
     pub(super) serves_clients: bool,
-    clients: Clients,
-    pub(super) queries: BTreeMap<&'static str, Handler<S>>,
-    /// The size of the replies to queries in the present job.
-    query_bytes: Arc<AtomicUsize>,
-    backlog: Backlog<S>,
-    orders: VecDeque<Order<Job<S>>>,
-    /// What the machine has to learn.
-    facts: Vec<Fact>,
+    /// The queries that clients may send, by name.
+    pub(super) queries: BTreeMap<&'static str, Handler>,
+}
+
+/// The life cycle of the service. It only moves forward.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Phase {
+    Running,
+    /// The service refuses new requests, and finishes those that the log has accepted.
+    ShuttingDown,
+    /// The last machine has stopped. The only work left is to close the state.
+    Ended,
+}
+
+/// What the service knows about the log. A node that loses its data gets a new identity, and a new log.
+#[derive(Default)]
+struct LogView {
     /// The identity whose state is open.
     member: Option<(ClusterId, NodeId)>,
-    /// The cluster of that identity, or of the one before.
+    /// The cluster of that identity, or of the previous one.
     cluster: Option<ClusterId>,
-    /// The body of the snapshot that the machine loads.
-    body: Option<StoredBody>,
+    leader: Option<NodeId>,
     /// The last entry that this node knows to be committed.
     committed: Index,
-    /// The last entry for the application.
+    /// The last entry that the log has passed on to the application.
     delivered: EntryMeta,
-    /// The cluster time at which the application has work to do.
-    state_deadline: Option<Timestamp>,
+    /// The last of those entries with a command.
+    last_command: Index,
     /// The version that all members have agreed on.
     cluster_version: u8,
-    comparisons: Comparisons,
-    /// The time since which the log is full, and waits for a snapshot.
-    full_since: Option<Instant>,
-    /// A committed entry that has had no room in the backlog, and the time since which it waits.
-    overflow: Option<(Index, Instant)>,
-    is_stalled: bool,
-    /// As far as the cluster can tell, this node [can serve](cluster::Status::can_serve).
-    is_current: bool,
-    /// For the next report.
-    defect: Option<Error>,
+    /// The cluster time at which the application has work to do.
+    state_deadline: Option<Timestamp>,
+    /// Facts about the state, which the machine gets in the next step.
+    facts: Vec<Fact>,
     /// The node waits for a copy of the state.
-    is_lost: bool,
-    difference: Option<Difference>,
-    held_snapshot: Option<HeldSnapshot>,
-    /// The last entry with a command for the application.
-    last_command: Index,
+    lacks_state: bool,
     /// The machine waits for its last write, and has no timers any more.
     is_stopping: bool,
-    is_shutting_down: bool,
-    has_ended: bool,
-    report: Report,
-    is_report_due: bool,
-    leader: Option<NodeId>,
 }
 
-/// Passes on what the handles show without a request. No method blocks.
-pub(super) trait Observer<S: StateMachine>: Send {
-    /// The state has the entries up to `index` now, among them these commands.
-    fn on_applied(&mut self, commands: &[Applied<S>], index: Index);
-    /// The state was replaced.
-    fn on_skipped(&mut self);
-    fn on_report(&mut self, report: &Report);
-    /// The log has taken this long for a command.
-    fn on_committed(&mut self, took: Duration);
-    /// The state of the log, and the last entry that it has passed on.
-    fn on_progress(&mut self, raft: Option<raft::Status>, delivered: Index);
-}
-
-/// The status and the health of the node, as its handles show them.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Report {
-    pub(super) status: Status,
-    pub(super) can_serve: bool,
-    /// What is wrong with this node or its cluster, if anything is known.
-    pub(super) problem: Option<String>,
-    /// What is wrong with the state itself. The node may serve nevertheless.
-    pub(super) defect: Option<Error>,
-    connection_errors: Vec<(String, String)>,
-}
-
-impl<S: StateMachine> StateService<S> {
-    pub(super) fn new(
-        directory: PathBuf,
-        timeout: Duration,
-        limits: &Limits,
-        observer: Box<dyn Observer<S>>,
-    ) -> Self {
+impl StateService {
+    pub(super) fn new(config: Config, limits: &Limits, publisher: Publisher) -> Self {
+        let period = config.timeout / PERIODS_PER_TIMEOUT;
         Self {
-            directory,
-            timeout,
-            observer,
+            phase: Phase::Running,
             now: Instant::default(),
-            watch_at: Instant::default(),
-            queued: Default::default(),
-            lock_waits: LockWaits::default(),
-            serves_clients: false,
+            log: LogView::default(),
+            admission: Admission::default(),
             clients: Clients::default(),
-            queries: BTreeMap::new(),
-            query_bytes: Arc::default(),
-            is_stopping: false,
-            is_shutting_down: false,
-            history: History::new(limits.event_bytes, S::VERSION),
-            queued_bytes: 0,
-            is_queue_due: false,
-            pending: BTreeMap::new(),
-            pending_commands: 0,
-            freezes: Vec::new(),
-            backlog: Backlog::new(timeout / PERIODS_PER_TIMEOUT, limits.backlog_bytes),
+            lock_waits: LockWaits::default(),
+            history: History::new(limits.event_bytes, config.state_type.release),
+            backlog: Backlog::new(config.state_type, period, limits.backlog_bytes),
             orders: VecDeque::new(),
-            facts: Vec::new(),
-            member: None,
-            cluster: None,
-            committed: Index::default(),
-            body: None,
-            delivered: EntryMeta::default(),
-            state_deadline: None,
-            cluster_version: 0,
-            comparisons: Comparisons::new(timeout),
-            full_since: None,
-            overflow: None,
-            is_stalled: false,
-            is_current: false,
-            defect: None,
-            is_lost: false,
+            reply_budget: ReplyBudget::default(),
+            snapshots: Snapshots::default(),
+            comparisons: Comparisons::new(config.timeout),
             difference: None,
-            held_snapshot: None,
-            last_command: Index::default(),
-            has_ended: false,
-            report: Report::default(),
-            is_report_due: true,
-            leader: None,
+            health: Health::new(publisher),
+            config,
         }
     }
 
+    /// Opens the state once the node has an identity.
     fn open_state(&mut self, machine: &Cluster<CommandLog>) {
         // The status of a machine that has stopped may still name its identity.
-        if let Some(member) = machine.machine().and(machine.status().member).filter(|_| self.member.is_none())
-        {
-            if self.cluster.is_some_and(|before| before != member.0) {
-                self.fail_queued(&Error::new(ErrorKind::Unavailable, "this node has joined another cluster"));
-            }
-            self.cluster = Some(member.0);
-            self.member = Some(member);
-            self.comparisons.on_opened(self.now);
-            self.backlog.add_task(self.now, Task::Open(Some(state_directory(&self.directory, member))));
-        }
-    }
-
-    fn copy_state(&mut self, needs_state: bool, purpose: Purpose) {
-        self.backlog.add_task(self.now, Task::Copy { needs_state, purpose });
-    }
-
-    /// Copies the machine and the state for a backup. The machine has to have no outputs: only then does the
-    /// backlog have all that the machine has applied or loaded.
-    fn freeze(&mut self, machine: &Cluster<CommandLog>, reply: Reply<Result<Frozen, Error>>) {
-        // A state that may be wrong is not copied to a backup.
-        if let Some(difference) = &self.difference {
-            reply.answer(Err(difference.error()));
+        if self.log.member.is_some() || machine.machine().is_none() {
             return;
         }
-        match machine.machine() {
-            Some(log) if self.backlog.has_room() => {
-                let (mut head, last) =
-                    (Vec::new(), Position { term: log.status().term, index: log.applied() });
-                log.snapshot().write(&mut head).expect("a vector has space");
-                self.copy_state(true, Purpose::Backup(last, head, reply));
+        let Some(member @ (cluster, _)) = machine.status().member else { return };
+
+        if self.log.cluster.is_some_and(|previous| previous != cluster) {
+            let error = Error::new(ErrorKind::Unavailable, "this node has joined another cluster");
+            self.admission.fail_queued(&error);
+        }
+        self.log.cluster = Some(cluster);
+        self.log.member = Some(member);
+
+        self.comparisons.on_opened(self.now);
+        let directory = state_directory(&self.config.directory, member);
+        self.backlog.add_task(self.now, Task::Open(Some(directory)));
+    }
+
+    fn on_delivery(&mut self, delivery: Delivery) {
+        match delivery {
+            Delivery::Entry(entry) => self.on_entry(entry),
+            Delivery::Snapshot(last) => {
+                self.log.delivered = last;
+                self.comparisons.on_opened(self.now);
+                self.lock_waits.expire(NEVER);
+                if let Some(body) = self.snapshots.loading.take() {
+                    self.load_body(last.index, body);
+                }
             }
-            Some(_) => _ = reply.answer(Err(Error::overloaded())),
-            None => _ = reply.answer(Err(StopReason::NotMember.into())),
+            Delivery::WaitEnded(session, outcome) => self.lock_waits.on_ended(session, outcome),
         }
     }
 
-    fn on_lost(&mut self) {
-        self.is_lost = true;
-        self.facts.push(Fact::LostState);
+    fn on_entry(&mut self, mut entry: Entry) {
+        if self.awaits_first_entry() {
+            self.admission.retry();
+        }
+        self.log.delivered = entry.meta;
+
+        if entry.command.is_some() {
+            self.log.last_command = entry.meta.index;
+            self.comparisons.on_command(self.now);
+        } else if entry.comparison.is_some() {
+            entry.comparison = Some(self.comparisons.on_compared(self.now));
+            self.snapshots.on_comparison(self.now);
+        }
+        self.backlog.add_entry(self.now, entry);
     }
 
-    fn on_replaced(&mut self) {
-        self.is_lost = false;
-        self.is_report_due = true;
-        self.observer.on_skipped();
+    /// Passes on what a job has caused, before any caller gets its reply. A caller that has its reply can
+    /// then rely on the index, the changes and the events that the handles show.
+    fn publish_effects(&mut self, now: Instant, done: &mut Done, took: Duration) {
+        let Done { applier, effects, .. } = done;
+        let publisher = &self.health.publisher;
+        if effects.commands > 0 {
+            match self.difference {
+                None => publisher.on_changes(|| applier.changes()),
+                Some(_) => publisher.on_skipped(),
+            }
+        }
+        publisher.on_applied(applier.applied());
+        self.history.on_applied(applier.applied(), std::mem::take(&mut effects.events), effects.gap);
+
+        self.log.state_deadline = applier.deadline();
+        if effects.has_hashed_state {
+            self.comparisons.on_cost(now, took);
+        }
+        self.log.facts.extend(effects.digests.drain(..).map(Fact::Digest));
+    }
+
+    fn on_job_outcome(&mut self, outcome: Outcome) -> Result<(), StopReason> {
+        match outcome {
+            Outcome::Unchanged | Outcome::Postponed(_) | Outcome::Read(_) => {}
+            Outcome::Replaced => self.on_state_replaced(),
+            Outcome::Repaired => {
+                self.set_difference(None);
+                self.on_state_replaced();
+            }
+            Outcome::Lost => self.on_state_lost(),
+            Outcome::Unreadable(error) if error.is_damaged() => {
+                warn!(code = "Q401", "this node has lost data: {error}");
+                self.log.facts.push(Fact::Damage);
+            }
+            Outcome::Unreadable(error) => return Err(StopReason::Storage(error)),
+            Outcome::Copied(Purpose::Snapshot, body) => self.on_snapshot_body(body),
+            Outcome::Copied(Purpose::Backup(backup), body) => backup.finish(body),
+        }
+        Ok(())
+    }
+
+    fn on_state_lost(&mut self) {
+        self.log.lacks_state = true;
+        self.log.facts.push(Fact::LostState);
+    }
+
+    fn on_state_replaced(&mut self) {
+        self.log.lacks_state = false;
+        self.health.is_report_due = true;
+        self.health.publisher.on_skipped();
     }
 
     fn start_job(&mut self, time: Timestamp) {
-        self.orders.extend(self.backlog.poll(self.now, time).map(Order::Run));
+        if let Some(job) = self.backlog.poll(self.now, time) {
+            self.orders.push_back(Order::Run(job));
+        }
+    }
+
+    /// Takes constant time, so it runs in each step of a release build too.
+    fn assert_invariants(&self) {
+        self.admission.assert_invariants();
+        self.backlog.assert_invariants();
+
+        if let Some((cluster, _)) = self.log.member {
+            assert_eq!(self.log.cluster, Some(cluster), "the open state belongs to the cluster of the node");
+        }
+        if self.config.state_type.is_durable {
+            assert!(!self.snapshots.is_held(), "only the snapshot of a state in memory waits");
+        }
+        if self.phase == Phase::Ended {
+            assert!(!self.admission.has_pending(), "a node that has ended has answered its callers");
+        }
     }
 }
 
-impl<S: StateMachine> Service for StateService<S> {
+impl Service for StateService {
     type Machine = CommandLog;
-    type Request = Request<S>;
-    type Job = Job<S>;
+    type Request = Request;
+    type Job = Job;
 
     const HAS_STATE: bool = true;
 
-    fn on_request(&mut self, now: Instant, request: Request<S>, machine: &mut Cluster<CommandLog>) {
+    fn on_request(&mut self, now: Instant, request: Request, machine: &mut Cluster<CommandLog>) {
         self.now = now;
         self.open_state(machine);
-        self.take_request(request);
+        self.accept(request);
     }
 
-    fn refuse(request: Request<S>, reason: &StopReason) {
+    fn refuse(request: Request, reason: &StopReason) {
         request.fail(reason.clone().into());
     }
 
     fn serves_clients(&self) -> bool {
-        self.serves_clients
+        self.config.serves_clients
     }
 
     fn on_client(&mut self, now: Instant, client: ConnectionId, message: &[u8]) -> Result<(), Malformed> {
@@ -275,53 +301,39 @@ impl<S: StateMachine> Service for StateService<S> {
     }
 
     fn write_to_clients(&mut self, mut connections: ClientConnections<'_>) {
-        if self.serves_clients {
+        if self.config.serves_clients {
             self.flush_clients(&mut connections);
         }
     }
 
     fn before_poll(&mut self, now: Instant, machine: &mut Cluster<CommandLog>) {
-        (self.now, self.is_queue_due) = (now, false);
+        self.now = now;
+        self.admission.on_step();
         self.open_state(machine);
-        self.facts.drain(..).for_each(|fact| _ = machine.request(now, cluster::Request::Fact(fact)));
+
+        for fact in self.log.facts.drain(..) {
+            let _ = machine.request(now, cluster::Request::Fact(fact));
+        }
         self.follow_verdict(machine);
         self.release_snapshot(machine);
-        self.cluster_version = machine.status().version;
+        self.log.cluster_version = machine.status().version;
         // Facts are never refused.
-        let _ = machine.request(now, cluster::Request::Fact(Fact::Deadline(self.state_deadline)));
-        if now >= self.watch_at {
-            self.watch(machine);
+        let _ = machine.request(now, cluster::Request::Fact(Fact::Deadline(self.log.state_deadline)));
+
+        if now >= self.health.check_at {
+            self.check_progress(machine);
         }
-        (0..self.queued.len()).for_each(|queue| self.submit(queue, machine));
+        self.submit_queued(machine);
     }
 
     fn on_event(&mut self, event: Event<'_, CommandLog>) {
-        self.is_report_due |= matches!(event, cluster::Event::Status(_));
+        if matches!(event, cluster::Event::Status(_)) {
+            self.health.is_report_due = true;
+        }
+
         let cluster::Event::Machine(event) = event else { return };
         match event {
-            replicated::Event::Notification(Delivery::Entry(mut entry)) => {
-                self.is_queue_due |= self.awaits_first_entry();
-                self.delivered = entry.meta;
-                if entry.command.is_some() {
-                    self.last_command = entry.meta.index;
-                    self.comparisons.on_command(self.now);
-                } else if entry.comparison.is_some() {
-                    entry.comparison = Some(self.comparisons.on_compared(self.now));
-                    self.await_confirmation();
-                }
-                self.backlog.add_entry(self.now, entry);
-            }
-            replicated::Event::Notification(Delivery::Snapshot(last)) => {
-                self.delivered = last;
-                self.comparisons.on_opened(self.now);
-                self.lock_waits.expire(NEVER);
-                if let Some(body) = self.body.take() {
-                    self.load_body(last.index, body);
-                }
-            }
-            replicated::Event::Notification(Delivery::WaitEnded(session, outcome)) => {
-                self.lock_waits.on_ended(session, outcome)
-            }
+            replicated::Event::Notification(delivery) => self.on_delivery(delivery),
             replicated::Event::RequestCompleted { ticket, outcome } => self.on_outcome(ticket, outcome),
             replicated::Event::SnapshotLoaded { .. }
             | replicated::Event::SnapshotRefused(_)
@@ -335,151 +347,126 @@ impl<S: StateMachine> Service for StateService<S> {
     }
 
     fn after_poll(&mut self, machine: &Cluster<CommandLog>, conditions: Conditions<'_>) {
-        assert!(self.pending_commands <= self.pending.len(), "only pending commands are counted");
-        (self.history.scanned, self.is_stopping) = (0, machine.is_stopping());
+        self.history.end_step();
+
         let raft = machine.machine().map(CommandLog::status);
         let leader = raft.and_then(|raft| raft.leader);
-        self.committed = raft.map(|raft| raft.commit).unwrap_or_default();
-        self.observer.on_progress(raft, self.delivered.index);
-        if std::mem::take(&mut self.is_report_due) | (std::mem::replace(&mut self.leader, leader) != leader) {
+        let has_new_leader = leader != self.log.leader;
+        self.log.leader = leader;
+        self.log.committed = raft.map(|raft| raft.commit).unwrap_or_default();
+        self.log.is_stopping = machine.is_stopping();
+
+        self.health.publisher.on_progress(raft, self.log.delivered.index);
+        if self.health.is_report_due || has_new_leader {
             self.update_report(machine.status(), conditions);
         }
-        machine.machine().into_iter().for_each(|log| self.note_overflow(log));
-        let is_full =
-            conditions.is_writing_snapshot() && machine.machine().is_some_and(CommandLog::is_log_nearly_full);
-        (self.body, self.full_since) = (None, self.full_since.or(Some(self.now)).filter(|_| is_full));
-        std::mem::take(&mut self.freezes).into_iter().for_each(|reply| self.freeze(machine, reply));
+        self.note_waits(machine, conditions);
+
+        self.snapshots.loading = None;
+        self.begin_backups(machine);
         self.start_job(machine.machine().map(CommandLog::time).unwrap_or_default());
+        self.assert_invariants();
     }
 
-    fn poll(&mut self) -> Option<Order<Job<S>>> {
-        if self.has_ended {
+    fn poll(&mut self) -> Option<Order<Job>> {
+        if self.phase == Phase::Ended {
             self.start_job(Timestamp::default());
         }
         self.orders.pop_front()
     }
 
     fn deadline(&self) -> Option<Instant> {
-        let wait = if self.is_queue_due { Duration::ZERO } else { self.timeout };
-        let queued =
-            self.queued.iter().filter_map(|queue| Some(queue.front()?.arrived_at().after(wait))).min();
-        let watch = (self.backlog.due_since().is_some() || self.is_stalled || self.is_stopping)
-            .then_some(self.watch_at);
-        [queued, watch, self.backlog.deadline(), self.clients.deadline()].into_iter().flatten().min()
+        let needs_check =
+            self.backlog.due_since().is_some() || self.health.is_stalled || self.log.is_stopping;
+        let deadlines = [
+            self.admission.deadline(self.config.timeout),
+            needs_check.then_some(self.health.check_at),
+            self.backlog.deadline(),
+            self.clients.deadline(),
+        ];
+        deadlines.into_iter().flatten().min()
     }
 
-    fn on_done(&mut self, now: Instant, done: Done<S>) -> Result<(), StopReason> {
-        self.query_bytes.store(0, Ordering::Relaxed);
+    fn on_done(&mut self, now: Instant, mut done: Done) -> Result<(), StopReason> {
+        self.reply_budget.reset();
         self.clients.on_job_done();
-        self.note_defect(done.applier.defect());
-        let is_trusted = self.difference.is_none();
-        let Self { backlog, observer, state_deadline, facts, comparisons, history, .. } = self;
-        let mut is_damaged = false;
-        let outcome = backlog.on_done(now, done, |effects, applier, took| {
-            is_damaged = effects.damage.is_some();
-            let shown = if is_trusted { &effects.applied[..] } else { &[] };
-            if shown.len() < effects.applied.len() {
-                observer.on_skipped();
-            }
-            observer.on_applied(shown, applier.applied());
-            history.on_applied(applier.applied(), std::mem::take(&mut effects.events), effects.gap);
-            *state_deadline = applier.deadline;
-            if effects.has_hashed_state {
-                comparisons.on_cost(now, took);
-            }
-            facts.extend(effects.digests.drain(..).map(Fact::Digest));
-        });
+        self.health.set_defect(done.applier.defect());
+
+        let job = self.backlog.running_job();
+        if job.is_cancelled() {
+            // The findings about the state of an earlier machine could make a later one give up its state.
+            done.effects.digests.clear();
+            done.effects.damage = None;
+        }
+        let took = now.since(job.began_at);
+        let is_damaged = done.effects.damage.is_some();
+        self.publish_effects(now, &mut done, took);
+        let outcome = self.backlog.on_done(now, done);
+
         // Rule replica.damage.copy: A node whose state is damaged asks for a copy.
-        if is_damaged && !self.is_lost {
-            self.on_lost();
+        if is_damaged && !self.log.lacks_state {
+            self.on_state_lost();
         }
-        match outcome.map_err(StopReason::Application)? {
-            Outcome::Unchanged | Outcome::Postponed(_) | Outcome::Read(_) => {}
-            Outcome::Replaced => self.on_replaced(),
-            Outcome::Repaired => {
-                self.set_difference(None);
-                self.on_replaced();
-            }
-            Outcome::Lost => self.on_lost(),
-            Outcome::Unreadable(error) if error.is_damaged() => {
-                warn!(code = "Q401", "this node has lost data: {error}");
-                self.facts.push(Fact::Damage);
-            }
-            Outcome::Unreadable(error) => return Err(StopReason::Storage(error)),
-            Outcome::Copied(Purpose::Snapshot, body) => self.on_snapshot_body(body),
-            Outcome::Copied(Purpose::Backup(last, head, reply), body) => {
-                let failed = |error| Error::setup(format!("the state cannot be copied, because {error}"));
-                reply.answer(body.map(|body| (last, head, body)).map_err(failed));
-            }
-        }
-        Ok(())
+        self.on_job_outcome(outcome.map_err(StopReason::Application)?)
     }
 
     fn has_room(&self) -> bool {
-        self.backlog.has_room()
+        self.backlog.has_capacity()
     }
 
     fn copy_body(&mut self, needs_state: bool) {
         self.hold_snapshot();
-        self.copy_state(needs_state, Purpose::Snapshot);
+        self.backlog.add_task(self.now, Task::Copy { needs_state, purpose: Purpose::Snapshot });
     }
 
     fn on_body(&mut self, body: StoredBody) {
-        self.body = Some(body);
+        self.snapshots.loading = Some(body);
     }
 
-    /// A leader may have a large snapshot because it has copied a state on disk for another node. Its next
-    /// snapshots omit that state, so it needs no room for them. A follower does, to restore its copy.
+    /// A leader may have a large snapshot because it has copied a state on disk for another node. The
+    /// leader's next snapshots omit that state, so it needs no space for them. A follower needs the space to
+    /// restore its copy.
     fn on_disk_space(&mut self, _: &Cluster<CommandLog>, space: &mut DiskSpace) {
-        if S::IS_DURABLE && self.report.status.is_leader {
+        if self.config.state_type.is_durable && self.health.is_leader() {
             space.largest_state_bytes = 0;
         }
     }
 
     fn on_shutdown(&mut self) {
-        self.is_shutting_down = true;
-        self.fail_queued(&StopReason::Shutdown.into());
+        self.phase = self.phase.max(Phase::ShuttingDown);
+        self.admission.fail_queued(&StopReason::Shutdown.into());
     }
 
     fn on_stop(&mut self, reason: &StopReason, is_final: bool) {
-        self.set_difference(None);
-        self.held_snapshot = None;
-        self.last_command = Index::default();
         let error = Error::from(reason.clone());
-        for submission in std::mem::take(&mut self.pending).into_values() {
-            let is_read = matches!(submission, Submission::Read(..));
-            submission.fail(if is_read { error.clone() } else { error.clone().in_doubt() });
-        }
+        self.set_difference(None);
+
+        self.admission.fail_pending(&error);
         self.lock_waits.expire(NEVER);
         self.history.expire(NEVER, None);
         self.backlog.fail_waiters(NEVER, &|| error.clone());
-        self.freezes.drain(..).for_each(|reply| _ = reply.answer(Err(error.clone())));
+        self.snapshots.abandon(&error);
+
         self.backlog.close(self.now);
         self.orders.retain(|order| matches!(order, Order::Run(_)));
-        (self.member, self.body, self.state_deadline, self.leader) = (None, None, None, None);
-        (self.delivered, self.pending_commands, self.facts, self.overflow, self.is_stopping) =
-            Default::default();
-        (self.has_ended, self.is_report_due, self.is_lost) = (is_final, true, false);
+        self.log = LogView {
+            cluster: self.log.cluster,
+            committed: self.log.committed,
+            cluster_version: self.log.cluster_version,
+            ..LogView::default()
+        };
+        self.health.on_log_stopped();
+
+        // Queued requests have had no effect, so they can wait for the next machine, if there is one.
         if is_final {
-            self.fail_queued(&error);
+            self.phase = Phase::Ended;
+            self.admission.fail_queued(&error);
         }
+        self.assert_invariants();
     }
 
     fn is_idle(&self) -> bool {
-        let is_closing = self.has_ended && self.backlog.due_since().is_some();
-        self.pending.is_empty() && self.backlog.waiters() == 0 && !is_closing
-    }
-}
-
-impl Report {
-    /// The error for a request that has timed out, with its likely causes.
-    pub(super) fn unavailable(&self, after: Duration) -> Error {
-        let problem =
-            self.problem.as_deref().unwrap_or("no majority of the voters has answered: check that they run");
-        let connections = self.connection_errors.iter().map(|(peer, error)| format!("; {peer}: {error}"));
-        Error::new(
-            ErrorKind::Unavailable,
-            format!("timed out after {after:?}; {problem}{}", String::from_iter(connections)),
-        )
+        let is_closing = self.phase == Phase::Ended && self.backlog.due_since().is_some();
+        !self.admission.has_pending() && self.backlog.waiters() == 0 && !is_closing
     }
 }

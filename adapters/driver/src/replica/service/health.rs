@@ -1,4 +1,4 @@
-//! Notices an application that is slow or hangs, ends late requests, and reports the problems of the node.
+//! Notices an application that is slow or hangs, fails late requests, and reports the problems of the node.
 
 use std::time::Duration;
 
@@ -9,114 +9,86 @@ use quorate::{GroupId, Index, Instant, Machine};
 use tracing::{info, warn};
 
 use super::repair::Difference;
-use super::{PERIODS_PER_TIMEOUT, Report, StateService};
+use super::{PERIODS_PER_TIMEOUT, Phase, StateService};
 use crate::node::{Conditions, StopReason};
-use crate::replica::{CommandLog, Error, ErrorKind, StateMachine, Status};
+use crate::replica::updates::Publisher;
+use crate::replica::{CommandLog, Error, ErrorKind, Status};
 
-/// Time between two looks at the deadlines of the callers, and at the application. The cluster wakes an idle
+/// The time between two checks of the application and of the callers' deadlines. The cluster wakes an idle
 /// node as often.
-const WATCH_INTERVAL: Duration = Duration::from_millis(250);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-impl<S: StateMachine> StateService<S> {
-    /// The time for which the application has kept the node waiting.
-    fn lag(&self) -> Duration {
-        let waits = [self.backlog.due_since(), self.full_since, self.overflow.map(|(_, since)| since)];
-        let since = waits.into_iter().flatten().min();
-        since.map_or(Duration::ZERO, |since| self.now.since(since))
-    }
+/// What the node has found out about itself, and what it has told its handles.
+pub(super) struct Health {
+    pub(super) publisher: Publisher,
+    /// The last report that was published.
+    pub(super) report: Report,
+    pub(super) is_report_due: bool,
+    /// The time of the next [check](StateService::check_progress).
+    pub(super) check_at: Instant,
+    /// At the last check, the application had kept the node waiting for a timeout.
+    pub(super) is_stalled: bool,
+    /// As far as the cluster can tell, this node [can serve](cluster::Status::can_serve).
+    is_current: bool,
+    /// The defect of the state, for the next report.
+    defect: Option<Error>,
+    /// The time since which the log is full, and waits for a snapshot.
+    full_since: Option<Instant>,
+    overflow: Option<Overflow>,
+}
 
-    /// Ends the requests that are late, and leaves the leadership to nodes whose applications keep up.
-    pub(super) fn watch(&mut self, machine: &mut Cluster<CommandLog>) {
-        (self.watch_at, self.is_report_due) = (self.now.after(WATCH_INTERVAL), true);
-        let is_stalled = self.lag() >= self.timeout;
-        match (std::mem::replace(&mut self.is_stalled, is_stalled), is_stalled) {
-            (false, true) => warn!(code = "Q101", "{}", Stall::Application),
-            (true, false) => info!("the application keeps up again"),
-            (false, false) | (true, true) => {}
+/// A committed entry that waits in the log, because the backlog is full.
+#[derive(Clone, Copy)]
+struct Overflow {
+    index: Index,
+    since: Instant,
+}
+
+/// The status and the health of the node, as its handles show them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(in crate::replica) struct Report {
+    pub(in crate::replica) status: Status,
+    pub(in crate::replica) can_serve: bool,
+    /// What is wrong with this node or its cluster, if anything is known.
+    pub(in crate::replica) problem: Option<String>,
+    /// What is wrong with the state itself. The node may serve nevertheless.
+    pub(in crate::replica) defect: Option<Error>,
+    connection_errors: Vec<(String, String)>,
+}
+
+impl Health {
+    pub(super) fn new(publisher: Publisher) -> Self {
+        Self {
+            publisher,
+            report: Report::default(),
+            is_report_due: true,
+            check_at: Instant::default(),
+            is_stalled: false,
+            is_current: false,
+            defect: None,
+            full_since: None,
+            overflow: None,
         }
-        // Rule replica.stall.refuse: A follower refuses to take over sooner than a leader hands over, so an
-        // application that is slow on all nodes causes no election.
-        let refuses = !self.report.status.is_leader && self.lag() >= self.timeout / 2;
-        // Rule replica.stall.leader: A leader whose application hangs hands over.
-        if is_stalled || refuses {
-            // It is refused while an earlier one goes on.
-            let _ = machine.request(self.now, cluster::Request::HandOver);
+    }
+
+    pub(super) const fn is_leader(&self) -> bool {
+        self.report.status.is_leader
+    }
+
+    pub(super) const fn has_overflow(&self) -> bool {
+        self.overflow.is_some()
+    }
+
+    pub(super) const fn on_log_stopped(&mut self) {
+        self.overflow = None;
+        self.is_report_due = true;
+    }
+
+    pub(super) fn set_defect(&mut self, defect: Option<Error>) {
+        if self.defect == defect {
+            return;
         }
-        self.propose_own(machine);
-        // Rule replica.stopping.timeout: Requests time out although the last write of their machine hangs.
-        if self.is_stopping {
-            let late = self.pending.iter().filter(|(_, it)| it.arrived_at().after(self.timeout) <= self.now);
-            for ticket in Vec::from_iter(late.map(|(ticket, _)| *ticket)) {
-                self.on_outcome(ticket, replicated::Outcome::Failed(Failure::TimedOut));
-            }
-        }
-        self.lock_waits.expire(self.now);
-        self.expire_watches(self.now);
-        let limit = self.timeout.saturating_mul(2);
-        if let Some(micros) =
-            self.now.as_micros().checked_sub(limit.as_micros().try_into().unwrap_or(u64::MAX))
-        {
-            let report = &self.report;
-            self.backlog.fail_waiters(Instant::from_micros(micros), &|| report.unavailable(limit));
-        }
-    }
 
-    /// Returns true if the log has a leader, and the application keeps up with it.
-    pub(super) fn is_open(&self) -> bool {
-        self.applies_log() && self.lag() < self.timeout
-    }
-
-    /// Returns true if the log has a leader, and this node applies its entries to the lock table.
-    pub(super) fn applies_log(&self) -> bool {
-        self.leader.is_some() && !self.is_lost && self.backlog.has_room()
-    }
-
-    /// Returns true if this node serves all requests. `ready`, `health`, clients and watches go by this.
-    pub(super) fn can_serve(&self) -> bool {
-        self.can_serve_locks() && !self.is_stalled && self.difference.is_none()
-    }
-
-    /// As [`can_serve`](Self::can_serve), but the application may be stalled or in dispute. The lock table is
-    /// no part of it.
-    pub(super) fn can_serve_locks(&self) -> bool {
-        let is_running = self.leader.is_some() && !self.is_lost && !self.is_shutting_down;
-        // Rule replica.serve.current: A node that is behind its cluster serves no client and no watch.
-        let follows_log = self.difference.as_ref().map_or(self.is_current, Difference::is_disputed);
-        is_running && follows_log
-    }
-
-    /// The reason why this node cannot serve.
-    pub(super) fn obstacle(&self) -> Error {
-        if self.is_shutting_down {
-            return StopReason::Shutdown.into();
-        }
-        let cause = match (&self.report.problem, self.leader) {
-            (Some(problem), _) => problem,
-            (None, None) => "this node knows no leader: check that a majority of the voters runs",
-            (None, Some(_)) => "this node joins, leaves or is behind the others: use another one",
-        };
-        Error::new(ErrorKind::Unavailable, cause)
-    }
-
-    /// Ends the polls of watches that are due at this time.
-    pub(super) fn expire_watches(&mut self, due: Instant) {
-        // Rule replica.watch.progress: A node that makes no progress does not tell a watch that it has.
-        let is_stuck = !self.can_serve();
-        let error = is_stuck.then(|| self.obstacle());
-        self.history.expire(due, error.as_ref());
-    }
-
-    /// Notes the entries that wait in the log, where they may take gigabytes.
-    pub(super) fn note_overflow(&mut self, log: &CommandLog) {
-        let waits = |(index, _): &(Index, Instant)| *index > log.applied() && !self.is_lost;
-        // Rule replica.overflow: An entry also waits for the application while the backlog has no room for
-        // it.
-        let is_full = !self.backlog.has_room();
-        let latest = is_full.then(|| (log.status().commit, self.now));
-        self.overflow = self.overflow.filter(waits).or(latest.filter(waits));
-    }
-
-    pub(super) fn note_defect(&mut self, defect: Option<Error>) {
         if let (None, Some(error)) = (&self.defect, &defect) {
             match error.kind() {
                 ErrorKind::Encoding => warn!(code = "Q207", "{error}"),
@@ -124,42 +96,214 @@ impl<S: StateMachine> StateService<S> {
                 _ => warn!(code = "Q401", "{error}"),
             }
         }
-        self.is_report_due |= self.defect != defect;
         self.defect = defect;
+        self.is_report_due = true;
     }
 
-    pub(super) fn update_report(&mut self, cluster: &cluster::Status, conditions: Conditions<'_>) {
-        let stall = Problem::Stalled { group: GroupId::default(), stall: Stall::Application };
-        // The cluster learns only with its next tick that the state is back.
-        let is_current = |problem: &Problem| self.is_lost || *problem != Problem::LostState;
-        let others = cluster.problems.iter().filter(|problem| is_current(problem)).cloned();
-        let problems = Vec::from_iter(self.is_stalled.then_some(stall).into_iter().chain(others));
-        let full = (cluster.disk == DiskState::Full).then_some("the disk of this node is full: make space");
-        let problem = full.or(conditions.snapshot_error()).map(str::to_owned);
-        let is_of_peer = |problem: &Problem| cluster.member.is_some_and(|(_, id)| problem.concerns_peer(id));
-        // Rule replica.health.peer: The problem of a peer does not fail the health of this node.
-        let own = problems.iter().find(|problem| !is_of_peer(problem));
-        let problem = problem.or_else(|| own.map(ToString::to_string));
-        let connection_errors = conditions.connection_errors();
-        let shown_errors = if problems.is_empty() { Vec::new() } else { connection_errors.clone() };
-        let status = Status::new(cluster, self.leader, problems, shown_errors);
-        self.is_current = cluster.can_serve();
-        let report = Report {
-            status,
-            can_serve: self.can_serve(),
-            problem,
-            defect: self.defect.clone(),
-            connection_errors,
-        };
-        if report != self.report {
-            self.observer.on_report(&report);
-            (self.report, self.is_queue_due) = (report, true);
+    fn set_stalled(&mut self, is_stalled: bool) {
+        if is_stalled && !self.is_stalled {
+            warn!(code = "Q101", "{}", Stall::Application);
+        } else if !is_stalled && self.is_stalled {
+            info!("the application keeps up again");
+        }
+        self.is_stalled = is_stalled;
+    }
+}
+
+impl Report {
+    /// The error for a request that has timed out, with its likely causes.
+    pub(in crate::replica) fn unavailable(&self, after: Duration) -> Error {
+        let problem =
+            self.problem.as_deref().unwrap_or("no majority of the voters has answered: check that they run");
+        let connections: String =
+            self.connection_errors.iter().map(|(peer, error)| format!("; {peer}: {error}")).collect();
+        Error::new(ErrorKind::Unavailable, format!("timed out after {after:?}; {problem}{connections}"))
+    }
+}
+
+impl StateService {
+    /// The periodic work of the service.
+    pub(super) fn check_progress(&mut self, machine: &mut Cluster<CommandLog>) {
+        self.health.check_at = self.now.after(CHECK_INTERVAL);
+        self.health.is_report_due = true;
+
+        self.check_application(machine);
+        self.propose_own(machine);
+        self.fail_late_requests();
+    }
+
+    /// Leaves the leadership to nodes whose applications keep up.
+    fn check_application(&mut self, machine: &mut Cluster<CommandLog>) {
+        let lag = self.lag();
+        let is_stalled = lag >= self.config.timeout;
+        self.health.set_stalled(is_stalled);
+
+        // Rule replica.stall.refuse: A follower refuses to take over sooner than a leader hands over, so an
+        // application that is slow on all nodes causes no election.
+        let refuses = !self.health.is_leader() && lag >= self.config.timeout / 2;
+        // Rule replica.stall.leader: A leader whose application hangs hands over.
+        if is_stalled || refuses {
+            // The machine refuses this request while an earlier handover continues.
+            let _ = machine.request(self.now, cluster::Request::HandOver);
         }
     }
 
-    pub(super) fn unavailable(&self) -> Error {
-        let is_overloaded =
-            self.report.problem.is_none() && self.lag() > self.timeout / (4 * PERIODS_PER_TIMEOUT);
-        if is_overloaded { Error::overloaded() } else { self.report.unavailable(self.timeout) }
+    fn fail_late_requests(&mut self) {
+        // Rule replica.stopping.timeout: Requests time out although the last write of their machine hangs.
+        if self.log.is_stopping {
+            for ticket in self.admission.late_tickets(self.now, self.config.timeout) {
+                self.on_outcome(ticket, replicated::Outcome::Failed(Failure::TimedOut));
+            }
+        }
+        self.lock_waits.expire(self.now);
+        self.expire_watches(self.now);
+
+        // A caller gets one timeout for the log, and another one for the application.
+        let limit = self.config.timeout.saturating_mul(2);
+        let limit_micros = u64::try_from(limit.as_micros()).unwrap_or(u64::MAX);
+        if let Some(cutoff) = self.now.as_micros().checked_sub(limit_micros) {
+            let report = &self.health.report;
+            self.backlog.fail_waiters(Instant::from_micros(cutoff), &|| report.unavailable(limit));
+        }
     }
+
+    /// Answers the polls of watches that are due at this time.
+    pub(super) fn expire_watches(&mut self, due: Instant) {
+        // Rule replica.watch.progress: A node that makes no progress does not tell a watch that it has.
+        let is_stuck = !self.can_serve();
+        let error = is_stuck.then(|| self.obstacle());
+        self.history.expire(due, error.as_ref());
+    }
+
+    /// Notes since when the log waits for the application: to pass on an entry, or to finish a snapshot.
+    pub(super) fn note_waits(&mut self, machine: &Cluster<CommandLog>, conditions: Conditions<'_>) {
+        if let Some(log) = machine.machine() {
+            self.note_overflow(log);
+        }
+
+        let is_full =
+            conditions.is_writing_snapshot() && machine.machine().is_some_and(CommandLog::is_log_nearly_full);
+        self.health.full_since = is_full.then(|| self.health.full_since.unwrap_or(self.now));
+    }
+
+    /// The backlog is small, and the log may hold gigabytes behind it. An application that keeps up with its
+    /// backlog can therefore still be far behind.
+    fn note_overflow(&mut self, log: &CommandLog) {
+        let is_waiting = |overflow: &Overflow| overflow.index > log.applied() && !self.log.lacks_state;
+        // Rule replica.overflow: An entry also waits for the application while the backlog is full.
+        let is_full = !self.backlog.has_capacity();
+        let latest = is_full.then(|| Overflow { index: log.status().commit, since: self.now });
+        self.health.overflow = self.health.overflow.filter(is_waiting).or(latest.filter(is_waiting));
+    }
+
+    pub(super) fn update_report(&mut self, cluster: &cluster::Status, conditions: Conditions<'_>) {
+        self.health.is_report_due = false;
+        self.health.is_current = cluster.can_serve();
+
+        let problems = self.problems(cluster);
+        let problem = own_problem(cluster, &problems, conditions);
+        let connection_errors = conditions.connection_errors();
+        let shown_errors = if problems.is_empty() { Vec::new() } else { connection_errors.clone() };
+        let report = Report {
+            status: Status::new(cluster, self.log.leader, problems, shown_errors),
+            can_serve: self.can_serve(),
+            problem,
+            defect: self.health.defect.clone(),
+            connection_errors,
+        };
+
+        if report != self.health.report {
+            self.health.publisher.on_report(&report);
+            self.health.report = report;
+            self.admission.retry();
+        }
+    }
+
+    fn problems(&self, cluster: &cluster::Status) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        if self.health.is_stalled {
+            problems.push(Problem::Stalled { group: GroupId::default(), stall: Stall::Application });
+        }
+
+        // The cluster learns only with its next tick that the state is back.
+        let is_current = |problem: &&Problem| self.log.lacks_state || **problem != Problem::LostState;
+        problems.extend(cluster.problems.iter().filter(is_current).cloned());
+        problems
+    }
+
+    /// The time for which the application has kept the node waiting.
+    fn lag(&self) -> Duration {
+        let overflow_since = self.health.overflow.map(|overflow| overflow.since);
+        let waits = [self.backlog.due_since(), self.health.full_since, overflow_since];
+        let since = waits.into_iter().flatten().min();
+        since.map_or(Duration::ZERO, |since| self.now.since(since))
+    }
+
+    /// Returns true if the log has a leader, and the application keeps up with the log.
+    pub(super) fn is_open(&self) -> bool {
+        self.applies_log() && self.lag() < self.config.timeout
+    }
+
+    /// Returns true if the log has a leader, and this node applies the entries to the lock table.
+    pub(super) fn applies_log(&self) -> bool {
+        self.log.leader.is_some() && !self.log.lacks_state && self.backlog.has_capacity()
+    }
+
+    /// Returns true if this node serves all requests. `ready`, `health`, clients and watches rely on this.
+    pub(super) fn can_serve(&self) -> bool {
+        self.can_serve_locks() && !self.health.is_stalled && self.difference.is_none()
+    }
+
+    /// As [`can_serve`](Self::can_serve), but the application may be stalled or in dispute. The lock table is
+    /// no part of the application.
+    pub(super) fn can_serve_locks(&self) -> bool {
+        let is_running = self.log.leader.is_some() && !self.log.lacks_state && self.phase == Phase::Running;
+        // Rule replica.serve.current: A node that is behind its cluster serves no client and no watch.
+        let is_current = self.health.is_current;
+        is_running && self.difference.as_ref().map_or(is_current, Difference::is_disputed)
+    }
+
+    /// The reason why this node cannot serve.
+    pub(super) fn obstacle(&self) -> Error {
+        if self.phase != Phase::Running {
+            return StopReason::Shutdown.into();
+        }
+
+        let cause = match (&self.health.report.problem, self.log.leader) {
+            (Some(problem), _) => problem,
+            (None, None) => "this node knows no leader: check that a majority of the voters runs",
+            (None, Some(_)) => "this node joins, leaves or is behind the others: use another one",
+        };
+        Error::new(ErrorKind::Unavailable, cause)
+    }
+
+    /// The error for a request that has timed out before the log had its outcome.
+    pub(super) fn unavailable(&self) -> Error {
+        let report = &self.health.report;
+        let is_slow = self.lag() > self.config.timeout / (4 * PERIODS_PER_TIMEOUT);
+        if is_slow && report.problem.is_none() {
+            Error::overloaded()
+        } else {
+            report.unavailable(self.config.timeout)
+        }
+    }
+}
+
+/// The first problem that fails the health check of this node.
+fn own_problem(
+    cluster: &cluster::Status,
+    problems: &[Problem],
+    conditions: Conditions<'_>,
+) -> Option<String> {
+    if cluster.disk == DiskState::Full {
+        return Some("the disk of this node is full: make space".into());
+    }
+    if let Some(error) = conditions.snapshot_error() {
+        return Some(error.into());
+    }
+
+    let is_of_peer = |problem: &Problem| cluster.member.is_some_and(|(_, id)| problem.concerns_peer(id));
+    // Rule replica.health.peer: The problem of a peer does not fail the health of this node.
+    let own = problems.iter().find(|problem| !is_of_peer(problem));
+    own.map(ToString::to_string)
 }

@@ -6,7 +6,7 @@ use quorate::cluster::{Cluster, Problem};
 
 use super::{NEVER, StateService};
 use crate::replica::applier::Task;
-use crate::replica::{CommandLog, Error, ErrorKind, StateMachine};
+use crate::replica::{CommandLog, Error, ErrorKind};
 use crate::storage::StoredBody;
 
 /// The reason why this node does not trust its state.
@@ -26,13 +26,14 @@ impl Difference {
     }
 }
 
-impl<S: StateMachine> StateService<S> {
+impl StateService {
     pub(super) fn follow_verdict(&mut self, machine: &Cluster<CommandLog>) {
         let Some(log) = machine.machine() else { return };
         // The status shows only after the next tick that a copy has arrived.
         let is_current =
             |problem: &&Problem| log.lacks_state() || !matches!(problem, Problem::Outvoted { .. });
-        let reported = machine.status().problems.iter().find(|it| it.distrusts_state()).filter(is_current);
+        let problems = &machine.status().problems;
+        let reported = problems.iter().find(|problem| problem.distrusts_state()).filter(is_current);
         let known = self.difference.as_ref().map(|difference| &difference.problem);
 
         // The cluster trusts a copy once that is durable, which is before the application has restored it.
@@ -50,7 +51,7 @@ impl<S: StateMachine> StateService<S> {
         self.difference = problem.map(|problem| Difference { problem, has_copy: false });
         // Rule replica.differs.serves: A state that may be wrong answers no read and no command.
         self.backlog.set_refusal(self.difference.as_ref().map(Difference::error));
-        self.is_queue_due = true;
+        self.admission.retry();
         if self.difference.is_some() {
             self.expire_watches(NEVER);
         }
