@@ -1,4 +1,4 @@
-//! The requests that clients and nodes have in common, as data. `docs/internals/reference/wire-format.md`
+//! The requests of clients and the answers of nodes, as data. `docs/internals/reference/wire-format.md`
 //! describes their bytes.
 
 use std::num::NonZeroU32;
@@ -11,9 +11,9 @@ use quorate::{ClusterId, Event, Index, codec};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::Error;
 use super::log::Encoded;
 use super::parcel::Parcel;
+use super::{Error, ErrorKind};
 
 pub(super) const MAX_NAME_BYTES: usize = 128;
 
@@ -28,11 +28,11 @@ pub(super) enum Call {
     Query(String, Parcel),
     /// Asks for an index that includes all commands that were answered before.
     Index,
-    /// The events under a key after an entry. The node may wait for some.
+    /// The events under a key after an entry. The node waits up to `timeout` for some.
     Events {
         key: String,
         after: Index,
-        patience: Duration,
+        timeout: Duration,
     },
 }
 
@@ -78,14 +78,10 @@ pub(super) struct Fence {
     pub(super) token: Token,
 }
 
-impl Call {
-    /// The cluster whose lock the call relies on. Any cluster may close a session that it has inherited.
+impl LockCall {
+    /// The cluster whose session the call relies on. Any cluster may close a session that it has inherited.
     pub(super) fn granting_cluster(&self) -> Option<ClusterId> {
-        match self {
-            Self::Command(command) => command.fence.as_ref().map(|fence| fence.cluster),
-            Self::Lock(call) if !matches!(call.action, Action::Close(_)) => call.cluster,
-            Self::Lock(_) | Self::Query(..) | Self::Index | Self::Events { .. } => None,
-        }
+        self.cluster.filter(|_| !matches!(self.action, Action::Close(_)))
     }
 }
 
@@ -97,4 +93,12 @@ pub(super) const fn owner_of(holder: u64) -> u32 {
 /// Encodes a value of the application. `role` names it in the error, as in "the reply".
 pub(crate) fn encode<T: Serialize + DeserializeOwned>(role: &str, value: &T) -> Result<Bytes, Error> {
     codec::encode_checked(value).map(Bytes::from).map_err(|invalid| Error::encoding(role, invalid))
+}
+
+pub(super) fn check_key(key: &str, max_bytes: usize) -> Result<(), Error> {
+    if key.len() > max_bytes {
+        let message = format!("the key is too long: shorten it to {max_bytes} bytes");
+        return Err(Error::new(ErrorKind::Refused, message));
+    }
+    Ok(())
 }

@@ -45,8 +45,13 @@ impl Comparisons {
 
     /// Returns what this node computes for a comparison in its log.
     pub(super) fn on_compared(&mut self, now: Instant) -> Comparison {
-        self.changed_at = self.resting_until.filter(|until| now < *until).and(Some(now));
-        if self.changed_at.is_some() { Comparison::Replies } else { Comparison::All }
+        if self.resting_until.is_some_and(|until| now < until) {
+            // The state is not hashed now, so another comparison stays due.
+            self.changed_at = Some(now);
+            return Comparison::Replies;
+        }
+        self.changed_at = None;
+        Comparison::All
     }
 
     /// A job that has computed digests has taken this long.
@@ -65,6 +70,9 @@ impl Comparisons {
     }
 
     pub(super) fn on_proposed(&mut self, now: Instant) {
-        (self.opened_at, self.changed_at) = (None, self.changed_at.and(Some(now)));
+        self.opened_at = None;
+        if self.changed_at.is_some() {
+            self.changed_at = Some(now);
+        }
     }
 }

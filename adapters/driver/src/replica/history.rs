@@ -8,7 +8,7 @@ use super::call::Answer;
 use super::{Error, ErrorKind};
 use crate::node::Reply;
 
-/// What an event counts besides its key and its value.
+/// The size of an event without its key and its value.
 const EVENT_BYTES: usize = 96;
 /// An answer ends with the entry in which it has reached this size, or has passed this many events.
 const MAX_ANSWER_BYTES: usize = 256 << 10;
@@ -18,42 +18,45 @@ const MAX_SCANNED_IN_STEP: usize = 1 << 17;
 const MAX_WATCHERS: usize = 1 << 16;
 
 pub(super) struct History {
-    /// Those of all entries after `floor`, up to `applied`.
+    /// The events of all entries after `floor`, up to `applied`.
     events: VecDeque<(Index, Event)>,
     floor: Index,
     applied: Index,
     size_bytes: usize,
     max_bytes: usize,
-    /// By key. No event up to `applied` is for them.
+    /// The watchers by key. They have seen all their events up to `applied`.
     watchers: BTreeMap<String, Vec<Watcher>>,
     watcher_count: usize,
     /// The events that this step has looked at.
-    pub(super) scanned: usize,
+    scanned: usize,
     /// The release of this node, which has encoded the events.
     release: u8,
 }
 
 struct Watcher {
     after: Index,
-    /// The time at which it learns how far the node is.
+    /// The time at which the watcher gets an answer even without events.
     until: Instant,
     reply: Reply<Result<Answer, Error>>,
 }
 
 impl History {
     pub(super) fn new(max_bytes: usize, release: u8) -> Self {
-        let (events, watchers, (floor, applied)) = (VecDeque::new(), BTreeMap::new(), Default::default());
         Self {
-            events,
-            floor,
-            applied,
+            events: VecDeque::new(),
+            floor: Index::default(),
+            applied: Index::default(),
             size_bytes: 0,
             max_bytes,
-            watchers,
+            watchers: BTreeMap::new(),
             watcher_count: 0,
             scanned: 0,
             release,
         }
+    }
+
+    pub(super) const fn end_step(&mut self) {
+        self.scanned = 0;
     }
 
     /// Answers with the events under a key after an entry, as soon as there are any.
@@ -66,17 +69,20 @@ impl History {
     ) {
         // Rule replica.watch.gap: A watch fails rather than skip an event.
         if after < self.floor {
-            let (after, floor) = (after.get(), self.floor.get());
+            let after = after.get();
+            let floor = self.floor.get();
             let message = format!(
                 "the events after entry {after} are gone, and this node has those after {floor}: read the \
                  state, and watch from its index"
             );
             reply.answer(Err(Error::new(ErrorKind::TooOld, message)));
             return;
-        } else if self.scanned >= MAX_SCANNED_IN_STEP || self.watcher_count >= MAX_WATCHERS {
+        }
+        if self.scanned >= MAX_SCANNED_IN_STEP || self.watcher_count >= MAX_WATCHERS {
             reply.answer(Err(Error::overloaded()));
             return;
         }
+
         let (through, events) = self.collect(&key, after);
         if events.is_empty() && through >= self.applied {
             self.watchers.entry(key).or_default().push(Watcher { after, until, reply });
@@ -88,26 +94,35 @@ impl History {
 
     /// The state has the entries up to `applied` now. These are their events, or only those after a `gap`.
     pub(super) fn on_applied(&mut self, applied: Index, events: Vec<(Index, Event)>, gap: Option<Index>) {
-        let (before, mut woken) = (std::mem::replace(&mut self.applied, applied), Vec::new());
+        let before = self.applied;
+        self.applied = applied;
+
+        let mut woken = Vec::new();
         if let Some(floor) = gap {
-            (self.events, self.size_bytes, self.floor) = (VecDeque::new(), 0, floor);
+            self.events = VecDeque::new();
+            self.size_bytes = 0;
+            self.floor = floor;
             woken.extend(std::mem::take(&mut self.watchers));
         }
         for (index, event) in events {
-            woken.extend(levels(event.key()).filter_map(|key| self.watchers.remove_entry(key)));
+            for key in levels(event.key()) {
+                woken.extend(self.watchers.remove_entry(key));
+            }
             self.size_bytes += EVENT_BYTES + event.size_bytes();
             self.events.push_back((index, event));
         }
+
         for (key, watchers) in woken {
             self.watcher_count -= watchers.len();
-            watchers
-                .into_iter()
-                .for_each(|it| self.watch(key.clone(), it.after.max(before), it.until, it.reply));
+            for watcher in watchers {
+                self.watch(key.clone(), watcher.after.max(before), watcher.until, watcher.reply);
+            }
         }
-        while self.size_bytes > self.max_bytes
-            && let Some((index, event)) = self.events.pop_front()
-        {
-            (self.floor, self.size_bytes) = (index, self.size_bytes - EVENT_BYTES - event.size_bytes());
+
+        while self.size_bytes > self.max_bytes {
+            let Some((index, event)) = self.events.pop_front() else { break };
+            self.floor = index;
+            self.size_bytes -= EVENT_BYTES + event.size_bytes();
         }
     }
 
@@ -115,7 +130,8 @@ impl History {
     /// far the node is, or get the `error` of a node that makes no progress.
     pub(super) fn expire(&mut self, now: Instant, error: Option<&Error>) {
         self.watchers.retain(|_, watchers| {
-            for watcher in watchers.extract_if(.., |it| it.until <= now || !it.reply.is_waiting()) {
+            let has_ended = |watcher: &mut Watcher| watcher.until <= now || !watcher.reply.is_waiting();
+            for watcher in watchers.extract_if(.., has_ended) {
                 let through = watcher.after.max(self.applied);
                 let progress = Answer::Events { release: self.release, through, events: Vec::new() };
                 watcher.reply.answer(error.cloned().map_or(Ok(progress), Err));
@@ -127,13 +143,17 @@ impl History {
 
     /// Returns the next events under a key, and the entry up to which they are complete.
     fn collect(&mut self, key: &str, after: Index) -> (Index, Vec<(Index, Event)>) {
-        let (mut found, mut size_bytes, mut through) = (Vec::new(), 0, after);
+        let mut found = Vec::new();
+        let mut size_bytes = 0;
+        let mut through = after;
+
         let start = self.events.partition_point(|(index, _)| *index <= after);
         for (scanned, (index, event)) in self.events.range(start..).enumerate() {
             if *index > through && (size_bytes >= MAX_ANSWER_BYTES || scanned >= MAX_SCANNED) {
                 return (through, found);
             }
-            (through, self.scanned) = (*index, self.scanned + 1);
+            through = *index;
+            self.scanned += 1;
             if levels(event.key()).any(|level| level == key) {
                 size_bytes += EVENT_BYTES + event.size_bytes();
                 found.push((*index, event.clone()));
@@ -143,7 +163,8 @@ impl History {
     }
 }
 
-/// The keys that cover an event: the empty one, each part of its own up to a slash, and its own.
+/// The keys that cover an event: the empty key, each prefix of the event's key that ends with a slash, and
+/// the event's key.
 fn levels(key: &str) -> impl Iterator<Item = &str> {
     key.match_indices('/').map(|(at, _)| &key[..=at]).chain(["", key])
 }

@@ -1,5 +1,6 @@
 //! What the handles of a replica see without a request: its status, its changes, and its progress.
 
+use std::any::Any;
 use std::collections::VecDeque;
 use std::fmt;
 use std::pin::Pin;
@@ -11,13 +12,12 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt};
 use quorate::{EntryMeta, Index, raft};
 
-use super::applier::Applied;
-use super::service::{Observer, Report};
+use super::service::Report;
 use super::{StateMachine, Status};
 use crate::monitoring::Histogram;
 use crate::sync::{Monitor, lock};
 
-/// The changes that wait for one receiver, and their size. Receivers share their memory.
+/// The most changes that wait for one receiver, and their size. Receivers share their memory.
 const MAX_CHANGES: usize = 4096;
 const MAX_CHANGE_BYTES: usize = 16 << 20;
 
@@ -26,7 +26,7 @@ const MAX_CHANGE_BYTES: usize = 16 << 20;
 pub enum Change<C, R> {
     /// A command was applied, whichever node had received it. A [refused](super::Refusal) one is no change.
     Applied {
-        /// Its index and its time.
+        /// The index and the time of the command.
         entry: EntryMeta,
         /// A copy of the command, as this node has decoded it.
         command: C,
@@ -38,22 +38,32 @@ pub enum Change<C, R> {
     Skipped,
 }
 
-type ChangeOf<S> = Change<<S as StateMachine>::Command, <S as StateMachine>::Reply>;
-type Receiver<S> = Weak<Monitor<Changes<ChangeOf<S>>>>;
-
 /// A stream of changes or of statuses. It ends when the node has stopped.
 pub struct Updates<T>(Mutex<BoxStream<'static, T>>);
 
+/// A [`Change`] without its types.
+#[derive(Clone)]
+pub(super) enum AnyChange {
+    Applied { change: Arc<dyn Any + Send + Sync>, size_bytes: usize },
+    Skipped,
+}
+
 /// What the node has published.
-pub(super) struct Published<S: StateMachine> {
-    /// With true once the node has stopped.
-    pub(super) report: Monitor<(Report, bool)>,
+pub(super) struct Published {
+    pub(super) latest: Monitor<Latest>,
     /// The last entry that the state has, or `None` once the node has stopped.
     pub(super) applied: Monitor<Option<Index>>,
     /// `None` once the node has stopped.
-    receivers: Mutex<Option<Vec<Receiver<S>>>>,
+    receivers: Mutex<Option<Vec<Weak<Monitor<Changes>>>>>,
     pub(super) progress: Mutex<Progress>,
     pub(super) commits: Histogram,
+}
+
+#[derive(Default)]
+pub(super) struct Latest {
+    pub(super) report: Report,
+    /// No further report will come.
+    pub(super) has_ended: bool,
 }
 
 /// Figures for metrics.
@@ -67,20 +77,21 @@ pub(super) struct Progress {
 }
 
 /// The changes that one receiver has not taken.
-struct Changes<T> {
+#[derive(Default)]
+struct Changes {
     has_gap: bool,
-    waiting: VecDeque<(Arc<T>, usize)>,
+    waiting: VecDeque<AnyChange>,
     size_bytes: usize,
     has_ended: bool,
 }
 
-/// The node's end. The streams end when it is dropped.
-pub(super) struct Publisher<S: StateMachine>(pub(super) Arc<Published<S>>);
+/// The node's end of [`Published`]. No method blocks. The streams end when it is dropped.
+pub(super) struct Publisher(pub(super) Arc<Published>);
 
-impl<S: StateMachine> Published<S> {
+impl Published {
     pub(super) fn new() -> Self {
         Self {
-            report: Monitor::default(),
+            latest: Monitor::default(),
             applied: Monitor::new(Some(Index::default())),
             receivers: Mutex::new(Some(Vec::new())),
             progress: Mutex::default(),
@@ -90,105 +101,146 @@ impl<S: StateMachine> Published<S> {
 
     pub(super) fn statuses(self: Arc<Self>) -> Updates<Status> {
         Updates::new(stream::unfold((self, None), async |(published, seen): (Arc<Self>, Option<Status>)| {
-            let next = |(report, has_ended): &mut (Report, bool)| match seen.as_ref() != Some(&report.status)
-            {
-                true => Some(Some(report.status.clone())),
-                false => has_ended.then_some(None),
-            };
-            let status = published.report.until(next).await?;
+            let status = published.next_status(seen.as_ref()).await?;
             Some((status.clone(), (published, Some(status))))
         }))
     }
 
-    pub(super) fn changes(&self) -> Updates<ChangeOf<S>> {
+    /// Waits for a status that differs from `seen`. Returns `None` once the node has stopped.
+    async fn next_status(&self, seen: Option<&Status>) -> Option<Status> {
+        let next = |latest: &mut Latest| {
+            if seen != Some(&latest.report.status) {
+                return Some(Some(latest.report.status.clone()));
+            }
+            latest.has_ended.then_some(None)
+        };
+        self.latest.until(next).await
+    }
+
+    pub(super) fn changes<S: StateMachine>(&self) -> Updates<Change<S::Command, S::Reply>> {
+        Updates::new(stream::unfold(self.subscribe(), async |changes: Arc<Monitor<Changes>>| {
+            let change = match changes.until(Changes::take).await? {
+                AnyChange::Applied { change, .. } => {
+                    Arc::unwrap_or_clone(change.downcast().expect("the handle has the type of its state"))
+                }
+                AnyChange::Skipped => Change::Skipped,
+            };
+            Some((change, changes))
+        }))
+    }
+
+    fn subscribe(&self) -> Arc<Monitor<Changes>> {
         let mut receivers = lock(&self.receivers);
-        let (waiting, has_ended) = (VecDeque::new(), receivers.is_none());
-        let changes = Arc::new(Monitor::new(Changes { has_gap: false, waiting, size_bytes: 0, has_ended }));
+        let changes =
+            Arc::new(Monitor::new(Changes { has_ended: receivers.is_none(), ..Changes::default() }));
         if let Some(receivers) = &mut *receivers {
             receivers.retain(|receiver| receiver.strong_count() > 0);
             receivers.push(Arc::downgrade(&changes));
         }
-        Updates::new(stream::unfold(changes, async |changes: Arc<Monitor<Changes<ChangeOf<S>>>>| {
-            let change = changes.until(Changes::take).await?;
-            Some((Arc::unwrap_or_clone(change), changes))
-        }))
-    }
-
-    /// Calls `make` only if there are receivers.
-    fn send(&self, make: impl FnOnce() -> Vec<(Arc<ChangeOf<S>>, usize)>) {
-        let mut receivers = lock(&self.receivers);
-        let Some(receivers) = receivers.as_mut().filter(|receivers| !receivers.is_empty()) else { return };
-        let new = make();
-        receivers
-            .retain(|receiver| receiver.upgrade().map(|it| it.update(|changes| changes.add(&new))).is_some());
+        changes
     }
 }
 
-impl<C, R> Changes<Change<C, R>> {
-    fn add(&mut self, new: &[(Arc<Change<C, R>>, usize)]) {
+impl AnyChange {
+    const fn size_bytes(&self) -> usize {
+        match self {
+            Self::Applied { size_bytes, .. } => *size_bytes,
+            Self::Skipped => 0,
+        }
+    }
+}
+
+impl Changes {
+    fn add(&mut self, new: &[AnyChange]) {
         self.waiting.extend(new.iter().cloned());
-        self.size_bytes += new.iter().map(|(_, bytes)| bytes).sum::<usize>();
-        // Rule replica.changes.bounded: A receiver that is not polled keeps a limited number of bytes.
-        while self.waiting.len() > MAX_CHANGES || self.size_bytes > MAX_CHANGE_BYTES && self.waiting.len() > 1
-        {
-            self.size_bytes -= self.waiting.pop_front().map_or(0, |(_, bytes)| bytes);
+        self.size_bytes += new.iter().map(AnyChange::size_bytes).sum::<usize>();
+
+        while self.is_overfull() {
+            self.pop();
             self.has_gap = true;
         }
     }
 
-    /// Returns `Some(None)` at the end.
-    fn take(&mut self) -> Option<Option<Arc<Change<C, R>>>> {
-        if std::mem::take(&mut self.has_gap) {
-            return Some(Some(Arc::new(Change::Skipped)));
+    fn is_overfull(&self) -> bool {
+        // Rule replica.changes.bounded: A receiver that is not polled keeps a limited number of bytes.
+        let is_too_large = self.size_bytes > MAX_CHANGE_BYTES && self.waiting.len() > 1;
+        is_too_large || self.waiting.len() > MAX_CHANGES
+    }
+
+    fn pop(&mut self) -> Option<AnyChange> {
+        let change = self.waiting.pop_front()?;
+        self.size_bytes -= change.size_bytes();
+        Some(change)
+    }
+
+    /// Returns `None` while the receiver has to wait, and `Some(None)` at the end of the stream.
+    fn take(&mut self) -> Option<Option<AnyChange>> {
+        if self.has_gap {
+            self.has_gap = false;
+            return Some(Some(AnyChange::Skipped));
         }
-        let Some((change, bytes)) = self.waiting.pop_front() else { return self.has_ended.then_some(None) };
-        self.size_bytes -= bytes;
-        Some(Some(change))
+
+        let change = self.pop();
+        (change.is_some() || self.has_ended).then_some(change)
     }
 }
 
-impl<S: StateMachine> Observer<S> for Publisher<S> {
-    fn on_applied(&mut self, commands: &[Applied<S>], index: Index) {
-        let copy = |Applied { entry, command, reply, size_bytes }: &Applied<S>| {
-            let reply = reply.as_ref().ok()?.clone();
-            Some((Arc::new(Change::Applied { entry: *entry, command: command.clone(), reply }), *size_bytes))
-        };
-        if !commands.is_empty() {
-            self.0.send(|| commands.iter().filter_map(copy).collect());
+impl Publisher {
+    /// Sends changes to all receivers. Calls `make` only if there are any, because it clones commands.
+    pub(super) fn on_changes(&self, make: impl FnOnce() -> Vec<AnyChange>) {
+        let mut receivers = lock(&self.0.receivers);
+        let Some(receivers) = receivers.as_mut().filter(|receivers| !receivers.is_empty()) else { return };
+        receivers.retain(|receiver| receiver.strong_count() > 0);
+
+        let new = make();
+        for receiver in receivers.iter().filter_map(Weak::upgrade) {
+            receiver.update(|changes| changes.add(&new));
         }
+    }
+
+    /// Tells the receivers of changes that commands are missing.
+    pub(super) fn on_skipped(&self) {
+        self.on_changes(|| vec![AnyChange::Skipped]);
+    }
+
+    /// The state has the entries up to `index` now.
+    pub(super) fn on_applied(&self, index: Index) {
         if self.0.applied.read(|applied| *applied != Some(index)) {
             self.0.applied.update(|applied| *applied = Some(index));
         }
     }
 
-    fn on_skipped(&mut self) {
-        self.0.send(|| vec![(Arc::new(Change::Skipped), 0)]);
+    pub(super) fn on_report(&self, report: &Report) {
+        self.0.latest.update(|latest| latest.report.clone_from(report));
     }
 
-    fn on_report(&mut self, report: &Report) {
-        self.0.report.update(|(published, _)| published.clone_from(report));
-    }
-
-    fn on_committed(&mut self, took: Duration) {
+    /// The log has taken this long for a command.
+    pub(super) fn on_committed(&self, took: Duration) {
         self.0.commits.record(took);
     }
 
-    fn on_progress(&mut self, raft: Option<raft::Status>, delivered: Index) {
-        let (mut progress, leader) = (lock(&self.0.progress), |raft: Option<raft::Status>| raft?.leader);
-        let is_new = leader(raft).is_some() && leader(raft) != leader(progress.raft);
-        *progress = Progress { raft, delivered, leader_changes: progress.leader_changes + u64::from(is_new) };
+    /// Publishes the state of the log, and the last entry that the log has passed on.
+    pub(super) fn on_progress(&self, raft: Option<raft::Status>, delivered: Index) {
+        let mut progress = lock(&self.0.progress);
+        let leader = raft.and_then(|raft| raft.leader);
+        if leader.is_some() && leader != progress.raft.and_then(|raft| raft.leader) {
+            progress.leader_changes += 1;
+        }
+
+        progress.raft = raft;
+        progress.delivered = delivered;
     }
 }
 
-impl<S: StateMachine> Drop for Publisher<S> {
+impl Drop for Publisher {
     fn drop(&mut self) {
         let receivers = lock(&self.0.receivers).take().unwrap_or_default();
-        receivers
-            .iter()
-            .filter_map(Weak::upgrade)
-            .for_each(|it| it.update(|changes| changes.has_ended = true));
+        for receiver in receivers.iter().filter_map(Weak::upgrade) {
+            receiver.update(|changes| changes.has_ended = true);
+        }
+
         self.0.applied.update(|applied| *applied = None);
-        self.0.report.update(|(_, has_ended)| *has_ended = true);
+        self.0.latest.update(|latest| latest.has_ended = true);
     }
 }
 

@@ -12,13 +12,11 @@ use quorate::client::{self, Heartbeat, MAX_REQUESTS, Refusal, Remedy, WINDOW_BYT
 use quorate::cluster::NodeState;
 use quorate::codec::{self, Malformed};
 
-use super::StateService;
+use super::{Phase, StateService};
 use crate::network::{ClientConnections, ConnectionId};
-use crate::node::{Caller, StopReason};
-use crate::replica::backlog::Waiter;
+use crate::node::{Caller, Reply, StopReason};
 use crate::replica::call::{Answer, Call, Response, owner_of};
-use crate::replica::submission::{Request, RequestKind};
-use crate::replica::{Error, ErrorKind, StateMachine};
+use crate::replica::{Error, ErrorKind};
 use crate::sync::lock;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
@@ -36,18 +34,19 @@ pub(super) struct Clients {
     connected: BTreeMap<ConnectionId, Client>,
     /// The calls that have ended since the last step.
     outbox: Outbox,
-    /// Of all requests that the node has, also those of clients that have left.
+    /// The size of all requests that the node has, also of those of clients that have left.
     request_bytes: Arc<AtomicUsize>,
     heartbeat_at: Instant,
     was_ready: bool,
-    /// The last query that the present job has begun, and that at the last heartbeat.
+    /// The last query that the running job has begun.
     running: Arc<Mutex<Option<Ticket>>>,
+    /// The value of `running` at the last heartbeat.
     ran: Option<Ticket>,
 }
 
 #[derive(Default)]
 struct Client {
-    /// Each of its calls has a weak reference to this, and so notices when the client has left.
+    /// Each call of the client has a weak reference to this, and so notices when the client has left.
     life: Arc<()>,
     requests: usize,
     request_bytes: usize,
@@ -104,15 +103,17 @@ impl Caller<Result<Answer, Error>> for RemoteCaller {
     }
 }
 
-impl<S: StateMachine> StateService<S> {
+impl StateService {
     pub(super) fn read_from_client(&mut self, id: ConnectionId, message: &[u8]) -> Result<(), Malformed> {
         let client::Request { number, id: command_id, mut call } = codec::decode_exact(message)?;
         let client = self.clients.connected.get_mut(&id).ok_or(Malformed::Content)?;
-        // A node may still have as many requests as the client has given up.
+
+        // The limits leave a margin, because the node may still have requests that the client has given up.
         // Rule replica.client.flood: A client has a limited number of requests, and of bytes.
         if client.requests >= 2 * MAX_REQUESTS || client.request_bytes >= 4 * WINDOW_BYTES {
             return Err(Malformed::Content);
         }
+
         match &mut call {
             Call::Command(command) => command.id = command_id.map(Box::new),
             Call::Lock(call) => {
@@ -132,11 +133,10 @@ impl<S: StateMachine> StateService<S> {
     fn call_for(&mut self, ticket: Ticket, call: Call) {
         let Clients { connected, outbox, request_bytes, running, .. } = &mut self.clients;
         let Some(client) = connected.get_mut(&ticket.client) else { return };
-        (client.requests, client.request_bytes) =
-            (client.requests + 1, client.request_bytes + ticket.size_bytes);
-        let is_full = request_bytes.fetch_add(ticket.size_bytes, Ordering::Relaxed) >= MAX_REQUEST_BYTES;
-        // A lease would end if its renewals were refused, so calls for locks pass during overload.
-        let is_exempt = matches!(call, Call::Lock(_));
+        client.requests += 1;
+        client.request_bytes += ticket.size_bytes;
+        let total_bytes = request_bytes.fetch_add(ticket.size_bytes, Ordering::Relaxed);
+
         let caller = RemoteCaller {
             ticket,
             life: Arc::downgrade(&client.life),
@@ -144,16 +144,17 @@ impl<S: StateMachine> StateService<S> {
             request_bytes: Arc::clone(request_bytes),
         };
         let tracker = Tracker { ticket, life: Arc::downgrade(&client.life), running: Arc::clone(running) };
-        let waiter = Waiter { arrived_at: self.now, reply: Box::new(caller) };
+        let reply: Reply<_> = Box::new(caller);
 
-        if self.is_shutting_down {
-            waiter.fail(StopReason::Shutdown.into());
-        } else if is_full && !is_exempt || !self.has_room_for_clients(is_exempt) {
-            waiter.fail(Error::overloaded());
-        } else if let Call::Query(name, query) = call {
-            self.on_query(&name, query, waiter, Some(tracker));
+        // A lease would expire if its renewals were refused, so lock calls pass during overload.
+        let is_lock_call = matches!(call, Call::Lock(_));
+        let lacks_space = total_bytes >= MAX_REQUEST_BYTES && !is_lock_call;
+        if self.phase != Phase::Running {
+            reply.answer(Err(StopReason::Shutdown.into()));
+        } else if lacks_space || !self.has_capacity_for_client(is_lock_call) {
+            reply.answer(Err(Error::overloaded()));
         } else {
-            self.take_request(Request(RequestKind::Call(call, waiter.reply)));
+            self.on_call(call, reply, tracker);
         }
     }
 
@@ -202,8 +203,9 @@ impl<S: StateMachine> StateService<S> {
     ) {
         let Ticket { client: id, number, size_bytes } = ticket;
         let Some(client) = self.clients.connected.get_mut(&id) else { return };
-        (client.requests, client.request_bytes) = (client.requests - 1, client.request_bytes - size_bytes);
-        let version = self.delivered.version;
+        client.requests -= 1;
+        client.request_bytes -= size_bytes;
+        let version = self.log.delivered.version;
 
         // A client that does not read gets a short refusal in the place of an answer. It can safely repeat
         // the call, even if that has had its effect.
@@ -211,33 +213,29 @@ impl<S: StateMachine> StateService<S> {
         let result = result
             .and_then(|answer| if is_behind { Err(Error::overloaded().in_doubt()) } else { Ok(answer) });
         let is_watch = matches!(result, Ok(Answer::Events { .. }));
-        if !connections.send(id, &Response::Reply { number, version, result: result.map_err(refusal) }) {
-            let error = match is_watch {
-                true => Error::new(
-                    ErrorKind::TooOld,
-                    "the events of one entry have more than 8 MiB: read the state, and watch from its index",
-                ),
-                false => {
-                    Error::new(ErrorKind::Refused, "the answer has more than 8 MiB: ask for less at once")
-                }
-            };
-            connections.send(
-                id,
-                &Response::Reply {
-                    number,
-                    version,
-                    result: Err(Refusal { error, is_in_doubt: true, remedy: Remedy::None }),
-                },
-            );
+        let is_sent =
+            connections.send(id, &Response::Reply { number, version, result: result.map_err(refusal) });
+        if is_sent {
+            return;
         }
+
+        let error = if is_watch {
+            let message =
+                "the events of one entry have more than 8 MiB: read the state, and watch from its index";
+            Error::new(ErrorKind::TooOld, message)
+        } else {
+            Error::new(ErrorKind::Refused, "the answer has more than 8 MiB: ask for less at once")
+        };
+        let result = Err(Refusal { error, is_in_doubt: true, remedy: Remedy::None });
+        connections.send(id, &Response::Reply { number, version, result });
     }
 
     fn heartbeat(&self) -> Response {
-        let Some(cluster) = self.cluster else { return Response::NotReady(self.obstacle()) };
-        let heartbeat = Heartbeat { cluster, version: self.delivered.version, index: self.committed };
+        let Some(cluster) = self.log.cluster else { return Response::NotReady(self.obstacle()) };
+        let heartbeat = Heartbeat { cluster, version: self.log.delivered.version, index: self.log.committed };
 
         if self.can_serve() {
-            let members = self.report.status.members.iter();
+            let members = self.health.report.status.members.iter();
             let active = members.filter(|member| member.state == NodeState::Active);
             Response::Ready(heartbeat, active.map(|member| member.address.clone()).collect())
         } else if self.can_serve_locks() {
@@ -269,11 +267,11 @@ impl Clients {
 
     fn limit_unsent(&self, connections: &mut ClientConnections<'_>) {
         let sizes = self.connected.keys().map(|id| (connections.unsent_bytes(*id), *id));
-        let (total, largest) = (sizes.clone().map(|(bytes, _)| bytes).sum::<usize>(), sizes.max());
+        let total_bytes: usize = sizes.clone().map(|(bytes, _)| bytes).sum();
+        let Some((largest_bytes, id)) = sizes.max() else { return };
+
         // Rule replica.client.unread: Clients that do not read keep a limited number of bytes.
-        if let Some((_, id)) =
-            largest.filter(|(bytes, _)| total > MAX_TOTAL_UNSENT_BYTES || *bytes > 3 * MAX_UNSENT_BYTES)
-        {
+        if total_bytes > MAX_TOTAL_UNSENT_BYTES || largest_bytes > 3 * MAX_UNSENT_BYTES {
             connections.close(id);
             self.limit_unsent(connections);
         }

@@ -1,0 +1,165 @@
+//! Copies of the state, for snapshots and for backups.
+//!
+//! The snapshot of a state in memory waits until a quorum has confirmed that state. A snapshot replaces the
+//! commands that a corrected program would have to replay, and peers copy it. So the node causes a comparison
+//! first. The snapshot goes ahead without a confirmation after a timeout, because peers may run another
+//! release. It does not wait if no majority runs, or if the log or the disk is full.
+
+use std::io;
+use std::time::Duration;
+
+use quorate::cluster::{Cluster, DiskState, Role, Status};
+use quorate::{GroupId, Index, Instant, Position, Snapshot};
+
+use super::StateService;
+use crate::node::{Order, Reply, StopReason};
+use crate::replica::applier::{Backup, Frozen, Purpose, Task};
+use crate::replica::{CommandLog, Error};
+use crate::storage::{Body, StoredBody};
+
+/// The longest wait. It exceeds the time that a cluster takes to report a dispute.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
+/// A node that has just hashed its state skips that for a while, so one comparison may not be enough.
+const COMPARISON_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(Default)]
+pub(super) struct Snapshots {
+    held: Option<HeldSnapshot>,
+    /// The body of the snapshot whose head the machine loads in this step.
+    pub(super) loading: Option<StoredBody>,
+    /// The callers that have asked for a backup in this step.
+    pub(super) backups: Vec<Reply<Result<Frozen, Error>>>,
+}
+
+/// A snapshot that waits for a comparison.
+struct HeldSnapshot {
+    /// The last command in the snapshot.
+    index: Index,
+    /// `None` while the application copies its state.
+    body: Option<Body>,
+    compare_at: Instant,
+    expires_at: Instant,
+}
+
+impl Snapshots {
+    pub(super) const fn is_held(&self) -> bool {
+        self.held.is_some()
+    }
+
+    /// A comparison is on its way, and may confirm the held snapshot.
+    pub(super) fn on_comparison(&mut self, now: Instant) {
+        if let Some(held) = &mut self.held {
+            held.compare_at = now.after(COMPARISON_INTERVAL);
+        }
+    }
+
+    /// Drops all work for a machine that has stopped.
+    pub(super) fn abandon(&mut self, error: &Error) {
+        self.held = None;
+        self.loading = None;
+        for reply in self.backups.drain(..) {
+            reply.answer(Err(error.clone()));
+        }
+    }
+}
+
+impl StateService {
+    /// The machine has asked for a snapshot. The snapshot of a state on disk does not wait, because no replay
+    /// rebuilds such a state.
+    pub(super) fn hold_snapshot(&mut self) {
+        // Rule replica.snapshot.confirmed: A snapshot replaces the log only once a quorum confirms its state.
+        if !self.config.state_type.is_durable {
+            self.snapshots.held = Some(HeldSnapshot {
+                index: self.log.last_command,
+                body: None,
+                compare_at: self.now,
+                expires_at: self.now.after(CONFIRMATION_TIMEOUT),
+            });
+        }
+
+        // The followers write their snapshots at about the same entry, and share the leader's comparison.
+        if self.snapshots.is_held() && self.health.is_leader() {
+            self.health.check_at = self.now;
+        }
+    }
+
+    pub(super) fn on_snapshot_body(&mut self, body: io::Result<Body>) {
+        match (&mut self.snapshots.held, body) {
+            (Some(held), Ok(body)) => held.body = Some(body),
+            (_, body) => {
+                self.snapshots.held = None;
+                self.orders.push_back(Order::Body(body));
+            }
+        }
+    }
+
+    pub(super) fn needs_confirmation(&self, machine: &Cluster<CommandLog>) -> bool {
+        let Some(held) = &self.snapshots.held else { return false };
+        machine.confirmed(GroupId::default()) < held.index && self.now >= held.compare_at
+    }
+
+    /// Passes the held snapshot on once its wait has ended, or fails it if the state may be wrong.
+    pub(super) fn release_snapshot(&mut self, machine: &Cluster<CommandLog>) {
+        let Some(held) = &mut self.snapshots.held else { return };
+        let needs_space = machine.status().disk != DiskState::Ample || machine.machine().is_some_and(is_full);
+        let is_confirmed = machine.confirmed(GroupId::default()) >= held.index;
+        let is_hopeless = self.now >= held.expires_at || lacks_majority(machine.status());
+        if !(is_confirmed || is_hopeless || needs_space || self.difference.is_some()) {
+            return;
+        }
+
+        let Some(body) = held.body.take() else { return };
+        self.snapshots.held = None;
+        let body = match &self.difference {
+            Some(difference) if !needs_space => Err(io::Error::other(difference.error())),
+            Some(_) | None => Ok(body),
+        };
+        self.orders.push_back(Order::Body(body));
+    }
+
+    /// Copies the machine for each backup, and asks the application for a copy of the state. The machine has
+    /// to be without outputs: only then does the backlog have all that the machine has applied or loaded.
+    pub(super) fn begin_backups(&mut self, machine: &Cluster<CommandLog>) {
+        for reply in std::mem::take(&mut self.snapshots.backups) {
+            match self.copy_log(machine) {
+                Ok((last, head)) => {
+                    let purpose = Purpose::Backup(Backup { last, head, reply });
+                    self.backlog.add_task(self.now, Task::Copy { needs_state: true, purpose });
+                }
+                Err(error) => {
+                    reply.answer(Err(error));
+                }
+            }
+        }
+    }
+
+    /// Returns the last applied entry, and the head of a snapshot at that entry.
+    fn copy_log(&self, machine: &Cluster<CommandLog>) -> Result<(Position, Vec<u8>), Error> {
+        // A state that may be wrong is not copied to a backup.
+        if let Some(difference) = &self.difference {
+            return Err(difference.error());
+        }
+        let log = machine.machine().ok_or(StopReason::NotMember)?;
+        if !self.backlog.has_capacity() {
+            return Err(Error::overloaded());
+        }
+
+        let mut head = Vec::new();
+        log.snapshot().write(&mut head).expect("a vector has space");
+        Ok((Position { term: log.status().term, index: log.applied() }, head))
+    }
+}
+
+/// The survivor of two voters has no majority, and its new peer waits for a snapshot.
+fn lacks_majority(status: &Status) -> bool {
+    let voters = status.nodes.iter().filter(|node| node.is_in_groups && node.row.role == Role::Voter);
+    let voters = voters.filter(|node| node.row.joining.is_none());
+    let silent = voters.clone().filter(|node| !node.is_live).count();
+    silent > 0 && 2 * silent >= voters.count()
+}
+
+/// Returns true if the log accepts no further command until a snapshot has replaced a part of it.
+fn is_full(log: &CommandLog) -> bool {
+    log.is_log_nearly_full()
+        && log.disk_usage().is_none_or(|(used_bytes, limit_bytes)| used_bytes >= limit_bytes)
+}
