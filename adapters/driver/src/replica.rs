@@ -31,16 +31,18 @@ mod log;
 mod metrics;
 mod node_port;
 mod parcel;
+mod port;
 mod query;
 #[cfg(feature = "redb")]
 pub mod redb;
 mod refusal;
 mod remote;
+mod request;
 mod service;
 mod state_directory;
 mod state_machine;
+mod state_type;
 mod status;
-mod submission;
 #[cfg(test)]
 mod tests;
 mod updates;
@@ -82,7 +84,7 @@ use crate::node::StopReason;
 /// when the last one is dropped.
 #[must_use = "dropping a replica stops it as in a crash"]
 pub struct Replica<S: StateMachine, R: ReplicaRuntime> {
-    node: Arc<Node<StateService<S>, R>>,
+    node: Arc<Node<StateService, R>>,
     handle: R::ReplicaHandle<S>,
 }
 
@@ -113,7 +115,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Replica<S, R> {
 
     /// The node under this replica, with its counters, and with a way to cut connections in tests.
     #[must_use]
-    pub fn node(&self) -> &R::Handle<StateService<S>> {
+    pub fn node(&self) -> &R::Handle<StateService> {
         self.node.handle()
     }
 }

@@ -13,10 +13,11 @@ use quorate::replicated::{DetachedState, WallClock};
 use quorate::{ClusterId, GroupId, Index, Position, SnapshotId};
 use serde::{Deserialize, Serialize};
 
+use super::applier::Frozen;
 use super::builder::{check_directory, claim_directory};
 use super::log::{self, CommandLog, Delivery, Detached};
+use super::request::Request;
 use super::state_directory::{OpenState, state_directory};
-use super::submission::RequestKind;
 use super::{Error, ErrorKind, ReplicaBuilder, ReplicaHandle, ReplicaRuntime, StateError, StateMachine};
 use crate::backup::{self, BackupKey, Body, FirstNode, NewBackup, Survivor, Survivors};
 use crate::storage::body;
@@ -53,8 +54,8 @@ impl<S: StateMachine> ReplicaHandle<S> {
     pub async fn backup(&self, file: impl Into<PathBuf>, key: Option<&BackupKey>) -> Result<u64, Error> {
         let (file, key, application) = (file.into(), key.copied(), self.port.shared.name.clone());
         self.read(|_| ()).await?;
-        let ((last, head, body), (done, written)) =
-            (self.port.ask(RequestKind::Freeze).await?, oneshot::channel());
+        let Frozen { last, head, body } = self.port.ask(Request::Freeze).await?;
+        let (done, written) = oneshot::channel();
         let (cluster, _) = self.port.node.status().member.ok_or_else(|| self.unavailable())?;
         let failed = format!("cannot write the backup {}", file.display());
         let created = self.port.node.wall_time().as_unix().as_secs();

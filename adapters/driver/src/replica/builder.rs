@@ -15,12 +15,15 @@ use quorate::{ClusterId, Index, NodeId, Position, SnapshotId};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::client::Access;
 use super::journal::JOURNAL_FILE;
 use super::log::{self, MAX_MEMBERS};
 use super::node_port::{NodePort, Shared};
+use super::port::Port;
 use super::query::{self, Handler, Query};
-use super::service::MAX_WAITERS;
+use super::service::{self, MAX_WAITERS};
 use super::state_directory::{PREVIOUS_STATE, is_state};
+use super::state_type::StateType;
 use super::updates::{Published, Publisher};
 use super::{ClientHandle, Error, Replica, ReplicaHandle, ReplicaRuntime, StateMachine, StateService};
 use crate::driver::system::Listen;
@@ -65,7 +68,7 @@ pub struct ReplicaBuilder<S, R, E = ()> {
     rejoins: bool,
     is_alone: bool,
     serves_clients: bool,
-    queries: BTreeMap<&'static str, Handler<S>>,
+    queries: BTreeMap<&'static str, Handler>,
     listen: Option<String>,
     listener: Option<TcpListener>,
     pub(super) storage: Option<Box<dyn Storage>>,
@@ -81,7 +84,7 @@ pub struct ReplicaBuilder<S, R, E = ()> {
 }
 
 type Prepared<S, R, E> =
-    (crate::driver::Builder<StateService<S>, R>, Arc<Published<S>>, Shared, ReplicaBuilder<S, R, E>);
+    (crate::driver::Builder<StateService, R>, Arc<Published>, Shared, ReplicaBuilder<S, R, E>);
 
 impl<S: StateMachine, R: ReplicaRuntime> ReplicaBuilder<S, R> {
     /// Starts the node. It does not wait for the other nodes: [`ReplicaHandle::ready`] does. If the future is
@@ -295,7 +298,9 @@ impl<S: StateMachine, R: ReplicaRuntime, E: Send + 'static> ReplicaBuilder<S, R,
         let node = Arc::new(node.launch(move || settings.open()).await?);
         let port = Arc::new(NodePort { node: node.handle().borrow().clone(), published, shared });
         let tasks = Arc::clone(&port.node.0);
-        let client = ClientHandle::new(Arc::clone(&port) as _, tasks, port.shared.timeout, R::seed());
+        let access =
+            Access::new(Port::Node(Arc::clone(&port)), tasks, port.shared.timeout, S::VERSION, R::seed());
+        let client = ClientHandle::new(access);
         let handle = ReplicaHandle { port, client };
         Ok(Replica { node, handle: handle.into() })
     }
@@ -331,9 +336,14 @@ impl<S: StateMachine, R: ReplicaRuntime, E: Send + 'static> ReplicaBuilder<S, R,
             tls,
         };
         let published = Arc::new(Published::new());
-        let publisher = Box::new(Publisher(Arc::clone(&published)));
-        let mut service = StateService::new(self.directory.clone(), self.timeout, &self.limits, publisher);
-        (service.serves_clients, service.queries) = (self.serves_clients, std::mem::take(&mut self.queries));
+        let config = service::Config {
+            state_type: StateType::of::<S>(),
+            directory: self.directory.clone(),
+            timeout: self.timeout,
+            serves_clients: self.serves_clients,
+            queries: std::mem::take(&mut self.queries),
+        };
+        let service = StateService::new(config, &self.limits, Publisher(Arc::clone(&published)));
         let mut node = crate::driver::Builder::with_service(setup, service);
         node.listen = self
             .listener

@@ -6,16 +6,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
-use quorate::client::{CommandId, CommandName};
-use quorate::{ClusterId, Index, Rng};
+use quorate::client::{CommandId, CommandName, MAX_KEY_BYTES};
+use quorate::{Index, Rng};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::call::{Answer, Call, owner_of};
+use super::applier::downcast;
+use super::call::{Answer, Call, check_key, owner_of};
 use super::log::Encoded;
 use super::parcel::Parcel;
-use super::{Error, ErrorKind, LockGuard, Query, StateMachine};
+use super::port::Port;
+use super::request::Request;
+use super::{Error, ErrorKind, LockGuard, Query, StateMachine, query};
 use crate::driver::handle::Tasks;
 use crate::sync::Monitor;
 
@@ -34,57 +36,37 @@ pub struct ClientHandle<S> {
 
 /// What handles, guards and watches share.
 pub(super) struct Access {
-    pub(super) port: Arc<dyn Port>,
+    pub(super) port: Port,
     pub(super) tasks: Arc<dyn Tasks>,
     pub(super) timeout: Duration,
     /// The [`VERSION`](StateMachine::VERSION) of this program.
     pub(super) release: u8,
-    /// The two halves of the number of the next lock holder. Both begin at random.
+    /// The upper half of the numbers of all lock holders, and the lower half of the next one. Both start at
+    /// random.
     owner: u32,
     next_holder: AtomicU32,
     /// The number of dropped guards whose locks are being released.
     pub(super) releases: Monitor<usize>,
 }
 
-/// Sends calls to a cluster: to the node in this process, or over the connection of a client.
-pub(super) trait Port: Send + Sync {
-    fn call(&self, call: Call) -> BoxFuture<'_, Result<Answer, Error>>;
-
-    /// Waits until calls go to a successor of this cluster.
-    fn replaced(&self, cluster: ClusterId) -> BoxFuture<'_, ()>;
-
-    /// Waits until no call can succeed any more, and returns why.
-    fn closed(&self) -> BoxFuture<'_, Error>;
-
-    /// The error for a wait that has timed out.
-    fn unavailable(&self) -> Error;
-}
-
 impl<S: StateMachine> ClientHandle<S> {
-    pub(super) fn new(port: Arc<dyn Port>, tasks: Arc<dyn Tasks>, timeout: Duration, seed: u64) -> Self {
-        let random = Rng::new(seed).next();
-        let access = Access {
-            port,
-            tasks,
-            timeout,
-            release: S::VERSION,
-            owner: owner_of(random),
-            next_holder: AtomicU32::new(random as u32),
-            releases: Monitor::default(),
-        };
-        Self { access: Arc::new(access), state: PhantomData }
+    pub(super) const fn new(access: Arc<Access>) -> Self {
+        Self { access, state: PhantomData }
     }
 
-    /// Executes a command on all nodes, exactly once, and returns its reply. A client repeats it on other
-    /// nodes until its timeout.
+    /// Executes a command on all nodes, exactly once, and returns its reply. The command is durable on a
+    /// majority by then. A client repeats it on other nodes until the timeout.
+    ///
+    /// On a replica, the first command of a new [version](quorate::State::version_of) finishes the upgrade of
+    /// the cluster.
     ///
     /// # Errors
-    /// No majority has answered in time, or the cluster does not use the version of the command. Or the
-    /// command has more than [`MAX_COMMAND_BYTES`](super::MAX_COMMAND_BYTES), or [cannot be decoded
-    /// again](quorate::codec::round_trip). Or the application has [refused](super::Refusal) it. Or it took
-    /// effect, and its reply [cannot be encoded](ErrorKind::Encoding).
+    /// No majority has answered in time, the cluster does not use the version of the command, or this node
+    /// has stopped. Or the command has more than [`MAX_COMMAND_BYTES`](super::MAX_COMMAND_BYTES), or [cannot
+    /// be decoded again](quorate::codec::round_trip). Or the application has [refused](super::Refusal) it. Or
+    /// it took effect, and its reply [cannot be encoded](ErrorKind::Encoding) for a client.
     pub async fn command(&self, command: S::Command) -> Result<S::Reply, Error> {
-        Ok(self.command_with_index(command).await?.0)
+        Ok(self.execute(Encoded::new::<S>(&command)?).await?.0)
     }
 
     /// As [`command`](Self::command), and also returns the index of its entry.
@@ -106,10 +88,19 @@ impl<S: StateMachine> ClientHandle<S> {
         key: impl Into<String>,
         command: S::Command,
     ) -> Result<S::Reply, Error> {
+        let key = key.into();
+        check_key(&key, MAX_KEY_BYTES)?;
         // `since` matters only for a command that is sent again. A node sends it once, and the session of a
         // client replaces this ID.
-        let id = CommandId { since: Index::new(u64::MAX), name: CommandName::Key(key.into()) };
-        Ok(self.execute(Encoded { id: Some(Box::new(id)), ..Encoded::new::<S>(&command)? }).await?.0)
+        let id = CommandId { since: Index::new(u64::MAX), name: CommandName::Key(key) };
+        let command = Encoded { id: Some(Box::new(id)), ..Encoded::new::<S>(&command)? };
+        let (reply, _) = self.execute(command).await?;
+
+        // A repetition gets the encoded reply from the journal. If that is an error, so is the first result.
+        if let Port::Node(_) = self.access.port {
+            Parcel::of_reply::<S>(&reply)?;
+        }
+        Ok(reply)
     }
 
     /// As [`command`](Self::command), but the log refuses it unless the guard still has its lock at that
@@ -125,8 +116,9 @@ impl<S: StateMachine> ClientHandle<S> {
     /// Runs a query after all commands that any node has answered before. This is linearizable.
     ///
     /// # Errors
-    /// No majority has answered in time, the nodes do not [serve](super::ReplicaBuilder::serve_query) the
-    /// query, or it has failed. Or it has more than 1 MiB, or its reply more than 8 MiB.
+    /// No majority has answered in time, or the query has failed. For a client also: the nodes do not
+    /// [serve](super::ReplicaBuilder::serve_query) the query, it has more than 1 MiB, or its reply more than
+    /// 8 MiB.
     pub async fn query<Q: Query<S, Reply: Serialize + DeserializeOwned> + Serialize + DeserializeOwned>(
         &self,
         query: Q,
@@ -144,8 +136,16 @@ impl<S: StateMachine> ClientHandle<S> {
         &self,
         query: Q,
     ) -> Result<(Q::Reply, Index), Error> {
-        let call = Call::Query(Q::name().into(), Parcel::pack::<S, _>("the query", &query)?);
-        decode::<S, _>("the reply to the query", &self.access.port.call(call).await?)
+        match &self.access.port {
+            Port::Node(node) => {
+                node.read(Request::Read, |seen| Ok((query::run::<S, Q>(query, &seen)?, seen.index))).await?
+            }
+            Port::Remote(remote) => {
+                let call = Call::Query(Q::name().into(), Parcel::pack::<S, _>("the query", &query)?);
+                let (index, reply) = value_of(remote.call(call).await?)?;
+                Ok((reply.unpack::<S, _>("the reply to the query")?, index))
+            }
+        }
     }
 
     /// The index of an entry that includes all commands that any node has answered before.
@@ -153,39 +153,61 @@ impl<S: StateMachine> ClientHandle<S> {
     /// # Errors
     /// No majority has answered in time.
     pub async fn index(&self) -> Result<Index, Error> {
-        let Answer::Index(index) = self.access.port.call(Call::Index).await? else {
-            return Err(unexpected_answer());
-        };
-        Ok(index)
+        self.access.port.index().await
     }
 
     async fn execute(&self, command: Encoded) -> Result<(S::Reply, Index), Error> {
-        let answer = self.access.port.call(Call::Command(command)).await?;
-        decode::<S, _>("its reply", &answer).map_err(Error::after_effect)
+        match &self.access.port {
+            Port::Node(node) => {
+                let (reply, index) = node.command(command).await?;
+                Ok((downcast(reply), index))
+            }
+            Port::Remote(remote) => {
+                let answer = remote.call(Call::Command(command)).await?;
+                let (index, reply) = value_of(answer).map_err(Error::after_effect)?;
+                Ok((reply.unpack_reply::<S>()?, index))
+            }
+        }
     }
 }
 
 impl Access {
+    pub(super) fn new(
+        port: Port,
+        tasks: Arc<dyn Tasks>,
+        timeout: Duration,
+        release: u8,
+        seed: u64,
+    ) -> Arc<Self> {
+        let random = Rng::new(seed).next();
+        Arc::new(Self {
+            port,
+            tasks,
+            timeout,
+            release,
+            owner: owner_of(random),
+            next_holder: AtomicU32::new(random as u32),
+            releases: Monitor::default(),
+        })
+    }
+
     /// A number that no other lock holder has.
     pub(super) fn new_holder(&self) -> u64 {
         let serial = self.next_holder.fetch_add(1, Ordering::Relaxed);
         u64::from(self.owner) << 32 | u64::from(serial)
     }
 
-    /// Waits until the locks of all dropped guards are released. One whose release fails ends with its lease.
+    /// Waits until the locks of all dropped guards are released. A lock whose release fails expires with its
+    /// lease.
     pub(super) async fn finish_releases(&self) {
         let finished = self.releases.until(|count| (*count == 0).then_some(()));
         self.tasks.until(self.tasks.now().after(self.timeout), finished).await;
     }
 }
 
-fn decode<S, T>(role: &str, answer: &Answer) -> Result<(T, Index), Error>
-where
-    S: StateMachine,
-    T: Serialize + DeserializeOwned,
-{
+fn value_of(answer: Answer) -> Result<(Index, Parcel), Error> {
     let Answer::Value(index, parcel) = answer else { return Err(unexpected_answer()) };
-    Ok((parcel.unpack::<S, _>(role)?, *index))
+    Ok((index, parcel))
 }
 
 pub(super) fn unexpected_answer() -> Error {

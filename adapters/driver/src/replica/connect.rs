@@ -8,22 +8,20 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use quorate::Rng;
 use quorate::client::MAX_REQUESTS;
-use quorate::{ClusterId, Rng};
 
 use super::builder::{application_id, check_address};
-use super::call::{Answer, Call};
-use super::client::Port;
-use super::remote::{Remote, RemoteRequest};
-use super::{ClientHandle, Error, ErrorKind, ReplicaRuntime, StateMachine};
-use crate::driver::handle::{Shared, reply};
-use crate::driver::{Input, Launch};
+use super::client::Access;
+use super::port::{Port, RemotePort};
+use super::remote::Remote;
+use super::{ClientHandle, Error, ReplicaRuntime, StateMachine};
+use crate::driver::Launch;
+use crate::driver::handle::Shared;
 use crate::limits::Limits;
 #[cfg(feature = "tls")]
 use crate::network::tls::{Purpose, Tls};
 use crate::node::{StartError, View};
-use crate::sync::Monitor;
 
 /// A client of the cluster that replicates `S`, on the runtime `R`. It is no member and stores nothing. It
 /// finds the members, and moves to another one when its node fails.
@@ -33,7 +31,7 @@ use crate::sync::Monitor;
 /// connection, which ends with the last clone, guard and watch.
 ///
 /// It belongs to the first cluster that serves it, and never uses an unrelated one. If that cluster is
-/// restored or recovered, the client follows it, and reports [`ErrorKind::Restored`] once.
+/// restored or recovered, the client follows it, and reports [`Restored`](super::ErrorKind::Restored) once.
 pub struct Client<S: StateMachine, R: ReplicaRuntime>(R::ClientHandle<S>);
 
 /// The settings of a client. [`Client::of`] begins them.
@@ -45,11 +43,6 @@ pub struct ClientBuilder<S, R> {
     #[cfg(feature = "tls")]
     certificates: Option<PathBuf>,
     types: PhantomData<fn() -> (S, R)>,
-}
-
-struct RemotePort {
-    driver: Arc<Shared<Remote>>,
-    cluster: Arc<Monitor<Option<ClusterId>>>,
 }
 
 impl<S: StateMachine, R: ReplicaRuntime> Client<S, R> {
@@ -101,8 +94,14 @@ impl<S: StateMachine, R: ReplicaRuntime> ClientBuilder<S, R> {
             let limits = Limits { queued_requests: MAX_REQUESTS, ..Limits::default() };
             let shared = Shared::new(View::default(), &limits, clock, Arc::default(), None);
             let port =
-                Arc::new(RemotePort { driver: Arc::clone(&shared), cluster: Arc::clone(&node.cluster) });
-            let handle = ClientHandle::new(port, Arc::clone(&shared) as _, timeout, seeds.next());
+                Port::Remote(RemotePort { driver: Arc::clone(&shared), cluster: Arc::clone(&node.cluster) });
+            let handle = ClientHandle::<S>::new(Access::new(
+                port,
+                Arc::clone(&shared) as _,
+                timeout,
+                S::VERSION,
+                seeds.next(),
+            ));
             R::spawn(Launch { listener: None, limits, node, shared }).map_err(StartError::Thread)?;
             handle.index().await?;
             Ok(Client(handle.into()))
@@ -120,38 +119,6 @@ impl<S: StateMachine, R: ReplicaRuntime> ClientBuilder<S, R> {
             return Ok(remote.with_security(Tls::open_for(directory, Purpose::Client).map_err(Error::setup)?));
         }
         Ok(remote)
-    }
-}
-
-impl Port for RemotePort {
-    fn call(&self, call: Call) -> BoxFuture<'_, Result<Answer, Error>> {
-        Box::pin(async {
-            let (reply, result) = reply();
-            self.driver
-                .inbox
-                .request(RemoteRequest(call, reply))
-                .await
-                .map_err(|_| Error::client_stopped())?;
-            result.await.unwrap_or_else(|_| Err(Error::client_stopped().in_doubt()))
-        })
-    }
-
-    fn replaced(&self, cluster: ClusterId) -> BoxFuture<'_, ()> {
-        Box::pin(self.cluster.until(move |own| (*own != Some(cluster)).then_some(())))
-    }
-
-    fn closed(&self) -> BoxFuture<'_, Error> {
-        Box::pin(async { Error::client_stopped() })
-    }
-
-    fn unavailable(&self) -> Error {
-        Error::new(ErrorKind::Unavailable, "timed out: check that a majority of the nodes runs")
-    }
-}
-
-impl Drop for RemotePort {
-    fn drop(&mut self) {
-        drop(self.driver.inbox.send(Input::Control(())));
     }
 }
 

@@ -10,44 +10,29 @@ use futures_util::future::{Either, select};
 use quorate::cluster::{Leadership, NodeState, Operation, Role};
 use quorate::{Index, NodeId};
 
-use super::applier::{Reader, Seen, Value};
-use super::log::Encoded;
+use super::applier::Seen;
 use super::node_port::NodePort;
-use super::query::{self, Query};
-use super::submission::RequestKind;
+use super::request::Request;
 use super::{Change, ClientHandle, Error, ErrorKind, StateMachine, Status, Updates};
-use crate::node::Reply;
 use crate::sync::lock;
 
 /// Within this time, a node notices that a member has stopped, or has started with another release.
 const UPGRADE_DELAY: Duration = Duration::from_secs(3);
 
 /// The requests to one node of a replicated state. They work on any node, and on any runtime. Clones refer to
-/// the same node. It also has all requests of a [client](ClientHandle), such as locks and watches.
+/// the same node. The handle also has all requests of a [client](ClientHandle):
+/// [`command`](ClientHandle::command), queries, locks and watches.
 ///
 /// A request waits up to the [timeout](super::ReplicaBuilder::timeout) for a leader and for its turn, and
-/// surely has no effect if it ends then. It has its answer after about twice that time at most, even if the
+/// surely has no effect if it fails then. It has its answer after about twice that time at most, even if the
 /// application hangs. Its future may be dropped at any time. Its answer is then lost, a command or a change
 /// of members may still take effect, and a new call starts from the beginning.
 pub struct ReplicaHandle<S: StateMachine> {
-    pub(super) port: Arc<NodePort<S>>,
+    pub(super) port: Arc<NodePort>,
     pub(super) client: ClientHandle<S>,
 }
 
 impl<S: StateMachine> ReplicaHandle<S> {
-    /// Executes a command on all nodes, exactly once, and returns its reply. It is durable on a majority by
-    /// then.
-    ///
-    /// The first command of a new [version](quorate::State::version_of) finishes the upgrade of the cluster.
-    ///
-    /// # Errors
-    /// No majority has answered in time, some node does not run the version of the command, or this node has
-    /// stopped. Or the command has more than [`MAX_COMMAND_BYTES`](super::MAX_COMMAND_BYTES), or [cannot
-    /// be decoded again](quorate::codec::round_trip). Or the application has [refused](super::Refusal) it.
-    pub async fn command(&self, command: S::Command) -> Result<S::Reply, Error> {
-        Ok(self.port.command(Encoded::new::<S>(&command)?, RequestKind::Command).await?.0)
-    }
-
     /// Calls a function with the state, after all commands that any node has answered before. This is
     /// linearizable.
     ///
@@ -59,7 +44,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
         &self,
         read: impl FnOnce(&S) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        self.look(RequestKind::Read, |seen| read(seen.state)).await
+        self.port.read(Request::Read, |seen| read(seen.state())).await
     }
 
     /// As [`read`](Self::read), but avoids the switch to the thread of the application while that is idle.
@@ -72,16 +57,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
         &self,
         read: impl FnOnce(&S) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        self.look(|read, reply| RequestKind::Read(read.inline(), reply), |seen| read(seen.state)).await
-    }
-
-    /// Runs a [`Query`] as [`read`](Self::read) does, for example one of the saga table. It need not be
-    /// served to clients.
-    ///
-    /// # Errors
-    /// As [`read`](Self::read), or the query has failed.
-    pub async fn query<Q: Query<S>>(&self, query: Q) -> Result<Q::Reply, Error> {
-        self.look(RequestKind::Read, |seen| query::run(query, &seen)).await?
+        self.port.read(|read, reply| Request::Read(read.inline(), reply), |seen| read(seen.state())).await
     }
 
     /// As [`read`](Self::read), and also returns the index of the last entry that the function has seen.
@@ -92,7 +68,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
         &self,
         read: impl FnOnce(&S) -> T + Send + 'static,
     ) -> Result<(T, Index), Error> {
-        self.look(RequestKind::Read, |seen| (read(seen.state), seen.index)).await
+        self.port.read(Request::Read, |seen| (read(seen.state()), seen.index)).await
     }
 
     /// Calls a function with the state once this node has the entry `index`, without asking any other node.
@@ -106,16 +82,20 @@ impl<S: StateMachine> ReplicaHandle<S> {
         index: Index,
         read: impl FnOnce(&S) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        // Rule replica.read.index: A node may have lost its state since it has reached the index.
-        let read = move |seen: Seen<'_, S>| (seen.index >= index).then(|| read(seen.state));
-        let (applied, has_entry) =
-            (&self.port.published.applied, |at: &Option<Index>| at.is_none_or(|at| at >= index));
-        let value = async {
-            applied.until(|at| has_entry(at).then_some(())).await;
-            self.look(RequestKind::LocalRead, read).await?.ok_or_else(|| self.port.unavailable())
+        let read = move |seen: Seen<'_>| {
+            // Rule replica.read.index: A node may have lost its state since it has reached the index.
+            let has_index = seen.index >= index;
+            has_index.then(|| read(seen.state()))
         };
+        let applied = &self.port.published.applied;
+        let is_reached = |applied: &Option<Index>| applied.is_none_or(|applied| applied >= index);
+        let value = async {
+            applied.until(|applied| is_reached(applied).then_some(())).await;
+            self.port.read(Request::LocalRead, read).await?.ok_or_else(|| self.port.unavailable())
+        };
+
         // Without a wait, the deadline of the node is enough, which saves a timer.
-        if applied.read(has_entry) { value.await } else { self.port.within_timeout(value).await }
+        if applied.read(is_reached) { value.await } else { self.port.within_timeout(value).await }
     }
 
     /// As [`read`](Self::read), without asking any other node. The state may lack any number of commands,
@@ -127,7 +107,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
         &self,
         read: impl FnOnce(&S) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        self.look(RequestKind::LocalRead, |seen| read(seen.state)).await
+        self.port.read(Request::LocalRead, |seen| read(seen.state())).await
     }
 
     /// Calls a function with the state of this node now and after further entries, until it returns a value.
@@ -140,20 +120,18 @@ impl<S: StateMachine> ReplicaHandle<S> {
         check: impl FnMut(&S) -> Option<T> + Send + 'static,
     ) -> Result<T, Error> {
         let check = Arc::new(Mutex::new(check));
+        let applied = &self.port.published.applied;
+
         // Bounded by the life of the node.
         loop {
-            let (seen, check) =
-                (self.port.published.applied.read(|applied| *applied), Arc::downgrade(&check));
+            let seen = applied.read(|applied| *applied);
+            let check = Arc::downgrade(&check);
             match self.read_stale(move |state| check.upgrade().and_then(|check| lock(&check)(state))).await {
                 Ok(Some(value)) => return Ok(value),
                 // Rule replica.wait.missed: A wait looks again if the state has changed since before its
                 // look.
                 Ok(None) => {
-                    self.port
-                        .published
-                        .applied
-                        .until(|now| (*now != seen || now.is_none()).then_some(()))
-                        .await
+                    applied.until(|now| (*now != seen || now.is_none()).then_some(())).await;
                 }
                 Err(error) if error.kind() == ErrorKind::Unavailable => self.port.pause().await,
                 Err(error) => return Err(error),
@@ -164,13 +142,13 @@ impl<S: StateMachine> ReplicaHandle<S> {
     /// The commands that this node applies from now on, in their order.
     #[must_use]
     pub fn changes(&self) -> Updates<Change<S::Command, S::Reply>> {
-        self.port.published.changes()
+        self.port.published.changes::<S>()
     }
 
     /// The members and their leader, as this node sees them.
     #[must_use]
     pub fn status(&self) -> Status {
-        self.port.published.report.read(|(report, _)| report.status.clone())
+        self.port.report(|report| report.status.clone())
     }
 
     /// The status now, and after each change. A slow receiver gets the latest one.
@@ -186,8 +164,10 @@ impl<S: StateMachine> ReplicaHandle<S> {
     /// The node has stopped.
     pub async fn ready(&self) -> Result<(), Error> {
         let is_active = |status: &Status| {
-            status.members.iter().any(|one| Some(one.id) == status.id && one.state == NodeState::Active)
+            let own = status.members.iter().find(|member| Some(member.id) == status.id);
+            own.is_some_and(|member| member.state == NodeState::Active)
         };
+
         // Bounded by the life of the node. An old copy may look active first, and then join under a new ID.
         loop {
             self.port.status_where(is_active).await?;
@@ -205,10 +185,11 @@ impl<S: StateMachine> ReplicaHandle<S> {
     /// # Errors
     /// The node has a problem, such as a full disk. Or it has not caught up and served a read in time.
     pub async fn health(&self) -> Result<(), Error> {
-        if let Some(defect) = self.port.published.report.read(|(report, _)| report.defect.clone()) {
+        if let Some(defect) = self.port.report(|report| report.defect.clone()) {
             return Err(defect);
         }
-        let problem = self.port.published.report.until(|(report, _)| report.problem.clone());
+
+        let problem = self.port.published.latest.until(|latest| latest.report.problem.clone());
         let read = async {
             self.port.within_timeout(self.port.until_serving()).await?;
             self.read(|_| ()).await
@@ -222,7 +203,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
         }
     }
 
-    /// Puts the [version](quorate::State::VERSION) of this release in force, and returns when this node has
+    /// Activates the [version](quorate::State::VERSION) of this release, and returns when this node has
     /// run its [migrations](quorate::State::migrate). From then on, no earlier release starts. Repeating it
     /// is safe. With [`max_version`](super::ReplicaBuilder::max_version), it goes only that far. It first
     /// watches the members for 3 s.
@@ -243,7 +224,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
             self.port.operate(Operation::Upgrade(version)).await?;
         }
         let migrated = async {
-            while self.look(RequestKind::Read, |seen| seen.journal.version()).await? < version {
+            while self.port.read(Request::Read, |seen| seen.journal.version()).await? < version {
                 self.port.pause().await;
             }
             Ok(())
@@ -289,15 +270,6 @@ impl<S: StateMachine> ReplicaHandle<S> {
     /// The error for a wait that has timed out, or has ended with the node.
     pub(crate) fn unavailable(&self) -> Error {
         self.port.unavailable()
-    }
-
-    async fn look<T: Send + 'static>(
-        &self,
-        request: impl FnOnce(Reader<S>, Reply<Result<Value, Error>>) -> RequestKind<S>,
-        read: impl FnOnce(Seen<'_, S>) -> T + Send + 'static,
-    ) -> Result<T, Error> {
-        let value = self.port.ask(|reply| request(Reader::new(read), reply)).await?;
-        Ok(*value.downcast().expect("the node returns the value of this read"))
     }
 
     /// The latest member at an address. An earlier one is leaving.

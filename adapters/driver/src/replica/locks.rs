@@ -18,7 +18,7 @@ use quorate::{ClusterId, EntryMeta, State};
 use serde::{Deserialize, Serialize};
 use tracing::info;
 
-use super::call::{Answer, Call, Fence, LockCall};
+use super::call::{Answer, Fence, LockCall};
 use super::client::{Access, RETRY_DELAY};
 use super::{ClientHandle, Error, ErrorKind, StateMachine};
 use crate::sync::Monitor;
@@ -261,7 +261,7 @@ impl Access {
     }
 
     async fn call(&self, call: lease_holder::Call, request: LockCall, origin: &Origin) -> Input {
-        match self.port.call(Call::Lock(Box::new(request))).await {
+        match self.port.lock(Box::new(request)).await {
             Ok(Answer::Lock(_, Reply::Queued { .. })) => Input::NotificationsMissed,
             Ok(Answer::Lock(cluster, reply)) => {
                 origin.cluster.get_or_init(|| cluster);

@@ -3,26 +3,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
-use quorate::ClusterId;
 use quorate::cluster::Operation;
 
-use super::call::{Answer, Call};
-use super::client::Port;
+use super::applier::{Reader, Seen, Value, downcast};
 use super::log::Encoded;
+use super::request::{Executed, Request};
 use super::service::{Report, StateService};
-use super::submission::{Request, RequestKind};
-use super::updates::Published;
-use super::{Error, ErrorKind, StateMachine, Status};
+use super::updates::{Latest, Published};
+use super::{Error, ErrorKind, Status};
 use crate::driver::handle::reply;
 use crate::node::{Reply, StopReason};
 
 /// The longest time before a request is repeated.
 const MAX_PAUSE: Duration = Duration::from_millis(100);
 
-pub(super) struct NodePort<S: StateMachine> {
-    pub(super) node: crate::driver::Handle<StateService<S>>,
-    pub(super) published: Arc<Published<S>>,
+pub(super) struct NodePort {
+    pub(super) node: crate::driver::Handle<StateService>,
+    pub(super) published: Arc<Published>,
     pub(super) shared: Shared,
 }
 
@@ -40,47 +37,63 @@ pub(super) struct Shared {
     pub(super) tls: Option<Arc<crate::network::tls::Tls>>,
 }
 
-impl<S: StateMachine> NodePort<S> {
+/// Makes the request for a read.
+pub(super) type ReadRequest = fn(Reader, Reply<Result<Value, Error>>) -> Request;
+
+impl NodePort {
+    /// Sends a request to the node, and waits for its result.
     pub(super) async fn ask<T: Send + 'static>(
         &self,
-        request: impl FnOnce(Reply<Result<T, Error>>) -> RequestKind<S>,
+        request: impl FnOnce(Reply<Result<T, Error>>) -> Request,
     ) -> Result<T, Error> {
-        let ((reply, result), inbox) = (reply(), &self.node.0.inbox);
+        let (reply, result) = reply();
         let request = request(reply);
-        let is_command = matches!(
-            request,
-            RequestKind::Command(..) | RequestKind::Call(Call::Command(_) | Call::Lock(_), _)
-        );
-        if inbox.try_request(Request(request)).is_err() {
-            return Err(if inbox.is_closed() { self.stopped().await } else { Error::overloaded() });
+        let is_write = request.is_write();
+        if !self.send(request) {
+            return Err(if self.node.0.inbox.is_closed() {
+                self.stopped().await
+            } else {
+                Error::overloaded()
+            });
         }
+
         result.await.unwrap_or_else(|_| {
             let error = Error::from(self.node.stop_reason().unwrap_or(StopReason::NotMember));
-            Err(if is_command { error.in_doubt() } else { error })
+            Err(if is_write { error.in_doubt() } else { error })
         })
     }
 
-    /// Sends a command. The first one of a new version finishes the upgrade.
-    pub(super) async fn command<T: Send + 'static>(
-        &self,
-        command: Encoded,
-        request: impl Fn(Encoded, Reply<Result<T, Error>>) -> RequestKind<S>,
-    ) -> Result<T, Error> {
-        if command.version <= 1 {
-            return self.ask(|reply| request(command, reply)).await;
-        }
-        // The future of an upgrade is large and rare. The box keeps that of each other command small.
-        Box::pin(self.upgrade_for(command, request)).await
+    /// Returns false if the inbox of the node is full or closed.
+    fn send(&self, request: Request) -> bool {
+        self.node.0.inbox.try_request(request).is_ok()
     }
 
-    async fn upgrade_for<T: Send + 'static>(
+    /// Calls a function with the state, at the moment that `request` selects.
+    pub(super) async fn read<T: Send + 'static>(
         &self,
-        command: Encoded,
-        request: impl Fn(Encoded, Reply<Result<T, Error>>) -> RequestKind<S>,
+        request: ReadRequest,
+        read: impl FnOnce(Seen<'_>) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let (version, deadline) =
-            (command.version, self.node.now().after(self.shared.timeout.saturating_mul(2)));
-        match self.ask(|reply| request(command.clone(), reply)).await {
+        self.run_reader(request, Reader::new(read)).await.map(downcast)
+    }
+
+    async fn run_reader(&self, request: ReadRequest, reader: Reader) -> Result<Value, Error> {
+        self.ask(|reply| request(reader, reply)).await
+    }
+
+    /// Sends a command. The first one of a new version finishes the upgrade.
+    pub(super) async fn command(&self, command: Encoded) -> Result<Executed, Error> {
+        if command.version <= 1 {
+            return self.ask(|reply| Request::Command(command, reply)).await;
+        }
+        // The future of an upgrade is large and rare. The box keeps that of each other command small.
+        Box::pin(self.upgrade_for(command)).await
+    }
+
+    async fn upgrade_for(&self, command: Encoded) -> Result<Executed, Error> {
+        let version = command.version;
+        let deadline = self.node.now().after(self.shared.timeout.saturating_mul(2));
+        match self.ask(|reply| Request::Command(command.clone(), reply)).await {
             Err(error) if error.kind() == ErrorKind::Outdated => {}
             result => return result,
         }
@@ -93,7 +106,7 @@ impl<S: StateMachine> NodePort<S> {
         };
         let tasks = self.node.tasks();
         tasks.until(deadline, upgrade).await.unwrap_or_else(|| Err(self.unavailable())).map_err(refused)?;
-        let result = tasks.until(deadline, self.ask(|reply| request(command, reply))).await;
+        let result = tasks.until(deadline, self.ask(|reply| Request::Command(command, reply))).await;
         result.unwrap_or_else(|| Err(self.unavailable().in_doubt()))
     }
 
@@ -122,12 +135,15 @@ impl<S: StateMachine> NodePort<S> {
 
     /// Waits until the node can serve, or has stopped.
     pub(super) async fn until_serving(&self) -> Result<(), Error> {
-        let outcome = |(report, has_ended): &mut (Report, bool)| match (report.can_serve, has_ended) {
-            (_, true) => Some(false),
-            (true, false) => Some(true),
-            (false, false) => None,
+        let is_running = |latest: &mut Latest| {
+            let is_settled = latest.has_ended || latest.report.can_serve;
+            is_settled.then_some(!latest.has_ended)
         };
-        if self.published.report.until(outcome).await { Ok(()) } else { Err(self.stopped().await) }
+        if self.published.latest.until(is_running).await { Ok(()) } else { Err(self.stopped().await) }
+    }
+
+    pub(super) fn report<T>(&self, read: impl FnOnce(&Report) -> T) -> T {
+        self.published.latest.read(|latest| read(&latest.report))
     }
 
     pub(super) async fn within_timeout<T>(
@@ -140,38 +156,12 @@ impl<S: StateMachine> NodePort<S> {
 
     /// The error for a wait that has timed out, or has ended with the node.
     pub(super) fn unavailable(&self) -> Error {
-        let timed_out = || self.published.report.read(|(report, _)| report.unavailable(self.shared.timeout));
+        let timed_out = || self.report(|report| report.unavailable(self.shared.timeout));
         self.node.stop_reason().map_or_else(timed_out, Error::from)
     }
 
     /// Waits before a request is repeated.
     pub(super) async fn pause(&self) {
         self.node.tasks().sleep((self.shared.timeout / 50).min(MAX_PAUSE)).await;
-    }
-}
-
-impl<S: StateMachine> Port for NodePort<S> {
-    fn call(&self, call: Call) -> BoxFuture<'_, Result<Answer, Error>> {
-        Box::pin(async {
-            match call {
-                Call::Command(command) => {
-                    self.command(command, |command, reply| RequestKind::Call(Call::Command(command), reply))
-                        .await
-                }
-                call => self.ask(|reply| RequestKind::Call(call, reply)).await,
-            }
-        })
-    }
-
-    fn replaced(&self, _: ClusterId) -> BoxFuture<'_, ()> {
-        Box::pin(std::future::pending())
-    }
-
-    fn closed(&self) -> BoxFuture<'_, Error> {
-        Box::pin(self.stopped())
-    }
-
-    fn unavailable(&self) -> Error {
-        self.unavailable()
     }
 }

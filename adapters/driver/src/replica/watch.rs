@@ -12,7 +12,7 @@ use quorate::{Event, Index};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::call::{Answer, Call};
+use super::call::Answer;
 use super::client::{Access, RETRY_DELAY, unexpected_answer};
 use super::parcel::Label;
 use super::{ClientHandle, Error, ErrorKind};
@@ -124,11 +124,10 @@ impl<T: Serialize + DeserializeOwned> Watch<T> {
 impl Access {
     /// Asks for the events under a key after an entry, and waits through an outage for the timeout.
     async fn events(self: Arc<Self>, key: String, after: Index) -> Result<Answer, Error> {
-        let call = Call::Events { key, after, patience: self.timeout / 2 };
         let deadline = self.tasks.now().after(self.timeout);
 
         loop {
-            let error = match self.port.call(call.clone()).await {
+            let error = match self.port.events(key.clone(), after, self.timeout / 2).await {
                 Ok(answer) => return Ok(answer),
                 Err(error) => error,
             };

@@ -254,7 +254,7 @@ impl<R: ReplicaRuntime> Sagas<R> {
     }
 }
 
-type NodeHandle = crate::driver::Handle<StateService<Table>>;
+type NodeHandle = crate::driver::Handle<StateService>;
 
 #[derive(Clone)]
 struct Worker {

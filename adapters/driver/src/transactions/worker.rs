@@ -26,7 +26,7 @@ type Waiter = Box<dyn FnMut(&Coordinator) -> bool + Send>;
 #[derive(Debug)]
 pub(super) struct Worker {
     pub(super) handle: ReplicaHandle<Coordinator>,
-    pub(super) node: crate::driver::Handle<StateService<Coordinator>>,
+    pub(super) node: crate::driver::Handle<StateService>,
     pub(super) timeout: Duration,
     pub(super) participant: Monitor<Participant>,
     pub(super) permits: Monitor<Permits>,
@@ -46,7 +46,7 @@ pub(super) struct Permits {
 impl Worker {
     pub(super) fn new(
         handle: ReplicaHandle<Coordinator>,
-        node: crate::driver::Handle<StateService<Coordinator>>,
+        node: crate::driver::Handle<StateService>,
         participant: Participant,
         limit: u32,
         timeout: Duration,

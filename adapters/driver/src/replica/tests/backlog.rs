@@ -9,15 +9,18 @@ use quorate::{EntryMeta, Index, Instant, Timestamp};
 use super::{List, POISON, TIMEOUT};
 use crate::driver::handle::reply;
 use crate::node::Work;
-use crate::replica::applier::{Done, Reader, Task};
-use crate::replica::backlog::{Backlog, Waiter};
+use crate::node::reply::map;
+use crate::replica::applier::{Done, Reader, Task, downcast};
+use crate::replica::backlog::Backlog;
 use crate::replica::log::Entry;
+use crate::replica::request::{Executed, Waiter};
+use crate::replica::state_type::StateType;
 use crate::replica::{DamagedState, Error, StateError, StateMachine, StateWriter, encode};
 
 const NOW: Instant = Instant::from_micros(0);
 
-fn open_backlog() -> Backlog<List> {
-    let mut backlog = Backlog::new(TIMEOUT, 1 << 20);
+fn open_backlog() -> Backlog {
+    let mut backlog = Backlog::new(StateType::of::<List>(), TIMEOUT, 1 << 20);
     backlog.add_task(NOW, Task::Open(Some("unused".into())));
     run_all(&mut backlog);
     backlog
@@ -34,34 +37,38 @@ fn entry(index: u64, number: Option<u32>) -> Entry {
     }
 }
 
-fn add_entry(backlog: &mut Backlog<List>, index: u64, number: u32) {
+fn add_entry(backlog: &mut Backlog, index: u64, number: u32) {
     backlog.add_entry(NOW, entry(index, Some(number)));
 }
 
-fn add_caller(backlog: &mut Backlog<List>, index: u64) -> Receiver<Result<(u32, Index), Error>> {
+fn add_caller(backlog: &mut Backlog, index: u64) -> Receiver<Result<(u32, Index), Error>> {
     let (reply, result) = reply();
+    let reply = map(reply, |executed: Result<Executed, Error>| {
+        executed.map(|(reply, index)| (downcast(reply), index))
+    });
     backlog.add_command(Index::new(index), Waiter { arrived_at: NOW, reply });
     result
 }
 
-fn run_next(backlog: &mut Backlog<List>) -> Option<Done<List>> {
+fn run_next(backlog: &mut Backlog) -> Option<Done> {
     backlog.poll(NOW, Timestamp::default()).map(Work::run)
 }
 
-fn run_all(backlog: &mut Backlog<List>) {
+fn run_all(backlog: &mut Backlog) {
     while let Some(done) = run_next(backlog) {
-        assert!(backlog.on_done(NOW, done, |_, _, _| {}).is_ok());
+        assert!(backlog.on_done(NOW, done).is_ok());
     }
 }
 
 /// The length of the list for a read that comes now, if there is a list.
-fn read_length(backlog: &mut Backlog<List>, is_inline: bool) -> Option<usize> {
-    let (mut read, (reply, mut result)) = (Reader::<List>::new(|seen| seen.state.0.len()), reply());
+fn read_length(backlog: &mut Backlog, is_inline: bool) -> Option<usize> {
+    let (reply, mut result) = reply();
+    let mut read = Reader::new(|seen| seen.state::<List>().0.len());
     read.is_inline = is_inline;
     backlog.add_read(read, Waiter { arrived_at: NOW, reply });
     run_all(backlog);
     let value = result.try_recv().ok().flatten().expect("it is answered").ok()?;
-    Some(*value.downcast().expect("a length"))
+    Some(downcast(value))
 }
 
 #[test]
@@ -92,7 +99,7 @@ fn job_for_an_earlier_machine_answers_no_caller_of_a_later_one() {
     backlog.add_task(NOW, Task::Open(Some("unused".into())));
     add_entry(&mut backlog, 1, 8);
     let mut caller = add_caller(&mut backlog, 1);
-    assert!(backlog.on_done(NOW, outdated, |_, _, _| {}).is_ok());
+    assert!(backlog.on_done(NOW, outdated).is_ok());
     run_all(&mut backlog);
     assert_eq!(caller.try_recv(), Ok(Some(Ok((8, Index::new(1))))));
 }
@@ -102,7 +109,7 @@ fn state_that_has_panicked_is_not_called_again() {
     let mut backlog = open_backlog();
     add_entry(&mut backlog, 1, POISON);
     let failed = run_next(&mut backlog).expect("an entry waits");
-    assert!(backlog.on_done(NOW, failed, |_, _, _| {}).is_err());
+    assert!(backlog.on_done(NOW, failed).is_err());
     assert_eq!(read_length(&mut backlog, false), None);
 }
 
@@ -111,7 +118,7 @@ fn ticks_share_a_job_after_a_slow_command() {
     let mut backlog = open_backlog();
     add_entry(&mut backlog, 1, 7);
     let slow = run_next(&mut backlog).expect("an entry waits");
-    assert!(backlog.on_done(NOW.after(TIMEOUT), slow, |_, _, _| {}).is_ok());
+    assert!(backlog.on_done(NOW.after(TIMEOUT), slow).is_ok());
 
     for index in 2..100 {
         backlog.add_entry(NOW, entry(index, None));
@@ -164,14 +171,15 @@ impl StateMachine for Brittle {
 
 #[test]
 fn panic_after_damage_costs_only_the_state() {
-    let mut backlog = Backlog::<Brittle>::new(TIMEOUT, 1 << 20);
+    let mut backlog = Backlog::new(StateType::of::<Brittle>(), TIMEOUT, 1 << 20);
     backlog.add_task(NOW, Task::Open(Some("unused".into())));
     backlog.add_entry(NOW, entry(1, Some(7)));
 
     let mut is_damaged = false;
     while let Some(job) = backlog.poll(NOW, Timestamp::default()) {
-        let outcome = backlog.on_done(NOW, job.run(), |effects, _, _| is_damaged |= effects.damage.is_some());
-        assert_eq!(outcome.err(), None);
+        let done = job.run();
+        is_damaged |= done.effects.damage.is_some();
+        assert_eq!(backlog.on_done(NOW, done).err(), None);
     }
     assert!(is_damaged);
 }

@@ -16,10 +16,13 @@ use crate::driver::handle::Shared;
 use crate::limits::Limits;
 use crate::network::ConnectionId;
 use crate::node::{Action, Control, Job, Queue, RawNode, Setup, Work};
+use crate::replica::client::Access;
 use crate::replica::node_port::{self, NodePort};
-use crate::replica::submission::Request;
+use crate::replica::port::Port;
+use crate::replica::request::Request;
+use crate::replica::state_type::StateType;
 use crate::replica::updates::{Progress, Published, Publisher};
-use crate::replica::{ClientHandle, ReplicaHandle, StateService, log};
+use crate::replica::{ClientHandle, ReplicaHandle, StateService, log, service};
 use crate::storage::{MemoryDisk, Storage};
 use crate::sync::lock;
 
@@ -39,11 +42,11 @@ pub(super) struct Nodes {
 }
 
 struct Host {
-    node: RawNode<StateService<List>>,
+    node: RawNode<StateService>,
     /// Its timers do not work.
     handle: ReplicaHandle<List>,
     /// The job of the application, and the time at which it has begun.
-    job: Option<(Job<StateService<List>>, Instant)>,
+    job: Option<(Job<StateService>, Instant)>,
 }
 
 impl Nodes {
@@ -69,13 +72,13 @@ impl Nodes {
     }
 
     /// Takes the requests that are on their way from a handle to its node.
-    pub(super) fn take_requests(&self, at: usize) -> Vec<Request<List>> {
+    pub(super) fn take_requests(&self, at: usize) -> Vec<Request> {
         let (inbox, mut requests) = (&self.hosts[at].handle.port.node.0.inbox, Vec::new());
         inbox.take(Waker::noop(), &mut Vec::new(), &mut requests, usize::MAX);
         requests
     }
 
-    pub(super) fn pass_requests(&mut self, at: usize, requests: Vec<Request<List>>) {
+    pub(super) fn pass_requests(&mut self, at: usize, requests: Vec<Request>) {
         requests.into_iter().for_each(|request| self.hosts[at].node.request(request));
     }
 
@@ -114,7 +117,7 @@ impl Nodes {
         }
     }
 
-    fn carry_out(&mut self, at: usize, action: Action<Job<StateService<List>>>) {
+    fn carry_out(&mut self, at: usize, action: Action<Job<StateService>>) {
         match action {
             Action::Connect(connection, peer) => {
                 let to = (0..3).find(|to| address(*to) == peer).expect("it is listed");
@@ -143,14 +146,23 @@ impl Host {
         let mut config = Config::new(&nodes[at].1, Start::Listed { id: id(at), nodes: nodes.clone().into() });
         config.seeds = (0..3).filter(|peer| *peer != at).map(|peer| address(peer).to_string()).collect();
         let mut machine = log::settings(Duration::from_millis(300), false);
-        (machine.snapshot_entries, machine.raft.trailing_entries) = (SNAPSHOT_ENTRIES as usize, 0);
-        (machine.request_timeout, machine.log_bytes) = (TIMEOUT, 1);
+        machine.snapshot_entries = SNAPSHOT_ENTRIES as usize;
+        machine.raft.trailing_entries = 0;
+        machine.request_timeout = TIMEOUT;
+        machine.log_bytes = 1;
         let setup = Setup::new(Settings::managed(config, machine));
 
         let limits = Limits { backlog_bytes: BACKLOG_ENTRIES * 128, ..setup.limits };
-        let (published, mut storage) = (Arc::new(Published::new()), MemoryDisk::default().open());
-        let service =
-            StateService::new("unused".into(), TIMEOUT, &limits, Box::new(Publisher(Arc::clone(&published))));
+        let published = Arc::new(Published::new());
+        let config = service::Config {
+            state_type: StateType::of::<List>(),
+            directory: "unused".into(),
+            timeout: TIMEOUT,
+            serves_clients: false,
+            queries: [].into(),
+        };
+        let service = StateService::new(config, &limits, Publisher(Arc::clone(&published)));
+        let mut storage = MemoryDisk::default().open();
         let contents = storage.load().expect("it is empty");
         let node = RawNode::new(setup, service, (Box::new(storage), contents), at as u64, Instant::default())
             .expect("it is new");
@@ -165,7 +177,8 @@ impl Host {
             tls: None,
         };
         let port = Arc::new(NodePort { node: crate::driver::Handle(Arc::clone(&tasks)), published, shared });
-        let client = ClientHandle::new(Arc::clone(&port) as _, tasks, TIMEOUT, at as u64);
+        let client =
+            ClientHandle::new(Access::new(Port::Node(Arc::clone(&port)), tasks, TIMEOUT, 1, at as u64));
         Self { node, handle: ReplicaHandle { port, client }, job: None }
     }
 
@@ -176,7 +189,7 @@ impl Host {
         }
     }
 
-    fn poll(&mut self, now: Instant) -> Option<Action<Job<StateService<List>>>> {
+    fn poll(&mut self, now: Instant) -> Option<Action<Job<StateService>>> {
         self.node.step(|| now);
         self.node.poll()
     }

@@ -1,0 +1,105 @@
+//! The two ways from a handle to a cluster.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use quorate::{ClusterId, Index};
+
+use super::call::{Answer, Call, LockCall};
+use super::client::unexpected_answer;
+use super::node_port::NodePort;
+use super::remote::{Remote, RemoteRequest};
+use super::request::Request;
+use super::{Error, ErrorKind};
+use crate::driver::Input;
+use crate::driver::handle::{Shared, reply};
+use crate::sync::Monitor;
+
+/// Sends the requests of handles, guards and watches.
+pub(super) enum Port {
+    /// To the node in this process. Replies and queries need no encoding.
+    Node(Arc<NodePort>),
+    /// Over the connection of a client.
+    Remote(RemotePort),
+}
+
+/// Dropping it stops the client.
+pub(super) struct RemotePort {
+    pub(super) driver: Arc<Shared<Remote>>,
+    /// The cluster that serves the client.
+    pub(super) cluster: Arc<Monitor<Option<ClusterId>>>,
+}
+
+impl Port {
+    pub(super) async fn lock(&self, call: Box<LockCall>) -> Result<Answer, Error> {
+        match self {
+            Self::Node(node) => node.ask(|reply| Request::Lock(call, reply)).await,
+            Self::Remote(remote) => remote.call(Call::Lock(call)).await,
+        }
+    }
+
+    /// Waits up to `timeout` for events under a key, after an entry.
+    pub(super) async fn events(&self, key: String, after: Index, timeout: Duration) -> Result<Answer, Error> {
+        match self {
+            Self::Node(node) => node.ask(|reply| Request::Watch { key, after, timeout, reply }).await,
+            Self::Remote(remote) => remote.call(Call::Events { key, after, timeout }).await,
+        }
+    }
+
+    pub(super) async fn index(&self) -> Result<Index, Error> {
+        match self {
+            Self::Node(node) => node.read(Request::Read, |seen| seen.index).await,
+            Self::Remote(remote) => match remote.call(Call::Index).await? {
+                Answer::Index(index) => Ok(index),
+                Answer::Value(..) | Answer::Lock(..) | Answer::Events { .. } => Err(unexpected_answer()),
+            },
+        }
+    }
+
+    /// Waits until requests go to a successor of this cluster.
+    pub(super) async fn replaced(&self, cluster: ClusterId) {
+        match self {
+            Self::Node(_) => std::future::pending().await,
+            Self::Remote(remote) => remote.cluster.until(|own| (*own != Some(cluster)).then_some(())).await,
+        }
+    }
+
+    /// Waits until no request can succeed any more, and returns the reason.
+    pub(super) async fn closed(&self) -> Error {
+        match self {
+            Self::Node(node) => node.stopped().await,
+            Self::Remote(_) => Error::client_stopped(),
+        }
+    }
+
+    /// The error for a wait that has timed out.
+    pub(super) fn unavailable(&self) -> Error {
+        match self {
+            Self::Node(node) => node.unavailable(),
+            Self::Remote(_) => {
+                Error::new(ErrorKind::Unavailable, "timed out: check that a majority of the nodes runs")
+            }
+        }
+    }
+}
+
+impl RemotePort {
+    /// The box keeps the future of a command small on a node, which never takes this way.
+    pub(super) fn call(&self, call: Call) -> BoxFuture<'_, Result<Answer, Error>> {
+        async {
+            let (reply, result) = reply();
+            let sent = self.driver.inbox.request(RemoteRequest(call, reply)).await;
+            sent.map_err(|_| Error::client_stopped())?;
+            result.await.unwrap_or_else(|_| Err(Error::client_stopped().in_doubt()))
+        }
+        .boxed()
+    }
+}
+
+impl Drop for RemotePort {
+    fn drop(&mut self) {
+        drop(self.driver.inbox.send(Input::Control(())));
+    }
+}
