@@ -9,6 +9,7 @@
 //! - Its [`Service`] answers the callers: [`Bare`] for any machine, or that of a [`replica`].
 //! - A [`Driver`] moves all that between a node and an [`Io`]. [`Handle`]s reach it from other threads.
 //! - A [`Runtime`] makes an `Io` and polls the driver. A [`Builder`] starts a [`Node`] on one.
+//! - A [`start::Builder`] starts a replica, or any other typed node.
 //! - The module [`services`] has typed nodes for the other engines, such as registers and counters.
 //! - [`Storage`] keeps records and snapshots.
 //!
@@ -28,6 +29,7 @@ mod network;
 mod node;
 pub mod replica;
 pub mod services;
+pub mod start;
 mod storage;
 #[doc(hidden)]
 pub mod sync;

@@ -17,7 +17,6 @@ use serde::{Deserialize, Serialize};
 use super::Error;
 use super::parcel::Parcel;
 
-pub(super) const JOURNAL_FILE: &str = "replies";
 /// The first byte of a journal.
 const FORMAT: u8 = 2;
 /// The size of all replies. The oldest ones make room.
@@ -188,6 +187,7 @@ fn checksum_of(frame: &[u8]) -> u64 {
 mod tests {
     use super::*;
     use crate::replica::parcel::Label;
+    use crate::start::directory::JOURNAL_FILE;
 
     fn reply(index: u64, bytes: usize) -> Record {
         let label = Label { release: 2, fingerprint: 9 };

@@ -6,39 +6,27 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate::codec::decode_exact;
-use quorate::{ClusterId, EntryMeta, Event, Index, NodeId, Timestamp};
+use quorate::{EntryMeta, Event, Index, Timestamp};
 use quorate_disk::sync_directory;
 use tracing::info;
 
 use super::applier::Seen;
-use super::journal::{JOURNAL_FILE, Journal, Record};
+use super::journal::{Journal, Record};
 use super::log::Entry;
 use super::parcel::Parcel;
 use super::{DamagedState, Error, ErrorKind, Refusal, StateError, StateMachine};
+use crate::start::directory::{JOURNAL_FILE, PREVIOUS_STATE, is_state};
 use crate::storage::Body;
 
 /// A body begins with the version of its state and its applied index, or is this number if it has no state.
 /// The journal follows, after its length.
 const NO_STATE: u8 = 0;
-/// The directory with the state of the node's last identity.
-pub(super) const PREVIOUS_STATE: &str = "state-previous";
 
 /// The time after which a tick is repeated that the state has refused.
 const TICK_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A command with its reply, or with the error for its refusal.
 type Applied<S> = (<S as StateMachine>::Command, Result<<S as StateMachine>::Reply, Error>);
-
-/// The directory for the state of a node with this identity.
-pub(super) fn state_directory(data: &Path, (cluster, id): (ClusterId, NodeId)) -> PathBuf {
-    data.join(format!("state-{:016x}-{}", cluster.get(), id.get()))
-}
-
-/// Returns true if a name begins like that of a [`state_directory`].
-pub(super) fn is_state(name: &str) -> bool {
-    let cluster = name.strip_prefix("state-").and_then(|rest| rest.get(..16));
-    cluster.is_some_and(|digits| u64::from_str_radix(digits, 16).is_ok())
-}
 
 /// Keeps the state of the node's last identity as `state-previous`, and deletes an earlier one.
 pub(super) fn set_aside_others(current: &Path) -> io::Result<()> {

@@ -40,13 +40,13 @@ pub struct Error {
 pub enum ErrorKind {
     /// The cluster has not answered in time, or the node is overloaded. A later attempt may succeed.
     Unavailable,
-    /// The request is not valid or not allowed, or the application has [refused](super::Refusal) it.
+    /// The request is not valid or not allowed, or the application has [refused](crate::replica::Refusal) it.
     Refused,
     /// The command needs a version that some node does not run yet, or this program runs another release
     /// than the one that has produced a value.
     Outdated,
     /// The command was executed, but this node has skipped it by loading a snapshot, or has forgotten its
-    /// reply. It took effect, unless the application has [refused](super::Refusal) it.
+    /// reply. It took effect, unless the application has [refused](crate::replica::Refusal) it.
     ReplyLost,
     /// A watch begins at an entry whose events are not known any more. Read the state, and watch from its
     /// index.
@@ -62,8 +62,8 @@ pub enum ErrorKind {
     /// A transaction has committed, but a resource has lost its part. The data need a repair.
     Mixed,
     /// A value would not arrive as it was sent, because postcard cannot encode or decode its type. The
-    /// message names the type. Change it, or wrap it in [`Json`](super::Json). If the value is a reply, its
-    /// command [took effect](Error::may_have_taken_effect).
+    /// message names the type. Change it, or wrap it in [`Json`](crate::replica::Json). If the value is a
+    /// reply, its command [took effect](Error::may_have_taken_effect).
     Encoding,
     /// The cluster of a client was restored or recovered, and may lack commands that it has answered. The
     /// client has lost its guards. It continues in the new cluster, so read the state again.
@@ -88,7 +88,7 @@ impl Error {
     }
 
     /// The same error, for a command that is known to have taken effect.
-    pub(super) fn after_effect(self) -> Self {
+    pub(crate) fn after_effect(self) -> Self {
         let message = format!("the command took effect, but {}", self.message);
         Self { may_have_taken_effect: true, message, ..self }
     }
@@ -107,27 +107,28 @@ impl Error {
         Self { transaction: Some(Box::new((tx, abort))), ..self }
     }
 
-    pub(super) fn client_stopped() -> Self {
+    pub(crate) fn client_stopped() -> Self {
         Self::new(ErrorKind::Stopped, "the client has stopped with its runtime")
     }
 
-    pub(super) fn is(&self, other: &Self) -> bool {
+    /// Returns true if this is the error `other`, with or without a prefix.
+    pub(crate) fn is(&self, other: &Self) -> bool {
         self.message.ends_with(&other.message)
     }
 
-    pub(super) fn overloaded() -> Self {
+    pub(crate) fn overloaded() -> Self {
         let message =
             "this node has more requests than its application serves in time: send fewer, and retry";
         Self::new(ErrorKind::Unavailable, message)
     }
 
-    pub(super) fn reply_lost() -> Self {
+    pub(crate) fn reply_lost() -> Self {
         let message =
             "the command was executed, but this node has skipped or forgotten its reply: read the state";
         Self { may_have_taken_effect: true, ..Self::new(ErrorKind::ReplyLost, message) }
     }
 
-    pub(super) fn forgotten() -> Self {
+    pub(crate) fn forgotten() -> Self {
         Self::new(
             ErrorKind::Unavailable,
             "the cluster cannot tell any more whether it has executed the command",
@@ -158,7 +159,7 @@ impl Error {
     /// The ID of the transaction that was aborted or may have taken effect. One with a key may have none yet.
     #[must_use]
     pub fn transaction(&self) -> Option<TxId> {
-        self.transaction.as_ref().map(|it| it.0)
+        self.transaction.as_deref().map(|(tx, _)| *tx)
     }
 
     /// The address of the resource whose [`Refusal`](crate::transactions::Refusal) has aborted a transaction,

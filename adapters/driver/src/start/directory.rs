@@ -1,0 +1,103 @@
+//! The data directory of a node: the names of its files, and the check that it belongs to the application.
+
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use quorate::{ClusterId, NodeId};
+
+use super::Error;
+use crate::storage::{IDENTITY_FILE, read_identity};
+
+/// The file that names the application.
+const NAME_FILE: &str = "application";
+/// The file with the cached replies of a state on disk.
+pub(crate) const JOURNAL_FILE: &str = "replies";
+/// The directory with the state of the node's previous identity.
+pub(crate) const PREVIOUS_STATE: &str = "state-previous";
+
+/// The directory for the state of a node with this identity.
+pub(crate) fn state_directory(data: &Path, (cluster, id): (ClusterId, NodeId)) -> PathBuf {
+    data.join(format!("state-{:016x}-{}", cluster.get(), id.get()))
+}
+
+/// Returns true if a name begins like that of a [`state_directory`].
+pub(crate) fn is_state(name: &str) -> bool {
+    let cluster = name.strip_prefix("state-").and_then(|rest| rest.get(..16));
+    cluster.is_some_and(|digits| u64::from_str_radix(digits, 16).is_ok())
+}
+
+/// Creates a data directory for an application, or checks that it belongs to that application.
+pub(crate) fn claim_directory(directory: &Path, application: &str) -> Result<(), Error> {
+    if check_directory(directory, application)? {
+        return Ok(());
+    }
+
+    let content = format!("{application}\n");
+    if let Some(file) = foreign_file(directory, content.as_bytes()) {
+        return Err(Error::setup(quorate_disk::Error::ForeignFile { file }));
+    }
+
+    let _lock = quorate_disk::DirectoryLock::new(directory).map_err(Error::setup)?;
+    quorate_disk::replace_file(directory, NAME_FILE, content.as_bytes())
+        .map_err(|error| Error::setup(format!("cannot write in {}: {error}", directory.display())))
+}
+
+/// Finds a file that a node would overwrite or delete, in a directory that no node has claimed. `content` is
+/// that of the missing [`NAME_FILE`].
+fn foreign_file(directory: &Path, content: &[u8]) -> Option<PathBuf> {
+    // An interrupted claim leaves a part of the content in the spare file, and a complete one leaves zeros.
+    let spare = directory.join(format!("{NAME_FILE}.new"));
+    let is_own = |(at, byte): (usize, &u8)| *byte == 0 || content.get(at) == Some(byte);
+    match std::fs::read(&spare) {
+        Ok(bytes) if bytes.is_empty() => {}
+        Ok(bytes) if bytes.iter().enumerate().all(is_own) => return None,
+        Err(error) if error.kind() == ErrorKind::NotFound => {}
+        Ok(_) | Err(_) => return Some(spare),
+    }
+    if matches!(read_identity(directory), Ok(Some(_))) {
+        return None;
+    }
+
+    let mut entries = std::fs::read_dir(directory).ok()?.flatten();
+    entries.find(|entry| entry.file_name().to_str().is_some_and(is_reserved)).map(|entry| entry.path())
+}
+
+/// Returns true if a node may write or delete a file with this name, besides those of its log.
+fn is_reserved(name: &str) -> bool {
+    let replaced = name.strip_suffix(".new").unwrap_or(name);
+    [IDENTITY_FILE, JOURNAL_FILE].contains(&replaced) || name == PREVIOUS_STATE || is_state(name)
+}
+
+/// Checks that a directory has no data of another application. Returns true if it names this application.
+pub(crate) fn check_directory(directory: &Path, application: &str) -> Result<bool, Error> {
+    let shown = directory.display();
+    let message = match std::fs::read_to_string(directory.join(NAME_FILE)) {
+        Ok(found) if found.trim_end() == application => return Ok(true),
+        Ok(found) => {
+            let found = found.trim_end();
+            let advice = rename_advice(found, application);
+            format!(
+                "{shown} has the data of the application '{found}', and this is '{application}': choose \
+                 another directory{advice}"
+            )
+        }
+        Err(error) if error.kind() != ErrorKind::NotFound => format!("cannot read {shown}: {error}"),
+        Err(_) if directory.exists() && !matches!(quorate_disk::owner(directory), Ok(None)) => format!(
+            "{shown} has the log of another program, or lacks its file `{NAME_FILE}`: choose another \
+             directory"
+        ),
+        Err(_) => return Ok(false),
+    };
+    Err(Error::setup(message))
+}
+
+/// The setting `name` helps only if both applications run on the same engine.
+fn rename_advice(found: &str, application: &str) -> String {
+    let (found_engine, found_name) = found.split_once(": ").unwrap_or(("", found));
+    let (engine, _) = application.split_once(": ").unwrap_or_default();
+    if found_engine == engine {
+        format!(", or set `name(\"{found_name}\")` if it was renamed")
+    } else {
+        String::new()
+    }
+}

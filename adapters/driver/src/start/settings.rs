@@ -1,0 +1,103 @@
+//! The settings that all nodes have, and their checks.
+
+use std::net::TcpListener;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use quorate::{Position, SnapshotId};
+
+use super::Error;
+use crate::driver::system::Listen;
+#[cfg(feature = "tls")]
+use crate::network::tls::{Purpose, Tls};
+use crate::storage::Storage;
+
+/// [`Builder`](super::Builder) describes the fields.
+pub(crate) struct Settings {
+    /// The name of the service, unless the application is that of the user.
+    pub(crate) engine: Option<&'static str>,
+    pub(crate) name: String,
+    pub(crate) address: String,
+    pub(crate) directory: PathBuf,
+    /// Sorted.
+    pub(crate) nodes: Vec<String>,
+    pub(crate) listen: Option<String>,
+    pub(crate) listener: Option<TcpListener>,
+    pub(crate) storage: Option<Box<dyn Storage>>,
+    pub(crate) timeout: Duration,
+    #[cfg(feature = "tls")]
+    pub(super) certificates: Option<PathBuf>,
+}
+
+impl Settings {
+    pub(super) fn new(engine: Option<&'static str>, address: String, directory: PathBuf) -> Self {
+        Self {
+            engine,
+            name: "default".into(),
+            address,
+            directory,
+            nodes: Vec::new(),
+            listen: None,
+            listener: None,
+            storage: None,
+            timeout: Duration::from_secs(5),
+            #[cfg(feature = "tls")]
+            certificates: None,
+        }
+    }
+
+    pub(super) fn set_nodes(&mut self, nodes: Vec<String>) {
+        self.nodes = nodes;
+        self.nodes.sort();
+    }
+
+    /// The full name of the application, as directories and backups store it.
+    pub(crate) fn application(&self) -> String {
+        match self.engine {
+            Some(engine) => format!("{engine}: {}", self.name),
+            None => self.name.clone(),
+        }
+    }
+
+    /// The address that the node binds, unless it has a listener.
+    pub(crate) fn listen_address(&self) -> &str {
+        self.listen.as_ref().unwrap_or(&self.address)
+    }
+
+    pub(crate) fn take_listen(&mut self) -> Listen {
+        match self.listener.take() {
+            Some(listener) => Listen::Socket(listener),
+            None => Listen::Address(self.listen_address().into()),
+        }
+    }
+
+    /// Reads the certificates, and checks that they fit the address of the node.
+    #[cfg(feature = "tls")]
+    pub(crate) fn open_tls(&self, purpose: Purpose) -> Result<Option<std::sync::Arc<Tls>>, Error> {
+        let Some(directory) = &self.certificates else { return Ok(None) };
+        let tls = Tls::open_for(directory, purpose).map_err(Error::setup)?;
+        tls.check_address(&self.address).map_err(Error::setup)?;
+        Ok(Some(tls))
+    }
+}
+
+pub(crate) fn check_address(address: &str) -> Result<(), Error> {
+    let has_port = address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+    if !has_port {
+        return Err(Error::setup(format!("'{address}' is not an address: write it as HOST:PORT")));
+    }
+    Ok(())
+}
+
+pub(crate) fn check_reachable(address: &str) -> Result<(), Error> {
+    if address.starts_with("0.0.0.0:") || address.starts_with("[::]:") {
+        let message = format!("no node can reach {address}: name this host, and pass {address} to `listen`");
+        return Err(Error::setup(message));
+    }
+    Ok(())
+}
+
+/// The number that names an application in a handshake.
+pub(crate) fn application_id(name: &str) -> u64 {
+    SnapshotId::of(Position::ORIGIN, name.as_bytes()).digest
+}
