@@ -1,5 +1,5 @@
 //! Adds smol as a runtime, and runs a replicated counter on it. `smol DIRECTORY OWN_ADDRESS ADDRESS...` adds
-//! one, and goes on serving.
+//! one, and continues to serve.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -7,25 +7,19 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
-use quorate_driver::replica::{self, Replica, ReplicaRuntime, StateMachine};
+use quorate_driver::replica::{Error, Replica, ReplicaLaunch, RunningReplica};
+use quorate_driver::start::Start;
 use quorate_driver::system::{self, Workers};
-use quorate_driver::{Clock, Drivable, Handle, Io, Launch, Limits, Runtime, Service, Task};
+use quorate_driver::{Clock, Drivable, Io, Launch, Limits, Runtime, Task};
 use smol::future::{Boxed, poll_fn};
 use smol::{Async, Timer, prelude::*};
 
 enum Smol {}
 
 impl Runtime for Smol {
-    type Output<T: Send + 'static> = Boxed<T>;
-    type Handle<S: Service> = Handle<S>;
-
     fn clock() -> Clock {
         let began = Instant::now();
         Clock::with_suspensions(move || began.elapsed())
-    }
-
-    fn wait<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> Boxed<T> {
-        future.boxed()
     }
 
     async fn unblock<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> T {
@@ -40,11 +34,18 @@ impl Runtime for Smol {
         smol::spawn(poll_fn(move |context| driver.poll(context))).detach();
         Ok(())
     }
+
+    fn launch_replica(launch: ReplicaLaunch) -> Boxed<Result<RunningReplica, Error>> {
+        launch.run::<Self>()
+    }
 }
 
-impl ReplicaRuntime for Smol {
-    type ReplicaHandle<S: StateMachine> = replica::ReplicaHandle<S>;
-    type ClientHandle<S: StateMachine> = replica::ClientHandle<S>;
+impl<N, E> Start<N, E> for Smol {
+    type Output = Boxed<Result<N, E>>;
+
+    fn start(launch: Boxed<Result<N, E>>) -> Self::Output {
+        launch
+    }
 }
 
 struct SmolIo {

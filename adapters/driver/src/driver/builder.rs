@@ -1,6 +1,5 @@
 //! Starts a node on a runtime.
 
-use std::borrow::Borrow;
 use std::fmt;
 use std::marker::PhantomData;
 use std::net::TcpListener;
@@ -9,6 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use quorate::cluster::{Members, Settings};
 use quorate::{DurableMachine, Machine, Membership, NodeId};
 
@@ -19,15 +19,12 @@ use super::{Clock, Drivable, Driver, Handle, Io};
 use crate::limits::Limits;
 use crate::network::Security;
 use crate::node::{Control, RawNode, Service, Setup, StartError, StopReason};
+use crate::replica::{Error, ReplicaLaunch, RunningReplica};
+use crate::start::Start;
 use crate::storage::{DiskStorage, Storage, StorageError};
 
 /// A way to run nodes, such as tokio or plain threads. `examples/smol.rs` adds one.
 pub trait Runtime: Sized + 'static {
-    /// The result of a call that waits: a future of `T`, or `T` itself if the call blocks.
-    type Output<T: Send + 'static>;
-    /// The type of [`Node::handle`]: a [`Handle`], or a wrapper whose calls block.
-    type Handle<S: Service>: From<Handle<S>> + Borrow<Handle<S>> + Send + Sync;
-
     /// A clock that begins at zero.
     fn clock() -> Clock;
 
@@ -46,9 +43,6 @@ pub trait Runtime: Sized + 'static {
         system::bind(address).map(Some)
     }
 
-    /// Boxes a future, or blocks on it, as [`Output`](Self::Output) requires.
-    fn wait<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> Self::Output<T>;
-
     /// Calls a function that blocks, on a thread where it delays no other task.
     fn unblock<T: Send + 'static>(
         call: impl FnOnce() -> T + Send + 'static,
@@ -59,6 +53,20 @@ pub trait Runtime: Sized + 'static {
     /// # Errors
     /// The system lacks a thread or a descriptor for it.
     fn spawn<N: Drivable>(launch: Launch<N>) -> std::io::Result<()>;
+
+    /// Runs a long job beside the node, such as writing a backup. By default it gets a thread with this name.
+    ///
+    /// # Errors
+    /// The system lacks a thread for it.
+    fn spawn_thread(name: &str, job: Box<dyn FnOnce() + Send>) -> std::io::Result<()> {
+        std::thread::Builder::new().name(name.into()).spawn(job).map(drop)
+    }
+
+    /// Starts the node of a replica. Implement it as `launch.run::<Self>()`.
+    ///
+    /// That call compiles the whole node. A default method would be compiled in each program that starts a
+    /// replica, and an implementation is compiled once, in the crate of the runtime.
+    fn launch_replica(launch: ReplicaLaunch) -> BoxFuture<'static, Result<RunningReplica, Error>>;
 }
 
 /// A node that is restored, or a client, which waits for its driver.
@@ -150,24 +158,26 @@ impl<S: Service, R: Runtime> Builder<S, R> {
 
     /// Restores the node from a storage, and runs it. Fails if the node cannot listen on its address, or
     /// cannot be restored.
-    pub fn start(self, storage: impl Storage) -> R::Output<Result<Node<S, R>, StartError>> {
-        R::wait(self.launch(|| Ok(Box::new(storage))))
+    pub fn start(self, storage: impl Storage) -> R::Output
+    where
+        R: Start<Node<S, R>, StartError>,
+    {
+        R::start(Box::pin(self.launch(|| Ok(Box::new(storage)))))
     }
 
     /// As [`start`](Self::start), with the storage in a data directory, which is created if it does not
     /// exist. Also fails if that is in use, or belongs to another node.
-    pub fn start_in(
-        self,
-        directory: impl Into<PathBuf>,
-        options: quorate_disk::Options,
-    ) -> R::Output<Result<Node<S, R>, StartError>> {
+    pub fn start_in(self, directory: impl Into<PathBuf>, options: quorate_disk::Options) -> R::Output
+    where
+        R: Start<Node<S, R>, StartError>,
+    {
         let (directory, members) = (directory.into(), self.setup.settings.members.clone());
-        R::wait(self.launch(move || {
+        R::start(Box::pin(self.launch(move || {
             Ok(Box::new(match members {
                 Members::Fixed { cluster, id, .. } => DiskStorage::open(&directory, cluster, id, options)?,
                 Members::Managed(_) => DiskStorage::open_managed(&directory, options)?,
             }))
-        }))
+        })))
     }
 
     pub(crate) async fn launch(
@@ -193,7 +203,7 @@ impl<S: Service, R: Runtime> Builder<S, R> {
         // Without the box, Rust 1.91 cannot prove that the future is `Send`.
         let restored = R::unblock(|| catch_unwind(AssertUnwindSafe(restore))).boxed().await;
         let launch = restored.unwrap_or(Err(StartError::RestorePanicked))?;
-        let running = Node(Handle(Arc::clone(&launch.shared)).into());
+        let running = Node(Handle(Arc::clone(&launch.shared)), PhantomData);
         R::spawn(launch).map(|()| running).map_err(StartError::Thread)
     }
 }
@@ -201,37 +211,37 @@ impl<S: Service, R: Runtime> Builder<S, R> {
 /// One running member of a cluster, with its storage and its connections. Dropping it stops the node as a
 /// crash would.
 #[must_use = "dropping a node stops it as a crash would"]
-pub struct Node<S: Service, R: Runtime>(R::Handle<S>);
+pub struct Node<S: Service, R: Runtime>(Handle<S>, PhantomData<fn() -> R>);
 
 impl<S: Service, R: Runtime> Node<S, R> {
     /// The handle of the node, which can be cloned.
-    pub const fn handle(&self) -> &R::Handle<S> {
+    pub const fn handle(&self) -> &Handle<S> {
         &self.0
     }
 
     /// [Shuts the node down](Handle::shutdown).
-    pub fn shutdown(self) -> R::Output<StopReason> {
-        R::wait(async move { self.0.borrow().shutdown().await })
+    pub fn shutdown(self) -> BoxFuture<'static, StopReason> {
+        Box::pin(async move { self.0.shutdown().await })
     }
 
     /// Stops the node as a crash would, and waits until its storage is closed. Records are lost if their sync
     /// has not begun.
-    pub fn kill(self) -> R::Output<StopReason> {
-        let handle = self.0.borrow().clone();
+    pub fn kill(self) -> BoxFuture<'static, StopReason> {
+        let handle = self.0.clone();
         drop(self);
-        R::wait(async move { handle.stopped().await })
+        Box::pin(async move { handle.stopped().await })
     }
 }
 
 impl<S: Service, R: Runtime> Drop for Node<S, R> {
     fn drop(&mut self) {
-        self.0.borrow().control(Control::Kill);
+        self.0.control(Control::Kill);
     }
 }
 
 impl<S: Service, R: Runtime> fmt::Debug for Node<S, R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Node({})", self.0.borrow().id())
+        write!(f, "Node({})", self.0.id())
     }
 }
 

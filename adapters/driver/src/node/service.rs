@@ -32,7 +32,7 @@ pub type Event<'e, M> = <Cluster<M> as Machine>::Event<'e>;
 /// [`RawNode`](crate::RawNode), so no method blocks.
 ///
 /// [`Bare`](crate::Bare) serves any machine. A [`Replica`](crate::replica::Replica), some
-/// [services](crate::doors) and the frontend of the server have their own.
+/// [services](crate::services) and the frontend of the server have their own.
 #[allow(unused_variables, reason = "the names of the parameters document them")]
 pub trait Service: Sized + Send + 'static {
     /// The protocol engine. The node runs it inside a [`Cluster`].

@@ -2,6 +2,7 @@
 //!
 //! A backup has two states: the head and the body of a snapshot.
 
+use std::borrow::Borrow;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -14,12 +15,14 @@ use quorate::{ClusterId, GroupId, Index, Position, SnapshotId};
 use serde::{Deserialize, Serialize};
 
 use super::applier::Frozen;
-use super::builder::{check_directory, claim_directory};
-use super::log::{self, CommandLog, Delivery, Detached};
+use super::log::{self, CommandLog, Delivery, Detached, Entry};
 use super::request::Request;
-use super::state_directory::{OpenState, state_directory};
-use super::{Error, ErrorKind, ReplicaBuilder, ReplicaHandle, ReplicaRuntime, StateError, StateMachine};
+use super::state_directory::OpenState;
+use super::{Error, ErrorKind, ReplicaHandle, ReplicaKind, ReplicaSettings, StateError, StateMachine};
 use crate::backup::{self, BackupKey, Body, FirstNode, NewBackup, Survivor, Survivors};
+use crate::driver::Runtime;
+use crate::start::directory::{check_directory, claim_directory, state_directory};
+use crate::start::{Builder, Settings};
 use crate::storage::body;
 
 /// A recovery may apply gigabytes, which are too many for one transaction.
@@ -44,34 +47,33 @@ struct Header {
 
 impl<S: StateMachine> ReplicaHandle<S> {
     /// Writes the state to a file on this machine, with all commands that any node has answered before.
-    /// Commands go on meanwhile. The file is compressed, encrypted if there is a key, and replaced only when
-    /// the new one is durable. Returns its size in bytes. [`ReplicaBuilder::restore`] uses it.
+    /// Commands continue meanwhile. The file is compressed, encrypted if there is a key, and replaced only
+    /// when the new one is durable. Returns its size in bytes. [`Builder::restore`] uses it.
     ///
     /// If the future is dropped, the file may still be written.
     ///
     /// # Errors
     /// No majority has answered in time, the node has stopped, or the file cannot be written.
     pub async fn backup(&self, file: impl Into<PathBuf>, key: Option<&BackupKey>) -> Result<u64, Error> {
-        let (file, key, application) = (file.into(), key.copied(), self.port.shared.name.clone());
+        let file = file.into();
+        let key = key.copied();
         self.read(|_| ()).await?;
         let Frozen { last, head, body } = self.port.ask(Request::Freeze).await?;
-        let (done, written) = oneshot::channel();
+
         let (cluster, _) = self.port.node.status().member.ok_or_else(|| self.unavailable())?;
-        let failed = format!("cannot write the backup {}", file.display());
+        let application = self.port.shared.name.clone();
         let created = self.port.node.wall_time().as_unix().as_secs();
+        let header = Header { format: FORMAT, application, cluster, created, last };
+        let failed = format!("cannot write the backup {}", file.display());
         let write = move || {
             let mut backup = NewBackup::create(&file, key.as_ref())?;
-            backup.blocks.write_block(&serde_json::to_vec(&Header {
-                format: FORMAT,
-                application,
-                cluster,
-                created,
-                last,
-            })?)?;
+            backup.blocks.write_block(&serde_json::to_vec(&header)?)?;
             backup.blocks.write_state(|to| to.write_all(&head))?;
             backup.blocks.write_state(body)?;
             backup.finish()
         };
+
+        let (done, written) = oneshot::channel();
         let job = Box::new(move || drop(done.send(write())));
         let written = match (self.port.shared.spawn_thread)("quorate-backup", job) {
             Ok(()) => written.await.unwrap_or_else(|_| Err(io::Error::other("the application panicked"))),
@@ -81,8 +83,9 @@ impl<S: StateMachine> ReplicaHandle<S> {
     }
 }
 
-impl<S: StateMachine, R: ReplicaRuntime, E: Send + 'static> ReplicaBuilder<S, R, E> {
-    /// Begins a new cluster from a [backup](ReplicaHandle::backup), as [`init`](Self::init) does from
+/// New clusters from old data.
+impl<N: ReplicaKind> Builder<N> {
+    /// Bootstraps a new cluster from a [backup](ReplicaHandle::backup), as [`init`](Self::init) does from
     /// nothing. The directory has to be empty. Its indexes, and so its fencing tokens, follow from the clock
     /// of this machine, and are greater than those of all earlier clusters.
     ///
@@ -90,36 +93,13 @@ impl<S: StateMachine, R: ReplicaRuntime, E: Send + 'static> ReplicaBuilder<S, R,
     /// As [`init`](Self::init), or the directory is not empty, or the file is damaged, has another key, or
     /// belongs to another application, or the clock is behind the backup.
     pub fn restore(self, file: impl AsRef<Path>, key: Option<&BackupKey>) -> Result<Self, Error> {
-        let file = file.as_ref();
-        let explain = |error| backup::explain(file, &error);
-        self.begin_cluster(|builder| {
-            let mut blocks =
-                File::open(file).and_then(|file| backup::open_blocks(file, key)).map_err(explain)?;
-            let header = serde_json::from_slice::<Header>(&blocks.next_block().map_err(explain)?).ok();
-            let Some(Header { cluster, last, created, .. }) =
-                header.filter(|one| (one.format, &one.application) == (FORMAT, &builder.name))
-            else {
-                return Err(
-                    format!("{} is no backup of the application '{}'", file.display(), builder.name).into()
-                );
-            };
-            let mut head = Vec::new();
-            blocks.copy_state(MAX_HEAD_BYTES, &mut head).map_err(explain)?;
-            let log: CommandLog = backup::from_snapshot(&log::settings(ANY_TIMEOUT, false), last, head)?;
-            let (old, version) =
-                (log.members().iter().map(|member| member.id), log.application().last.version);
-            let clock = wall_clock::<R>(Duration::from_secs(created));
-            let successor = cluster.successor(clock.index_after(last.index)?);
-            let identity = backup::first_identity(old, successor, &builder.address, 1, version);
-            check_version::<S>(version)?;
-            let copy = |to: &mut dyn Write| blocks.copy_state(u64::MAX, to).and_then(|()| blocks.finish());
-            let copy = |to: &mut dyn Write| copy(to).map_err(|error| io::Error::other(explain(error)));
-            let state = DetachedState::new(log, clock, drop)?;
-            builder.write_node(identity, &state, Box::new(copy))
+        self.bootstrap(|settings| {
+            let now = wall_time::<N::Runtime>();
+            restore_backup(settings, file.as_ref(), key, now, N::State::VERSION)
         })
     }
 
-    /// Begins a new cluster from the directories of nodes whose majority is lost for good, as
+    /// Bootstraps a new cluster from the directories of nodes whose majority is lost for good, as
     /// [`init`](Self::init) does from nothing. Stop these nodes first, and never start them or the lost ones
     /// again. The own directory has to be empty.
     ///
@@ -131,101 +111,155 @@ impl<S: StateMachine, R: ReplicaRuntime, E: Send + 'static> ReplicaBuilder<S, R,
     /// As [`init`](Self::init), or the own directory is not empty, or one of the others is in use, is
     /// damaged, or belongs to another cluster, or the clock is behind their data.
     pub fn recover(self, survivors: impl IntoIterator<Item = impl AsRef<Path>>) -> Result<Self, Error> {
-        let directories: Vec<PathBuf> = survivors.into_iter().map(|one| one.as_ref().into()).collect();
-        self.begin_cluster(|builder| {
-            let mut survivors = builder.read_survivors(&directories)?;
-            let clock = wall_clock::<R>(Duration::ZERO);
-            let last = survivors.last_entries().map(|(_, last)| last.index).max().unwrap_or_default();
-            let first = clock.index_after(last)?;
-            let identity = survivors.first_identity(|old| old.successor(first), &builder.address);
-            check_version::<S>(identity.version)?;
-            let committed = survivors.known_commit(GroupId::default());
-            let (group, (mut log, node, snapshot)) = survivors.groups.pop_first().ok_or("there is no log")?;
-            let directory = state_directory(&builder.directory, (identity.cluster, identity.id));
-            let mut open = copy_state::<S>(&node, snapshot, log.application().last.index, &directory)?;
-            let mut applied = Ok(());
-            node.apply_log(group, &mut log, |delivery| {
-                if let (Delivery::Entry(entry), Ok(())) = (delivery, &applied) {
-                    applied = open.apply(&entry).map(|_| drop(open.take_events()));
-                    if applied.is_ok() && entry.meta.index.get() % ENTRIES_PER_COMMIT == 0 {
-                        applied = open.commit().map(drop);
-                    }
-                }
-            })?;
-            applied?;
-            // Rule replica.recover.tail: A recovered state learns which of its entries may not be committed.
-            open.amend(|state| (builder.on_recovery)(state, committed));
-            open.sync()?;
-            let state = DetachedState::new(log, clock, drop)?;
-            let version = state.application().last.version;
-            let identity = Identity { version: identity.version.max(version), ..identity };
-            builder.write_node(identity, &state, open.body(true)?)
-        })
+        let directories: Vec<PathBuf> = survivors.into_iter().map(|path| path.as_ref().into()).collect();
+        self.bootstrap(|settings| recover_survivors::<N>(settings, &directories))
     }
 
-    /// Fills the empty directory, or leaves it empty.
-    fn begin_cluster(self, fill: impl FnOnce(&Self) -> Result<(), StateError>) -> Result<Self, Error> {
-        if self.storage.is_some() {
+    /// Lets `write` create the first node in the empty directory. After an error, the directory is empty.
+    fn bootstrap(self, write: impl FnOnce(&Settings) -> Result<(), StateError>) -> Result<Self, Error> {
+        let settings = &self.settings;
+        if settings.storage.is_some() {
             return Err(Error::setup("`restore` and `recover` write files: use them without `storage`"));
         }
-        let entries = || {
-            fs::read_dir(&self.directory)
-                .into_iter()
-                .flatten()
-                .flatten()
-                .filter(|entry| entry.file_name() != "lost+found")
-        };
-        if entries().next().is_some() {
-            return Err(Error::setup(format!(
-                "{} is not empty: choose a new directory",
-                self.directory.display()
-            )));
+        if !files_in(&settings.directory).is_empty() {
+            let directory = settings.directory.display();
+            return Err(Error::setup(format!("{directory} is not empty: choose a new directory")));
         }
-        self.check_start()?;
-        claim_directory(&self.directory, &self.name)?;
-        let Err(error) = fill(&self) else { return Ok(self) };
-        entries().for_each(|entry| {
-            _ = fs::remove_file(entry.path()).or_else(|_| fs::remove_dir_all(entry.path()))
-        });
+        let replica: &ReplicaSettings = self.own.borrow();
+        replica.check_start::<N::Runtime>(settings)?;
+
+        claim_directory(&settings.directory, &settings.application())?;
+        let Err(error) = write(settings) else { return Ok(self) };
+        for path in files_in(&settings.directory) {
+            let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path));
+        }
         Err(Error::setup(format!("no cluster was begun: {error}")))
     }
-
-    fn read_survivors(&self, directories: &[PathBuf]) -> Result<Survivors<CommandLog>, StateError> {
-        for directory in directories {
-            if !directory.is_dir() {
-                return Err(format!("there is no directory {}: check the path", directory.display()).into());
-            }
-            check_directory(directory, &self.name)?;
-        }
-        let settings = |identity: &Identity| log::settings(ANY_TIMEOUT, false).for_node(identity);
-        let survivors = Survivors::read(
-            directories,
-            |log: CommandLog| [(GroupId::default(), log)],
-            |record| Ok(record),
-            settings,
-        )?;
-        for (directory, damage) in survivors.damages() {
-            let directory = directory.display();
-            tracing::warn!(code = "Q401", "the log in {directory} is read only up to its damage: {damage}");
-        }
-        Ok(survivors)
-    }
-
-    fn write_node(&self, identity: Identity, state: &Detached, body: Body<'_>) -> Result<(), StateError> {
-        let mut first = FirstNode::<CommandLog>::create(identity, &self.directory, log::disk_options())?;
-        first.write_group(GroupId::default(), state, Some(body), |record| record)?;
-        Ok(first.finish().map(drop)?)
-    }
 }
 
-/// The time of day of the runtime, for data that were written at a time since 1970.
-fn wall_clock<R: ReplicaRuntime>(written_at: Duration) -> WallClock {
-    WallClock { now: R::clock().wall_time().as_unix(), written_at }
+/// The files and directories in a directory, except that of the file system itself.
+fn files_in(directory: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    entries.filter(|entry| entry.file_name() != "lost+found").map(|entry| entry.path()).collect()
 }
 
-fn check_version<S: StateMachine>(version: u8) -> Result<(), String> {
-    let newer = || format!("the data have version {version} of the application: use a release that knows it");
-    (version <= S::VERSION).then_some(()).ok_or_else(newer)
+/// `now` is the Unix time, and `release` the latest version that this program knows.
+fn restore_backup(
+    settings: &Settings,
+    file: &Path,
+    key: Option<&BackupKey>,
+    now: Duration,
+    release: u8,
+) -> Result<(), StateError> {
+    let explain = |error| backup::explain(file, &error);
+    let application = settings.application();
+    let mut blocks = File::open(file).and_then(|file| backup::open_blocks(file, key)).map_err(explain)?;
+    let header = serde_json::from_slice::<Header>(&blocks.next_block().map_err(explain)?).ok();
+    let header = header.filter(|header| header.format == FORMAT && header.application == application);
+    let Some(Header { cluster, last, created, .. }) = header else {
+        return Err(format!("{} is no backup of the application '{application}'", file.display()).into());
+    };
+
+    let mut head = Vec::new();
+    blocks.copy_state(MAX_HEAD_BYTES, &mut head).map_err(explain)?;
+    let log: CommandLog = backup::from_snapshot(&log::settings(ANY_TIMEOUT, false), last, head)?;
+
+    let old_ids = log.members().iter().map(|member| member.id);
+    let version = log.application().last.version;
+    let clock = WallClock { now, written_at: Duration::from_secs(created) };
+    let successor = cluster.successor(clock.index_after(last.index)?);
+    let identity = backup::first_identity(old_ids, successor, &settings.address, 1, version);
+    check_version(version, release)?;
+
+    let copy_body = |to: &mut dyn Write| {
+        let copied = blocks.copy_state(u64::MAX, to).and_then(|()| blocks.finish());
+        copied.map_err(|error| io::Error::other(explain(error)))
+    };
+    let state = DetachedState::new(log, clock, drop)?;
+    write_node(settings, identity, &state, Box::new(copy_body))
+}
+
+fn recover_survivors<N: ReplicaKind>(settings: &Settings, directories: &[PathBuf]) -> Result<(), StateError> {
+    let mut survivors = read_survivors(settings, directories)?;
+    let clock = WallClock { now: wall_time::<N::Runtime>(), written_at: Duration::ZERO };
+    let last = survivors.last_entries().map(|(_, last)| last.index).max().unwrap_or_default();
+    let first = clock.index_after(last)?;
+    let identity = survivors.first_identity(|old| old.successor(first), &settings.address);
+    check_version(identity.version, N::State::VERSION)?;
+
+    let committed = survivors.known_commit(GroupId::default());
+    let (group, (mut log, node, snapshot)) = survivors.groups.pop_first().ok_or("there is no log")?;
+    let directory = state_directory(&settings.directory, (identity.cluster, identity.id));
+    let mut open = copy_state::<N::State>(&node, snapshot, log.application().last.index, &directory)?;
+
+    let mut replayed = Ok(());
+    node.apply_log(group, &mut log, |delivery| {
+        if let (Delivery::Entry(entry), Ok(())) = (delivery, &replayed) {
+            replayed = replay(&mut open, &entry);
+        }
+    })?;
+    replayed?;
+    // Rule replica.recover.tail: A recovered state learns which of its entries may not be committed.
+    open.amend(|state| N::on_recovery(state, committed));
+    open.sync()?;
+
+    let state = DetachedState::new(log, clock, drop)?;
+    let version = state.application().last.version;
+    let identity = Identity { version: identity.version.max(version), ..identity };
+    write_node(settings, identity, &state, open.body(true)?)
+}
+
+fn replay<S: StateMachine>(open: &mut OpenState<S>, entry: &Entry) -> Result<(), StateError> {
+    open.apply(entry)?;
+    drop(open.take_events());
+    if entry.meta.index.get().is_multiple_of(ENTRIES_PER_COMMIT) {
+        open.commit()?;
+    }
+    Ok(())
+}
+
+fn read_survivors(settings: &Settings, directories: &[PathBuf]) -> Result<Survivors<CommandLog>, StateError> {
+    for directory in directories {
+        if !directory.is_dir() {
+            return Err(format!("there is no directory {}: check the path", directory.display()).into());
+        }
+        check_directory(directory, &settings.application())?;
+    }
+
+    let groups = |log: CommandLog| [(GroupId::default(), log)];
+    let settings = |identity: &Identity| log::settings(ANY_TIMEOUT, false).for_node(identity);
+    let survivors = Survivors::read(directories, groups, |record| Ok(record), settings)?;
+    for (directory, damage) in survivors.damages() {
+        let directory = directory.display();
+        tracing::warn!(code = "Q401", "the log in {directory} is read only up to its damage: {damage}");
+    }
+    Ok(survivors)
+}
+
+fn write_node(
+    settings: &Settings,
+    identity: Identity,
+    state: &Detached,
+    body: Body<'_>,
+) -> Result<(), StateError> {
+    let mut first = FirstNode::<CommandLog>::create(identity, &settings.directory, log::disk_options())?;
+    first.write_group(GroupId::default(), state, Some(body), |record| record)?;
+    first.finish()?;
+    Ok(())
+}
+
+/// The Unix time of the runtime.
+fn wall_time<R: Runtime>() -> Duration {
+    R::clock().wall_time().as_unix()
+}
+
+fn check_version(version: u8, release: u8) -> Result<(), String> {
+    if version > release {
+        return Err(format!(
+            "the data have version {version} of the application: use a release that knows it"
+        ));
+    }
+    Ok(())
 }
 
 /// Creates a state in `directory` that has all entries of a node's snapshot, up to `last`, and maybe more.
@@ -241,11 +275,15 @@ fn copy_state<S: StateMachine>(
     if let Some(restored) = body.read(&|| false, |body| OpenState::restore(directory, body))?? {
         return Ok(restored);
     }
+
+    // The snapshot has no state, so the survivor's own state on disk is the source.
     let own = state_directory(&node.directory, (node.identity.cluster, node.identity.id));
     let mut old = own.exists().then(|| OpenState::<S>::open(&own)).transpose()?;
     let old = old.as_mut().filter(|old| old.applied >= last);
     let old = old.ok_or_else(|| format!("{} is missing or an old copy", own.display()))?;
-    let (body, (from, mut to)) = (old.body(true)?, io::pipe()?);
+
+    let body = old.body(true)?;
+    let (from, mut to) = io::pipe()?;
     let writer = std::thread::Builder::new().spawn(move || body(&mut to))?;
     let restored = OpenState::restore(directory, from)?;
     writer.join().map_err(|_| "the application panicked")??;

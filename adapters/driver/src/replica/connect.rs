@@ -11,17 +11,17 @@ use std::time::Duration;
 use quorate::Rng;
 use quorate::client::MAX_REQUESTS;
 
-use super::builder::{application_id, check_address};
 use super::client::Access;
 use super::port::{Port, RemotePort};
 use super::remote::Remote;
-use super::{ClientHandle, Error, ReplicaRuntime, StateMachine};
-use crate::driver::Launch;
+use super::{ClientHandle, Error, StateMachine};
 use crate::driver::handle::Shared;
+use crate::driver::{Launch, Runtime};
 use crate::limits::Limits;
 #[cfg(feature = "tls")]
 use crate::network::tls::{Purpose, Tls};
 use crate::node::{StartError, View};
+use crate::start::{Start, application_id, check_address};
 
 /// A client of the cluster that replicates `S`, on the runtime `R`. It is no member and stores nothing. It
 /// finds the members, and moves to another one when its node fails.
@@ -32,9 +32,9 @@ use crate::node::{StartError, View};
 ///
 /// It belongs to the first cluster that serves it, and never uses an unrelated one. If that cluster is
 /// restored or recovered, the client follows it, and reports [`Restored`](super::ErrorKind::Restored) once.
-pub struct Client<S: StateMachine, R: ReplicaRuntime>(R::ClientHandle<S>);
+pub struct Client<S: StateMachine, R>(ClientHandle<S>, PhantomData<fn() -> R>);
 
-/// The settings of a client. [`Client::of`] begins them.
+/// The settings of a client. Create the builder with [`Client::of`], then call [`connect`](Self::connect).
 #[must_use = "a builder does nothing until it connects"]
 pub struct ClientBuilder<S, R> {
     nodes: Vec<String>,
@@ -45,7 +45,7 @@ pub struct ClientBuilder<S, R> {
     types: PhantomData<fn() -> (S, R)>,
 }
 
-impl<S: StateMachine, R: ReplicaRuntime> Client<S, R> {
+impl<S: StateMachine, R: Runtime> Client<S, R> {
     /// Configures a client of the cluster that has any of these nodes, as `host:port`. They have to
     /// [serve clients](super::ReplicaBuilder::serve_clients). End with [`connect`](ClientBuilder::connect).
     pub fn of(nodes: impl IntoIterator<Item = impl Into<String>>) -> ClientBuilder<S, R> {
@@ -60,7 +60,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Client<S, R> {
     }
 }
 
-impl<S: StateMachine, R: ReplicaRuntime> ClientBuilder<S, R> {
+impl<S: StateMachine, R: Runtime> ClientBuilder<S, R> {
     /// Encrypts the connection, with the files that [`issue_client`](crate::tls::Authority::issue_client) has
     /// made. New ones are used without a restart.
     #[cfg(feature = "tls")]
@@ -82,37 +82,46 @@ impl<S: StateMachine, R: ReplicaRuntime> ClientBuilder<S, R> {
         self
     }
 
-    /// Starts the client, and waits until a node serves it. Dropping the future stops the client.
+    /// Starts the client, and waits until a node serves it. On tokio this returns a future, and on threads it
+    /// blocks. Dropping the future stops the client.
     ///
     /// # Errors
     /// No node has served it within the timeout, all refuse it, or a certificate or an address is not valid.
-    pub fn connect(self) -> R::Output<Result<Client<S, R>, Error>> {
-        R::wait(async move {
-            let (clock, mut seeds) = (R::clock(), Rng::new(R::seed()));
-            let (now, seed, timeout) = (clock.now(), seeds.next(), self.timeout);
-            let node = Box::new(R::unblock(move || self.prepare(now, seed)).await?);
-            let limits = Limits { queued_requests: MAX_REQUESTS, ..Limits::default() };
-            let shared = Shared::new(View::default(), &limits, clock, Arc::default(), None);
-            let port =
-                Port::Remote(RemotePort { driver: Arc::clone(&shared), cluster: Arc::clone(&node.cluster) });
-            let handle = ClientHandle::<S>::new(Access::new(
-                port,
-                Arc::clone(&shared) as _,
-                timeout,
-                S::VERSION,
-                seeds.next(),
-            ));
-            R::spawn(Launch { listener: None, limits, node, shared }).map_err(StartError::Thread)?;
-            handle.index().await?;
-            Ok(Client(handle.into()))
-        })
+    pub fn connect(self) -> R::Output
+    where
+        R: Start<Client<S, R>>,
+    {
+        R::start(Box::pin(self.launch()))
+    }
+
+    async fn launch(self) -> Result<Client<S, R>, Error> {
+        let clock = R::clock();
+        let mut seeds = Rng::new(R::seed());
+        let now = clock.now();
+        let seed = seeds.next();
+        let timeout = self.timeout;
+        let node = Box::new(R::unblock(move || self.prepare(now, seed)).await?);
+
+        let limits = Limits { queued_requests: MAX_REQUESTS, ..Limits::default() };
+        let shared = Shared::new(View::default(), &limits, clock, Arc::default(), None);
+        let port =
+            Port::Remote(RemotePort { driver: Arc::clone(&shared), cluster: Arc::clone(&node.cluster) });
+        let access = Access::new(port, Arc::clone(&shared) as _, timeout, S::VERSION, seeds.next());
+        R::spawn(Launch { listener: None, limits, node, shared }).map_err(StartError::Thread)?;
+
+        let handle = ClientHandle::<S>::new(access);
+        handle.index().await?;
+        Ok(Client(handle, PhantomData))
     }
 
     fn prepare(self, now: quorate::Instant, seed: u64) -> Result<Remote, Error> {
-        self.nodes.iter().try_for_each(|address| check_address(address))?;
+        for address in &self.nodes {
+            check_address(address)?;
+        }
         if self.nodes.is_empty() {
             return Err(Error::setup("a client needs the address of at least one node"));
         }
+
         let remote = Remote::new(now, seed, S::VERSION, self.nodes, application_id(&self.name), self.timeout);
         #[cfg(feature = "tls")]
         if let Some(directory) = &self.certificates {
@@ -122,21 +131,21 @@ impl<S: StateMachine, R: ReplicaRuntime> ClientBuilder<S, R> {
     }
 }
 
-impl<S: StateMachine, R: ReplicaRuntime> Deref for Client<S, R> {
-    type Target = R::ClientHandle<S>;
+impl<S: StateMachine, R: Runtime> Deref for Client<S, R> {
+    type Target = ClientHandle<S>;
 
     fn deref(&self) -> &Self::Target {
         &self.0
     }
 }
 
-impl<S: StateMachine, R: ReplicaRuntime> Clone for Client<S, R> {
+impl<S: StateMachine, R: Runtime> Clone for Client<S, R> {
     fn clone(&self) -> Self {
-        Self(self.0.clone())
+        Self(self.0.clone(), PhantomData)
     }
 }
 
-impl<S: StateMachine, R: ReplicaRuntime> fmt::Debug for Client<S, R> {
+impl<S: StateMachine, R: Runtime> fmt::Debug for Client<S, R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Client({})", S::default_name())
     }

@@ -17,6 +17,8 @@ use crate::node::{Reply, StopReason};
 /// The longest time before a request is repeated.
 const MAX_PAUSE: Duration = Duration::from_millis(100);
 
+type ThreadJob = Box<dyn FnOnce() + Send>;
+
 pub(super) struct NodePort {
     pub(super) node: crate::driver::Handle<StateService>,
     pub(super) published: Arc<Published>,
@@ -31,7 +33,7 @@ pub(super) struct Shared {
     /// The latest version that this node runs.
     pub(super) version: u8,
     #[cfg_attr(not(feature = "backup"), expect(dead_code, reason = "it writes backups"))]
-    pub(super) spawn_thread: fn(&str, super::ThreadJob) -> std::io::Result<()>,
+    pub(super) spawn_thread: fn(&str, ThreadJob) -> std::io::Result<()>,
     #[cfg(feature = "tls")]
     #[cfg_attr(not(feature = "prometheus"), expect(dead_code, reason = "the metrics show its end"))]
     pub(super) tls: Option<Arc<crate::network::tls::Tls>>,

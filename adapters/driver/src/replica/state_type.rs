@@ -3,7 +3,7 @@
 //! The node is the same code for all applications, so a program does not compile it again for each type of
 //! state. Only the [applier](super::applier), the handles and the functions of this file know that type.
 
-use quorate::codec;
+use quorate::codec::{self, InvalidValue};
 
 use super::applier::{Applier, StateApplier, Value, downcast};
 use super::parcel::Parcel;
@@ -16,6 +16,8 @@ pub(super) struct StateType {
     /// The [`VERSION`](StateMachine::VERSION) of this program.
     pub(super) release: u8,
     pub(super) new_applier: fn() -> Box<dyn Applier>,
+    /// Fails if no value of the command's type can be decoded.
+    pub(super) check_command_type: fn() -> Result<(), InvalidValue>,
     /// Decodes a command, and returns the first version that knows it. `None` if the bytes are no command.
     pub(super) version_of: fn(&[u8]) -> Option<u8>,
     /// Encodes the reply to a command for a client.
@@ -30,6 +32,7 @@ impl StateType {
             is_durable: S::IS_DURABLE,
             release: S::VERSION,
             new_applier: || Box::new(StateApplier::<S>::new()),
+            check_command_type: codec::check_type::<S::Command>,
             version_of: |bytes| codec::decode_exact(bytes).ok().map(|command| S::version_of(&command)),
             pack_reply: |reply| Parcel::of_reply::<S>(&downcast(reply)),
             unpack_reply: |parcel| Ok(Box::new(parcel.unpack_reply::<S>()?)),

@@ -1,0 +1,309 @@
+//! Starts the node of a replica. No code in this file knows the type of the state.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::io::ErrorKind;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use quorate::cluster::{self, Config, Identity, IdentityFile, Role, Start};
+use quorate::{ClusterId, NodeId};
+
+use super::client::Access;
+use super::log::{self, CommandLog, MAX_MEMBERS};
+use super::node_port::{NodePort, Shared};
+use super::port::Port;
+use super::query::Handler;
+use super::service::{self, MAX_WAITERS};
+use super::state_type::StateType;
+use super::updates::{Published, Publisher};
+use super::{Error, StateMachine, StateService};
+use crate::driver::{self, Runtime};
+use crate::limits::Limits;
+#[cfg(feature = "tls")]
+use crate::network::tls::Purpose;
+use crate::node::{Setup, StartError};
+use crate::start::directory::claim_directory;
+use crate::start::{Settings, application_id, check_address, check_reachable};
+use crate::storage::{DiskStorage, Storage, StorageError};
+
+/// The settings that a replica has besides those of all nodes. [`Builder`](crate::start::Builder) describes
+/// them.
+pub struct ReplicaSettings {
+    state_type: StateType,
+    /// Two listed nodes suffice to bootstrap a cluster.
+    pub(crate) allows_pair: bool,
+    pub(super) role: Role,
+    pub(super) version: u8,
+    pub(super) rejoins: bool,
+    pub(super) is_alone: bool,
+    pub(super) serves_clients: bool,
+    pub(super) queries: BTreeMap<&'static str, Handler>,
+    pub(super) election_timeout: Duration,
+    pub(super) lease_drift_percent: Option<u8>,
+    pub(super) snapshot_entries: Option<usize>,
+    pub(super) log_bytes: u64,
+    pub(super) limits: Limits,
+}
+
+/// All settings of a replica, for [`Runtime::launch_replica`].
+pub struct ReplicaLaunch {
+    settings: Settings,
+    replica: ReplicaSettings,
+}
+
+/// The node of a replica that has started. Dropping it stops the node as a crash would.
+pub struct RunningReplica {
+    pub(super) port: Arc<NodePort>,
+    pub(super) access: Arc<Access>,
+    /// The [`Node`](driver::Node), without the type of its runtime.
+    _node: Box<dyn Send + Sync>,
+}
+
+/// A node whose settings, certificates and directory have been checked.
+struct Prepared {
+    launch: ReplicaLaunch,
+    setup: Setup<CommandLog>,
+    service: StateService,
+    published: Arc<Published>,
+    shared: Shared,
+}
+
+impl ReplicaSettings {
+    pub(crate) fn of<S: StateMachine>() -> Self {
+        Self {
+            state_type: StateType::of::<S>(),
+            allows_pair: false,
+            role: Role::Voter,
+            version: S::VERSION,
+            rejoins: false,
+            is_alone: false,
+            serves_clients: false,
+            queries: BTreeMap::new(),
+            election_timeout: Duration::from_millis(300),
+            lease_drift_percent: None,
+            snapshot_entries: None,
+            log_bytes: log::DISK_LOG_BYTES,
+            limits: Limits {
+                queued_requests: MAX_WAITERS,
+                max_backoff: Duration::from_secs(1),
+                ..Limits::default()
+            },
+        }
+    }
+
+    /// Makes the node the only member of a new cluster.
+    pub(super) fn init<R: Runtime>(&self, settings: &mut Settings) -> Result<(), Error> {
+        self.check_start::<R>(settings)?;
+        claim_directory(&settings.directory, &settings.application())?;
+
+        let identity = self.first_identity(settings, R::seed());
+        match &mut settings.storage {
+            Some(storage) => storage.init(identity)?,
+            None => open_disk(settings)?.init(identity)?,
+        }
+        Ok(())
+    }
+
+    /// Fails if the start would fail. A new cluster fills the directory, so a second attempt with corrected
+    /// settings would be refused.
+    pub(super) fn check_start<R: Runtime>(&self, settings: &Settings) -> Result<(), Error> {
+        self.check(settings)?;
+        #[cfg(feature = "tls")]
+        settings.open_tls(self.tls_purpose())?;
+        if settings.listener.is_some() {
+            return Ok(());
+        }
+
+        let address = settings.listen_address();
+        match R::bind(address) {
+            Err(source) if source.kind() == ErrorKind::AddrInUse => {
+                Err(StartError::Listen { address: address.into(), source }.into())
+            }
+            // The directory may be meant for a host with other addresses.
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+
+    fn check(&self, settings: &Settings) -> Result<(), Error> {
+        (self.state_type.check_command_type)().map_err(|invalid| Error::encoding("a command", invalid))?;
+        for address in settings.nodes.iter().chain([&settings.address]) {
+            check_address(address)?;
+        }
+
+        if let Some([twice, _]) = settings.nodes.windows(2).find(|pair| pair[0] == pair[1]) {
+            return Err(Error::setup(format!(
+                "`cluster` lists {twice} twice: give each node its own address"
+            )));
+        }
+        if !self.is_alone {
+            return check_reachable(&settings.address);
+        }
+        if !settings.nodes.is_empty() {
+            return Err(Error::setup("a node cannot be `alone` and have a `cluster`: remove one of the two"));
+        }
+        Ok(())
+    }
+
+    #[cfg(feature = "tls")]
+    const fn tls_purpose(&self) -> Purpose {
+        if self.serves_clients { Purpose::NodeWithClients } else { Purpose::Node }
+    }
+
+    fn first_identity(&self, settings: &Settings, seed: u64) -> Identity {
+        let id = NodeId::new(1);
+        Identity::first(ClusterId::new(seed), id, &[(id, settings.address.clone())].into(), 1, self.version)
+    }
+}
+
+impl ReplicaLaunch {
+    pub(crate) const fn new(settings: Settings, replica: ReplicaSettings) -> Self {
+        Self { settings, replica }
+    }
+
+    /// Starts the node on a runtime. The crate that calls this with a concrete runtime compiles the node.
+    pub fn run<R: Runtime>(self) -> BoxFuture<'static, Result<RunningReplica, Error>> {
+        async {
+            let prepared = R::unblock(|| self.prepare::<R>()).boxed().await?;
+            let Prepared { mut launch, setup, service, published, shared } = prepared;
+            let release = launch.replica.state_type.release;
+
+            let mut builder = driver::Builder::<_, R>::with_service(setup, service);
+            builder.listen = Some(launch.settings.take_listen());
+            let node = builder.launch(move || launch.open_storage(R::seed)).await?;
+
+            let timeout = shared.timeout;
+            let tasks = Arc::clone(&node.handle().0);
+            let port = Arc::new(NodePort { node: node.handle().clone(), published, shared });
+            let access = Access::new(Port::Node(Arc::clone(&port)), tasks, timeout, release, R::seed());
+            Ok(RunningReplica { port, access, _node: Box::new(node) })
+        }
+        .boxed()
+    }
+
+    fn prepare<R: Runtime>(mut self) -> Result<Prepared, Error> {
+        self.replica.check(&self.settings)?;
+        #[cfg(feature = "tls")]
+        let tls = self.settings.open_tls(self.replica.tls_purpose())?;
+        let application = self.settings.application();
+        claim_directory(&self.settings.directory, &application)?;
+
+        let timeout = self.settings.timeout;
+        let limits = self.replica.limits;
+        let mut setup = Setup::new(self.cluster_settings());
+        setup.limits = Limits { shutdown_timeout: timeout.max(limits.shutdown_timeout), ..limits };
+        setup.application = application_id(&application);
+        #[cfg(feature = "tls")]
+        if let Some(tls) = &tls {
+            setup.security = Some(Arc::clone(tls) as _);
+        }
+
+        let published = Arc::new(Published::new());
+        let config = service::Config {
+            state_type: self.replica.state_type,
+            directory: self.settings.directory.clone(),
+            timeout,
+            serves_clients: self.replica.serves_clients,
+            queries: std::mem::take(&mut self.replica.queries),
+        };
+        let service = StateService::new(config, &limits, Publisher(Arc::clone(&published)));
+
+        let shared = Shared {
+            name: application,
+            timeout,
+            version: self.replica.version,
+            spawn_thread: R::spawn_thread,
+            #[cfg(feature = "tls")]
+            tls,
+        };
+        Ok(Prepared { launch: self, setup, service, published, shared })
+    }
+
+    fn cluster_settings(&self) -> cluster::Settings<CommandLog> {
+        let replica = &self.replica;
+        let mut machine = log::settings(replica.election_timeout, replica.state_type.is_durable);
+        machine.snapshot_entries = replica.snapshot_entries.unwrap_or(machine.snapshot_entries);
+        machine.raft.trailing_entries = u32::try_from(machine.snapshot_entries / 4).unwrap_or(u32::MAX);
+        machine.raft.lease_drift_percent = replica.lease_drift_percent;
+        // With 0, the node could not read a log that is on the disk already.
+        machine.log_bytes = replica.log_bytes.max(1);
+        machine.request_timeout = self.settings.timeout;
+
+        cluster::Settings {
+            version_of: log::version_of,
+            ..cluster::Settings::managed(self.membership(), machine)
+        }
+    }
+
+    fn membership(&self) -> Config {
+        let Self { settings: Settings { address, nodes, .. }, replica } = self;
+        let listed = (1..).map(NodeId::new).zip(nodes.iter().cloned());
+        let start = match listed.clone().find(|(_, listed)| listed == address) {
+            Some((id, _)) => Start::Listed { id, nodes: listed.collect() },
+            None if nodes.is_empty() => Start::Wait,
+            None => Start::Join { cluster: None, role: replica.role, replaces: None },
+        };
+
+        let mut config = Config::new(address, start);
+        config.seeds = nodes.iter().filter(|other| *other != address).cloned().collect();
+        config.node.version = replica.version;
+        config.election_timeout = replica.election_timeout;
+        config.rejoins = replica.rejoins;
+        config.allows_pair = replica.allows_pair;
+        config.max_members = if replica.is_alone { 1 } else { MAX_MEMBERS };
+        config
+    }
+
+    /// Opens the log. An empty node that is `alone` bootstraps its cluster here, with an ID from `seed`.
+    fn open_storage(self, seed: fn() -> u64) -> Result<Box<dyn Storage>, StorageError> {
+        let Self { mut settings, replica } = self;
+        let mut storage = match settings.storage.take() {
+            Some(storage) => storage,
+            None => Box::new(open_disk(&settings)?),
+        };
+        let knows_others = settings.nodes.iter().any(|other| *other != settings.address);
+        if knows_others {
+            return Ok(storage);
+        }
+
+        let contents = storage.load()?;
+        let is_member = matches!(contents.identity, Some(IdentityFile::Member(_)));
+        if is_member || contents.damage.is_some() || !contents.records.is_empty() {
+            return Ok(storage);
+        }
+
+        if !replica.is_alone {
+            let directory = settings.directory.display();
+            return Err(StorageError::new(format!(
+                "{directory} is empty, and this node knows no other: list them in `cluster`, or call `alone` \
+                 or `init`"
+            )));
+        }
+        storage.init(replica.first_identity(&settings, seed()))?;
+        Ok(storage)
+    }
+}
+
+fn open_disk(settings: &Settings) -> Result<DiskStorage, StorageError> {
+    DiskStorage::open_managed(&settings.directory, log::disk_options())
+}
+
+impl fmt::Debug for ReplicaSettings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ReplicaSettings").finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for ReplicaLaunch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "ReplicaLaunch({})", self.settings.address)
+    }
+}
+
+impl fmt::Debug for RunningReplica {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "RunningReplica({})", self.port.node.id())
+    }
+}
