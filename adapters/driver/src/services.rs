@@ -1,64 +1,23 @@
 //! Typed nodes for the engines beside [`Replica`](crate::replica::Replica), on any [`Runtime`].
 //!
-//! Each of these *doors* runs one machine of [`quorate`] on a [`Node`], and begins with the same
-//! [`Builder`]. The [`Membership`](quorate::Membership) of the machine decides which peers it takes, and what
-//! follows a loss of data.
+//! Each service runs one machine of [`quorate`] on a [`Node`], and starts with the same [`Builder`]. The
+//! [`Membership`](quorate::Membership) of the machine decides which peers the node accepts, and what follows
+//! a loss of data. Clones of a service refer to the same node, which stops as in a crash when the last one is
+//! dropped.
 //!
 //! # Cancel safety
 //!
 //! Each future may be dropped at any time, as in `select!`. One that only waits or reads loses nothing but
 //! its progress. The others say what they lose.
 
-/// Adds what all doors have to a type whose field is an `Arc<Door>`. `$shut_down` names the method of that
-/// `Door` which shuts the node down.
-macro_rules! door {
-    ($name:ident $(<$value:ident: $bound:path>)?, $shut_down:ident) => {
-        impl<$($value: $bound,)? R: Runtime> $name<$($value,)? R> {
-            /// Configures the node that the others reach at `address`, as `host:port`, with its data in
-            /// `directory`.
-            pub fn at(address: impl Into<String>, directory: impl Into<std::path::PathBuf>) -> Builder<Self> {
-                Builder::new(stringify!($name), address.into(), directory.into())
-            }
-
-            /// Refuses further requests, answers those that the node has taken, and closes the files. Fails
-            /// if the node had stopped before for another reason, if its disk hangs, or if it cannot release
-            /// a lock in time.
-            ///
-            /// If the future is dropped, the node may keep running. Call this again.
-            pub fn shutdown(&self) -> R::Output<Result<(), Error>> {
-                let door = std::sync::Arc::clone(&self.0);
-                R::wait(async move { door.$shut_down().await })
-            }
-
-            /// Waits until the node has stopped and closed its files. Fails unless it was shut down.
-            pub fn stopped(&self) -> R::Output<Result<(), Error>> {
-                R::wait(self.0.node.clone().stopped())
-            }
-        }
-
-        /// Clones refer to the same node, which stops as in a crash when the last one is dropped.
-        impl<$($value: $bound,)? R: Runtime> Clone for $name<$($value,)? R> {
-            fn clone(&self) -> Self {
-                Self(std::sync::Arc::clone(&self.0))
-            }
-        }
-
-        impl<$($value: $bound,)? R: Runtime> std::fmt::Debug for $name<$($value,)? R> {
-            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                write!(f, "{}({})", stringify!($name), self.0.node.handle.id())
-            }
-        }
-    };
-}
-
-mod builder;
 mod counters;
 mod fleet;
+mod launch;
 mod mutex;
 mod registers;
 pub mod sagas;
 
-pub use builder::Builder;
+pub use crate::start::Builder;
 pub use counters::{Quota, SharedCounter};
 pub use fleet::{Fleet, FleetChanges, FleetMember};
 pub use mutex::{Mutex, MutexGuard, SilentNode};
@@ -68,6 +27,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use quorate::NodeId;
 
 use crate::bare::{Bare, RequestError};
@@ -75,17 +35,31 @@ use crate::driver::{Handle, Node, Runtime};
 use crate::node::{Driven, Service, StopReason};
 use crate::replica::{Error, ErrorKind};
 
-/// Keeps a node running. `T` is what the clones of a door share besides.
-struct Door<S: Service, R: Runtime, T = ()> {
-    node: Arc<Port<S>>,
-    shared: T,
-    _running: Node<S, R>,
+/// The node of a service. It runs until the last clone is dropped.
+struct Running<S: Service, R: Runtime> {
+    port: Arc<Port<S>>,
+    _node: Arc<Node<S, R>>,
 }
 
-impl<S: Service, R: Runtime, T> Door<S, R, T> {
-    async fn shut_down(&self) -> Result<(), Error> {
-        self.node.handle.shutdown().await;
-        self.node.clone().stopped().await
+impl<S: Service, R: Runtime> Running<S, R> {
+    async fn shut_down(self) -> Result<(), Error> {
+        self.port.handle.shutdown().await;
+        self.stopped().await
+    }
+
+    /// The future does not keep the node running.
+    fn stopped(&self) -> BoxFuture<'static, Result<(), Error>> {
+        Box::pin(self.port().stopped())
+    }
+
+    fn port(&self) -> Arc<Port<S>> {
+        Arc::clone(&self.port)
+    }
+}
+
+impl<S: Service, R: Runtime> Clone for Running<S, R> {
+    fn clone(&self) -> Self {
+        Self { port: self.port(), _node: Arc::clone(&self._node) }
     }
 }
 
@@ -99,7 +73,7 @@ fn still_locked() -> Error {
     Error::new(ErrorKind::Stopped, message)
 }
 
-/// Sends the requests of a door to its node, and converts the errors. It does not keep the node running.
+/// Sends the requests of a service to its node, and converts the errors. It does not keep the node running.
 struct Port<S: Service> {
     handle: Handle<S>,
     /// The other listed nodes.
@@ -147,16 +121,18 @@ impl<S: Service> Port<S> {
     fn unavailable(&self, failure: &str) -> Error {
         let absent = self.peers.iter().filter(|(id, _)| !self.handle.is_connected(**id));
         let absent = Vec::from_iter(absent.map(|(_, address)| address.as_str())).join(", ");
-        let advice = match absent.as_str() {
-            "" => "try again".into(),
-            absent => format!("start {absent} with the same `cluster` and `name`, or check the network"),
+
+        let advice = if absent.is_empty() {
+            "try again".into()
+        } else {
+            format!("start {absent} with the same `cluster` and `name`, or check the network")
         };
         Error::new(ErrorKind::Unavailable, format!("{failure}: {advice}"))
     }
 }
 
 impl<M: Driven> Port<Bare<M>> {
-    /// Waits for room in the machine, and then for the outcome.
+    /// Waits for capacity in the machine, and then for the outcome.
     async fn request(&self, request: M::Request) -> Result<M::Outcome, Error> {
         let result = self.within(self.timeout.saturating_mul(2), self.handle.request(request)).await;
         match result.map_err(Error::in_doubt)? {

@@ -1,33 +1,39 @@
 //! A counter and a quota that need no agreement.
 
+use std::fmt;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use quorate::cluster::address_id;
 use quorate::crdt::{self, Full, PnCounter, QuotaCommand as Command, Replica};
 use quorate::{ClusterConfig, NodeId};
 
-use super::builder::MAX_REQUESTS;
-use super::{Builder, Door, Port, refused};
+use super::launch::{MAX_REQUESTS, launch};
+use super::{Builder, Port, Running, refused};
 use crate::bare::Bare;
 use crate::driver::Runtime;
 use crate::node::Service;
 use crate::replica::{Error, ErrorKind};
+use crate::start::NodeKind;
 
 const EXCHANGE_INTERVAL: Duration = Duration::from_millis(100);
 const REMEDY: &str = "empty its directory and start it again, and it gets the counts of the other nodes";
 
-/// Has room for 64 actors that are not retired.
+/// Has capacity for 64 actors that are not retired.
 type Space = quorate::space::Heap<64, 1, 1, MAX_REQUESTS>;
 type Counts = Replica<PnCounter<Space, 256>, Space>;
 type Parts = crdt::Quota<Space, 8192>;
 type Machine = Replica<Parts, Space>;
 
 /// One node of a counter. It counts without the other nodes, and all agree once they have exchanged their
-/// changes. A node that has lost data goes on. `docs/protocols/reference/counters.md` says which changes can
-/// be lost then.
+/// changes. A node that has lost data continues. `docs/protocols/reference/counters.md` says which changes
+/// can be lost then.
 #[must_use = "dropping the node stops it as in a crash"]
-pub struct SharedCounter<R: Runtime>(Arc<Door<Bare<Counts>, R>>);
+pub struct SharedCounter<R: Runtime> {
+    node: Running<Bare<Counts>, R>,
+}
 
 /// One node of a quota. Each node spends its own part without the others, so together they cannot overspend.
 ///
@@ -38,67 +44,100 @@ pub struct SharedCounter<R: Runtime>(Arc<Door<Bare<Counts>, R>>);
 /// If the future of a change is dropped, the change may still take effect, and a new call makes it again. So
 /// a dropped [`spend`](Self::spend) can use up an amount that no caller gets.
 #[must_use = "dropping the node stops it as in a crash"]
-pub struct Quota<R: Runtime>(Arc<Door<Bare<Machine>, R>>);
-
-door!(SharedCounter, linger);
-door!(Quota, linger);
+pub struct Quota<R: Runtime> {
+    node: Running<Bare<Machine>, R>,
+}
 
 fn config(id: NodeId, nodes: &[NodeId]) -> ClusterConfig<Space> {
     ClusterConfig::new(id, nodes, EXCHANGE_INTERVAL)
 }
 
-impl<R: Runtime> Builder<SharedCounter<R>> {
-    /// Starts the node, without waiting for its peers. [`Builder`] lists the errors.
-    pub fn start(self) -> R::Output<Result<SharedCounter<R>, Error>> {
-        R::wait(async move { self.launch(config, Bare::new, REMEDY, ()).await.map(SharedCounter) })
+impl<R: Runtime> NodeKind for SharedCounter<R> {
+    type Runtime = R;
+    type Settings = ();
+
+    fn launch(builder: Builder<Self>) -> BoxFuture<'static, Result<Self, Error>> {
+        Box::pin(async { Ok(Self { node: launch(builder.settings, config, Bare::new, REMEDY).await? }) })
     }
 }
 
-impl<R: Runtime> Builder<Quota<R>> {
-    /// Starts the node, without waiting for its peers. [`Builder`] lists the errors.
-    pub fn start(self) -> R::Output<Result<Quota<R>, Error>> {
-        R::wait(async move {
-            let door = self.launch(config, Bare::new, REMEDY, ()).await?;
-            door.node.handle.tasks().spawn(Box::pin(Arc::clone(&door.node).announce()));
-            Ok(Quota(door))
+impl<R: Runtime> NodeKind for Quota<R> {
+    type Runtime = R;
+    type Settings = ();
+
+    fn launch(builder: Builder<Self>) -> BoxFuture<'static, Result<Self, Error>> {
+        Box::pin(async {
+            let node = launch(builder.settings, config, Bare::new, REMEDY).await?;
+            node.port.handle.tasks().spawn(Box::pin(node.port().announce()));
+            Ok(Self { node })
         })
     }
 }
 
 impl<R: Runtime> SharedCounter<R> {
+    /// Configures the node that the others reach at `address`, as `host:port`, with its data in `directory`.
+    /// End with [`start`](Builder::start).
+    pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>) -> Builder<Self> {
+        Builder::new(Some("SharedCounter"), address, directory, ())
+    }
+
     /// Adds an amount, which may be negative, and waits until that is durable on this node.
     ///
     /// If the future is dropped, the amount may still be added, and a new call adds it again.
-    pub fn add(&self, amount: i32) -> R::Output<Result<(), Error>> {
-        let node = Arc::clone(&self.0.node);
-        R::wait(async move { node.request(amount).await?.map_err(full) })
+    pub fn add(&self, amount: i32) -> BoxFuture<'static, Result<(), Error>> {
+        let node = self.node.port();
+        Box::pin(async move { node.request(amount).await?.map_err(full) })
     }
 
     /// The sum of the changes that this node knows. Fails while earlier starts of the nodes take all 64
     /// places of the counter, because changes may be missing then.
-    pub fn value(&self) -> R::Output<Result<i64, Error>> {
+    pub fn value(&self) -> BoxFuture<'static, Result<i64, Error>> {
         let value =
-            self.0.node.clone().inspect(|machine| machine.document().unless_full().map(PnCounter::value));
-        R::wait(async move { value.await?.map_err(full) })
+            self.node.port().inspect(|machine| machine.document().unless_full().map(PnCounter::value));
+        Box::pin(async move { value.await?.map_err(full) })
+    }
+
+    /// Gives the peers time to fetch the last changes, and then shuts the node down. If the future is
+    /// dropped, the node may keep running: call this again.
+    ///
+    /// # Errors
+    /// The node had stopped before for another reason, or its disk hangs.
+    pub fn shutdown(&self) -> BoxFuture<'static, Result<(), Error>> {
+        Box::pin(self.node.clone().linger())
+    }
+
+    /// Waits until the node has stopped and closed its files.
+    ///
+    /// # Errors
+    /// The node was not shut down.
+    pub fn stopped(&self) -> BoxFuture<'static, Result<(), Error>> {
+        self.node.stopped()
     }
 }
 
 impl<R: Runtime> Quota<R> {
+    /// Configures the node that the others reach at `address`, as `host:port`, with its data in `directory`.
+    /// End with [`start`](Builder::start).
+    pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>) -> Builder<Self> {
+        Builder::new(Some("Quota"), address, directory, ())
+    }
+
     /// Enlarges the quota, and the part of this node.
-    pub fn add(&self, amount: u32) -> R::Output<Result<(), Error>> {
-        R::wait(self.0.node.clone().change_quota(move |_| Some(Command::Create(amount)), drop))
+    pub fn add(&self, amount: u32) -> BoxFuture<'static, Result<(), Error>> {
+        Box::pin(self.node.port().change_quota(move |_| Some(Command::Create(amount)), drop))
     }
 
     /// Spends from the part of this node. Returns false, and spends nothing, if that is too small.
-    pub fn spend(&self, amount: u32) -> R::Output<Result<bool, Error>> {
-        R::wait(self.0.node.clone().change_quota(move |_| Some(Command::Spend(amount)), bool::from))
+    pub fn spend(&self, amount: u32) -> BoxFuture<'static, Result<bool, Error>> {
+        Box::pin(self.node.port().change_quota(move |_| Some(Command::Spend(amount)), bool::from))
     }
 
     /// Gives from the part of this node to the node at an address. Returns false if the part is too small.
-    pub fn transfer(&self, to: &str, amount: u32) -> R::Output<Result<bool, Error>> {
-        let (node, id) = (Arc::clone(&self.0.node), address_id(to));
+    pub fn transfer(&self, to: &str, amount: u32) -> BoxFuture<'static, Result<bool, Error>> {
+        let node = self.node.port();
+        let id = address_id(to);
         let unknown = refused(format!("{to} is no peer: choose another address of `cluster`"));
-        R::wait(async move {
+        Box::pin(async move {
             node.peers.get(&id).ok_or(unknown)?;
             node.change_quota(move |parts| Some(Command::Give(parts.recipient(id)?, amount)), bool::from)
                 .await
@@ -108,22 +147,37 @@ impl<R: Runtime> Quota<R> {
     /// Takes over the parts of the lost directories of this node. Returns false if there are none, or if the
     /// nodes have not all agreed on them yet. **Amounts that no other node knows as spent can then be spent
     /// again.**
-    pub fn reclaim(&self) -> R::Output<Result<bool, Error>> {
-        R::wait(self.0.node.clone().change_quota(|_| Some(Command::Inherit), bool::from))
+    pub fn reclaim(&self) -> BoxFuture<'static, Result<bool, Error>> {
+        Box::pin(self.node.port().change_quota(|_| Some(Command::Inherit), bool::from))
     }
 
     /// The part of this node.
-    pub fn available(&self) -> R::Output<Result<u64, Error>> {
-        R::wait(
-            self.0.node.clone().inspect(|machine| machine.document().parts().permissions(machine.actor())),
-        )
+    pub fn available(&self) -> BoxFuture<'static, Result<u64, Error>> {
+        Box::pin(self.node.port().inspect(|machine| machine.document().parts().permissions(machine.actor())))
     }
 
     /// The parts of all nodes, as far as this one knows.
-    pub fn remaining(&self) -> R::Output<Result<u64, Error>> {
+    pub fn remaining(&self) -> BoxFuture<'static, Result<u64, Error>> {
         let value = |machine: &Machine| Ok(machine.document().parts().unless_full()?.value());
-        let value = self.0.node.clone().inspect(value);
-        R::wait(async move { value.await?.map_err(full) })
+        let value = self.node.port().inspect(value);
+        Box::pin(async move { value.await?.map_err(full) })
+    }
+
+    /// Gives the peers time to fetch the last changes, and then shuts the node down. If the future is
+    /// dropped, the node may keep running: call this again.
+    ///
+    /// # Errors
+    /// The node had stopped before for another reason, or its disk hangs.
+    pub fn shutdown(&self) -> BoxFuture<'static, Result<(), Error>> {
+        Box::pin(self.node.clone().linger())
+    }
+
+    /// Waits until the node has stopped and closed its files.
+    ///
+    /// # Errors
+    /// The node was not shut down.
+    pub fn stopped(&self) -> BoxFuture<'static, Result<(), Error>> {
+        self.node.stopped()
     }
 }
 
@@ -137,6 +191,7 @@ impl Port<Bare<Machine>> {
     ) -> Result<T, Error> {
         let deadline = self.handle.now().after(self.timeout);
         let next = move |machine: &Machine| command(machine.document()).filter(|_| !machine.is_waiting());
+
         while self.handle.now() <= deadline {
             if let Some(command) = self.clone().inspect(next).await? {
                 return self.request(command).await?.map(convert).map_err(full);
@@ -155,11 +210,11 @@ impl Port<Bare<Machine>> {
     }
 }
 
-impl<S: Service, R: Runtime> Door<S, R> {
+impl<S: Service, R: Runtime> Running<S, R> {
     /// The last changes may be only in the directory of this node, which may never start again. So the peers
     /// get time to fetch them before the shutdown.
-    async fn linger(&self) -> Result<(), Error> {
-        self.node.handle.tasks().sleep(3 * EXCHANGE_INTERVAL).await;
+    async fn linger(self) -> Result<(), Error> {
+        self.port.handle.tasks().sleep(3 * EXCHANGE_INTERVAL).await;
         self.shut_down().await
     }
 }
@@ -168,4 +223,28 @@ fn full(_: Full) -> Error {
     let message = "earlier starts take all 64 places, so changes may be missing: run all nodes of `cluster` \
         to free them, or else begin again with another `name`";
     Error::new(ErrorKind::Unavailable, message)
+}
+
+impl<R: Runtime> Clone for SharedCounter<R> {
+    fn clone(&self) -> Self {
+        Self { node: self.node.clone() }
+    }
+}
+
+impl<R: Runtime> fmt::Debug for SharedCounter<R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "SharedCounter({})", self.node.port.handle.id())
+    }
+}
+
+impl<R: Runtime> Clone for Quota<R> {
+    fn clone(&self) -> Self {
+        Self { node: self.node.clone() }
+    }
+}
+
+impl<R: Runtime> fmt::Debug for Quota<R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Quota({})", self.node.port.handle.id())
+    }
 }

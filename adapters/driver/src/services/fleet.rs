@@ -2,19 +2,22 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::fmt;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
+use futures_util::future::BoxFuture;
 use quorate::cluster::{self, Cluster};
 use quorate::space::Heap;
 use quorate::swim::{self, Config, Leave, Status, Swim};
 use quorate::{ClusterId, Instant, Machine as _, NodeId};
 
-use super::builder::MAX_NODES;
-use super::{Builder, Door};
+use super::launch::{MAX_NODES, launch};
+use super::{Builder, Running};
 use crate::driver::Runtime;
 use crate::node::{Conditions, Event, Service, StopReason};
-use crate::replica::builder::application_id;
 use crate::replica::{Error, ErrorKind};
+use crate::start::{NodeKind, application_id};
 use crate::sync::{Monitor, lock};
 
 const MAX_MEMBERS: usize = 2048;
@@ -29,9 +32,10 @@ type Members = BTreeMap<NodeId, FleetMember>;
 /// [`shutdown`](Self::shutdown) a member leaves, and the others need not wait for a timeout. **The list is a
 /// hint**: a member that counts as dead may be running.
 #[must_use = "dropping the node stops it as in a crash"]
-pub struct Fleet<R: Runtime>(Arc<Door<Publisher, R, Arc<Monitor<View>>>>);
-
-door!(Fleet, shut_down);
+pub struct Fleet<R: Runtime> {
+    node: Running<Publisher, R>,
+    view: Arc<Monitor<View>>,
+}
 
 /// A member of a [`Fleet`], as this node sees it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,24 +53,37 @@ pub struct FleetChanges<R: Runtime> {
     reported: Arc<Mutex<Members>>,
 }
 
-impl<R: Runtime> Builder<Fleet<R>> {
-    /// Starts the member. [`Fleet::joined`] waits for the others, and [`Builder`] lists the errors.
-    pub fn start(self) -> R::Output<Result<Fleet<R>, Error>> {
-        let own = FleetMember { address: self.address.clone(), status: Status::Alive };
-        let view = View { members: [(cluster::address_id(&self.address), own)].into(), ..View::default() };
-        let (fleet, view) = (ClusterId::new(application_id(&self.name)), Arc::new(Monitor::new(view)));
-        let config = move |id, contacts: &[_]| Config { fleet, ..Config::new(id, contacts) };
+impl<R: Runtime> NodeKind for Fleet<R> {
+    type Runtime = R;
+    type Settings = ();
+
+    fn launch(builder: Builder<Self>) -> BoxFuture<'static, Result<Self, Error>> {
+        let settings = builder.settings;
+        let own = FleetMember { address: settings.address.clone(), status: Status::Alive };
+        let members = [(cluster::address_id(&settings.address), own)].into();
+        let view = Arc::new(Monitor::new(View { members, ..View::default() }));
         let publisher = Publisher { view: Arc::clone(&view), has_changed: true, is_leave_due: false };
-        R::wait(async move { self.launch(config, |_| publisher, REMEDY, view).await.map(Fleet) })
+
+        let fleet = ClusterId::new(application_id(&settings.name));
+        let config = move |id, contacts: &[_]| Config { fleet, ..Config::new(id, contacts) };
+        Box::pin(
+            async move { Ok(Self { node: launch(settings, config, |_| publisher, REMEDY).await?, view }) },
+        )
     }
 }
 
 impl<R: Runtime> Fleet<R> {
+    /// Configures the node that the others reach at `address`, as `host:port`, with its data in `directory`.
+    /// End with [`start`](Builder::start). [`joined`](Self::joined) waits for the other members.
+    pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>) -> Builder<Self> {
+        Builder::new(Some("Fleet"), address, directory, ())
+    }
+
     /// The members that are alive or suspected, with this one, sorted by address. Empty once this node has
     /// stopped.
     #[must_use]
     pub fn members(&self) -> Vec<FleetMember> {
-        let mut members = self.0.shared.read(|view| Vec::from_iter(view.members.values().cloned()));
+        let mut members = self.view.read(|view| Vec::from_iter(view.members.values().cloned()));
         members.sort();
         members
     }
@@ -79,34 +96,55 @@ impl<R: Runtime> Fleet<R> {
 
     /// Waits until this node knows another member, unless it has no contacts. After the
     /// [`timeout`](Builder::timeout), the error has the cause for each contact. The node keeps trying.
-    pub fn joined(&self) -> R::Output<Result<(), Error>> {
-        let (node, view) = (Arc::clone(&self.0.node), Arc::clone(&self.0.shared));
-        R::wait(async move {
-            let joined = view.until(|view| (view.members.len() > node.peers.len().min(1)).then_some(()));
-            node.within(node.timeout, joined).await?.ok_or_else(|| {
-                let mut message =
-                    "no contact has answered: list a running member, and use the `name` of its fleet"
-                        .to_owned();
-                view.read(|view| {
-                    message.extend(view.errors.iter().map(|(at, cause)| format!("; {at}: {cause}")))
-                });
-                Error::new(ErrorKind::Unavailable, message)
-            })
+    pub fn joined(&self) -> BoxFuture<'static, Result<(), Error>> {
+        let node = self.node.port();
+        let view = Arc::clone(&self.view);
+        Box::pin(async move {
+            let needed_peers = node.peers.len().min(1);
+            let joined = view.until(|view| (view.members.len() > needed_peers).then_some(()));
+            if node.within(node.timeout, joined).await?.is_some() {
+                return Ok(());
+            }
+
+            let causes: String =
+                view.read(|view| view.errors.iter().map(|(at, cause)| format!("; {at}: {cause}")).collect());
+            let advice = "list a running member, and use the `name` of its fleet";
+            Err(Error::new(ErrorKind::Unavailable, format!("no contact has answered: {advice}{causes}")))
         })
+    }
+
+    /// Leaves the fleet, and shuts the node down. If the future is dropped, the node may keep running: call
+    /// this again.
+    ///
+    /// # Errors
+    /// The node had stopped before for another reason, or its disk hangs.
+    pub fn shutdown(&self) -> BoxFuture<'static, Result<(), Error>> {
+        Box::pin(self.node.clone().shut_down())
+    }
+
+    /// Waits until the node has stopped and closed its files.
+    ///
+    /// # Errors
+    /// The node was not shut down.
+    pub fn stopped(&self) -> BoxFuture<'static, Result<(), Error>> {
+        self.node.stopped()
     }
 }
 
 impl<R: Runtime> FleetChanges<R> {
     /// Waits for the next change. A future that is dropped loses none. Fails once the node has stopped.
-    pub fn next(&self) -> R::Output<Result<FleetMember, Error>> {
-        let (door, reported) = (Arc::clone(&self.fleet.0), Arc::clone(&self.reported));
-        R::wait(async move {
-            let next = |view: &mut View| match view.has_stopped {
-                true => Some(None),
-                false => take_difference(&mut lock(&reported), &view.members).map(Some),
+    pub fn next(&self) -> BoxFuture<'static, Result<FleetMember, Error>> {
+        let fleet = self.fleet.clone();
+        let reported = Arc::clone(&self.reported);
+        Box::pin(async move {
+            let next = |view: &mut View| {
+                if view.has_stopped {
+                    return Some(None);
+                }
+                take_difference(&mut lock(&reported), &view.members).map(Some)
             };
-            let Some(change) = door.shared.until(next).await else {
-                return Err(door.node.stop_error().await);
+            let Some(change) = fleet.view.until(next).await else {
+                return Err(fleet.node.port.stop_error().await);
             };
             Ok(change)
         })
@@ -118,6 +156,7 @@ fn take_difference(reported: &mut Members, present: &Members) -> Option<FleetMem
     if let Some(&dead) = reported.keys().find(|id| !present.contains_key(id)) {
         return Some(FleetMember { status: Status::Dead, ..reported.remove(&dead)? });
     }
+
     let (id, member) = present.iter().find(|(id, member)| reported.get(id) != Some(member))?;
     reported.insert(*id, member.clone());
     Some(member.clone())
@@ -148,7 +187,8 @@ impl Service for Publisher {
     fn refuse(_: Infallible, _: &StopReason) {}
 
     fn before_poll(&mut self, now: Instant, machine: &mut Cluster<Machine>) {
-        if std::mem::take(&mut self.is_leave_due) {
+        if self.is_leave_due {
+            self.is_leave_due = false;
             _ = machine.request(now, cluster::Request::Machine(Leave));
         }
     }
@@ -159,15 +199,20 @@ impl Service for Publisher {
 
     fn after_poll(&mut self, machine: &Cluster<Machine>, conditions: Conditions<'_>) {
         let errors = conditions.connection_errors();
-        if !std::mem::take(&mut self.has_changed) && self.view.read(|view| view.errors == errors) {
+        if !self.has_changed && self.view.read(|view| view.errors == errors) {
             return;
         }
+        self.has_changed = false;
+
         let running =
             machine.machine().into_iter().flat_map(Swim::members).filter(|member| member.is_running());
         let members = Members::from_iter(running.filter_map(|&swim::Member { id, status, .. }| {
             Some((id, FleetMember { address: conditions.address_of(id)?.into(), status }))
         }));
-        self.view.update(|view| (view.members, view.errors) = (members, errors));
+        self.view.update(|view| {
+            view.members = members;
+            view.errors = errors;
+        });
     }
 
     fn on_shutdown(&mut self) {
@@ -176,5 +221,17 @@ impl Service for Publisher {
 
     fn on_stop(&mut self, _: &StopReason, _: bool) {
         self.view.update(|view| *view = View { has_stopped: true, ..View::default() });
+    }
+}
+
+impl<R: Runtime> Clone for Fleet<R> {
+    fn clone(&self) -> Self {
+        Self { node: self.node.clone(), view: Arc::clone(&self.view) }
+    }
+}
+
+impl<R: Runtime> fmt::Debug for Fleet<R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Fleet({})", self.node.port.handle.id())
     }
 }

@@ -5,8 +5,10 @@ mod lock;
 pub use lock::RegisterGuard;
 
 use std::fmt::{self, Debug};
+use std::path::PathBuf;
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use quorate::codec::encoded_bytes;
 use quorate::paxos::Change;
 use quorate::paxos::lock::{Lock, LockChange};
@@ -14,11 +16,12 @@ use quorate::paxos::register::{self, Config, Outcome, Request};
 use quorate::space::Heap;
 use serde::{Serialize, de::DeserializeOwned};
 
-use super::builder::{MAX_NODES, MAX_REQUESTS};
-use super::{Builder, Door, Port, refused};
+use super::launch::{MAX_NODES, MAX_REQUESTS, launch};
+use super::{Builder, Port, Running, refused, still_locked};
 use crate::bare::Bare;
 use crate::driver::Runtime;
 use crate::replica::Error;
+use crate::start::NodeKind;
 use crate::sync::Monitor;
 
 /// All registers have to fit into one checkpoint.
@@ -43,27 +46,36 @@ impl<V: Clone + Default + Debug + Serialize + DeserializeOwned + Send + Sync + '
 /// The nodes are fixed. All of them have to meet once, and then any majority serves. A node that has lost its
 /// data stops. If a change fails, [`Error::may_have_taken_effect`] tells whether it is safe to repeat.
 #[must_use = "dropping the node stops it as in a crash"]
-pub struct Registers<V: RegisterValue, R: Runtime>(Arc<Door<Service<V>, R, Arc<Monitor<lock::Locks>>>>);
+pub struct Registers<V: RegisterValue, R: Runtime> {
+    node: Running<Service<V>, R>,
+    locks: Arc<Monitor<lock::Locks>>,
+}
 
-door!(Registers<V: RegisterValue>, shut_down_unlocked);
+impl<V: RegisterValue, R: Runtime> NodeKind for Registers<V, R> {
+    type Runtime = R;
+    type Settings = ();
 
-impl<V: RegisterValue, R: Runtime> Builder<Registers<V, R>> {
-    /// Starts the node, without waiting for its peers. [`Builder`] lists the errors.
-    pub fn start(self) -> R::Output<Result<Registers<V, R>, Error>> {
-        let request_timeout = self.timeout;
+    fn launch(builder: Builder<Self>) -> BoxFuture<'static, Result<Self, Error>> {
+        let request_timeout = builder.settings.timeout;
         let config = move |id, nodes: &[_]| Config { request_timeout, ..Config::new(id, nodes) };
-        R::wait(async move {
+        Box::pin(async move {
             let locks = Arc::new(Monitor::new(lock::Locks::new(R::seed())));
-            self.launch(config, Bare::new, REMEDY, locks).await.map(Registers)
+            Ok(Self { node: launch(builder.settings, config, Bare::new, REMEDY).await?, locks })
         })
     }
 }
 
 impl<V: RegisterValue, R: Runtime> Registers<V, R> {
+    /// Configures the node that the others reach at `address`, as `host:port`, with its data in `directory`.
+    /// End with [`start`](Builder::start).
+    pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>) -> Builder<Self> {
+        Builder::new(Some("Registers"), address, directory, ())
+    }
+
     /// Reads a value. It is the default until its first change.
-    pub fn get(&self, register: u16) -> R::Output<Result<V, Error>> {
-        let node = Arc::clone(&self.0.node);
-        R::wait(async move { Ok(node.read(register).await?.0) })
+    pub fn get(&self, register: u16) -> BoxFuture<'static, Result<V, Error>> {
+        let node = self.node.port();
+        Box::pin(async move { Ok(node.read(register).await?.0) })
     }
 
     /// Computes the new value from the present one, atomically, and returns it. If the function returns
@@ -75,9 +87,10 @@ impl<V: RegisterValue, R: Runtime> Registers<V, R> {
         &self,
         register: u16,
         update: impl Fn(&V) -> Option<V> + Send + Sync + 'static,
-    ) -> R::Output<Result<Option<V>, Error>> {
-        let (node, update) = (Arc::clone(&self.0.node), Arc::new(update));
-        R::wait(async move {
+    ) -> BoxFuture<'static, Result<Option<V>, Error>> {
+        let node = self.node.port();
+        let update = Arc::new(update);
+        Box::pin(async move {
             match node.run(register, Some(Edit::Value(update.clone()))).await? {
                 Ok((value, _)) => Ok(Some(value)),
                 Err((present, _)) if update(&present).is_none() => Ok(None),
@@ -86,6 +99,29 @@ impl<V: RegisterValue, R: Runtime> Registers<V, R> {
                 }
             }
         })
+    }
+
+    /// Waits until the locks of dropped guards are released, refuses further requests, and closes the files.
+    /// If the future is dropped, the node may keep running: call this again.
+    ///
+    /// # Errors
+    /// The node had stopped before for another reason, its disk hangs, or it cannot release a lock in time.
+    pub fn shutdown(&self) -> BoxFuture<'static, Result<(), Error>> {
+        let Self { node, locks } = self.clone();
+        Box::pin(async move {
+            let released = locks.until(|locks| locks.are_released().then_some(()));
+            let released = node.port.within(node.port.timeout, released).await;
+            node.shut_down().await?;
+            if released == Ok(None) { Err(still_locked()) } else { Ok(()) }
+        })
+    }
+
+    /// Waits until the node has stopped and closed its files.
+    ///
+    /// # Errors
+    /// The node was not shut down.
+    pub fn stopped(&self) -> BoxFuture<'static, Result<(), Error>> {
+        self.node.stopped()
     }
 }
 
@@ -101,6 +137,7 @@ impl<V: RegisterValue> Port<Service<V>> {
         if usize::from(register) >= REGISTERS {
             return Err(refused(format!("there is no register {register}: choose one below {REGISTERS}")));
         }
+
         let request = edit.map_or(Request::Get { register }, |change| Request::Change { register, change });
         match self.request(request).await? {
             Outcome::Applied(contents) => Ok(Ok(contents)),
@@ -138,5 +175,17 @@ impl<V: RegisterValue> Change for Edit<V> {
 impl<V> Debug for Edit<V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Edit").finish_non_exhaustive()
+    }
+}
+
+impl<V: RegisterValue, R: Runtime> Clone for Registers<V, R> {
+    fn clone(&self) -> Self {
+        Self { node: self.node.clone(), locks: Arc::clone(&self.locks) }
+    }
+}
+
+impl<V: RegisterValue, R: Runtime> fmt::Debug for Registers<V, R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Registers({})", self.node.port.handle.id())
     }
 }

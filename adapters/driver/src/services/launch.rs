@@ -1,0 +1,137 @@
+//! Starts the node of a service with fixed members.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use futures_util::FutureExt;
+use quorate::cluster::{self, address_id};
+use quorate::{ClusterId, DurableMachine, Membership, NodeId};
+
+use super::{Port, Running};
+use crate::driver::{self, Runtime};
+use crate::limits::Limits;
+use crate::monitoring::Metrics;
+use crate::node::{Service, Setup, StartError};
+use crate::replica::Error;
+use crate::start::directory::claim_directory;
+use crate::start::{Settings, application_id, check_address, check_reachable};
+use crate::storage::{DiskStorage, Storage};
+
+/// The longest list of nodes.
+pub(super) const MAX_NODES: usize = 16;
+/// The most requests that a machine works on at a time.
+pub(super) const MAX_REQUESTS: usize = 64;
+
+/// The IDs that follow from the settings.
+struct Members {
+    cluster: ClusterId,
+    id: NodeId,
+    /// The addresses of all listed nodes, with this one.
+    addresses: BTreeMap<NodeId, String>,
+}
+
+/// Starts a node. `machine` makes the settings of the machine from the ID of this node and the IDs of all.
+/// `remedy` is the advice in the error after a loss of data.
+pub(super) async fn launch<S: Service, R: Runtime>(
+    mut settings: Settings,
+    machine: impl FnOnce(NodeId, &[NodeId]) -> <S::Machine as DurableMachine>::Settings,
+    service: impl FnOnce(Arc<Metrics>) -> S,
+    remedy: &'static str,
+) -> Result<Running<S, R>, Error> {
+    let Members { cluster, id, mut addresses } = members(&settings, S::Machine::MEMBERSHIP)?;
+    let machine = machine(id, &Vec::from_iter(addresses.keys().copied()));
+    let mut setup = Setup::new(cluster::Settings::fixed(cluster, id, addresses.clone(), machine));
+    setup.limits = Limits { in_flight_requests: MAX_REQUESTS, ..setup.limits };
+
+    let timeout = settings.timeout;
+    let service = service(Arc::clone(&setup.metrics));
+    let mut builder = driver::Builder::<S, R>::with_service(setup, service);
+    builder.listen = Some(settings.take_listen());
+
+    let open_files = move || {
+        #[cfg(feature = "tls")]
+        if let Some(tls) = settings.open_tls(crate::network::tls::Purpose::Node)? {
+            builder.setup.security = Some(tls);
+        }
+        let storage = open_storage(settings, cluster, id, remedy)?;
+        Ok::<_, Error>((builder, storage))
+    };
+    let (builder, storage) = R::unblock(open_files).boxed().await?;
+    let node = builder.launch(|| Ok(storage)).await.map_err(|error| explain(error, remedy))?;
+
+    addresses.remove(&id);
+    let port = Port { handle: node.handle().clone(), peers: addresses, timeout, remedy };
+    Ok(Running { port: Arc::new(port), _node: Arc::new(node) })
+}
+
+fn members(settings: &Settings, membership: Membership) -> Result<Members, Error> {
+    let Settings { name, address, nodes, .. } = settings;
+    let all = BTreeSet::from_iter(nodes.iter().chain([address]));
+    for address in &all {
+        check_address(address)?;
+        check_reachable(address)?;
+    }
+    if all.len() > MAX_NODES {
+        return Err(Error::setup(format!(
+            "`cluster` is too long: list at most {MAX_NODES} nodes with this one"
+        )));
+    }
+    if membership != Membership::Open && !nodes.contains(address) {
+        return Err(Error::setup(format!("`cluster` lacks {address}: list all nodes, with this one")));
+    }
+
+    let are_voters = membership == Membership::Voters;
+    let position =
+        |address: &String| NodeId::new(all.iter().filter(|other| **other <= address).count() as u64);
+    let id_of = |address: &String| if are_voters { position(address) } else { address_id(address) };
+
+    let mut cluster_name = format!("{} {name}", settings.engine.unwrap_or_default());
+    // Rule services.list: Voters with different lists have different majorities, and share no message or
+    // directory.
+    if are_voters {
+        cluster_name.extend(all.iter().flat_map(|address| [" ", address]));
+    }
+    Ok(Members {
+        cluster: ClusterId::new(application_id(&cluster_name)),
+        id: id_of(address),
+        addresses: all.iter().map(|&address| (id_of(address), address.clone())).collect(),
+    })
+}
+
+fn open_storage(
+    mut settings: Settings,
+    cluster: ClusterId,
+    id: NodeId,
+    remedy: &str,
+) -> Result<Box<dyn Storage>, Error> {
+    if let Some(storage) = settings.storage.take() {
+        return Ok(storage);
+    }
+
+    let directory = &settings.directory;
+    claim_directory(directory, settings.application().trim_end())?;
+    let own = quorate_disk::Identity { cluster: cluster.get(), node: id.get() };
+    if matches!(quorate_disk::owner(directory), Ok(Some(owner)) if owner != own) {
+        return Err(Error::setup(format!(
+            "{} belongs to a node with another address or `cluster`: start with those, or choose another \
+             directory",
+            directory.display()
+        )));
+    }
+
+    // These machines have small records, and no snapshots.
+    let options =
+        quorate_disk::Options { first_segment_bytes: 256 << 10, reserve_bytes: 0, ..Default::default() };
+    match DiskStorage::open(directory, cluster, id, options) {
+        Ok(storage) => Ok(Box::new(storage)),
+        Err(error) => Err(explain(StartError::Storage(error), remedy)),
+    }
+}
+
+fn explain(error: StartError, remedy: &str) -> Error {
+    match error {
+        StartError::DataLost(loss) => Error::setup(format!("{loss}; {remedy}")),
+        StartError::Storage(error) if error.is_damaged() => Error::setup(format!("{error}; {remedy}")),
+        error => error.into(),
+    }
+}
