@@ -19,22 +19,24 @@ pub use crate::replica::Refusal;
 pub use check::check_resource;
 pub use resource::{Resource, ResourceError};
 
-use std::borrow::Borrow;
+use std::borrow::{Borrow, BorrowMut};
 use std::fmt;
 use std::marker::PhantomData;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use quorate::TxId;
 use quorate::xa::{self, Coordinator, Decision, MAX_BRANCHES, Participant};
+use quorate::{Index, TxId};
 
-use crate::replica::{self, Error, Replica, ReplicaRuntime, Status};
+use crate::driver::Runtime;
+use crate::replica::{self, Error, Replica, ReplicaKind, ReplicaLaunch, ReplicaSettings, Status};
+use crate::start::{self, NodeKind};
 use requests::Draft;
 use worker::Worker;
 
 /// A runtime that can make the calls to a [`Resource`].
-pub trait Spawn: ReplicaRuntime {
+pub trait Spawn: Runtime {
     /// Runs a future beside the node, or drops it if that is not possible now.
     fn spawn_call(call: BoxFuture<'static, ()>);
 }
@@ -55,32 +57,35 @@ pub trait Spawn: ReplicaRuntime {
 ///   may still commit, and a new call without a key begins a second one.** Use a key, or keep the future.
 /// - [`resolve`](Self::resolve) and [`resolve_here`](Self::resolve_here) may still take effect, and can be
 ///   repeated. A [`shutdown`](Self::shutdown) continues once it was polled.
-/// - [`remove`](Self::remove) may leave the member in place. Its resource then takes no transactions for six
-///   times the timeout.
+/// - [`remove`](Self::remove) may leave the member in place. Its resource then accepts no transactions for
+/// six   times the timeout.
 /// - All others only wait or read, and lose nothing but their progress.
 #[must_use = "dropping the node stops it as in a crash"]
-pub struct Transactions<T, R: ReplicaRuntime> {
+pub struct Transactions<T, R> {
     replica: Replica<Coordinator, R>,
     worker: Arc<Worker>,
     resource: PhantomData<fn() -> T>,
 }
 
 /// The settings of one node of [`Transactions`]: those of a replica, and two more. Its `timeout` also limits
-/// each call to the resource. Two listed nodes suffice to begin a cluster.
-pub type Builder<T, R> = replica::ReplicaBuilder<Coordinator, R, ResourceSettings<T>>;
+/// each call to the resource. Two listed nodes suffice to bootstrap a cluster.
+pub type Builder<T, R> = start::Builder<Transactions<T, R>>;
 
-/// The part of a [`Builder`] that a replica lacks.
+/// The settings that [`Transactions`] has besides those of all nodes.
+#[doc(hidden)]
 #[derive(Debug)]
-pub struct ResourceSettings<T> {
+pub struct TransactionSettings<T> {
+    replica: ReplicaSettings,
     resource: Arc<T>,
     limits: xa::Limits,
 }
 
+/// The settings of [`Transactions`].
 impl<T: Resource, R: Spawn> Builder<T, R> {
     /// The prepared transactions of this resource, and the requests of this node, beyond which others wait.
     /// The database has to allow as many. The default is 100, and the most is 4,096.
     pub fn max_transactions(mut self, count: u32) -> Self {
-        self.extension.limits.branches = count.clamp(1, MAX_BRANCHES as u32);
+        self.own.limits.branches = count.clamp(1, MAX_BRANCHES as u32);
         self
     }
 
@@ -88,41 +93,63 @@ impl<T: Resource, R: Spawn> Builder<T, R> {
     /// is forgotten can commit again.** The default is 65,536. The largest number of any node counts, and
     /// each node keeps them in memory.
     pub fn keep_outcomes(mut self, count: u32) -> Self {
-        self.extension.limits.outcomes = count.max(1);
+        self.own.limits.outcomes = count.max(1);
         self
     }
+}
 
-    /// Starts the node, which then finishes the transactions of its resource. It does not wait for the other
-    /// nodes: [`Transactions::ready`] does.
-    ///
-    /// # Errors
-    /// The port or the directory is in use, the directory has other data, or a certificate or a setting is
-    /// not valid.
-    pub fn start(self) -> R::Output<Result<Transactions<T, R>, Error>> {
-        R::wait(async move {
-            let (resource, limits, timeout) =
-                (Arc::clone(&self.extension.resource), self.extension.limits, self.timeout);
-            let participant = Participant::new(self.address.clone(), R::seed(), limits, timeout);
-            let replica = self.launch().await?;
-            let (handle, node) =
-                (R::ReplicaHandle::borrow(&*replica).clone(), replica.node().borrow().clone());
-            let worker = Arc::new(Worker::new(handle, node, participant, limits.branches, timeout));
+impl<T: Resource, R: Spawn> NodeKind for Transactions<T, R> {
+    type Runtime = R;
+    type Settings = TransactionSettings<T>;
+
+    fn launch(builder: Builder<T, R>) -> BoxFuture<'static, Result<Self, Error>> {
+        let Builder { settings, own: TransactionSettings { replica, resource, limits } } = builder;
+        Box::pin(async move {
+            let timeout = settings.timeout;
+            let participant = Participant::new(settings.address.clone(), R::seed(), limits, timeout);
+            let replica =
+                Replica::<Coordinator, R>::launch_with(ReplicaLaunch::new(settings, replica)).await?;
+
+            let handle = (*replica).clone();
+            let worker = Worker::new(handle, replica.node().clone(), participant, limits.branches, timeout);
+            let worker = Arc::new(worker);
             worker.start(resource, R::spawn_call);
-            Ok(Transactions { replica, worker, resource: PhantomData })
+            Ok(Self { replica, worker, resource: PhantomData })
         })
+    }
+}
+
+impl<T: Resource, R: Spawn> ReplicaKind for Transactions<T, R> {
+    type State = Coordinator;
+
+    fn on_recovery(coordinator: &mut Coordinator, committed: Index) {
+        coordinator.doubt_decisions_after(committed);
+    }
+}
+
+impl<T> Borrow<ReplicaSettings> for TransactionSettings<T> {
+    fn borrow(&self) -> &ReplicaSettings {
+        &self.replica
+    }
+}
+
+impl<T> BorrowMut<ReplicaSettings> for TransactionSettings<T> {
+    fn borrow_mut(&mut self) -> &mut ReplicaSettings {
+        &mut self.replica
     }
 }
 
 impl<T: Resource, R: Spawn> Transactions<T, R> {
     /// Configures the node that the others reach at `address`, as `host:port`, with its log in `directory`.
-    /// Transactions name its resource by that address. End with `start`.
+    /// Transactions name its resource by that address. End with [`start`](start::Builder::start), after which
+    /// the node finishes the transactions of its resource.
     pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>, resource: T) -> Builder<T, R> {
+        let mut replica = ReplicaSettings::of::<Coordinator>();
+        replica.allows_pair = true;
+
         let limits = xa::Limits { branches: 100, outcomes: 1 << 16 };
-        let settings = ResourceSettings { resource: Arc::new(resource), limits };
-        let mut builder = Builder::new(address.into(), directory.into(), settings);
-        (builder.engine, builder.allows_pair) = ("Transactions: ", true);
-        builder.on_recovery = Coordinator::doubt_decisions_after;
-        builder.name("default")
+        let own = TransactionSettings { replica, resource: Arc::new(resource), limits };
+        Builder::new(Some("Transactions"), address, directory, own)
     }
 
     /// Makes the resource at each address apply its write, or none of them.
@@ -136,9 +163,10 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
     pub fn transact(
         &self,
         writes: impl IntoIterator<Item = (impl AsRef<str>, T::Write)>,
-    ) -> R::Output<Result<(), Error>> {
-        let (worker, draft) = (self.worker(), Draft::new(None, writes));
-        R::wait(async move { worker.transact(draft?).await })
+    ) -> BoxFuture<'static, Result<(), Error>> {
+        let worker = self.worker();
+        let draft = Draft::new(None, writes);
+        Box::pin(async move { worker.transact(draft?).await })
     }
 
     /// As [`transact`](Self::transact), with a key of up to 128 bytes under which the writes commit at most
@@ -152,9 +180,10 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
         &self,
         key: impl Into<String>,
         writes: impl IntoIterator<Item = (impl AsRef<str>, T::Write)>,
-    ) -> R::Output<Result<(), Error>> {
-        let (worker, draft) = (self.worker(), Draft::new(Some(key.into()), writes));
-        R::wait(async move { worker.transact(draft?).await })
+    ) -> BoxFuture<'static, Result<(), Error>> {
+        let worker = self.worker();
+        let draft = Draft::new(Some(key.into()), writes);
+        Box::pin(async move { worker.transact(draft?).await })
     }
 
     /// Begins a transaction, with or without a [key](Self::transact_with_key), and returns its ID once it is
@@ -167,9 +196,10 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
         &self,
         key: Option<&str>,
         writes: impl IntoIterator<Item = (impl AsRef<str>, T::Write)>,
-    ) -> R::Output<Result<TxId, Error>> {
-        let (worker, draft) = (self.worker(), Draft::new(key.map(Into::into), writes));
-        R::wait(async move { worker.begin(draft?).await })
+    ) -> BoxFuture<'static, Result<TxId, Error>> {
+        let worker = self.worker();
+        let draft = Draft::new(key.map(Into::into), writes);
+        Box::pin(async move { worker.begin(draft?).await })
     }
 
     /// Waits until a transaction of any node has committed, for twice the timeout at most.
@@ -177,9 +207,9 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
     /// # Errors
     /// [`Aborted`](replica::ErrorKind::Aborted), with the words of the resource and its [`Error::refusal`].
     /// After any other error the transaction [may have taken effect](Error::may_have_taken_effect).
-    pub fn decided(&self, tx: TxId) -> R::Output<Result<(), Error>> {
+    pub fn decided(&self, tx: TxId) -> BoxFuture<'static, Result<(), Error>> {
         let worker = self.worker();
-        R::wait(async move { worker.decided(tx).await })
+        Box::pin(async move { worker.decided(tx).await })
     }
 
     /// As [`decided`](Self::decided), and then waits up to the timeout until all its resources have applied
@@ -188,9 +218,9 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
     /// # Errors
     /// As [`decided`](Self::decided), or a resource has not applied it in time, or has
     /// [lost](replica::ErrorKind::Mixed) it. A loss looks like a commit if its node was down at the decision.
-    pub fn applied(&self, tx: TxId) -> R::Output<Result<(), Error>> {
+    pub fn applied(&self, tx: TxId) -> BoxFuture<'static, Result<(), Error>> {
         let worker = self.worker();
-        R::wait(async move {
+        Box::pin(async move {
             worker.decided(tx).await?;
             worker.applied(tx, worker.timeout).await
         })
@@ -201,9 +231,9 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
     ///
     /// # Errors
     /// No majority has answered in time, or this node has stopped.
-    pub fn outcome(&self, tx: TxId) -> R::Output<Result<Option<xa::Status>, Error>> {
+    pub fn outcome(&self, tx: TxId) -> BoxFuture<'static, Result<Option<xa::Status>, Error>> {
         let worker = self.worker();
-        R::wait(async move { worker.outcome(move |_| Some(tx)).await })
+        Box::pin(async move { worker.outcome(move |_| Some(tx)).await })
     }
 
     /// As [`outcome`](Self::outcome), for the latest transaction with a key. After an abort, a repetition
@@ -211,16 +241,20 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
     ///
     /// # Errors
     /// As [`outcome`](Self::outcome).
-    pub fn outcome_of_key(&self, key: impl Into<String>) -> R::Output<Result<Option<xa::Status>, Error>> {
-        let (worker, key) = (self.worker(), key.into());
-        R::wait(async move { worker.outcome(move |coordinator| coordinator.find(&key)).await })
+    pub fn outcome_of_key(
+        &self,
+        key: impl Into<String>,
+    ) -> BoxFuture<'static, Result<Option<xa::Status>, Error>> {
+        let worker = self.worker();
+        let key = key.into();
+        Box::pin(async move { worker.outcome(move |coordinator| coordinator.find(&key)).await })
     }
 
     /// The transactions of all resources that wait for an operator or take longer than the timeout, oldest
     /// first. Without a majority, these are the ones that this node or its resource knows.
-    pub fn in_doubt(&self) -> R::Output<Vec<xa::Status>> {
+    pub fn in_doubt(&self) -> BoxFuture<'static, Vec<xa::Status>> {
         let worker = self.worker();
-        R::wait(async move { worker.in_doubt().await })
+        Box::pin(async move { worker.in_doubt().await })
     }
 
     /// Decides a transaction that is [in doubt](Self::in_doubt) for all its resources. **Look at the
@@ -232,9 +266,9 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
     /// # Errors
     /// The transaction is unknown, has the other decision, or lacks a vote for a commit. Or no majority has
     /// answered.
-    pub fn resolve(&self, tx: TxId, decision: Decision) -> R::Output<Result<(), Error>> {
+    pub fn resolve(&self, tx: TxId, decision: Decision) -> BoxFuture<'static, Result<(), Error>> {
         let worker = self.worker();
-        R::wait(async move { worker.resolve(tx, decision).await })
+        Box::pin(async move { worker.resolve(tx, decision).await })
     }
 
     /// Ends a prepared transaction in the resource of this node alone, to free its locks while there is no
@@ -244,19 +278,19 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
     /// # Errors
     /// The resource has not prepared it, this node knows the other decision, or the resource has not applied
     /// it in time.
-    pub fn resolve_here(&self, tx: TxId, decision: Decision) -> R::Output<Result<(), Error>> {
+    pub fn resolve_here(&self, tx: TxId, decision: Decision) -> BoxFuture<'static, Result<(), Error>> {
         let worker = self.worker();
-        R::wait(async move { worker.resolve_here(tx, decision).await })
+        Box::pin(async move { worker.resolve_here(tx, decision).await })
     }
 
-    /// Waits without a limit until this node has joined, reaches a majority, and its resource takes
+    /// Waits without a limit until this node has joined, reaches a majority, and its resource accepts
     /// transactions.
     ///
     /// # Errors
     /// The node has stopped.
-    pub fn ready(&self) -> R::Output<Result<(), Error>> {
+    pub fn ready(&self) -> BoxFuture<'static, Result<(), Error>> {
         let worker = self.worker();
-        R::wait(async move { worker.ready().await })
+        Box::pin(async move { worker.ready().await })
     }
 
     /// The members and their leader, as this node sees them.
@@ -270,9 +304,9 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
     ///
     /// # Errors
     /// The first of these checks that fails, with its cause.
-    pub fn health(&self) -> R::Output<Result<(), Error>> {
+    pub fn health(&self) -> BoxFuture<'static, Result<(), Error>> {
         let worker = self.worker();
-        R::wait(async move { worker.health().await })
+        Box::pin(async move { worker.health().await })
     }
 
     /// Removes the member at an address, which needs a majority. Its resource first gets twice the timeout to
@@ -280,9 +314,10 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
     ///
     /// # Errors
     /// As [`replica::ReplicaHandle::remove`].
-    pub fn remove(&self, address: &str) -> R::Output<Result<(), Error>> {
-        let (worker, address) = (self.worker(), address.to_owned());
-        R::wait(async move { worker.remove(address).await })
+    pub fn remove(&self, address: &str) -> BoxFuture<'static, Result<(), Error>> {
+        let worker = self.worker();
+        let address = address.to_owned();
+        Box::pin(async move { worker.remove(address).await })
     }
 
     /// Refuses further transactions, finishes those of this node and of its resource, and shuts the replica
@@ -290,9 +325,9 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
     ///
     /// # Errors
     /// As [`Replica::shutdown`].
-    pub fn shutdown(&self) -> R::Output<Result<(), Error>> {
+    pub fn shutdown(&self) -> BoxFuture<'static, Result<(), Error>> {
         let worker = self.worker();
-        R::wait(async move {
+        Box::pin(async move {
             // The node does this itself. A caller that gave up halfway would leave it closed, and running.
             let this = Arc::clone(&worker);
             worker.node.tasks().spawn(Box::pin(async move {
@@ -307,7 +342,7 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
     ///
     /// # Errors
     /// As [`Replica::stopped`].
-    pub fn stopped(&self) -> R::Output<Result<(), Error>> {
+    pub fn stopped(&self) -> BoxFuture<'static, Result<(), Error>> {
         self.replica.stopped()
     }
 
@@ -321,13 +356,13 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
     }
 }
 
-impl<T, R: ReplicaRuntime> Clone for Transactions<T, R> {
+impl<T, R> Clone for Transactions<T, R> {
     fn clone(&self) -> Self {
         Self { replica: self.replica.clone(), worker: Arc::clone(&self.worker), resource: PhantomData }
     }
 }
 
-impl<T, R: ReplicaRuntime> fmt::Debug for Transactions<T, R> {
+impl<T, R> fmt::Debug for Transactions<T, R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Transactions({})", self.worker.node.id())
     }

@@ -1,6 +1,6 @@
-//! Simulates the [services](quorate_driver::doors) without a log of commands, on the harness for whole nodes.
-//! The seed chooses the engine. Clients use it among faults, and then its scenarios check progress and its
-//! rules for lost data.
+//! Simulates the [services](quorate_driver::services) without a log of commands, on the harness for whole
+//! nodes. The seed chooses the engine. Clients use it among faults, and then its scenarios check progress and
+//! its rules for lost data.
 
 mod counters;
 mod fleet;
@@ -8,7 +8,7 @@ mod mutex;
 mod registers;
 
 use quorate_driver::replica::Error;
-use quorate_driver::services::Builder;
+use quorate_driver::start::{Builder, NodeKind};
 use quorate_sim::nodes::{self, Disk, Harness, Nodes, Program, SECOND, Setup, Simulated, address_of};
 use quorate_sim::{BrokenInvariant, Check, Outcome, ProcessFault, Simulation, ensure};
 use std::ops::Deref;
@@ -28,22 +28,22 @@ quorate_sim::paths! {
     }
 }
 
-/// The clients and the checks of one door.
+/// The clients and the checks of one service.
 trait Engine: Default + 'static {
-    type Door: Clone + 'static;
+    type Service: Clone + 'static;
     /// The faults include the loss of data at any moment. Otherwise only the scenarios do.
     const SURVIVES_LOSS: bool;
 
-    async fn start(world: &World<Self>, at: usize) -> Result<Self::Door, Error>;
-    fn shutdown(door: &Self::Door) -> Call<Result<(), Error>>;
+    async fn start(world: &World<Self>, at: usize) -> Result<Self::Service, Error>;
+    fn shutdown(service: &Self::Service) -> Call<Result<(), Error>>;
     /// Ends with the process of its host.
-    async fn client(world: &World<Self>, at: usize, door: Self::Door) -> Check;
+    async fn client(world: &World<Self>, at: usize, service: Self::Service) -> Check;
     /// Begins when the faults have ended, and all nodes run.
     async fn trials(world: &Rc<World<Self>>) -> Check;
 }
 
 struct World<E: Engine> {
-    nodes: Nodes<E::Door>,
+    nodes: Nodes<E::Service>,
     engine: E,
 }
 
@@ -59,17 +59,17 @@ pub(crate) fn run(simulation: Simulation) -> Outcome {
 }
 
 impl<E: Engine> Program for World<E> {
-    type Node = E::Door;
+    type Node = E::Service;
 
-    async fn build(&self, at: usize) -> Result<E::Door, Error> {
+    async fn build(&self, at: usize) -> Result<E::Service, Error> {
         E::start(self, at).await
     }
 
-    async fn shutdown(door: &E::Door) -> Result<(), Error> {
-        E::shutdown(door).await
+    async fn shutdown(service: &E::Service) -> Result<(), Error> {
+        E::shutdown(service).await
     }
 
-    async fn check_stop(&self, at: usize, _: E::Door, _: bool) -> Check {
+    async fn check_stop(&self, at: usize, _: E::Service, _: bool) -> Check {
         ensure(self.may_stop(at), "a node stops only for a reason", || format!("n{}", at + 1))
     }
 
@@ -89,9 +89,9 @@ impl<E: Engine> Program for World<E> {
         result.unwrap_or_else(|| ensure(false, "each call ends", String::new))
     }
 
-    fn on_start(self: &Rc<Self>, at: usize, door: E::Door) {
+    fn on_start(self: &Rc<Self>, at: usize, service: E::Service) {
         let this = Rc::clone(self);
-        self.spawn_on(at, async move { E::client(&this, at, door).await });
+        self.spawn_on(at, async move { E::client(&this, at, service).await });
     }
 
     fn first_start(&self, _: usize) -> u64 {
@@ -142,14 +142,14 @@ impl<E: Engine> World<E> {
     async fn try_lost_voter<T>(
         self: &Rc<Self>,
         at: usize,
-        request: impl Fn(E::Door) -> Call<Result<T, Error>>,
+        request: impl Fn(E::Service) -> Call<Result<T, Error>>,
     ) -> Check {
         let copy = self.copy_disk(at);
         self.restart_with(at, copy.after_process_death())?;
         self.tasks.sleep(5 * SECOND).await;
         self.restart_with(at, if self.below(2) == 0 { copy } else { Disk::default() })?;
         self.host(at).process.has_failed = true;
-        let error = request(self.door(at)).await.err();
+        let error = request(self.service(at)).await.err();
         self.stop(at);
         self.reach(Path::ShutOut);
         let has_remedy = error.as_ref().is_some_and(|error| error.to_string().contains("latest directory"));
@@ -157,7 +157,7 @@ impl<E: Engine> World<E> {
     }
 
     /// The settings of a host that lists all hosts.
-    fn listed<D: 'static>(
+    fn listed<D: NodeKind>(
         &self,
         at: usize,
         begin: fn(String, &'static str) -> Builder<D>,
@@ -175,7 +175,7 @@ impl<E: Engine> World<E> {
         check().await
     }
 
-    fn door(&self, at: usize) -> E::Door {
+    fn service(&self, at: usize) -> E::Service {
         self.node(at).expect("the node runs")
     }
 
@@ -185,7 +185,7 @@ impl<E: Engine> World<E> {
 }
 
 impl<E: Engine> Deref for World<E> {
-    type Target = Nodes<E::Door>;
+    type Target = Nodes<E::Service>;
 
     fn deref(&self) -> &Self::Target {
         &self.nodes

@@ -18,7 +18,7 @@ fn log_on_disk_keeps_its_terms_and_members() {
 }
 
 #[test]
-fn doors_keep_their_lists_and_locks() {
+fn services_keep_their_lists_and_locks() {
     // Seed 0 runs registers. All their scenarios run in each such seed.
     passes("services", 4);
 }

@@ -1,24 +1,30 @@
 //! Sagas with typed steps, and the loop of their workers.
 //!
-//! [`Sagas`] is a [`Replica`] of the [saga table](quorate::saga), which makes all decisions. Its nodes join,
-//! leave and heal as those of any replica. `docs/protocols/reference/sagas.md` begins with a program.
+//! [`Sagas`] runs on a [`Replica`] of the [saga table](quorate::saga), which makes all decisions. Its nodes
+//! join, leave and heal as those of any replica. `docs/protocols/reference/sagas.md` begins with a program.
 
-use std::borrow::Borrow;
+use std::fmt;
 use std::marker::PhantomData;
+use std::ops::Deref;
+use std::path::PathBuf;
 use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use futures_util::future::{Either, select};
+use futures_util::future::{BoxFuture, Either, select};
 use quorate::lock_service::Ttl;
 use quorate::saga::{self, Answer, Command, Operation, Query, QueryReply, Reply, Step, StepState, Work};
 use quorate::{Application, Timestamp, codec, space::Heap};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::refused;
-use crate::node::StopReason;
-use crate::replica::{Error, ErrorKind, Replica, ReplicaHandle, ReplicaRuntime, StateService};
+use crate::driver::Runtime;
+use crate::replica::{
+    Error, ErrorKind, Replica, ReplicaHandle, ReplicaKind, ReplicaLaunch, ReplicaSettings, StateMachine,
+    StateService, unless_shut_down,
+};
+use crate::start::{Builder, NodeKind};
 
 pub use quorate::saga::SagaStatus;
 
@@ -26,11 +32,13 @@ const MAX_STEPS: usize = 16;
 const MAX_TEXT_BYTES: usize = 1024;
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// The replicated state. It has room for 16,384 steps, including those of ended sagas that are kept.
+/// The replicated state. It has capacity for 16,384 steps, including those of ended sagas that are kept.
 pub type Table = saga::SagaTable<Heap<1, 1>, Bytes, 16_384, MAX_STEPS>;
 
-/// One node of a cluster that runs sagas. Begin with [`at`](Replica::at).
-pub type Sagas<R> = Replica<Table, R>;
+/// One node of a cluster that runs sagas. Create it with [`at`](Self::at). It also has the methods of its
+/// [`Replica`], such as `ready` and `shutdown`.
+#[must_use = "dropping the node stops it as in a crash"]
+pub struct Sagas<R>(Replica<Table, R>);
 
 /// The payload or the result of a step. Its encoding has at most 1 KiB.
 pub trait Value: Serialize + DeserializeOwned + Send + 'static {}
@@ -79,7 +87,8 @@ impl Saga {
 
     /// Adds a step that cannot be undone. Once it has taken effect, the saga is always completed.
     pub fn pivot<P: Value, T>(self, queue: Queue<P, T>, payload: P) -> Self {
-        Self { pivot: self.pivot.or(self.steps.len().try_into().ok()), ..self }.step(queue, payload)
+        let pivot = self.pivot.or(self.steps.len().try_into().ok());
+        Self { pivot, ..self }.step(queue, payload)
     }
 
     /// Undoes the saga unless it ends or starts its pivot in this time.
@@ -148,14 +157,37 @@ impl Progress {
     }
 }
 
-impl<R: ReplicaRuntime> Sagas<R> {
+impl<R: Runtime> NodeKind for Sagas<R> {
+    type Runtime = R;
+    type Settings = ReplicaSettings;
+
+    fn launch(builder: Builder<Self>) -> BoxFuture<'static, Result<Self, Error>> {
+        let launch = ReplicaLaunch::new(builder.settings, builder.own);
+        Box::pin(async { Replica::launch_with(launch).await.map(Self) })
+    }
+}
+
+impl<R: Runtime> ReplicaKind for Sagas<R> {
+    type State = Table;
+}
+
+impl<R: Runtime> Sagas<R> {
+    /// Configures the node that the others reach at `address`, as `host:port`, with its data in `directory`.
+    /// End with [`start`](Builder::start).
+    pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>) -> Builder<Self> {
+        Builder::new(None, address, directory, ReplicaSettings::of::<Table>()).name(Table::default_name())
+    }
+
     /// Starts a saga. Repeating the call is safe, on any node, for as long as the saga is [kept](Saga::keep).
     ///
     /// Fails if the name has other steps, a limit is exceeded, or no majority has answered in time.
     /// If the future is dropped, the saga may still start.
-    pub fn start(&self, name: &str, saga: Saga) -> R::Output<Result<(), Error>> {
-        let (table, name, Saga { steps, pivot, timeout, keep }) = (self.table(), limited(name.into()), saga);
-        R::wait(async move {
+    pub fn start(&self, name: &str, saga: Saga) -> BoxFuture<'static, Result<(), Error>> {
+        let table = self.table();
+        let name = limited(name.into());
+        let Saga { steps, pivot, timeout, keep } = saga;
+
+        Box::pin(async move {
             if steps.len() > MAX_STEPS {
                 return Err(refused("a saga has at most 16 steps: split it"));
             }
@@ -173,23 +205,28 @@ impl<R: ReplicaRuntime> Sagas<R> {
     /// Undoes a saga. Returns false if it is completed, has started its pivot, or does not exist.
     ///
     /// If the future is dropped, the saga may still be undone. Repeating the call is safe.
-    pub fn abort(&self, name: &str) -> R::Output<Result<bool, Error>> {
-        let (table, saga) = (self.table(), name.to_owned().into());
-        R::wait(async move { Ok(table.command(Command::Abort { saga }).await? == Reply::Accepted) })
+    pub fn abort(&self, name: &str) -> BoxFuture<'static, Result<bool, Error>> {
+        let table = self.table();
+        let saga = name.to_owned().into();
+        Box::pin(async move { Ok(table.command(Command::Abort { saga }).await? == Reply::Accepted) })
     }
 
     /// The state of a saga; `None` if it was never started, or is no longer kept. This is linearizable.
-    pub fn progress(&self, name: &str) -> R::Output<Result<Option<Progress>, Error>> {
-        let (table, find) = (self.table(), finder(name));
-        R::wait(async move { table.read(find).await })
+    pub fn progress(&self, name: &str) -> BoxFuture<'static, Result<Option<Progress>, Error>> {
+        let table = self.table();
+        let find = finder(name);
+        Box::pin(async move { table.read(find).await })
     }
 
     /// Waits without a limit, also through outages, until a saga is done or undone.
     ///
     /// Fails if the saga does not exist, or this node has stopped.
-    pub fn ended(&self, name: &str) -> R::Output<Result<Progress, Error>> {
-        let (table, node, find) = (self.table(), self.node().borrow().clone(), finder(name));
-        R::wait(async move {
+    pub fn ended(&self, name: &str) -> BoxFuture<'static, Result<Progress, Error>> {
+        let table = self.table();
+        let node = self.node().clone();
+        let find = finder(name);
+
+        Box::pin(async move {
             // Bounded by the life of the node. Its own table may be behind, so only a read proves an absence.
             loop {
                 let look = find.clone();
@@ -221,19 +258,22 @@ impl<R: ReplicaRuntime> Sagas<R> {
         queue: Queue<P, T>,
         mut action: impl FnMut(Task<P>) -> A + Send + 'static,
         mut compensation: impl FnMut(Task<P>, Option<T>) -> C + Send + 'static,
-    ) -> R::Output<Result<(), Error>>
+    ) -> BoxFuture<'static, Result<(), Error>>
     where
         A: Future<Output = Result<T, Failure>> + Send,
         C: Future<Output = Result<(), Failure>> + Send,
     {
-        let (table, node) = (self.table(), self.node().borrow().clone());
-        R::wait(async move {
+        let table = self.table();
+        let node = self.node().clone();
+
+        Box::pin(async move {
             let ttl = Ttl::new(queue.lease).ok_or_else(|| refused("choose a lease from 1 ms to a day"))?;
             let worker = Worker { table, node, queue: limited(queue.name.into())?, ttl };
             while let Ok(claimed) = retry(&worker.node, || worker.claim()).await {
                 let Reply::Claimed(claimed) = claimed else { continue };
                 let attempt = async {
-                    let (saga, payload) = (String::from_utf8_lossy(&claimed.saga), decode(&claimed.payload)?);
+                    let saga = String::from_utf8_lossy(&claimed.saga);
+                    let payload = decode(&claimed.payload)?;
                     let task =
                         Task { saga: saga.into(), step: claimed.step, token: claimed.token.get(), payload };
                     let result = claimed.result.as_deref().map(decode).transpose()?;
@@ -244,13 +284,32 @@ impl<R: ReplicaRuntime> Sagas<R> {
                 };
                 select(worker.keep_lease(&claimed), pin!(worker.answer(&claimed, attempt))).await;
             }
-            let reason = worker.node.stopped().await;
-            if matches!(reason, StopReason::Shutdown) { Ok(()) } else { Err(reason.into()) }
+            unless_shut_down(worker.node.stopped().await)
         })
     }
 
     fn table(&self) -> ReplicaHandle<Table> {
-        (**self).borrow().clone()
+        (*self.0).clone()
+    }
+}
+
+impl<R> Deref for Sagas<R> {
+    type Target = Replica<Table, R>;
+
+    fn deref(&self) -> &Replica<Table, R> {
+        &self.0
+    }
+}
+
+impl<R> Clone for Sagas<R> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
+
+impl<R> fmt::Debug for Sagas<R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Sagas").field(&self.0).finish()
     }
 }
 
@@ -268,19 +327,23 @@ impl Worker {
     /// Sleeps until the table of this node has a step, so an idle worker sends nothing. Another worker may
     /// claim the step first.
     async fn claim(&self) -> Result<Reply<Bytes>, Error> {
-        let (query, ready) = (Query::Ready { queue: self.queue.clone() }, QueryReply::Ready(true));
-        self.table
-            .wait_for(move |table| (table.query(Timestamp::default(), &query) == ready).then_some(()))
-            .await?;
-        let (worker, work) = (format!("node {}", self.node.id()).into(), Work::Queue(self.queue.clone()));
+        let query = Query::Ready { queue: self.queue.clone() };
+        let has_step =
+            move |table: &Table| table.query(Timestamp::default(), &query) == QueryReply::Ready(true);
+        self.table.wait_for(move |table| has_step(table).then_some(())).await?;
+
+        let worker = format!("node {}", self.node.id()).into();
+        let work = Work::Queue(self.queue.clone());
         self.table.command(Command::Claim { worker, ttl: self.ttl, work }).await
     }
 
     /// Renews a lease on the task of the node, until the returned receiver is dropped. The receiver is ready
     /// once the lease is lost.
     fn keep_lease(&self, task: &saga::Task<Bytes>) -> oneshot::Receiver<()> {
-        let ((mut held, lost), Self { table, node, ttl, .. }) = (oneshot::channel(), self.clone());
+        let (mut held, lost) = oneshot::channel();
+        let Self { table, node, ttl, .. } = self.clone();
         let renew = Command::Renew { saga: task.saga.clone(), token: task.token, ttl };
+
         self.node.tasks().spawn(Box::pin(async move {
             let renewal = || async {
                 node.tasks().sleep(ttl.duration() / 3).await;
@@ -298,6 +361,7 @@ impl Worker {
             Err(Failure::Retry(reason)) => Answer::Retry(shortened(reason)),
             Err(Failure::Final(reason)) => Answer::Failed(shortened(reason)),
         };
+
         let command = Command::Answer { saga: task.saga.clone(), token: task.token, answer };
         // If the answer is stale or the node has stopped, another worker gets the step.
         let _ = retry(&self.node, || self.table.command(command.clone())).await;

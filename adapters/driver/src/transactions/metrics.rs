@@ -11,7 +11,6 @@ use quorate::xa::{Counters, Participant};
 use super::Transactions;
 use super::worker::Worker;
 use crate::monitoring::prometheus::{Metric, one};
-use crate::replica::ReplicaRuntime;
 
 static METRICS: &[Metric<Counters>] = &[
     Metric::new(
@@ -54,7 +53,7 @@ static METRICS: &[Metric<Counters>] = &[
 #[derive(Debug)]
 struct Metrics(Arc<Worker>);
 
-impl<T, R: ReplicaRuntime> Transactions<T, R> {
+impl<T, R> Transactions<T, R> {
     /// The metrics of the replica and of its resource, for `Registry::register_collector` of
     /// `prometheus-client`. `docs/server/reference/metrics.md` lists them.
     #[must_use]

@@ -6,7 +6,8 @@
 use super::{Nodes, Simulated};
 use quorate::GroupId;
 use quorate::cluster::IdentityFile;
-use quorate_driver::replica::{Error, ReplicaBuilder, StateMachine};
+use quorate_driver::replica::{Error, ReplicaKind};
+use quorate_driver::start::Builder;
 use quorate_driver::{Contents, DiskStorage, Storage, StorageError};
 use std::fs;
 use std::path::PathBuf;
@@ -46,12 +47,12 @@ impl<N: Clone> Nodes<N> {
     ///
     /// # Errors
     /// Those of `restore` and `recover`.
-    pub fn bootstrap_from<S: StateMachine, E: Send + 'static>(
+    pub fn bootstrap_from<K: ReplicaKind<Runtime = Simulated>>(
         &self,
         at: usize,
-        builder: ReplicaBuilder<S, Simulated, E>,
+        builder: Builder<K>,
         origin: &Origin,
-    ) -> Result<ReplicaBuilder<S, Simulated, E>, Error> {
+    ) -> Result<Builder<K>, Error> {
         let builder = match origin {
             Origin::Backup(file) => builder.restore(file, None)?,
             Origin::Survivors(directories) => builder.recover(directories)?,

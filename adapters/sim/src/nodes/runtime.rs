@@ -6,9 +6,10 @@ use super::{Fault, HostPath, Site};
 use crate::ensure;
 use futures_util::future::BoxFuture;
 use quorate_disk::memory::out_of_descriptors;
-use quorate_driver::replica::{self, ReplicaRuntime, StateMachine};
+use quorate_driver::replica::{Error, ReplicaLaunch, RunningReplica};
+use quorate_driver::start;
 use quorate_driver::transactions::Spawn;
-use quorate_driver::{Clock, Drivable, Driver, Handle, Io, Launch, Runtime, Service, Task};
+use quorate_driver::{Clock, Drivable, Driver, Io, Launch, Runtime, Task};
 use std::cell::RefCell;
 use std::fmt::Debug;
 use std::io;
@@ -61,9 +62,6 @@ fn with_start<T>(call: impl FnOnce(&mut Start) -> T) -> T {
 }
 
 impl Runtime for Simulated {
-    type Output<T: Send + 'static> = Pin<Box<dyn Future<Output = T>>>;
-    type Handle<S: Service> = Handle<S>;
-
     fn clock() -> Clock {
         with_start(|start| start.clock.clone())
     }
@@ -76,10 +74,6 @@ impl Runtime for Simulated {
         Ok(None)
     }
 
-    fn wait<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> Self::Output<T> {
-        Box::pin(future)
-    }
-
     async fn unblock<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> T {
         call()
     }
@@ -88,15 +82,22 @@ impl Runtime for Simulated {
         with_start(|start| start.launched = Some(Box::new(|io| Box::new(launch.driver(io)))));
         Ok(())
     }
-}
 
-impl ReplicaRuntime for Simulated {
-    type ReplicaHandle<S: StateMachine> = replica::ReplicaHandle<S>;
-    type ClientHandle<S: StateMachine> = replica::ClientHandle<S>;
-
-    fn spawn_thread(_: &str, job: replica::ThreadJob) -> io::Result<()> {
+    fn spawn_thread(_: &str, job: Box<dyn FnOnce() + Send>) -> io::Result<()> {
         current_site().tasks.spawn(None, async move { job() });
         Ok(())
+    }
+
+    fn launch_replica(launch: ReplicaLaunch) -> BoxFuture<'static, Result<RunningReplica, Error>> {
+        launch.run::<Self>()
+    }
+}
+
+impl<N, E> start::Start<N, E> for Simulated {
+    type Output = BoxFuture<'static, Result<N, E>>;
+
+    fn start(launch: BoxFuture<'static, Result<N, E>>) -> Self::Output {
+        launch
     }
 }
 

@@ -24,7 +24,7 @@ pub(super) struct Counting {
 impl World<Counting> {
     async fn agree_on(&self, expected: i64) -> Check {
         for at in self.all() {
-            let value = self.door(at).value().await;
+            let value = self.service(at).value().await;
             ensure(value == Ok(expected), "each change counts once", || {
                 format!("n{} has {value:?}, not {expected}", at + 1)
             })?;
@@ -34,7 +34,7 @@ impl World<Counting> {
 
     async fn count(&self, at: usize) -> Result<i64, BrokenInvariant> {
         let amount = self.choose(&[-1, 2, 3]);
-        let added = self.tasks.within(3 * SECOND / 2, self.door(at).add(amount)).await;
+        let added = self.tasks.within(3 * SECOND / 2, self.service(at).add(amount)).await;
         ensure(added == Some(Ok(())), "a node counts without its peers", || format!("{added:?}"))
             .map(|()| amount.into())
     }
@@ -46,10 +46,10 @@ impl World<Counting> {
         for round in 0..40 {
             [0, 1].into_iter().for_each(|at| self.stop(at));
             [0, 1].into_iter().try_for_each(|at| self.start(at))?;
-            let added = futures_util::future::join_all([0, 1].map(|at| self.door(at).add(1))).await;
+            let added = futures_util::future::join_all([0, 1].map(|at| self.service(at).add(1))).await;
             sum += added.iter().flatten().count() as i64;
             self.eventually(10, async || {
-                let values = [self.door(0).value().await, self.door(1).value().await];
+                let values = [self.service(0).value().await, self.service(1).value().await];
                 let is_right =
                     values.iter().all(|value| value.as_ref().map_or(round > 10, |value| *value == sum));
                 ensure(is_right, "running nodes agree, or report a full table", || {
@@ -61,26 +61,26 @@ impl World<Counting> {
         self.start(away)?;
         self.eventually(60, async || self.agree_on(sum).await).await?;
         self.tasks.sleep(10 * SECOND).await;
-        succeeds("the places of an outage are freed", self.door(0).add(1).await)
+        succeeds("the places of an outage are freed", self.service(0).add(1).await)
     }
 }
 
 impl Engine for Counting {
-    type Door = SharedCounter<Simulated>;
+    type Service = SharedCounter<Simulated>;
     const SURVIVES_LOSS: bool = false;
 
-    async fn start(world: &World<Self>, at: usize) -> Result<Self::Door, Error> {
-        world.listed(at, Self::Door::at)?.start().await
+    async fn start(world: &World<Self>, at: usize) -> Result<Self::Service, Error> {
+        world.listed(at, Self::Service::at)?.start().await
     }
 
-    fn shutdown(door: &Self::Door) -> Call<Result<(), Error>> {
-        door.shutdown()
+    fn shutdown(service: &Self::Service) -> Call<Result<(), Error>> {
+        service.shutdown()
     }
 
-    async fn client(world: &World<Self>, _: usize, door: Self::Door) -> Check {
+    async fn client(world: &World<Self>, _: usize, service: Self::Service) -> Check {
         while !world.is_calm() {
             world.engine.attempted.update(|count| count + 1);
-            let is_added = door.add(1).await.is_ok();
+            let is_added = service.add(1).await.is_ok();
             world.engine.acknowledged.update(|count| count + i64::from(is_added));
             world.tasks.sleep(1 + world.below(SECOND / 2)).await;
         }
@@ -90,7 +90,7 @@ impl Engine for Counting {
     async fn trials(world: &Rc<World<Self>>) -> Check {
         world.tasks.sleep(10 * SECOND).await;
         let possible = world.engine.acknowledged.get()..=world.engine.attempted.get();
-        let mut sum = succeeds("a node has a value", world.door(0).value().await)?;
+        let mut sum = succeeds("a node has a value", world.service(0).value().await)?;
         ensure(possible.contains(&sum), "each change counts once", || {
             format!("{sum} is not in {possible:?}")
         })?;
@@ -130,13 +130,13 @@ pub(super) struct Spending {
 }
 
 impl World<Spending> {
-    async fn add(&self, door: &Quota<Simulated>, amount: u32) -> Result<(), Error> {
+    async fn add(&self, service: &Quota<Simulated>, amount: u32) -> Result<(), Error> {
         self.engine.left.update(|left| left + u64::from(amount));
-        door.add(amount).await
+        service.add(amount).await
     }
 
-    async fn spend_all(&self, door: &Quota<Simulated>) -> Check {
-        while door.spend(1).await == Ok(true) {
+    async fn spend_all(&self, service: &Quota<Simulated>) -> Check {
+        while service.spend(1).await == Ok(true) {
             ensure(self.engine.left.get() > 0, "the quota is never overspent", String::new)?;
             self.engine.left.update(|left| left - 1);
         }
@@ -146,29 +146,29 @@ impl World<Spending> {
     /// The first host reclaims and spends a part, and then loses the store that has done so.
     async fn try_second_heir(self: &Rc<Self>) -> Check {
         let (witness, unaware) = (1, 2);
-        succeeds("a quota grows", self.add(&self.door(0), 4).await)?;
+        succeeds("a quota grows", self.add(&self.service(0), 4).await)?;
         self.tasks.sleep(2 * SECOND).await;
         self.restart_with(0, Disk::default())?;
         self.tasks.sleep(10 * SECOND).await;
         let until = self.now() + 3 * SECOND;
         self.isolate(unaware, until);
-        succeeds("a node reclaims", self.door(0).reclaim().await)?;
+        succeeds("a node reclaims", self.service(0).reclaim().await)?;
         self.has_part(0, 4).await?;
-        self.spend_all(&self.door(0)).await?;
+        self.spend_all(&self.service(0)).await?;
         self.tasks.sleep(2 * SECOND).await;
         [0, witness].into_iter().for_each(|at| self.stop(at));
         self.tasks.sleep_until(until + self.below(10 * SECOND)).await;
         self.restart_with(0, Disk::default())?;
         self.tasks.sleep(3 * SECOND).await;
-        let added = self.door(0).add(0).await;
-        drop(self.door(0).reclaim().await);
-        self.spend_all(&self.door(0)).await?;
+        let added = self.service(0).add(0).await;
+        drop(self.service(0).reclaim().await);
+        self.spend_all(&self.service(0)).await?;
         let is_refused = added.is_err_and(|error| !error.may_have_taken_effect());
         ensure(is_refused, "a new store changes no quota before all have answered", String::new)
     }
 
     async fn has_part(&self, at: usize, expected: u64) -> Check {
-        let part = self.door(at).available().await;
+        let part = self.service(at).available().await;
         ensure(part == Ok(expected), "a part reaches its node", || {
             format!("n{} has {part:?}, not {expected}", at + 1)
         })
@@ -176,23 +176,23 @@ impl World<Spending> {
 }
 
 impl Engine for Spending {
-    type Door = Quota<Simulated>;
+    type Service = Quota<Simulated>;
     const SURVIVES_LOSS: bool = false;
 
-    async fn start(world: &World<Self>, at: usize) -> Result<Self::Door, Error> {
-        world.listed(at, Self::Door::at)?.start().await
+    async fn start(world: &World<Self>, at: usize) -> Result<Self::Service, Error> {
+        world.listed(at, Self::Service::at)?.start().await
     }
 
-    fn shutdown(door: &Self::Door) -> Call<Result<(), Error>> {
-        door.shutdown()
+    fn shutdown(service: &Self::Service) -> Call<Result<(), Error>> {
+        service.shutdown()
     }
 
-    async fn client(world: &World<Self>, _: usize, door: Self::Door) -> Check {
+    async fn client(world: &World<Self>, _: usize, service: Self::Service) -> Check {
         while !world.is_calm() {
             match world.below(3) {
-                0 => drop(world.add(&door, 3).await),
-                1 => drop(door.transfer(&address_of(world.any_host()).to_string(), 1).await),
-                _ => world.spend_all(&door).await?,
+                0 => drop(world.add(&service, 3).await),
+                1 => drop(service.transfer(&address_of(world.any_host()).to_string(), 1).await),
+                _ => world.spend_all(&service).await?,
             }
             world.tasks.sleep(1 + world.below(SECOND / 2)).await;
         }
@@ -202,24 +202,24 @@ impl Engine for Spending {
     async fn trials(world: &Rc<World<Self>>) -> Check {
         world.tasks.sleep(10 * SECOND).await;
         for at in world.all() {
-            world.spend_all(&world.door(at)).await?;
+            world.spend_all(&world.service(at)).await?;
         }
         world.tasks.sleep(2 * SECOND).await;
-        let (rest, last) = (world.door(0).remaining().await, world.all().len() - 1);
+        let (rest, last) = (world.service(0).remaining().await, world.all().len() - 1);
         ensure(rest == Ok(0), "a restart strands no part", || format!("{rest:?}"))?;
         world.engine.left.set(0);
         for _ in (0..2).filter(|_| last > 0) {
-            succeeds("a quota grows", world.add(&world.door(0), 5).await)?;
-            succeeds("a peer is known", world.door(0).transfer(&address_of(last).to_string(), 5).await)?;
+            succeeds("a quota grows", world.add(&world.service(0), 5).await)?;
+            succeeds("a peer is known", world.service(0).transfer(&address_of(last).to_string(), 5).await)?;
             world.eventually(10, async || world.has_part(last, 5).await).await?;
             let copies = world.back_up();
-            world.spend_all(&world.door(last)).await?;
+            world.spend_all(&world.service(last)).await?;
             world.retire(last).await?;
             world.isolate(world.any_host(), world.now() + world.choose(&[0, SECOND / 2, 2 * SECOND]));
             world.lose_data(last, Some(&copies[last]))?;
-            world.spend_all(&world.door(last)).await?;
+            world.spend_all(&world.service(last)).await?;
             world.tasks.sleep(7 * SECOND).await;
-            succeeds("a node reclaims", world.door(last).reclaim().await)?;
+            succeeds("a node reclaims", world.service(last).reclaim().await)?;
             world.has_part(last, 0).await?;
         }
         if last >= 2 {

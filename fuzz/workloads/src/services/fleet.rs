@@ -13,7 +13,7 @@ use std::rc::Rc;
 /// With these, a member has more peers than links.
 pub(super) const MORE_NODES: usize = 9;
 
-type Door = Fleet<Simulated>;
+type Service = Fleet<Simulated>;
 
 #[derive(Default)]
 pub(super) struct Observers {
@@ -28,18 +28,18 @@ fn other_address(host: usize) -> String {
 }
 
 impl World<Observers> {
-    fn member(&self, at: usize, address: String) -> Result<Builder<Door>, Error> {
+    fn member(&self, at: usize, address: String) -> Result<Builder<Service>, Error> {
         let is_first = address == address_of(0).to_string();
         let contact =
             if is_first || self.below(2) == 0 { address_of(0).to_string() } else { other_address(0) };
-        Ok(Door::at(address, "").cluster([contact]).storage(self.open_fixed_storage(at)?))
+        Ok(Service::at(address, "").cluster([contact]).storage(self.open_fixed_storage(at)?))
     }
 
     /// The first `hosts` list each other, and `further`.
     fn agree(&self, invariant: &'static str, hosts: usize, further: Option<String>) -> Check {
         let expected = BTreeSet::from_iter((0..hosts).map(|at| address_of(at).to_string()).chain(further));
         (0..hosts).try_for_each(|at| {
-            let members = self.door(at).members();
+            let members = self.service(at).members();
             let is_right = members.iter().map(|member| &member.address).eq(&expected)
                 && members.iter().all(|member| member.status == Status::Alive)
                 && self.engine.lists.borrow().get(&at).is_some_and(|list| list.values().eq(&members));
@@ -56,19 +56,19 @@ impl World<Observers> {
 }
 
 impl Engine for Observers {
-    type Door = Door;
+    type Service = Service;
     const SURVIVES_LOSS: bool = true;
 
-    async fn start(world: &World<Self>, at: usize) -> Result<Door, Error> {
+    async fn start(world: &World<Self>, at: usize) -> Result<Service, Error> {
         world.member(at, address_of(at).to_string())?.start().await
     }
 
-    fn shutdown(door: &Door) -> Call<Result<(), Error>> {
-        door.shutdown()
+    fn shutdown(service: &Service) -> Call<Result<(), Error>> {
+        service.shutdown()
     }
 
-    async fn client(world: &World<Self>, at: usize, door: Door) -> Check {
-        let changes = door.changes();
+    async fn client(world: &World<Self>, at: usize, service: Service) -> Check {
+        let changes = service.changes();
         world.engine.lists.borrow_mut().remove(&at);
         while let Ok(member) = changes.next().await {
             world.engine.changes.update(|count| count + 1);

@@ -17,8 +17,8 @@ pub(super) struct Clients {
 }
 
 impl World<Clients> {
-    async fn take_turn(&self, door: &Mutex<Simulated>) -> Check {
-        self.hold(succeeds("a caller gets the mutex", door.lock().await)?).await
+    async fn take_turn(&self, service: &Mutex<Simulated>) -> Check {
+        self.hold(succeeds("a caller gets the mutex", service.lock().await)?).await
     }
 
     async fn hold<G>(&self, _guard: G) -> Check {
@@ -30,22 +30,22 @@ impl World<Clients> {
 }
 
 impl Engine for Clients {
-    type Door = Mutex<Simulated>;
+    type Service = Mutex<Simulated>;
     const SURVIVES_LOSS: bool = false;
 
-    async fn start(world: &World<Self>, at: usize) -> Result<Self::Door, Error> {
-        world.listed(at, Self::Door::at)?.start().await
+    async fn start(world: &World<Self>, at: usize) -> Result<Self::Service, Error> {
+        world.listed(at, Self::Service::at)?.start().await
     }
 
-    fn shutdown(door: &Self::Door) -> Call<Result<(), Error>> {
-        door.shutdown()
+    fn shutdown(service: &Self::Service) -> Call<Result<(), Error>> {
+        service.shutdown()
     }
 
-    async fn client(world: &World<Self>, at: usize, door: Self::Door) -> Check {
+    async fn client(world: &World<Self>, at: usize, service: Self::Service) -> Check {
         let caller = async || {
             while !world.is_calm() {
                 let wait = world.below(world.choose(&[SECOND / 100, SECOND]));
-                match world.tasks.within(wait, door.lock()).await {
+                match world.tasks.within(wait, service.lock()).await {
                     None => world.reach(Path::Cancelled),
                     Some(Err(_)) if world.may_stop(at) => {}
                     Some(guard) => world.hold(succeeds("a caller gets the mutex", guard)?).await?,
@@ -58,11 +58,12 @@ impl Engine for Clients {
     }
 
     async fn trials(world: &Rc<World<Self>>) -> Check {
-        try_join_all(world.all().map(async |at| world.take_turn(&world.door(at)).await)).await?;
+        try_join_all(world.all().map(async |at| world.take_turn(&world.service(at)).await)).await?;
         world.tasks.sleep(2 * SECOND).await;
-        let (door, last, served, began) = (world.door(0), world.all().len() - 1, Cell::new(0), world.now());
+        let (service, last, served, began) =
+            (world.service(0), world.all().len() - 1, Cell::new(0), world.now());
         try_join_all((0..8).map(async |caller| {
-            world.take_turn(&door).await?;
+            world.take_turn(&service).await?;
             ensure(served.replace(caller + 1) == caller, "callers are served in their order", String::new)
         }))
         .await?;
@@ -70,16 +71,16 @@ impl Engine for Clients {
         if last == 0 {
             return Ok(());
         }
-        world.try_lost_voter(last, |door| door.lock()).await?;
-        let guard = succeeds("a wait ends", door.lock_within(Duration::from_secs(3)).await)?;
-        let silent = succeeds("a node lists its peers", door.silent_nodes().await)?;
+        world.try_lost_voter(last, |service| service.lock()).await?;
+        let guard = succeeds("a wait ends", service.lock_within(Duration::from_secs(3)).await)?;
+        let silent = succeeds("a node lists its peers", service.silent_nodes().await)?;
         ensure(guard.is_none() && silent.len() == 1, "a silent node blocks the mutex", || {
             format!("{silent:?}")
         })?;
-        succeeds("a silent node can be declared gone", door.declare_gone(&silent[0]).await)?;
-        world.take_turn(&door).await?;
+        succeeds("a silent node can be declared gone", service.declare_gone(&silent[0]).await)?;
+        world.take_turn(&service).await?;
         let guard =
-            Some(succeeds("a caller gets the mutex", door.lock().await)?).filter(|_| world.below(2) == 0);
+            Some(succeeds("a caller gets the mutex", service.lock().await)?).filter(|_| world.below(2) == 0);
         let is_clean = world.shut_down(0).await?;
         ensure(is_clean == guard.is_none(), "a shutdown fails under a guard", String::new)
     }

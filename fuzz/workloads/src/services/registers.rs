@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-type Door = Registers<u64, Simulated>;
+type Service = Registers<u64, Simulated>;
 
 const TTL: Duration = Duration::from_millis(600);
 const FOR_EVER: Duration = Duration::from_secs(3600);
@@ -22,15 +22,15 @@ pub(super) struct Clients {
     possible: Cell<u64>,
     last_token: Cell<u64>,
     /// By token. Those of a node that has crashed stay.
-    guards: RefCell<BTreeMap<u64, RegisterGuard<Simulated>>>,
+    guards: RefCell<BTreeMap<u64, RegisterGuard>>,
 }
 
 impl World<Clients> {
     /// Returns whether the increment has succeeded.
-    async fn increment(&self, door: &Door) -> bool {
+    async fn increment(&self, service: &Service) -> bool {
         let (Clients { seen, possible, .. }, before) = (&self.engine, self.engine.seen.get());
         possible.update(|count| count + 1);
-        let result = door.update(0, |value| Some(value + 1)).await;
+        let result = service.update(0, |value| Some(value + 1)).await;
         match &result {
             Ok(value) => {
                 let is_between = Some(before) < *value && *value <= Some(possible.get());
@@ -44,7 +44,7 @@ impl World<Clients> {
         result.is_ok()
     }
 
-    async fn hold(&self, guard: RegisterGuard<Simulated>) -> Check {
+    async fn hold(&self, guard: RegisterGuard) -> Check {
         let (Clients { last_token, guards, .. }, token, lost) = (&self.engine, guard.token(), guard.lost());
         let is_alone = guards.borrow().values().all(|other| other.remaining().is_zero());
         ensure(is_alone, "one guard has a lease", || format!("{token} beside {guards:?}"))?;
@@ -58,7 +58,7 @@ impl World<Clients> {
     }
 
     async fn try_locks(&self) -> Check {
-        let [one, other] = [(); 2].map(|()| self.door(self.any_host()));
+        let [one, other] = [(); 2].map(|()| self.service(self.any_host()));
         self.hold(succeeds("a lock is taken over", one.lock(0, TTL).await)?).await?;
         let guard = succeeds("a free lock is granted", one.lock(1, TTL).await)?;
         let second = succeeds("a wait ends", other.lock_within(1, FOR_EVER, 4 * TTL).await)?;
@@ -80,7 +80,7 @@ impl World<Clients> {
     async fn try_slow_answers(&self) -> Check {
         let (micros, until) = (10_000, self.now() + SECOND);
         self.host(0).far = Delay { micros, until };
-        let guard = succeeds("a free lock is granted", self.door(0).lock(3, TTL).await)?;
+        let guard = succeeds("a free lock is granted", self.service(0).lock(3, TTL).await)?;
         while self.now() < until {
             let is_short = guard.remaining() < TTL - Duration::from_micros(micros);
             ensure(is_short, "a lease counts from its request", || format!("{:?}", guard.remaining()))?;
@@ -91,7 +91,7 @@ impl World<Clients> {
 
     /// The first host is cut off, shuts down or crashes, and the second one wants its lock.
     async fn try_abandoned_lock(self: &Rc<Self>) -> Check {
-        let (holder, kind) = (self.door(0), self.below(4));
+        let (holder, kind) = (self.service(0), self.below(4));
         let mut lock = Box::pin(holder.lock(2, if kind == 0 { 10 * TTL } else { FOR_EVER }));
         let invariant = match kind {
             0 => {
@@ -115,7 +115,7 @@ impl World<Clients> {
         drop(holder);
         self.start(0)?;
         self.eventually(60, async || {
-            let guard = self.door(1).lock_within(2, TTL, 2 * TTL).await;
+            let guard = self.service(1).lock_within(2, TTL, 2 * TTL).await;
             ensure(matches!(guard, Ok(Some(_))), invariant, || format!("{guard:?}"))
         })
         .await?;
@@ -130,31 +130,31 @@ impl World<Clients> {
             .map(|at| super::address_of(at).to_string())
             .chain([format!("10.0.0.{}:7001", last + 1)]);
         let started =
-            self.start_with(last, async { self.listed(last, Door::at)?.cluster(list).start().await });
+            self.start_with(last, async { self.listed(last, Service::at)?.cluster(list).start().await });
         ensure(started.is_err(), "a voter does not start with another list", String::new)
     }
 }
 
 impl Engine for Clients {
-    type Door = Door;
+    type Service = Service;
     const SURVIVES_LOSS: bool = false;
 
-    async fn start(world: &World<Self>, at: usize) -> Result<Door, Error> {
+    async fn start(world: &World<Self>, at: usize) -> Result<Service, Error> {
         world
-            .listed(at, Door::at)?
+            .listed(at, Service::at)?
             .timeout(Duration::from_millis(if world.is_calm() { 5_000 } else { 1_000 }))
             .start()
             .await
     }
 
-    fn shutdown(door: &Door) -> Call<Result<(), Error>> {
-        door.shutdown()
+    fn shutdown(service: &Service) -> Call<Result<(), Error>> {
+        service.shutdown()
     }
 
-    async fn client(world: &World<Self>, _: usize, door: Door) -> Check {
+    async fn client(world: &World<Self>, _: usize, service: Service) -> Check {
         while !world.is_calm() {
-            world.increment(&door).await;
-            match door.lock_within(0, TTL, Duration::from_micros(world.below(2 * SECOND))).await {
+            world.increment(&service).await;
+            match service.lock_within(0, TTL, Duration::from_micros(world.below(2 * SECOND))).await {
                 Ok(Some(guard)) => world.hold(guard).await?,
                 Ok(None) => world.reach(Path::Cancelled),
                 Err(_) => world.tasks.sleep(SECOND / 100).await,
@@ -165,7 +165,7 @@ impl Engine for Clients {
 
     async fn trials(world: &Rc<World<Self>>) -> Check {
         let serves = async |at| {
-            ensure(world.increment(&world.door(at)).await, "a majority serves", || format!("n{}", at + 1))
+            ensure(world.increment(&world.service(at)).await, "a majority serves", || format!("n{}", at + 1))
         };
         world.tasks.sleep(10 * SECOND).await;
         for at in world.all() {
@@ -179,7 +179,7 @@ impl Engine for Clients {
         }
         world.try_other_list(last)?;
         if last >= 2 {
-            world.try_lost_voter(last, |door| door.get(0)).await?;
+            world.try_lost_voter(last, |service| service.get(0)).await?;
             serves(0).await?;
         }
         Ok(())

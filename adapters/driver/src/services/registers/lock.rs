@@ -4,12 +4,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_channel::oneshot;
-use futures_util::future::{FutureExt, Shared};
+use futures_util::future::{BoxFuture, FutureExt, Shared};
 use quorate::paxos::lock::{Lease, LockChange, Observer};
 use quorate::{Instant, Rng};
 
@@ -17,7 +16,7 @@ use super::{Edit, Port, RegisterValue, Registers, Service};
 use crate::driver::Runtime;
 use crate::driver::handle::Tasks;
 use crate::replica::Error;
-use crate::services::{Door, refused, still_locked};
+use crate::services::refused;
 use crate::sync::Monitor;
 
 /// The longest time between two looks at a lock that is held.
@@ -37,14 +36,9 @@ impl Locks {
     pub(super) fn new(seed: u64) -> Self {
         Self { rng: Rng::new(seed), observers: BTreeMap::new(), claims: BTreeSet::new() }
     }
-}
 
-impl<V: RegisterValue, R: Runtime> Door<Service<V>, R, Arc<Monitor<Locks>>> {
-    pub(super) async fn shut_down_unlocked(&self) -> Result<(), Error> {
-        let released = self.shared.until(|locks| locks.claims.is_empty().then_some(()));
-        let released = self.node.within(self.node.timeout, released).await;
-        self.shut_down().await?;
-        if released == Ok(None) { Err(still_locked()) } else { Ok(()) }
+    pub(super) fn are_released(&self) -> bool {
+        self.claims.is_empty()
     }
 }
 
@@ -57,8 +51,8 @@ impl<V: RegisterValue, R: Runtime> Registers<V, R> {
     ///
     /// A future that is dropped holds nothing: the node releases a lock that it has taken meanwhile. A new
     /// call needs two round trips again, so keep the future in a loop whose turns are shorter.
-    pub fn lock(&self, register: u16, ttl: Duration) -> R::Output<Result<RegisterGuard<R>, Error>> {
-        R::wait(self.clone().acquire(register, ttl))
+    pub fn lock(&self, register: u16, ttl: Duration) -> BoxFuture<'static, Result<RegisterGuard, Error>> {
+        Box::pin(self.clone().acquire(register, ttl))
     }
 
     /// As [`lock`](Self::lock), but returns `None` after `wait`.
@@ -67,17 +61,20 @@ impl<V: RegisterValue, R: Runtime> Registers<V, R> {
         register: u16,
         ttl: Duration,
         wait: Duration,
-    ) -> R::Output<Result<Option<RegisterGuard<R>>, Error>> {
+    ) -> BoxFuture<'static, Result<Option<RegisterGuard>, Error>> {
         let this = self.clone();
-        R::wait(
-            async move { this.0.node.within(wait, this.clone().acquire(register, ttl)).await?.transpose() },
-        )
+        Box::pin(async move {
+            this.node.port.within(wait, this.clone().acquire(register, ttl)).await?.transpose()
+        })
     }
 
-    async fn acquire(self, register: u16, ttl: Duration) -> Result<RegisterGuard<R>, Error> {
+    async fn acquire(self, register: u16, ttl: Duration) -> Result<RegisterGuard, Error> {
         let too_long = |_| refused("`ttl` is too long: choose at most 49 days");
-        let (node, ttl_millis) = (&self.0.node, ttl.as_millis().try_into().map_err(too_long)?);
-        let (id, locks) = (self.0.shared.update(|locks| locks.rng.next()), Arc::clone(&self.0.shared));
+        let ttl_millis = ttl.as_millis().try_into().map_err(too_long)?;
+        let id = self.locks.update(|locks| locks.rng.next());
+
+        let node = &self.node.port;
+        let locks = Arc::clone(&self.locks);
         let lease = Lease { holder: id, nonce: 0, ttl_millis };
         let (grant, granted) = oneshot::channel();
         let holder = Holder { node: Arc::clone(node), locks, register, lease, rng: Rng::new(id) };
@@ -89,16 +86,15 @@ impl<V: RegisterValue, R: Runtime> Registers<V, R> {
 
 /// The lock of a register. Its node renews the lease, and releases the lock when this is dropped.
 #[must_use = "dropping the guard releases the lock"]
-pub struct RegisterGuard<R> {
+pub struct RegisterGuard {
     token: u64,
     ends: Arc<Monitor<Instant>>,
     clock: Arc<dyn Tasks>,
     result: Shared<oneshot::Receiver<Result<(), Error>>>,
     _keep: oneshot::Sender<()>,
-    runtime: PhantomData<fn() -> R>,
 }
 
-impl<R: Runtime> RegisterGuard<R> {
+impl RegisterGuard {
     /// The fencing token. It is greater than that of all earlier holders.
     #[must_use]
     pub const fn token(&self) -> u64 {
@@ -112,21 +108,21 @@ impl<R: Runtime> RegisterGuard<R> {
     }
 
     /// Waits until the lease has ended or the node has stopped, and returns the reason.
-    pub fn lost(&self) -> R::Output<Error> {
-        R::wait(
+    pub fn lost(&self) -> BoxFuture<'static, Error> {
+        Box::pin(
             self.result().map(|result| result.err().unwrap_or_else(|| Error::lock_lost("it was released"))),
         )
     }
 
     /// Releases the lock, and waits for that. Fails if it was lost before, or if no majority answers.
     /// The release continues if the future is dropped.
-    pub fn release(self) -> R::Output<Result<(), Error>> {
+    pub fn release(self) -> BoxFuture<'static, Result<(), Error>> {
         let result = self.result();
         drop(self);
-        R::wait(result)
+        Box::pin(result)
     }
 
-    fn result(&self) -> impl Future<Output = Result<(), Error>> + use<R> {
+    fn result(&self) -> impl Future<Output = Result<(), Error>> + use<> {
         self.result
             .clone()
             .map(|result| result.unwrap_or_else(|_| Err(Error::lock_lost("its node has stopped"))))
@@ -143,7 +139,7 @@ struct Holder<V: RegisterValue> {
 
 impl<V: RegisterValue> Holder<V> {
     /// Serves a caller, and then tries for one `ttl` to release a lock that may be left.
-    async fn run<R>(mut self, grant: oneshot::Sender<Result<RegisterGuard<R>, Error>>) {
+    async fn run(mut self, grant: oneshot::Sender<Result<RegisterGuard, Error>>) {
         self.serve(grant).await;
         let (tasks, holder) = (self.node.handle.tasks(), self.lease.holder);
         let end = self.lease.ends(tasks.now());
@@ -156,14 +152,14 @@ impl<V: RegisterValue> Holder<V> {
         self.locks.update(|locks| locks.claims.remove(&holder));
     }
 
-    async fn serve<R>(&mut self, grant: oneshot::Sender<Result<RegisterGuard<R>, Error>>) {
+    async fn serve(&mut self, grant: oneshot::Sender<Result<RegisterGuard, Error>>) {
         let (token, ends) = match self.acquire(|| grant.is_canceled()).await {
             Ok((token, ends)) => (token, Arc::new(Monitor::new(ends))),
             Err(error) => return drop(grant.send(Err(error))),
         };
         let ((_keep, dropped), (report, result)) = (oneshot::channel(), oneshot::channel());
         let (clock, result) = (Arc::clone(&self.node.handle.0), result.shared());
-        let guard = RegisterGuard { token, ends: ends.clone(), clock, result, _keep, runtime: PhantomData };
+        let guard = RegisterGuard { token, ends: ends.clone(), clock, result, _keep };
         drop(grant.send(Ok(guard)));
         drop(report.send(self.hold(token, &ends, dropped).await));
     }
@@ -236,7 +232,7 @@ impl<V: RegisterValue> Holder<V> {
     }
 }
 
-impl<R> fmt::Debug for RegisterGuard<R> {
+impl fmt::Debug for RegisterGuard {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "RegisterGuard({})", self.token)
     }
