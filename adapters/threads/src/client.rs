@@ -1,16 +1,69 @@
 //! The requests of a client, with methods that block.
 
 use std::fmt;
+use std::ops::Deref;
 
 use pollster::block_on;
 use quorate::Index;
-use quorate_driver::replica::{self, Error, Query, StateMachine, Watched};
+use quorate_driver::replica::{self, ClientBuilder, Error, Query, StateMachine, Watched};
+use quorate_driver::start::Start;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::Threads;
+use crate::runtime::Starting;
+
+/// A client of the cluster that replicates `S`. It is no member and stores nothing. It finds the members, and
+/// moves to another one when its node fails.
+///
+/// Each request is repeated on other nodes until the [timeout](ClientBuilder::timeout), and a command still
+/// takes effect only once. Clones share one connection, which ends with the last clone, guard and watch.
+///
+/// The client belongs to the first cluster that serves it, and never uses an unrelated one. If that cluster
+/// is restored or recovered, the client follows it, and reports [`Restored`](crate::ErrorKind::Restored)
+/// once.
+pub struct Client<S>(ClientHandle<S>);
+
+impl<S: StateMachine> Client<S> {
+    /// Configures a client of the cluster that has any of these nodes, as `host:port`. The nodes have to
+    /// [serve clients](crate::replica::Builder::serve_clients). End with [`connect`](ClientBuilder::connect).
+    pub fn of(nodes: impl IntoIterator<Item = impl Into<String>>) -> ClientBuilder<S, Threads> {
+        replica::Client::of(nodes)
+    }
+}
+
+impl<S: StateMachine> Start<replica::Client<S, Threads>> for Threads {
+    type Output = Result<Client<S>, Error>;
+
+    fn start(launch: Starting<replica::Client<S, Threads>>) -> Self::Output {
+        let client = block_on(launch)?;
+        Ok(Client(ClientHandle((*client).clone())))
+    }
+}
+
+impl<S> Deref for Client<S> {
+    type Target = ClientHandle<S>;
+
+    fn deref(&self) -> &ClientHandle<S> {
+        &self.0
+    }
+}
+
+impl<S> Clone for Client<S> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
+
+impl<S: StateMachine> fmt::Debug for Client<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Client({})", S::default_name())
+    }
+}
+
 /// The requests that work alike on a [`Replica`](crate::Replica) and from outside its cluster. They block,
 /// and are otherwise those of a [`replica::ClientHandle`], which describes them and their errors.
-pub struct ClientHandle<S>(replica::ClientHandle<S>);
+pub struct ClientHandle<S>(pub(crate) replica::ClientHandle<S>);
 
 #[allow(clippy::missing_errors_doc, reason = "the handle has them")]
 impl<S: StateMachine> ClientHandle<S> {
@@ -122,15 +175,9 @@ impl LockGuard {
     /// Releases the lock, and waits for that.
     ///
     /// # Errors
-    /// It was lost before, or no majority has answered. It then ends with its lease.
+    /// It was lost before, or no majority has answered. It then expires with its lease.
     pub fn release(self) -> Result<(), Error> {
         block_on(self.0.release())
-    }
-}
-
-impl<S> From<replica::ClientHandle<S>> for ClientHandle<S> {
-    fn from(handle: replica::ClientHandle<S>) -> Self {
-        Self(handle)
     }
 }
 

@@ -1,17 +1,101 @@
-//! Requests to a replica, with methods that block.
+//! Replicas with methods that block, and the types that programs rarely name.
 
-use std::borrow::Borrow;
 use std::fmt;
 use std::ops::Deref;
+use std::path::PathBuf;
 
 use pollster::block_on;
 use quorate::Index;
 use quorate::cluster::{Leadership, Role};
-use quorate_driver::replica::{self, Change, Error, Query, StateMachine, Status, Updates};
+use quorate_driver::replica::{
+    self, Change, Error, ReplicaBuilder, StateMachine, StateService, Status, Updates,
+};
+pub use quorate_driver::replica::{ClientBuilder, DamagedState, Member};
+pub use quorate_driver::start::Builder;
+use quorate_driver::start::Start;
 
-use crate::ClientHandle;
+use crate::node::NodeHandle;
+use crate::runtime::Starting;
+use crate::{ClientHandle, Threads};
 
-/// The requests to a [`Replica`](crate::Replica). They block, and are otherwise those of a
+/// One node of a replicated [`State`](quorate::State) or [`StateMachine`], with locks beside it. It stores
+/// its data, finds or joins its cluster, and heals after the loss of its disk. [The front page](crate) has an
+/// example.
+///
+/// Clones refer to the same node, which stops as in a crash when the last one is dropped.
+#[must_use = "dropping a replica stops it as in a crash"]
+pub struct Replica<S: StateMachine> {
+    replica: replica::Replica<S, Threads>,
+    handle: ReplicaHandle<S>,
+    node: NodeHandle<StateService>,
+}
+
+impl<S: StateMachine> Replica<S> {
+    /// Configures the node that the others reach at `address`, as `host:port`, with its data in `directory`.
+    /// [`Builder`] lists the settings. End with [`start`](Builder::start).
+    pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>) -> ReplicaBuilder<S, Threads> {
+        replica::Replica::at(address, directory)
+    }
+
+    /// Releases the locks of dropped guards, refuses further requests, hands the leadership over, answers the
+    /// commands that the log has accepted, and closes the files.
+    ///
+    /// # Errors
+    /// The node had stopped before for another reason, or its disk or its application hangs.
+    pub fn shutdown(&self) -> Result<(), Error> {
+        block_on(self.replica.shutdown())
+    }
+
+    /// Waits until the node has stopped and closed its files.
+    ///
+    /// # Errors
+    /// The node was not shut down: it was removed, or its disk or its application has failed.
+    pub fn stopped(&self) -> Result<(), Error> {
+        block_on(self.replica.stopped())
+    }
+
+    /// The node under this replica, with its counters, and with a way to cut connections in tests.
+    #[must_use]
+    pub const fn node(&self) -> &NodeHandle<StateService> {
+        &self.node
+    }
+
+    pub(crate) fn new(replica: replica::Replica<S, Threads>) -> Self {
+        let handle = ReplicaHandle::new((*replica).clone());
+        let node = NodeHandle(replica.node().clone());
+        Self { replica, handle, node }
+    }
+}
+
+impl<S: StateMachine> Start<replica::Replica<S, Threads>> for Threads {
+    type Output = Result<Replica<S>, Error>;
+
+    fn start(launch: Starting<replica::Replica<S, Threads>>) -> Self::Output {
+        block_on(launch).map(Replica::new)
+    }
+}
+
+impl<S: StateMachine> Deref for Replica<S> {
+    type Target = ReplicaHandle<S>;
+
+    fn deref(&self) -> &ReplicaHandle<S> {
+        &self.handle
+    }
+}
+
+impl<S: StateMachine> Clone for Replica<S> {
+    fn clone(&self) -> Self {
+        Self::new(self.replica.clone())
+    }
+}
+
+impl<S: StateMachine> fmt::Debug for Replica<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.replica.fmt(f)
+    }
+}
+
+/// The requests to a [`Replica`]. They block, and are otherwise those of a
 /// [`replica::ReplicaHandle`], which describes them and their errors. Clones refer to the same node, and do
 /// not keep it running. It also has all requests of a [client](ClientHandle).
 pub struct ReplicaHandle<S: StateMachine> {
@@ -21,9 +105,8 @@ pub struct ReplicaHandle<S: StateMachine> {
 
 #[allow(clippy::missing_errors_doc, reason = "the handle has them")]
 impl<S: StateMachine> ReplicaHandle<S> {
-    /// Executes a [command](replica::ReplicaHandle::command) on all nodes, and returns its reply.
-    pub fn command(&self, command: S::Command) -> Result<S::Reply, Error> {
-        block_on(self.handle.command(command))
+    fn new(handle: replica::ReplicaHandle<S>) -> Self {
+        Self { client: ClientHandle((*handle).clone()), handle }
     }
 
     /// Calls a function with the state. This [read](replica::ReplicaHandle::read) is linearizable.
@@ -38,11 +121,6 @@ impl<S: StateMachine> ReplicaHandle<S> {
         read: impl FnOnce(&S) -> T + Send + 'static,
     ) -> Result<T, Error> {
         block_on(self.handle.read_inline(read))
-    }
-
-    /// Runs a [`Query`] as [`read`](Self::read) does.
-    pub fn query<Q: Query<S>>(&self, query: Q) -> Result<Q::Reply, Error> {
-        block_on(self.handle.query(query))
     }
 
     /// As [`read`](Self::read), with [the index](replica::ReplicaHandle::read_with_index) of the state.
@@ -104,7 +182,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
         block_on(self.handle.health())
     }
 
-    /// Puts the version of this release [in force](replica::ReplicaHandle::finish_upgrade).
+    /// [Activates](replica::ReplicaHandle::finish_upgrade) the version of this release.
     pub fn finish_upgrade(&self) -> Result<(), Error> {
         block_on(self.handle.finish_upgrade())
     }
@@ -128,7 +206,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
     #[cfg(feature = "backup")]
     pub fn backup(
         &self,
-        file: impl Into<std::path::PathBuf>,
+        file: impl Into<PathBuf>,
         key: Option<&crate::backup::BackupKey>,
     ) -> Result<u64, Error> {
         block_on(self.handle.backup(file, key))
@@ -159,18 +237,6 @@ fn blocking<T>(mut updates: Updates<T>) -> impl Iterator<Item = T> {
     std::iter::from_fn(move || block_on(updates.next()))
 }
 
-impl<S: StateMachine> From<replica::ReplicaHandle<S>> for ReplicaHandle<S> {
-    fn from(handle: replica::ReplicaHandle<S>) -> Self {
-        Self { client: (*handle).clone().into(), handle }
-    }
-}
-
-impl<S: StateMachine> Borrow<replica::ReplicaHandle<S>> for ReplicaHandle<S> {
-    fn borrow(&self) -> &replica::ReplicaHandle<S> {
-        &self.handle
-    }
-}
-
 impl<S: StateMachine> Deref for ReplicaHandle<S> {
     type Target = ClientHandle<S>;
 
@@ -181,7 +247,7 @@ impl<S: StateMachine> Deref for ReplicaHandle<S> {
 
 impl<S: StateMachine> Clone for ReplicaHandle<S> {
     fn clone(&self) -> Self {
-        self.handle.clone().into()
+        Self::new(self.handle.clone())
     }
 }
 

@@ -10,12 +10,13 @@ use std::time::{Duration, Instant};
 
 use mio::net::{TcpListener, TcpStream};
 use mio::{Events, Interest, Token};
-use quorate_driver::replica::{ReplicaRuntime, StateMachine};
+use quorate_driver::replica::{Error, ReplicaLaunch, RunningReplica};
 use quorate_driver::system::{self, Workers};
 use quorate_driver::transactions::Spawn;
-use quorate_driver::{Clock, Drivable, Driver, Io, Launch, Limits, Runtime, Service, Task};
+use quorate_driver::{Clock, Drivable, Driver, Io, Launch, Limits, Runtime, Task};
 
-use crate::{ClientHandle, NodeHandle, ReplicaHandle};
+/// The future that starts a node or a client.
+pub(crate) type Starting<N, E = Error> = Pin<Box<dyn Future<Output = Result<N, E>> + Send>>;
 
 const WAKER: Token = Token(0);
 const LISTENER: Token = Token(1);
@@ -25,16 +26,9 @@ const LISTENER: Token = Token(1);
 pub enum Threads {}
 
 impl Runtime for Threads {
-    type Output<T: Send + 'static> = T;
-    type Handle<S: Service> = NodeHandle<S>;
-
     fn clock() -> Clock {
         let began = Instant::now();
         Clock::with_suspensions(move || began.elapsed())
-    }
-
-    fn wait<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> T {
-        pollster::block_on(future)
     }
 
     async fn unblock<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> T {
@@ -42,24 +36,32 @@ impl Runtime for Threads {
     }
 
     fn spawn<N: Drivable>(mut launch: Launch<N>) -> io::Result<()> {
-        let (poller, mut listener) = (mio::Poll::new()?, launch.listener.take().map(TcpListener::from_std));
+        let poller = mio::Poll::new()?;
+        let mut listener = launch.listener.take().map(TcpListener::from_std);
         let waker = Waker::from(Arc::new(Alarm(mio::Waker::new(poller.registry(), WAKER)?)));
         if let Some(listener) = &mut listener {
             poller.registry().register(listener, LISTENER, Interest::READABLE)?;
         }
-        let (workers, limits, ready) = (Workers::default(), launch.limits, HashMap::new());
-        let io = MioIo { poller, listener, ready, last_token: LISTENER, timer: None, workers, limits };
+
+        let io = MioIo {
+            poller,
+            listener,
+            ready: HashMap::new(),
+            last_token: LISTENER,
+            timer: None,
+            workers: Workers::default(),
+            limits: launch.limits,
+        };
         let mut driver = Box::new(launch.driver(io));
         std::thread::Builder::new()
             .name("quorate-node".into())
             .spawn(move || run(&mut driver, &waker))
             .map(drop)
     }
-}
 
-impl ReplicaRuntime for Threads {
-    type ReplicaHandle<S: StateMachine> = ReplicaHandle<S>;
-    type ClientHandle<S: StateMachine> = ClientHandle<S>;
+    fn launch_replica(launch: ReplicaLaunch) -> Starting<RunningReplica> {
+        launch.run::<Self>()
+    }
 }
 
 impl Spawn for Threads {
@@ -75,6 +77,7 @@ fn run<N: Drivable>(driver: &mut Driver<N, MioIo>, waker: &Waker) {
         let MioIo { poller, ready, timer, .. } = driver.io_mut();
         // A signal ends the wait without events.
         let _ = poller.poll(&mut events, timer.map(|at| at.saturating_duration_since(Instant::now())));
+
         for event in &events {
             let news = ready.entry(event.token()).or_default();
             news.can_read |= event.is_readable() || event.is_read_closed() || event.is_error();
@@ -191,7 +194,11 @@ impl Io for MioIo {
     }
 
     fn poll_timer(&mut self, _: &mut Context<'_>) -> Poll<()> {
-        self.timer.take_if(|at| *at <= Instant::now()).map_or(Poll::Pending, |_| Poll::Ready(()))
+        if self.timer.is_none_or(|at| at > Instant::now()) {
+            return Poll::Pending;
+        }
+        self.timer = None;
+        Poll::Ready(())
     }
 
     fn run(&mut self, task: Task) -> Result<(), Task> {

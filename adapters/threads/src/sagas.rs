@@ -1,0 +1,82 @@
+//! Sagas with typed steps, and the loop of their workers, with methods that block.
+
+use std::ops::Deref;
+use std::path::PathBuf;
+
+use pollster::block_on;
+use quorate_driver::services::sagas;
+pub use quorate_driver::services::sagas::{Failure, Progress, Queue, Saga, SagaStatus, Table, Task, Value};
+use quorate_driver::start::{Builder, Start};
+
+use crate::runtime::Starting;
+use crate::{Error, Replica, Threads};
+
+/// One node of a cluster that runs sagas. [`sagas::Sagas`] describes the methods and their errors. The node
+/// also has the methods of its [`Replica`].
+#[derive(Clone, Debug)]
+#[must_use = "dropping the node stops it as in a crash"]
+pub struct Sagas {
+    sagas: sagas::Sagas<Threads>,
+    replica: Replica<Table>,
+}
+
+#[allow(clippy::missing_errors_doc, reason = "the type of the driver has them")]
+impl Sagas {
+    /// Configures the node that the others reach at `address`, as `host:port`, with its data in `directory`.
+    /// End with `start`.
+    pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>) -> Builder<sagas::Sagas<Threads>> {
+        sagas::Sagas::at(address, directory)
+    }
+
+    /// Starts a saga. Repeating the call is safe for as long as the saga is [kept](Saga::keep).
+    pub fn start(&self, name: &str, saga: Saga) -> Result<(), Error> {
+        block_on(self.sagas.start(name, saga))
+    }
+
+    /// Undoes a saga. Returns false if it is completed, has started its pivot, or does not exist.
+    pub fn abort(&self, name: &str) -> Result<bool, Error> {
+        block_on(self.sagas.abort(name))
+    }
+
+    /// The state of a saga. `None` if it was never started, or is no longer kept.
+    pub fn progress(&self, name: &str) -> Result<Option<Progress>, Error> {
+        block_on(self.sagas.progress(name))
+    }
+
+    /// Waits without a limit, also through outages, until a saga is done or undone.
+    pub fn ended(&self, name: &str) -> Result<Progress, Error> {
+        block_on(self.sagas.ended(name))
+    }
+
+    /// [Performs the steps of a queue](sagas::Sagas::work) on this thread, until the node is shut down. A
+    /// handler may block.
+    pub fn work<P: Value, T: Value, A, C>(
+        &self,
+        queue: Queue<P, T>,
+        action: impl FnMut(Task<P>) -> A + Send + 'static,
+        compensation: impl FnMut(Task<P>, Option<T>) -> C + Send + 'static,
+    ) -> Result<(), Error>
+    where
+        A: Future<Output = Result<T, Failure>> + Send,
+        C: Future<Output = Result<(), Failure>> + Send,
+    {
+        block_on(self.sagas.work(queue, action, compensation))
+    }
+}
+
+impl Start<sagas::Sagas<Threads>> for Threads {
+    type Output = Result<Sagas, Error>;
+
+    fn start(launch: Starting<sagas::Sagas<Threads>>) -> Self::Output {
+        let sagas = block_on(launch)?;
+        Ok(Sagas { replica: Replica::new((*sagas).clone()), sagas })
+    }
+}
+
+impl Deref for Sagas {
+    type Target = Replica<Table>;
+
+    fn deref(&self) -> &Replica<Table> {
+        &self.replica
+    }
+}

@@ -1,0 +1,178 @@
+//! Two-phase commit between the databases of several nodes, with methods that block.
+
+use std::fmt;
+use std::path::PathBuf;
+
+use pollster::block_on;
+use quorate::TxId;
+use quorate::xa::{self, Coordinator, Decision};
+use quorate_driver::start::Start;
+use quorate_driver::transactions;
+
+use crate::runtime::Starting;
+use crate::{Error, Replica, Resource, ResourceError, Status, Threads};
+
+/// One of several nodes that change their [`Resource`]s together or not at all.
+/// [`transactions::Transactions`] describes the methods and their errors.
+///
+/// Clones refer to the same node, which stops as in a crash when the last one is dropped.
+#[must_use = "dropping the node stops it as in a crash"]
+pub struct Transactions<T> {
+    transactions: transactions::Transactions<T, Threads>,
+    replica: Replica<Coordinator>,
+}
+
+/// The settings of a node of [`Transactions`].
+pub type Builder<T> = transactions::Builder<T, Threads>;
+
+#[allow(clippy::missing_errors_doc, reason = "the type of the driver has them")]
+impl<T: Resource> Transactions<T> {
+    /// Configures the node that the others reach at `address`, as `host:port`, with its log in `directory`.
+    /// Transactions name its resource by that address. End with `start`.
+    pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>, resource: T) -> Builder<T> {
+        transactions::Transactions::at(address, directory, resource)
+    }
+
+    /// Makes the resource at each address [apply its write](transactions::Transactions::transact), or none of
+    /// them.
+    pub fn transact(
+        &self,
+        writes: impl IntoIterator<Item = (impl AsRef<str>, T::Write)>,
+    ) -> Result<(), Error> {
+        block_on(self.transactions.transact(writes))
+    }
+
+    /// As [`transact`](Self::transact), with a [key](transactions::Transactions::transact_with_key) under
+    /// which the writes commit at most once.
+    pub fn transact_with_key(
+        &self,
+        key: impl Into<String>,
+        writes: impl IntoIterator<Item = (impl AsRef<str>, T::Write)>,
+    ) -> Result<(), Error> {
+        block_on(self.transactions.transact_with_key(key, writes))
+    }
+
+    /// Begins a transaction, and returns its ID once it is in the log.
+    pub fn begin(
+        &self,
+        key: Option<&str>,
+        writes: impl IntoIterator<Item = (impl AsRef<str>, T::Write)>,
+    ) -> Result<TxId, Error> {
+        block_on(self.transactions.begin(key, writes))
+    }
+
+    /// Waits until a transaction of any node has committed, for twice the timeout at most.
+    pub fn decided(&self, tx: TxId) -> Result<(), Error> {
+        block_on(self.transactions.decided(tx))
+    }
+
+    /// As [`decided`](Self::decided), and then waits until all resources have applied the transaction.
+    pub fn applied(&self, tx: TxId) -> Result<(), Error> {
+        block_on(self.transactions.applied(tx))
+    }
+
+    /// The [present state](transactions::Transactions::outcome) of a transaction. `None` is no abort.
+    pub fn outcome(&self, tx: TxId) -> Result<Option<xa::Status>, Error> {
+        block_on(self.transactions.outcome(tx))
+    }
+
+    /// As [`outcome`](Self::outcome), for the latest transaction with a key.
+    pub fn outcome_of_key(&self, key: impl Into<String>) -> Result<Option<xa::Status>, Error> {
+        block_on(self.transactions.outcome_of_key(key))
+    }
+
+    /// The transactions that wait for an operator or take longer than the timeout, oldest first.
+    #[must_use]
+    pub fn in_doubt(&self) -> Vec<xa::Status> {
+        block_on(self.transactions.in_doubt())
+    }
+
+    /// [Decides](transactions::Transactions::resolve) a transaction that is in doubt. **Look at the databases
+    /// first.**
+    pub fn resolve(&self, tx: TxId, decision: Decision) -> Result<(), Error> {
+        block_on(self.transactions.resolve(tx, decision))
+    }
+
+    /// [Ends](transactions::Transactions::resolve_here) a prepared transaction in the resource of this node
+    /// alone. **The cluster may have decided otherwise.**
+    pub fn resolve_here(&self, tx: TxId, decision: Decision) -> Result<(), Error> {
+        block_on(self.transactions.resolve_here(tx, decision))
+    }
+
+    /// Waits without a limit until this node has joined, reaches a majority, and its resource accepts
+    /// transactions.
+    pub fn ready(&self) -> Result<(), Error> {
+        block_on(self.transactions.ready())
+    }
+
+    /// The members and their leader, as this node sees them.
+    #[must_use]
+    pub fn status(&self) -> Status {
+        self.transactions.status()
+    }
+
+    /// Checks the replica, that the resource answers, and that none of its transactions waits for an
+    /// operator.
+    pub fn health(&self) -> Result<(), Error> {
+        block_on(self.transactions.health())
+    }
+
+    /// [Removes](transactions::Transactions::remove) the member at an address.
+    pub fn remove(&self, address: &str) -> Result<(), Error> {
+        block_on(self.transactions.remove(address))
+    }
+
+    /// Refuses further transactions, finishes those of this node and of its resource, and shuts the replica
+    /// down.
+    pub fn shutdown(&self) -> Result<(), Error> {
+        block_on(self.transactions.shutdown())
+    }
+
+    /// Waits until the node has stopped.
+    pub fn stopped(&self) -> Result<(), Error> {
+        block_on(self.transactions.stopped())
+    }
+
+    /// The replica under this node, for roles, backups and locks. Send it no commands.
+    pub const fn replica(&self) -> &Replica<Coordinator> {
+        &self.replica
+    }
+
+    /// The same requests as futures, and the metrics.
+    pub const fn handle(&self) -> &transactions::Transactions<T, Threads> {
+        &self.transactions
+    }
+}
+
+impl<T: Resource> Start<transactions::Transactions<T, Threads>> for Threads {
+    type Output = Result<Transactions<T>, Error>;
+
+    fn start(launch: Starting<transactions::Transactions<T, Threads>>) -> Self::Output {
+        let transactions = block_on(launch)?;
+        Ok(Transactions { replica: Replica::new(transactions.replica().clone()), transactions })
+    }
+}
+
+impl<T> Clone for Transactions<T> {
+    fn clone(&self) -> Self {
+        Self { transactions: self.transactions.clone(), replica: self.replica.clone() }
+    }
+}
+
+impl<T> fmt::Debug for Transactions<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.transactions.fmt(f)
+    }
+}
+
+/// [Checks a resource](quorate_driver::transactions::check_resource) in a test, and blocks meanwhile.
+///
+/// # Errors
+/// The first requirement that the resource does not meet.
+pub fn check_resource<T: Resource, D: PartialEq + fmt::Debug>(
+    mut open: impl FnMut() -> Result<T, ResourceError>,
+    mut read: impl FnMut(&T) -> Result<D, ResourceError>,
+    writes: [T::Write; 2],
+) -> Result<(), ResourceError> {
+    block_on(transactions::check_resource(async || open(), async |resource| read(resource), writes))
+}
