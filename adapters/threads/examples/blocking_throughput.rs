@@ -17,7 +17,8 @@ use std::time::Instant;
 
 use adder::{Adder, Request, Settings};
 use quorate::{ClusterId, NodeId};
-use quorate_threads::{Handle, MemoryDisk, Node};
+use quorate_threads::MemoryDisk;
+use quorate_threads::node::{Handle, Node};
 
 const REQUESTS: u64 = 400_000;
 

@@ -13,7 +13,8 @@ use quorate::raft::Role;
 use quorate::replicated::{Outcome, Request, Settings};
 use quorate::space::Heap;
 use quorate::{ClusterId, NodeId, Replicated};
-use quorate_threads::{Handle, MemoryDisk, Node};
+use quorate_threads::MemoryDisk;
+use quorate_threads::node::{Handle, Node};
 
 type LockService = Replicated<LockTable, Heap<3, 1024>>;
 

@@ -1,4 +1,4 @@
-//! The doors over real sockets and files. The simulator's machine `services` checks them under faults.
+//! The services over real sockets and files. The simulator's machine `services` checks them under faults.
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 
 use quorate::swim::{self, Status, Swim};
 use quorate::{ClusterId, NodeId, space::Heap};
-use quorate_threads::services::Builder;
+use quorate_threads::node::Node;
+use quorate_threads::services::{Builder, NodeKind};
 use quorate_threads::tls::Authority;
-use quorate_threads::{ErrorKind, Fleet, MemoryDisk, Mutex, Node, Quota, Registers, SharedCounter};
+use quorate_threads::{ErrorKind, Fleet, MemoryDisk, Mutex, Quota, Registers, SharedCounter};
 use tempfile::TempDir;
 
 type Outcome = Result<(), Box<dyn std::error::Error + Send + Sync>>;
@@ -32,7 +33,7 @@ impl Hosts {
         self.1.path().join(at.to_string())
     }
 
-    fn node<D: 'static>(&self, at: usize, begin: fn(String, PathBuf) -> Builder<D>) -> Builder<D> {
+    fn node<D: NodeKind>(&self, at: usize, begin: fn(String, PathBuf) -> Builder<D>) -> Builder<D> {
         let all = (0..self.0.len()).map(|at| self.address(at));
         let listener = self.0[at].try_clone().expect("a descriptor");
         begin(self.address(at), self.directory(at)).cluster(all).listener(listener).timeout(LIMIT)

@@ -8,7 +8,8 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use quorate::TxId;
-use quorate_threads::{Resource, ResourceError, Transactions, check_resource};
+use quorate_threads::transactions::check_resource;
+use quorate_threads::{Resource, ResourceError, Transactions};
 use tempfile::TempDir;
 
 /// The write "slow" waits for this.

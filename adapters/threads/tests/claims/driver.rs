@@ -4,11 +4,12 @@ use std::net::TcpListener;
 use std::time::Duration;
 
 use quorate::NodeId;
-use quorate_threads::{Driven, Limits, MemoryDisk};
+use quorate_threads::MemoryDisk;
+use quorate_threads::node::{Driven, Limits};
 
 use crate::shared::{CLUSTER, bind, run_with_timeout};
 
-pub use quorate_threads::{Builder, Handle, Node, PendingOutcome};
+pub use quorate_threads::node::{Builder, Handle, Node, PendingOutcome};
 
 /// A cluster of `count` nodes.
 pub fn clusters<M: Driven>(

@@ -10,7 +10,8 @@ use quorate::replicated::{self, Outcome};
 use quorate::space::Heap;
 use quorate::{GroupId, Replicated};
 use quorate_disk::Options;
-use quorate_threads::{Builder, Handle, MemoryDisk, Node, PendingOutcome};
+use quorate_threads::MemoryDisk;
+use quorate_threads::node::{Builder, Handle, Node, PendingOutcome};
 
 use crate::shared::counter::{Command, Counter};
 use crate::shared::{CLUSTER, ONE, run_with_timeout, wait_for_outcome, wait_until};

@@ -20,7 +20,7 @@ fn tokio_and_thread_nodes_form_one_cluster() {
     let on_tokio = |id: NodeId, listener: TcpListener| {
         let (addresses, settings) = (addresses.clone(), settings(id, &ALL));
         let starting = async {
-            let builder = quorate_tokio::Node::<Adder>::builder(CLUSTER, id, settings);
+            let builder = quorate_tokio::node::Node::<Adder>::builder(CLUSTER, id, settings);
             let builder = builder.peers(addresses).listener(listener);
             builder.start(quorate_tokio::MemoryDisk::default().open()).await
         };
@@ -31,7 +31,7 @@ fn tokio_and_thread_nodes_form_one_cluster() {
         || node(THREE, &ALL).peers(addresses.clone()).listener(third.try_clone().expect("a descriptor"));
     let disk = MemoryDisk::default();
     let three = start().start(disk.open()).expect("the node starts");
-    let add_on_tokio = |node: &quorate_tokio::Node<Adder>| {
+    let add_on_tokio = |node: &quorate_tokio::node::Node<Adder>| {
         runtime.block_on(node.handle().request(Request::Add(1))).expect("the node runs")
     };
     // The adder waits for all peers, so each outcome needs messages in both directions.
@@ -54,7 +54,7 @@ fn tokio_and_thread_nodes_begin_one_managed_cluster() {
     let [Host { listener, config }, second, third] = Host::listed();
     let runtime = tokio::runtime::Runtime::new().expect("the runtime starts");
     let starting = async {
-        let builder = quorate_tokio::Node::<Store>::managed(config, managed::settings());
+        let builder = quorate_tokio::node::Node::<Store>::managed(config, managed::settings());
         builder.listener(listener).start(MemoryDisk::default().open()).await
     };
     let one = runtime.block_on(starting).expect("the node starts");
