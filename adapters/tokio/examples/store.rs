@@ -14,7 +14,8 @@ use quorate::replicated::{Outcome, Request, Settings};
 use quorate::space::Heap;
 use quorate::{ClusterId, EntryMeta, NodeId, Replicated, State};
 use quorate_disk::Options;
-use quorate_tokio::{Handle, MemoryDisk, Node};
+use quorate_tokio::MemoryDisk;
+use quorate_tokio::node::{Handle, Node};
 
 type Store = Replicated<Map, Heap<3, 4096>, 16, 2048>;
 type BoxError = Box<dyn std::error::Error>;

@@ -14,7 +14,8 @@ use std::time::Instant;
 
 use adder::{Adder, Request, Settings};
 use quorate::{ClusterId, NodeId};
-use quorate_tokio::{Handle, MemoryDisk, Node};
+use quorate_tokio::MemoryDisk;
+use quorate_tokio::node::{Handle, Node};
 
 const REQUESTS: u64 = 400_000;
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use quorate::{ClusterId, NodeId};
 use quorate_driver::{Limits, MemoryDisk, StartError, StopReason};
 
-use crate::{Driven, Handle, Node};
+use crate::node::{Driven, Handle, Node};
 
 /// A cluster in one process, for tests. Nodes use TCP connections and disks in memory.
 ///
@@ -20,7 +20,7 @@ use crate::{Driven, Handle, Node};
 /// use quorate::lock_service::{Command, LockTable, Reply, Ttl};
 /// use quorate::replicated::{Outcome, Request, Settings};
 /// use quorate::{NodeId, Replicated, space::Heap};
-/// use quorate_tokio::TestCluster;
+/// use quorate_tokio::node::TestCluster;
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -62,9 +62,11 @@ impl<M: Driven> TestCluster<M> {
         for id in &ids {
             let listener = TcpListener::bind("127.0.0.1:0").map_err(listen_error)?;
             let address = listener.local_addr().map_err(listen_error)?.to_string();
-            let (settings, disk) = (settings(*id, &ids), MemoryDisk::default());
+            let settings = settings(*id, &ids);
+            let disk = MemoryDisk::default();
             nodes.insert(*id, TestNode { settings, disk, listener, address, node: None });
         }
+
         let mut cluster = Self { nodes, cuts: BTreeSet::new() };
         for id in ids {
             cluster.restart(id).await?;
@@ -129,7 +131,10 @@ impl<M: Driven> TestCluster<M> {
             .limits(Limits { max_backoff: Duration::from_millis(200), ..Limits::default() })
             .start(member.disk.open())
             .await?;
-        self.cuts.iter().filter(|(from, _)| *from == id).for_each(|(_, to)| node.handle().set_cut(*to, true));
+
+        for (_, to) in self.cuts.iter().filter(|(from, _)| *from == id) {
+            node.handle().set_cut(*to, true);
+        }
         member.node = Some(node);
         Ok(())
     }
@@ -142,7 +147,9 @@ impl<M: Driven> TestCluster<M> {
     /// Drops all messages between a node and all others.
     pub fn isolate(&mut self, id: NodeId) {
         let others: Vec<_> = self.ids().filter(|other| *other != id).collect();
-        others.into_iter().for_each(|other| self.cut(id, other));
+        for other in others {
+            self.cut(id, other);
+        }
     }
 
     /// Stops dropping the messages between two nodes.
@@ -152,13 +159,21 @@ impl<M: Driven> TestCluster<M> {
 
     /// Stops dropping messages.
     pub fn heal_all(&mut self) {
-        self.cuts.clone().into_iter().for_each(|(a, b)| self.heal(a, b));
+        for (a, b) in self.cuts.clone() {
+            self.heal(a, b);
+        }
     }
 
     fn set_cut(&mut self, a: NodeId, b: NodeId, is_cut: bool) {
         for (from, to) in [(a, b), (b, a)] {
-            _ = if is_cut { self.cuts.insert((from, to)) } else { self.cuts.remove(&(from, to)) };
-            self.running(from).inspect(|node| node.set_cut(to, is_cut));
+            if is_cut {
+                self.cuts.insert((from, to));
+            } else {
+                self.cuts.remove(&(from, to));
+            }
+            if let Some(node) = self.running(from) {
+                node.set_cut(to, is_cut);
+            }
         }
     }
 

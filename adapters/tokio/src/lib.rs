@@ -23,7 +23,7 @@
 //! # #[tokio::main]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let directory = tempfile::tempdir()?;
-//! // With `.cluster([..])` in the place of `.alone()`, the node begins or joins a cluster.
+//! // With `.cluster([..])` in the place of `.alone()`, the node bootstraps or joins a cluster.
 //! let counter = Replica::<Counter>::at("127.0.0.1:0", directory.path()).alone().start().await?;
 //! assert_eq!(counter.command(5).await?, 5);
 //! assert_eq!(counter.read(|counter| counter.0).await?, 5);
@@ -32,11 +32,12 @@
 //! # }
 //! ```
 //!
-//! [`ReplicaBuilder`] has its settings, and [`ReplicaHandle`] its requests. A [`StateMachine`] may live on
-//! disk. Each replica grants [locks](ClientHandle::lock), and [`Transactions`] commits to several
-//! databases together. [The guide](guide) leads through all of it.
+//! The page of [`Replica`] lists the requests, and [`Builder`](replica::Builder) the settings. A
+//! [`StateMachine`] may live on disk. Each replica grants [locks](ClientHandle::lock), and [`Transactions`]
+//! commits to several databases together. [The guide](guide) leads through all of it.
 //!
-//! [`Registers`], [`Mutex`], [`SharedCounter`], [`Quota`] and [`Fleet`] run the other engines.
+//! [`Registers`], [`Mutex`], [`SharedCounter`], [`Quota`] and [`Fleet`] run the other engines. The module
+//! [`node`] runs any machine.
 //!
 //! # Features
 //!
@@ -47,79 +48,54 @@
 //! | `redb` | the module `redb`: a state on disk that needs only `apply`, and its `view` for any thread |
 //! | `postgres` | the module `postgres`: PostgreSQL as a [`Resource`] |
 //! | `backup` | `backup` of a replica, and `restore` and `recover` of its builder |
-//!
-//! # Any other machine
-//!
-//! A [`Node`] runs any [`quorate`] machine. One task serves all its connections, and a thread its
-//! [`Storage`]. A cloneable [`Handle`] sends requests.
-//! Each request returns its outcome, or a [`RequestError`] that tells whether it may have an effect.
-//!
-//! The machine runs inside a [`Cluster`](quorate::cluster::Cluster). With `Node::builder` its members are
-//! fixed. With `Node::managed` the cluster bootstraps, takes in new nodes, and heals those that have lost
-//! their data.
-//!
-//! Guarantees:
-//!
-//! 1. The machine gets the receipt of a record only after the record was synced. Records that are queued
-//!    during a sync share the next one.
-//! 2. A failed write or sync is never retried. The node stops, and all pending requests get the reason.
-//! 3. All queues and buffers are bounded by [`Limits`]. When they are full, requests wait, and messages are
-//!    dropped and counted.
-//! 4. A malformed message closes the connection and is counted in [`Counters`]. Only a leader
-//!    whose entries cannot be decoded stops the node.
-//! 5. All files and connections of a node are closed when `Handle::stopped` returns, unless its reason says
-//!    that the disk hangs.
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod cluster;
 #[cfg(any(doc, doctest))]
 pub mod guide;
+pub mod node;
 #[cfg(feature = "postgres")]
 pub mod postgres;
+pub mod replica;
 mod runtime;
 
-pub use cluster::TestCluster;
+pub use quorate_driver::MemoryDisk;
 #[cfg(feature = "backup")]
 pub use quorate_driver::backup;
 #[cfg(feature = "redb")]
 pub use quorate_driver::replica::redb;
 pub use quorate_driver::replica::{
-    Change, ClientBuilder, ClientHandle, DamagedState, Error, ErrorKind, Json, LockGuard, Locks, Member,
-    Query, ReplicaBuilder, ReplicaHandle, StateError, StateMachine, StateWriter, Status, Updates, Watch,
-    Watched,
+    Change, ClientHandle, Error, ErrorKind, Json, LockGuard, Locks, Query, Refusal, ReplicaBuilder,
+    ReplicaHandle, StateError, StateMachine, StateWriter, Status, Watch, Watched,
 };
 pub use quorate_driver::services::{self, sagas};
 #[cfg(feature = "tls")]
 pub use quorate_driver::tls;
-pub use quorate_driver::transactions::{Refusal, Resource, ResourceError, check_resource};
-pub use quorate_driver::{
-    Contents, Counters, DiskStorage, Driven, Limits, MemoryDisk, PendingOutcome, RequestError, Security,
-    SnapshotReader, SnapshotWriter, StartError, StopReason, Storage, StorageError,
-};
+pub use quorate_driver::transactions::{Resource, ResourceError};
+#[doc(inline)]
+pub use replica::{Client, Replica};
 pub use runtime::Tokio;
 
-/// One node of a replicated [`State`](quorate::State) or [`StateMachine`], with locks beside it. Begin with
-/// `at`, as [the front page](crate) does. Its requests are those of a [`ReplicaHandle`].
-///
-/// [`quorate_driver::replica::Replica`] has `at`, `shutdown` and `stopped`.
-pub type Replica<S> = quorate_driver::replica::Replica<S, Tokio>;
+/// The storage of a node's log: files, or one of your own. Tests can use a [`MemoryDisk`](crate::MemoryDisk).
+pub mod storage {
+    pub use quorate_driver::{Contents, DiskStorage, SnapshotReader, SnapshotWriter, Storage, StorageError};
+}
 
-/// One of several nodes that change their [`Resource`]s together or not at all. Begin with `at`.
+/// The settings of [`Transactions`](crate::Transactions), and the test for a [`Resource`](crate::Resource).
+pub mod transactions {
+    pub use quorate_driver::transactions::check_resource;
+
+    /// The settings of a node of [`Transactions`](crate::Transactions).
+    pub type Builder<T> = quorate_driver::transactions::Builder<T, crate::Tokio>;
+}
+
+/// One of several nodes that change their [`Resource`]s together or not at all. Create it with `at`.
 /// [`quorate_driver::transactions::Transactions`] has its requests.
 pub type Transactions<T> = quorate_driver::transactions::Transactions<T, Tokio>;
 
-/// The settings of a node of [`Transactions`], which are those of a [`ReplicaBuilder`].
-pub type TransactionsBuilder<T> = quorate_driver::transactions::Builder<T, Tokio>;
-
-/// One node of a cluster that runs [`sagas`] and their workers. Begin with `at`, as for a [`Replica`].
+/// One node of a cluster that runs sagas and their workers. See [`sagas::Sagas`].
 pub type Sagas = sagas::Sagas<Tokio>;
-
-/// A client outside the cluster of a [`Replica`]. Begin with `of`, and end with [`ClientBuilder::connect`].
-/// Its requests are those of a [`ClientHandle`].
-///
-/// [`quorate_driver::replica::Client`] describes its retries.
-pub type Client<S> = quorate_driver::replica::Client<S, Tokio>;
 
 /// One node of small linearizable values and their locks, without a leader. See [`services::Registers`].
 pub type Registers<V> = services::Registers<V, Tokio>;
@@ -135,39 +111,6 @@ pub type SharedCounter = services::SharedCounter<Tokio>;
 
 /// One node of a quota, of which each node spends its part alone. See [`services::Quota`].
 pub type Quota = services::Quota<Tokio>;
-
-/// A node that runs any machine `M`. [`quorate_driver::Node`] has its methods.
-///
-/// ```
-/// use quorate::lock_service::{Command, LockTable, Reply, Ttl};
-/// use quorate::replicated::{Outcome, Request, Settings};
-/// use quorate::{ClusterId, NodeId, Replicated, space::Heap};
-/// use quorate_tokio::{MemoryDisk, Node, StopReason};
-///
-/// type LockService = Replicated<LockTable, Heap<1, 64>>;
-///
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// let id = NodeId::new(1);
-/// let node = Node::<LockService>::builder(ClusterId::new(1), id, Settings::new(id, &[id]))
-///     .start(MemoryDisk::default().open()) // or `.start_in("data", Default::default())`
-///     .await?;
-///
-/// let ttl = Ttl::new(std::time::Duration::from_secs(10)).ok_or("too long")?;
-/// let open = Request::Command(Command::Open { client: 7, ttl });
-/// let outcome = node.handle().request(open).await?;
-/// assert!(matches!(outcome, Outcome::Applied { reply: Reply::Opened { .. }, .. }));
-/// assert!(matches!(node.shutdown().await, StopReason::Shutdown));
-/// # Ok(())
-/// # }
-/// ```
-pub type Node<M> = quorate_driver::Node<quorate_driver::Bare<M>, Tokio>;
-
-/// The settings of a [`Node`]. [`quorate_driver::Builder`] lists them.
-pub type Builder<M> = quorate_driver::Builder<quorate_driver::Bare<M>, Tokio>;
-
-/// The requests to a [`Node`]. [`quorate_driver::Handle`] lists them.
-pub type Handle<M> = quorate_driver::Handle<quorate_driver::Bare<M>>;
 
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/protocols/reference/paxos.md")]

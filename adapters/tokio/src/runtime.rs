@@ -8,10 +8,12 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use quorate_driver::replica::{self, ReplicaRuntime, StateMachine};
+use quorate_driver::replica::{Error, ReplicaLaunch, RunningReplica};
+use quorate_driver::services::RegisterValue;
+use quorate_driver::start::Start;
 use quorate_driver::system::{self, Workers};
 use quorate_driver::transactions::Spawn;
-use quorate_driver::{Clock, Drivable, Driver, Handle, Io, Launch, Limits, Runtime, Service, Task};
+use quorate_driver::{Clock, Drivable, Driver, Io, Launch, Limits, Node, Runtime, Service, Task};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinSet, coop, spawn_blocking, yield_now};
@@ -28,16 +30,9 @@ const MAX_DELAY: Duration = Duration::from_secs(3600);
 pub enum Tokio {}
 
 impl Runtime for Tokio {
-    type Output<T: Send + 'static> = BoxFuture<'static, T>;
-    type Handle<S: Service> = Handle<S>;
-
     fn clock() -> Clock {
         let began = Instant::now();
         Clock::with_suspensions(move || began.elapsed())
-    }
-
-    fn wait<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> BoxFuture<'static, T> {
-        Box::pin(future)
     }
 
     async fn unblock<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> T {
@@ -53,15 +48,35 @@ impl Runtime for Tokio {
         let listener = launch.listener.take().map(TcpListener::from_std).transpose()?;
         let timer = Box::pin(sleep(Duration::ZERO));
         let io = TokioIo { listener, timer, workers: Workers::default(), limits: launch.limits };
+
         // The driver limits its turns itself. Tokio's budget could let its reads starve its writes.
         tokio::spawn(coop::unconstrained(run(Box::new(launch.driver(io)))));
         Ok(())
     }
+
+    fn launch_replica(launch: ReplicaLaunch) -> BoxFuture<'static, Result<RunningReplica, Error>> {
+        launch.run::<Self>()
+    }
 }
 
-impl ReplicaRuntime for Tokio {
-    type ReplicaHandle<S: StateMachine> = replica::ReplicaHandle<S>;
-    type ClientHandle<S: StateMachine> = replica::ClientHandle<S>;
+/// The nodes of the driver that a program gets without a wrapper.
+trait Unwrapped {}
+
+impl<S: Service> Unwrapped for Node<S, Tokio> {}
+impl<T> Unwrapped for crate::Transactions<T> {}
+impl<V: RegisterValue> Unwrapped for crate::Registers<V> {}
+impl Unwrapped for crate::Sagas {}
+impl Unwrapped for crate::Mutex {}
+impl Unwrapped for crate::Fleet {}
+impl Unwrapped for crate::SharedCounter {}
+impl Unwrapped for crate::Quota {}
+
+impl<N: Unwrapped, E> Start<N, E> for Tokio {
+    type Output = BoxFuture<'static, Result<N, E>>;
+
+    fn start(launch: BoxFuture<'static, Result<N, E>>) -> Self::Output {
+        launch
+    }
 }
 
 impl Spawn for Tokio {

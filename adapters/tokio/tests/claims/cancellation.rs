@@ -4,7 +4,8 @@ use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::task::Poll;
 
-use quorate_tokio::{Builder, Limits, MemoryDisk, Node, RequestError, StopReason};
+use quorate_tokio::MemoryDisk;
+use quorate_tokio::node::{Builder, Limits, Node, RequestError, StopReason};
 use tokio::time::timeout;
 
 use crate::shared::adder::{Adder, Outcome, Request};

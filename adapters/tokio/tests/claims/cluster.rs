@@ -1,4 +1,4 @@
-//! Claims about [`quorate_tokio::TestCluster`].
+//! Claims about [`quorate_tokio::node::TestCluster`].
 
 use std::time::Duration;
 

@@ -9,7 +9,8 @@ use std::time::Duration;
 use quorate::cluster::{Config, Configure, Operation, Reason, Status};
 use quorate::{ClusterId, NodeId};
 use quorate_driver::RequestResult;
-use quorate_tokio::{Counters, Driven, Limits, RequestError, StartError, StopReason, Storage};
+use quorate_tokio::node::{Counters, Driven, Limits, RequestError, StartError, StopReason};
+use quorate_tokio::storage::Storage;
 use tokio::runtime::Runtime;
 
 thread_local! {
@@ -21,7 +22,7 @@ pub fn runtime() -> &'static Runtime {
     RUNTIME.with(|runtime| *runtime)
 }
 
-pub struct Builder<M: Driven>(quorate_tokio::Builder<M>);
+pub struct Builder<M: Driven>(quorate_tokio::node::Builder<M>);
 
 impl<M: Driven> Builder<M> {
     pub fn peers(self, addresses: impl IntoIterator<Item = (NodeId, String)>) -> Self {
@@ -58,25 +59,25 @@ impl<M: Driven> Builder<M> {
 }
 
 pub struct Node<M: Driven> {
-    node: quorate_tokio::Node<M>,
+    node: quorate_tokio::node::Node<M>,
     handle: Handle<M>,
 }
 
 impl<M: Driven> Node<M> {
-    fn new(node: quorate_tokio::Node<M>) -> Self {
+    fn new(node: quorate_tokio::node::Node<M>) -> Self {
         let handle = Handle { handle: node.handle().clone(), runtime: runtime() };
         Self { node, handle }
     }
 
     pub fn builder(cluster: ClusterId, id: NodeId, settings: M::Settings) -> Builder<M> {
-        Builder(quorate_tokio::Node::builder(cluster, id, settings))
+        Builder(quorate_tokio::node::Node::builder(cluster, id, settings))
     }
 
     pub fn managed(config: Config, settings: M::Settings) -> Builder<M>
     where
         M::Settings: Configure,
     {
-        Builder(quorate_tokio::Node::managed(config, settings))
+        Builder(quorate_tokio::node::Node::managed(config, settings))
     }
 
     pub fn handle(&self) -> &Handle<M> {
@@ -93,7 +94,7 @@ impl<M: Driven> Node<M> {
 }
 
 pub struct Handle<M: Driven> {
-    handle: quorate_tokio::Handle<M>,
+    handle: quorate_tokio::node::Handle<M>,
     runtime: &'static Runtime,
 }
 
@@ -153,7 +154,7 @@ impl<M: Driven> Handle<M> {
         self.handle.set_cut(peer, cut);
     }
 
-    fn pending(&self, pending: quorate_tokio::PendingOutcome<M>) -> PendingOutcome<M> {
+    fn pending(&self, pending: quorate_tokio::node::PendingOutcome<M>) -> PendingOutcome<M> {
         PendingOutcome { outcome: Box::pin(pending), runtime: self.runtime }
     }
 }
@@ -193,11 +194,11 @@ pub fn clusters<M: Driven>(
     count: u64,
     settings: fn(NodeId, &[NodeId]) -> M::Settings,
 ) -> impl Iterator<Item = TestCluster<M>> {
-    let start = move || runtime().block_on(quorate_tokio::TestCluster::start(count, settings));
+    let start = move || runtime().block_on(quorate_tokio::node::TestCluster::start(count, settings));
     std::iter::once_with(move || TestCluster(start().expect("the nodes start")))
 }
 
-pub struct TestCluster<M: Driven>(pub quorate_tokio::TestCluster<M>);
+pub struct TestCluster<M: Driven>(pub quorate_tokio::node::TestCluster<M>);
 
 impl<M: Driven> TestCluster<M> {
     pub fn restart(&mut self, id: NodeId) {

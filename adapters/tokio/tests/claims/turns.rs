@@ -9,7 +9,8 @@ use std::time::Duration;
 use quorate::replicated::{Request, Settings};
 use quorate::space::Heap;
 use quorate::{EntryMeta, Replicated, State};
-use quorate_tokio::{MemoryDisk, Node};
+use quorate_tokio::MemoryDisk;
+use quorate_tokio::node::Node;
 use tokio::net::TcpListener;
 
 use crate::shared::{CLUSTER, ONE};

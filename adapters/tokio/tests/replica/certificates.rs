@@ -1,6 +1,6 @@
 //! Certificates that nodes accept from their peers, and those that they refuse.
 
-use quorate_tokio::Security;
+use quorate_tokio::node::Security;
 use quorate_tokio::tls::{self, Certificate, Tls};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, SanType,

@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate::{EntryMeta, State};
-use quorate_tokio::{ErrorKind, Replica, ReplicaBuilder, StateMachine, Status, Tokio};
+use quorate_tokio::replica::Builder;
+use quorate_tokio::{ErrorKind, Replica, ReplicaBuilder, Sagas, StateMachine, Status, Tokio};
 use tempfile::TempDir;
 
 /// Time limit for anything that a test waits for; generous, since the machine may be busy.
@@ -56,6 +57,12 @@ impl Machines {
     pub fn unlisted<S: StateMachine>(&self, at: usize) -> ReplicaBuilder<S, Tokio> {
         let listener = self.listeners[at].try_clone().expect("a socket");
         Replica::at(&self.addresses[at], self.directory(at)).listener(listener).timeout(TIMEOUT)
+    }
+
+    /// A node of sagas that knows no other.
+    pub fn sagas(&self, at: usize) -> Builder<Sagas> {
+        let listener = self.listeners[at].try_clone().expect("a socket");
+        Sagas::at(&self.addresses[at], self.directory(at)).listener(listener).timeout(TIMEOUT)
     }
 
     pub fn builder<S: StateMachine>(&self, at: usize) -> ReplicaBuilder<S, Tokio> {

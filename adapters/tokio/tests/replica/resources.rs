@@ -8,7 +8,8 @@ use std::time::Duration;
 use accounts::{Change, Sqlite};
 use quorate::{NodeId, TxId};
 use quorate_tokio::postgres::{Client, NoTls, Postgres, SqlError, Statements, tokio_postgres};
-use quorate_tokio::{ErrorKind, Resource, ResourceError, Transactions, check_resource};
+use quorate_tokio::transactions::check_resource;
+use quorate_tokio::{ErrorKind, Resource, ResourceError, Transactions};
 use tempfile::TempDir;
 
 /// Checks SQLite, with statements that run at each start.

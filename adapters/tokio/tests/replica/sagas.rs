@@ -3,14 +3,47 @@
 use std::future::{pending, ready as at_once};
 use std::time::Duration;
 
+use quorate_tokio::replica::Builder;
 use quorate_tokio::sagas::{Failure, Queue, Saga, SagaStatus};
 use quorate_tokio::{ErrorKind, Sagas};
 use tokio::sync::{mpsc, watch};
 
-use crate::nodes::{Machines, TIMEOUT, kill, leader, ready, status_where, within};
+use crate::nodes::{Machines, TIMEOUT, within};
 
 const SEATS: Queue<u8, String> = Queue::new("seats").lease(TIMEOUT.saturating_mul(10));
 const CARS: Queue<()> = Queue::new("cars").lease(Duration::from_secs(2));
+
+fn listed(machines: &Machines, at: usize) -> Builder<Sagas> {
+    machines.sagas(at).cluster(&machines.addresses[..3])
+}
+
+async fn ready(builder: Builder<Sagas>) -> Sagas {
+    let node = builder.start().await.expect("it starts");
+    within(node.ready()).await.expect("it runs");
+    node
+}
+
+async fn three(machines: &Machines) -> Vec<Sagas> {
+    futures_util::future::join_all((0..3).map(|at| ready(listed(machines, at)))).await
+}
+
+/// Stops a node as in a crash, and waits until its files are closed.
+async fn kill(node: Sagas) {
+    let stopped = node.stopped();
+    drop(node);
+    within(stopped).await.expect_err("it was not shut down");
+}
+
+/// Waits until a node knows a leader, or knows none. Returns the address of the leader.
+async fn wait_for_leader(node: &Sagas, has_leader: bool) -> Option<String> {
+    let mut statuses = node.statuses();
+    loop {
+        let leader = within(statuses.next()).await.expect("it runs").leader;
+        if leader.is_some() == has_leader {
+            return leader;
+        }
+    }
+}
 
 /// Runs a worker that books seats. Returns the bookings that it cancels.
 fn book_seats(node: &Sagas) -> mpsc::UnboundedReceiver<Option<String>> {
@@ -37,8 +70,10 @@ fn hang_on_cars(node: &Sagas) -> mpsc::UnboundedReceiver<u64> {
 #[tokio::test]
 async fn step_of_a_dead_leader_passes_on_and_the_saga_is_undone() {
     let machines = Machines::new();
-    let mut nodes: Vec<Sagas> = machines.three().await;
-    let dying = nodes.remove(leader(&machines, &nodes[0]).await);
+    let mut nodes = three(&machines).await;
+    let leader = wait_for_leader(&nodes[0], true).await;
+    let leader = machines.addresses.iter().position(|address| Some(address) == leader.as_ref());
+    let dying = nodes.remove(leader.expect("it is listed"));
     let (mut cancelled, mut begun) = (book_seats(&nodes[0]), hang_on_cars(&dying));
     let trip = Saga::default().step(SEATS, 1).step(SEATS, 2).step(CARS, ());
     dying.start("trip", trip.clone()).await.expect("it starts");
@@ -63,9 +98,9 @@ async fn step_of_a_dead_leader_passes_on_and_the_saga_is_undone() {
 #[tokio::test]
 async fn answer_outlasts_the_loss_of_the_majority() {
     let machines = Machines::new();
-    let mut nodes: Vec<Sagas> = machines.three().await;
+    let mut nodes = three(&machines).await;
     kill(nodes.remove(2)).await;
-    let hasty: Sagas = ready(machines.builder(2).timeout(Duration::from_millis(500))).await;
+    let hasty = ready(listed(&machines, 2).timeout(Duration::from_millis(500))).await;
     let ((begin, mut begun), (open, gate)) = (mpsc::unbounded_channel(), watch::channel(false));
     let action = move |_| {
         let (_, mut gate) = (begin.send(()), gate.clone());
@@ -78,13 +113,13 @@ async fn answer_outlasts_the_loss_of_the_majority() {
         kill(node).await;
     }
     // Without a leader, the answer reaches no log.
-    status_where(&hasty, |status| status.leader.is_none()).await;
+    wait_for_leader(&hasty, false).await;
     open.send_replace(true);
     let ended = tokio::spawn(hasty.ended("trip"));
     for _ in 0..3 {
         hasty.progress("trip").await.expect_err("no majority runs");
     }
-    let _back: Sagas = ready(machines.builder(0)).await;
+    let _back = ready(listed(&machines, 0)).await;
     let trip = within(ended).await.expect("no panic").expect("it exists");
     assert_eq!((trip.status, trip.results(SEATS)), (SagaStatus::Done, Ok(vec!["4A".into()])));
     assert!(begun.is_empty(), "the action has run once");
@@ -93,7 +128,7 @@ async fn answer_outlasts_the_loss_of_the_majority() {
 #[tokio::test]
 async fn deadline_frees_a_worker_whose_action_hangs() {
     let machines = Machines::new();
-    let node: Sagas = ready(machines.unlisted(0).alone()).await;
+    let node = ready(machines.sagas(0).alone()).await;
     let _begun = hang_on_cars(&node);
     node.start("trip", Saga::default().step(CARS, ()).timeout(Duration::from_secs(1)))
         .await
@@ -112,7 +147,7 @@ async fn deadline_frees_a_worker_whose_action_hangs() {
 #[tokio::test]
 async fn saga_can_be_aborted_until_its_pivot_starts() {
     let machines = Machines::new();
-    let node: Sagas = ready(machines.unlisted(0).alone()).await;
+    let node = ready(machines.sagas(0).alone()).await;
     for name in ["early", "late"] {
         node.start(name, Saga::default().pivot(CARS, ()).pivot(SEATS, 1).keep(Duration::ZERO))
             .await
@@ -128,7 +163,7 @@ async fn saga_can_be_aborted_until_its_pivot_starts() {
 async fn bad_sagas_are_explained_and_do_not_stop_a_worker() {
     const TEXTS: Queue<String> = Queue::new("seats");
     let machines = Machines::new();
-    let node: Sagas = ready(machines.unlisted(0).alone()).await;
+    let node = ready(machines.sagas(0).alone()).await;
     node.start("text", Saga::default().step(TEXTS, "window".into())).await.expect("it starts");
     for (saga, advice) in [
         (Saga::default().step(SEATS, 1), "choose another name"),

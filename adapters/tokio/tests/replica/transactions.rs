@@ -8,7 +8,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use quorate::TxId;
 use quorate::xa::{Decision, Outcome};
 use quorate_tokio::tls::Authority;
-use quorate_tokio::{ErrorKind, Refusal, Resource, ResourceError, Transactions, TransactionsBuilder};
+use quorate_tokio::transactions::Builder;
+use quorate_tokio::{ErrorKind, Refusal, Resource, ResourceError, Transactions};
 
 use crate::nodes::{List, Machines, TIMEOUT, within};
 
@@ -83,7 +84,7 @@ impl Bank {
         }
     }
 
-    fn unlisted(&self, at: usize) -> TransactionsBuilder<Account> {
+    fn unlisted(&self, at: usize) -> Builder<Account> {
         let node = Transactions::at(
             &self.machines.addresses[at],
             self.machines.directory(at),

@@ -6,9 +6,8 @@ use std::time::Duration;
 use quorate::cluster::Leadership;
 use quorate::{EntryMeta, Event, Index, State, Timestamp};
 use quorate_tokio::redb::{MAX_ROW_BYTES, Redb, RedbState, Result, Table, Transaction, View};
-use quorate_tokio::{
-    Change, Client, DamagedState, Error, ErrorKind, Json, Query, Refusal, Replica, StateMachine,
-};
+use quorate_tokio::replica::DamagedState;
+use quorate_tokio::{Change, Client, Error, ErrorKind, Json, Query, Refusal, Replica, StateMachine};
 use serde::{Deserialize, Serialize};
 
 use crate::bad_input::assert_says;

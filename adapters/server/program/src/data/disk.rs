@@ -3,7 +3,7 @@
 use quorate::cluster::Identity;
 use quorate_disk::Options;
 use quorate_frontend::MAX_WINDOW_BYTES;
-use quorate_tokio::{DiskStorage, Storage, StorageError};
+use quorate_tokio::storage::{DiskStorage, Storage, StorageError};
 use std::path::Path;
 
 pub(crate) fn log_options() -> Options {

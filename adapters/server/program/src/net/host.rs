@@ -9,7 +9,7 @@ use quorate::{Application, DurableMachine, Instant, NodeId};
 use quorate_driver::{Conditions, Event, Service};
 use quorate_frontend::{Backup, DiskStatus, Frontend, Host, Job, Machine, RequestKind, Time, Value, Worker};
 use quorate_kv::keyspace::{OperationReply, Query, Stats};
-use quorate_tokio::StopReason;
+use quorate_tokio::node::StopReason;
 use rustix::time::{ClockId, clock_gettime};
 use std::cell::RefCell;
 use std::convert::Infallible;

@@ -8,7 +8,7 @@ use quorate_frontend::{Release, Unavailable, Value};
 use quorate_kv::keyspace::{Command, WriteOperation};
 use quorate_kv::{VERSION, service};
 use quorate_server::{Replica, ReplicaConfig, create_node, open_disk};
-use quorate_tokio::StartError;
+use quorate_tokio::node::StartError;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -3,7 +3,7 @@
 //! Each client connection is an open file. Without a limit, idle clients could use up all files, and a node
 //! that cannot open files for its log stops.
 
-use quorate_tokio::Limits;
+use quorate_tokio::node::Limits;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Open files of a node besides those counted in [`reserved`]: standard streams, listeners, the runtime, the

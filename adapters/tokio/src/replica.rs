@@ -1,0 +1,129 @@
+//! Replicas and their clients, with the types that programs rarely name.
+
+use std::fmt;
+use std::ops::Deref;
+use std::path::PathBuf;
+
+use futures_util::future::BoxFuture;
+use quorate_driver::Handle;
+use quorate_driver::replica::{self, StateService};
+pub use quorate_driver::replica::{ClientBuilder, DamagedState, Member, Updates};
+pub use quorate_driver::start::Builder;
+use quorate_driver::start::Start;
+
+use crate::{ClientHandle, Error, ReplicaBuilder, ReplicaHandle, StateMachine, Tokio};
+
+/// One node of a replicated [`State`](quorate::State) or [`StateMachine`], with locks beside it. It stores
+/// its data, finds or joins its cluster, and heals after the loss of its disk. [The front page](crate) has an
+/// example.
+///
+/// Clones refer to the same node, which stops as in a crash when the last one is dropped.
+#[must_use = "dropping a replica stops it as in a crash"]
+pub struct Replica<S: StateMachine>(replica::Replica<S, Tokio>);
+
+/// A client of the cluster that replicates `S`. It is no member and stores nothing. It finds the members, and
+/// moves to another one when its node fails.
+///
+/// Each request is repeated on other nodes until the [timeout](ClientBuilder::timeout), and a command still
+/// takes effect only once. Clones share one connection, which ends with the last clone, guard and watch.
+///
+/// The client belongs to the first cluster that serves it, and never uses an unrelated one. If that cluster
+/// is restored or recovered, the client follows it, and reports [`Restored`](crate::ErrorKind::Restored)
+/// once.
+pub struct Client<S: StateMachine>(replica::Client<S, Tokio>);
+
+impl<S: StateMachine> Replica<S> {
+    /// Configures the node that the others reach at `address`, as `host:port`, with its data in `directory`.
+    /// [`Builder`] lists the settings. End with [`start`](Builder::start).
+    pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>) -> ReplicaBuilder<S, Tokio> {
+        replica::Replica::at(address, directory)
+    }
+
+    /// Releases the locks of dropped guards, refuses further requests, hands the leadership over, answers the
+    /// commands that the log has accepted, and closes the files. If the future is dropped, the node may or
+    /// may not stop: call this again.
+    ///
+    /// # Errors
+    /// The node had stopped before for another reason, or its disk or its application hangs.
+    pub fn shutdown(&self) -> BoxFuture<'static, Result<(), Error>> {
+        self.0.shutdown()
+    }
+
+    /// Waits until the node has stopped and closed its files.
+    ///
+    /// # Errors
+    /// The node was not shut down: it was removed, or its disk or its application has failed.
+    pub fn stopped(&self) -> BoxFuture<'static, Result<(), Error>> {
+        self.0.stopped()
+    }
+
+    /// The node under this replica, with its counters, and with a way to cut connections in tests.
+    #[must_use]
+    pub fn node(&self) -> &Handle<StateService> {
+        self.0.node()
+    }
+}
+
+impl<S: StateMachine> Client<S> {
+    /// Configures a client of the cluster that has any of these nodes, as `host:port`. The nodes have to
+    /// [serve clients](Builder::serve_clients). End with [`connect`](ClientBuilder::connect).
+    pub fn of(nodes: impl IntoIterator<Item = impl Into<String>>) -> ClientBuilder<S, Tokio> {
+        replica::Client::of(nodes)
+    }
+}
+
+impl<S: StateMachine> Start<replica::Replica<S, Tokio>> for Tokio {
+    type Output = BoxFuture<'static, Result<Replica<S>, Error>>;
+
+    fn start(launch: BoxFuture<'static, Result<replica::Replica<S, Tokio>, Error>>) -> Self::Output {
+        Box::pin(async { launch.await.map(Replica) })
+    }
+}
+
+impl<S: StateMachine> Start<replica::Client<S, Tokio>> for Tokio {
+    type Output = BoxFuture<'static, Result<Client<S>, Error>>;
+
+    fn start(launch: BoxFuture<'static, Result<replica::Client<S, Tokio>, Error>>) -> Self::Output {
+        Box::pin(async { launch.await.map(Client) })
+    }
+}
+
+impl<S: StateMachine> Deref for Replica<S> {
+    type Target = ReplicaHandle<S>;
+
+    fn deref(&self) -> &ReplicaHandle<S> {
+        &self.0
+    }
+}
+
+impl<S: StateMachine> Clone for Replica<S> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
+
+impl<S: StateMachine> fmt::Debug for Replica<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl<S: StateMachine> Deref for Client<S> {
+    type Target = ClientHandle<S>;
+
+    fn deref(&self) -> &ClientHandle<S> {
+        &self.0
+    }
+}
+
+impl<S: StateMachine> Clone for Client<S> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
+
+impl<S: StateMachine> fmt::Debug for Client<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
