@@ -149,17 +149,21 @@ impl<W> Postgres<W> {
                 format!("{name:?} cannot name a resource: use 1 to 64 letters, digits, `-` or `_`").into()
             );
         }
+
         let mut config: Config = connection.parse()?;
         let options = format!("{} {SESSION_OPTIONS}", config.get_options().unwrap_or_default());
         config.options(options);
         let connect = move || -> BoxFuture<'static, _> {
-            let (config, tls) = (config.clone(), tls.clone());
+            let config = config.clone();
+            let tls = tls.clone();
             Box::pin(async move {
-                let ((client, socket), mut task) = (config.connect(tls).await?, JoinSet::new());
+                let (client, socket) = config.connect(tls).await?;
+                let mut task = JoinSet::new();
                 task.spawn(async { drop(socket.await) });
                 Ok(Connection { client, _task: task })
             })
         };
+
         Ok(Self {
             prefix: format!("quorate {name} "),
             lock_timeout: Duration::from_secs(1),
@@ -294,6 +298,7 @@ impl<W: Statements> Resource for Postgres<W> {
         let list = "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()";
         let rows = connection.client.query_typed(list, &[]).await?;
         lock(&self.idle).push(connection);
+
         let names = rows.iter().filter_map(|row| row.try_get::<_, &str>(0).ok());
         Ok(names.filter_map(|name| name.strip_prefix(&self.prefix)?.parse().ok()).collect())
     }
@@ -302,11 +307,11 @@ impl<W: Statements> Resource for Postgres<W> {
 impl SqlError {
     fn of(error: &ResourceError) -> Option<Self> {
         let error = error.downcast_ref::<tokio_postgres::Error>()?.as_db_error()?;
-        let (code, message) = (error.code().code(), error.message().chars().take(120).collect());
-        ["22", "23", "P0"]
-            .iter()
-            .any(|class| code.starts_with(class))
-            .then(|| Self { code: code.into(), message })
+        let code = error.code().code();
+        if !["22", "23", "P0"].iter().any(|class| code.starts_with(class)) {
+            return None;
+        }
+        Some(Self { code: code.into(), message: error.message().chars().take(120).collect() })
     }
 }
 

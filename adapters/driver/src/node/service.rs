@@ -46,12 +46,13 @@ pub trait Service: Sized + Send + 'static {
     /// [`Order::Body`].
     const HAS_STATE: bool = false;
 
-    /// The number of requests that it can take now.
+    /// The number of requests that the service can accept now.
     fn capacity(&self, limits: &Limits) -> usize {
         usize::MAX
     }
 
-    /// Takes a request. The service answers it now, or keeps its reply until the machine has an outcome.
+    /// Accepts a request. The service answers the request now, or keeps the reply until the machine has an
+    /// outcome.
     fn on_request(&mut self, now: Instant, request: Self::Request, machine: &mut Cluster<Self::Machine>);
 
     /// Returns true if clients may connect to the port for peers.
@@ -82,17 +83,17 @@ pub trait Service: Sized + Send + 'static {
     /// Called in each step, when the machine has no more outputs.
     fn after_poll(&mut self, machine: &Cluster<Self::Machine>, conditions: Conditions<'_>) {}
 
-    /// The next thing that the node has to do for it.
+    /// The next thing that the node has to do for the service.
     fn poll(&mut self) -> Option<Order<Self::Job>> {
         None
     }
 
-    /// The time at which it needs the next step.
+    /// The time at which the service needs the next step.
     fn deadline(&self) -> Option<Instant> {
         None
     }
 
-    /// Takes the result of its job.
+    /// Takes the result of a job of the service.
     ///
     /// # Errors
     /// The node has to stop for this reason.

@@ -142,7 +142,8 @@ impl Backlog {
 
     pub(super) fn add_read(&mut self, read: Reader, waiter: Waiter<Value>) {
         if let Some(error) = &self.refusal {
-            return waiter.fail(error.clone());
+            waiter.fail(error.clone());
+            return;
         }
 
         // Rule replica.read.inline: A read passes no entry that waits for the application.

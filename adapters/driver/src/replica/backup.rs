@@ -194,7 +194,9 @@ fn recover_survivors<N: ReplicaKind>(settings: &Settings, directories: &[PathBuf
 
     let mut replayed = Ok(());
     node.apply_log(group, &mut log, |delivery| {
-        if let (Delivery::Entry(entry), Ok(())) = (delivery, &replayed) {
+        if let Delivery::Entry(entry) = delivery
+            && replayed.is_ok()
+        {
             replayed = replay(&mut open, &entry);
         }
     })?;
@@ -305,7 +307,8 @@ mod tests {
             let empty = StoredState { records: std::iter::empty(), snapshots: &[] };
             let log =
                 CommandLog::restore(&settings(&identity), 1, Instant::default(), empty).expect("it is valid");
-            let (now, directory) = (Duration::from_secs((1 << 31) + later), root.path().join(id.to_string()));
+            let now = Duration::from_secs((1 << 31) + later);
+            let directory = root.path().join(id.to_string());
             let state = Detached::new(log, WallClock { now, written_at: now }, drop).expect("a right clock");
             let mut node =
                 FirstNode::<CommandLog>::create(identity, &directory, log::disk_options()).expect("new");

@@ -64,7 +64,7 @@ pub(super) struct LockCall {
     /// That of the grant, once the holder has one.
     pub(super) token: Option<Token>,
     /// The time for which the node may withhold the reply while the holder waits. `None` if it does not wait.
-    pub(super) patience: Option<Duration>,
+    pub(super) timeout: Option<Duration>,
     /// The node that receives the call sets this.
     pub(super) is_of_client: bool,
 }

@@ -1,10 +1,10 @@
 //! What a node keeps beside the state of its application: replies for commands that may come again, and the
 //! entries in which versions began.
 //!
-//! A restart computes both again for the entries that a state lacks. For the others, a state on disk needs a
-//! file. It is written before each commit, and synced with the state. So only a power failure can lose a
-//! reply there, and the other nodes still have it. `docs/internals/reference/storage-formats.md` describes
-//! the bytes.
+//! A restart computes both again for the entries that a state lacks. For the other entries, a state on disk
+//! needs a file. The file is written before each commit, and synced with the state. So only a power failure
+//! can lose a reply there, and the other nodes still have it. `docs/internals/reference/storage-formats.md`
+//! describes the bytes.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -19,9 +19,9 @@ use super::parcel::Parcel;
 
 /// The first byte of a journal.
 const FORMAT: u8 = 2;
-/// The size of all replies. The oldest ones make room.
+/// The size of all replies. The oldest ones are dropped beyond it.
 const MAX_BYTES: usize = 32 << 20;
-/// What a reply counts besides its bytes.
+/// The memory that a reply takes besides its bytes.
 const ROW_BYTES: usize = 64;
 /// A file is written anew when it has this much more than twice its content.
 const SLACK_BYTES: usize = 1 << 20;
@@ -55,13 +55,15 @@ pub(super) enum Record {
 }
 
 impl Journal {
-    /// Reads what belongs to a state with the entries up to `applied`. It ends at the first damage.
+    /// Reads the records for the entries up to `applied`. Stops at the first damaged record.
     pub(super) fn read(from: impl Read, applied: Index) -> io::Result<Self> {
-        let (mut journal, mut bytes) = (Self::default(), Vec::new());
+        let mut bytes = Vec::new();
         from.take(8 * MAX_BYTES as u64).read_to_end(&mut bytes)?;
         let mut rest = bytes
             .strip_prefix(&[FORMAT])
             .ok_or_else(|| io::Error::other("the journal has another format: delete the state"))?;
+
+        let mut journal = Self::default();
         while let Ok((frame, checksum)) = codec::decode::<(&[u8], u64)>(&mut rest)
             && checksum == checksum_of(frame)
             && let Ok(record) = codec::decode_exact(frame)
@@ -76,17 +78,18 @@ impl Journal {
 
     /// Writes the journal to a new file, and keeps that up to date from now on.
     pub(super) fn store(&mut self, path: &Path) -> io::Result<()> {
-        let (bytes, new) = (self.freeze()(), path.with_extension("new"));
+        let bytes = self.freeze()();
+        let new = path.with_extension("new");
         let mut file = File::create(&new)?;
         file.write_all(&bytes)?;
         file.sync_all()?;
         fs::rename(new, path)?;
-        let (size_bytes, unwritten) = (bytes.len(), Vec::new());
+
         self.file = Some(JournalFile {
             path: path.into(),
             file,
-            size_bytes,
-            unwritten,
+            size_bytes: bytes.len(),
+            unwritten: Vec::new(),
             is_synced: true,
             is_name_synced: false,
         });
@@ -106,6 +109,7 @@ impl Journal {
         if let Some(file) = &mut self.file {
             file.unwritten.push(record.clone());
         }
+
         match record {
             Record::Reply(index, reply) => {
                 self.forget(index);
@@ -113,8 +117,11 @@ impl Journal {
                 self.replies.insert(index, reply);
             }
             Record::Forgotten(index) => self.forget(index),
-            Record::Version(index, version) => _ = self.versions.insert(index, version),
+            Record::Version(index, version) => {
+                self.versions.insert(index, version);
+            }
         }
+
         while self.size_bytes > MAX_BYTES
             && let Some(&oldest) = self.replies.keys().next()
         {
@@ -126,10 +133,16 @@ impl Journal {
     pub(super) fn flush(&mut self) -> io::Result<()> {
         let Some(file) = self.file.as_mut().filter(|file| !file.unwritten.is_empty()) else { return Ok(()) };
         let bytes = encode(std::mem::take(&mut file.unwritten));
-        (file.size_bytes, file.is_synced) = (file.size_bytes + bytes.len(), false);
+        file.size_bytes += bytes.len();
+        file.is_synced = false;
         file.file.write_all(&bytes)?;
-        let path = (file.size_bytes > 2 * self.size_bytes + SLACK_BYTES).then(|| file.path.clone());
-        match path.map_or(Ok(()), |path| self.store(&path)) {
+        if file.size_bytes <= 2 * self.size_bytes + SLACK_BYTES {
+            return Ok(());
+        }
+
+        // The file is mostly obsolete records. Without descriptors, a later flush replaces it.
+        let path = file.path.clone();
+        match self.store(&path) {
             Err(error) if quorate_disk::is_out_of_descriptors(&error) => Ok(()),
             stored => stored,
         }
@@ -141,10 +154,14 @@ impl Journal {
         if !file.is_synced {
             file.file.sync_data()?;
         }
-        if !file.is_name_synced {
-            file.path.parent().map_or(Ok(()), quorate_disk::sync_directory)?;
+        if !file.is_name_synced
+            && let Some(directory) = file.path.parent()
+        {
+            quorate_disk::sync_directory(directory)?;
         }
-        (file.is_synced, file.is_name_synced) = (true, true);
+
+        file.is_synced = true;
+        file.is_name_synced = true;
         Ok(())
     }
 
@@ -157,20 +174,24 @@ impl Journal {
     }
 
     fn forget(&mut self, index: Index) {
-        self.size_bytes -= self.replies.remove(&index).map_or(0, |reply| size_of_row(&reply));
+        if let Some(reply) = self.replies.remove(&index) {
+            self.size_bytes -= size_of_row(&reply);
+        }
     }
 }
 
 fn encode(records: Vec<Record>) -> Vec<u8> {
-    let (mut bytes, mut frame) = (Vec::new(), Vec::new());
+    const HAS_SPACE: &str = "a vector is never full";
+
+    let mut bytes = Vec::new();
+    let mut frame = Vec::new();
     for record in records {
         frame.clear();
-        let encoded =
-            codec::encode(&record, &mut frame).and_then(|()| codec::encode(&frame.len(), &mut bytes));
+        codec::encode(&record, &mut frame).expect(HAS_SPACE);
+
+        codec::encode(&frame.len(), &mut bytes).expect(HAS_SPACE);
         bytes.extend(&frame);
-        encoded
-            .and_then(|()| codec::encode(&checksum_of(&frame), &mut bytes))
-            .expect("a vector is never full");
+        codec::encode(&checksum_of(&frame), &mut bytes).expect(HAS_SPACE);
     }
     bytes
 }
@@ -231,7 +252,8 @@ mod tests {
     #[test]
     fn memory_and_file_are_bounded() {
         let directory = tempfile::tempdir().expect("a directory");
-        let (mut journal, path) = (Journal::default(), directory.path().join(JOURNAL_FILE));
+        let path = directory.path().join(JOURNAL_FILE);
+        let mut journal = Journal::default();
         journal.store(&path).expect("there is space");
         for index in 1..=9 {
             journal.add(reply(index, MAX_BYTES / 3));

@@ -37,7 +37,7 @@ impl State for Locks {
 }
 
 /// A lock that this process holds. It is renewed in the background, and released when the guard is dropped.
-/// A shutdown waits for that release. A guard that outlives its node keeps the lock until its lease ends.
+/// A shutdown waits for that release. A guard that outlives its node keeps the lock until its lease expires.
 ///
 /// **The process may be paused until it has lost the lock.** Pass the [`token`](Self::token) with each write,
 /// and let the storage reject a token that is lower than the highest that it has seen.
@@ -47,7 +47,7 @@ pub struct LockGuard {
     pub(super) fence: Fence,
 }
 
-/// The owner's end of a holder, which releases the lock when this is dropped.
+/// The caller's end of a holder. Dropping it makes the holder release the lock.
 struct LockRequest {
     access: Arc<Access>,
     /// `None` once the node has stopped before the holder has finished.
@@ -59,17 +59,32 @@ struct LockRequest {
 /// What a holder has learned about its cluster.
 #[derive(Default)]
 struct Origin {
-    /// The cluster that has opened its session.
+    /// The cluster that has opened the session of the holder.
     cluster: OnceLock<ClusterId>,
-    /// The reason why that cluster does not serve it any more.
+    /// The reason why that cluster does not serve the holder any more.
     end: OnceLock<Error>,
 }
 
-/// The holder's end.
+/// Shows the status of a holder to its [`LockRequest`].
 struct Publisher(Arc<Monitor<Option<Status>>>);
 
 /// Counts among the releases that a shutdown waits for.
 struct Releasing(Arc<Access>);
+
+/// What a request does if another guard has the lock.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum IfHeld {
+    Wait,
+    GiveUp,
+}
+
+/// The reason why the task of a holder has woken.
+enum Wakeup {
+    Input(Input),
+    /// The caller releases the lock.
+    Release(Option<Releasing>),
+    Deadline,
+}
 
 impl<S: StateMachine> ClientHandle<S> {
     /// Waits for a lock. Requests get it in their order. If this process fails, the next one gets it after 10
@@ -118,7 +133,7 @@ impl<S: StateMachine> ClientHandle<S> {
     /// # Errors
     /// As [`lock`](Self::lock).
     pub async fn try_lock(&self, name: &str) -> Result<Option<LockGuard>, Error> {
-        self.access.acquire(name, DEFAULT_TTL, NonZeroU32::MIN, false).await
+        self.access.acquire(name, DEFAULT_TTL, NonZeroU32::MIN, IfHeld::GiveUp).await
     }
 
     /// Runs a task in one process at a time, of all that call this with the name. The task is dropped when
@@ -166,7 +181,7 @@ impl Access {
         ttl: Duration,
         max_holders: NonZeroU32,
     ) -> Result<LockGuard, Error> {
-        let guard = self.acquire(name, ttl, max_holders, true).await?;
+        let guard = self.acquire(name, ttl, max_holders, IfHeld::Wait).await?;
         guard.ok_or_else(|| Error::lock_lost("its request was cancelled"))
     }
 
@@ -175,10 +190,11 @@ impl Access {
         name: &str,
         ttl: Duration,
         max_holders: NonZeroU32,
-        waits: bool,
+        if_held: IfHeld,
     ) -> Result<Option<LockGuard>, Error> {
         let name = Name::new(name).ok_or_else(|| refused("the name of a lock has at most 128 bytes"))?;
         let ttl = Ttl::new(ttl).ok_or_else(|| refused("a lease lasts between a millisecond and a day"))?;
+
         let id = self.new_holder();
         let first = LockCall {
             holder: id,
@@ -187,21 +203,24 @@ impl Access {
             max_holders,
             cluster: None,
             token: None,
-            patience: waits.then_some(self.timeout / 2),
+            timeout: (if_held == IfHeld::Wait).then_some(self.timeout / 2),
             is_of_client: false,
         };
+
         let holder = LeaseHolder::new(self.tasks.now(), id, ttl, self.timeout);
-        let (status, (release, released)) =
-            (Arc::new(Monitor::new(Some(holder.status()))), oneshot::channel());
+        let status = Arc::new(Monitor::new(Some(holder.status())));
+        let (release, released) = oneshot::channel();
         let origin = Arc::<Origin>::default();
+        let publisher = Publisher(Arc::clone(&status));
         self.tasks.spawn(Box::pin(Arc::clone(self).hold(
             holder,
             first,
             Arc::clone(&origin),
-            Publisher(Arc::clone(&status)),
+            publisher,
             released,
         )));
         let request = LockRequest { access: Arc::clone(self), status, origin, release: Some(release) };
+
         match request.until(|status| status != Status::Pending).await {
             Some(Status::Held { token, .. }) if !request.remaining().is_zero() => {
                 let cluster = *request.origin.cluster.get().expect("a cluster has opened the session");
@@ -222,21 +241,26 @@ impl Access {
         status: Publisher,
         released: oneshot::Receiver<Releasing>,
     ) {
-        let (mut calls, mut released, mut _releasing) = (FuturesUnordered::new(), released.fuse(), None);
-        let mut news = None;
+        let mut calls = FuturesUnordered::new();
+        let mut released = released.fuse();
+        // A shutdown waits for this task while it has a `Releasing`.
+        let mut _releasing = None;
+        let mut wakeup = Wakeup::Deadline;
+
         loop {
-            // The clock is read under the lock, here and by the guard. So a lease that a guard has seen run
-            // out is never renewed.
+            // This task and the guard both read the clock under the lock of the status. Otherwise the task
+            // could renew a lease that the guard has already seen expire.
             status.0.update(|status| {
                 let now = self.tasks.now();
-                match news.take() {
-                    Some(Either::Left(input)) => holder.handle(now, input),
-                    Some(Either::Right(releasing)) => {
+                match wakeup {
+                    Wakeup::Input(input) => holder.handle(now, input),
+                    Wakeup::Release(releasing) => {
                         _releasing = releasing;
                         holder.release(now);
                     }
-                    None => {}
+                    Wakeup::Deadline => {}
                 }
+
                 while let Some(call) = holder.poll(now) {
                     let token =
                         if let Status::Held { token, .. } = holder.status() { Some(token) } else { None };
@@ -246,17 +270,16 @@ impl Access {
                 }
                 *status = Some(holder.status());
             });
+
             let Some(deadline) = holder.deadline() else { return };
             let reply = async { if let Some(input) = calls.next().await { input } else { pending().await } };
             let outcome =
                 async { select(pin!(self.until_replaced(&origin)), pin!(reply)).await.factor_first().0 };
-            news =
-                self.tasks.until(deadline, select(pin!(outcome), &mut released)).await.map(
-                    |news| match news {
-                        Either::Left((input, _)) => Either::Left(input),
-                        Either::Right((releasing, _)) => Either::Right(releasing.ok()),
-                    },
-                );
+            wakeup = match self.tasks.until(deadline, select(pin!(outcome), &mut released)).await {
+                Some(Either::Left((input, _))) => Wakeup::Input(input),
+                Some(Either::Right((releasing, _))) => Wakeup::Release(releasing.ok()),
+                None => Wakeup::Deadline,
+            };
         }
     }
 
@@ -284,14 +307,14 @@ impl Access {
     }
 }
 
-/// Returns true if no repetition of a call can succeed. A `Close` is repeated until its lease has ended.
+/// Returns true if no repetition of a call can succeed. A `Close` is repeated until its lease has expired.
 fn is_final(error: &Error, action: Action) -> bool {
     let is_foreign = matches!(error.kind(), ErrorKind::LockLost | ErrorKind::Outdated);
     is_foreign && !matches!(action, Action::Close(_))
 }
 
 impl Origin {
-    /// Notes why the holder has to give up, and returns the input that makes it.
+    /// Notes why the holder has to give up, and returns the input that ends its session.
     fn end_with(&self, error: Error) -> Input {
         self.end.get_or_init(|| error.certain());
         Input::Notified(Reply::SessionExpired)
@@ -359,9 +382,10 @@ impl LockGuard {
 
     /// Polls a task until it ends, or the lock may be lost.
     async fn while_held<T>(&self, task: impl Future<Output = T>) -> Option<T> {
-        let (mut task, mut lost) = (pin!(task), pin!(self.lost()));
+        let mut task = pin!(task);
+        let mut lost = pin!(self.lost());
         poll_fn(|context| {
-            // Rule replica.singleton: A process that was paused does not go on before it has looked at its
+            // Rule replica.singleton: A process that was paused does not continue before it has looked at its
             // lease.
             if self.remaining().is_zero() || lost.as_mut().poll(context).is_ready() {
                 return Poll::Ready(None);
@@ -374,14 +398,15 @@ impl LockGuard {
     /// Releases the lock, and waits for that. If the future is dropped, the release continues.
     ///
     /// # Errors
-    /// It was lost before, or no majority has answered. It then ends with its lease.
+    /// It was lost before, or no majority has answered. The lock then expires with its lease.
     pub async fn release(mut self) -> Result<(), Error> {
         if self.remaining().is_zero() {
             return Err(self.lost().await);
         }
         self.request.release();
-        let (tasks, has_finished) =
-            (&self.request.access.tasks, |status| matches!(status, Status::Closed(_)));
+
+        let tasks = &self.request.access.tasks;
+        let has_finished = |status| matches!(status, Status::Closed(_));
         let limit = tasks.now().after(self.request.access.timeout.saturating_mul(2));
         match tasks.until(limit, self.request.until(has_finished)).await {
             Some(Some(_)) => Ok(()),

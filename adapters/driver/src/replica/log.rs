@@ -22,7 +22,7 @@ const LOG_BYTES: u64 = 64 << 20;
 /// The default for the log on the disk.
 pub(super) const DISK_LOG_BYTES: u64 = 8 << 30;
 const CHUNK_BYTES: usize = 1 << 20;
-/// One for each run of a node, including runs that have ended.
+/// One session for each run of a node, including runs that have ended.
 const SESSIONS: usize = 64;
 /// Commands of one node that are in flight. Further ones wait.
 const IN_FLIGHT: usize = 4096;
@@ -79,15 +79,16 @@ pub enum Operation {
 /// What the log has done with an operation.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Verdict {
-    /// It is passed on.
+    /// The operation is passed on to the application.
     Accepted,
-    /// It was executed in this earlier entry.
+    /// The command was executed in this earlier entry.
     Repeated(Index),
-    /// Its key belongs to another command.
+    /// The key of the command belongs to another command.
     Conflict,
-    /// It is so old that the log cannot tell whether it was executed before, so it is not executed now.
+    /// The command is so old that the log cannot tell whether it was executed before, so it is not executed
+    /// now.
     Unknown,
-    /// Its lock is not held.
+    /// The lock that fences the command is not held.
     LockLost,
     /// The reply of the lock table.
     Lock(lock_service::Reply),
@@ -172,13 +173,15 @@ impl Feed {
             Precedent::Conflict => return Verdict::Conflict,
             Precedent::Unknown => return Verdict::Unknown,
         }
+
         // Rule replica.fence: A command under a lock takes effect only while its holder has that grant.
-        if command.fence.as_ref().is_some_and(|it| !self.is_held(it.holder, &it.name, it.token)) {
+        if command.fence.as_ref().is_some_and(|fence| !self.is_held(fence.holder, &fence.name, fence.token)) {
             return Verdict::LockLost;
         }
+
         if let Some(id) = &command.id {
-            (entry.keeps_reply, entry.forgotten) =
-                (true, self.executions.record(id, &command.bytes, entry.meta.index));
+            entry.keeps_reply = true;
+            entry.forgotten = self.executions.record(id, &command.bytes, entry.meta.index);
         }
         entry.command = Some(command.bytes.clone());
         Verdict::Accepted
@@ -208,7 +211,7 @@ impl Feed {
                 options: Box::new(LockOptions { max_holders: call.max_holders, ..LockOptions::default() }),
                 session,
                 name: call.name.clone(),
-                wait: call.patience.map_or(Wait::No, |_| Wait::Unlimited),
+                wait: call.timeout.map_or(Wait::No, |_| Wait::Unlimited),
             },
             Action::Renew(session) if is_own(session) && has_grant => Command::Renew { session },
             Action::Close(session) if is_own(session) => Command::Close { session },
@@ -366,7 +369,8 @@ mod tests {
 
     #[test]
     fn command_and_head_have_their_golden_bytes() {
-        let (mut feed, mut bytes) = (Feed::default(), Vec::new());
+        let mut feed = Feed::default();
+        let mut bytes = Vec::new();
         let command = Encoded { version: 2, bytes: Bytes::from_static(b"abc"), id: None, fence: None };
         let operation = Operation::Command(command);
         encode(&operation, &mut bytes).expect("a vector is never full");
@@ -393,7 +397,7 @@ mod tests {
             max_holders,
             cluster: None,
             token,
-            patience: None,
+            timeout: None,
             is_of_client: true,
         };
         let operation = Operation::Lock(Box::new(call));
@@ -417,7 +421,7 @@ mod tests {
     #[test]
     fn session_without_its_grant_is_not_renewed() {
         let mut feed = Feed::default();
-        let session = open(&mut feed, 1, 9).expect("there is room");
+        let session = open(&mut feed, 1, 9).expect("there is capacity");
         let token = Some(Token::new(3));
         assert_eq!(call(&mut feed, 2, 9, Action::Renew(session), token), Reply::SessionExpired);
 

@@ -8,32 +8,36 @@ use prometheus_client::metrics::MetricType::Gauge;
 use quorate::cluster::DiskState;
 use quorate::raft::Role;
 
+use super::node_port::NodePort;
 use super::{ReplicaHandle, StateMachine, Status};
 use crate::monitoring::prometheus::{Metric, NodeFigures, one};
 use crate::sync::lock;
 
-struct Observation(NodeFigures, Status);
+struct Observation {
+    node: NodeFigures,
+    status: Status,
+}
 
 static METRICS: &[Metric<Observation>] = &[
     Metric::new("quorate_has_leader", "", Gauge, "1 if this node knows a leader, 0 if not.", |all| {
-        one(all.1.leader.is_some().into())
+        one(all.status.leader.is_some().into())
     }),
     Metric::new("quorate_members", "", Gauge, "Members of the cluster.", |all| {
-        one(all.1.members.len() as u64)
+        one(all.status.members.len() as u64)
     }),
     Metric::new(
         "quorate_members_silent",
         "",
         Gauge,
         "Members that this node has not heard for two seconds.",
-        |all| one(all.1.members.iter().filter(|one| !one.is_live).count() as u64),
+        |all| one(all.status.members.iter().filter(|member| !member.is_live).count() as u64),
     ),
     Metric::new(
         "quorate_problems",
         "",
         Gauge,
         "Problems in the status, which need the attention of a person.",
-        |all| one(all.1.problems.len() as u64),
+        |all| one(all.status.problems.len() as u64),
     ),
     Metric::LEADER,
     Metric::LEADER_CHANGES,
@@ -51,7 +55,7 @@ static METRICS: &[Metric<Observation>] = &[
 
 impl AsRef<NodeFigures> for Observation {
     fn as_ref(&self) -> &NodeFigures {
-        &self.0
+        &self.node
     }
 }
 
@@ -66,32 +70,38 @@ impl<S: StateMachine> ReplicaHandle<S> {
 
 impl<S: StateMachine> Collector for ReplicaHandle<S> {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let (figures, metrics) = (*lock(&self.port.published.progress), self.port.node.metrics());
-        let applied = self.port.published.applied.read(|applied| applied.unwrap_or(figures.delivered).get());
-        let is_almost_full = self.port.node.status().disk != DiskState::Ample;
-        // Entries that the application never sees do not count.
-        let lag = |raft: quorate::raft::Status| {
-            raft.commit.get().saturating_sub(raft.applied.get())
-                + figures.delivered.get().saturating_sub(applied)
-        };
-        let node = NodeFigures {
-            groups: figures.raft.into_iter().map(|raft| (0, raft.role == Role::Leader, lag(raft))).collect(),
-            leader_changes: figures.leader_changes,
-            counters: metrics.read(),
-            commits: self.port.published.commits.read(),
-            syncs: metrics.sync_timer.finished.read(),
-            disk: self.port.node.disk().map(|disk| (disk.total_bytes, disk.free_bytes, is_almost_full)),
-            #[cfg(feature = "tls")]
-            certificate_ends_at: self
-                .port
-                .shared
-                .tls
-                .as_ref()
-                .and_then(|tls| Some(tls.ends_at().duration_since(std::time::UNIX_EPOCH).ok()?.as_secs())),
-            #[cfg(not(feature = "tls"))]
-            certificate_ends_at: None,
-        };
-        let observation = Observation(node, self.status());
-        METRICS.iter().try_for_each(|metric| metric.encode(&observation, &mut encoder))
+        let observation = Observation { node: node_figures(&self.port), status: self.status() };
+        for metric in METRICS {
+            metric.encode(&observation, &mut encoder)?;
+        }
+        Ok(())
+    }
+}
+
+fn node_figures(port: &NodePort) -> NodeFigures {
+    let figures = *lock(&port.published.progress);
+    let metrics = port.node.metrics();
+    let applied = port.published.applied.read(|applied| applied.unwrap_or(figures.delivered).get());
+    let is_almost_full = port.node.status().disk != DiskState::Ample;
+    // Entries that the application never sees do not count.
+    let lag = |raft: quorate::raft::Status| {
+        raft.commit.get().saturating_sub(raft.applied.get()) + figures.delivered.get().saturating_sub(applied)
+    };
+
+    NodeFigures {
+        groups: figures.raft.into_iter().map(|raft| (0, raft.role == Role::Leader, lag(raft))).collect(),
+        leader_changes: figures.leader_changes,
+        counters: metrics.read(),
+        commits: port.published.commits.read(),
+        syncs: metrics.sync_timer.finished.read(),
+        disk: port.node.disk().map(|disk| (disk.total_bytes, disk.free_bytes, is_almost_full)),
+        #[cfg(feature = "tls")]
+        certificate_ends_at: port
+            .shared
+            .tls
+            .as_ref()
+            .and_then(|tls| Some(tls.ends_at().duration_since(std::time::UNIX_EPOCH).ok()?.as_secs())),
+        #[cfg(not(feature = "tls"))]
+        certificate_ends_at: None,
     }
 }

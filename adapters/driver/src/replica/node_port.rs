@@ -25,7 +25,7 @@ pub(super) struct NodePort {
     pub(super) shared: Shared,
 }
 
-/// What all handles of a replica share.
+/// The settings that the handles of a replica need.
 pub(super) struct Shared {
     #[cfg_attr(not(feature = "backup"), expect(dead_code, reason = "backups have it"))]
     pub(super) name: String,
@@ -35,7 +35,7 @@ pub(super) struct Shared {
     #[cfg_attr(not(feature = "backup"), expect(dead_code, reason = "it writes backups"))]
     pub(super) spawn_thread: fn(&str, ThreadJob) -> std::io::Result<()>,
     #[cfg(feature = "tls")]
-    #[cfg_attr(not(feature = "prometheus"), expect(dead_code, reason = "the metrics show its end"))]
+    #[cfg_attr(not(feature = "prometheus"), expect(dead_code, reason = "the metrics show the expiry"))]
     pub(super) tls: Option<Arc<crate::network::tls::Tls>>,
 }
 

@@ -31,7 +31,8 @@
 //! }
 //!
 //! // A replica makes these calls.
-//! let (directory, entry) = (tempfile::tempdir()?, EntryMeta::default());
+//! let directory = tempfile::tempdir()?;
+//! let entry = EntryMeta::default();
 //! let mut seats = Redb::<Seats>::open(directory.path())?;
 //! assert!(seats.apply(entry, &(7, "Ann".into()))?);
 //! seats.commit(entry.index)?;
@@ -180,10 +181,11 @@ impl<T: RedbState> Redb<T> {
 
     /// Opens the file without calling the application.
     fn load(directory: &Path) -> Result<Self> {
-        let (file, new) = (directory.join(FILE), directory.join("new.redb"));
+        let file = directory.join(FILE);
         // A crash during the creation would leave a file that redb cannot open. So the database is created
         // under another name first.
         if !file.try_exists()? {
+            let new = directory.join("new.redb");
             File::create(&new)?;
             let database = Database::create(&new).map_err(failed)?;
             let header = Header { applied: Index::default(), version: 1, digest: 0 };
@@ -319,7 +321,7 @@ impl<T: RedbState> StateMachine for Redb<T> {
         self.store(write, true)
     }
 
-    /// The rows have the layout of the version in force, which each running release reads.
+    /// The rows have the layout of the active version, which each running release reads.
     fn snapshot(&mut self, _version: u8) -> Result<StateWriter> {
         let rows = Arc::clone(&self.committed);
         let guard = self.guard.clone();
@@ -332,9 +334,11 @@ impl<T: RedbState> StateMachine for Redb<T> {
         if format != FORMAT {
             return Err("it is not of a state in redb, or another release of quorate has written it".into());
         }
+
         let mut state = Self::load(directory)?;
         state.header.version = version;
         let mut write = state.begin()?;
+
         // Bounded by the snapshot.
         while let path @ [_, ..] = &*read_block(from)? {
             write.store.put(path, Some(&read_block(from)?))?;
@@ -430,6 +434,7 @@ fn write_commit(mut write: redb::WriteTransaction, header: Header, is_durable: b
     let bytes = Row::seal(&[FORMAT], bytes, 0);
     write.open_table(HEADER).map_err(failed)?.insert(FORMAT, &*bytes).map_err(failed)?;
     write.open_table(ROWS).map_err(failed)?;
+
     write.set_durability(if is_durable { Durability::Immediate } else { Durability::None })?;
     // Rule redb.commit.repair: A start after a crash does not scan the file.
     write.set_quick_repair(is_durable);
@@ -463,8 +468,11 @@ fn write_block(to: &mut dyn Write, bytes: &[u8]) -> Result<()> {
 
 fn read_block(from: &mut dyn Read) -> Result<Vec<u8>> {
     let length = u32::from_le_bytes(read_array(from)?) as usize;
-    let mut bytes =
-        (length <= MAX_ROW_BYTES + TRAILER_BYTES).then(|| vec![0; length]).ok_or("a row is too large")?;
+    if length > MAX_ROW_BYTES + TRAILER_BYTES {
+        return Err("a row is too large".into());
+    }
+
+    let mut bytes = vec![0; length];
     from.read_exact(&mut bytes)?;
     Ok(bytes)
 }

@@ -20,9 +20,10 @@ use crate::network::{ConnectionId, Security};
 use crate::node::{Action, Queue, Reply, StopReason, Work};
 use crate::sync::Monitor;
 
-/// Time between two looks for callers who have left.
+/// The time between two checks for callers that have left.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
-/// Look-ups in progress, the IP addresses of one name, and the nodes whose errors are kept.
+/// The limit for look-ups in progress, for the IP addresses of one name, and for the nodes whose errors are
+/// kept.
 const MAX_ADDRESSES: usize = 16;
 
 /// What a [`Driver`](crate::Driver) runs for a client.
@@ -34,8 +35,8 @@ pub struct Remote {
     application: u64,
     timeout: Duration,
     now: Instant,
-    /// The session bounds them. With true for those whose call changes something.
-    callers: BTreeMap<u64, (Reply<Result<Answer, Error>>, bool)>,
+    /// By the numbers of their requests. The session limits how many there are.
+    callers: BTreeMap<u64, Caller>,
     sweep_at: Instant,
     /// The name of the present node, and its IP addresses that are left to try.
     node: String,
@@ -48,6 +49,12 @@ pub struct Remote {
     untried: Vec<String>,
     errors: BTreeMap<String, String>,
     actions: VecDeque<Action<LookUp>>,
+}
+
+struct Caller {
+    reply: Reply<Result<Answer, Error>>,
+    /// The call may change the state or the lock table.
+    is_write: bool,
 }
 
 /// A request to a [`Remote`].
@@ -102,7 +109,9 @@ impl Remote {
     fn look_up(&mut self, node: String) {
         self.attempt += 1;
         self.node.clone_from(&node);
+        // This is the error of the node unless the attempt ends in another way.
         self.note_error(&ConnectionError::TimedOut);
+
         match node.parse() {
             Ok(address) => self.connect(address),
             Err(_) if self.look_ups < MAX_ADDRESSES => {
@@ -127,33 +136,41 @@ impl Remote {
 
     fn close(&mut self) {
         self.attempt += 1;
-        self.actions.extend(self.connection.take().map(|connection| Action::Close(connection.id)));
+        if let Some(connection) = self.connection.take() {
+            self.actions.push_back(Action::Close(connection.id));
+        }
     }
 
     fn on_error(&mut self, error: &ConnectionError) {
         debug!(node = self.node, "lost the connection: {error}");
         let was_accepted = self.connection.as_ref().is_some_and(|connection| connection.is_accepted);
         self.close();
-        let is_lasting = match error {
-            ConnectionError::Io(cause) if cause.kind() == io::ErrorKind::UnexpectedEof && !was_accepted => {
-                self.note_error(&"the node has closed the connection: use `tls` on both, or on neither");
-                false
+
+        let is_cut_off =
+            matches!(error, ConnectionError::Io(cause) if cause.kind() == io::ErrorKind::UnexpectedEof);
+        if is_cut_off && !was_accepted {
+            self.note_error(&"the node has closed the connection: use `tls` on both, or on neither");
+        } else {
+            self.note_error(error);
+            if error.is_lasting() {
+                self.on_refused();
             }
-            error => {
-                self.note_error(error);
-                error.is_lasting()
-            }
-        };
-        // Until its first success, a client does not wait for nodes that will never take it.
-        if is_lasting
-            && self.untried.extract_if(.., |seed| *seed == self.node).count() > 0
-            && self.untried.is_empty()
-        {
-            self.fail_all(&Error::setup(format!("no node takes this client{}", self.causes())));
         }
-        match self.addresses.pop().filter(|_| !was_accepted) {
-            Some(next) => self.connect(next),
-            None => self.session.handle(self.now, Input::Disconnected),
+
+        let next = self.addresses.pop();
+        match next {
+            Some(address) if !was_accepted => self.connect(address),
+            Some(_) | None => self.session.handle(self.now, Input::Disconnected),
+        }
+    }
+
+    /// The present node will never accept this client. Until its first success, a client does not wait once
+    /// that is true of all its seeds.
+    fn on_refused(&mut self) {
+        let was_untried = self.untried.contains(&self.node);
+        self.untried.retain(|seed| *seed != self.node);
+        if was_untried && self.untried.is_empty() {
+            self.fail_all(&Error::setup(format!("no node takes this client{}", self.causes())));
         }
     }
 
@@ -169,10 +186,10 @@ impl Remote {
     }
 
     fn complete(&mut self, number: u64, result: Result<Answer, Failure<Error>>) {
-        let Some((caller, changes)) = self.callers.remove(&number) else { return };
-        caller.answer(result.map_err(|failure| {
+        let Some(caller) = self.callers.remove(&number) else { return };
+        caller.reply.answer(result.map_err(|failure| {
             let error = self.explain(failure.cause, failure.error);
-            if failure.is_in_doubt && changes { error.in_doubt() } else { error.certain() }
+            if failure.is_in_doubt && caller.is_write { error.in_doubt() } else { error.certain() }
         }));
     }
 
@@ -213,9 +230,9 @@ impl Remote {
     }
 
     fn fail_all(&mut self, error: &Error) {
-        for (number, (caller, changes)) in std::mem::take(&mut self.callers) {
+        for (number, caller) in std::mem::take(&mut self.callers) {
             self.session.cancel(number);
-            caller.answer(Err(if changes { error.clone().in_doubt() } else { error.clone() }));
+            caller.reply.answer(Err(if caller.is_write { error.clone().in_doubt() } else { error.clone() }));
         }
     }
 }
@@ -235,12 +252,13 @@ impl Drivable for Remote {
     }
 
     fn request(&mut self, RemoteRequest(mut call, reply): RemoteRequest) {
-        let (size_bytes, changes) =
-            (codec::encoded_bytes(&call), matches!(call, Call::Command(_) | Call::Lock(_)));
+        let size_bytes = codec::encoded_bytes(&call);
         if size_bytes > MAX_COMMAND_BYTES + (1 << 10) {
             reply.answer(Err(Error::new(ErrorKind::Refused, "the request has more than 1 MiB: split it")));
             return;
         }
+
+        let is_write = matches!(call, Call::Command(_) | Call::Lock(_));
         let kind = match &mut call {
             Call::Command(command) => match command.id.take().map(|id| id.name) {
                 Some(CommandName::Key(key)) => Kind::Keyed(key),
@@ -250,8 +268,11 @@ impl Drivable for Remote {
             Call::Events { .. } => Kind::LongPoll,
             Call::Query(..) | Call::Index => Kind::Idempotent,
         };
+
         match self.session.request(self.now, call, size_bytes, kind) {
-            Ok(number) => _ = self.callers.insert(number, (reply, changes)),
+            Ok(number) => {
+                self.callers.insert(number, Caller { reply, is_write });
+            }
             Err(_) => {
                 let message = "this client has 4,096 requests, or 64 MiB of them: wait until some have ended";
                 reply.answer(Err(Error::new(ErrorKind::Unavailable, message)));
@@ -272,6 +293,7 @@ impl Drivable for Remote {
         if attempt != self.attempt {
             return;
         }
+
         match found {
             Ok(found) => {
                 // One address of a name may never answer, so the attempts begin with different ones.
@@ -279,7 +301,9 @@ impl Drivable for Remote {
                 let turn =
                     (self.now.as_micros() as usize).checked_rem(self.addresses.len()).unwrap_or_default();
                 self.addresses.rotate_left(turn);
-                self.addresses.pop().into_iter().for_each(|address| self.connect(address));
+                if let Some(address) = self.addresses.pop() {
+                    self.connect(address);
+                }
             }
             Err(error) => self.on_error(&error.into()),
         }
@@ -301,6 +325,7 @@ impl Drivable for Remote {
         let Self { session, connection, errors, untried, node, now, .. } = self;
         let Some(connection) = connection.as_mut().filter(|connection| connection.id == id) else { return };
         session.handle(*now, Input::Progress);
+
         let received = connection.receive(bytes, |message| {
             let response = codec::decode_exact(message)?;
             let (heartbeat, problem) = match &response {
@@ -311,7 +336,8 @@ impl Drivable for Remote {
             };
             session.handle(*now, Input::Response(response));
 
-            let foreign = heartbeat.map(|it| it.cluster).filter(|theirs| Some(*theirs) != session.cluster());
+            let foreign =
+                heartbeat.map(|beat| beat.cluster).filter(|theirs| Some(*theirs) != session.cluster());
             let foreign =
                 foreign.map(|theirs| format!("it belongs to another cluster ({:016x})", theirs.get()));
             if let Some(problem) = foreign.or(problem) {
@@ -322,18 +348,22 @@ impl Drivable for Remote {
             }
             Ok(())
         });
-        received.unwrap_or_else(|error| self.on_error(&error));
+        if let Err(error) = received {
+            self.on_error(&error);
+        }
 
         let cluster = self.session.cluster();
         if self.cluster.read(|published| *published != cluster) {
             self.cluster.update(|published| *published = cluster);
-            // They are about the addresses of another cluster, which may not be tried again.
+            // The errors are about the addresses of the former cluster, which may not be tried again.
             self.errors.clear();
         }
     }
 
     fn on_sent(&mut self, _: ConnectionId, bytes: usize) {
-        self.connection.iter_mut().for_each(|connection| connection.stream.on_sent(bytes));
+        if let Some(connection) = &mut self.connection {
+            connection.stream.on_sent(bytes);
+        }
     }
 
     fn on_disconnected(&mut self, id: ConnectionId, error: io::Error) {
@@ -345,13 +375,11 @@ impl Drivable for Remote {
     fn step(&mut self, _: impl Fn() -> Instant) -> bool {
         if self.now >= self.sweep_at {
             self.sweep_at = self.now.after(SWEEP_INTERVAL);
-            for number in
-                Vec::from_iter(self.callers.iter().filter(|(_, it)| !it.0.is_waiting()).map(|(at, _)| *at))
-            {
-                self.callers.remove(&number);
+            for (number, _) in self.callers.extract_if(.., |_, caller| !caller.reply.is_waiting()) {
                 self.session.cancel(number);
             }
         }
+
         while let Some(action) = self.session.poll(self.now) {
             match action {
                 client::Action::Connect(node) => self.look_up(node),
@@ -359,7 +387,11 @@ impl Drivable for Remote {
                     self.addresses.clear();
                     self.close();
                 }
-                client::Action::Send(request) => self.connection.iter_mut().for_each(|it| it.send(&request)),
+                client::Action::Send(request) => {
+                    if let Some(connection) = &mut self.connection {
+                        connection.send(&request);
+                    }
+                }
                 client::Action::Complete(number, result) => self.complete(number, result),
             }
         }
@@ -367,7 +399,10 @@ impl Drivable for Remote {
     }
 
     fn unsent(&mut self, id: ConnectionId) -> &[u8] {
-        self.connection.as_mut().filter(|connection| connection.id == id).map_or(&[], |it| it.stream.unsent())
+        match &mut self.connection {
+            Some(connection) if connection.id == id => connection.stream.unsent(),
+            Some(_) | None => &[],
+        }
     }
 
     fn poll(&mut self) -> Option<Action<LookUp>> {

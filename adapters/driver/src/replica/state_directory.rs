@@ -18,8 +18,8 @@ use super::{DamagedState, Error, ErrorKind, Refusal, StateError, StateMachine};
 use crate::start::directory::{JOURNAL_FILE, PREVIOUS_STATE, is_state};
 use crate::storage::Body;
 
-/// A body begins with the version of its state and its applied index, or is this number if it has no state.
-/// The journal follows, after its length.
+/// The whole body of a snapshot without a state. Any other body has the version of the state, the applied
+/// index, the length of the journal, the journal, and the state.
 const NO_STATE: u8 = 0;
 
 /// The time after which a tick is repeated that the state has refused.
@@ -45,7 +45,7 @@ pub(super) fn set_aside_others(current: &Path) -> io::Result<()> {
 }
 
 pub(super) struct OpenState<S> {
-    /// Others see it through [`commit`](Self::commit) only.
+    /// Readers see the state through [`commit`](Self::commit) only.
     state: S,
     pub(super) applied: Index,
     committed: Index,
@@ -77,12 +77,15 @@ impl<S: StateMachine> OpenState<S> {
             clear(directory)?;
             unmark(directory)?;
         }
+
         let failure = format!(
             "its state cannot be opened (if {} is damaged, delete it, and the other nodes fill it again)",
             directory.display()
         );
         let state = S::open(directory).map_err(Failure::of(failure))?;
-        let (applied, file) = (state.applied(), directory.with_file_name(JOURNAL_FILE));
+        let applied = state.applied();
+
+        let file = directory.with_file_name(JOURNAL_FILE);
         let mut journal = Journal::default();
         if S::IS_DURABLE {
             // An empty state has nothing to do with the journal of an earlier one.
@@ -101,16 +104,20 @@ impl<S: StateMachine> OpenState<S> {
         let [version] = version;
         if version == NO_STATE {
             return Ok(None);
-        } else if version > S::VERSION {
+        }
+        if version > S::VERSION {
             return Err(format!("a snapshot has version {version} of the state: upgrade this node").into());
-        } else if S::IS_DURABLE {
+        }
+        if S::IS_DURABLE {
             clear(directory)?;
         }
+
         let mut numbers = [[0; 8]; 2];
         body.read_exact(numbers.as_flattened_mut())?;
         let [applied, journal_bytes] = numbers.map(u64::from_le_bytes);
         let applied = Index::new(applied);
         let mut journal = Journal::read((&mut body).take(journal_bytes), applied)?;
+
         let state = S::restore(directory, version, &mut body);
         let state = state.map_err(Failure::of("its state cannot be restored from a snapshot"))?;
         // The application may not have read all bytes, and the digest is checked only with the last ones.
@@ -118,6 +125,7 @@ impl<S: StateMachine> OpenState<S> {
         if S::IS_DURABLE {
             journal.store(&directory.with_file_name(JOURNAL_FILE))?;
         }
+
         let mut restored = Self::new(state, applied, Index::default(), journal);
         restored.sync()?;
         if S::IS_DURABLE {
@@ -129,22 +137,27 @@ impl<S: StateMachine> OpenState<S> {
     /// Applies an entry, unless the state has it. Returns its command with the reply.
     pub(super) fn apply(&mut self, entry: &Entry) -> Result<Option<Applied<S>>, StateError> {
         let &Entry { meta: entry, previous_version, ref command, keeps_reply, ref forgotten, .. } = entry;
-        let (index, version) = (entry.index.get(), entry.version);
+        let index = entry.index.get();
+        let version = entry.version;
         if version > S::VERSION {
             return Err(format!("entry {index} has version {version} of the application: upgrade it").into());
         }
+
         if version > self.journal.version() {
-            // No state is migrated before its journal says so.
+            // The version is durable in the journal before the state is migrated.
             self.journal.add(Record::Version(entry.index, version));
             self.journal.sync()?;
         }
+
         // Rule replica.apply.once: After a restart, the entries that the state has are skipped.
         if entry.index <= self.applied {
             return Ok(None);
         }
+
         let undecodable =
             |_| format!("entry {index} has a command that this release cannot decode: upgrade it");
         let command = command.as_deref().map(|bytes| decode_exact(bytes).map_err(undecodable)).transpose()?;
+
         // Rule replica.migrate: The entry that raises the version runs each migration up to it.
         for version in (previous_version..version).map(|before| before + 1) {
             const ADVICE: &str = "if other nodes have passed it, empty the directory of this one";
@@ -152,12 +165,16 @@ impl<S: StateMachine> OpenState<S> {
             self.state.migrate(EntryMeta { version, ..entry }).map_err(failed)?;
             info!(version, index, "migrated the state");
         }
+
         self.tick(entry)?;
         let reply = match &command {
             Some(command) => Some(self.call(entry, |state| state.apply(entry, command))?),
             None => None,
         };
-        forgotten.iter().for_each(|index| self.journal.add(Record::Forgotten(*index)));
+
+        for index in forgotten {
+            self.journal.add(Record::Forgotten(*index));
+        }
         if keeps_reply && let Some(reply) = &reply {
             // Rule replica.refusal.kept: A repeated command gets the error of the first one.
             let reply = reply.as_ref().map_err(Error::clone).and_then(Parcel::of_reply::<S>);
@@ -271,8 +288,12 @@ impl<S: StateMachine> OpenState<S> {
         if !needs_state {
             return Ok(Box::new(|to| to.write_all(&[NO_STATE])));
         }
-        // After a restart the state may be ahead of the head. Its receiver skips those entries too.
-        let (version, applied, journal) = (self.journal.version(), self.applied.get(), self.journal.freeze());
+
+        // After a restart the state may be ahead of the snapshot's head. With the applied index, the receiver
+        // skips those entries too.
+        let applied = self.applied.get();
+        let version = self.journal.version();
+        let journal = self.journal.freeze();
         let write = self.state.snapshot(version)?;
         Ok(Box::new(move |to| {
             let journal = journal();
@@ -340,12 +361,15 @@ mod tests {
     #[test]
     fn reply_is_in_the_file_once_its_entry_is_committed() {
         let directory = tempfile::tempdir().expect("a directory");
-        let (file, index) = (directory.path().join(JOURNAL_FILE), Index::new(1));
+        let file = directory.path().join(JOURNAL_FILE);
+        let index = Index::new(1);
         let mut open = OpenState::<Locks>::open(directory.path()).expect("it is empty");
         // As for a state on disk.
         open.journal.store(&file).expect("there is space");
-        let (meta, command, forgotten) =
-            (EntryMeta::new(index, Timestamp::default()), Some(bytes::Bytes::new()), Vec::new());
+
+        let meta = EntryMeta::new(index, Timestamp::default());
+        let command = Some(bytes::Bytes::new());
+        let forgotten = Vec::new();
         let entry =
             Entry { meta, previous_version: 1, command, keeps_reply: true, forgotten, comparison: None };
         open.apply(&entry).expect("it is valid");

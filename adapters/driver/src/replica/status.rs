@@ -20,7 +20,7 @@ pub struct Status {
     pub members: Vec<Member>,
     /// The version of the application that the cluster uses.
     pub version: u8,
-    /// A disk is almost full, and the voters with space are no majority. The replica still takes all
+    /// A disk is almost full, and the voters with space are no majority. The replica still accepts all
     /// commands, so the program should refuse those that add data.
     pub lacks_space: bool,
     /// What needs the attention of a person.
@@ -66,13 +66,13 @@ impl Status {
                 is_live: node.is_live,
                 version: node.row.node.version,
             });
-        let (id, members) = (cluster.member.map(|(_, id)| id), members.collect::<Vec<_>>());
+        let members: Vec<_> = members.collect();
+
+        let id = cluster.member.map(|(_, id)| id);
+        let leading = members.iter().find(|member| Some(member.id) == leader);
         Self {
             id,
-            leader: members
-                .iter()
-                .find(|member| Some(member.id) == leader)
-                .map(|member| member.address.clone()),
+            leader: leading.map(|member| member.address.clone()),
             is_leader: leader.is_some() && leader == id,
             members,
             version: cluster.version,
@@ -93,17 +93,18 @@ impl fmt::Display for Status {
             if *version != self.version {
                 state = format!("{state}, release {version} ({} in force)", self.version);
             }
-            writeln!(
-                f,
-                "{:>3}  {address:<24}  {:<8}  {}",
-                id.get(),
-                role.to_lowercase(),
-                state.to_lowercase()
-            )?;
+
+            let role = role.to_lowercase();
+            let state = state.to_lowercase();
+            writeln!(f, "{:>3}  {address:<24}  {role:<8}  {state}", id.get())?;
         }
-        self.problems.iter().try_for_each(|problem| writeln!(f, "{problem}"))?;
-        self.connection_errors
-            .iter()
-            .try_for_each(|(peer, error)| writeln!(f, "cannot connect to {peer}: {error}"))
+
+        for problem in &self.problems {
+            writeln!(f, "{problem}")?;
+        }
+        for (peer, error) in &self.connection_errors {
+            writeln!(f, "cannot connect to {peer}: {error}")?;
+        }
+        Ok(())
     }
 }

@@ -23,6 +23,7 @@ pub async fn check_resource<T: Resource, D: PartialEq + Debug>(
     writes: [T::Write; 2],
 ) -> Result<(), ResourceError> {
     let mut resource = succeeds("`open`", open().await)?;
+
     // The longest IDs, which differ only at their ends.
     let coordinator = NodeId::new(random_seed() | 0xf << 60);
     for (round, reopens) in [false, false, true, true].into_iter().enumerate() {
@@ -41,6 +42,7 @@ pub async fn check_resource<T: Resource, D: PartialEq + Debug>(
             (Step::Abort(undone), "a repeated abort", &[]),
             (Step::Commit(undone), "the commit of an aborted transaction", &[]),
         ];
+
         for (step, name, expected) in steps {
             let result = match step {
                 Step::Prepare(tx, write) => resource.prepare(tx, &writes[write]).await,
@@ -52,6 +54,7 @@ pub async fn check_resource<T: Resource, D: PartialEq + Debug>(
                 drop(resource);
                 resource = succeeds("`open`", open().await)?;
             }
+
             let name = if reopens { format!("{name} and a restart") } else { name.into() };
             let mut listed = succeeds("`prepared`", resource.prepared().await)?;
             listed.sort();
@@ -61,8 +64,10 @@ pub async fn check_resource<T: Resource, D: PartialEq + Debug>(
                 )
                 .into());
             }
-            let (before, applies) =
-                (std::mem::replace(&mut data, read(&resource).await?), matches!(step, Step::Apply(_)));
+
+            let before = data;
+            data = read(&resource).await?;
+            let applies = matches!(step, Step::Apply(_));
             if applies == (before == data) {
                 let wanted = if applies { "change" } else { "stay the same" };
                 return Err(format!(

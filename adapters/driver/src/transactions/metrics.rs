@@ -65,7 +65,9 @@ impl<T, R> Transactions<T, R> {
 impl Collector for Metrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let counters = self.0.participant.read(Participant::counters);
-        METRICS.iter().try_for_each(|metric| metric.encode(&counters, &mut encoder))?;
+        for metric in METRICS {
+            metric.encode(&counters, &mut encoder)?;
+        }
         self.0.handle.encode(encoder)
     }
 }

@@ -56,15 +56,19 @@ impl Worker {
 
     async fn complete(self: Arc<Self>, tx: TxId, _permit: Permit) -> Result<(), Error> {
         self.decided(tx).await?;
-        self.applied(tx, APPLY_TIME)
-            .await
-            .or_else(|error| if error.kind() == ErrorKind::Mixed { Err(error) } else { Ok(()) })
+        match self.applied(tx, APPLY_TIME).await {
+            Err(error) if error.kind() == ErrorKind::Mixed => Err(error),
+            // The transaction has committed. A resource that is down applies it later.
+            Ok(()) | Err(_) => Ok(()),
+        }
     }
 
     async fn submit(self: &Arc<Self>, Draft { key, writes }: Draft) -> Result<(TxId, Permit), Error> {
-        let (tx, deadline) = (self.participant.update(Participant::next_id), self.after(self.timeout));
+        let tx = self.participant.update(Participant::next_id);
+        let deadline = self.after(self.timeout);
         let mut begin = Begin { tx, key, repeats: None, writes };
         begin.check()?;
+
         // Bounded by the deadline.
         loop {
             let permit = self.permit(deadline).await?;
@@ -77,6 +81,7 @@ impl Worker {
                 Ok(begun) => return Ok((begun.unwrap_or(tx), permit)),
                 Err(rejection) => rejection,
             };
+
             // Requests for a resource that is down must not keep the others waiting.
             drop(permit);
             match rejection.clone() {
@@ -85,7 +90,9 @@ impl Worker {
                 Rejection::Aborted(latest) => return Ok((latest, self.permit(deadline).await?)),
                 Rejection::Unavailable(address) | Rejection::Busy(address) if self.node.now() < deadline => {
                     self.check_member(&address)?;
-                    self.wait(deadline, move |it| it.check_resource(&address).ok()).await.ok_or(rejection)?;
+                    let is_available =
+                        move |coordinator: &Coordinator| coordinator.check_resource(&address).ok();
+                    self.wait(deadline, is_available).await.ok_or(rejection)?;
                 }
                 _ => return Err(rejection.into()),
             }
@@ -97,12 +104,16 @@ impl Worker {
         if !self.wait_for_participant(deadline, Participant::is_registered).await {
             return Err(self.handle.unavailable());
         }
-        let take = |permits: &mut Permits| match permits.is_closed {
-            true => Some(Err(StopReason::Shutdown.into())),
-            false => (permits.taken < permits.limit).then(|| {
-                permits.taken += 1;
-                Ok(Permit(Arc::clone(self)))
-            }),
+
+        let take = |permits: &mut Permits| {
+            if permits.is_closed {
+                return Some(Err(StopReason::Shutdown.into()));
+            }
+            if permits.taken >= permits.limit {
+                return None;
+            }
+            permits.taken += 1;
+            Some(Ok(Permit(Arc::clone(self))))
         };
         let busy =
             "this node has had `max_transactions` requests in progress for too long: send fewer, and retry";
@@ -111,8 +122,9 @@ impl Worker {
     }
 
     pub(super) async fn decided(self: &Arc<Self>, tx: TxId) -> Result<(), Error> {
-        let outcome =
-            move |it: &Coordinator| it.outcome(tx).filter(|outcome| **outcome != Outcome::Undecided).cloned();
+        let outcome = move |coordinator: &Coordinator| {
+            coordinator.outcome(tx).filter(|outcome| **outcome != Outcome::Undecided).cloned()
+        };
         let problem = match self.wait(self.after(self.timeout.saturating_mul(2)), outcome).await {
             Some(Outcome::Committed) => return Ok(()),
             Some(Outcome::Aborted(abort)) => {
@@ -131,8 +143,8 @@ impl Worker {
 
     /// Waits for the resources of a committed transaction.
     pub(super) async fn applied(self: &Arc<Self>, tx: TxId, limit: Duration) -> Result<(), Error> {
-        let mixed = move |it: &Coordinator| {
-            let Status { pending, mixed, .. } = it.status(tx, WallTime::default())?;
+        let mixed = move |coordinator: &Coordinator| {
+            let Status { pending, mixed, .. } = coordinator.status(tx, WallTime::default())?;
             (pending.is_empty() || !mixed.is_empty()).then_some(mixed)
         };
         match self.wait(self.after(limit), mixed).await.as_deref() {
@@ -156,12 +168,13 @@ impl Worker {
         find: impl FnOnce(&Coordinator) -> Option<TxId> + Send + 'static,
     ) -> Result<Option<Status>, Error> {
         let now = self.node.wall_time();
-        self.handle.read(move |it| it.status(find(it)?, now)).await
+        self.handle.read(move |coordinator| coordinator.status(find(coordinator)?, now)).await
     }
 
     pub(super) async fn in_doubt(self: &Arc<Self>) -> Vec<Status> {
-        let (now, wall_time) = (self.node.now(), self.node.wall_time());
-        self.locally(move |it, coordinator| it.in_doubt(now, wall_time, coordinator)).await
+        let now = self.node.now();
+        let wall_time = self.node.wall_time();
+        self.locally(move |participant, coordinator| participant.in_doubt(now, wall_time, coordinator)).await
     }
 
     /// Calls a function with this node's copy of the coordinator, or with an empty one if it has none.
@@ -170,7 +183,9 @@ impl Worker {
         call: impl Fn(&mut Participant, &Coordinator) -> T + Copy + Send + 'static,
     ) -> T {
         let this = Arc::clone(self);
-        let call = move |coordinator: &Coordinator| this.participant.update(|it| call(it, coordinator));
+        let call = move |coordinator: &Coordinator| {
+            this.participant.update(|participant| call(participant, coordinator))
+        };
         let result = match self.node.member() {
             Some(_) => self.handle.read_stale(call.clone()).await.ok(),
             None => None,
@@ -181,16 +196,20 @@ impl Worker {
     pub(super) async fn resolve(&self, tx: TxId, decision: Decision) -> Result<(), Error> {
         let pending = self.outcome(move |_| Some(tx)).await?.into_iter().flat_map(|status| status.pending);
         let departed = pending.filter(|address| self.check_member(address).is_err()).collect();
-        Ok(self.handle.command(Command::Resolve(tx, decision, departed)).await?.map(drop)?)
+        self.handle.command(Command::Resolve(tx, decision, departed)).await??;
+        Ok(())
     }
 
     pub(super) async fn resolve_here(self: &Arc<Self>, tx: TxId, decision: Decision) -> Result<(), Error> {
         let now = self.node.now();
-        self.locally(move |it, coordinator| it.decide(now, tx, decision, coordinator)).await?;
-        match self.wait_for_participant(self.after(self.timeout), |it| !it.is_pending(tx)).await {
-            true => Ok(()),
-            false => Err(self.unsettled(tx, "is still prepared: check the resource")),
+        self.locally(move |participant, coordinator| participant.decide(now, tx, decision, coordinator))
+            .await?;
+
+        let has_ended = |participant: &Participant| !participant.is_pending(tx);
+        if !self.wait_for_participant(self.after(self.timeout), has_ended).await {
+            return Err(self.unsettled(tx, "is still prepared: check the resource"));
         }
+        Ok(())
     }
 
     pub(super) async fn ready(&self) -> Result<(), Error> {
@@ -206,27 +225,39 @@ impl Worker {
     pub(super) async fn health(self: &Arc<Self>) -> Result<(), Error> {
         self.handle.health().await?;
         self.refresh().await;
-        let problem =
-            self.participant.read(|it| match (it.failure(self.node.now()), it.counters().in_doubt) {
-                (Some(failure), _) => Some(format!("the resource of this node fails: {failure}")),
-                (None, 0) => (!it.is_open()).then(|| "this node starts, stops or is being removed".into()),
-                (None, count) => {
-                    Some(format!("transactions wait for an operator ({count}): see `in_doubt` and `resolve`"))
-                }
-            });
-        problem.map_or(Ok(()), |problem| Err(Error::new(ErrorKind::Unavailable, problem)))
+
+        match self.participant.read(|participant| self.problem_of(participant)) {
+            Some(problem) => Err(Error::new(ErrorKind::Unavailable, problem)),
+            None => Ok(()),
+        }
+    }
+
+    fn problem_of(&self, participant: &Participant) -> Option<String> {
+        if let Some(failure) = participant.failure(self.node.now()) {
+            return Some(format!("the resource of this node fails: {failure}"));
+        }
+        let count = participant.counters().in_doubt;
+        if count > 0 {
+            return Some(format!(
+                "transactions wait for an operator ({count}): see `in_doubt` and `resolve`"
+            ));
+        }
+        (!participant.is_open()).then(|| "this node starts, stops or is being removed".into())
     }
 
     pub(super) async fn remove(self: &Arc<Self>, address: String) -> Result<(), Error> {
         let at = address.clone();
-        let registration = move |it: &Coordinator| it.registration(&at);
+        let registration = move |coordinator: &Coordinator| coordinator.registration(&at);
         if let Some((session, _)) = self.handle.read(registration.clone()).await?
             && self.handle.status().members.len() > 1
         {
             self.handle.command(Command::Close(session)).await.map_err(Error::certain)??;
-            let finished = move |it: &Coordinator| registration(it).filter(|(_, branches)| *branches == 0);
+            let finished = move |coordinator: &Coordinator| {
+                registration(coordinator).filter(|(_, branches)| *branches == 0)
+            };
             self.wait(self.after(self.timeout.saturating_mul(2)), finished).await;
         }
+
         self.handle.remove(&address).await?;
         // A `resolve` that follows relies on the status.
         self.wait_for_participant(self.after(self.timeout), |_| self.check_member(&address).is_err()).await;
@@ -237,15 +268,17 @@ impl Worker {
     pub(super) async fn finish(&self) {
         let deadline = self.after(self.timeout.saturating_mul(2));
         self.permits.update(|permits| permits.is_closed = true);
+
         while self.node.now() < deadline && self.reaches_majority() && !self.node.0.inbox.is_closed() {
             self.participant.update(Participant::close);
-            let has_finished = |it: &Participant| {
-                it.has_finished(self.node.now()) && self.permits.read(|all| all.taken == 0)
+            let has_finished = |participant: &Participant| {
+                participant.has_finished(self.node.now()) && self.permits.read(|permits| permits.taken == 0)
             };
             if self.wait_for_participant(self.after(TICK), has_finished).await {
                 return;
             }
         }
+
         if let unfinished @ 1.. = self.participant.read(Participant::counters).unfinished {
             warn!(code = "Q209", unfinished, "transactions may stay prepared until this node starts again");
         }
@@ -255,8 +288,8 @@ impl Worker {
         let status = self.handle.status();
         let voters =
             status.members.iter().filter(|member| member.role == Role::Voter).map(|member| member.id);
-        2 * voters.clone().filter(|id| Some(*id) == status.id || self.node.is_connected(*id)).count()
-            > voters.count()
+        let reached = voters.clone().filter(|id| Some(*id) == status.id || self.node.is_connected(*id));
+        2 * reached.count() > voters.count()
     }
 
     fn check_member(&self, address: &str) -> Result<(), Error> {
@@ -287,7 +320,7 @@ impl Drop for Permit {
 
 impl From<Rejection> for Error {
     fn from(rejection: Rejection) -> Self {
-        let is_passing = matches!(rejection, Rejection::Unavailable(_) | Rejection::Busy(_));
-        Self::new(if is_passing { ErrorKind::Unavailable } else { ErrorKind::Refused }, rejection)
+        let is_temporary = matches!(rejection, Rejection::Unavailable(_) | Rejection::Busy(_));
+        Self::new(if is_temporary { ErrorKind::Unavailable } else { ErrorKind::Refused }, rejection)
     }
 }

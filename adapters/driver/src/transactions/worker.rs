@@ -1,4 +1,5 @@
-//! Connects a participant to its replica and to its resource. Its loops run on the driver, and end with it.
+//! Connects a participant to its replica and to its resource. The loops run on the driver of the node, and
+//! end with that driver.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,7 +21,7 @@ use crate::sync::Monitor;
 pub(super) const TICK: Duration = Duration::from_millis(100);
 
 type Spawner = fn(BoxFuture<'static, ()>);
-/// Returns true while it waits.
+/// Looks at the coordinator for a caller. Returns true while the caller still waits.
 type Waiter = Box<dyn FnMut(&Coordinator) -> bool + Send>;
 
 #[derive(Debug)]
@@ -85,14 +86,16 @@ impl Worker {
     }
 
     async fn follow_time(self: Arc<Self>) {
-        let (mut has_failed, mut was_in_doubt) = (false, 0);
+        let mut has_failed = false;
+        let mut was_in_doubt = 0;
         loop {
-            join(self.node.tasks().until(self.after(TICK), self.refresh()), self.node.tasks().sleep(TICK))
-                .await;
-            // The update makes the calls that are due also while the node has no state.
-            let (failure, in_doubt) = self
-                .participant
-                .update(|it| (it.failure(self.node.now()).map(String::from), it.counters().in_doubt));
+            let tasks = self.node.tasks();
+            join(tasks.until(self.after(TICK), self.refresh()), tasks.sleep(TICK)).await;
+
+            // An update wakes `make_calls`, so calls that are due are made also while the node has no state.
+            let (failure, in_doubt) = self.participant.update(|participant| {
+                (participant.failure(self.node.now()).map(String::from), participant.counters().in_doubt)
+            });
             if let Some(failure) = failure.as_ref().filter(|_| !has_failed) {
                 warn!(code = "Q208", "the resource fails; trying again: {failure}");
             }
@@ -102,14 +105,17 @@ impl Worker {
                     in_doubt, "transactions wait for an operator: see `in_doubt` and `resolve`"
                 );
             }
-            (has_failed, was_in_doubt) = (failure.is_some(), in_doubt);
+
+            has_failed = failure.is_some();
+            was_in_doubt = in_doubt;
         }
     }
 
     async fn send_commands(self: Arc<Self>) {
         loop {
-            let command = self.participant.until(|it| it.command(self.node.now())).await;
-            if !matches!(self.handle.command(command).await, Ok(Ok(_))) {
+            let command = self.participant.until(|participant| participant.command(self.node.now())).await;
+            let reply = self.handle.command(command).await;
+            if !matches!(reply, Ok(Ok(_))) {
                 self.node.tasks().sleep(TICK).await;
             }
             self.refresh().await;
@@ -118,8 +124,9 @@ impl Worker {
 
     async fn make_calls<T: Resource>(self: Arc<Self>, resource: Arc<T>, spawn: Spawner) {
         loop {
-            let due =
-                |it: &mut Participant| Some(it.calls(self.node.now())).filter(|calls| !calls.is_empty());
+            let due = |participant: &mut Participant| {
+                Some(participant.calls(self.node.now())).filter(|calls| !calls.is_empty())
+            };
             for call in self.participant.until(due).await {
                 self.begin_call(Arc::clone(&resource), call, spawn);
             }
@@ -138,7 +145,7 @@ impl Worker {
                 tasks.spawn(Box::pin(async move {
                     let result = this.run(spawn, prepare).await;
                     this.prepares.update(|prepares| prepares.remove(&tx));
-                    this.participant.update(|it| it.on_result(this.node.now(), tx, result));
+                    this.participant.update(|participant| participant.on_result(this.node.now(), tx, result));
                 }));
             }
             Call::Cancel(tx) => {
@@ -148,12 +155,12 @@ impl Worker {
             }
             Call::End(tx, decision) => tasks.spawn(Box::pin(async move {
                 let result = this.run(spawn, end(resource, tx, decision)).await;
-                this.participant.update(|it| it.on_result(this.node.now(), tx, result));
+                this.participant.update(|participant| participant.on_result(this.node.now(), tx, result));
             })),
             Call::List => tasks.spawn(Box::pin(async move {
                 let list = async move { resource.prepared().await.map(BTreeSet::from_iter) };
                 let listed = this.run(spawn, list).await;
-                this.participant.update(|it| it.on_listing(this.node.now(), listed));
+                this.participant.update(|participant| participant.on_listing(this.node.now(), listed));
             })),
         }
     }
@@ -164,13 +171,16 @@ impl Worker {
         spawn: Spawner,
         call: impl Future<Output = Result<T, ResourceError>> + Send + 'static,
     ) -> Result<T, Failure> {
-        let ((sender, result), node, timeout) = (oneshot::channel(), self.node.clone(), self.timeout);
+        let (sender, result) = oneshot::channel();
+        let node = self.node.clone();
+        let timeout = self.timeout;
         spawn(Box::pin(async move {
             let ended = node.tasks().until(node.now().after(timeout), call).await;
             let result =
                 ended.unwrap_or_else(|| Err(format!("it has not answered within {timeout:?}").into()));
             let _ = sender.send(result.map_err(|error| failure_of(&*error)));
         }));
+
         result
             .await
             .unwrap_or_else(|_| Err(Failure::new("the call has panicked, or has found no thread", None)))
@@ -182,18 +192,26 @@ impl Worker {
         deadline: Instant,
         find: impl Fn(&Coordinator) -> Option<T> + Send + Sync + 'static,
     ) -> Option<T> {
-        let ((sender, found), find) = (oneshot::channel(), Arc::new(find));
-        let (mut sender, first) = (Some(sender), Arc::clone(&find));
-        let waiter = move |coordinator: &Coordinator| {
-            if let Some((value, sender)) = find(coordinator).and_then(|value| Some((value, sender.take()?))) {
-                let _ = sender.send(value);
-            }
-            sender.as_ref().is_some_and(|sender| !sender.is_canceled())
-        };
         if self.node.0.inbox.is_closed() {
             return None;
         }
+
+        let find = Arc::new(find);
+        let first = Arc::clone(&find);
+        let (sender, found) = oneshot::channel();
+        let mut sender = Some(sender);
+        let waiter = move |coordinator: &Coordinator| {
+            let Some(value) = find(coordinator) else {
+                return sender.as_ref().is_some_and(|sender| !sender.is_canceled());
+            };
+            if let Some(sender) = sender.take() {
+                let _ = sender.send(value);
+            }
+            false
+        };
         self.waiters.update(|waiters| waiters.push(Box::new(waiter)));
+
+        // The waiter runs only at the next observation, so look once now.
         let value = async {
             match self.handle.read_stale(move |coordinator| first(coordinator)).await {
                 Ok(Some(value)) => Some(value),
@@ -203,17 +221,15 @@ impl Worker {
         self.node.tasks().until(deadline, value).await.flatten()
     }
 
-    /// Waits until the participant has a state. Returns false at the deadline, or if the node has stopped.
+    /// Waits until a condition holds for the participant. Returns false at the deadline, or if the node has
+    /// stopped.
     pub(super) async fn wait_for_participant(
         &self,
         deadline: Instant,
         holds: impl Fn(&Participant) -> bool,
     ) -> bool {
-        self.node
-            .tasks()
-            .until(deadline, self.participant.until(|it| holds(it).then_some(())))
-            .await
-            .is_some()
+        let reached = self.participant.until(|participant| holds(participant).then_some(()));
+        self.node.tasks().until(deadline, reached).await.is_some()
     }
 
     pub(super) async fn refresh(self: &Arc<Self>) {
@@ -224,7 +240,7 @@ impl Worker {
 
     fn observe(&self, coordinator: &Coordinator) {
         let member = self.node.member();
-        self.participant.update(|it| it.observe(self.node.now(), member, coordinator));
+        self.participant.update(|participant| participant.observe(self.node.now(), member, coordinator));
         self.waiters.update(|waiters| waiters.retain_mut(|waits| waits(coordinator)));
     }
 

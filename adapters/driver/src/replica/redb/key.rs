@@ -53,9 +53,14 @@ impl Key for String {
     }
 }
 
-/// Two zeros end the bytes, so 255 follows each zero among them.
+/// Writes the bytes, and two zeros as their end. A zero among the bytes is escaped as `0, 255`.
 pub(super) fn write_terminated(bytes: &[u8], to: &mut Vec<u8>) {
-    bytes.iter().for_each(|&byte| if byte == 0 { to.extend([0, 255]) } else { to.push(byte) });
+    for &byte in bytes {
+        to.push(byte);
+        if byte == 0 {
+            to.push(255);
+        }
+    }
     to.extend([0, 0]);
 }
 

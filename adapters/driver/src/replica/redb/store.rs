@@ -113,7 +113,8 @@ impl Store {
 
     /// Ends the present call, and keeps its writes.
     pub(super) fn end_call(&self) -> Result<()> {
-        if self.batch().undo.take().is_some_and(|undo| undo.has_spilled) {
+        let undo = self.batch().undo.take();
+        if undo.is_some_and(|undo| undo.has_spilled) {
             self.in_batch(|batch| batch.write.delete_table(UNDO).map_err(failed))?;
         }
         Ok(())
@@ -160,8 +161,9 @@ impl Batch {
 
     /// All changes pass through here.
     fn put(&self, path: &[u8], new: Option<&[u8]>) -> Result<()> {
-        let hash_of =
-            |stored: Option<&[u8]>| stored.map_or(Ok(0), |it| Row::verify(path, it).map(|row| row.hash));
+        let hash_of = |stored: Option<&[u8]>| {
+            stored.map_or(Ok(0), |stored| Row::verify(path, stored).map(|row| row.hash))
+        };
         let new_hash = hash_of(new)?;
 
         let mut rows = self.write.open_table(ROWS).map_err(failed)?;

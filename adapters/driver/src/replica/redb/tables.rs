@@ -36,11 +36,13 @@ impl<K: Key, V: DeserializeOwned> Table<K, V> {
         Self { name, types: PhantomData }
     }
 
-    /// The key of a row in redb, or what all of them begin with.
+    /// The key of a row in redb, or the prefix of all rows of the table.
     fn path(self, key: Option<&K>) -> Vec<u8> {
         let mut path = Vec::with_capacity(64);
         write_terminated(self.name.as_bytes(), &mut path);
-        key.inspect(|key| key.write(&mut path));
+        if let Some(key) = key {
+            key.write(&mut path);
+        }
         path
     }
 
@@ -101,7 +103,7 @@ impl<K, V> fmt::Debug for Table<K, V> {
     }
 }
 
-/// All tables as they were after one entry. Any thread can read it, while commands go on.
+/// All tables as they were after one entry. Any thread can read it, while commands continue.
 ///
 /// The file grows with each command while a view exists, so drop it when you have read it. It does not keep
 /// its node running. Its reads fail once the node has stopped, or has replaced its state by a snapshot. They
@@ -121,7 +123,7 @@ impl View {
         self.index
     }
 
-    /// The version in force at that entry. No later [migration](super::RedbState::migrate) has run.
+    /// The active version at that entry. No later [migration](super::RedbState::migrate) has run.
     #[must_use]
     pub const fn version(&self) -> u8 {
         self.version
@@ -155,7 +157,10 @@ impl View {
         }
         if bounds[1] == Bound::Unbounded {
             let mut next_table = table.path(None);
-            next_table.last_mut().into_iter().for_each(|zero| *zero = 1);
+            // The name of the table ends with a zero, so this path follows all its rows.
+            if let Some(last) = next_table.last_mut() {
+                *last = 1;
+            }
             bounds[1] = Bound::Excluded(next_table);
         }
         Rows { view: self, table, bounds: Some(bounds) }

@@ -149,7 +149,8 @@ impl StateService {
     /// Takes a request of a handle or of a client.
     pub(super) fn accept(&mut self, request: Request) {
         if let Err(error) = self.check_request(&request) {
-            return request.fail(error);
+            request.fail(error);
+            return;
         }
 
         match request {

@@ -174,7 +174,7 @@ impl StateService {
         let cluster = self.log.cluster.expect("only the log of a member has outcomes");
         if let lock_service::Reply::Queued { .. } = outcome
             && let Action::Acquire(session) = call.action
-            && let Some(timeout) = call.patience
+            && let Some(timeout) = call.timeout
         {
             let until = self.now.after(timeout.min(self.config.timeout));
             self.lock_waits.add(session, LockWait { cluster, until, reply });

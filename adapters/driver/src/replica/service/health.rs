@@ -89,7 +89,9 @@ impl Health {
             return;
         }
 
-        if let (None, Some(error)) = (&self.defect, &defect) {
+        if self.defect.is_none()
+            && let Some(error) = &defect
+        {
             match error.kind() {
                 ErrorKind::Encoding => warn!(code = "Q207", "{error}"),
                 ErrorKind::Refused => warn!(code = "Q101", "{error}"),

@@ -75,7 +75,9 @@ fn read_length(backlog: &mut Backlog, is_inline: bool) -> Option<usize> {
 fn read_follows_more_entries_than_one_job_takes() {
     for is_inline in [false, true] {
         let mut backlog = open_backlog();
-        (1..=100).for_each(|index| add_entry(&mut backlog, index, 7));
+        for index in 1..=100 {
+            add_entry(&mut backlog, index, 7);
+        }
         assert_eq!(read_length(&mut backlog, is_inline), Some(100));
     }
 }

@@ -57,7 +57,9 @@ impl Nodes {
         let mut nodes =
             Self { hosts, links: Vec::new(), now: Instant::default(), job_times: Default::default() };
         nodes.run_for(2 * TIMEOUT);
-        (1..3).for_each(|at| nodes.control(at, Control::Transfer(id(0))));
+        for at in 1..3 {
+            nodes.control(at, Control::Transfer(id(0)));
+        }
         nodes.run_for(TIMEOUT);
         assert!(handles[0].status().is_leader);
         (nodes, handles)
@@ -68,18 +70,23 @@ impl Nodes {
     }
 
     pub(super) fn set_cut(&mut self, at: usize, is_cut: bool) {
-        (0..3).for_each(|peer| self.control(at, Control::Cut(id(peer), is_cut)));
+        for peer in 0..3 {
+            self.control(at, Control::Cut(id(peer), is_cut));
+        }
     }
 
     /// Takes the requests that are on their way from a handle to its node.
     pub(super) fn take_requests(&self, at: usize) -> Vec<Request> {
-        let (inbox, mut requests) = (&self.hosts[at].handle.port.node.0.inbox, Vec::new());
+        let inbox = &self.hosts[at].handle.port.node.0.inbox;
+        let mut requests = Vec::new();
         inbox.take(Waker::noop(), &mut Vec::new(), &mut requests, usize::MAX);
         requests
     }
 
     pub(super) fn pass_requests(&mut self, at: usize, requests: Vec<Request>) {
-        requests.into_iter().for_each(|request| self.hosts[at].node.request(request));
+        for request in requests {
+            self.hosts[at].node.request(request);
+        }
     }
 
     pub(super) fn progress(&self, at: usize) -> Progress {
@@ -87,7 +94,9 @@ impl Nodes {
     }
 
     pub(super) fn run_for(&mut self, time: Duration) {
-        (0..time.as_millis() / STEP.as_millis()).for_each(|_| self.step());
+        for _ in 0..time.as_millis() / STEP.as_millis() {
+            self.step();
+        }
     }
 
     pub(super) fn complete<T>(&mut self, future: impl Future<Output = T>) -> T {
@@ -121,7 +130,8 @@ impl Nodes {
         match action {
             Action::Connect(connection, peer) => {
                 let to = (0..3).find(|to| address(*to) == peer).expect("it is listed");
-                let (near, far) = ((at, connection), (to, self.hosts[to].node.on_accepted(address(at))));
+                let near = (at, connection);
+                let far = (to, self.hosts[to].node.on_accepted(address(at)));
                 self.links.extend([[near, far], [far, near]]);
             }
             Action::Close(connection) => {

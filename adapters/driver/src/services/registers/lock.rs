@@ -26,7 +26,7 @@ const POLL_MICROS: u64 = 100_000;
 pub(super) struct Locks {
     /// Draws the numbers of holders.
     rng: Rng,
-    /// By register. They outlast a wait, so that short waits add up.
+    /// The observers by register. They outlast a wait, so that short waits add up.
     observers: BTreeMap<u16, Observer>,
     /// The holders that have a lock, or may have one.
     claims: BTreeSet<u64>,
@@ -79,6 +79,7 @@ impl<V: RegisterValue, R: Runtime> Registers<V, R> {
         let (grant, granted) = oneshot::channel();
         let holder = Holder { node: Arc::clone(node), locks, register, lease, rng: Rng::new(id) };
         node.handle.tasks().spawn(holder.run(grant).boxed());
+
         let Ok(guard) = granted.await else { return Err(node.stop_error().await) };
         guard
     }
@@ -88,9 +89,11 @@ impl<V: RegisterValue, R: Runtime> Registers<V, R> {
 #[must_use = "dropping the guard releases the lock"]
 pub struct RegisterGuard {
     token: u64,
+    /// The time at which the lease expires.
     ends: Arc<Monitor<Instant>>,
     clock: Arc<dyn Tasks>,
     result: Shared<oneshot::Receiver<Result<(), Error>>>,
+    /// Dropping it makes the holder release the lock.
     _keep: oneshot::Sender<()>,
 }
 
@@ -107,7 +110,7 @@ impl RegisterGuard {
         self.ends.read(|ends| ends.since(self.clock.now()))
     }
 
-    /// Waits until the lease has ended or the node has stopped, and returns the reason.
+    /// Waits until the lease has expired or the node has stopped, and returns the reason.
     pub fn lost(&self) -> BoxFuture<'static, Error> {
         Box::pin(
             self.result().map(|result| result.err().unwrap_or_else(|| Error::lock_lost("it was released"))),
@@ -141,12 +144,15 @@ impl<V: RegisterValue> Holder<V> {
     /// Serves a caller, and then tries for one `ttl` to release a lock that may be left.
     async fn run(mut self, grant: oneshot::Sender<Result<RegisterGuard, Error>>) {
         self.serve(grant).await;
-        let (tasks, holder) = (self.node.handle.tasks(), self.lease.holder);
+
+        let tasks = self.node.handle.tasks();
+        let holder = self.lease.holder;
         let end = self.lease.ends(tasks.now());
-        while self.locks.read(|locks| locks.claims.contains(&holder))
-            && self.change(LockChange::Withdraw { holder }).await.is_err()
-            && tasks.now() < end
-        {
+        while self.locks.read(|locks| locks.claims.contains(&holder)) {
+            let withdrawn = self.change(LockChange::Withdraw { holder }).await;
+            if withdrawn.is_ok() || tasks.now() >= end {
+                break;
+            }
             tasks.sleep(Duration::from_micros(POLL_MICROS)).await;
         }
         self.locks.update(|locks| locks.claims.remove(&holder));
@@ -155,13 +161,21 @@ impl<V: RegisterValue> Holder<V> {
     async fn serve(&mut self, grant: oneshot::Sender<Result<RegisterGuard, Error>>) {
         let (token, ends) = match self.acquire(|| grant.is_canceled()).await {
             Ok((token, ends)) => (token, Arc::new(Monitor::new(ends))),
-            Err(error) => return drop(grant.send(Err(error))),
+            Err(error) => {
+                let _ = grant.send(Err(error));
+                return;
+            }
         };
-        let ((_keep, dropped), (report, result)) = (oneshot::channel(), oneshot::channel());
-        let (clock, result) = (Arc::clone(&self.node.handle.0), result.shared());
-        let guard = RegisterGuard { token, ends: ends.clone(), clock, result, _keep };
+
+        let (_keep, dropped) = oneshot::channel();
+        let (report, result) = oneshot::channel();
+        let clock = Arc::clone(&self.node.handle.0);
+        let guard = RegisterGuard { token, ends: ends.clone(), clock, result: result.shared(), _keep };
+        // If the caller has left, this drops the guard, and `hold` releases the lock at once.
         drop(grant.send(Ok(guard)));
-        drop(report.send(self.hold(token, &ends, dropped).await));
+
+        let result = self.hold(token, &ends, dropped).await;
+        let _ = report.send(result);
     }
 
     /// Returns the token, and the end of the lease.
@@ -169,16 +183,21 @@ impl<V: RegisterValue> Holder<V> {
         while !is_cancelled() {
             // Unlike an attempt to acquire, a read does not delay the renewals of the holder.
             let (_, lock) = self.node.read(self.register).await?;
-            let (now, (lease, ends)) = (self.node.handle.now(), self.next_lease());
+            let now = self.node.handle.now();
+            let (lease, ends) = self.next_lease();
             let expired = self
                 .locks
                 .update(|locks| locks.observers.entry(self.register).or_default().expired(now, &lock));
+
             if lock.lease == expired
                 && let Some(token) = self.change(LockChange::Acquire { lease, expired }).await?
             {
-                let too_late =
-                    || Error::lock_lost("its lease ended before it was granted: choose a longer `ttl`");
-                return (self.node.handle.now() < ends).then_some((token, ends)).ok_or_else(too_late);
+                if self.node.handle.now() >= ends {
+                    return Err(Error::lock_lost(
+                        "its lease ended before it was granted: choose a longer `ttl`",
+                    ));
+                }
+                return Ok((token, ends));
             }
             self.node.handle.tasks().sleep(Duration::from_micros(self.rng.below(POLL_MICROS))).await;
         }
@@ -194,8 +213,16 @@ impl<V: RegisterValue> Holder<V> {
         mut dropped: oneshot::Receiver<()>,
     ) -> Result<(), Error> {
         let node = Arc::clone(&self.node);
-        let (tasks, end) = (node.handle.tasks(), || ends.read(|end| *end));
-        while tasks.until(tasks.now().after(end().since(tasks.now()) / 3), &mut dropped).await.is_none() {
+        let tasks = node.handle.tasks();
+        let end = || ends.read(|end| *end);
+
+        // Bounded by the life of the guard.
+        loop {
+            let renew_at = tasks.now().after(end().since(tasks.now()) / 3);
+            if tasks.until(renew_at, &mut dropped).await.is_some() {
+                break;
+            }
+
             let (lease, next_end) = self.next_lease();
             let renewed = tasks.until(end(), self.change(LockChange::Renew { token, lease })).await;
             match renewed.filter(|_| tasks.now() < end()) {
@@ -209,6 +236,7 @@ impl<V: RegisterValue> Holder<V> {
                 }
             }
         }
+
         let released = self.change(LockChange::Release { token }).await?;
         released.map(drop).ok_or_else(|| Error::lock_lost("another guard has taken it over"))
     }
@@ -224,6 +252,7 @@ impl<V: RegisterValue> Holder<V> {
     async fn change(&self, change: LockChange) -> Result<Option<u64>, Error> {
         self.locks.update(|locks| locks.claims.insert(self.lease.holder));
         let result = self.node.run(self.register, Some(Edit::Lock(change))).await?;
+
         let (Ok((_, lock)) | Err((_, lock))) = result;
         if lock.lease.is_none_or(|lease| lease.holder != self.lease.holder) {
             self.locks.update(|locks| locks.claims.remove(&self.lease.holder));
