@@ -11,6 +11,7 @@
 //!
 //! `heap+` is `heap` in a program that calls `poll` at a second place. The compiler then inlines less.
 
+#[path = "../../fuzz/support/src/callgrind.rs"]
 mod callgrind;
 mod cluster;
 

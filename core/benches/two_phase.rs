@@ -6,6 +6,7 @@
 //! Instructions are counted with valgrind's callgrind, if it is installed, as the difference between two runs
 //! of different length. The count includes all four nodes, the network and the allocator.
 
+#[path = "../../fuzz/support/src/callgrind.rs"]
 mod callgrind;
 
 use quorate::space::{Fixed, Heap};

@@ -7,9 +7,9 @@
 //! cargo run -p quorate --example no_alloc
 //! ```
 
-#[path = "../tests/support/lock_world.rs"]
+#[path = "../../fuzz/support/src/lock_world.rs"]
 mod lock_world;
-#[path = "../tests/support/world.rs"]
+#[path = "../../fuzz/support/src/world.rs"]
 mod world;
 
 use lock_world::{DIGESTS, LockNode, STEPS, make_random_request, settings};

@@ -1,9 +1,9 @@
 //! A seed gives the same outputs with fixed and heap collections, byte for byte.
 #![cfg(feature = "alloc")]
 
-#[path = "support/lock_world.rs"]
+#[path = "../../fuzz/support/src/lock_world.rs"]
 mod lock_world;
-#[path = "support/world.rs"]
+#[path = "../../fuzz/support/src/world.rs"]
 mod world;
 
 use lock_world::{DIGESTS, LockNode, STEPS, make_random_request, settings};

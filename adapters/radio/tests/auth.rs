@@ -1,6 +1,7 @@
 //! Guarantees of authenticated frames.
 #![cfg(feature = "auth")]
 
+#[path = "../../../fuzz/support/src/radio.rs"]
 mod common;
 
 use common::*;

@@ -1,5 +1,6 @@
 //! Guarantees of a link.
 
+#[path = "../../../fuzz/support/src/radio.rs"]
 mod common;
 
 use common::*;

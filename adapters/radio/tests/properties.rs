@@ -1,5 +1,6 @@
 //! Properties of links that hold for any loss, duplication, reordering and damage.
 
+#[path = "../../../fuzz/support/src/radio.rs"]
 mod common;
 
 use common::*;

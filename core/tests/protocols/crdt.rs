@@ -1,7 +1,7 @@
 //! Counters, quotas and sets: the laws of their merges, and the replica that stores and exchanges them.
 
 #[allow(dead_code, reason = "the simulator uses the rest")]
-#[path = "../support/stock.rs"]
+#[path = "../../../fuzz/support/src/stock.rs"]
 mod stock;
 
 use crate::driver::disk::{Disk, encoded};

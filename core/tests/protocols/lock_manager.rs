@@ -1,7 +1,7 @@
 //! Lock manager: one test for each guarantee, and a comparison with a simple model.
 
 #[allow(dead_code, reason = "the simulator uses the rest")]
-#[path = "../support/lock_manager_model.rs"]
+#[path = "../../../fuzz/support/src/lock_manager_model.rs"]
 mod model;
 
 use model::{CheckedLocks, KEY_RANGE};

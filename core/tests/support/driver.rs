@@ -8,7 +8,7 @@
 
 #![allow(dead_code, unused_imports, unused_macros, reason = "each test uses only some items")]
 
-#[path = "disk.rs"]
+#[path = "../../../fuzz/support/src/disk.rs"]
 pub mod disk;
 
 use disk::{Disk, Job, encoded};

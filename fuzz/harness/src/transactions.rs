@@ -1,7 +1,7 @@
 //! Fuzzes an application with transactions between groups: arbitrary log entries, snapshots and peer
 //! messages.
 
-#[path = "../../../core/tests/protocols/transaction/bank.rs"]
+#[path = "../../support/src/bank.rs"]
 mod bank;
 mod generate;
 pub(crate) mod node;

@@ -1,7 +1,7 @@
 //! Simulation of replicated counters: nodes that count, spend a common quota, and say whether they are
 //! online.
 
-#[path = "../../../core/tests/support/stock.rs"]
+#[path = "../../support/src/stock.rs"]
 mod stock;
 
 pub use stock::Command;

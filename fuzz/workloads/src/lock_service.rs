@@ -7,7 +7,7 @@ mod client;
 mod comparison;
 mod erratic;
 mod grants;
-#[path = "../../../core/tests/protocols/lock_service/model.rs"]
+#[path = "../../support/src/lock_table_model.rs"]
 mod model;
 mod steps;
 mod workload;

@@ -4,7 +4,7 @@ mod accounts;
 mod clients;
 mod events;
 mod explored;
-#[path = "../../../core/tests/support/lock_manager_model.rs"]
+#[path = "../../support/src/lock_manager_model.rs"]
 mod locks;
 mod participants;
 mod path;

@@ -1,7 +1,7 @@
 //! The tasks of `quorate-embassy` on simulated boards.
 
 mod clients;
-#[path = "../../../radio/tests/common/mod.rs"]
+#[path = "../../../../fuzz/support/src/radio.rs"]
 mod common;
 mod encoding;
 mod flash;

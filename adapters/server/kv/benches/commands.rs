@@ -6,7 +6,7 @@
 //! Instructions are counted with valgrind's callgrind, if it is installed, as the difference between two runs
 //! of different length. The count includes all three nodes, the network and the allocator.
 
-#[path = "../../../../core/benches/callgrind/mod.rs"]
+#[path = "../../../../fuzz/support/src/callgrind.rs"]
 mod callgrind;
 mod cluster;
 

@@ -1,5 +1,6 @@
 //! Transactions across groups, tested through `Machine` only.
 
+#[path = "../../../../fuzz/support/src/bank.rs"]
 mod bank;
 mod bytes;
 mod cluster;

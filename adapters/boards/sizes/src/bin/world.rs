@@ -3,9 +3,9 @@
 #![no_std]
 #![no_main]
 
-#[path = "../../../../../core/tests/support/lock_world.rs"]
+#[path = "../../../../../fuzz/support/src/lock_world.rs"]
 mod lock_world;
-#[path = "../../../../../core/tests/support/world.rs"]
+#[path = "../../../../../fuzz/support/src/world.rs"]
 mod world;
 
 use cortex_m_rt::entry;
