@@ -11,12 +11,11 @@
 //!
 //! `heap+` is `heap` in a program that calls `poll` at a second place. The compiler then inlines less.
 
-#[path = "../../fuzz/support/src/callgrind.rs"]
-mod callgrind;
 mod cluster;
 
 use cluster::{BATCH_SIZES, Cluster, FixedCluster, HeapCluster, NODES, PAYLOAD};
 use quorate::{Command, Machine, Space, space::Heap};
+use quorate_support::callgrind;
 use std::sync::Arc;
 
 /// [`HeapCluster`], but a type of its own, so that only its `poll` has a second caller.

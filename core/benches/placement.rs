@@ -6,11 +6,9 @@
 //! of each counts, because other load on the machine only adds time. Valgrind's callgrind counts instructions
 //! if it is installed: the difference between two runs with different numbers of look-ups.
 
-#[path = "../../fuzz/support/src/callgrind.rs"]
-mod callgrind;
-
 use quorate::placement::{Balancer, BoundedRing, Partition, Policy, Rendezvous, Ring};
 use quorate::space::{Fixed, Heap};
+use quorate_support::callgrind;
 use std::collections::hash_map::DefaultHasher;
 use std::hash::{Hash, Hasher};
 use std::hint::black_box;

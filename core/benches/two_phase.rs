@@ -6,12 +6,10 @@
 //! Instructions are counted with valgrind's callgrind, if it is installed, as the difference between two runs
 //! of different length. The count includes all four nodes, the network and the allocator.
 
-#[path = "../../fuzz/support/src/callgrind.rs"]
-mod callgrind;
-
 use quorate::space::{Fixed, Heap};
 use quorate::two_phase::{Config, Coordinator, Participant, Transaction, coordinator, participant};
 use quorate::{Input, Instant, Machine, NodeId, Output, Pending, Space};
+use quorate_support::callgrind;
 
 const WINDOWS: [u64; 2] = [1, 16];
 const NOW: Instant = Instant::from_micros(0);

@@ -7,14 +7,9 @@
 //! cargo run -p quorate --example no_alloc
 //! ```
 
-#[path = "../../fuzz/support/src/lock_world.rs"]
-mod lock_world;
-#[path = "../../fuzz/support/src/world.rs"]
-mod world;
-
-use lock_world::{DIGESTS, LockNode, STEPS, make_random_request, settings};
 use quorate::fixed_space;
-use world::World;
+use quorate_support::lock_world::{DIGESTS, LockNode, STEPS, make_random_request, settings};
+use quorate_support::world::World;
 
 /// Three nodes with 32 log entries in memory, snapshot chunks of 64 bytes, and four pending requests each.
 type Space = fixed_space! { nodes: 3, log_entries: 32, chunk_bytes: 64, requests: 4 };

@@ -1,15 +1,10 @@
 //! A seed gives the same outputs with fixed and heap collections, byte for byte.
 #![cfg(feature = "alloc")]
 
-#[path = "../../fuzz/support/src/lock_world.rs"]
-mod lock_world;
-#[path = "../../fuzz/support/src/world.rs"]
-mod world;
-
-use lock_world::{DIGESTS, LockNode, STEPS, make_random_request, settings};
 use quorate::Space;
 use quorate::space::{Fixed, Heap};
-use world::{Counts, Digest, World};
+use quorate_support::lock_world::{DIGESTS, LockNode, STEPS, make_random_request, settings};
+use quorate_support::world::{Counts, Digest, World};
 
 type FixedSpace = Fixed<3, 32, 64, 4>;
 type HeapSpace = Heap<3, 32, 64, 4>;

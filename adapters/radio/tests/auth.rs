@@ -1,12 +1,9 @@
 //! Guarantees of authenticated frames.
 #![cfg(feature = "auth")]
 
-#[path = "../../../fuzz/support/src/radio.rs"]
-mod common;
-
-use common::*;
 use quorate::{ClusterId, Rng};
 use quorate_radio::{Key, LinkConfig, MessageKind};
+use quorate_support::radio::*;
 
 const KEY: [u8; 32] = [7; 32];
 

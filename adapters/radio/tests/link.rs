@@ -1,12 +1,9 @@
 //! Guarantees of a link.
 
-#[path = "../../../fuzz/support/src/radio.rs"]
-mod common;
-
-use common::*;
 use core::time::Duration;
 use quorate::{ClusterId, NodeId};
 use quorate_radio::{Counters, DutyCycle, Link, LinkConfig, MessageKind, Phy};
+use quorate_support::radio::*;
 
 fn message(len: usize) -> Vec<u8> {
     (0..len).map(|at| (at * 7 + at / 256) as u8).collect()

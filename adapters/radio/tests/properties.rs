@@ -1,12 +1,9 @@
 //! Properties of links that hold for any loss, duplication, reordering and damage.
 
-#[path = "../../../fuzz/support/src/radio.rs"]
-mod common;
-
-use common::*;
 use quickcheck::{QuickCheck, TestResult, quickcheck};
 use quorate::Rng;
 use quorate_radio::MessageKind;
+use quorate_support::radio::*;
 use std::collections::BTreeMap;
 
 /// A message that contains its sender, incarnation and number, padded to its length.

@@ -1,9 +1,5 @@
 //! Counters, quotas and sets: the laws of their merges, and the replica that stores and exchanges them.
 
-#[allow(dead_code, reason = "the simulator uses the rest")]
-#[path = "../../../fuzz/support/src/stock.rs"]
-mod stock;
-
 use crate::driver::disk::{Disk, encoded};
 use crate::driver::{Driver, node};
 use quickcheck::{Arbitrary, Gen, quickcheck};
@@ -16,8 +12,8 @@ use quorate::{
     ClusterConfig, DurableMachine, Input, Instant, Machine, NodeId, Output, Pending, RestoreError, Space,
     codec,
 };
+use quorate_support::stock::{Command, Stock};
 use std::time::Duration;
-use stock::{Command, Stock};
 
 type Inline = Fixed<4, 1, 1, 4>;
 type OnHeap = Heap<4, 1, 1, 4>;

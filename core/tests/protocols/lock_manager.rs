@@ -1,15 +1,11 @@
 //! Lock manager: one test for each guarantee, and a comparison with a simple model.
 
-#[allow(dead_code, reason = "the simulator uses the rest")]
-#[path = "../../../fuzz/support/src/lock_manager_model.rs"]
-mod model;
-
-use model::{CheckedLocks, KEY_RANGE};
 use quickcheck::{Arbitrary, Gen, TestResult, quickcheck};
 use quorate::codec::Malformed;
 use quorate::lock_manager::{CapacityExceeded, LockManager, Mode, RequestStatus};
 use quorate::space::{Fixed, Heap};
 use quorate::{NodeId, Space, TxId, TxTimestamp};
+use quorate_support::lock_manager_model::{CheckedLocks, KEY_RANGE};
 
 use Mode::{Exclusive, Shared};
 use RequestStatus::{Granted, Waiting};
@@ -371,7 +367,7 @@ fn assert_matches_model<S: Space>(calls: &[ManagerCall]) {
         assert_eq!(copy.has_notifications(), locks.has_notifications(), "a restored replica says the same");
         copy
     };
-    let mut locks = CheckedLocks::<S, KEYS, TXS>::new();
+    let mut locks = CheckedLocks::<S, KEYS, TXS>::default();
     for call in calls {
         match call {
             ManagerCall::Acquire { number, timestamp, keys } => {
@@ -483,7 +479,7 @@ impl ManyManagers {
             done: false,
         };
         let runners: Vec<_> = (1..).zip(plans.into_iter().take(TXS)).map(runner).collect();
-        let managers = (0..MANAGERS).map(|_| CheckedLocks::new()).collect();
+        let managers = (0..MANAGERS).map(|_| CheckedLocks::default()).collect();
         Self { managers, next: 1 + runners.len() as u64, runners }
     }
 

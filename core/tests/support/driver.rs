@@ -8,8 +8,7 @@
 
 #![allow(dead_code, unused_imports, unused_macros, reason = "each test uses only some items")]
 
-#[path = "../../../fuzz/support/src/disk.rs"]
-pub mod disk;
+pub use quorate_support::disk;
 
 use disk::{Disk, Job, encoded};
 use quorate::{

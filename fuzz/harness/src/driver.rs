@@ -1,9 +1,6 @@
 //! Drives node 1 of any machine by an input. Its peers can send anything, and its disk syncs when it likes.
 
-#[path = "../../support/src/disk.rs"]
-mod disk;
-
-pub use disk::{Disk, Job, encoded};
+pub use quorate_support::disk::{Disk, Job, encoded};
 
 use crate::tape::Tape;
 use quorate::{

@@ -1,8 +1,6 @@
 //! Fuzzes an application with transactions between groups: arbitrary log entries, snapshots and peer
 //! messages.
 
-#[path = "../../support/src/bank.rs"]
-mod bank;
 mod generate;
 pub(crate) mod node;
 
@@ -10,11 +8,11 @@ use crate::driver::{encoded, within_heap_limit};
 use crate::generate::FuzzApplication;
 use crate::harness::RaftDriver;
 use crate::tape::Tape;
-use bank::Bank;
 use node::BankNode;
 use quorate::space::Heap;
 use quorate::transaction::{Participant, Reply};
 use quorate::{Application, EntryMeta, Index, Space, Timestamp};
+use quorate_support::bank::Bank;
 use std::time::Duration;
 
 /// Limit for the log entries of an input.

@@ -1,5 +1,5 @@
 //! Test application: accounts whose balances never become negative. It panics if the lock manager grants
-//! conflicting locks. The fuzz target `transactions` uses it too.
+//! conflicting locks.
 
 use quorate::codec::{BufferFull, Malformed, Sink, decode_exact, encode};
 use quorate::lock_manager::Mode;
@@ -22,7 +22,6 @@ pub enum BankWriteSet {
     PayWithoutLock(Pay),
     /// Has no encoding.
     #[serde(skip)]
-    #[allow(dead_code, reason = "the fuzz target does not use it")]
     Local,
 }
 

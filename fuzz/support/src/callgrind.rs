@@ -1,4 +1,4 @@
-//! Counts instructions with valgrind. A bench of `quorate-kv` uses it too.
+//! Counts the instructions of a benchmark with valgrind.
 
 /// Instructions per operation, or `None` without valgrind.
 ///

@@ -1,6 +1,4 @@
-//! The store of a node, in memory. The driver for faulty peers in `fuzz/harness` uses it too.
-
-#![allow(dead_code, reason = "each test uses only some items")]
+//! The store of a node, in memory.
 
 use quorate::codec::{BufferFull, Sink};
 use quorate::{

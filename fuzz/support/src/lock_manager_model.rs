@@ -1,19 +1,19 @@
 //! The lock manager of a node, beside a model that applies each of its rules to a plain list.
 //!
 //! Timeouts hide most defects of a lock manager from the transactions. So each call panics if the two differ.
-//! The workload for two-phase commit in `fuzz/workloads` uses it too.
 
+use crate::disk::encoded;
 use quorate::lock_manager::{CapacityExceeded, LockManager, Mode, RequestStatus};
 use quorate::{Space, TxId, TxTimestamp};
 
 /// All keys are below this number.
-pub(super) const KEY_RANGE: usize = 6;
+pub const KEY_RANGE: usize = 6;
 
 /// A transaction in the model.
 #[derive(Debug)]
-pub(super) struct Transaction {
+pub struct Transaction {
     /// The lower one is older.
-    pub(super) priority: (TxTimestamp, TxId),
+    pub priority: (TxTimestamp, TxId),
     modes: [Option<Mode>; KEY_RANGE],
     holds: bool,
     /// The manager has yet to report its grant, or its wound.
@@ -22,7 +22,7 @@ pub(super) struct Transaction {
 }
 
 impl Transaction {
-    pub(super) fn waits_for(&self, other: &Self) -> bool {
+    pub fn waits_for(&self, other: &Self) -> bool {
         let mut modes = self.modes.iter().zip(other.modes);
         let conflicts = modes
             .any(|(ours, theirs)| ours.min(&theirs).is_some() && *ours.max(&theirs) == Some(Mode::Exclusive));
@@ -31,29 +31,33 @@ impl Transaction {
 }
 
 #[derive(Debug)]
-pub(super) struct CheckedLocks<S: Space, const MAX_KEYS: usize, const MAX_TRANSACTIONS: usize> {
-    pub(super) manager: LockManager<u8, S, MAX_KEYS, MAX_TRANSACTIONS>,
+pub struct CheckedLocks<S: Space, const MAX_KEYS: usize, const MAX_TRANSACTIONS: usize> {
+    pub manager: LockManager<u8, S, MAX_KEYS, MAX_TRANSACTIONS>,
     /// Oldest first.
-    pub(super) model: Vec<Transaction>,
+    pub model: Vec<Transaction>,
+}
+
+impl<S: Space, const MAX_KEYS: usize, const MAX_TRANSACTIONS: usize> Default
+    for CheckedLocks<S, MAX_KEYS, MAX_TRANSACTIONS>
+{
+    fn default() -> Self {
+        Self { manager: LockManager::default(), model: Vec::new() }
+    }
 }
 
 impl<S: Space, const MAX_KEYS: usize, const MAX_TRANSACTIONS: usize>
     CheckedLocks<S, MAX_KEYS, MAX_TRANSACTIONS>
 {
-    pub(super) fn new() -> Self {
-        Self { manager: LockManager::default(), model: Vec::new() }
-    }
-
-    pub(super) fn status(&self, tx: TxId) -> Option<RequestStatus> {
+    pub fn status(&self, tx: TxId) -> Option<RequestStatus> {
         self.manager.status(tx)
     }
 
     /// Returns true if no further key fits.
-    pub(super) fn is_full(&self) -> bool {
+    pub fn is_full(&self) -> bool {
         self.key_count() == MAX_KEYS
     }
 
-    pub(super) fn acquire(
+    pub fn acquire(
         &mut self,
         tx: TxId,
         timestamp: TxTimestamp,
@@ -70,7 +74,7 @@ impl<S: Space, const MAX_KEYS: usize, const MAX_TRANSACTIONS: usize>
         status
     }
 
-    pub(super) fn release(&mut self, tx: TxId) {
+    pub fn release(&mut self, tx: TxId) {
         self.manager.release(tx);
         self.model.retain(|transaction| transaction.priority.1 != tx);
         for at in 0..self.model.len() {
@@ -80,14 +84,13 @@ impl<S: Space, const MAX_KEYS: usize, const MAX_TRANSACTIONS: usize>
         }
         // Now and then the manager goes on from its snapshot.
         if tx.number.is_multiple_of(8) {
-            let mut bytes = Vec::new();
-            self.manager.write_snapshot(&mut bytes).expect("a vector is never full");
+            let bytes = encoded(|sink| self.manager.write_snapshot(sink));
             self.manager = LockManager::restore(&mut &bytes[..]).expect("a snapshot can be restored");
         }
         self.compare();
     }
 
-    pub(super) fn next_granted(&mut self) -> Option<TxId> {
+    pub fn next_granted(&mut self) -> Option<TxId> {
         let mut transactions = self.model.iter_mut();
         let expected = transactions
             .find_map(|next| std::mem::take(&mut next.is_newly_granted).then_some(next.priority.1));
@@ -95,7 +98,7 @@ impl<S: Space, const MAX_KEYS: usize, const MAX_TRANSACTIONS: usize>
         expected
     }
 
-    pub(super) fn next_wounded(&mut self) -> Option<TxId> {
+    pub fn next_wounded(&mut self) -> Option<TxId> {
         let reported = self.manager.next_wounded();
         let is_reported = |transaction: &&mut Transaction| Some(transaction.priority.1) == reported;
         let is_expected = match self.model.iter_mut().find(is_reported) {
@@ -137,7 +140,7 @@ impl<S: Space, const MAX_KEYS: usize, const MAX_TRANSACTIONS: usize>
         Ok(())
     }
 
-    pub(super) fn compare(&self) {
+    pub fn compare(&self) {
         let Self { manager, model } = self;
         let status = |holds| if holds { RequestStatus::Granted } else { RequestStatus::Waiting };
         let has_same_status =
@@ -152,7 +155,7 @@ impl<S: Space, const MAX_KEYS: usize, const MAX_TRANSACTIONS: usize>
         );
     }
 
-    pub(super) fn compare_conflicts(&self, key: usize) {
+    pub fn compare_conflicts(&self, key: usize) {
         for mode in [Mode::Shared, Mode::Exclusive] {
             let conflicts =
                 |one: &&Transaction| one.modes[key].is_some_and(|held| held.max(mode) == Mode::Exclusive);

@@ -1,6 +1,4 @@
 //! Model of the lock table: a lock is a list of requests, and those with a token hold it.
-//!
-//! The workloads for locks in `fuzz/workloads` use this file too.
 
 use quorate::lock_service::{
     Command, Limit, LockOptions, Name, Notification, OptionsStorage, Reply, SessionId, Token, Wait,
@@ -11,32 +9,32 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 #[derive(Clone, Debug)]
-pub(crate) struct Session {
-    pub(crate) client: u64,
-    pub(crate) ttl: Duration,
-    pub(crate) expires_at: Timestamp,
+pub struct Session {
+    pub client: u64,
+    pub ttl: Duration,
+    pub expires_at: Timestamp,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Request {
+pub struct Request {
     /// None if the session has expired and the delay is not over.
-    pub(crate) session: SessionId,
+    pub session: SessionId,
     /// Fencing token of a holder.
-    pub(crate) token: Option<Token>,
-    pub(crate) options: LockOptions,
-    pub(crate) is_upgrade: bool,
+    pub token: Option<Token>,
+    pub options: LockOptions,
+    pub is_upgrade: bool,
     /// End of the wait, or of the delay.
-    pub(crate) until: Option<Timestamp>,
+    pub until: Option<Timestamp>,
 }
 
 /// Returns true if a session that waits for a lock on these options is in a deadlock.
 type DeadlockRule = fn(&Model, EntryMeta, SessionId, &Name, &LockOptions) -> bool;
 
 #[derive(Clone, Debug)]
-pub(crate) struct Model {
-    pub(crate) sessions: BTreeMap<SessionId, Session>,
+pub struct Model {
+    pub sessions: BTreeMap<SessionId, Session>,
     /// Holders in the order of their grants, then waiters.
-    pub(crate) locks: BTreeMap<Name, Vec<Request>>,
+    pub locks: BTreeMap<Name, Vec<Request>>,
     notifications: Vec<Notification>,
     /// Limits for the sessions, the holders and the waiters.
     limits: [usize; 3],
@@ -44,7 +42,7 @@ pub(crate) struct Model {
 }
 
 impl Model {
-    pub(crate) fn new(limits: [usize; 3], is_deadlock: DeadlockRule) -> Self {
+    pub fn new(limits: [usize; 3], is_deadlock: DeadlockRule) -> Self {
         Self {
             sessions: BTreeMap::new(),
             locks: BTreeMap::new(),
@@ -55,7 +53,7 @@ impl Model {
     }
 
     /// Applies an entry. Returns the reply, and the notifications in any order.
-    pub(crate) fn step<T: OptionsStorage>(
+    pub fn step<T: OptionsStorage>(
         &mut self,
         now: EntryMeta,
         command: Option<&Command<64, T>>,
@@ -66,16 +64,16 @@ impl Model {
         (reply, core::mem::take(&mut self.notifications))
     }
 
-    pub(crate) fn deadline(&self) -> Option<Timestamp> {
+    pub fn deadline(&self) -> Option<Timestamp> {
         let leases = self.sessions.values().map(|session| session.expires_at);
         leases.chain(self.locks.values().flatten().filter_map(|request| request.until)).min()
     }
 
-    pub(crate) fn holders(&self, name: &Name) -> impl Iterator<Item = &Request> {
+    pub fn holders(&self, name: &Name) -> impl Iterator<Item = &Request> {
         self.locks.get(name).into_iter().flatten().filter(|request| request.token.is_some())
     }
 
-    pub(crate) fn waiters(&self, name: &Name) -> impl Iterator<Item = &Request> {
+    pub fn waiters(&self, name: &Name) -> impl Iterator<Item = &Request> {
         self.locks.get(name).into_iter().flatten().filter(|request| request.token.is_none())
     }
 
@@ -110,7 +108,7 @@ impl Model {
     }
 
     /// Grants each lock to its first waiters, as long as everybody tolerates the number of holders.
-    pub(crate) fn grant(&mut self, now: EntryMeta) {
+    pub fn grant(&mut self, now: EntryMeta) {
         self.locks.retain(|_, requests| !requests.is_empty());
         for (name, requests) in &mut self.locks {
             while let Some(next) = requests.iter().position(|request| request.token.is_none())

@@ -1,7 +1,5 @@
 //! Links without a radio, for tests that inspect each frame.
 
-#![allow(dead_code, reason = "each test uses a part of it")]
-
 use quorate::codec::Sink;
 use quorate::{ClusterId, Instant, NodeId};
 use quorate_radio::{Link, LinkConfig, MessageKind, Phy};

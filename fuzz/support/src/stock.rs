@@ -1,19 +1,19 @@
-//! The document: a counter, a quota, and the nodes that are online. `fuzz/workloads` uses it too.
+//! A replicated document: a counter, a quota, and the nodes that are online.
 
 use quorate::crdt::{Actor, BoundedCounter, Document, Full, OrSet, PnCounter, SpendError, Versions};
 use quorate::{NodeId, Space};
 use serde::{Deserialize, Serialize};
 
 /// Nine nodes can each have added their own element and the shared ones.
-pub(super) type OnlineSet<S> = OrSet<NodeId, S, 27>;
+pub type OnlineSet<S> = OrSet<NodeId, S, 27>;
 
 /// A document with each type. The tables suffice for nine nodes.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(bound = "")]
 pub struct Stock<S: Space> {
-    pub(super) count: PnCounter<S, 18>,
-    pub(super) quota: BoundedCounter<S, 99>,
-    pub(super) online: OnlineSet<S>,
+    pub count: PnCounter<S, 18>,
+    pub quota: BoundedCounter<S, 99>,
+    pub online: OnlineSet<S>,
 }
 
 impl<S: Space> Default for Stock<S> {

@@ -218,7 +218,6 @@ where
     }
 
     /// The running nodes.
-    #[allow(dead_code, reason = "only some tests use it")]
     pub fn nodes(&self) -> impl Iterator<Item = &M> {
         self.nodes.iter().flatten()
     }

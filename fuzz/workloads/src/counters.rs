@@ -1,10 +1,7 @@
 //! Simulation of replicated counters: nodes that count, spend a common quota, and say whether they are
 //! online.
 
-#[path = "../../support/src/stock.rs"]
-mod stock;
-
-pub use stock::Command;
+pub use quorate_support::stock::Command;
 
 use crate::checks::timeouts::check_deadline;
 use quorate::crdt::{Actor, Document, Event, Message, Record, Replica, SpendError};
@@ -13,9 +10,9 @@ use quorate::{ClusterConfig, Instant, NodeId};
 use quorate_sim::{
     At, BrokenInvariant, Check, Coverage, SimRng, SubmitResult, Workload, WorkloadContext, ensure, paths,
 };
+use quorate_support::stock::{self, OnlineSet};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
-use stock::OnlineSet;
 
 /// Limits of the simulated machine.
 pub type Space = Heap<9, 1, 1, 8>;

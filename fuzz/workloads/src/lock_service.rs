@@ -7,8 +7,6 @@ mod client;
 mod comparison;
 mod erratic;
 mod grants;
-#[path = "../../support/src/lock_table_model.rs"]
-mod model;
 mod steps;
 mod workload;
 

@@ -4,8 +4,6 @@ mod accounts;
 mod clients;
 mod events;
 mod explored;
-#[path = "../../support/src/lock_manager_model.rs"]
-mod locks;
 mod participants;
 mod path;
 mod steps;

@@ -3,15 +3,15 @@
 use super::*;
 
 fn lone_client() -> quorate_radio::Client<'static, Ledger> {
-    let config = Config::new(common::CLUSTER.get(), 20, 1);
+    let config = Config::new(radio::CLUSTER.get(), 20, 1);
     quorate_radio::Client::new(&config, 1, Phy::IEEE_802_15_4, &[1]).expect("the settings are valid")
 }
 
 /// The frame of a request from board 31 to a founder.
 fn request_frame(at: usize, packet: &[u8]) -> Vec<u8> {
-    let mut link = common::link(31, 1);
-    common::enqueue_at(&mut link, 0, at as u64 + 1, MessageKind::Request, packet);
-    common::transmit_all(&mut link, 127).0.remove(0)
+    let mut link = radio::link(31, 1);
+    radio::enqueue_at(&mut link, 0, at as u64 + 1, MessageKind::Request, packet);
+    radio::transmit_all(&mut link, 127).0.remove(0)
 }
 
 /// From now on, an attacker sends this frame, with pauses between the copies.
@@ -53,13 +53,13 @@ fn client_that_lacks_the_new_key_is_not_told_of_a_busy_leader() {
 
 #[test]
 fn forged_headers_do_not_keep_a_client_off_the_channel() {
-    let mut forger = common::link(1, 1);
-    (2..10).for_each(|to| assert!(common::enqueue(&mut forger, to, &[0])));
-    let frame = common::transmit_all(&mut forger, 127).0.remove(0);
+    let mut forger = radio::link(1, 1);
+    (2..10).for_each(|to| assert!(radio::enqueue(&mut forger, to, &[0])));
+    let frame = radio::transmit_all(&mut forger, 127).0.remove(0);
     let mut client = lone_client();
-    client.request(common::instant(0), Request::Command((1, 0)));
-    client.poll(common::instant(0));
-    assert!((0..100).map(|step| common::instant(step * 5_000)).any(|now| {
+    client.request(radio::instant(0), Request::Command((1, 0)));
+    client.poll(radio::instant(0));
+    assert!((0..100).map(|step| radio::instant(step * 5_000)).any(|now| {
         client.receive(now, &mut frame.clone());
         client.link().transmit(now, 127).is_some()
     }));
@@ -68,22 +68,22 @@ fn forged_headers_do_not_keep_a_client_off_the_channel() {
 #[test]
 fn client_that_shares_the_log_waits_for_its_next_turn() {
     for (entries_of_others, may_continue) in [(0, true), (1, false)] {
-        let (mut client, mut leader, mut now) = (lone_client(), common::link(1, 1), common::instant(0));
+        let (mut client, mut leader, mut now) = (lone_client(), radio::link(1, 1), radio::instant(0));
         client.request(now, Request::Command((1, 0)));
         let index = 6 + entries_of_others;
         for (since, response) in [(5, None), (index, Some(Response::Applied(Index::new(index), 1_u32)))] {
             client.poll(now);
             now = client.link().deadline().expect("a request");
             let sent = client.link().transmit(now, 127).expect("it is due");
-            let (.., request) = common::receive(&mut leader, sent.frame()).expect("a request");
+            let (.., request) = radio::receive(&mut leader, sent.frame()).expect("a request");
             sent.sent(now);
             // The ID has one byte, and the number of the call five.
             let mut packet = request[..6].to_vec();
-            common::put_number(&mut packet, since);
+            radio::put_number(&mut packet, since);
             let mut packet = heapless::Vec::<u8, 64>::from_slice(&packet).expect("it fits");
             response.iter().for_each(|response| codec::encode(response, &mut packet).expect("it fits"));
-            common::enqueue_at(&mut leader, 0, 20, MessageKind::Reply, &packet);
-            client.receive(now, &mut common::transmit_all(&mut leader, 127).0[0]);
+            radio::enqueue_at(&mut leader, 0, 20, MessageKind::Reply, &packet);
+            client.receive(now, &mut radio::transmit_all(&mut leader, 127).0[0]);
         }
         assert!(client.take_response().is_some());
         client.request(now, Request::Command((1, 0)));
@@ -127,7 +127,7 @@ fn invalid_command_uses_its_call_up() {
         let (.., response) = frames
             .iter()
             .rev()
-            .find_map(|frame| common::receive(&mut common::link(31, 1), frame))
+            .find_map(|frame| radio::receive(&mut radio::link(31, 1), frame))
             .expect("a response");
         assert_eq!(codec::decode_exact(&response[3..]), Ok(Response::<u32>::Failed(CommandError::Invalid)));
     }
@@ -142,7 +142,7 @@ fn forged_headers_do_not_mute_a_client() {
         cluster.boot(client);
         // It announces the replies of 64 receivers.
         let mut header = vec![0x05];
-        [7, 1, u64::MAX, 1, 1].into_iter().for_each(|number| common::put_number(&mut header, number));
+        [7, 1, u64::MAX, 1, 1].into_iter().for_each(|number| radio::put_number(&mut header, number));
         repeat(&mut cluster.world, header, pause_millis);
         (1..=10).for_each(|number| assert_eq!(count(&mut cluster, client), Ok(number)));
     }

@@ -1,8 +1,6 @@
 //! The tasks of `quorate-embassy` on simulated boards.
 
 mod clients;
-#[path = "../../../../fuzz/support/src/radio.rs"]
-mod common;
 mod encoding;
 mod flash;
 mod locks;
@@ -19,6 +17,7 @@ use quorate_embassy::radio::Serial;
 use quorate_embassy::{CommandError, DutyCycle, Error, FlashError, Lock, Locks, Membership, Phy, Radio};
 use quorate_radio::{Config, JoinRefusal, Key, Memory, MessageKind, Request, Response};
 use quorate_radio_sim::{Chip, Cluster, Conditions, Ledger, Nor, World, crowd, faults, figures};
+use quorate_support::radio;
 use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -169,17 +168,17 @@ fn voters_commit_on_a_network_that_is_far_slower_than_its_phy() {
     let founders = Membership::Founder(&[1, 2, 3]);
     let mut memories = [1, 2, 3].map(|id| {
         let config = Config::new(7, id, id);
-        (Memory::<Ledger, 3, false, 2048>::new(&config, Phy::UDP, founders, common::instant(0)), config)
+        (Memory::<Ledger, 3, false, 2048>::new(&config, Phy::UDP, founders, radio::instant(0)), config)
     });
     let mut members = memories.each_mut().map(|(memory, config)| {
         memory.start(config, founders, Chip(Rc::new(Nor::new(8, 1).into())), 0..8 * 4096).expect("it starts")
     });
     let mut frames = VecDeque::<(_, Vec<u8>)>::new();
-    for now in (0..35_000_000).step_by(2_000).map(common::instant) {
+    for now in (0..35_000_000).step_by(2_000).map(radio::instant) {
         for (_, frame) in frames.drain(..frames.partition_point(|(arrival, _)| *arrival <= now)) {
             members.iter_mut().for_each(|member| member.receive(now, &mut frame.clone()));
         }
-        if now == common::instant(30_000_000) {
+        if now == radio::instant(30_000_000) {
             members[0].request(now, Request::Command((1, 0)));
         }
         for member in &mut members {

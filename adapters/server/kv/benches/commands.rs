@@ -6,8 +6,6 @@
 //! Instructions are counted with valgrind's callgrind, if it is installed, as the difference between two runs
 //! of different length. The count includes all three nodes, the network and the allocator.
 
-#[path = "../../../../fuzz/support/src/callgrind.rs"]
-mod callgrind;
 mod cluster;
 
 use cluster::{Cluster, NODES};
@@ -18,6 +16,7 @@ use quorate::transaction::{self, Request, TransactionManager};
 use quorate::{GroupId, Input, Machine};
 use quorate_kv::keyspace::{Command, WriteOperation};
 use quorate_kv::service::{self, Service};
+use quorate_support::callgrind;
 
 type Node = TransactionManager<Service, Heap<8, 65_536>, 64, 1024>;
 

@@ -4,8 +4,6 @@ mod attempts;
 mod bytes;
 mod deadlocks;
 mod lease_holder;
-#[path = "../../../../fuzz/support/src/lock_table_model.rs"]
-mod model;
 mod options;
 mod properties;
 mod queues;

@@ -1,6 +1,6 @@
 //! Random commands, compared with the model, with both kinds of storage, and across snapshots.
 
-use super::model::Model;
+use super::deadlocks::{can_request, would_wait_forever};
 use super::rare_cases;
 use core::num::NonZeroU32;
 use core::sync::atomic::{AtomicU32, Ordering};
@@ -11,6 +11,7 @@ use quorate::lock_service::{
 };
 use quorate::space::{Fixed, Heap};
 use quorate::{Application, EntryMeta, Index, Space, Timestamp};
+use quorate_support::lock_table_model::Model;
 use std::collections::BTreeMap;
 
 /// Limits for the sessions, the holders and the waiters.
@@ -67,7 +68,7 @@ struct ModelLog {
 impl ModelLog {
     fn new() -> Self {
         Self {
-            model: Model::new(LIMITS, Model::would_wait_forever),
+            model: Model::new(LIMITS, would_wait_forever),
             entry: 0,
             time: Timestamp::default(),
             opened: [SessionId::new(0); 4],
@@ -220,7 +221,7 @@ fn exactly_the_waits_that_would_never_end_are_refused() {
         log.options = Some(detecting_options);
         for step in commands {
             let (now, command) = log.next(step);
-            let command = command.filter(|command| log.model.can_request(command));
+            let command = command.filter(|command| can_request(&log.model, command));
             let (reply, _) = carry_out(&mut table, now, command.as_ref());
             REFUSALS.fetch_add((reply == Some(Reply::Deadlock)).into(), Ordering::Relaxed);
             assert_eq!(reply, log.expect(now, command.as_ref()).0, "{command:?} at {now:?}");

@@ -1,9 +1,9 @@
 //! Checks that the random commands reach these rare cases.
 
-use super::model::Model;
 use core::sync::atomic::{AtomicU32, Ordering};
 use quorate::EntryMeta;
 use quorate::lock_service::{Command, Limit, LockOptions, Notification, Reply, SessionId, Token};
+use quorate_support::lock_table_model::Model;
 
 static COUNTS: [AtomicU32; 13] = [const { AtomicU32::new(0) }; 13];
 

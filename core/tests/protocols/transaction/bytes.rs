@@ -1,11 +1,11 @@
 //! Encoding of log entries, replies and snapshots.
 
-use super::bank::{Bank, BankWriteSet, Overdrawn, Pay};
 use super::cluster::{group, pay};
 use crate::driver::disk::encoded;
 use quorate::codec::{decode_exact, encode};
 use quorate::transaction::{Command, Participant, Reply};
 use quorate::{Application, EntryMeta, Index, NodeId, Timestamp, TxId, TxTimestamp};
+use quorate_support::bank::{Bank, BankWriteSet, Overdrawn, Pay};
 
 type BankCommand = Command<Pay, BankWriteSet>;
 type BankReply = Reply<i64, Vec<i64>, Overdrawn>;

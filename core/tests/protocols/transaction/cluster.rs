@@ -1,12 +1,12 @@
 //! The verbs of scripts for transactions. Each node hosts all groups.
 
-use super::bank::{Bank, BankWriteSet, Pay};
 use crate::driver::{App, Driver, node};
 use quorate::raft::Role;
 use quorate::replicated::Settings;
 use quorate::space::Heap;
 use quorate::transaction::{self, Event, Request, Ticket, TransactionManager};
 use quorate::{GroupId, Machine, NodeId};
+use quorate_support::bank::{Bank, BankWriteSet, Pay};
 
 pub type Space = Heap<3, 64>;
 pub type BankNode = TransactionManager<Bank, Space>;

@@ -1,10 +1,10 @@
 //! Replies of a commit group, entry by entry.
 
-use super::bank::{Bank, BankWriteSet, Overdrawn, Pay};
 use super::cluster::{group, pay};
 use crate::driver::disk::encoded;
 use quorate::transaction::{Command, Notification, Participant, Query, QueryReply, Reply, Transactional};
 use quorate::{Application, EntryMeta, Index, NodeId, Timestamp, TxId, TxTimestamp};
+use quorate_support::bank::{Bank, BankWriteSet, Overdrawn, Pay};
 
 const TX: TxId = TxId { coordinator: NodeId::new(3), number: 4 };
 const DECIDE_BY: Timestamp = Timestamp::from_micros(90);

@@ -1,9 +1,9 @@
 //! Clients that change one account without a pause, while a transaction locks it for a moment.
 
-use super::bank::{BankWriteSet, Pay};
 use super::cluster::{Cluster, group, pay};
 use crate::driver::assert_outcome;
 use quorate::transaction::{Outcome, Request, Ticket};
+use quorate_support::bank::{BankWriteSet, Pay};
 
 /// Clients of all nodes. Each sends its next command when it has the reply to the last one.
 struct Clients {

@@ -1,11 +1,11 @@
 //! Entries and snapshots that no correct node writes have no effect, or are rejected.
 
-use super::bank::{Bank, BankWriteSet, Pay};
 use super::cluster::{group, pay};
 use crate::driver::disk::encoded;
 use quorate::codec::encode;
 use quorate::transaction::{Command, Participant, Reply};
 use quorate::{Application, EntryMeta, Index, NodeId, Timestamp, TxId, TxTimestamp};
+use quorate_support::bank::{Bank, BankWriteSet, Pay};
 
 fn at(index: u64, micros: u64) -> EntryMeta {
     EntryMeta::new(Index::new(index), Timestamp::from_micros(micros))

@@ -1,7 +1,5 @@
 //! Transactions across groups, tested through `Machine` only.
 
-#[path = "../../../../fuzz/support/src/bank.rs"]
-mod bank;
 mod bytes;
 mod cluster;
 mod commit_group;
@@ -10,9 +8,9 @@ mod invalid_snapshots;
 mod scenarios;
 
 use crate::driver::assert_outcome;
-use bank::{BankWriteSet, Overdrawn, Pay};
 use cluster::{Cluster, group, pay};
 use quorate::transaction::{Failure, Outcome, Reason, Request};
+use quorate_support::bank::{BankWriteSet, Overdrawn, Pay};
 
 #[test]
 fn preferred_leaders_are_spread_over_the_nodes() {

@@ -1,12 +1,12 @@
 //! Regression tests for rare schedules. Most were found by the simulator.
 
-use super::bank::{BankWriteSet, COUNT, Pay};
 use super::cluster::{BankNode, Cluster, Space, group, pay};
 use crate::driver::assert_outcome;
 use crate::driver::disk::Disk;
 use quorate::replicated::Settings;
 use quorate::transaction::{self, Outcome, Reason, Request};
 use quorate::{Instant, Machine, NodeId};
+use quorate_support::bank::{BankWriteSet, COUNT, Pay};
 
 #[test]
 fn queued_query_sees_the_committed_transaction() {

@@ -1,10 +1,10 @@
 //! Generates log entries of transactions. They need not match each other.
 
-use super::bank::{Bank, BankWriteSet, Pay};
 use crate::generate::FuzzApplication;
 use crate::tape::Tape;
 use quorate::transaction::{Command, Participant, Query};
 use quorate::{GroupId, NodeId, Timestamp, TxId, TxTimestamp};
+use quorate_support::bank::{Bank, BankWriteSet, Pay};
 
 pub fn balance_change(tape: &mut Tape<'_>) -> Pay {
     Pay { account: tape.below(4) as u8, amount: tape.choose(&[-1, 1, -60, 60, -101, 127]) }

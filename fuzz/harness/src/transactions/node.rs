@@ -1,6 +1,5 @@
 //! A node of the bank.
 
-use super::bank::Bank;
 use super::generate::{balance_change, operation};
 use crate::driver::encoded;
 use crate::generate::{self, FuzzApplication};
@@ -13,6 +12,7 @@ use quorate::raft::Status;
 use quorate::replicated;
 use quorate::transaction::{self, Event, Participant, Request, Settings, TransactionManager};
 use quorate::{GroupId, Index, Position, Snapshot, Space, Term, TxId};
+use quorate_support::bank::Bank;
 
 /// Small limits, so that inputs reach them.
 pub type BankNode<S> = TransactionManager<Bank, S, 4, 8>;

@@ -1,6 +1,5 @@
 //! Compares the lock table with its specification and its model after each entry.
 
-use super::model::{Model, Request};
 use super::steps::Steps;
 use super::workload::{LIMITS, Table, lock_names};
 use crate::checks::replicated::{self, Stamp, agree};
@@ -12,6 +11,7 @@ use quorate::{Application, EntryMeta, Index};
 use quorate_kv::service::LockCommand as Command;
 use quorate_sim::internals::Trace;
 use quorate_sim::{Check, ensure};
+use quorate_support::lock_table_model::{Model, Request};
 use std::collections::BTreeSet;
 
 /// The holders of a lock, as an observer sees them.

@@ -2,12 +2,12 @@
 //! repeats its requests. The reference checks each reply.
 
 use super::client::random_options;
-use super::model::Model;
 use super::workload::{LockReference, Table};
 use quorate::lock_service::{Name, Query, SessionId, Token, Ttl, Wait};
 use quorate::replicated::Request;
 use quorate_kv::service::LockCommand as Command;
 use quorate_sim::SimRng;
+use quorate_support::lock_table_model::Model;
 use std::time::Duration;
 
 /// The client opens its sessions with numbers from this one on.

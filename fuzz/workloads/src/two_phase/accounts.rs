@@ -1,10 +1,10 @@
 //! The application of a node: accounts, which survive a crash, and locks, which do not.
 
-use super::locks::CheckedLocks;
 use quorate::lock_manager::{Mode, RequestStatus};
 use quorate::space::Heap;
 use quorate::two_phase::participant::Request;
 use quorate::{Command, TxId, TxTimestamp};
+use quorate_support::lock_manager_model::CheckedLocks;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -71,7 +71,7 @@ impl Default for NodeAccounts {
             writers: Default::default(),
             applied: BTreeSet::new(),
             finished: BTreeSet::new(),
-            locks: CheckedLocks::new(),
+            locks: CheckedLocks::default(),
             lock_requests: BTreeMap::new(),
             incarnation: 0,
         }
@@ -81,7 +81,7 @@ impl Default for NodeAccounts {
 impl NodeAccounts {
     /// Discards all volatile state.
     pub(super) fn crash(&mut self) {
-        self.locks = CheckedLocks::new();
+        self.locks = CheckedLocks::default();
         self.lock_requests.clear();
         self.finished.clear();
         self.incarnation += 1;

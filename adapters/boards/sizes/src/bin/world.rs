@@ -3,18 +3,13 @@
 #![no_std]
 #![no_main]
 
-#[path = "../../../../../fuzz/support/src/lock_world.rs"]
-mod lock_world;
-#[path = "../../../../../fuzz/support/src/world.rs"]
-mod world;
-
 use cortex_m_rt::entry;
 use cortex_m_semihosting::{debug, hprintln};
-use lock_world::{DIGESTS, STEPS, make_random_request, settings};
 use quorate_sizes::machines::{LockNode, RAM, RaftOnly, SmallSpace};
 use quorate_sizes::stack::StackMeter;
+use quorate_support::lock_world::{self, DIGESTS, STEPS, make_random_request, settings};
+use quorate_support::world::{CallObserver, World};
 use static_cell::ConstStaticCell;
-use world::{CallObserver, World};
 
 /// Measures the stack of each call.
 struct StackWatch(StackMeter);
