@@ -59,7 +59,12 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         };
 
         // Rule replicated.tick.host: Only a tick serves the deadline of the host.
-        let for_host = self.tick_for(due, last_tick);
+        let mut for_host = self.tick_for(due, last_tick);
+        // Rule replicated.tick.overdue: Other entries do not postpone the ticks for a deadline that remains.
+        if due <= last_tick {
+            for_host = for_host.min(last_tick.after(self.limits.tick_interval));
+        }
+
         Some(for_application.map_or(for_host, |time| time.min(for_host)))
     }
 

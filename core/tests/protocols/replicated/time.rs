@@ -152,6 +152,28 @@ fn deadline_of_the_host_gets_a_tick_although_a_command_has_passed_it() {
     assert_eq!(cluster.node(leader).last_entry().index, before.next(), "one tick serves the deadline");
 }
 
+#[test]
+fn other_entries_do_not_postpone_the_ticks_for_an_overdue_host() {
+    let mut cluster =
+        Cluster::with(|id| Settings { tick_interval: Duration::from_millis(10), ..settings(id) });
+    let leader = cluster.leader();
+    let due = cluster.node(leader).time();
+    cluster.advance(Duration::from_millis(10));
+    cluster.act(leader, |node, _| node.set_deadline(Some(due)));
+    cluster.run();
+    let before = cluster.node(leader).last_entry().index;
+
+    // Some entry is always in flight, as in a busy cluster.
+    let others = 6;
+    for client_id in 0..others {
+        cluster.forward(leader, &[LogOperation::OpenSession { client_id }]);
+        cluster.tick(Duration::from_millis(4));
+    }
+
+    let appended = cluster.node(leader).last_entry().index.get() - before.get();
+    assert_eq!(appended - others, 2, "one tick for each of the two intervals");
+}
+
 /// Replies with the time of day of the entry.
 #[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
 struct Calendar;
