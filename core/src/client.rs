@@ -15,7 +15,7 @@
 //!
 //! **How it works.** [`Session`] numbers its commands, and acknowledges those that have completed, as in RIFL
 //! (Lee et al., SOSP 2015, section 4). [`Executions`] is part of the replicated state, and remembers the
-//! entry of each command that a client may repeat.
+//! entry of each command that a client may repeat. A [`Feed`](feed::Feed) consults it for each entry.
 //!
 //! A session is never opened or closed. Instead, a command names an index that was committed before its first
 //! attempt. When the table has to forget a session, it remembers the last entry that used it. A command with
@@ -26,6 +26,7 @@
 
 mod affiliation;
 mod executions;
+pub mod feed;
 mod message;
 mod session;
 

@@ -10,7 +10,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("multi_raft", &["raft", "replicated"]),
     ("cluster", &["raft", "replicated", "multi_raft"]),
     ("transaction", &["raft", "replicated", "multi_raft", "lock_manager"]),
-    ("client", &[]),
+    ("client", &["lock_service"]),
     ("lock_service", &[]),
     ("lock_manager", &[]),
     ("saga", &["lock_service"]),

@@ -10,12 +10,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use quorate::client::feed::{Comparison, Entry};
 use quorate::cluster::Digest;
 use quorate::{EntryMeta, Event, GroupId, Index, Position, Timestamp, codec};
 use tracing::info;
 
 use super::journal::Journal;
-use super::log::{Comparison, Entry};
 use super::state_directory::{OpenState, set_aside_others};
 use super::updates::AnyChange;
 use super::{Change, DamagedState, Error, ErrorKind, StateError, StateMachine, find_cause};

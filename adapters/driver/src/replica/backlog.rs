@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use quorate::client::feed::{Comparison, Entry};
 use quorate::{Index, Instant, Timestamp};
 
 use super::Error;
 use super::applier::{Applier, Done, Job, Outcome, Reader, Task, Value};
-use super::log::{Comparison, Entry};
 use super::request::{Executed, Waiter};
 use super::state_type::StateType;
 

@@ -9,13 +9,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_channel::oneshot;
+use quorate::client::feed::{Delivery, Entry};
 use quorate::cluster::{Configure, Identity};
 use quorate::replicated::{DetachedState, WallClock};
 use quorate::{ClusterId, GroupId, Index, Position, SnapshotId};
 use serde::{Deserialize, Serialize};
 
 use super::applier::Frozen;
-use super::log::{self, CommandLog, Delivery, Detached, Entry};
+use super::log::{self, CommandLog, Detached};
 use super::request::Request;
 use super::state_directory::OpenState;
 use super::{Error, ErrorKind, ReplicaHandle, ReplicaKind, ReplicaSettings, StateError, StateMachine};
@@ -165,7 +166,7 @@ fn restore_backup(
     let log: CommandLog = backup::from_snapshot(&log::settings(ANY_TIMEOUT, false), last, head)?;
 
     let old_ids = log.members().iter().map(|member| member.id);
-    let version = log.application().last.version;
+    let version = log.application().last_delivered().version;
     let clock = WallClock { now, written_at: Duration::from_secs(created) };
     let successor = cluster.successor(clock.index_after(last.index)?);
     let identity = backup::first_identity(old_ids, successor, &settings.address, 1, version);
@@ -190,7 +191,8 @@ fn recover_survivors<N: ReplicaKind>(settings: &Settings, directories: &[PathBuf
     let committed = survivors.known_commit(GroupId::default());
     let (group, (mut log, node, snapshot)) = survivors.groups.pop_first().ok_or("there is no log")?;
     let directory = state_directory(&settings.directory, (identity.cluster, identity.id));
-    let mut open = copy_state::<N::State>(&node, snapshot, log.application().last.index, &directory)?;
+    let mut open =
+        copy_state::<N::State>(&node, snapshot, log.application().last_delivered().index, &directory)?;
 
     let mut replayed = Ok(());
     node.apply_log(group, &mut log, |delivery| {
@@ -206,7 +208,7 @@ fn recover_survivors<N: ReplicaKind>(settings: &Settings, directories: &[PathBuf
     open.sync()?;
 
     let state = DetachedState::new(log, clock, drop)?;
-    let version = state.application().last.version;
+    let version = state.application().last_delivered().version;
     let identity = Identity { version: identity.version.max(version), ..identity };
     write_node(settings, identity, &state, open.body(true)?)
 }

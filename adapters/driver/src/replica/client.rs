@@ -6,14 +6,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use quorate::client::feed::{Encoded, owner_of};
 use quorate::client::{CommandId, CommandName, MAX_KEY_BYTES};
 use quorate::{Index, Rng};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::applier::downcast;
-use super::call::{Answer, Call, check_key, owner_of};
-use super::log::Encoded;
+use super::call::{Answer, Call, check_key};
+use super::log::encode_command;
 use super::parcel::Parcel;
 use super::port::Port;
 use super::request::Request;
@@ -66,7 +67,7 @@ impl<S: StateMachine> ClientHandle<S> {
     /// be decoded again](quorate::codec::round_trip). Or the application has [refused](super::Refusal) it. Or
     /// it took effect, and its reply [cannot be encoded](ErrorKind::Encoding) for a client.
     pub async fn command(&self, command: S::Command) -> Result<S::Reply, Error> {
-        Ok(self.execute(Encoded::new::<S>(&command)?).await?.0)
+        Ok(self.execute(encode_command::<S>(&command)?).await?.0)
     }
 
     /// As [`command`](Self::command), and also returns the index of its entry.
@@ -74,7 +75,7 @@ impl<S: StateMachine> ClientHandle<S> {
     /// # Errors
     /// As [`command`](Self::command).
     pub async fn command_with_index(&self, command: S::Command) -> Result<(S::Reply, Index), Error> {
-        self.execute(Encoded::new::<S>(&command)?).await
+        self.execute(encode_command::<S>(&command)?).await
     }
 
     /// As [`command`](Self::command), with an idempotency key of up to 128 bytes. A further command with this
@@ -93,7 +94,7 @@ impl<S: StateMachine> ClientHandle<S> {
         // `since` matters only for a command that is sent again. A node sends it once, and the session of a
         // client replaces this ID.
         let id = CommandId { since: Index::new(u64::MAX), name: CommandName::Key(key) };
-        let command = Encoded { id: Some(Box::new(id)), ..Encoded::new::<S>(&command)? };
+        let command = Encoded { id: Some(Box::new(id)), ..encode_command::<S>(&command)? };
         let (reply, _) = self.execute(command).await?;
 
         // A repetition gets the encoded reply from the journal. If that is an error, so is the first result.
@@ -110,7 +111,7 @@ impl<S: StateMachine> ClientHandle<S> {
     /// As [`command`](Self::command), or [`ErrorKind::LockLost`].
     pub async fn command_under(&self, guard: &LockGuard, command: S::Command) -> Result<S::Reply, Error> {
         let fence = Some(Box::new(guard.fence.clone()));
-        Ok(self.execute(Encoded { fence, ..Encoded::new::<S>(&command)? }).await?.0)
+        Ok(self.execute(Encoded { fence, ..encode_command::<S>(&command)? }).await?.0)
     }
 
     /// Runs a query after all commands that any node has answered before. This is linearizable.

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use quorate::Instant;
-
-use super::log::Comparison;
+use quorate::client::feed::Comparison;
 
 /// The time between two comparisons is at least this many times as long as one takes, up to a limit.
 const PAUSE_FACTOR: u32 = 1000;

@@ -12,13 +12,14 @@ use futures_channel::oneshot;
 use futures_util::future::{Either, select};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
+use quorate::client::feed::{Fence, LockCall};
 use quorate::lock_service::lease_holder::{self, Action, Input, LeaseHolder, Reason, Status};
 use quorate::lock_service::{Name, Reply, Ttl};
 use quorate::{ClusterId, EntryMeta, State};
 use serde::{Deserialize, Serialize};
 use tracing::info;
 
-use super::call::{Answer, Fence, LockCall};
+use super::call::Answer;
 use super::client::{Access, RETRY_DELAY};
 use super::{ClientHandle, Error, ErrorKind, StateMachine};
 use crate::sync::Monitor;

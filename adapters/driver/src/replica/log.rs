@@ -2,16 +2,10 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use quorate::client::{CommandId, Executions, Precedent};
-use quorate::codec::{BufferFull, Malformed, Sink, decode, encode};
-use quorate::lock_service::lease_holder::{Action, Input};
-use quorate::lock_service::{self, Command, LockOptions, LockTable, SessionId, Token, Wait};
+use quorate::client::feed::{Encoded, Feed, Operation};
 use quorate::replicated::{Request, Settings};
-use quorate::{Application, EntryMeta, Index, NodeId, Replicated, Timestamp, raft, space::Heap};
-use serde::{Deserialize, Serialize};
+use quorate::{NodeId, Replicated, raft, space::Heap};
 
-use super::call::{Fence, LockCall, LockName, MAX_NAME_BYTES, owner_of};
 use super::{Error, ErrorKind, MAX_COMMAND_BYTES, StateMachine};
 
 /// Maximum number of members. Each may have a successor at the same time.
@@ -27,22 +21,6 @@ const SESSIONS: usize = 64;
 /// Commands of one node that are in flight. Further ones wait.
 const IN_FLIGHT: usize = 4096;
 
-/// Guards and waiting requests of all nodes and clients together.
-const MAX_LOCK_SESSIONS: usize = 4096;
-
-/// The sessions that all clients together may have. The rest is reserved for the nodes.
-const MAX_CLIENT_SESSIONS: usize = MAX_LOCK_SESSIONS / 4 * 3;
-/// The application gets at least one of this many entries, so that a longer gap always means a restore.
-const MAX_WITHHELD_ENTRIES: u64 = 4096;
-
-type Locks = LockTable<
-    Heap,
-    MAX_LOCK_SESSIONS,
-    MAX_LOCK_SESSIONS,
-    MAX_LOCK_SESSIONS,
-    MAX_NAME_BYTES,
-    Box<LockOptions>,
->;
 pub(super) type Space = Heap<{ 2 * MAX_MEMBERS + 1 }, LOG_ENTRIES, CHUNK_BYTES, { 2 * IN_FLIGHT }>;
 
 /// The machine that a driver runs for a replica.
@@ -51,290 +29,23 @@ pub type CommandLog = Replicated<Feed, Space, SESSIONS, IN_FLIGHT>;
 #[cfg(feature = "backup")]
 pub(super) type Detached = quorate::replicated::DetachedState<Feed, Space, SESSIONS, IN_FLIGHT>;
 
-/// Stands in for the application: it decides what the entries mean for it, and passes them on as
-/// notifications.
-#[derive(Debug, Default)]
-pub struct Feed {
-    /// The last entry that was passed on.
-    pub(super) last: EntryMeta,
-    /// The value of `last` before the present entry.
-    previous: EntryMeta,
-    executions: Executions,
-    locks: Locks,
-    next: Option<Delivery>,
-}
-
-/// A command of the log.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[expect(private_interfaces, reason = "other crates cannot name this type")]
-pub enum Operation {
-    /// All replicas compute their digests.
-    Compare,
-    /// A command of the application.
-    Command(Encoded),
-    /// A call to the lock table.
-    Lock(Box<LockCall>),
-}
-
-/// What the log has done with an operation.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum Verdict {
-    /// The operation is passed on to the application.
-    Accepted,
-    /// The command was executed in this earlier entry.
-    Repeated(Index),
-    /// The key of the command belongs to another command.
-    Conflict,
-    /// The command is so old that the log cannot tell whether it was executed before, so it is not executed
-    /// now.
-    Unknown,
-    /// The lock that fences the command is not held.
-    LockLost,
-    /// The reply of the lock table.
-    Lock(lock_service::Reply),
-}
-
-/// A command of the application.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Encoded {
-    /// The first version that knows it.
-    pub(super) version: u8,
-    pub(super) bytes: Bytes,
-    /// `None` if it is sent only once.
-    pub(super) id: Option<Box<CommandId>>,
-    pub(super) fence: Option<Box<Fence>>,
-}
-
-/// The next step for the application.
-#[derive(Debug)]
-pub enum Delivery {
-    /// The next entry.
-    Entry(Entry),
-    /// A snapshot was loaded. A state that lacks this entry has to be replaced by its body.
-    Snapshot(EntryMeta),
-    /// The wait of a session for its lock has ended.
-    WaitEnded(SessionId, lock_service::Reply),
-}
-
-/// An entry for the application: migrations run, time passes, and then there may be a command.
-#[derive(Debug)]
-pub struct Entry {
-    pub(super) meta: EntryMeta,
-    /// The version that was active before.
-    pub(super) previous_version: u8,
-    pub(super) command: Option<Bytes>,
-    /// A client may repeat the command, so the journal keeps its reply.
-    pub(super) keeps_reply: bool,
-    /// Earlier entries whose replies need not be kept any more.
-    pub(super) forgotten: Vec<Index>,
-    pub(super) comparison: Option<Comparison>,
-}
-
-/// What a replica computes digests of, after an entry.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Comparison {
-    /// Its state, and its replies since the last comparison.
-    All,
-    /// Only those replies, because a later comparison is waiting, or the last one has just ended.
-    Replies,
-}
-
-impl Encoded {
-    pub(super) fn new<S: StateMachine>(command: &S::Command) -> Result<Self, Error> {
-        let version = S::version_of(command);
-        if version > S::VERSION {
-            let reason = format!("`version_of` is {version} for the command: raise `VERSION` to that");
-            return Err(Error::new(ErrorKind::Refused, reason));
-        }
-
-        // Rule replica.command.decodes: A command that no node could decode does not enter the log.
-        let bytes = super::encode("the command", command)?;
-        if bytes.len() > MAX_COMMAND_BYTES {
-            let size = bytes.len();
-            let reason =
-                format!("the command has {size} bytes: split it into parts of {MAX_COMMAND_BYTES} at most");
-            return Err(Error::new(ErrorKind::Refused, reason));
-        }
-        Ok(Self { version, bytes, id: None, fence: None })
-    }
-}
-
-impl Feed {
-    /// The locks of all guards, as of the last applied entry.
-    pub const fn locks(&self) -> &Locks {
-        &self.locks
+/// Encodes a command of the application for the log.
+pub(super) fn encode_command<S: StateMachine>(command: &S::Command) -> Result<Encoded, Error> {
+    let version = S::version_of(command);
+    if version > S::VERSION {
+        let reason = format!("`version_of` is {version} for the command: raise `VERSION` to that");
+        return Err(Error::new(ErrorKind::Refused, reason));
     }
 
-    fn admit(&mut self, command: &Encoded, entry: &mut Entry) -> Verdict {
-        // Rule replica.command.once: A command that a client repeats is not applied again.
-        match command.id.as_ref().map_or(Precedent::None, |id| self.executions.find(id, &command.bytes)) {
-            Precedent::None => {}
-            Precedent::Executed(index) => return Verdict::Repeated(index),
-            Precedent::Conflict => return Verdict::Conflict,
-            Precedent::Unknown => return Verdict::Unknown,
-        }
-
-        // Rule replica.fence: A command under a lock takes effect only while its holder has that grant.
-        if command.fence.as_ref().is_some_and(|fence| !self.is_held(fence.holder, &fence.name, fence.token)) {
-            return Verdict::LockLost;
-        }
-
-        if let Some(id) = &command.id {
-            entry.keeps_reply = true;
-            entry.forgotten = self.executions.record(id, &command.bytes, entry.meta.index);
-        }
-        entry.command = Some(command.bytes.clone());
-        Verdict::Accepted
+    // Rule replica.command.decodes: A command that no node could decode does not enter the log.
+    let bytes = super::encode("the command", command)?;
+    if bytes.len() > MAX_COMMAND_BYTES {
+        let size = bytes.len();
+        let reason =
+            format!("the command has {size} bytes: split it into parts of {MAX_COMMAND_BYTES} at most");
+        return Err(Error::new(ErrorKind::Refused, reason));
     }
-
-    fn is_held(&self, holder: u64, name: &LockName, token: Token) -> bool {
-        let mut grants = self.locks.holders(name).iter();
-        grants.any(|grant| grant.token == token && self.locks.client(grant.session) == Some(holder))
-    }
-
-    fn lock(&mut self, entry: EntryMeta, call: &LockCall) -> lock_service::Reply {
-        let is_own = |session| self.locks.client(session) == Some(call.holder);
-        // Rule replica.renewal.grant: A renewal proves the grant, and not only the session.
-        let has_grant = call.token.is_none_or(|token| self.is_held(call.holder, &call.name, token));
-
-        let command = match call.action {
-            // Rule replica.locks.share: One client cannot take the whole lock table.
-            Action::Open(..) if call.is_of_client && !self.has_share_for(call.holder) => {
-                return lock_service::Reply::Full(lock_service::Limit::Sessions);
-            }
-            Action::Open(_, ttl) => Command::Open { client: call.holder, ttl },
-            // Rule replica.locks.single: A session has one lock, so that a share of sessions bounds locks.
-            Action::Acquire(session) if self.has_other_lock(session, &call.name) => {
-                return lock_service::Reply::Full(lock_service::Limit::Locks);
-            }
-            Action::Acquire(session) if is_own(session) => Command::AcquireWith {
-                options: Box::new(LockOptions { max_holders: call.max_holders, ..LockOptions::default() }),
-                session,
-                name: call.name.clone(),
-                wait: call.timeout.map_or(Wait::No, |_| Wait::Unlimited),
-            },
-            Action::Renew(session) if is_own(session) && has_grant => Command::Renew { session },
-            Action::Close(session) if is_own(session) => Command::Close { session },
-            Action::Close(_) => return lock_service::Reply::Closed,
-            Action::Acquire(_) | Action::Renew(_) => return lock_service::Reply::SessionExpired,
-        };
-        Application::apply(&mut self.locks, entry, &command)
-    }
-
-    /// A client may open a session while more are free than it has. So it takes half of the free ones at
-    /// most (dynamic thresholds: Choudhury and Hahne, IEEE/ACM Transactions on Networking, 1998).
-    fn has_share_for(&self, holder: u64) -> bool {
-        let open = self.locks.totals().sessions as usize;
-        let free = MAX_CLIENT_SESSIONS.saturating_sub(open);
-        if free > open || self.locks.session(holder).is_some() {
-            return true;
-        }
-
-        let sessions = self.locks.leases(self.last.time).map(|(session, _)| session);
-        let holders = sessions.filter_map(|session| self.locks.client(session));
-        let own = holders.filter(|other| owner_of(*other) == owner_of(holder)).count();
-        free > own
-    }
-
-    fn has_other_lock(&self, session: SessionId, name: &LockName) -> bool {
-        let (holders, waiters) = self.locks.requests();
-        holders.iter().any(|holder| holder.session == session && holder.name != *name)
-            || waiters.iter().any(|waiter| waiter.session == session && waiter.name != *name)
-    }
-
-    /// Takes the present entry back, unless the application has had none for a long time. The entry of a lock
-    /// call would only cost the application a commit, and fill its backlog while it is slow.
-    fn withhold_entry(&mut self) {
-        let gap = self.last.index.get().saturating_sub(self.previous.index.get());
-        if gap < MAX_WITHHELD_ENTRIES {
-            self.last = self.previous;
-            self.next = None;
-        }
-    }
-}
-
-impl Application for Feed {
-    const CHECKS_SNAPSHOTS: bool = false;
-    /// The command of the application was checked when it was [encoded](Encoded::new).
-    const CHECKS_COMMANDS: bool = false;
-    const NOTIFIES_CLIENTS: bool = false;
-    /// Commands pass as bytes, so any version will do. The applier refuses one that its release lacks.
-    const VERSION: u8 = u8::MAX;
-
-    type Command = Operation;
-    type Reply = Verdict;
-    type Query = ();
-    type QueryReply = ();
-    type Notification = Delivery;
-
-    /// Begins the delivery of an entry. If the entry has an operation, `apply` completes or withholds it.
-    fn tick(&mut self, entry: EntryMeta) {
-        Application::tick(&mut self.locks, entry);
-
-        self.previous = self.last;
-        self.last = entry;
-        self.next = Some(Delivery::Entry(Entry {
-            meta: entry,
-            previous_version: self.previous.version,
-            command: None,
-            keeps_reply: false,
-            forgotten: Vec::new(),
-            comparison: None,
-        }));
-    }
-
-    fn apply(&mut self, meta: EntryMeta, operation: &Operation) -> Verdict {
-        let Some(Delivery::Entry(mut entry)) = self.next.take() else {
-            unreachable!("a tick precedes each command");
-        };
-
-        let verdict = match operation {
-            Operation::Compare => {
-                entry.comparison = Some(Comparison::All);
-                Verdict::Accepted
-            }
-            Operation::Command(command) => self.admit(command, &mut entry),
-            Operation::Lock(call) => Verdict::Lock(self.lock(meta, call)),
-        };
-        self.next = Some(Delivery::Entry(entry));
-
-        // Rule replica.locks.apart: Locks do not pass through the application.
-        if matches!(operation, Operation::Lock(_)) {
-            self.withhold_entry();
-        }
-        verdict
-    }
-
-    fn deadline(&self) -> Option<Timestamp> {
-        Application::deadline(&self.locks)
-    }
-
-    fn next_notification(&mut self) -> Option<Delivery> {
-        let wait_ended = |notification| match Input::from_notification(&notification)? {
-            (session, Input::Notified(reply)) => Some(Delivery::WaitEnded(session, reply)),
-            _ => None,
-        };
-        self.next
-            .take()
-            .or_else(|| std::iter::from_fn(|| self.locks.next_notification()).find_map(wait_ended))
-    }
-
-    fn query(&self, _: Timestamp, (): &()) {}
-
-    fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-        let EntryMeta { index, time, wall_time, version } = self.last;
-        encode(&(index, time, wall_time, version, &self.executions), sink)?;
-        self.locks.write_snapshot(sink)
-    }
-
-    fn load_snapshot(&mut self, mut bytes: &[u8]) -> Result<(), Malformed> {
-        let (index, time, wall_time, version) = decode(&mut bytes)?;
-        self.executions = decode(&mut bytes)?;
-        self.locks.load_snapshot(bytes)?;
-        self.last = EntryMeta { index, time, wall_time, version };
-        self.next = Some(Delivery::Snapshot(self.last));
-        Ok(())
-    }
+    Ok(Encoded { version, bytes, id: None, fence: None })
 }
 
 pub(super) const fn version_of(request: &Request<Feed>) -> u8 {
@@ -359,91 +70,4 @@ pub(super) fn settings(election_timeout: Duration, is_state_durable: bool) -> Se
 /// A checkpoint has the entries that are not applied yet, which may be all those in memory.
 pub(super) fn disk_options() -> quorate_disk::Options {
     crate::storage::DiskStorage::options_for(LOG_BYTES)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use quorate::WallTime;
-    use quorate::lock_service::{Reply, Ttl};
-
-    #[test]
-    fn command_and_head_have_their_golden_bytes() {
-        let mut feed = Feed::default();
-        let mut bytes = Vec::new();
-        let command = Encoded { version: 2, bytes: Bytes::from_static(b"abc"), id: None, fence: None };
-        let operation = Operation::Command(command);
-        encode(&operation, &mut bytes).expect("a vector is never full");
-        assert_eq!(bytes, b"\x01\x02\x03abc\x00\x00");
-
-        let wall_time = WallTime::from_unix(Duration::from_micros(9));
-        let entry =
-            EntryMeta { index: Index::new(300), time: Timestamp::from_micros(5), wall_time, version: 3 };
-        Application::tick(&mut feed, entry);
-        Application::apply(&mut feed, entry, &operation);
-        bytes.clear();
-        feed.write_snapshot(&mut bytes).expect("a vector is never full");
-        assert_eq!(bytes, [0xac, 0x02, 5, 9, 3, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0]);
-    }
-
-    /// Applies a call of a client for the lock "a", as the entry with this index and time.
-    fn call(feed: &mut Feed, at: u64, holder: u64, action: Action, token: Option<Token>) -> Reply {
-        let name = LockName::new("a").expect("it is short");
-        let max_holders = std::num::NonZeroU32::MIN;
-        let call = LockCall {
-            holder,
-            action,
-            name,
-            max_holders,
-            cluster: None,
-            token,
-            timeout: None,
-            is_of_client: true,
-        };
-        let operation = Operation::Lock(Box::new(call));
-
-        let entry = EntryMeta::new(Index::new(at), Timestamp::from_micros(at));
-        Application::tick(feed, entry);
-        let Verdict::Lock(reply) = Application::apply(feed, entry, &operation) else {
-            panic!("it is a lock call")
-        };
-        reply
-    }
-
-    fn open(feed: &mut Feed, at: u64, holder: u64) -> Option<SessionId> {
-        let ttl = Ttl::new(Duration::from_secs(10)).expect("it is valid");
-        match call(feed, at, holder, Action::Open(holder, ttl), None) {
-            Reply::Opened { session } => Some(session),
-            _ => None,
-        }
-    }
-
-    #[test]
-    fn session_without_its_grant_is_not_renewed() {
-        let mut feed = Feed::default();
-        let session = open(&mut feed, 1, 9).expect("there is capacity");
-        let token = Some(Token::new(3));
-        assert_eq!(call(&mut feed, 2, 9, Action::Renew(session), token), Reply::SessionExpired);
-
-        call(&mut feed, 3, 9, Action::Acquire(session), None);
-        assert_eq!(call(&mut feed, 4, 9, Action::Renew(session), token), Reply::Renewed);
-    }
-
-    #[test]
-    fn client_leaves_half_of_the_sessions_to_the_others() {
-        let mut feed = Feed::default();
-        let opened = (1..).take_while(|holder| open(&mut feed, *holder, *holder).is_some()).count();
-        assert_eq!(opened, MAX_CLIENT_SESSIONS / 2);
-        assert!(open(&mut feed, 9999, 1 << 32).is_some());
-    }
-
-    #[test]
-    fn application_gets_a_lock_call_only_after_a_long_gap() {
-        let mut feed = Feed::default();
-        let is_delivered = [1, MAX_WITHHELD_ENTRIES, MAX_WITHHELD_ENTRIES + 1].map(|at| {
-            open(&mut feed, at, at);
-            feed.next_notification().is_some()
-        });
-        assert_eq!(is_delivered, [false, true, false]);
-    }
 }

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate::client::feed::Encoded;
 use quorate::cluster::Operation;
 
 use super::applier::{Reader, Seen, Value, downcast};
-use super::log::Encoded;
 use super::request::{Executed, Request};
 use super::service::{Report, StateService};
 use super::updates::{Latest, Published};

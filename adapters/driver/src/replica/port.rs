@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use quorate::client::feed::LockCall;
 use quorate::{ClusterId, Index};
 
-use super::call::{Answer, Call, LockCall};
+use super::call::{Answer, Call};
 use super::client::unexpected_answer;
 use super::node_port::NodePort;
 use super::remote::{Remote, RemoteRequest};

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use quorate::client::feed::{Encoded, LockCall};
 use quorate::{ClusterId, Index, Instant};
 
 use super::Error;
 use super::applier::{Frozen, Reader, Value};
-use super::call::{Answer, LockCall};
-use super::log::Encoded;
+use super::call::Answer;
 use crate::node::Reply;
 
 /// The reply of the application to a command, and the index of the command's entry.

@@ -18,6 +18,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use quorate::client::feed::{Delivery, Entry};
 use quorate::cluster::{self, Cluster, DiskSpace, Fact};
 use quorate::codec::Malformed;
 use quorate::replicated;
@@ -29,7 +30,7 @@ use super::backlog::Backlog;
 use super::comparisons::Comparisons;
 use super::history::History;
 use super::lock_waits::LockWaits;
-use super::log::{CommandLog, Delivery, Entry};
+use super::log::CommandLog;
 use super::query::Handler;
 use super::request::Request;
 use super::state_type::StateType;

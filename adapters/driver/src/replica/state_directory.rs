@@ -5,6 +5,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use quorate::client::feed::Entry;
 use quorate::codec::decode_exact;
 use quorate::{EntryMeta, Event, Index, Timestamp};
 use quorate_disk::sync_directory;
@@ -12,7 +13,6 @@ use tracing::info;
 
 use super::applier::Seen;
 use super::journal::{Journal, Record};
-use super::log::Entry;
 use super::parcel::Parcel;
 use super::{DamagedState, Error, ErrorKind, Refusal, StateError, StateMachine};
 use crate::start::directory::{JOURNAL_FILE, PREVIOUS_STATE, is_state};

@@ -6,12 +6,13 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use quorate::client::feed::{Feed, Operation, Verdict};
 use quorate::cluster::{self, Cluster};
 use quorate::replicated::{self, Failure, Ticket};
 use quorate::{Index, Instant, Machine};
 
 use super::{Difference, PERIODS_PER_TIMEOUT, StateService};
-use crate::replica::log::{CommandLog, Feed, Operation, Verdict};
+use crate::replica::log::CommandLog;
 use crate::replica::request::{Request, Waiter};
 use crate::replica::{Error, ErrorKind};
 

@@ -6,6 +6,7 @@ use std::panic::catch_unwind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use quorate::client::feed::{Encoded, LockCall, Verdict};
 use quorate::client::{CommandName, MAX_KEY_BYTES};
 use quorate::lock_service::{self, lease_holder::Action};
 use quorate::{Index, Instant};
@@ -15,9 +16,8 @@ use super::clients::Tracker;
 use crate::node::Reply;
 use crate::node::reply::map;
 use crate::replica::applier::{Reader, Seen, Value, downcast};
-use crate::replica::call::{Answer, Call, LockCall, check_key};
+use crate::replica::call::{Answer, Call, check_key};
 use crate::replica::lock_waits::LockWait;
-use crate::replica::log::{Encoded, Verdict};
 use crate::replica::parcel::Parcel;
 use crate::replica::request::{Executed, Request, Waiter};
 use crate::replica::{Error, ErrorKind, MAX_COMMAND_BYTES};

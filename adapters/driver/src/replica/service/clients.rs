@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use quorate::Instant;
+use quorate::client::feed::owner_of;
 use quorate::client::{self, Heartbeat, MAX_REQUESTS, Refusal, Remedy, WINDOW_BYTES};
 use quorate::cluster::NodeState;
 use quorate::codec::{self, Malformed};
@@ -15,7 +16,7 @@ use quorate::codec::{self, Malformed};
 use super::{Phase, StateService};
 use crate::network::{ClientConnections, ConnectionId};
 use crate::node::{Caller, Reply, StopReason};
-use crate::replica::call::{Answer, Call, Response, owner_of};
+use crate::replica::call::{Answer, Call, Response};
 use crate::replica::{Error, ErrorKind};
 use crate::sync::lock;
 

@@ -4,6 +4,7 @@ use std::io::Read;
 use std::path::Path;
 
 use futures_channel::oneshot::Receiver;
+use quorate::client::feed::Entry;
 use quorate::{EntryMeta, Index, Instant, Timestamp};
 
 use super::{List, POISON, TIMEOUT};
@@ -12,7 +13,6 @@ use crate::node::Work;
 use crate::node::reply::map;
 use crate::replica::applier::{Done, Reader, Task, downcast};
 use crate::replica::backlog::Backlog;
-use crate::replica::log::Entry;
 use crate::replica::request::{Executed, Waiter};
 use crate::replica::state_type::StateType;
 use crate::replica::{DamagedState, Error, StateError, StateMachine, StateWriter, encode};

@@ -1,0 +1,376 @@
+//! Decides which commands of the log take effect, for a host that runs its application on another thread.
+//!
+//! **Guarantees.** All nodes pass the same entries on to their applications. A command that a client repeats
+//! is passed on once. A command under a lock is passed on only while its holder has that grant (fencing).
+//! Locks never wait for the application.
+//!
+//! **Assumes.** The host applies each [`Delivery`] in order, and keeps the replies that an [`Entry`] asks
+//! for.
+//!
+//! ```text
+//!  log --Operation--> Feed: Executions, lock table --Delivery--> the application
+//!                       |
+//!                       +--Verdict--> the node that has proposed the operation
+//! ```
+//!
+//! **Leaves out** the meaning of the commands, which pass as bytes. So one compiled log serves all
+//! applications.
+
+mod operation;
+
+pub use operation::{Encoded, Fence, LockCall, LockName, MAX_NAME_BYTES, Operation, Verdict, owner_of};
+
+use alloc::boxed::Box;
+use alloc::vec::Vec;
+
+use bytes::Bytes;
+
+use super::{Executions, Precedent};
+use crate::codec::{BufferFull, Malformed, Sink, decode, encode};
+use crate::lock_service::lease_holder::{Action, Input};
+use crate::lock_service::{self, Command, LockOptions, LockTable, SessionId, Token, Wait};
+use crate::space::Heap;
+use crate::{Application, EntryMeta, Index, Timestamp};
+
+/// Guards and waiting requests of all nodes and clients together.
+const MAX_LOCK_SESSIONS: usize = 4096;
+
+/// The sessions that all clients together may have. The rest is reserved for the nodes.
+const MAX_CLIENT_SESSIONS: usize = MAX_LOCK_SESSIONS / 4 * 3;
+/// The application gets at least one of this many entries, so that a longer gap always means a restore.
+const MAX_WITHHELD_ENTRIES: u64 = 4096;
+
+type Locks = LockTable<
+    Heap,
+    MAX_LOCK_SESSIONS,
+    MAX_LOCK_SESSIONS,
+    MAX_LOCK_SESSIONS,
+    MAX_NAME_BYTES,
+    Box<LockOptions>,
+>;
+
+/// The [`Application`] in the log of a host that runs the user's application elsewhere. Its notifications
+/// are the entries that the host has to apply.
+#[derive(Debug, Default)]
+pub struct Feed {
+    /// The last entry that was passed on.
+    last: EntryMeta,
+    /// The value of `last` before the present entry.
+    previous: EntryMeta,
+    executions: Executions,
+    locks: Locks,
+    next: Option<Delivery>,
+}
+
+/// The next step for the application.
+#[derive(Debug)]
+pub enum Delivery {
+    /// The next entry.
+    Entry(Entry),
+    /// A snapshot was loaded. A state that lacks this entry has to be replaced by its body.
+    Snapshot(EntryMeta),
+    /// The wait of a session for its lock has ended.
+    WaitEnded(SessionId, lock_service::Reply),
+}
+
+/// An entry for the application: migrations run, time passes, and then there may be a command.
+#[derive(Debug)]
+pub struct Entry {
+    /// The position, time and active version of the entry.
+    pub meta: EntryMeta,
+    /// The version that was active before.
+    pub previous_version: u8,
+    /// `None` if the entry has no command, or its command must not take effect.
+    pub command: Option<Bytes>,
+    /// A client may repeat the command, so the host has to keep its reply.
+    pub keeps_reply: bool,
+    /// Earlier entries whose replies need not be kept any more.
+    pub forgotten: Vec<Index>,
+    /// The digests that the host computes after the entry.
+    pub comparison: Option<Comparison>,
+}
+
+/// What a replica computes digests of, after an entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Comparison {
+    /// Its state, and its replies since the last comparison.
+    All,
+    /// Only those replies, because a later comparison is waiting, or the last one has just ended.
+    Replies,
+}
+
+impl Feed {
+    /// The last entry that was passed on to the application.
+    #[must_use]
+    pub const fn last_delivered(&self) -> EntryMeta {
+        self.last
+    }
+
+    /// The locks of all guards, as of the last applied entry.
+    #[must_use]
+    pub const fn locks(&self) -> &Locks {
+        &self.locks
+    }
+
+    /// The present entry, without its operation.
+    const fn bare_entry(&self) -> Entry {
+        Entry {
+            meta: self.last,
+            previous_version: self.previous.version,
+            command: None,
+            keeps_reply: false,
+            forgotten: Vec::new(),
+            comparison: None,
+        }
+    }
+
+    fn admit(&mut self, command: &Encoded, entry: &mut Entry) -> Verdict {
+        // Rule replica.command.once: A command that a client repeats is not applied again.
+        match command.id.as_ref().map_or(Precedent::None, |id| self.executions.find(id, &command.bytes)) {
+            Precedent::None => {}
+            Precedent::Executed(index) => return Verdict::Repeated(index),
+            Precedent::Conflict => return Verdict::Conflict,
+            Precedent::Unknown => return Verdict::Unknown,
+        }
+
+        // Rule replica.fence: A command under a lock takes effect only while its holder has that grant.
+        if command.fence.as_ref().is_some_and(|fence| !self.is_held(fence.holder, &fence.name, fence.token)) {
+            return Verdict::LockLost;
+        }
+
+        if let Some(id) = &command.id {
+            entry.keeps_reply = true;
+            entry.forgotten = self.executions.record(id, &command.bytes, entry.meta.index);
+        }
+        entry.command = Some(command.bytes.clone());
+        Verdict::Accepted
+    }
+
+    fn is_held(&self, holder: u64, name: &LockName, token: Token) -> bool {
+        let mut grants = self.locks.holders(name).iter();
+        grants.any(|grant| grant.token == token && self.locks.client(grant.session) == Some(holder))
+    }
+
+    fn lock(&mut self, entry: EntryMeta, call: &LockCall) -> lock_service::Reply {
+        let is_own = |session| self.locks.client(session) == Some(call.holder);
+        // Rule replica.renewal.grant: A renewal proves the grant, and not only the session.
+        let has_grant = call.token.is_none_or(|token| self.is_held(call.holder, &call.name, token));
+
+        let command = match call.action {
+            // Rule replica.locks.share: One client cannot take the whole lock table.
+            Action::Open(..) if call.is_of_client && !self.has_share_for(call.holder) => {
+                return lock_service::Reply::Full(lock_service::Limit::Sessions);
+            }
+            Action::Open(_, ttl) => Command::Open { client: call.holder, ttl },
+            // Rule replica.locks.single: A session has one lock, so that a share of sessions bounds locks.
+            Action::Acquire(session) if self.has_other_lock(session, &call.name) => {
+                return lock_service::Reply::Full(lock_service::Limit::Locks);
+            }
+            Action::Acquire(session) if is_own(session) => Command::AcquireWith {
+                options: Box::new(LockOptions { max_holders: call.max_holders, ..LockOptions::default() }),
+                session,
+                name: call.name.clone(),
+                wait: call.timeout.map_or(Wait::No, |_| Wait::Unlimited),
+            },
+            Action::Renew(session) if is_own(session) && has_grant => Command::Renew { session },
+            Action::Close(session) if is_own(session) => Command::Close { session },
+            Action::Close(_) => return lock_service::Reply::Closed,
+            Action::Acquire(_) | Action::Renew(_) => return lock_service::Reply::SessionExpired,
+        };
+        Application::apply(&mut self.locks, entry, &command)
+    }
+
+    /// A client may open a session while more are free than it has. So it takes half of the free ones at
+    /// most (dynamic thresholds: Choudhury and Hahne, IEEE/ACM Transactions on Networking, 1998).
+    fn has_share_for(&self, holder: u64) -> bool {
+        let open = self.locks.totals().sessions as usize;
+        let free = MAX_CLIENT_SESSIONS.saturating_sub(open);
+        if free > open || self.locks.session(holder).is_some() {
+            return true;
+        }
+
+        let sessions = self.locks.leases(self.last.time).map(|(session, _)| session);
+        let holders = sessions.filter_map(|session| self.locks.client(session));
+        let own = holders.filter(|other| owner_of(*other) == owner_of(holder)).count();
+        free > own
+    }
+
+    fn has_other_lock(&self, session: SessionId, name: &LockName) -> bool {
+        let (holders, waiters) = self.locks.requests();
+        holders.iter().any(|holder| holder.session == session && holder.name != *name)
+            || waiters.iter().any(|waiter| waiter.session == session && waiter.name != *name)
+    }
+
+    /// Takes the present entry back, unless the application has had none for a long time. The entry of a lock
+    /// call would only cost the application a commit, and fill its backlog while it is slow.
+    fn withhold_entry(&mut self) {
+        let gap = self.last.index.get().saturating_sub(self.previous.index.get());
+        if gap < MAX_WITHHELD_ENTRIES {
+            self.last = self.previous;
+            self.next = None;
+        }
+    }
+}
+
+impl Application for Feed {
+    const CHECKS_SNAPSHOTS: bool = false;
+    /// The host has checked the command of the application when it encoded it.
+    const CHECKS_COMMANDS: bool = false;
+    const NOTIFIES_CLIENTS: bool = false;
+    /// Commands pass as bytes, so any version will do. The host refuses one that its release lacks.
+    const VERSION: u8 = u8::MAX;
+
+    type Command = Operation;
+    type Reply = Verdict;
+    type Query = ();
+    type QueryReply = ();
+    type Notification = Delivery;
+
+    /// Begins the delivery of an entry. If the entry has an operation, `apply` completes or withholds it.
+    fn tick(&mut self, entry: EntryMeta) {
+        Application::tick(&mut self.locks, entry);
+
+        self.previous = self.last;
+        self.last = entry;
+        self.next = Some(Delivery::Entry(self.bare_entry()));
+    }
+
+    fn apply(&mut self, meta: EntryMeta, operation: &Operation) -> Verdict {
+        let mut entry = self.bare_entry();
+        let verdict = match operation {
+            Operation::Compare => {
+                entry.comparison = Some(Comparison::All);
+                Verdict::Accepted
+            }
+            Operation::Command(command) => self.admit(command, &mut entry),
+            Operation::Lock(call) => Verdict::Lock(self.lock(meta, call)),
+        };
+        self.next = Some(Delivery::Entry(entry));
+
+        // Rule replica.locks.apart: Locks do not pass through the application.
+        if matches!(operation, Operation::Lock(_)) {
+            self.withhold_entry();
+        }
+        verdict
+    }
+
+    fn deadline(&self) -> Option<Timestamp> {
+        Application::deadline(&self.locks)
+    }
+
+    fn next_notification(&mut self) -> Option<Delivery> {
+        let wait_ended = |notification| match Input::from_notification(&notification)? {
+            (session, Input::Notified(reply)) => Some(Delivery::WaitEnded(session, reply)),
+            _ => None,
+        };
+        self.next
+            .take()
+            .or_else(|| core::iter::from_fn(|| self.locks.next_notification()).find_map(wait_ended))
+    }
+
+    fn query(&self, _: Timestamp, (): &()) {}
+
+    fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+        let EntryMeta { index, time, wall_time, version } = self.last;
+        encode(&(index, time, wall_time, version, &self.executions), sink)?;
+        self.locks.write_snapshot(sink)
+    }
+
+    fn load_snapshot(&mut self, mut bytes: &[u8]) -> Result<(), Malformed> {
+        let (index, time, wall_time, version) = decode(&mut bytes)?;
+        self.executions = decode(&mut bytes)?;
+        self.locks.load_snapshot(bytes)?;
+        self.last = EntryMeta { index, time, wall_time, version };
+        self.next = Some(Delivery::Snapshot(self.last));
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use core::time::Duration;
+
+    use super::*;
+    use crate::WallTime;
+    use crate::lock_service::{Reply, Ttl};
+
+    #[test]
+    fn command_and_head_have_their_golden_bytes() {
+        let mut feed = Feed::default();
+        let mut bytes = Vec::new();
+        let command = Encoded { version: 2, bytes: Bytes::from_static(b"abc"), id: None, fence: None };
+        let operation = Operation::Command(command);
+        encode(&operation, &mut bytes).expect("a vector is never full");
+        assert_eq!(bytes, b"\x01\x02\x03abc\x00\x00");
+
+        let wall_time = WallTime::from_unix(Duration::from_micros(9));
+        let entry =
+            EntryMeta { index: Index::new(300), time: Timestamp::from_micros(5), wall_time, version: 3 };
+        Application::tick(&mut feed, entry);
+        Application::apply(&mut feed, entry, &operation);
+        bytes.clear();
+        feed.write_snapshot(&mut bytes).expect("a vector is never full");
+        assert_eq!(bytes, [0xac, 0x02, 5, 9, 3, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0]);
+    }
+
+    /// Applies a call of a client for the lock "a", as the entry with this index and time.
+    fn call(feed: &mut Feed, at: u64, holder: u64, action: Action, token: Option<Token>) -> Reply {
+        let name = LockName::new("a").expect("it is short");
+        let max_holders = core::num::NonZeroU32::MIN;
+        let call = LockCall {
+            holder,
+            action,
+            name,
+            max_holders,
+            cluster: None,
+            token,
+            timeout: None,
+            is_of_client: true,
+        };
+        let operation = Operation::Lock(Box::new(call));
+
+        let entry = EntryMeta::new(Index::new(at), Timestamp::from_micros(at));
+        Application::tick(feed, entry);
+        let Verdict::Lock(reply) = Application::apply(feed, entry, &operation) else {
+            panic!("it is a lock call")
+        };
+        reply
+    }
+
+    fn open(feed: &mut Feed, at: u64, holder: u64) -> Option<SessionId> {
+        let ttl = Ttl::new(Duration::from_secs(10)).expect("it is valid");
+        match call(feed, at, holder, Action::Open(holder, ttl), None) {
+            Reply::Opened { session } => Some(session),
+            _ => None,
+        }
+    }
+
+    #[test]
+    fn session_without_its_grant_is_not_renewed() {
+        let mut feed = Feed::default();
+        let session = open(&mut feed, 1, 9).expect("there is capacity");
+        let token = Some(Token::new(3));
+        assert_eq!(call(&mut feed, 2, 9, Action::Renew(session), token), Reply::SessionExpired);
+
+        call(&mut feed, 3, 9, Action::Acquire(session), None);
+        assert_eq!(call(&mut feed, 4, 9, Action::Renew(session), token), Reply::Renewed);
+    }
+
+    #[test]
+    fn client_leaves_half_of_the_sessions_to_the_others() {
+        let mut feed = Feed::default();
+        let opened = (1..).take_while(|holder| open(&mut feed, *holder, *holder).is_some()).count();
+        assert_eq!(opened, MAX_CLIENT_SESSIONS / 2);
+        assert!(open(&mut feed, 9999, 1 << 32).is_some());
+    }
+
+    #[test]
+    fn application_gets_a_lock_call_only_after_a_long_gap() {
+        let mut feed = Feed::default();
+        let is_delivered = [1, MAX_WITHHELD_ENTRIES, MAX_WITHHELD_ENTRIES + 1].map(|at| {
+            open(&mut feed, at, at);
+            feed.next_notification().is_some()
+        });
+        assert_eq!(is_delivered, [false, true, false]);
+    }
+}

@@ -1,0 +1,109 @@
+//! The commands that a [`Feed`](super::Feed) finds in the log, and its replies.
+
+use alloc::boxed::Box;
+use core::num::NonZeroU32;
+use core::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::client::CommandId;
+use crate::lock_service::lease_holder::Action;
+use crate::lock_service::{self, Name, Token};
+use crate::{ClusterId, Index};
+
+/// The longest name of a lock, in bytes.
+pub const MAX_NAME_BYTES: usize = 128;
+
+/// The name of a lock beside the application.
+pub type LockName = Name<MAX_NAME_BYTES>;
+
+/// A command of the log.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Operation {
+    /// All replicas compute their digests.
+    Compare,
+    /// A command of the application.
+    Command(Encoded),
+    /// A call to the lock table.
+    Lock(Box<LockCall>),
+}
+
+/// What the log has done with an operation.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Verdict {
+    /// The operation is passed on to the application.
+    Accepted,
+    /// The command was executed in this earlier entry.
+    Repeated(Index),
+    /// The key of the command belongs to another command.
+    Conflict,
+    /// The command is so old that the log cannot tell whether it was executed before, so it is not executed
+    /// now.
+    Unknown,
+    /// The lock that fences the command is not held.
+    LockLost,
+    /// The reply of the lock table.
+    Lock(lock_service::Reply),
+}
+
+/// A command of the application.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Encoded {
+    /// The first version of the application that knows the command.
+    pub version: u8,
+    /// The command in postcard's encoding.
+    pub bytes: Bytes,
+    /// Identifies the repetitions of the command. `None` if it is sent only once.
+    pub id: Option<Box<CommandId>>,
+    /// The grant without which the command must not take effect.
+    pub fence: Option<Box<Fence>>,
+}
+
+/// A call of a lease holder.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct LockCall {
+    /// The random number of the holder, which names its [owner](owner_of). Nobody else can use its session.
+    pub holder: u64,
+    /// The next step of the holder's [`LeaseHolder`](crate::lock_service::lease_holder::LeaseHolder).
+    pub action: Action,
+    /// The lock that the holder has or wants.
+    pub name: LockName,
+    /// 1 for a mutex, and more for a semaphore.
+    pub max_holders: NonZeroU32,
+    /// The cluster that has opened the session, once the holder knows it.
+    pub cluster: Option<ClusterId>,
+    /// The fencing token of the grant, once the holder has one.
+    pub token: Option<Token>,
+    /// The time for which the node may withhold the reply while the holder waits. `None` if it does not wait.
+    pub timeout: Option<Duration>,
+    /// The call came over the connection of a client. The node that receives the call sets this.
+    pub is_of_client: bool,
+}
+
+/// A grant that has to last until a command is applied.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Fence {
+    /// The cluster that has made the grant.
+    pub cluster: ClusterId,
+    /// The [holder](LockCall::holder) that has the grant.
+    pub holder: u64,
+    /// The lock that was granted.
+    pub name: LockName,
+    /// The fencing token of the grant.
+    pub token: Token,
+}
+
+impl LockCall {
+    /// The cluster whose session the call relies on. Any cluster may close a session that it has inherited.
+    #[must_use]
+    pub fn granting_cluster(&self) -> Option<ClusterId> {
+        self.cluster.filter(|_| !matches!(self.action, Action::Close(_)))
+    }
+}
+
+/// The client or node that has a holder. The holders of one owner differ in their lower half.
+#[must_use]
+pub const fn owner_of(holder: u64) -> u32 {
+    (holder >> 32) as u32
+}
