@@ -97,7 +97,7 @@ pub use output::{Event, ReadTicket};
 pub use progress::FollowerStatus;
 pub use record::Record;
 pub use request::{Reason, Refusal, Request, Ticket};
-pub use retention::AbandonedFill;
+pub use retention::AbandonedCatchUp;
 pub use role::{Role, Status};
 
 use crate::durable::{Epoch, Gated, Ledger};

@@ -292,7 +292,7 @@ def sqlite(scope):
         writes, slowest = writes + 1, max(slowest, time.monotonic() - sent)
         assert sent - began < 2 * TIMEOUT, "the new node is not ready"
     running[3].ready()
-    filled, elections = time.monotonic() - began, int(term().split()[1]) - int(first_term.split()[1])
+    caught_up, elections = time.monotonic() - began, int(term().split()[1]) - int(first_term.split()[1])
     peaks += [node.peak_megabytes() for node in running]
     restarts.append(restart(3))
     equal(running[3].insist("SELECT count(*) FROM small"), f"Ok([[Integer({writes})]])")
@@ -303,7 +303,7 @@ def sqlite(scope):
         )
         equal(running[3].insist(count), f"Ok([[Integer({min(100, rows - first)})]])")
     figures = (
-        f"{scope.megabytes} MiB: restarts {max(restarts):.1f} s, filled in {filled:.0f} s "
+        f"{scope.megabytes} MiB: restarts {max(restarts):.1f} s, caught up in {caught_up:.0f} s "
         f"beside {writes} writes "
         f"of up to {slowest:.2f} s, {elections} elections, {max(peaks)} MiB of memory"
     )

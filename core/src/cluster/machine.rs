@@ -237,7 +237,7 @@ impl<M: DurableMachine> Cluster<M> {
             Fact::DiskSpace(space) => {
                 let has_catch_up = || {
                     let Some(groups) = machine.as_groups() else { return false };
-                    groups.statuses().iter().any(|group| group.is_filling)
+                    groups.statuses().iter().any(|group| group.is_follower_catching_up)
                 };
                 let (state, should_free_storage) = space.assess(member.node.disk, has_catch_up);
 

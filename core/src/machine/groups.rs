@@ -104,7 +104,7 @@ pub struct GroupStatus {
     /// The state is lost or wrong, and this node waits for a copy.
     pub lacks_state: bool,
     /// This node leads, and keeps its log on the disk for a follower that gets a copy of the state.
-    pub is_filling: bool,
+    pub is_follower_catching_up: bool,
     /// The reason why this node cannot commit in the group, as far as it knows.
     pub stall: Option<Stall>,
     /// The current election timeout.

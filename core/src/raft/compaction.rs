@@ -115,8 +115,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         let is_member = |peer: usize| self.members.get(peer).is_some_and(|member| member.role.is_member());
         let needs_next_snapshot = |peer: usize| {
             let Some(progress) = leader.progress.get(peer) else { return false };
-            // Rule raft.fill.copy: A log on the disk retains the snapshot that a follower is receiving, so
-            // that follower needs no other.
+            // Rule raft.catch-up.copy: A log on the disk retains the snapshot that a follower is receiving,
+            // so that follower needs no other.
             let has_snapshot = self.is_log_on_disk() && progress.transfer::<S>().is_some();
             !progress.has_lost_entries
                 && !has_snapshot

@@ -122,7 +122,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         if let RoleState::Leader(leader) = &mut self.state {
             // A quiescent group counts no timeouts, so it would retain the entries for an absent node
             // forever.
-            // Rule quiesce.fill: A leader that quiesces gives up all catch-ups.
+            // Rule quiesce.catch-up: A leader that quiesces gives up all catch-ups.
             for progress in leader.progress.iter_mut() {
                 progress.catch_up.give_up();
             }

@@ -43,7 +43,7 @@ pub(super) struct Retention<S: Space> {
     lacks_space: bool,
     evicted_at: Instant,
     /// Abandoned catch-ups that are not reported yet.
-    abandoned: S::PeerList<AbandonedFill>,
+    abandoned: S::PeerList<AbandonedCatchUp>,
 }
 
 impl<S: Space> Retention<S> {
@@ -55,7 +55,7 @@ impl<S: Space> Retention<S> {
 /// A leader has abandoned a follower's catch-up, and removed entries that the follower needed after its
 /// snapshot. The follower gets a new snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AbandonedFill {
+pub struct AbandonedCatchUp {
     /// The follower whose transfer begins again.
     pub node: NodeId,
     /// The size of the entries that the follower lacked.
@@ -64,7 +64,7 @@ pub struct AbandonedFill {
     pub limit_bytes: u64,
 }
 
-impl fmt::Display for AbandonedFill {
+impl fmt::Display for AbandonedCatchUp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { node, missing_bytes, limit_bytes } = *self;
         write!(
@@ -109,7 +109,8 @@ impl CatchUp {
     }
 
     pub(super) fn on_timeout(&mut self) {
-        // Rule raft.fill.timeout: A catch-up without progress ends, even if the follower answers heartbeats.
+        // Rule raft.catch-up.timeout: A catch-up without progress ends, even if the follower answers
+        // heartbeats.
         if self.is_active() {
             self.0 -= 1;
         }
@@ -275,7 +276,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
 
         let mut transfers = self.followers().filter_map(|follower| follower.snapshot);
-        // Rule raft.fill.checkpoint: No full checkpoint replaces entries or a snapshot that a follower needs.
+        // Rule raft.catch-up.checkpoint: No full checkpoint replaces entries or a snapshot that a follower
+        // needs.
         let is_unneeded =
             self.log.spans().len() <= 1 && transfers.all(|(snapshot, _)| Some(snapshot) == self.snapshot);
         is_unneeded && self.log.size_bytes() <= self.config.record_bytes as u64
@@ -310,11 +312,11 @@ impl<C: Command, S: Space> Raft<C, S> {
             let is_catching_up =
                 progress.catch_up.is_active() && after >= self.log.start() && member.role.is_member();
             // One slow follower must not fill the leader's disk.
-            // Rule raft.fill.limit: A leader retains no more than the limit for a follower, and nothing on a
-            // full disk.
+            // Rule raft.catch-up.limit: A leader retains no more than the limit for a follower, and nothing
+            // on a full disk.
             let is_within_limit = missing_bytes <= limit_bytes && !retention.lacks_space;
             // A transfer that takes longer than the interval between snapshots would otherwise never end.
-            // Rule raft.fill.kept: A leader retains the snapshot and the entries for a catch-up.
+            // Rule raft.catch-up.kept: A leader retains the snapshot and the entries for a catch-up.
             if is_catching_up && is_within_limit {
                 needed_after = needed_after.min(after);
                 continue;
@@ -322,11 +324,11 @@ impl<C: Command, S: Space> Raft<C, S> {
 
             if is_catching_up && after < compacted {
                 // The list has space for one report per peer. Further ones are dropped.
-                let report = AbandonedFill { node: member.id, missing_bytes, limit_bytes };
+                let report = AbandonedCatchUp { node: member.id, missing_bytes, limit_bytes };
                 let _ = retention.abandoned.push(report);
                 progress.catch_up.give_up();
             }
-            // Rule raft.fill.ended: No transfer continues with a snapshot that the store deletes.
+            // Rule raft.catch-up.ended: No transfer continues with a snapshot that the store deletes.
             if progress.transfer::<S>().is_some_and(|(snapshot, _)| Some(snapshot) != self.snapshot) {
                 progress.end_transfer();
                 self.peers_due.insert(peer);
@@ -338,7 +340,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// The end of the oldest snapshot that this node needs.
     pub(super) fn oldest_snapshot(&self) -> Index {
         let sent = self.followers().filter_map(|follower| follower.snapshot);
-        // Rule raft.fill.snapshot: A checkpoint retains the snapshots that are being sent.
+        // Rule raft.catch-up.snapshot: A checkpoint retains the snapshots that are being sent.
         sent.fold(self.compacted().index, |oldest, (snapshot, _)| oldest.min(snapshot.last_included.index))
     }
 
@@ -354,13 +356,13 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     /// Returns true if a follower of this node is catching up. With `only_with_snapshot`, a follower that
     /// only lacks the entries after its snapshot does not count.
-    pub(crate) fn is_filling(&self, only_with_snapshot: bool) -> bool {
+    pub(crate) fn is_follower_catching_up(&self, only_with_snapshot: bool) -> bool {
         let RoleState::Leader(leader) = &self.state else { return false };
         let mut catching_up = leader.progress.iter().filter(|progress| progress.catch_up.is_active());
         catching_up.any(|progress| !only_with_snapshot || progress.awaits_chunks::<S>())
     }
 
-    pub(crate) fn take_abandoned_fill(&mut self) -> Option<AbandonedFill> {
+    pub(crate) fn take_abandoned_catch_up(&mut self) -> Option<AbandonedCatchUp> {
         self.retention.get_mut()?.abandoned.remove(0)
     }
 

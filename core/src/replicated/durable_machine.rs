@@ -202,7 +202,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
         let is_checkpoint_cheap = self.raft.release_disk(now);
         if !is_checkpoint_cheap {
             // A snapshot frees the log instead. If a follower is catching up, the log is freed afterwards.
-            if self.can_compact() && !self.raft.is_filling(false) && !self.is_state_doubted() {
+            if self.can_compact() && !self.raft.is_follower_catching_up(false) && !self.is_state_doubted() {
                 self.is_snapshot_requested = true;
             }
             return;
@@ -296,7 +296,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             | Event::LoadSnapshot { .. }
             | Event::ReadSnapshot { .. }
             | Event::ReadEntries { .. }
-            | Event::FillAbandoned(_)) => Err(other),
+            | Event::CatchUpAbandoned(_)) => Err(other),
         }
     }
 
@@ -305,7 +305,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
     }
 
     fn problem<'e>(event: &'e Self::Event<'_>) -> Option<&'e dyn Display> {
-        if let Event::FillAbandoned(abandoned) = event
+        if let Event::CatchUpAbandoned(abandoned) = event
             && S::IS_ON_HEAP
         {
             return Some(abandoned);
@@ -349,7 +349,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             }
             Event::RequestCompleted { .. }
             | Event::ReadEntries { .. }
-            | Event::FillAbandoned(_)
+            | Event::CatchUpAbandoned(_)
             | Event::Notification(_)
             | Event::SnapshotLoaded { .. }
             | Event::SnapshotRefused(_)

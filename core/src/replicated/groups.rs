@@ -44,7 +44,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             has_successor: self.has_successor(),
             has_diverged: self.has_diverged(),
             lacks_state: self.raft.lacks_state(),
-            is_filling: self.raft.is_filling(false),
+            is_follower_catching_up: self.raft.is_follower_catching_up(false),
             stall: self.stall().or(is_unproven_leader.then_some(Stall::NoQuorum)),
             election_timeout: self.election_timeout(),
         }

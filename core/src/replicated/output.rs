@@ -8,7 +8,7 @@ use super::{
 use crate::application::Application;
 use crate::batch::Batch;
 use crate::raft::output::{EventPlan, RaftPlan};
-use crate::raft::{self, AbandonedFill, Status};
+use crate::raft::{self, AbandonedCatchUp, Status};
 use crate::space::{Profile, Standard, Window};
 use crate::{Index, NodeId, Output, OutputOf, Position, SnapshotId, Space, SplitPoll};
 use core::fmt;
@@ -90,7 +90,7 @@ pub enum Event<'a, A: Application, S: Space, const SESSIONS: usize, const REPLIE
         first: Index,
     },
     /// The catch-up of a follower was abandoned, and has to restart with a new snapshot.
-    FillAbandoned(AbandonedFill),
+    CatchUpAbandoned(AbandonedCatchUp),
 }
 
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> fmt::Debug
@@ -111,7 +111,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> fmt:
                 write!(f, "ReadSnapshot({to}, {snapshot:?}, {offset}, {len})")
             }
             Self::ReadEntries { first } => write!(f, "ReadEntries({first})"),
-            Self::FillAbandoned(abandoned) => write!(f, "{abandoned:?}"),
+            Self::CatchUpAbandoned(abandoned) => write!(f, "{abandoned:?}"),
         }
     }
 }
@@ -128,7 +128,7 @@ pub enum ReplicatedPlan<A: Application> {
     SnapshotRefused(RefusedSnapshot),
     WriteSnapshot,
     ReadEntries(Index),
-    FillAbandoned(AbandonedFill),
+    CatchUpAbandoned(AbandonedCatchUp),
 }
 
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> SplitPoll
@@ -209,7 +209,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Spli
             ReplicatedPlan::ReadEntries(first) if S::IS_ON_HEAP => {
                 Output::Event(Event::ReadEntries { first })
             }
-            ReplicatedPlan::FillAbandoned(fill) if S::IS_ON_HEAP => Output::Event(Event::FillAbandoned(fill)),
+            ReplicatedPlan::CatchUpAbandoned(abandoned) if S::IS_ON_HEAP => {
+                Output::Event(Event::CatchUpAbandoned(abandoned))
+            }
             // Only the first of these occurs here. The others belong to features that the profile lacks, and
             // are never planned. They share this arm so that firmware has no code for them.
             ReplicatedPlan::SnapshotLoaded
@@ -217,7 +219,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Spli
             | ReplicatedPlan::Flush { .. }
             | ReplicatedPlan::FlushReply { .. }
             | ReplicatedPlan::ReadEntries(_)
-            | ReplicatedPlan::FillAbandoned(_) => {
+            | ReplicatedPlan::CatchUpAbandoned(_) => {
                 Output::Event(Event::SnapshotLoaded { last_included: self.applied })
             }
             ReplicatedPlan::SnapshotRefused(refused) => Output::Event(Event::SnapshotRefused(refused)),

@@ -30,7 +30,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             | ReplicatedPlan::SnapshotLoaded
             | ReplicatedPlan::SnapshotRefused(_)
             | ReplicatedPlan::ReadEntries(_)
-            | ReplicatedPlan::FillAbandoned(_)
+            | ReplicatedPlan::CatchUpAbandoned(_)
             | ReplicatedPlan::WriteSnapshot => None,
         }
     }

@@ -171,7 +171,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if let Some(first) = self.raft.plan_read_entries(self.applied.index) {
             return Some(ReplicatedPlan::ReadEntries(first));
         }
-        self.raft.take_abandoned_fill().map(ReplicatedPlan::FillAbandoned)
+        self.raft.take_abandoned_catch_up().map(ReplicatedPlan::CatchUpAbandoned)
     }
 
     /// Evicts entries from memory if the window has reached the threshold. Returns whether it did.
@@ -261,7 +261,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         let stays_in_memory = prefers_log && log.is_below(window);
         // Thesis 5.1.2: a large state is written when that frees as many bytes of the log.
         let is_state_too_large = freed.bytes < state_bytes && threshold.bytes < state_bytes;
-        let is_sending_snapshot = self.raft.is_filling(true);
+        let is_sending_snapshot = self.raft.is_follower_catching_up(true);
         let min_freed_bytes =
             self.raft.disk_usage().map_or(0, |(_, limit_bytes)| limit_bytes / SNAPSHOTS_PER_LIMIT);
         let has_few_large_entries = log.entries < threshold.entries && freed.bytes < min_freed_bytes;

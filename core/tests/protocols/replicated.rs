@@ -36,7 +36,7 @@ struct Reports {
     loaded_snapshots: Vec<quorate::Index>,
     /// The snapshots that were written without the state.
     stateless: Vec<Position>,
-    abandoned_fills: Vec<raft::AbandonedFill>,
+    abandoned_catch_ups: Vec<raft::AbandonedCatchUp>,
 }
 
 impl App<Node> for Reports {
@@ -44,7 +44,7 @@ impl App<Node> for Reports {
         match (event, Node::snapshot_request(event)) {
             (Event::Notification(notification), _) => self.notifications.push(*notification),
             (Event::SnapshotLoaded { last_included }, _) => self.loaded_snapshots.push(last_included.index),
-            (Event::FillAbandoned(fill), _) => self.abandoned_fills.push(*fill),
+            (Event::CatchUpAbandoned(abandoned), _) => self.abandoned_catch_ups.push(*abandoned),
             (_, Some(SnapshotRequest::Write { last_included, snapshot, .. })) => {
                 // Here, a snapshot with the state has the same bytes as one without it.
                 self.stateless.retain(|earlier| *earlier != last_included);

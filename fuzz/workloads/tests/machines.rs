@@ -38,7 +38,7 @@ fn seeds_violate_no_invariant() {
 }
 
 #[test]
-fn idle_group_may_give_up_the_fill_of_an_absent_node() {
+fn idle_group_may_abandon_the_catch_up_of_an_absent_node() {
     assert_passes_corner("groups", Corner::TransferExpired, [391]);
 }
 

@@ -343,7 +343,7 @@ impl Service for StateService {
             | replicated::Event::LoadSnapshot { .. }
             | replicated::Event::ReadSnapshot { .. }
             | replicated::Event::ReadEntries { .. }
-            | replicated::Event::FillAbandoned(_) => {}
+            | replicated::Event::CatchUpAbandoned(_) => {}
         }
     }
 

@@ -79,7 +79,7 @@ impl<S: StateMachine> OpenState<S> {
         }
 
         let failure = format!(
-            "its state cannot be opened (if {} is damaged, delete it, and the other nodes fill it again)",
+            "its state cannot be opened (if {} is damaged, delete it, and the other nodes send a new copy)",
             directory.display()
         );
         let state = S::open(directory).map_err(Failure::of(failure))?;

@@ -179,7 +179,7 @@ async fn only_a_node_that_is_far_behind_or_new_gets_the_state() {
 }
 
 #[tokio::test]
-async fn state_that_is_ahead_of_the_log_fills_a_node_that_the_quorum_needs() {
+async fn state_ahead_of_the_log_is_sent_to_a_node_that_the_quorum_needs() {
     let machines = Machines::new();
     let mut nodes = machines.three_with::<Sum>(|node| node.snapshot_entries(20).log_on_disk(1)).await;
     kill(nodes.remove(2)).await;
@@ -195,7 +195,7 @@ async fn state_that_is_ahead_of_the_log_fills_a_node_that_the_quorum_needs() {
 }
 
 #[tokio::test]
-async fn node_whose_state_is_lost_or_restored_in_part_is_filled_under_its_id() {
+async fn node_whose_state_is_lost_or_restored_in_part_catches_up_under_its_id() {
     let damages: [fn(PathBuf); 2] = [
         |state| fs::remove_dir_all(state).expect("it is closed"),
         |state| {

@@ -68,7 +68,7 @@ async fn paid<const VERSION: u8>(node: &Replica<Redb<Bank<VERSION>>>) -> Result<
 }
 
 #[tokio::test]
-async fn state_survives_kills_and_fills_a_new_node() -> Result<()> {
+async fn state_survives_kills_and_is_copied_to_a_new_node() -> Result<()> {
     let machines = Machines::new();
     let nodes = machines.three_with::<Redb<Bank>>(|node| node.snapshot_entries(8).log_on_disk(1)).await;
     pay(&nodes[0], 50).await?;

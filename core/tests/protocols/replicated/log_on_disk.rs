@@ -1,4 +1,4 @@
-//! A log on the disk: evictions, limits, and the followers that a leader fills.
+//! A log on the disk: evictions, limits, and followers that catch up.
 
 use super::*;
 
@@ -165,7 +165,11 @@ fn transfer_ends_although_the_leader_writes_many_windows() {
     cluster.act(leader, Node::checkpoint);
     let records = cluster.host(leader).disk.log.len();
     cluster.act(leader, Node::checkpoint);
-    assert_eq!(cluster.host(leader).disk.log.len(), records, "a checkpoint waits for the end of the fill");
+    assert_eq!(
+        cluster.host(leader).disk.log.len(),
+        records,
+        "a checkpoint waits for the end of the catch-up"
+    );
     cluster.flood(leader, 300);
     cluster.assert_refilled(20);
     assert_eq!(cluster.hosts[&follower].app.loaded_snapshots, [first.last_included.index]);
@@ -177,17 +181,17 @@ fn transfer_ends_although_the_leader_writes_many_windows() {
 }
 
 #[test]
-fn fill_is_abandoned_at_the_limit_or_on_a_full_disk() {
+fn catch_up_is_abandoned_at_the_limit_or_on_a_full_disk() {
     for (is_full, advice) in [(false, "Raise the size"), (true, "Free some space")] {
         let mut cluster = Cluster::with(on_disk::<2600>);
         let (leader, follower) = begin_transfer(&mut cluster);
         cluster.flood(leader, 50);
-        assert_eq!(cluster.hosts[&leader].app.abandoned_fills, []);
+        assert_eq!(cluster.hosts[&leader].app.abandoned_catch_ups, []);
         cluster.node_mut(leader).set_lacks_space(is_full);
         cluster.call(leader, Node::free_storage);
         cluster.flood(leader, if is_full { 1 } else { 200 });
-        let [fill] = cluster.hosts[&leader].app.abandoned_fills[..] else { panic!("one report") };
-        assert!(fill.node.get() == follower && fill.to_string().contains(advice), "{fill}");
+        let [report] = cluster.hosts[&leader].app.abandoned_catch_ups[..] else { panic!("one report") };
+        assert!(report.node.get() == follower && report.to_string().contains(advice), "{report}");
         assert!(cluster.node(leader).disk_usage().is_some_and(|(bytes, _)| bytes < 500));
         cluster.assert_refilled(20);
     }
@@ -278,7 +282,7 @@ fn refill_keeps_its_copy_through_a_pause() {
 }
 
 /// More than 200 election timeouts.
-const FILL_TIME: Duration = Duration::from_secs(100);
+const CATCH_UP_TIME: Duration = Duration::from_secs(100);
 
 #[test]
 fn quiescent_group_holds_no_log_for_a_lost_follower() {
@@ -294,7 +298,7 @@ fn quiescent_group_holds_no_log_for_a_lost_follower() {
 
 #[test]
 fn follower_that_answers_and_stores_nothing_holds_the_log_only_once() {
-    for (wait, reports) in [(Duration::ZERO, 1), (FILL_TIME, 0)] {
+    for (wait, reports) in [(Duration::ZERO, 1), (CATCH_UP_TIME, 0)] {
         let mut cluster = Cluster::with(on_disk::<2000>);
         let leader = cluster.leader();
         leave_behind(&mut cluster, 20);
@@ -305,14 +309,14 @@ fn follower_that_answers_and_stores_nothing_holds_the_log_only_once() {
             cluster.advance(Duration::from_secs(1));
             cluster.flood(leader, 200);
         }
-        assert_eq!(cluster.hosts[&leader].app.abandoned_fills.len(), reports);
+        assert_eq!(cluster.hosts[&leader].app.abandoned_catch_ups.len(), reports);
         cluster.pass_chunks(1);
-        assert!(cluster.node(leader).statuses()[0].is_filling, "it has stored a chunk");
+        assert!(cluster.node(leader).statuses()[0].is_follower_catching_up, "it has stored a chunk");
     }
 }
 
 #[test]
-fn fill_ends_for_a_follower_that_always_has_entries_in_flight() {
+fn catch_up_ends_for_a_follower_that_always_has_entries_in_flight() {
     let mut cluster = Cluster::with(on_disk::<100_000>);
     // A leader keeps trailing entries up to the size of its snapshot. With a second session, that is one
     // entry.
@@ -327,9 +331,12 @@ fn fill_ends_for_a_follower_that_always_has_entries_in_flight() {
         cluster.flood(leader, 1);
         cluster.lose(is_append_to(follower));
         cluster.flood(leader, 1);
-        cluster.advance(FILL_TIME / 1000);
-        assert!(step > 100 || cluster.node(leader).statuses()[0].is_filling, "it may still be slow");
+        cluster.advance(CATCH_UP_TIME / 1000);
+        assert!(
+            step > 100 || cluster.node(leader).statuses()[0].is_follower_catching_up,
+            "it may still be slow"
+        );
     }
-    assert!(!cluster.node(leader).statuses()[0].is_filling);
+    assert!(!cluster.node(leader).statuses()[0].is_follower_catching_up);
     assert_eq!(cluster.hosts[&follower].app.loaded_snapshots.len(), 1);
 }

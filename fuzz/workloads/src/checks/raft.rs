@@ -1,8 +1,8 @@
 //! The invariants of Raft, checked on the messages and records of one group.
 
+mod catch_ups;
 mod commits;
 mod configuration;
-mod fills;
 mod history;
 mod replayed_log;
 mod steps;

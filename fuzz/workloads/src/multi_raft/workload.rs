@@ -528,8 +528,8 @@ impl ReplicatedClients<Machine> for BurstClients {
         for (group, member) in machine.iter() {
             let status = member.status();
             let history = &mut self.base.group(group).history;
-            // After two timeouts of its own clock, an idle leader may apply the rule `quiesce.fill`.
-            history.fills.after_step(at, member, self.liveness_timeout * 3 / 2)?;
+            // After two timeouts of its own clock, an idle leader may apply the rule `quiesce.catch-up`.
+            history.catch_ups.after_step(at, member, self.liveness_timeout * 3 / 2)?;
             history.check_members(at, &status, member.members(), member.outdated_followers().next())?;
             self.check_quiescence(at, group.get() as usize, machine, status)?;
             let (seen, timing) = (&mut self.groups[group.get() as usize], &mut self.base.group(group).timing);

@@ -49,8 +49,8 @@ quorate_sim::paths! {
     pub enum Path {
         /// A node requested entries that are only on its disk.
         EntriesRead = "members: entries read from the disk",
-        /// A leader gave up the fill of a follower.
-        FillAbandoned = "members: fill abandoned",
+        /// A leader abandoned the catch-up of a follower.
+        CatchUpAbandoned = "members: catch-up abandoned",
         /// A node joined as a learner.
         Joined = "members: learner added",
         /// A learner became a voter.
@@ -315,7 +315,7 @@ impl ReplicatedClients<Machine> for Operators {
     fn after_step(&mut self, at: At, machine: &Machine) -> Check {
         let (status, Group { history, timing, .. }) = (machine.status(), &mut self.base.groups[0]);
         // A leader waits much longer for a silent follower.
-        history.fills.after_step(at, machine, Duration::from_secs(10))?;
+        history.catch_ups.after_step(at, machine, Duration::from_secs(10))?;
         history.check_members(at, &status, machine.members(), machine.outdated_followers().next())?;
         if status.role == Role::Leader && history.leader() == Some(at.node) {
             let members = Configuration::of_members(machine.members());

@@ -82,7 +82,7 @@ impl Node {
                 | replicated::Event::LoadSnapshot { .. }
                 | replicated::Event::ReadSnapshot { .. }
                 | replicated::Event::ReadEntries { .. }
-                | replicated::Event::FillAbandoned(_) => {}
+                | replicated::Event::CatchUpAbandoned(_) => {}
             },
         }
     }

@@ -53,7 +53,7 @@ impl<S: Checkable> Cluster<S> {
             11 => self.try_singleton().await?,
             13 | 14 => self.try_isolation().await?,
             12 => self.try_locks().await?,
-            15 | 16 => self.try_fill().await?,
+            15 | 16 => self.try_catch_up().await?,
             17 | 18 => self.try_replaced_entries().await?,
             19 => self.try_late_attempt().await?,
             20 => self.try_steady_reads().await?,
@@ -277,7 +277,7 @@ impl<S: Checkable> Cluster<S> {
     }
 
     /// A node with a slow disk gets one copy of the state, while the others write several snapshots' worth.
-    async fn try_fill(self: &Rc<Self>) -> Check {
+    async fn try_catch_up(self: &Rc<Self>) -> Check {
         self.tasks.sleep(RESIGNATION_MICROS).await;
         let Some(leader) = self.leader().filter(|_| self.hosts.len() >= 3) else { return Ok(()) };
         let (node, at, count) =
@@ -299,17 +299,17 @@ impl<S: Checkable> Cluster<S> {
         for _ in 0..12 {
             let answers = self.send_commands(leader, count)?;
             self.tasks.sleep(micros).await;
-            all_succeed(&answers, count, "a fill holds back no command")?;
+            all_succeed(&answers, count, "a catch-up holds back no command")?;
         }
-        let (filled, last) = (self.running(at)?, self.history.borrow().last());
-        let waited = self.tasks.within(10 * SECOND, self.wait_for(&filled, last)).await.transpose()?;
-        ensure(waited.is_some(), "a fill ends", || format!("n{}", at + 1))?;
+        let (follower, last) = (self.running(at)?, self.history.borrow().last());
+        let waited = self.tasks.within(10 * SECOND, self.wait_for(&follower, last)).await.transpose()?;
+        ensure(waited.is_some(), "a catch-up ends", || format!("n{}", at + 1))?;
         let written_bytes = 13 * count * (self.settings.command_bytes + 64);
         if written_bytes as u64 > self.settings.log_bytes || term().await.ok() != before {
             return Ok(());
         }
         let received = storage.received.lock().expect("no panic holds it").clone();
-        (received.len() == 1).then(|| self.reach(Path::FilledOnce));
+        (received.len() == 1).then(|| self.reach(Path::CaughtUpOnce));
         ensure(received.len() <= 1, "a transfer does not begin again within the limit", || {
             format!("{received:?}")
         })

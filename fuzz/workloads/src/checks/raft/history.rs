@@ -44,7 +44,7 @@ pub struct History {
     /// The commit index that each node has reported since its start.
     pub(super) reported_commits: Vec<Index>,
     hasher: EntryHasher,
-    pub(crate) fills: super::fills::Fills,
+    pub(crate) catch_ups: super::catch_ups::CatchUps,
     /// The leader of the latest term that has one.
     leader: Option<NodeId>,
     leader_count: u64,

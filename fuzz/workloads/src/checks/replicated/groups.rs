@@ -136,9 +136,9 @@ impl<T> Base<T> {
             Event::WriteSnapshot { .. } => self.reach("snapshot written"),
             Event::SnapshotLoaded { .. } => self.reach("snapshot loaded"),
             Event::ReadEntries { .. } => self.reach("entries read from the disk"),
-            Event::FillAbandoned(fill) => {
-                self.reach("fill abandoned");
-                self.group(group).history.fills.on_abandoned(at, *fill);
+            Event::CatchUpAbandoned(abandoned) => {
+                self.reach("catch-up abandoned");
+                self.group(group).history.catch_ups.on_abandoned(at, *abandoned);
             }
             Event::SnapshotRefused(refused) => {
                 return Err(BrokenInvariant::new("a valid state is not refused", refused));

@@ -209,7 +209,7 @@ where
             | Event::LoadSnapshot { .. }
             | Event::ReadSnapshot { .. }
             | Event::ReadEntries { .. }
-            | Event::FillAbandoned(_) => {}
+            | Event::CatchUpAbandoned(_) => {}
         }
         Ok(())
     }

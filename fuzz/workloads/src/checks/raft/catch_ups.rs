@@ -1,7 +1,7 @@
-//! A leader whose log is on the disk ends each transfer that it has begun, or reports that it gives it up.
+//! A leader whose log is on the disk completes each snapshot transfer, or reports that it abandons it.
 
 use crate::Corner;
-use quorate::raft::AbandonedFill;
+use quorate::raft::AbandonedCatchUp;
 use quorate::{Application, Instant, NodeId, Replicated, SnapshotId, Space, Term};
 use quorate_sim::{At, Check, ensure};
 use std::collections::BTreeMap;
@@ -17,19 +17,19 @@ struct Transfer {
 
 /// The transfers of one group that have begun, by leader and follower.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Fills(BTreeMap<(NodeId, NodeId), Transfer>);
+pub(crate) struct CatchUps(BTreeMap<(NodeId, NodeId), Transfer>);
 
-impl Fills {
-    pub(crate) fn on_abandoned(&mut self, at: At, fill: AbandonedFill) {
-        self.0.remove(&(at.node, fill.node));
+impl CatchUps {
+    pub(crate) fn on_abandoned(&mut self, at: At, abandoned: AbandonedCatchUp) {
+        self.0.remove(&(at.node, abandoned.node));
     }
 
-    /// A transfer may end without a report after it has not advanced for `patience`.
+    /// A transfer may end without a report after it has not advanced for `timeout`.
     pub(crate) fn after_step<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>(
         &mut self,
         at: At,
         machine: &Replicated<A, S, SESSIONS, REPLIES>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Check {
         let term = machine.status().term;
         for follower in machine.followers().filter(|_| machine.disk_usage().is_some()) {
@@ -37,7 +37,7 @@ impl Fills {
                 let is_done = follower.matched >= before.progress.0.last_included.index;
                 before.term == term && !is_done
             });
-            let is_kept = |before: &Transfer| at.now < before.advanced_at.after(patience);
+            let is_kept = |before: &Transfer| at.now < before.advanced_at.after(timeout);
             let sent = follower.snapshot.map(|(snapshot, _)| snapshot);
             ensure(
                 before.filter(is_kept).is_none_or(|before| sent == Some(before.progress.0)),
