@@ -82,7 +82,7 @@ fn candidates() -> Vec<Candidate> {
     ];
     for (name, policy) in rules {
         let mut balancer = Balancer::<u64, Heap<0, 0>, NODES>::new(policy, 7);
-        members().for_each(|(node, weight)| balancer.add(node, weight).expect("room"));
+        members().for_each(|(node, weight)| balancer.add(node, weight).expect("it fits"));
         let now = quorate::Instant::from_micros(0);
         for (node, _) in members() {
             balancer.succeeded(node, now, Duration::from_micros(500 + node));

@@ -47,7 +47,7 @@ impl<S: Space> Nodes<S> {
             for _ in 0..window {
                 let participants = self.ids.iter().skip(1).map(|&id| (id, 7));
                 let begin = coordinator::Request::Begin(Transaction::of(participants).expect("three nodes"));
-                self.coordinator.request(NOW, begin).expect("there is room");
+                self.coordinator.request(NOW, begin).expect("there is capacity");
             }
             self.run_coordinator();
             while self.run_participants() {

@@ -77,7 +77,7 @@ impl Cluster {
     fn request(&mut self, node: NodeId) {
         let request = Request::Change { register: 0, change: COUNT };
         let node = self.nodes[index(node)].as_mut().expect("the node is alive");
-        node.request(self.now, request).expect("there is room");
+        node.request(self.now, request).expect("there is capacity");
     }
 }
 

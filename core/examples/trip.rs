@@ -22,7 +22,7 @@ type Table = SagaTable<Fixed<1, 1>, Name, { 3 * TRIPS }, 3>;
 /// A service. Only its task is lost in a crash.
 struct Service {
     queue: Name,
-    room: usize,
+    capacity: usize,
     task: Option<Task>,
     bookings: BTreeSet<Name>,
     /// Trips whose action, and whose compensation, this service does not execute any more.
@@ -32,10 +32,10 @@ struct Service {
 
 impl Service {
     fn new(name: &str) -> Self {
-        let (room, empty) = (if name == "cars" { TRIPS * 2 / 3 } else { TRIPS }, BTreeSet::new);
+        let (capacity, empty) = (if name == "cars" { TRIPS * 2 / 3 } else { TRIPS }, BTreeSet::new);
         Self {
             queue: text(name),
-            room,
+            capacity,
             task: None,
             bookings: empty(),
             actions: empty(),
@@ -45,7 +45,9 @@ impl Service {
 
     /// Books or cancels, in one transaction. Repeated and late operations have no effect.
     fn perform(&mut self, Task { saga: trip, operation, .. }: &Task) -> Answer {
-        if *operation == Operation::Action && !self.actions.contains(trip) && self.bookings.len() == self.room
+        if *operation == Operation::Action
+            && !self.actions.contains(trip)
+            && self.bookings.len() == self.capacity
         {
             return Answer::Failed(text("sold out"));
         }

@@ -105,7 +105,7 @@ fn full_inbox_returns_the_request() {
 }
 
 #[test]
-fn request_waits_until_there_is_room() {
+fn request_waits_until_there_is_space() {
     explore(|| {
         let (inbox, task) = (full(1), Task::default());
         let mut request = pin!(inbox.request(1));
@@ -119,7 +119,7 @@ fn request_waits_until_there_is_room() {
 }
 
 #[test]
-fn room_wakes_every_waiting_sender() {
+fn free_space_wakes_every_waiting_sender() {
     explore_preemptions(3, || {
         let inbox = full(2);
         let senders = [1, 2].map(|request| spawn(&inbox, move |inbox| block_on(inbox.request(request))));
@@ -129,7 +129,7 @@ fn room_wakes_every_waiting_sender() {
 }
 
 #[test]
-fn sender_that_loses_the_room_to_another_waits_again() {
+fn sender_that_loses_the_space_to_another_waits_again() {
     explore_preemptions(2, || {
         let inbox = full(1);
         let senders = [1, 2].map(|request| spawn(&inbox, move |inbox| block_on(inbox.request(request))));

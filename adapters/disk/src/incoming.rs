@@ -209,7 +209,7 @@ impl IncomingSnapshots {
         if let Some(other) = self.in_group(id.group) {
             self.remove(other)?;
         }
-        preallocated.make_room(id.size)?;
+        preallocated.make_space(id.size)?;
 
         let name = names::partial_snapshot(id);
         let io = |source| Error::io(&self.directory.path().join(&name), source);

@@ -268,8 +268,8 @@ impl RecordLog {
 
     /// Checks that a snapshot of this size fits on the disk, and releases reserved space for it if necessary.
     /// Fails with [`Error::DiskFull`] otherwise.
-    pub fn make_room(&self, snapshot_bytes: u64) -> Result<(), Error> {
-        self.preallocated.make_room(snapshot_bytes)
+    pub fn make_space(&self, snapshot_bytes: u64) -> Result<(), Error> {
+        self.preallocated.make_space(snapshot_bytes)
     }
 
     /// Begins a new snapshot of a group. The writer can run on another thread while the log is used.

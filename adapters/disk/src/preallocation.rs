@@ -336,7 +336,7 @@ impl Preallocation {
 
     /// Releases the reserve and surplus segments if a snapshot of this size needs their space. Fails if that
     /// is not enough.
-    pub(crate) fn make_room(&self, snapshot_bytes: u64) -> Result<(), Error> {
+    pub(crate) fn make_space(&self, snapshot_bytes: u64) -> Result<(), Error> {
         // A sector of the file holds 504 bytes, and the header takes another one.
         let needed_bytes = snapshot_bytes.div_ceil(504).saturating_add(1).saturating_mul(512);
         let io = |source| Error::io(self.directory.path(), source);

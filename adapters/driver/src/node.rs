@@ -434,7 +434,7 @@ impl<S: Service> RawNode<S> {
 
             // Without this limit, the entries that wait for the application would fill the memory.
             // Rule node.apply.capacity: The machine applies no entry while the application is behind.
-            if !self.outputs.service.has_room() {
+            if !self.outputs.service.has_capacity() {
                 return Ok(false);
             }
 

@@ -50,7 +50,7 @@ impl<R: Radio, F: NorFlash, const START: u32, const END: u32> Board<R, F, START,
             sizes.flash_options::<F>(quorate::ClusterId::new(0), quorate::NodeId::new(0), START..END);
         assert!(
             options.pages >= options.min_pages::<F>(),
-            "the region of flash is too small: enlarge it to twice the room for two records and \
+            "the region of flash is too small: enlarge it to twice the size of two records and \
              three snapshots (`Sizes`)"
         );
     }

@@ -52,7 +52,7 @@ pub enum JoinRefusal {
     /// A member has or had a greater ID.
     IdTooSmall,
     /// The cluster has no capacity for another member.
-    NoRoom,
+    ClusterFull,
     /// Its firmware is older than the active version.
     Outdated,
 }

@@ -158,7 +158,7 @@ fn fragments_of_several_senders_reassemble_concurrently() {
     for fragments in [&one, &three, &four] {
         assert_eq!(receive(&mut two, &fragments[0]), None);
     }
-    assert_eq!(two.counters().dropped.reassembly_full, 1, "there is room for two at a time");
+    assert_eq!(two.counters().dropped.reassembly_full, 1, "two fit at a time");
     assert_eq!(receive(&mut two, &three[1]), Some((3, MessageKind::Peer, vec![3; 200])));
     assert_eq!(receive(&mut two, &one[1]), Some((1, MessageKind::Peer, vec![1; 200])));
     assert_eq!(receive(&mut two, &four[1]), None);
@@ -234,7 +234,7 @@ fn full_queue_evicts_oldest_peer_message_but_no_reply() {
     assert!(enqueue_at(&mut one, 0, 2, MessageKind::Request, &[4; 400]), "the newer one goes too");
     assert!(
         !enqueue_at(&mut one, 0, 2, MessageKind::Request, &[5; 600]),
-        "what is of clients has half of the room"
+        "client messages get half of the capacity"
     );
     let counters = *one.counters();
     assert_eq!((counters.evicted, counters.rejected), (2, 1));

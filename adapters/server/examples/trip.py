@@ -29,7 +29,7 @@ LEASE_MS = 1_000
 
 
 class SoldOut(Exception):
-    """The service has no room for another trip."""
+    """The service has no capacity for another trip."""
 
 
 def call(client, *command):
@@ -49,12 +49,12 @@ def open_database(path):
     return database
 
 
-def serve(client, name, path, room):
+def serve(client, name, path, capacity):
     """Runs a service: performs the steps of its queue."""
     cursor = open_database(path).cursor()
 
     def book():
-        if cursor.execute("SELECT count(*) FROM bookings").fetchone()[0] >= room:
+        if cursor.execute("SELECT count(*) FROM bookings").fetchone()[0] >= capacity:
             raise SoldOut
         cursor.execute("INSERT INTO bookings VALUES (?)", [trip])
         return f"{name} booked"
@@ -84,7 +84,7 @@ class Service:
 
     def __init__(self, name, arguments, directory):
         self.path = directory / f"{name}.sqlite"
-        room = arguments.trips * 2 // 3 if name == "cars" else arguments.trips
+        capacity = arguments.trips * 2 // 3 if name == "cars" else arguments.trips
         self.command = [
             sys.executable,
             __file__,
@@ -92,7 +92,7 @@ class Service:
             "--service",
             name,
             str(self.path),
-            str(room),
+            str(capacity),
         ]
         self.start()
 
@@ -147,8 +147,8 @@ def main():
     parser.add_argument("--service", nargs=3, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if arguments.service:
-        name, path, room = arguments.service
-        serve(Client(arguments.nodes.split(",")), name, path, int(room))
+        name, path, capacity = arguments.service
+        serve(Client(arguments.nodes.split(",")), name, path, int(capacity))
     with tempfile.TemporaryDirectory(prefix="quorate-trip-") as directory:
         trips, bookings = run(arguments, pathlib.Path(directory))
     wrong = [

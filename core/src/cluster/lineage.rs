@@ -123,7 +123,7 @@ impl<const PEERS: usize, const RUNS: usize> Lineage<PEERS, RUNS> {
             self.own.remove(0);
         }
         let fits = self.own.push(incarnation).is_ok();
-        assert!(fits, "the oldest incarnation has made room");
+        assert!(fits, "the oldest incarnation was evicted");
     }
 
     /// The current incarnation of this node.

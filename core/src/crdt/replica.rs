@@ -396,7 +396,7 @@ impl<D: Document, S: Space> Machine for Replica<D, S> {
         self.last_ticket += 1;
         let pending = Pending { ticket: self.last_ticket, command: Some(command), reply: None };
         let queued = self.pending.push_back(pending);
-        assert!(queued.is_ok(), "the queue has room");
+        assert!(queued.is_ok(), "queue has capacity");
         Ok(self.last_ticket)
     }
 

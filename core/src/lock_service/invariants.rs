@@ -22,7 +22,7 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
             return Err("waiters are sorted by lock and by the entry that queued them");
         }
         if self.holder_count() > LOCKS {
-            return Err("sessions that wait for a shared lock have room to hold it");
+            return Err("waiters for a shared lock have the capacity to hold it");
         }
 
         for (at, holder) in self.holders.holders.iter().enumerate() {

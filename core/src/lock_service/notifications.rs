@@ -54,7 +54,7 @@ impl<S: Space, const SESSIONS: usize, const WAITERS: usize, const NAME: usize>
         session: SessionId,
         token: Option<Token>,
     ) {
-        assert!(token.is_some(), "the table has room for the holders of a lock");
+        assert!(token.is_some(), "the holders of a lock fit into the table");
         self.on_changed::<T>(entry, &name);
         if let Some(token) = token {
             self.on_wait_ended(entry, Notification::Granted { session, name, token });

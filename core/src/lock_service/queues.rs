@@ -140,7 +140,7 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
             return Reply::Deadlock;
         }
         // One release can admit many shared waiters at once, and those grants must not fail.
-        // Rule lock.room: A session that waits for a shared lock has reserved the capacity to hold it.
+        // Rule lock.capacity: A session that waits for a shared lock has reserved the capacity to hold it.
         if limit > 1 && self.holder_count() >= LOCKS {
             return Reply::Full(Limit::Locks);
         }

@@ -555,7 +555,7 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
     fn propose(&mut self, command: C) -> Index {
         let index = self.last().next();
         let is_put = self.put(index, Entry { ballot: self.promised, command });
-        assert!(is_put, "there is room for another entry");
+        assert!(is_put, "another entry fits");
 
         let before = core::mem::replace(&mut self.matched, index);
         self.save_after(before);

@@ -541,7 +541,7 @@ impl<C: Change, S: Space, const N: usize> Machine for Registers<C, S, N> {
         let is_read = change.is_none();
         let expires_at = self.now.after(self.config.request_timeout);
         let pushed = self.operations.push(Operation::new(ticket, register, change, expires_at));
-        assert!(pushed.is_ok(), "there is room for another operation");
+        assert!(pushed.is_ok(), "another operation fits");
 
         if is_read {
             self.read(at);

@@ -108,7 +108,7 @@ impl<N: PlacementTarget, S: Space, const NODES: usize, const POINTS: usize> Boun
     pub fn add(&mut self, node: N, weight: u32) -> Result<(), Refusal<N>> {
         self.ring.add(node, weight)?;
         let fits = self.loads.insert(self.ring.rank_of(node).unwrap_or(0), 0);
-        assert!(fits.is_ok(), "loads have as much room as nodes");
+        assert!(fits.is_ok(), "each node has a slot for a load");
         Ok(())
     }
 

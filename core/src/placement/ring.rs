@@ -251,7 +251,7 @@ impl<N: PlacementTarget, S: Space, const NODES: usize, const POINTS: usize> Ring
     fn insert_points(&mut self, node: N, rank: usize, weight: u32) {
         for number in 0..weight {
             let fits = self.points.push(position_of(node, number) | rank as u64);
-            assert!(fits.is_ok(), "the room for all points was checked");
+            assert!(fits.is_ok(), "the capacity for points was checked");
         }
     }
 

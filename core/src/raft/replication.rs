@@ -111,7 +111,7 @@ impl<C: Command, S: Space> Raft<C, S> {
 
         match entry.content {
             Content::Placeholder => len < S::WINDOW,
-            // Rule raft.placeholder.room: Only a placeholder may use the last slot of the log.
+            // Rule raft.placeholder.space: Only a placeholder may use the last slot of the log.
             Content::Noop | Content::LeaveJoint => {
                 len + 1 < S::WINDOW && used_bytes + log::FRAMING_BYTES <= limit_bytes
             }

@@ -44,7 +44,7 @@ use heapless::Vec;
 ///
 /// // The hotel is full, so the flight is cancelled.
 /// let Reply::Claimed(hotel) = apply(claim("hotels")) else { panic!("it waits for a worker") };
-/// apply(answer(hotel, Answer::Failed(text("no room"))));
+/// apply(answer(hotel, Answer::Failed(text("sold out"))));
 /// let Reply::Claimed(flight) = apply(claim("flights")) else { panic!("it waits for a worker") };
 /// assert_eq!((flight.operation, flight.result), (Operation::Compensation, Some(text("seats 4A and 4B"))));
 /// ```

@@ -84,7 +84,7 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
         if !has_majority && !self.contacts().any(|contact| contact == id) {
             self.spare_contacts.truncate(MAX_SPARE_CONTACTS - 1);
             let inserted = self.spare_contacts.insert(0, id);
-            assert!(inserted.is_ok(), "the oldest spare contact has made room");
+            assert!(inserted.is_ok(), "the oldest spare contact was evicted");
         }
     }
 

@@ -29,7 +29,7 @@ fn later(seconds: u64) -> Instant {
 
 fn with_members<const N: usize>(policy: Policy, members: &[(u64, u32)]) -> TestBalancer<Fixed<0, 0>, N> {
     let mut balancer = TestBalancer::new(policy, 7);
-    members.iter().for_each(|&(node, weight)| balancer.add(node, weight).expect("room"));
+    members.iter().for_each(|&(node, weight)| balancer.add(node, weight).expect("it fits"));
     balancer
 }
 
@@ -137,7 +137,7 @@ fn clients_do_not_move_in_step() {
         for seed in 0..400 {
             let mut balancer = Small::new(policy, seed);
             assert_eq!(balancer.pick(START), None);
-            (0..4).for_each(|node| balancer.add(node, 20 + node as u32).expect("room"));
+            (0..4).for_each(|node| balancer.add(node, 20 + node as u32).expect("it fits"));
             counts
                 .iter_mut()
                 .zip(pick_many(&mut balancer, 3))
@@ -422,7 +422,7 @@ quickcheck! {
         POLICIES.iter().all(|rule| {
             let mut balancers = [[1, 2, 3], [3, 1, 2]].map(|order| {
                 let mut balancer = Small::new(*rule, seed);
-                order.iter().for_each(|node| balancer.add(*node, 10 + *node as u32).expect("room"));
+                order.iter().for_each(|node| balancer.add(*node, 10 + *node as u32).expect("it fits"));
                 balancer
             });
             steps.iter().all(|&(step, node)| {

@@ -54,7 +54,7 @@ impl Script {
     }
 
     fn request(&mut self, kind: Kind) -> u64 {
-        self.0.request(self.1, 7, 1, kind).expect("there is room")
+        self.0.request(self.1, 7, 1, kind).expect("there is capacity")
     }
 
     fn respond(&mut self, response: Response<Index, ()>) {
@@ -93,7 +93,7 @@ impl Script {
 #[test]
 fn session_learns_the_members_and_asks_each_before_it_gives_up() {
     let mut script = Script::new();
-    let number = script.0.request(script.1, 7, 1, Kind::Idempotent).expect("there is room");
+    let number = script.0.request(script.1, 7, 1, Kind::Idempotent).expect("there is capacity");
     while let Action::Send(_) = script.next() {
         script.0.handle(script.1, refusal(number, Remedy::AnyOther));
     }
@@ -104,7 +104,7 @@ fn session_learns_the_members_and_asks_each_before_it_gives_up() {
 fn request_for_another_node_lets_the_others_finish() {
     let mut script = Script::new();
     let [bad, good] =
-        [1, 2].map(|call| script.0.request(script.1, call, 1, Kind::Command).expect("there is room"));
+        [1, 2].map(|call| script.0.request(script.1, call, 1, Kind::Command).expect("there is capacity"));
     let _sent = (script.next(), script.next());
     script.0.handle(script.1, refusal(bad, Remedy::AnyOther));
     assert_eq!(script.0.poll(script.1), None);
@@ -120,7 +120,7 @@ fn request_for_another_node_lets_the_others_finish() {
 fn command_does_not_acknowledge_an_earlier_one_without_a_reply() {
     let mut script = Script::new();
     for call in [1, 2] {
-        script.0.request(script.1, call, 1, Kind::Command).expect("there is room");
+        script.0.request(script.1, call, 1, Kind::Command).expect("there is capacity");
         let Action::Send(Request { id: Some(id), .. }) = script.next() else { panic!("it is sent") };
         assert!(matches!(id.name, CommandName::Numbered { acknowledged: 0, .. }), "{id:?}");
     }
@@ -130,7 +130,7 @@ fn command_does_not_acknowledge_an_earlier_one_without_a_reply() {
 fn refusal_of_the_log_ends_the_doubt_and_no_other_does() {
     for (remedy, is_in_doubt) in [(Remedy::Final, false), (Remedy::None, true), (Remedy::NewId, true)] {
         let mut script = Script::new();
-        let number = script.0.request(script.1, 7, 1, Kind::Command).expect("there is room");
+        let number = script.0.request(script.1, 7, 1, Kind::Command).expect("there is capacity");
         // The first node is silent.
         assert_eq!(script.next(), script.next());
         script.0.handle(script.1, refusal(number, remedy));
@@ -329,7 +329,7 @@ fn commands_take_effect_once_whatever_the_table_forgets() {
             match rng.below(12) {
                 0 | 1 => {
                     let kind = if rng.below(4) == 0 { Kind::Keyed(call.to_string()) } else { Kind::Command };
-                    calls.insert(client.request(now, call, 1, kind).expect("there is room"), call);
+                    calls.insert(client.request(now, call, 1, kind).expect("there is capacity"), call);
                 }
                 2 => client.handle(now, Input::Disconnected),
                 3..6 => client.handle(now, ready(world.last.get(), &[])),

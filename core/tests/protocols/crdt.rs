@@ -59,7 +59,7 @@ fn copy<S: Space>(state: &Stock<S>) -> Stock<S> {
 
 fn merged<S: Space>(states: [&Stock<S>; 2]) -> Stock<S> {
     let mut sum = Stock::default();
-    states.into_iter().for_each(|state| sum.merge(state).expect("there is room"));
+    states.into_iter().for_each(|state| sum.merge(state).expect("there is capacity"));
     sum
 }
 
@@ -94,7 +94,7 @@ fn run<S: Space>(
             }
             Step::Exchange { from, to } => {
                 let delta = replicas[from].delta_since(&replicas[to].versions());
-                replicas[to].merge(&delta).expect("there is room");
+                replicas[to].merge(&delta).expect("there is capacity");
                 if !is_equal(&merged([&replicas[from], &replicas[to]]), &replicas[to]) {
                     return None;
                 }
@@ -128,7 +128,7 @@ quickcheck! {
         });
         let mut other = Stock::default();
         let random = order.iter().filter_map(|at| deltas.get(at.checked_rem(deltas.len())?));
-        random.chain(deltas.iter().rev()).for_each(|delta| other.merge(delta).expect("there is room"));
+        random.chain(deltas.iter().rev()).for_each(|delta| other.merge(delta).expect("there is capacity"));
         is_equal(&other, &all.expect("the checks are true")[0])
     }
 
@@ -145,9 +145,9 @@ quickcheck! {
         let mut all = merged([&merged([&a, &b]), &c]);
         let before = (all.quota.value(), [0, 1, 2].map(|at| all.quota.permissions(actor(at))));
         let lost = u32::try_from(before.1[2]).expect("the steps give few permissions");
-        all.quota.transfer(actor(2), actor(0), lost).expect("there is room");
+        all.quota.transfer(actor(2), actor(0), lost).expect("there is capacity");
         // An older state changes nothing.
-        all.merge(&b).expect("there is room");
+        all.merge(&b).expect("there is capacity");
         let [own, other, lost] = before.1;
         (all.quota.value(), [0, 1, 2].map(|at| all.quota.permissions(actor(at))))
             == (before.0, [own + lost, other, 0])
@@ -157,16 +157,16 @@ quickcheck! {
 #[test]
 fn addition_wins_over_a_concurrent_removal() {
     let mut here = OrSet::<u8, Inline, 4>::default();
-    here.insert(actor(1), 7).expect("room");
+    here.insert(actor(1), 7).expect("it fits");
     let mut there = OrSet::default();
-    there.merge(&here).expect("room");
+    there.merge(&here).expect("it fits");
     assert_eq!(there.remove(actor(2), &7), Ok(true));
-    here.insert(actor(1), 7).expect("room");
-    there.merge(&here).expect("room");
-    here.merge(&there).expect("room");
+    here.insert(actor(1), 7).expect("it fits");
+    there.merge(&here).expect("it fits");
+    here.merge(&there).expect("it fits");
     assert!(here.contains(&7) && there.contains(&7));
     assert_eq!(there.remove(actor(2), &7), Ok(true));
-    here.merge(&there).expect("room");
+    here.merge(&there).expect("it fits");
     assert!(here.iter().next().is_none(), "a removal without a concurrent addition counts");
 }
 
@@ -174,8 +174,8 @@ fn addition_wins_over_a_concurrent_removal() {
 fn full_tables_refuse_changes_and_stay_correct() {
     let (mut here, mut there) = (OrSet::<u8, Inline, 2>::default(), OrSet::default());
     for (at, name) in [(&mut here, 1), (&mut there, 2)] {
-        at.insert(actor(name.into()), name).expect("room");
-        at.insert(actor(name.into()), name + 10).expect("room");
+        at.insert(actor(name.into()), name).expect("it fits");
+        at.insert(actor(name.into()), name + 10).expect("it fits");
         assert_eq!(at.insert(actor(name.into()), 9), Err(Full));
     }
     assert_eq!(here.merge(&there), Err(Full));
@@ -185,7 +185,7 @@ fn full_tables_refuse_changes_and_stay_correct() {
     assert_eq!([1, 2, 3].map(|at| count.increment(actor(at), 5)), [Ok(()), Ok(()), Err(Full)]);
     assert_eq!(count.value(), 10);
     let mut quota = BoundedCounter::<Inline, 1>::default();
-    quota.increment(actor(1), 5).expect("room");
+    quota.increment(actor(1), 5).expect("it fits");
     assert_eq!(quota.decrement(actor(1), 1), Err(SpendError::Full));
 }
 
@@ -210,10 +210,10 @@ fn invalid_settings_are_refused() {
 #[test]
 fn malformed_delta_of_a_set_is_ignored() {
     let mut set = OrSet::<u8, Inline, 4>::default();
-    (1..5).for_each(|id| set.insert(actor(id), id as u8).expect("there is room"));
+    (1..5).for_each(|id| set.insert(actor(id), id as u8).expect("there is capacity"));
     // No elements, no versions, and one unknown dot: change 5 of another actor.
     let delta = codec::decode_exact(&[0, 0, 0, 1, 99, 1, 5]).expect("a delta");
-    set.merge(&delta).expect("there is room");
+    set.merge(&delta).expect("there is capacity");
     assert_eq!(set.versions().iter().count(), 4);
 }
 
@@ -239,13 +239,13 @@ fn changed_node() -> Driver<Node> {
 #[test]
 fn change_is_durable_before_others_learn_of_it() {
     let mut machine = new_node(1);
-    machine.request(Instant::default(), Command::Count(3)).expect("the queue has room");
+    machine.request(Instant::default(), Command::Count(3)).expect("the queue has capacity");
     let (_, pending) = save(&mut machine);
     let digest = || Input::Message { from: node(2), message: Message::Digest(Default::default()) };
     machine.handle(Instant::default(), digest());
     assert!(machine.poll().is_none());
     // A command during the write does not delay the answer.
-    machine.request(Instant::default(), Command::Count(4)).expect("the queue has room");
+    machine.request(Instant::default(), Command::Count(4)).expect("the queue has capacity");
     machine.handle(Instant::default(), Input::Saved(pending.assert_durable()));
     assert!(matches!(machine.poll(), Some(Output::Event(Event { ticket: 1, reply: Ok(()) }))));
     let Some(Output::Send { message: Message::Changes { delta, .. }, .. }) = machine.poll() else {
@@ -311,7 +311,7 @@ fn encoding_is_stable() {
         Command::Transfer(actor(2), 2),
         Command::SetOnline { node: node(6), is_online: true },
     ];
-    commands.into_iter().for_each(|command| state.apply(actor(1), command).expect("room"));
+    commands.into_iter().for_each(|command| state.apply(actor(1), command).expect("it fits"));
     let count = [2, 1, 1, 0, 3, 1, 1, 1, 4, 0];
     let quota = [2, 1, 1, 0, 5, 1, 1, 2, 2, 1, 2, 0];
     let online = [1, 1, 1, 1, 6, 1, 1, 1, 1, 0, 0];
@@ -329,7 +329,7 @@ fn encoding_is_stable() {
     assert_eq!(bytes_of(&changes), [&[1][..], &delta, &[1], &versions].concat());
     assert_eq!(bytes_of(&Message::Survey { round: 9 }), [2, 9]);
     let mut document = copy(&state);
-    document.quota.retire(actor(1)).expect("room");
+    document.quota.retire(actor(1)).expect("it fits");
     let hash = [187, 188, 186, 250, 230, 218, 204, 161, 97];
     assert_eq!(
         bytes_of(&Message::Digest(document.versions())),

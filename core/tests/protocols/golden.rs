@@ -15,9 +15,9 @@ use quorate::{
     Snapshot, SnapshotId, Space, StoredState, Term, Timestamp,
 };
 
-type Room = Heap<3, 16>;
-type RaftNode = Raft<u32, Room>;
-type ReplicatedNode = Replicated<Sum, Room>;
+type Small = Heap<3, 16>;
+type RaftNode = Raft<u32, Small>;
+type ReplicatedNode = Replicated<Sum, Small>;
 
 const TERM: Term = Term::new(300);
 const LAST_LOG: Position = Position { term: Term::new(2), index: Index::new(5) };
@@ -30,9 +30,9 @@ fn round(number: u8) -> Round {
 /// Checks that a message encodes to these bytes, and that they decode to the same message.
 fn assert_message_bytes<M: DurableMachine>(message: &M::Message<'_>, golden: &[u8]) {
     let (mut bytes, mut again) = (Vec::new(), Vec::new());
-    M::encode_message(message, &mut bytes).expect("a vector has room");
+    M::encode_message(message, &mut bytes).expect("a vector grows");
     assert_eq!(bytes, golden);
-    M::encode_message(&M::decode_message(golden).expect("a message"), &mut again).expect("a vector has room");
+    M::encode_message(&M::decode_message(golden).expect("a message"), &mut again).expect("a vector grows");
     assert_eq!(again, golden);
     assert_eq!(M::decode_message(&[golden, &[0]].concat()).err(), Some(Malformed::Trailing));
     for cut in 0..golden.len() {

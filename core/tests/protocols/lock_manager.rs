@@ -21,7 +21,7 @@ const fn tx(number: u64) -> TxId {
 
 /// Requests locks for a transaction whose timestamp is its number. Transaction 1 is the oldest.
 fn request_locks<S: Space>(locks: &mut Manager<S>, number: u64, keys: &[(u8, Mode)]) -> RequestStatus {
-    locks.acquire(tx(number), TxTimestamp::new(number), keys.iter().copied()).expect("there is room")
+    locks.acquire(tx(number), TxTimestamp::new(number), keys.iter().copied()).expect("there is capacity")
 }
 
 fn granted<S: Space>(locks: &mut Manager<S>) -> Vec<u64> {
@@ -75,7 +75,7 @@ fn all_requested_keys_are_locked() {
         |number: u64| (0..500).map(move |key: u64| (key * 7919 % 4001 + number % 2 * 4001, Exclusive));
     for number in 1..=6 {
         let granted =
-            locks.acquire(tx(number), TxTimestamp::new(number), spread(number)).expect("there is room");
+            locks.acquire(tx(number), TxTimestamp::new(number), spread(number)).expect("there is capacity");
         assert_eq!(granted, if number > 2 { Waiting } else { Granted });
         assert!(spread(number).all(|(key, _)| locks.conflicts(&key, Shared)));
     }

@@ -178,11 +178,11 @@ quickcheck! {
         let (first, rest) = members.split_first().expect("one at least");
         let (guest, changed) = (100 + u64::from(guest), *members.last().expect("one at least"));
         let mut other = small::<Heap<0, 0>>(&[*first]);
-        other.add(guest, 5).expect("room");
-        rest.iter().for_each(|&(node, weight)| other.add(node, weight).expect("room"));
-        other.set_weight(changed.0, 26).expect("room");
+        other.add(guest, 5).expect("it fits");
+        rest.iter().for_each(|&(node, weight)| other.add(node, weight).expect("it fits"));
+        other.set_weight(changed.0, 26).expect("it fits");
         other.remove(guest).expect("it is there");
-        other.set_weight(changed.0, changed.1).expect("room");
+        other.set_weight(changed.0, changed.1).expect("it fits");
         is_same_ring(&ring, &other)
     }
 
@@ -194,7 +194,7 @@ quickcheck! {
         let (members, node, weight) = (few_members(&drawn), 50, u32::from(weight % 25) + 1);
         let before = small::<Heap<0, 0>>(&members);
         let mut after = before.clone();
-        after.add(node, weight).expect("room");
+        after.add(node, weight).expect("it fits");
         let with: Vec<_> = members.iter().copied().chain([(node, weight)]).collect();
         let (joined, left): (Vec<_>, Vec<_>) = (after.joined(node).collect(), after.leaving(node).collect());
         let (without, with) = (points(&members), points(&with));
@@ -241,7 +241,7 @@ quickcheck! {
         let (node, had) = members[at % members.len()];
         let weight = u32::from(weight % 25) + 1;
         let mut after = before.clone();
-        after.set_weight(node, weight).expect("room");
+        after.set_weight(node, weight).expect("it fits");
         after.weight_of(node) == Some(weight)
             && before.moves(&after).all(|part| if weight > had { part.to == node } else { part.from == node })
     }

@@ -24,13 +24,13 @@ quickcheck! {
         let (mut writer, mut reader, mut deltas) = (Quota::default(), Quota::default(), Vec::new());
         for (incarnation, &amount) in (0..).zip(&amounts) {
             let (own, before) = (actor(u64::from(amount % 2), incarnation), writer.versions());
-            writer.increment(own, amount.into()).expect("room");
+            writer.increment(own, amount.into()).expect("it fits");
             deltas.push(writer.delta_since(&before));
-            writer.retire(own).expect("room");
-            reader.retire(own).expect("room");
+            writer.retire(own).expect("it fits");
+            reader.retire(own).expect("it fits");
         }
         let random = order.iter().filter_map(|at| deltas.get(at.checked_rem(deltas.len())?));
-        random.chain(deltas.iter().rev()).for_each(|delta| reader.merge(delta).expect("room"));
+        random.chain(deltas.iter().rev()).for_each(|delta| reader.merge(delta).expect("it fits"));
         reader.value() == amounts.into_iter().map(u64::from).sum() && reader.versions() == writer.versions()
     }
 }
@@ -39,15 +39,15 @@ quickcheck! {
 fn permissions_of_retired_actors_wait_for_their_heir() {
     let ([first, second, heir], giver) = ([1, 2, 3].map(|number| actor(1, number)), actor(2, 1));
     let (mut here, mut there) = (Quota::default(), Quota::default());
-    here.increment(first, 10).expect("room");
+    here.increment(first, 10).expect("it fits");
     here.decrement(first, 3).expect("permissions");
-    here.retire(second).expect("room");
-    there.increment(giver, 5).expect("room");
+    here.retire(second).expect("it fits");
+    there.increment(giver, 5).expect("it fits");
     [first, second].into_iter().for_each(|to| there.transfer(giver, to, 2).expect("permissions"));
-    here.merge(&there).expect("room");
+    here.merge(&there).expect("it fits");
     assert_eq!([first, second, heir, giver].map(|actor| here.permissions(actor)), [0, 0, 0, 1]);
     assert_eq!([second, giver, heir, heir].map(|actor| here.inherit(actor)), [0, 0, 11, 0].map(Ok));
-    there.merge(&here).expect("room");
+    there.merge(&here).expect("it fits");
     assert_eq!((there.permissions(heir), there.value()), (11, 12));
 }
 
@@ -99,7 +99,7 @@ impl Cluster {
     }
 
     fn count(&mut self, at: u64, amount: i32) {
-        self.offer(at, amount).expect("the queue has room");
+        self.offer(at, amount).expect("the queue has capacity");
         self.wake(at);
     }
 

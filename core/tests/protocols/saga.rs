@@ -350,7 +350,7 @@ fn renewal_extends_the_lease() {
 }
 
 #[test]
-fn ended_saga_stays_for_a_while_and_frees_its_room() {
+fn ended_saga_stays_for_a_while_and_frees_its_slot() {
     let mut script = Script::of(&["a", "b", "c"], None);
     assert_eq!(script.apply(start("t", &["a", "b", "c"], None)), Reply::Started);
     assert_eq!(script.apply(start("u", &["a"], None)), Reply::Full);

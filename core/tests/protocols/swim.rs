@@ -441,7 +441,7 @@ fn encoding_is_stable() {
     for (kind, golden) in kinds {
         let (golden, mut bytes) = ([&[9], golden, &golden_updates].concat(), Vec::new());
         let message = Message { fleet: ClusterId::new(9), kind, updates: Batch::from_slice(&updates) };
-        Member::encode_message(&message, &mut bytes).expect("a vector has room");
+        Member::encode_message(&message, &mut bytes).expect("a vector grows");
         assert_eq!(bytes, golden);
         let decoded = Member::decode_message(&golden).expect("a message");
         assert_eq!((decoded.kind, decoded.updates.len()), (kind, 3));
@@ -449,7 +449,7 @@ fn encoding_is_stable() {
     }
 
     let mut record = Vec::new();
-    Member::encode_record(&300, &mut record).expect("a vector has room");
+    Member::encode_record(&300, &mut record).expect("a vector grows");
     assert_eq!(record, [1, 0xAC, 2]);
     let restore = |record: &[u8]| {
         let stored = StoredState { records: [record].into_iter(), snapshots: &[] };

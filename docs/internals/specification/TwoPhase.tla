@@ -202,7 +202,7 @@ End(p) ==
             \/ IsDecided(p, TRUE, vote[p]) /\ Off("2pc.heuristic.kept")
        [] record[p] \in {"Refused", "Retained"} -> HasHeard(p, FALSE)
        [] OTHER ->
-            ~remembers[p] \/ HasHeard(p, FALSE) \/ Off("2pc.one-phase.room")
+            ~remembers[p] \/ HasHeard(p, FALSE) \/ Off("2pc.one-phase.capacity")
   /\ Finish(p, "End")
 
 ------------------------------------------------------------------------------

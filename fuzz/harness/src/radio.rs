@@ -96,8 +96,8 @@ fn links(mut tape: Tape<'_>, sealed: bool) {
                 let mut message = vec![*id as u8, *epoch as u8];
                 message.extend(number.to_le_bytes());
                 message.extend((0..tape.byte()).map(|at| at.wrapping_mul(number as u8)));
-                if sender.enqueue(Instant::from_micros(now), NodeId::new(2), MessageKind::Peer, |room| {
-                    room.put(&message)
+                if sender.enqueue(Instant::from_micros(now), NodeId::new(2), MessageKind::Peer, |sink| {
+                    sink.put(&message)
                 }) {
                     // A second receiver shares the frames.
                     if what & 16 != 0 {
@@ -105,7 +105,7 @@ fn links(mut tape: Tape<'_>, sealed: bool) {
                             Instant::from_micros(now),
                             NodeId::new(5),
                             MessageKind::Peer,
-                            |room| room.put(&message),
+                            |sink| sink.put(&message),
                         );
                     }
                     sent.insert(message, *id);
@@ -141,8 +141,8 @@ fn links(mut tape: Tape<'_>, sealed: bool) {
                 *sender = link(*id, *epoch, sealed);
             }
             _ => {
-                stranger.enqueue(Instant::from_micros(now), NodeId::new(2), MessageKind::Peer, |room| {
-                    room.put(b"strange")
+                stranger.enqueue(Instant::from_micros(now), NodeId::new(2), MessageKind::Peer, |sink| {
+                    sink.put(b"strange")
                 });
                 pool.extend(next_frame(&mut stranger, &mut now));
             }

@@ -74,7 +74,7 @@ fn consistent_records<M: FuzzMachine>(mut tape: Tape<'_>) {
             let _ = driver.run(&mut tape);
         }
         Err(RestoreError::LogTooLong { window_entries }) => {
-            assert!(log.max_entries > window_entries, "there was room")
+            assert!(log.max_entries > window_entries, "there was capacity")
         }
         Err(fault) => panic!("{fault}"),
     }

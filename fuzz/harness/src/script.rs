@@ -21,10 +21,10 @@ const MAX_DEPTH: usize = 3;
 /// Functions that build costly values in few steps. `fill` leaves this many kilobytes of the memory.
 const PRELUDE: &str = "
 local limit, kept, a, b, c = gcinfo() + 32 * 1024, {}, 'text', 2, {3, 1, 2}
-local function fill(room)
+local function fill(free)
     local text = ('x'):rep(2 ^ 18)
     for _, size in ipairs({256, 16, 1}) do
-        while gcinfo() < limit - room - size do kept[#kept + 1] = text:sub(#kept + 1, size * 1024) end
+        while gcinfo() < limit - free - size do kept[#kept + 1] = text:sub(#kept + 1, size * 1024) end
     end
 end
 local function nest(depth, width)

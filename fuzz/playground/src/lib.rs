@@ -63,7 +63,7 @@ const CALM: &[Playable] = playable! {
     "counters": counters::Machine = counters::Clients::new;
 };
 
-/// Workloads with the faults and the clients of a seed. The page has no room for the other [`MACHINES`].
+/// Workloads with the faults and the clients of a seed. The page has no space for the other [`MACHINES`].
 const SEEDED: &[Playable] = playable! {
     "raft": raft::Machine = raft::Proposals::new;
     "lock": ServiceMachine<Locks> = |_| Service::<Locks>::default(), Service::cues;

@@ -249,7 +249,7 @@ impl Model {
         let all = || self.locks.values().flatten();
         // A holder, or a session that will hold the lock together with others.
         let holds = |request: &&Request| request.token.is_some() || request.options.max_holders.get() > 1;
-        let has_no_room = all().filter(holds).count() >= self.limits[1];
+        let is_full = all().filter(holds).count() >= self.limits[1];
         let waiting = all().filter(|request| request.token.is_none()).count();
         let is_first = is_upgrade || self.waiters(&name).next().is_none();
         let other_upgrades = self.waiters(&name).any(|request| request.is_upgrade);
@@ -258,7 +258,7 @@ impl Model {
         let requests = self.locks.entry(name).or_default();
         let until = match wait {
             _ if is_first && is_tolerated(requests, session, &options) => {
-                if has_no_room && !is_upgrade {
+                if is_full && !is_upgrade {
                     return Reply::Full(Limit::Locks);
                 }
                 requests.retain(|request| request.session != session);
@@ -276,7 +276,7 @@ impl Model {
         if is_deadlock {
             return Reply::Deadlock;
         }
-        if has_no_room && options.max_holders.get() > 1 {
+        if is_full && options.max_holders.get() > 1 {
             return Reply::Full(Limit::Locks);
         }
         if waiting == self.limits[2] {

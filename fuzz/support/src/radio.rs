@@ -56,7 +56,7 @@ pub fn enqueue(link: &mut TestLink, to: u64, message: &[u8]) -> bool {
 }
 
 pub fn enqueue_at(link: &mut TestLink, now: u64, to: u64, kind: MessageKind, message: &[u8]) -> bool {
-    link.enqueue(instant(now), node(to), kind, |room| room.put(message))
+    link.enqueue(instant(now), node(to), kind, |sink| sink.put(message))
 }
 
 /// Sends all queued messages. Returns the frames, and the time of the last one.

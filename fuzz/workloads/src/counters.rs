@@ -281,7 +281,7 @@ impl Workload<Machine> for Clients {
     fn on_record(&mut self, at: At, record: &Record<Stock>) -> Check {
         let actor = Actor { node: at.node, incarnation: record.incarnation };
         let History { written, online, .. } = self.history(at.node);
-        online.merge(&record.delta.online).expect("the set has room for all elements");
+        online.merge(&record.delta.online).expect("all elements fit into the set");
         let Stock { count, quota, .. } = &record.delta;
         written.push_back(versions_of(actor, &(count.versions(), quota.versions(), online.versions())));
         Ok(())

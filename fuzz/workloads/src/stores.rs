@@ -19,7 +19,7 @@ pub type Space = Heap<64, 1, 1, 8>;
 /// The simulated machine.
 pub type Machine<const QUOTA: bool> = Replica<Tally<QUOTA>, Space>;
 
-/// Stores that are replaced in a run. The tables have room for all, since a node may stay away.
+/// Stores that are replaced in a run. All fit into the tables, since a node may stay away.
 const MAX_REPLACEMENTS: usize = 24;
 
 paths! {

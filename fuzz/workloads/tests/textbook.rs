@@ -233,8 +233,8 @@ fn late_report_does_not_exclude_a_restarted_node() {
 /// Checks both directions of the encoding.
 fn assert_bytes<M: DurableMachine>(message: &M::Message<'_>, golden: &[u8]) {
     let (mut bytes, mut again) = (Vec::new(), Vec::new());
-    M::encode_message(message, &mut bytes).expect("a vector has room");
-    M::encode_message(&M::decode_message(golden).expect("a message"), &mut again).expect("a vector has room");
+    M::encode_message(message, &mut bytes).expect("a vector grows");
+    M::encode_message(&M::decode_message(golden).expect("a message"), &mut again).expect("a vector grows");
     assert_eq!((bytes.as_slice(), again.as_slice()), (golden, golden));
 }
 
@@ -282,7 +282,7 @@ fn first_record<M: DurableMachine<Settings = ClusterConfig<Space>>>(request: M::
     assert!(node.request(Instant::default(), request).is_ok());
     let Some(Output::Save(write)) = node.poll() else { panic!("the node saves first") };
     let mut bytes = Vec::new();
-    M::encode_record(write.record(), &mut bytes).expect("a vector has room");
+    M::encode_record(write.record(), &mut bytes).expect("a vector grows");
     bytes
 }
 

@@ -28,7 +28,7 @@ fn recording_changes_no_run_and_each_arrival_has_its_send() {
 fn trace_is_read_back_unless_it_is_damaged_or_of_another_version() {
     let events = MACHINES[0].run(Simulation::from_input(&[3, 0, 40]).recorded()).events;
     let mut bytes = Vec::new();
-    write_trace(&events, &mut bytes).expect("a vector has room");
+    write_trace(&events, &mut bytes).expect("a vector grows");
     assert!(bytes.starts_with(b"{\"version\":1}\n{\"step\":0,\"micros\":0,\"node\":1,\"kind\":\"start\"}\n"));
     assert_eq!(read_trace(&bytes[..]).expect("it is intact"), events);
     let error = |bytes: &[u8]| read_trace(bytes).expect_err("it is refused").to_string();

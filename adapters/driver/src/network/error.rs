@@ -156,7 +156,7 @@ impl fmt::Display for ConnectionError {
                 f.write_str("the node has too many clients: share one, or raise `Limits::clients`")
             }
             Self::Displaced => f.write_str(
-                "too many connections do not finish their handshake, and this one had to make room: keep \
+                "too many connections do not finish their handshake, and this one was evicted: keep \
                  other programs from the port for peers",
             ),
             Self::TimedOut => f.write_str("peer did not answer in time"),

@@ -155,7 +155,7 @@ impl<S: Service> Outputs<S> {
             }
             // The request is dropped, and the machine repeats it later.
             // Rule node.load.capacity: Loaded snapshots do not pile up behind a slow application.
-            SnapshotRequest::Load { .. } if is_of_service && !self.service.has_room() => None,
+            SnapshotRequest::Load { .. } if is_of_service && !self.service.has_capacity() => None,
             SnapshotRequest::Load { snapshot } => {
                 let has_begun = snapshots.begin_read(ChunkRead::load(snapshot));
                 has_begun.then_some(Task::Load(snapshot))

@@ -103,7 +103,7 @@ pub trait Service: Sized + Send + 'static {
 
     /// Returns false while the machine must neither apply an entry nor load a snapshot, because the
     /// application is behind.
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         true
     }
 

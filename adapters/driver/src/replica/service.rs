@@ -411,7 +411,7 @@ impl Service for StateService {
         self.on_job_outcome(outcome.map_err(StopReason::Application)?)
     }
 
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         self.backlog.has_capacity()
     }
 

@@ -325,7 +325,7 @@ impl Storage for DiskStorage {
         at: Position,
         min_bytes: u64,
     ) -> Result<Box<dyn SnapshotWriter>, StorageError> {
-        self.log()?.make_room(min_bytes)?;
+        self.log()?.make_space(min_bytes)?;
         Ok(Box::new(self.log()?.snapshot_writer(group.get(), at.term.get(), at.index.get())?))
     }
 }

@@ -43,7 +43,7 @@ impl RawPeer {
             own.handle(now, Input::Message { from: ONE, message });
             carry_out(&mut own, &mut outgoing);
         }
-        own.request(now, cluster::Request::Machine(Request::Add(1))).expect("the window has room");
+        own.request(now, cluster::Request::Machine(Request::Add(1))).expect("the window has capacity");
         let session = carry_out(&mut own, &mut outgoing).expect("the addition is sent");
         wait_until("the peer is admitted", || node.handle().status().admitted == [TWO]);
         (node, Self { address, incoming, session })
@@ -126,13 +126,13 @@ pub fn framed(from: NodeId, message: &[u8]) -> Vec<u8> {
 pub fn framed_with(header: FrameHeader, message: &[u8]) -> Vec<u8> {
     let mut frame = Vec::new();
     codec::encode_frame(&mut frame, header, |frame| codec::Sink::put(frame, message))
-        .expect("a vector has room");
+        .expect("a vector grows");
     [&(frame.len() as u32).to_le_bytes()[..], &frame].concat()
 }
 
 fn encoded(message: &cluster::Message<'_, Message>) -> Vec<u8> {
     let mut bytes = Vec::new();
-    Cluster::<Adder>::encode_message(message, &mut bytes).expect("a vector has room");
+    Cluster::<Adder>::encode_message(message, &mut bytes).expect("a vector grows");
     framed(TWO, &bytes)
 }
 

@@ -14,7 +14,7 @@ fn requests_and_responses_have_golden_bytes() {
     let responses = [
         Response::Applied(index, 9_u8),
         Response::LastNotification(index),
-        Response::Joining(Err(JoinRefusal::NoRoom)),
+        Response::Joining(Err(JoinRefusal::ClusterFull)),
         invalid,
     ];
     assert_eq!(codec::decode_exact(&[0, 5, 9, 1, 5, 2, 1, 2, 3, 1]), Ok(responses));

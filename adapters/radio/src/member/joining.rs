@@ -37,7 +37,7 @@ impl JoinRefusal {
             Self::IdTooSmall => {
                 Error::InvalidConfig("a member has had a greater ID: erase this board, and raise its ID")
             }
-            Self::NoRoom => Error::InvalidConfig(
+            Self::ClusterFull => Error::InvalidConfig(
                 "the cluster is full: check the ID to replace, or raise `NODES` on all boards",
             ),
         }
@@ -160,7 +160,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         let refusal = match self.check_id(board) {
             Err(refusal) => Some(refusal),
             Ok(()) if is_outdated => Some(JoinRefusal::Outdated),
-            Ok(()) if is_full => Some(JoinRefusal::NoRoom),
+            Ok(()) if is_full => Some(JoinRefusal::ClusterFull),
             Ok(()) => None,
         };
         if !is_member && let Some(refusal) = refusal {

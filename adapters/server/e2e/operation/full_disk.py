@@ -96,7 +96,7 @@ def run(claims, cluster):
         written.remove(0)
         until("status shows the disks", lambda: len(almost_full(cluster, two)) >= 2, TIMEOUT)
         assert all(node.runs() for node in cluster.nodes)
-    with claim("deletes make room for writes") as note:
+    with claim("deletes free space for writes") as note:
         start = time.monotonic()
         for number in written[10:]:
             client.delete(f"value:{number}")

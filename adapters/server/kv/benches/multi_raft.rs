@@ -65,7 +65,7 @@ impl Cluster<Node> {
             ));
             let at = number as usize % NODES.len();
             let request = Request { group: GroupId::new(number), request };
-            self.nodes[at].request(self.now, request).expect("there is room");
+            self.nodes[at].request(self.now, request).expect("there is capacity");
         }
         self.advance(Duration::from_secs(5));
     }

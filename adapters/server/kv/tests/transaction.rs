@@ -38,7 +38,7 @@ impl RandomCommands {
     }
 
     fn value(&mut self) -> Blob {
-        ["", "1", "one", "a value that takes a good deal of the little room that there is in this keyspace"]
+        ["", "1", "one", "a value that uses a good deal of the little space that there is in this keyspace"]
             [self.below(4) as usize]
             .into()
     }
@@ -274,8 +274,8 @@ fn pending_write_sets_are_bounded_in_bytes() {
     assert!(matches!(apply(&prepare(1, write_set())), Reply::Prepared(_)), "it has its place already");
     let give_up = |number| Command::ApplyDecision { tx: TxId { number, ..TX }, commit: false };
     assert_eq!(apply(&give_up(64)), Reply::Acknowledged);
-    assert!(matches!(apply(&prepare(66, write_set())), Reply::Queued { .. }), "there is room again");
-    // A restored replica has the same room.
+    assert!(matches!(apply(&prepare(66, write_set())), Reply::Queued { .. }), "there is capacity again");
+    // A restored replica has the same capacity.
     let mut image = Vec::new();
     participant.write_snapshot(&mut image).expect("a vector is never full");
     let mut shard = Participant::<Keyspace>::restore(&image).expect("its own bytes");

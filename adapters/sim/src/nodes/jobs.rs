@@ -69,7 +69,8 @@ impl Site {
         let storage = Arc::clone(&host.process.storage);
         // The log has segments in reserve, so a disk would seldom be full enough.
         let is_full = now < host.full_until && self.below(4) > 0;
-        *storage.room.lock().expect("no panic holds it") = is_full.then(|| self.choose(&[0, 0, 1, 2]));
+        *storage.free_records.lock().expect("no panic holds it") =
+            is_full.then(|| self.choose(&[0, 0, 1, 2]));
         storage.has_started.store(true, Ordering::Relaxed);
         drop(host);
         self.running.set(at);

@@ -133,8 +133,8 @@ impl Socket {
         self.unsent_bytes = bytes.len();
         ready!(self.poll_open(context))?;
         let (site, now) = (Rc::clone(&self.site), self.site.now());
-        let room = self.window_bytes - self.outgoing.borrow().size_bytes;
-        if room == 0 {
+        let free_bytes = self.window_bytes - self.outgoing.borrow().size_bytes;
+        if free_bytes == 0 {
             site.reach(HostPath::WindowFull);
             self.outgoing.borrow_mut().writer = Some(context.waker().clone());
             return Poll::Pending;
@@ -142,7 +142,7 @@ impl Socket {
             site.reach(HostPath::Reset);
             return Poll::Ready(Err(ErrorKind::ConnectionReset.into()));
         }
-        let len = bytes.len().min(room);
+        let len = bytes.len().min(free_bytes);
         let len =
             if site.happens(site.faults.partial_polls) { 1 + site.below(len as u64) as usize } else { len };
         let mut arrives_at = site.arrival(now, self.here, self.there);

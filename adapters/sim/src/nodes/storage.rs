@@ -49,7 +49,7 @@ struct WatchedStorage(DiskStorage, Arc<Watch>);
 #[derive(Default)]
 pub(crate) struct Watch {
     /// Only so many records fit, if the disk is full.
-    pub(crate) room: Mutex<Option<u64>>,
+    pub(crate) free_records: Mutex<Option<u64>>,
     /// The node has started, so it can repeat what fails.
     pub(crate) has_started: AtomicBool,
     /// A record was written, and neither a sync nor a failure has followed.
@@ -75,8 +75,9 @@ impl WatchedStorage {
         &mut self,
         write: impl FnOnce(&mut DiskStorage) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        if let Some(room) = &mut *self.1.room.lock().expect("no panic holds it") {
-            *room = room.checked_sub(1).ok_or_else(|| StorageError::full("the disk is full"))?;
+        if let Some(free_records) = &mut *self.1.free_records.lock().expect("no panic holds it") {
+            *free_records =
+                free_records.checked_sub(1).ok_or_else(|| StorageError::full("the disk is full"))?;
         }
         let written = write(&mut self.0);
         if !written.as_ref().is_err_and(|error| error.is_full() || error.is_transient()) {

@@ -42,7 +42,7 @@ pub(super) struct Suspect {
     pub(super) incident: Incident,
     /// The invariant that the run without it violates instead of passing.
     pub(super) other_violation: Option<&'static str>,
-    /// False if the budget had no room for runs with other delays.
+    /// False if the budget did not allow runs with other delays.
     pub(super) is_varied: bool,
     /// The runs with other delays, and how many of them fail with the fault. None does without it.
     pub(super) timings: u64,

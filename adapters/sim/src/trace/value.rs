@@ -130,7 +130,7 @@ impl<'t> Value<'t> {
     /// A text for people: `n1` for a node, `t2` for a term, `i3` for an index, and the end of a long number.
     pub fn short(&self) -> String {
         let mut text = String::new();
-        self.write_short("", &mut text).expect("a string has room");
+        self.write_short("", &mut text).expect("a string grows");
         text
     }
 
@@ -176,7 +176,7 @@ impl<'t> Value<'t> {
 
     fn short_item((key, item): &(Option<Self>, Self)) -> String {
         let mut text = key.as_ref().map(|key| key.short() + ": ").unwrap_or_default();
-        item.write_short(key.as_ref().map_or("", |key| key.name), &mut text).expect("a string has room");
+        item.write_short(key.as_ref().map_or("", |key| key.name), &mut text).expect("a string grows");
         text
     }
 

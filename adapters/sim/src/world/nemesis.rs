@@ -411,7 +411,7 @@ pub(crate) fn partition(kind: ProcessFault, victim: usize, count: usize, sides: 
             Box::new(move |from, to| from != victim && to != victim && side(from) != side(to)),
         ),
         ProcessFault::MinorityPartition => {
-            // The victim keeps its next or its previous nodes: as many as a minority has room for, or none.
+            // The victim keeps its next or its previous nodes: as many as fit into a minority, or none.
             let size = if sides.is_multiple_of(4) { 1 } else { ((count - 1) / 2).max(1) };
             let distance =
                 move |node| if side(2) == 0 { node + count - victim } else { victim + count - node };

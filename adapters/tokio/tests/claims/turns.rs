@@ -28,7 +28,7 @@ impl State for Slow {
 
     fn apply(&mut self, _: EntryMeta, (): &()) {
         if APPLIED.fetch_add(1, Ordering::Relaxed) == 10 {
-            PEER.get().expect("it is connected").write_all(&[1]).expect("there is room");
+            PEER.get().expect("it is connected").write_all(&[1]).expect("the socket has space");
         }
         std::thread::sleep(Duration::from_millis(3));
     }

@@ -152,17 +152,17 @@ async fn client_that_no_node_can_serve_learns_why() {
         let error = client.connect().await.expect_err("it is refused");
         assert!(error.kind() == ErrorKind::Setup && error.to_string().contains(cause), "{error}");
     }
-    let first = of(1).connect().await.expect("there is room");
+    let first = of(1).connect().await.expect("there is capacity");
     let error = first.query(Numbers(1)).await.expect_err("it is not served");
     assert!(error.to_string().contains("`serve_query`"), "{error}");
 
     let of_other_release = Client::<Alarms>::of([&machines.addresses[1]]).name("List").timeout(TIMEOUT);
-    let second = of_other_release.connect().await.expect("there is room");
+    let second = of_other_release.connect().await.expect("there is capacity");
     let error = second.command(("abc".into(), 1)).await.expect_err("it is no number");
     assert_eq!((error.kind(), error.may_have_taken_effect()), (ErrorKind::Outdated, false), "{error}");
     within(async {
         let third = || of(1).timeout(Duration::from_millis(200)).connect();
-        while !third().await.expect_err("there is no room").to_string().contains("too many clients") {}
+        while !third().await.expect_err("there is no capacity").to_string().contains("too many clients") {}
     })
     .await;
     first.command(1).await.expect("the node has not applied anything that stops it");

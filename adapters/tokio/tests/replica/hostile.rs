@@ -185,7 +185,7 @@ async fn connection_has_one_lock_in_a_session_and_one_share_of_sessions() {
     let _node = start(&machines).await;
     let mut raw = Raw::connect(&machines).await;
     let open = |holder| lock_call(holder, Action::Open(holder, Ttl::new(TIMEOUT).expect("it is valid")), "");
-    let Some(Reply::Opened { session }) = raw.lock(open(9)).await else { panic!("there is room") };
+    let Some(Reply::Opened { session }) = raw.lock(open(9)).await else { panic!("there is capacity") };
 
     let first = raw.lock(lock_call(9, Action::Acquire(session), "a")).await;
     assert!(matches!(first, Some(Reply::Granted { .. })), "{first:?}");

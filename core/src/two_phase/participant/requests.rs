@@ -56,7 +56,8 @@ impl<W: Command, S: Space> Participant<W, S> {
                 }
             }
             (Request::Acknowledge(_), ParticipantState::Preparing { is_one_phase }) => {
-                // Rule 2pc.one-phase.room: The only participant finishes only if it can retain the outcome.
+                // Rule 2pc.one-phase.capacity: The only participant finishes only if it can retain the
+                // outcome.
                 if is_one_phase {
                     if !self.can_retain() {
                         return Err(Reason::Busy);

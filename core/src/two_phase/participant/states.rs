@@ -122,7 +122,7 @@ impl<W: Command, S: Space> Participant<W, S> {
             self.recent_decisions.pop_front();
         }
         let fits = self.recent_decisions.push_back((tx, commit)).is_ok();
-        assert!(fits, "the oldest decision made room");
+        assert!(fits, "an old decision was evicted");
     }
 
     /// The decision about a transaction, if it is one of the latest.

@@ -39,7 +39,7 @@ fn messages_of_a_session_have_these_bytes() {
             Message::Table { session, .. } => Some((2, session)),
             Message::Digest { session, .. } => Some((3, session)),
         };
-        Node::encode_message(&message, &mut encoded).expect("a vector has room");
+        Node::encode_message(&message, &mut encoded).expect("a vector grows");
         assert_eq!((decoded, &encoded), (Some((tag, 0x0807_0605_0403_0201)), &bytes));
     }
 }

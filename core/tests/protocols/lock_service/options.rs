@@ -186,14 +186,14 @@ fn downgrade_admits_readers_and_keeps_the_token() {
 }
 
 #[test]
-fn queued_readers_have_room_to_hold_the_lock_together() {
+fn queued_readers_have_capacity_to_hold_the_lock_together() {
     let (mut script, [ann, bob, cid]) = three_sessions();
     let token = script.granted(ann, "a");
     script.granted(ann, "b");
     assert_eq!(script.limited(SHARED, bob, "a"), Reply::Queued { ahead: 0 });
     assert_eq!(script.limited(SHARED, cid, "a"), Reply::Full(Limit::Locks));
     assert_eq!(script.acquire(cid, "c"), Reply::Full(Limit::Locks));
-    assert_eq!(script.acquire(cid, "a"), Reply::Queued { ahead: 1 }, "it needs the room of the others");
+    assert_eq!(script.acquire(cid, "a"), Reply::Queued { ahead: 1 }, "it needs the capacity of the others");
     script.release(ann, "a", token);
     assert_eq!(script.holders("a"), [bob]);
 }

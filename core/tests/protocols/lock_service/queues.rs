@@ -200,7 +200,7 @@ fn full_wait_queue_refuses_until_a_wait_ends() {
     script.acquire(cid, "b");
     script.granted(bob, "c");
     assert_eq!(script.acquire(cid, "c"), Reply::Full(Limit::Waiters));
-    assert_eq!(script.acquire(cid, "b"), Reply::Queued { ahead: 1 }, "a retry needs no room");
+    assert_eq!(script.acquire(cid, "b"), Reply::Queued { ahead: 1 }, "a retry needs no capacity");
     release(&mut script, ann);
     assert_eq!(script.acquire(cid, "c"), Reply::Queued { ahead: 0 });
     assert_eq!(

@@ -114,7 +114,7 @@ fn full_table_refuses_a_session_until_one_ends() {
         script.open(client);
     }
     assert_eq!(script.apply(open_command(4)).0, Reply::Full(Limit::Sessions));
-    assert_eq!(script.open(1), first, "a retry needs no room");
+    assert_eq!(script.open(1), first, "a retry needs no capacity");
     script.close(first);
     script.open(4);
 }

@@ -202,7 +202,7 @@ fn full_table_refuses_a_lock_until_one_is_free() {
     script.granted(ann, "b");
     script.granted(ann, "c");
     assert_eq!(script.acquire(ann, "d"), Reply::Full(Limit::Locks));
-    assert_eq!(script.acquire(ann, "a"), Reply::Granted { token: first }, "a retry needs no room");
+    assert_eq!(script.acquire(ann, "a"), Reply::Granted { token: first }, "a retry needs no capacity");
     script.release(ann, "a", first);
     script.granted(ann, "d");
 }

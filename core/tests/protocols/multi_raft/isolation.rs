@@ -53,11 +53,13 @@ fn refusal_of_one_group_does_not_affect_others() {
         let request = Request { group: group(2), request: add(number) };
         node.request(Instant::from_micros(2), request).err()
     });
-    let Some(Refusal::RefusedByGroup { group: of, refusal }) = full else { panic!("there is always room") };
+    let Some(Refusal::RefusedByGroup { group: of, refusal }) = full else {
+        panic!("the group never refuses")
+    };
     assert_eq!(of, group(2));
     assert_eq!(refusal.reason, replicated::Reason::Busy);
     node.request(Instant::from_micros(2), Request { group: group(3), request: add(1) })
-        .expect("the others have room");
+        .expect("the others have capacity");
 }
 
 #[test]
@@ -126,9 +128,9 @@ fn busy_groups_are_polled_round_robin() {
     // One group has a lot to answer, another a single thing to send.
     for _ in 0..6 {
         let request = Request { group: group(led_groups[0]), request: add(1) };
-        node.request(now, request).expect("there is room");
+        node.request(now, request).expect("there is capacity");
     }
-    node.request(now, Request { group: group(led_groups[1]), request: add(1) }).expect("there is room");
+    node.request(now, Request { group: group(led_groups[1]), request: add(1) }).expect("there is capacity");
     let mut order = Vec::new();
     while let Some(output) = node.poll() {
         order.push(match output {

@@ -257,7 +257,7 @@ fn deadline_reflects_requests_since_the_last_poll() {
     let (now, node) = (cluster.now, cluster.node_mut(follower));
     let before = node.deadline();
     let request = quorate::multi_raft::Request { group: group(0), request: replicated::Request::Query(()) };
-    node.request(now, request).expect("there is room");
+    node.request(now, request).expect("there is capacity");
     let after = node.deadline().expect("it waits for an answer");
     assert!(after <= now.after(Duration::from_millis(60)));
     assert!(before.is_none_or(|before| before > after));

@@ -62,7 +62,7 @@ fn group_with_a_pending_read_stays_active() {
         matches!(message, Message::Group { message: raft::Message::ReadIndex { .. }, .. })
     };
     cluster.advance_dropping(Duration::from_millis(50), asks);
-    cluster.offer(follower, request(raft::Request::Read)).expect("there is room");
+    cluster.offer(follower, request(raft::Request::Read)).expect("there is capacity");
     cluster.advance_dropping(Duration::from_millis(800), asks);
     assert!(!cluster.node(follower).is_quiescent(GROUP), "its requests for a read index are lost");
     cluster.advance(Duration::from_secs(2));

@@ -180,7 +180,7 @@ fn refusals_return_the_request() {
     let reason = Reason::UnknownRegister { count: 2 };
     assert!(matches!(unknown, Err(refusal) if refusal.reason == reason));
     for _ in 0..4 {
-        node.request(Instant::default(), Request::Get { register: 0 }).expect("there is room");
+        node.request(Instant::default(), Request::Get { register: 0 }).expect("there is capacity");
     }
     let busy = node.request(Instant::default(), Request::Get { register: 1 });
     assert!(matches!(busy, Err(Refusal { request: Request::Get { register: 1 }, reason: Reason::Busy })));

@@ -499,7 +499,7 @@ fn leader_without_a_quorum_refuses_when_its_log_is_full() {
 }
 
 #[test]
-fn full_logs_leave_room_for_new_leaders() {
+fn full_logs_leave_space_for_new_leaders() {
     let mut cluster = Cluster::new(3);
     cluster.elect(1);
     while cluster.offer(1, Request::Propose(1)).is_ok() {}

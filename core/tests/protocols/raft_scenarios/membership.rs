@@ -37,7 +37,7 @@ pub(crate) fn add_learner(cluster: &mut Cluster, leader: u64) -> u64 {
 
 /// Makes a node that has started a learner, and waits until it has the log.
 pub(crate) fn admit(cluster: &mut Cluster, leader: u64, id: u64) {
-    cluster.change(leader, MembershipChange::AddLearner(node(id))).expect("the cluster has room");
+    cluster.change(leader, MembershipChange::AddLearner(node(id))).expect("the cluster has capacity");
     cluster.advance(SECOND / 5);
     if cluster.node(leader).awaits_snapshot() {
         cluster.compact(leader, 20);
@@ -339,7 +339,7 @@ fn joint_configuration_is_left_only_after_it_is_committed() {
 #[test]
 fn learner_is_added_only_after_the_last_change_is_committed() {
     let mut cluster = three_nodes();
-    append(&mut cluster, 1, MembershipChange::AddLearner(node(4))).expect("the cluster has room");
+    append(&mut cluster, 1, MembershipChange::AddLearner(node(4))).expect("the cluster has capacity");
     let second = append(&mut cluster, 1, MembershipChange::AddLearner(node(5)));
     assert_eq!(second, Err(Reason::Membership(ChangeRefusal::InProgress)));
 }
@@ -366,7 +366,7 @@ fn change_that_cannot_succeed_is_refused_with_its_reason() {
     );
     let learner = cluster.join();
     cluster.host(learner).is_paused = true;
-    cluster.change(1, MembershipChange::AddLearner(node(learner))).expect("the cluster has room");
+    cluster.change(1, MembershipChange::AddLearner(node(learner))).expect("the cluster has capacity");
     assert!(matches!(
         refusal(&mut cluster, MembershipChange::AddVoter(node(learner))),
         ChangeRefusal::LearnerBehind { missing_entries: 1.. }
@@ -389,7 +389,7 @@ fn change_that_cannot_succeed_is_refused_with_its_reason() {
 fn learner_that_waits_for_its_snapshot_does_not_become_a_voter() {
     let mut cluster = three_nodes();
     let new = cluster.join();
-    cluster.change(1, MembershipChange::AddLearner(node(new))).expect("the cluster has room");
+    cluster.change(1, MembershipChange::AddLearner(node(new))).expect("the cluster has capacity");
     cluster.advance(SECOND / 5);
     assert!(cluster.node(1).awaits_snapshot());
     assert!(matches!(
@@ -553,7 +553,7 @@ fn new_node_that_is_cut_off_before_its_snapshot_never_leads() {
     cluster.propose(1, 8);
     cluster.run();
     let new = cluster.join();
-    cluster.change(1, MembershipChange::AddLearner(node(new))).expect("the cluster has room");
+    cluster.change(1, MembershipChange::AddLearner(node(new))).expect("the cluster has capacity");
     cluster.compact(1, 100);
     // The snapshot has several chunks.
     cluster

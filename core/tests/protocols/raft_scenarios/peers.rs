@@ -52,7 +52,7 @@ fn id_stays_used_when_strangers_take_all_places() {
     let mut cluster = Cluster::new(5);
     cluster.elect(1);
     let former = cluster.join();
-    cluster.change(1, AddLearner(node(former))).expect("the cluster has room");
+    cluster.change(1, AddLearner(node(former))).expect("the cluster has capacity");
     cluster.change(1, RemoveLearner(node(former))).expect("it is a learner");
     let mut bytes = Vec::new();
     let request =
@@ -89,7 +89,7 @@ fn new_node_starts_from_a_snapshot_in_which_it_is_a_member() {
     let mut cluster = three_nodes();
     cluster.compact(1, 20);
     let new = cluster.join();
-    let added = cluster.change(1, AddLearner(node(new))).expect("the cluster has room");
+    let added = cluster.change(1, AddLearner(node(new))).expect("the cluster has capacity");
     cluster.advance(SECOND / 5);
     assert!(cluster.node(1).awaits_snapshot());
     assert_eq!(cluster.node(new).snapshot(), None);

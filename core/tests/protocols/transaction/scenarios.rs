@@ -254,7 +254,7 @@ fn queued_requests_are_bounded() {
     };
     // All participants but the commit group, group 0, are prepared.
     for count in 0..4096 {
-        ask(&mut cluster, 1 + count % 63, 1).expect("there is room");
+        ask(&mut cluster, 1 + count % 63, 1).expect("there is capacity");
         if count % (63 * 32) == 0 {
             cluster.drain(1);
             cluster.run();

@@ -34,10 +34,10 @@ fn damaged(golden: &[u8]) -> impl Iterator<Item = Vec<u8>> {
 /// Checks both directions of the encoding. Damaged bytes must not cause a panic.
 fn assert_message_bytes(message: &Message<'_, u32>, golden: &[u8]) {
     let (mut bytes, mut again) = (Vec::new(), Vec::new());
-    TestNode::encode_message(message, &mut bytes).expect("a vector has room");
+    TestNode::encode_message(message, &mut bytes).expect("a vector grows");
     assert_eq!(bytes, golden);
     TestNode::encode_message(&TestNode::decode_message(golden).expect("a message"), &mut again)
-        .expect("room");
+        .expect("it fits");
     assert_eq!(again, golden);
     assert_eq!(TestNode::decode_message(&[golden, &[0]].concat()).err(), Some(Malformed::Trailing));
     assert!((0..golden.len()).all(|len| TestNode::decode_message(&golden[..len]).is_err()));

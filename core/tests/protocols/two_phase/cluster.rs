@@ -106,7 +106,7 @@ impl Cluster {
     }
 
     pub fn begin(&mut self, number: u64, participants: &[u64]) -> TxId {
-        self.try_begin(number, participants).expect("there is room")
+        self.try_begin(number, participants).expect("there is capacity")
     }
 
     pub fn try_begin(&mut self, number: u64, participants: &[u64]) -> Result<TxId, coordinator::Reason> {

@@ -71,7 +71,7 @@ fn non_participant_gets_no_reply() {
     let settings = Config::new(nodes[0], &nodes);
     let mut coordinator = Coordinator::<u32, Fixed<3, 4>>::new(settings, 7, NOW).expect("sound settings");
     let parts = Transaction::of(nodes[..2].iter().map(|node| (*node, 5))).expect("two nodes");
-    let ticket = coordinator.request(NOW, Request::Begin(parts)).expect("there is room");
+    let ticket = coordinator.request(NOW, Request::Begin(parts)).expect("there is capacity");
     let Ticket::Begun(tx) = ticket else { panic!("{ticket:?}") };
     let prepare_id = PrepareId::default();
     for message in [
@@ -106,7 +106,7 @@ fn late_vote_advances_the_latest_timestamp() {
     send_vote(&mut coordinator, NODES[1], 9, TxTimestamp::new(70));
     send_vote(&mut coordinator, NodeId::new(3), 9, TxTimestamp::new(700));
     let parts = Transaction::of(NODES.map(|node| (node, 5))).expect("two nodes");
-    coordinator.request(NOW, Request::Begin(parts)).expect("there is room");
+    coordinator.request(NOW, Request::Begin(parts)).expect("there is capacity");
     for_each_sent(&mut coordinator, |_, message| {
         if let Message::Prepare { timestamp, .. } = message {
             ages.push(timestamp);
@@ -119,7 +119,7 @@ fn late_vote_advances_the_latest_timestamp() {
 fn decision_request_is_answered_before_resends() {
     let mut coordinator = coordinator();
     let parts = Transaction::of(NODES.map(|node| (node, 5))).expect("two nodes");
-    coordinator.request(NOW, Request::Begin(parts)).expect("there is room");
+    coordinator.request(NOW, Request::Begin(parts)).expect("there is capacity");
     for_each_sent(&mut coordinator, |_, _| {});
     send_vote(&mut coordinator, NODES[1], 9, TxTimestamp::new(1));
     // The coordinator repeats its messages all the time, and is polled once for each.
@@ -138,7 +138,7 @@ fn commit_waits_for_its_own_record() {
     let (mut coordinator, mut claims, mut committed) = (coordinator(), vec![], vec![]);
     let mut begin = || {
         let parts = Transaction::of(NODES.map(|node| (node, 5))).expect("two nodes");
-        match coordinator.request(NOW, Request::Begin(parts)).expect("there is room") {
+        match coordinator.request(NOW, Request::Begin(parts)).expect("there is capacity") {
             Ticket::Begun(tx) => tx,
             ticket @ Ticket::Cancelled => panic!("{ticket:?}"),
         }
@@ -175,7 +175,7 @@ fn commit_waits_for_its_own_record() {
 fn late_vote_does_not_end_the_second_phase() {
     let mut coordinator = coordinator();
     let transaction = Transaction::of([(NODES[1], 5)]).expect("one node");
-    let ticket = coordinator.request(NOW, Request::Begin(transaction)).expect("there is room");
+    let ticket = coordinator.request(NOW, Request::Begin(transaction)).expect("there is capacity");
     let Ticket::Begun(tx) = ticket else { panic!("{ticket:?}") };
     let (prepare_id, latest_timestamp) = (prepare_id(1), TxTimestamp::default());
     let mut decisions = vec![];

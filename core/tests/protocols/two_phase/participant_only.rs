@@ -175,7 +175,7 @@ fn one_phase_commit_is_retained_until_acked() {
     assert_eq!(participant.request(Request::Acknowledge(tx(7))).unwrap_err(), Reason::Busy);
     // The coordinator has received the first outcome and forgotten the transaction.
     participant.receive(Message::Decision { tx: tx(4), commit: false, prepare_id: PrepareId::default() });
-    let done = participant.request(Request::Acknowledge(tx(6))).expect("there is room");
+    let done = participant.request(Request::Acknowledge(tx(6))).expect("there is capacity");
     assert_eq!(participant.on_synced(done.pending_writes).acks, [tx(6)]);
     let again = participant.prepare(6, true);
     assert_eq!((again.prepares, again.acks), (vec![], vec![tx(6)]), "the application is not asked again");
@@ -200,7 +200,7 @@ fn only_participant_without_a_commit_sends_a_vote() {
 #[test]
 fn only_participant_reports_an_abort_after_its_record() {
     let mut participant = LoneParticipant::new();
-    // There is no room to retain a third outcome, so that transaction gets a vote.
+    // There is no capacity to retain a third outcome, so that transaction gets a vote.
     let [.., voted] = [4, 5, 6].map(|number| {
         participant.prepare(number, true);
         participant.request(Request::VotePrepared(tx(number))).expect("the participant may vote")

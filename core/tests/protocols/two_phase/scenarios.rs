@@ -508,7 +508,7 @@ fn application_can_ack_what_the_participant_lost() {
     cluster.crash(2);
     cluster.host(2).disk = Disk::default();
     cluster.restart(2);
-    cluster.request_participant(2, Request::Acknowledge(tx)).expect("there is room");
+    cluster.request_participant(2, Request::Acknowledge(tx)).expect("there is capacity");
     cluster.run();
     assert_eq!(cluster.app(1).outcomes[&tx], Outcome::Committed);
     cluster.run_millis(300);

@@ -79,7 +79,7 @@ pub fn run(mut tape: Tape<'_>) {
             }
         };
         if let Some(kind) = kind {
-            peer.link.enqueue(Instant::from_micros(now), MEMBER, kind, |room| room.put(&message));
+            peer.link.enqueue(Instant::from_micros(now), MEMBER, kind, |sink| sink.put(&message));
         }
         while let Some(mut frame) = next_frame(&mut peer.link, &mut now) {
             member.receive(Instant::from_micros(now), &mut frame);

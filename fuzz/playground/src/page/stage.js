@@ -147,7 +147,7 @@ class Stage {
   drawRole({name, label}) {
     const {x, y, r, isLabelAbove, isSmall, isBox} = this.places.get(name);
     const isTight = isSmall || this.scenario.nodes.length > 7;
-    // The arrows of a worker say what it does, and they leave no room.
+    // The arrows of a worker say what it does, and they leave no space.
     if (!label || name == 'worker' || isTight && toneOf(label) == 'plain') return [];
     const role = label.replace(/ t\d+$| at b.*|^holds (?=token)/, '');
     const parts = partsOf(role);
@@ -228,7 +228,7 @@ class Stage {
     const {messages, step, previous, nodes} = this.scenario;
     const ended = messages.filter(({ended, isLost}) =>
       ended <= step && (isLost || ended > previous || !flying.length));
-    // A larger cluster has room for only one direction of each link.
+    // A larger cluster has space for only one direction of each link.
     const covers = (a, b) =>
       isSameWay(a, b) || a.send && nodes.length > 3 && a.from == b.to && a.to == b.from;
     const appends = ended.filter(({changesLog, label}) => changesLog && label.startsWith('Append'));
@@ -280,7 +280,7 @@ class Stage {
     // This far from the arrow, the label does not cover it.
     const beside = Math.abs(Math.sin(angle)) * (this.ruler.measureText(label).width / 2 - 3) + 16;
     const shares = state == 'flying' ? [0.7, 0.5, 0.9, 0.3] : [0.5, 0.65, 0.35, 0.8, 0.2, 1];
-    // The label of a lone arrow goes to the outside, where there is more room.
+    // The label of a lone arrow goes to the outside, where there is more space.
     const middle = between(start, tip, 0.5);
     const side = isAlone && (shift(middle, 0, 1).x - middle.x) * (middle.x - this.width / 2) < -1 ? -1 : 1;
     const spots = (state == 'flying' ? [beside, -beside, 0] : [beside - 4, 4 - beside, 0])

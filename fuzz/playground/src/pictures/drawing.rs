@@ -224,7 +224,7 @@ impl Drawing {
     }
 
     fn add(&mut self, element: std::fmt::Arguments<'_>) {
-        writeln!(self.body, "{element}").expect("a string has room");
+        writeln!(self.body, "{element}").expect("a string grows");
     }
 }
 

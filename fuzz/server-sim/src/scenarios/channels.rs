@@ -108,7 +108,7 @@ pub(super) async fn changes(scenario: Scenario) -> Played {
     admin.call("PUBSUB CHANNELS $*; PUBSUB NUMPAT", "[]; 0").await.map(drop)
 }
 
-/// A tenant fills its share of the patterns, whoever else has them, and gets the room back.
+/// A tenant fills its share of the patterns, whoever else has them, and gets the capacity back.
 pub(super) async fn share(scenario: Scenario) -> Played {
     let tenant = scenario.user("$t", "&* +@all -@admin").await?;
     let [second, other] = [(); 2].map(|()| scenario.connect_to(tenant.node));

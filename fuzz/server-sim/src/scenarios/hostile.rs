@@ -97,7 +97,7 @@ pub(super) async fn debts(scenario: Scenario) -> Played {
     scenario.ensure_elapsed(begun_at, 40, scenario.now())
 }
 
-/// A tenant gets half of the connections, and gets the room of one back that it has left.
+/// A tenant gets half of the connections, and can replace one that it has closed.
 pub(super) async fn connections(scenario: Scenario) -> Played {
     let first = scenario.user("$evil", TENANT).await?;
     let (node, [second, third, fourth]) = (first.node, [(); 3].map(|()| scenario.connect_to(first.node)));

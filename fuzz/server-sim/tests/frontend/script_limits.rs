@@ -38,9 +38,9 @@ fn host_functions_survive_the_end_of_the_memory() {
         "cjson.encode(nested)",
         "nested",
     ] {
-        let replies = [0, 2, 8, 70, 140, 200, 270, 400, 2000].map(|room| {
+        let replies = [0, 2, 8, 70, 140, 200, 270, 400, 2000].map(|free| {
             let script = format!(
-                "local limit, names, kept, nested = gcinfo() + 32 * 1024 - {room}, {{}}, {{}}, {{}}
+                "local limit, names, kept, nested = gcinfo() + 32 * 1024 - {free}, {{}}, {{}}, {{}}
                 for n = 1, 4000 do names[n] = 'k' end
                 for n = 1, 30 do nested = {{nested}} end
                 local text = ('x'):rep(2 ^ 18)
@@ -111,7 +111,7 @@ fn table_is_too_small_for_a_rehash_of_minutes() {
 }
 
 #[test]
-fn limit_of_a_step_leaves_room_for_the_largest_values() {
+fn limit_of_a_step_allows_the_largest_values() {
     assert_replies(&[
         (
             "local s = ('x'):rep(2 ^ 19) return #(s:upper() .. s:reverse() .. ('%s%s'):format(s, s))",

@@ -362,7 +362,7 @@ fn transaction_begins_on_a_node_that_does_not_know_the_users() {
     let (mut connection, mut context) =
         (frontend.connect(time, None, None), Context::from_waker(Waker::noop()));
     assert!(connection.poll(time, &mut context).is_pending());
-    connection.input().expect("it has room").extend(b"MULTI\r\n");
+    connection.input().expect("it has capacity").extend(b"MULTI\r\n");
     connection.on_received(time.now);
     for _ in 0..20 {
         assert!(connection.poll(time, &mut context).is_pending());
@@ -381,7 +381,7 @@ fn node_that_does_not_know_the_users_shows_no_clients_or_settings() {
         let (mut connection, mut context) =
             (frontend.connect(time, None, None), Context::from_waker(Waker::noop()));
         assert!(connection.poll(time, &mut context).is_pending());
-        connection.input().expect("it has room").extend(format!("{request}\r\n").bytes());
+        connection.input().expect("it has capacity").extend(format!("{request}\r\n").bytes());
         connection.on_received(time.now);
         assert!(connection.poll(time, &mut context).is_pending());
         assert_eq!(connection.output().first().is_some_and(|kind| *kind != b'-'), is_served, "{request}");

@@ -66,7 +66,7 @@ impl Steps {
         if stamp.waits_at.is_none() && !self.state.is_running() {
             self.take(Step::Start)?;
         }
-        // Only an interval is known. The earliest possible time in it leaves the most room for later entries.
+        // Only an interval is known. The earliest possible time in it leaves the most time for later entries.
         let called_at = command.and_then(|command| self.called_at(command, stamp.latest));
         let earliest = fastest_micros(stamp.earliest.max(called_at.unwrap_or_default()));
         let at = earliest.max(last.at + time.saturating_sub(last.time)).min(stamp.latest_micros());

@@ -12,7 +12,7 @@ use quorate_sim::{
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-/// Commands after which the clients stop. The log has room for all, since Multi-Paxos does not compact it.
+/// Commands after which the clients stop. All fit into the log, since Multi-Paxos does not compact it.
 const MAX_COMMANDS: u64 = 2_000;
 /// The memory of both machines.
 pub type Space = Heap<9, 4_096, 64, 64>;

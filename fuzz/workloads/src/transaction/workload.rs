@@ -238,15 +238,15 @@ impl Clients {
         if context.rng.below(20) == 0 && client.pending.is_empty() {
             client.node = anywhere;
         }
-        let (node, room) = (client.node, client.max_pending - client.pending.len());
-        if room > 0 {
+        let (node, free_slots) = (client.node, client.max_pending - client.pending.len());
+        if free_slots > 0 {
             client.waiting_since = now;
         }
         let branches = self.layout;
-        for _ in 0..room.min(1 + context.rng.below(3) as usize) {
+        for _ in 0..free_slots.min(1 + context.rng.below(3) as usize) {
             // A client with several pending operations sends commands only, because their order is
             // guaranteed.
-            let commands_only = if room > 1 { context.rng.below(3) > 0 } else { false };
+            let commands_only = if free_slots > 1 { context.rng.below(3) > 0 } else { false };
             let mut ask = branches.random_operation(self.base.last_tag + 1, &mut context.rng);
             while commands_only && !matches!(ask, OperationKind::Command(..)) {
                 ask = branches.random_operation(self.base.last_tag + 1, &mut context.rng);

@@ -61,8 +61,8 @@ quorate_sim::paths! {
         Contradicted = "commit: heuristic mixed outcome at a participant",
         /// A coordinator received the report.
         CoordinatorContradicted = "commit: heuristic mixed outcome at a coordinator",
-        /// A participant had no room to store an applied transaction.
-        NoRoomToRemember = "commit: no room for an applied transaction",
+        /// A participant had no capacity to store an applied transaction.
+        NoCapacityToRemember = "commit: no capacity for an applied transaction",
         /// An application forgot a transaction that it had applied.
         Forgotten = "commit: applied transaction forgotten",
     }

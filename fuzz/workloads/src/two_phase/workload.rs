@@ -144,12 +144,12 @@ impl Transfers {
     /// complete.
     fn unfinished(&self, machines: &[(NodeId, &Machine)]) -> Option<String> {
         let blocked = self.blocked_nodes(machines);
-        // The only participant of a transaction does not refuse it for lack of room.
-        let has_room = |tx| {
+        // The only participant of a transaction does not refuse it for lack of capacity.
+        let has_capacity = |tx| {
             let parts = self.transactions.get(&tx).map(|transaction| &transaction.participants);
             parts.is_none_or(|parts| parts.len() > 1 || !parts.keys().any(|node| blocked.contains(node)))
         };
-        let is_well = |tx| self.has_healthy_nodes(tx) && has_room(tx);
+        let is_well = |tx| self.has_healthy_nodes(tx) && has_capacity(tx);
         let mut left = Vec::new();
         for &(node, machine) in machines {
             let begun = machine.coordinator().transactions().map(|(tx, _)| ("begun", tx));
@@ -198,10 +198,10 @@ impl Transfers {
                 let Some(history) = self.transactions.get(&tx) else { continue };
                 let can_refuse = |peer: NodeId, machine: &Machine| {
                     // Half of the table is reserved for stored replies.
-                    let has_room = machine.participant().transactions().count() < MAX_TRANSACTIONS / 2;
+                    let has_capacity = machine.participant().transactions().count() < MAX_TRANSACTIONS / 2;
                     let is_sure =
                         !history.voted_yes.contains(&peer) && !self.steps.may_have_forgotten(peer, tx);
-                    history.participants.contains_key(&peer) && has_room && is_sure
+                    history.participants.contains_key(&peer) && has_capacity && is_sure
                 };
                 let peer = machines.iter().find(|(peer, machine)| can_refuse(*peer, machine));
                 found.extend(
@@ -301,7 +301,7 @@ impl Workload<Machine> for Transfers {
             SubmitResult::Refused(ByRole::Participant(refusal))
                 if refusal.reason == participant::Reason::Busy =>
             {
-                self.hit(Path::NoRoomToRemember);
+                self.hit(Path::NoCapacityToRemember);
                 let again = DeferredTask::Submit(refusal.request, Vec::new());
                 self.run_later(at.node, again, Duration::from_millis(100), context);
             }

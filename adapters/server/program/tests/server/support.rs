@@ -34,14 +34,15 @@ pub(crate) async fn serve(replica: Arc<Replica>, connections: usize) -> TestServ
     TestServer { address, stop }
 }
 
-/// A directory for the files of nodes, in memory if there is room. On a disk, a sync can wait for seconds
+/// A directory for the files of nodes, in memory if there is space. On a disk, a sync can wait for seconds
 /// behind the writes of other programs, and requests then time out.
 pub(crate) fn data_directory() -> TempDir {
     const MEMORY: &str = "/dev/shm";
     /// For all tests that run at once. A container may have only 64 MiB.
-    const ROOM_BYTES: u64 = 2 << 30;
-    let has_room = rustix::fs::statvfs(MEMORY).is_ok_and(|size| size.f_bavail * size.f_frsize >= ROOM_BYTES);
-    if has_room { TempDir::new_in(MEMORY) } else { TempDir::new() }.expect("a directory")
+    const MIN_FREE_BYTES: u64 = 2 << 30;
+    let has_space =
+        rustix::fs::statvfs(MEMORY).is_ok_and(|size| size.f_bavail * size.f_frsize >= MIN_FREE_BYTES);
+    if has_space { TempDir::new_in(MEMORY) } else { TempDir::new() }.expect("a directory")
 }
 
 /// Starts nodes with files and sockets, each with its server.

@@ -105,7 +105,7 @@ fn heartbeat_of_a_new_incarnation_wakes_followed_groups() {
 }
 
 #[test]
-fn former_members_make_room_for_a_new_one() {
+fn former_members_are_dropped_for_a_new_one() {
     let mut cluster = Cluster::quiescent(four_groups);
     for former in 4..=1_000 {
         let message = Message::Heartbeat { incarnation: 1, quiescent_count: 0 };

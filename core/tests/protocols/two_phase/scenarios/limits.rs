@@ -70,10 +70,10 @@ fn coordinator_with_exhausted_numbers_is_rejected() {
 #[test]
 fn too_many_nodes_are_rejected() {
     use quorate::two_phase::{Config, Coordinator, Participant};
-    type Room = quorate::space::Fixed<2, 4>;
+    type Small = quorate::space::Fixed<2, 4>;
     let (ids, now) = ([1, 2, 3].map(node), quorate::Instant::default());
-    let config = |some: &[quorate::NodeId]| Config::<Room>::new(ids[0], some);
-    assert!(Coordinator::<u32, Room>::new(config(&ids[..2]), 1, now).is_ok());
-    assert!(Coordinator::<u32, Room>::new(config(&ids), 1, now).is_err());
-    assert!(Participant::<u32, Room>::new(config(&ids), 1, now).is_err());
+    let config = |some: &[quorate::NodeId]| Config::<Small>::new(ids[0], some);
+    assert!(Coordinator::<u32, Small>::new(config(&ids[..2]), 1, now).is_ok());
+    assert!(Coordinator::<u32, Small>::new(config(&ids), 1, now).is_err());
+    assert!(Participant::<u32, Small>::new(config(&ids), 1, now).is_err());
 }

@@ -267,8 +267,8 @@ where
                 stamp.waits_at.get_or_insert(status.applied);
             }
         }
-        let has_room = status.last.get() < history.snapshot(at.node).get() + S::WINDOW as u64 * 3 / 4;
-        if is_clock_running && has_room {
+        let has_capacity = status.last.get() < history.snapshot(at.node).get() + S::WINDOW as u64 * 3 / 4;
+        if is_clock_running && has_capacity {
             self.check_next_tick(at, &status, machine)?;
         }
         self.timeouts.after_step(at, machine.deadline(), self.request_timeout)
