@@ -20,7 +20,7 @@ import tempfile
 HERE = pathlib.Path(__file__).resolve().parent
 TEMPLATE = HERE.parent / "nrf52840"
 LEASE_SECONDS = 5
-TRIAL_SECONDS = 0
+PROBATION_SECONDS = 0
 RUNS = ["flash", "valves", "register", "3", "7", "update-3", "update-7"]
 CUSTOMER = 0x10001080
 # Bytes of whole images, and of RAM with the stack. They are promises: make an image smaller, and never
@@ -317,9 +317,9 @@ def update(old, new, boards, renode, claim):
 
     script.wait(1 + boards / 3)
     # Board 1 tries to finish the upgrade after each of its starts.
-    spans = {"all but one are updated": install(new, reversed(everyone[:-1]), TRIAL_SECONDS + 4)}
+    spans = {"all but one are updated": install(new, reversed(everyone[:-1]), PROBATION_SECONDS + 4)}
     spans["all have gone back"] = install(old, everyone[:-1], boards)
-    spans["all are updated"] = install(new, reversed(everyone), TRIAL_SECONDS + 6)
+    spans["all are updated"] = install(new, reversed(everyone), PROBATION_SECONDS + 6)
     late = install(old, [boards], 0.6)
     spans["the last board has the new image again"] = install(new, [boards], boards)
 
@@ -371,7 +371,7 @@ def main():
         os.environ,
         CARGO_TARGET_DIR=str(target),
         PUMP_LEASE_SECONDS=str(LEASE_SECONDS),
-        TRIAL_SECONDS=str(TRIAL_SECONDS),
+        PROBATION_SECONDS=str(PROBATION_SECONDS),
     )
     # Runs repeat only with the same site.
     env["QUORATE_SITE"] = str(HERE / "public.site")

@@ -41,8 +41,8 @@ class Client:
     def node(self):
         if self.connection is None:
             host, port = self.addresses[0].rsplit(":", 1)
-            patience = {"socket_timeout": 8, "socket_connect_timeout": 2, "retry": Retry(NoBackoff(), 0)}
-            self.connection = redis.Redis(host, int(port), **patience)
+            timeouts = {"socket_timeout": 8, "socket_connect_timeout": 2, "retry": Retry(NoBackoff(), 0)}
+            self.connection = redis.Redis(host, int(port), **timeouts)
         return self.connection
 
     def next(self):

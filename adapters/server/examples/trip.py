@@ -118,10 +118,12 @@ def run(arguments, directory):
             steps = [part for name in SERVICES for part in ("STEP", name, "for two")]
             call(client, "SAGA.START", trip, "TIMEOUT", 600_000, *steps)
         print("started", flush=True)
-        calm, end, kills = time.monotonic() + arguments.seconds, time.monotonic() + arguments.seconds + 60, 0
+        faults_end = time.monotonic() + arguments.seconds
+        end = faults_end + 60
+        kills = 0
         while None in trips.values() and time.monotonic() < end:
             time.sleep(random.uniform(0, 0.2))
-            if time.monotonic() < calm:
+            if time.monotonic() < faults_end:
                 service = random.choice(services)
                 service.kill()
                 service.start()

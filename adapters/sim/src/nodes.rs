@@ -12,8 +12,9 @@
 //! ```
 //!
 //! A workload owns [`Nodes`], implements [`Program`], and calls [`run`]. The run has two phases: the hosts
-//! suffer random faults until [`Site::calm_at`], and then the workload's scenarios check liveness. A scenario
-//! can [stop](Nodes::stop) a host, [wipe](Nodes::wipe) it, and [start it differently](Harness::start_with).
+//! suffer random faults until [`Site::faults_end_at`], and then the workload's scenarios check liveness. A
+//! scenario can [stop](Nodes::stop) a host, [wipe](Nodes::wipe) it, and [start it
+//! differently](Harness::start_with).
 //!
 //! All times are microseconds since the beginning of the run. This module follows the needs of the workloads
 //! in this repository, and may change in any release.
@@ -116,7 +117,7 @@ pub struct Site {
     /// The kinds and rates of the faults of this run.
     pub faults: Faults,
     /// The time at which all faults end.
-    pub calm_at: u64,
+    pub faults_end_at: u64,
     /// By their numbers.
     pub hosts: Vec<RefCell<Host>>,
     /// Computes the digest, and records the events for a report.
@@ -144,7 +145,7 @@ impl Site {
             max_steps: max_steps.min(MAX_STEPS),
             tasks: Executor::default(),
             rng: rng.into(),
-            calm_at: (faults.duration + faults.outage).as_micros() as u64,
+            faults_end_at: (faults.duration + faults.outage).as_micros() as u64,
             faults,
             hosts: (0..nodes).map(|at| Host::new(directory.join(format!("n{at}")), nodes).into()).collect(),
             trace: RefCell::default(),
@@ -170,7 +171,7 @@ impl Site {
                 self.rng.borrow_mut().reseed(*seed);
                 forks = &forks[1..];
             }
-            if self.is_calm() {
+            if self.is_liveness_phase() {
                 self.rng.borrow_mut().end_tape();
             }
             self.rng.borrow().begin_step(step, self.now(), task.owner.map_or(Topic::World, Topic::Node));
@@ -225,8 +226,8 @@ impl Site {
     }
 
     /// Returns true in the liveness phase, which follows the faults.
-    pub fn is_calm(&self) -> bool {
-        self.now() >= self.calm_at
+    pub fn is_liveness_phase(&self) -> bool {
+        self.now() >= self.faults_end_at
     }
 
     /// The numbers of all hosts.
@@ -260,13 +261,14 @@ impl Site {
     /// A delay from this range, or a short one after the faults.
     #[track_caller]
     pub fn delay(&self, range: MicrosRange) -> u64 {
-        if self.is_calm() { MicrosRange::new(100, 600) } else { range }.draw(&mut self.rng.borrow_mut())
+        if self.is_liveness_phase() { MicrosRange::new(100, 600) } else { range }
+            .draw(&mut self.rng.borrow_mut())
     }
 
     /// Returns true with this probability, until the faults end.
     #[track_caller]
     pub fn happens(&self, parts_per_million: u32) -> bool {
-        parts_per_million > 0 && !self.is_calm() && self.below(1_000_000) < parts_per_million.into()
+        parts_per_million > 0 && !self.is_liveness_phase() && self.below(1_000_000) < parts_per_million.into()
     }
 
     /// Returns true unless a report leaves out this fault of a host, to find the cause of a failure.

@@ -300,8 +300,8 @@ fn crash_of_all_nodes_spares_none() {
 #[test]
 #[ignore = "slow: .ci/deep runs it"]
 fn endless_outputs_and_steps_are_reported() {
-    let calm = || Faults { duration: Duration::from_secs(5), ..Faults::none() };
-    let report = |mistake| panic_of(move || Simulation::new(0, 3, calm()).check(|_| proposers(mistake)));
+    let no_faults = || Faults { duration: Duration::from_secs(5), ..Faults::none() };
+    let report = |mistake| panic_of(move || Simulation::new(0, 3, no_faults()).check(|_| proposers(mistake)));
     assert!(report(Mistake::PollsForEver).contains("a bounded number of outputs"));
     for mistake in [Mistake::StaysDue, Mistake::Echoes] {
         assert!(report(mistake).contains("a run ends within the limit of steps"));
@@ -311,7 +311,7 @@ fn endless_outputs_and_steps_are_reported() {
 #[test]
 fn endless_call_ends_the_process_with_a_report() {
     let (passes, text) =
-        output_of(&[("QUORATE_PATIENCE", "1")], || simulate(0..1, 3, |_| proposers(Mistake::Loops)));
+        output_of(&[("QUORATE_CALL_TIMEOUT", "1")], || simulate(0..1, 3, |_| proposers(Mistake::Loops)));
     assert!(!passes && text.contains("violated: each call ends") && text.contains("QUORATE_SEED=0"));
 }
 

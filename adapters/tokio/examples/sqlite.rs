@@ -26,7 +26,7 @@ use sandbox::{Effect, Limit, Sandbox};
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 /// A line that takes longer on the node that receives it does not get into the log.
-const PATIENCE: Duration = Duration::from_secs(3);
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(3);
 /// SQLite recurses without a limit through a chain of views or common tables. A stack takes memory only as it
 /// is used.
 const STACK_BYTES: usize = 1 << 30;
@@ -118,7 +118,7 @@ impl Database {
     fn rehearse(&self, sql: &str) -> Result<Result<Effect, String>, StateError> {
         let now = SystemTime::UNIX_EPOCH.elapsed()?;
         self.transaction(|connection| {
-            self.sandbox.run(connection, sql, now.as_nanos() as u64, now, Limit::Time(PATIENCE))
+            self.sandbox.run(connection, sql, now.as_nanos() as u64, now, Limit::Time(STATEMENT_TIMEOUT))
         })
     }
 

@@ -126,7 +126,7 @@ def playground(scope):
     for machine in machines:
         browser.choose("machine", machine["name"])
         assert not browser.text("notice"), machine
-        for seed in ["&seed=1", "&seed=2"] * machine["seeded"] + [""] * machine["calm"]:
+        for seed in ["&seed=1", "&seed=2"] * machine["seeded"] + [""] * machine["manual"]:
             # Without a seed there are no clients, and some machines take no step until they get a request.
             requests = [] if seed else browser.js("playground.played.requests")
             first = f"1:{requests[0]}:1," if requests else ""

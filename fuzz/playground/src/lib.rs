@@ -48,7 +48,7 @@ macro_rules! playable {
 }
 
 /// Workloads without faults and clients. Their requests come from a person.
-const CALM: &[Playable] = playable! {
+const MANUAL: &[Playable] = playable! {
     "raft": raft::Machine = |_| raft::Proposals::scripted();
     "raft-by-hand": raft::Machine = |_| raft::Proposals::explored();
     "lock": ServiceMachine<Locks> = |_| Service::<Locks>::default(), Service::cues;
@@ -97,10 +97,10 @@ pub fn page(module: &[u8]) -> String {
     let has = |list: &[Playable], name| list.iter().any(|playable| playable.name == name);
     let by_hand = ("raft-by-hand", "Raft, whose timers take an hour unless you let them expire");
     let machines = MACHINES.iter().map(|machine| (machine.name, machine.about)).chain([by_hand]);
-    let machines = machines.filter(|(name, _)| has(CALM, *name) || has(SEEDED, *name));
+    let machines = machines.filter(|(name, _)| has(MANUAL, *name) || has(SEEDED, *name));
     let machines = machines.map(|(name, about)| {
-        let (calm, seeded) = (has(CALM, name), has(SEEDED, name));
-        json!({ "name": name, "about": about, "calm": calm, "seeded": seeded })
+        let (manual, seeded) = (has(MANUAL, name), has(SEEDED, name));
+        json!({ "name": name, "about": about, "manual": manual, "seeded": seeded })
     });
     let mut version = Trace::default();
     version.mix_bytes(module);

@@ -1,6 +1,6 @@
 //! A list of actions: as the address of the page, as a run, and as the source of a test.
 
-use super::{CALM, Playable, SEEDED};
+use super::{MANUAL, Playable, SEEDED};
 use crate::cue::Cue;
 use quorate::{DurableMachine, Instant, NodeId};
 use quorate_sim::{Script, TraceEvent, Workload};
@@ -188,7 +188,7 @@ impl FromStr for Replay {
             parameter("seed").map(|seed| seed.parse().map_err(|_| "its seed is not a number")).transpose()?;
         let name = parameter("machine").unwrap_or_default();
         let playable =
-            if seed.is_some() { SEEDED } else { CALM }.iter().find(|playable| playable.name == name);
+            if seed.is_some() { SEEDED } else { MANUAL }.iter().find(|playable| playable.name == name);
         let playable = playable.ok_or("it names no machine of this page")?;
         let nodes =
             parameter("nodes").and_then(|nodes| nodes.parse().ok()).filter(|nodes| (2..=9).contains(nodes));

@@ -52,7 +52,8 @@ fn as_text<S: Serializer>(replay: &Replay, serializer: S) -> Result<S::Ok, S::Er
 
 impl Story {
     pub(super) fn new(title: &'static str, machine: &str, nodes: usize) -> Self {
-        let replay = format!("machine={machine}&nodes={nodes}").parse().expect("the machine is calm");
+        let replay =
+            format!("machine={machine}&nodes={nodes}").parse().expect("the machine runs without a seed");
         Self { title, replay, captions: Vec::new(), messages: &[], step: 0, known: RefCell::default() }
     }
 

@@ -98,7 +98,7 @@ quickcheck::quickcheck! {
             ["raft", "raft-by-hand", "lock", "saga", "commit", "register", "mutex", "swim", "counters"];
         let machine = machines[usize::from(machine) % machines.len()];
         let address = format!("machine={machine}&nodes=3");
-        let verbs = [&verbs, address.parse::<Replay>().expect("it is calm").play(0).requests].concat();
+        let verbs = [&verbs, address.parse::<Replay>().expect("it needs no seed").play(0).requests].concat();
         let action = |(at, (gap, verb, node)): (usize, &(u8, u8, u8))| {
             let verb = verbs[usize::from(*verb) % verbs.len()];
             format!("{}:{verb}:{},", 1 + 8 * at + usize::from(gap % 8), 1 + node % 3)

@@ -17,9 +17,9 @@ mod liveness;
 mod operator;
 mod past;
 mod path;
+mod scenario;
 mod search;
 mod service;
-mod trial;
 mod workload;
 
 pub(crate) use application::vary_snapshots;

@@ -39,7 +39,7 @@ trait Engine: Default + 'static {
     /// Ends with the process of its host.
     async fn client(world: &World<Self>, at: usize, service: Self::Service) -> Check;
     /// Begins when the faults have ended, and all nodes run.
-    async fn trials(world: &Rc<World<Self>>) -> Check;
+    async fn check_progress(world: &Rc<World<Self>>) -> Check;
 }
 
 struct World<E: Engine> {
@@ -85,7 +85,7 @@ impl<E: Engine> Program for World<E> {
         }
         self.eventually(40, all_run).await?;
 
-        let result = self.tasks.within(600 * SECOND, E::trials(self)).await;
+        let result = self.tasks.within(600 * SECOND, E::check_progress(self)).await;
         result.unwrap_or_else(|| ensure(false, "each call ends", String::new))
     }
 
@@ -95,7 +95,7 @@ impl<E: Engine> Program for World<E> {
     }
 
     fn first_start(&self, _: usize) -> u64 {
-        if self.below(8) == 0 { self.below(self.calm_at) } else { 0 }
+        if self.below(8) == 0 { self.below(self.faults_end_at) } else { 0 }
     }
 
     async fn cause(self: &Rc<Self>, kind: ProcessFault, at: usize, until: u64) -> Check {

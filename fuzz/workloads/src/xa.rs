@@ -1,14 +1,14 @@
 //! Simulates the [`Transactions`] that programs run, each node beside a database that fails, hangs, or does
 //! not know what it has done.
 //!
-//! The databases are the oracle: they see each call, and each effect. After the faults, a few trials
+//! The databases are the oracle: they see each call, and each effect. After the faults, a few scenarios
 //! check what a healthy cluster promises.
 
 mod callers;
 mod database;
 mod faults;
 mod recovery;
-mod trials;
+mod scenarios;
 
 use callers::Order;
 use database::{Connection, Database, Fate};
@@ -109,7 +109,7 @@ impl Program for Bank {
     }
 
     async fn run_scenarios(self: &Rc<Self>) -> Check {
-        self.try_calm_cluster().await
+        self.check_liveness().await
     }
 
     fn spawn_tasks(self: &Rc<Self>) {

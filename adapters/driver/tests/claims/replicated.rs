@@ -107,7 +107,7 @@ fn killed_leader_is_replaced_without_data_loss() {
 }
 
 /// Settings with which a busy computer hands over in time.
-fn patient(id: NodeId, ids: &[NodeId]) -> Settings<Heap<3, 1024>> {
+fn long_timeouts(id: NodeId, ids: &[NodeId]) -> Settings<Heap<3, 1024>> {
     let mut settings = Settings::new(id, ids);
     settings.raft.election_timeout = Duration::from_secs(2);
     settings
@@ -115,7 +115,7 @@ fn patient(id: NodeId, ids: &[NodeId]) -> Settings<Heap<3, 1024>> {
 
 #[test]
 fn leader_hands_over_before_it_shuts_down() {
-    for cluster in clusters::<Store>(3, patient) {
+    for cluster in clusters::<Store>(3, long_timeouts) {
         let old = leader(&cluster);
         count(&cluster.handle(old));
         let term = |id| cluster.handle(id).inspect(Replicated::status).expect("the node runs").term;
@@ -128,7 +128,7 @@ fn leader_hands_over_before_it_shuts_down() {
 
 #[test]
 fn leader_that_has_handed_over_goes_on_serving() {
-    for cluster in clusters::<Store>(3, patient) {
+    for cluster in clusters::<Store>(3, long_timeouts) {
         let old = cluster.handle(leader(&cluster));
         let before = count(&old);
         old.hand_over();
@@ -240,12 +240,13 @@ impl quorate::State for Later {
 fn follower_that_cannot_decode_the_log_stops_with_the_reason() {
     let ([(first, one), (second, two)], ids) = ([super::bind(), super::bind()], [ONE, TWO]);
     let peers = [(ONE, one), (TWO, two)];
-    let mut patient = Settings::new(TWO, &ids);
-    (patient.raft.election_timeout, patient.raft.max_election_timeout) = (super::TIMEOUT, super::TIMEOUT);
+    let mut long_settings = Settings::new(TWO, &ids);
+    (long_settings.raft.election_timeout, long_settings.raft.max_election_timeout) =
+        (super::TIMEOUT, super::TIMEOUT);
     let new = Node::<Replicated<Later, Heap>>::builder(super::CLUSTER, ONE, Settings::new(ONE, &ids));
     let new =
         new.peers(peers.clone()).listener(first).start(MemoryDisk::default().open()).expect("it starts");
-    let old = Node::<Replicated<Slow, Heap>>::builder(super::CLUSTER, TWO, patient);
+    let old = Node::<Replicated<Slow, Heap>>::builder(super::CLUSTER, TWO, long_settings);
     let old = old.peers(peers).listener(second).start(MemoryDisk::default().open()).expect("it starts");
     wait_until("it leads", || {
         new.handle().inspect(|node| node.status().role == Role::Leader).expect("it runs")

@@ -101,34 +101,34 @@ class Disk:
 
 
 class Machine:
-    """Runs one process at a time, which asks `trial.allows` before each call that gate.c reports."""
+    """Runs one process at a time, which asks `scenario.allows` before each call that gate.c reports."""
 
-    def __init__(self, trial, number):
-        self.trial, self.number = trial, number
+    def __init__(self, scenario, number):
+        self.scenario, self.number = scenario, number
         self.address, self.client_address = (f"{HOST}:{port}" for port in free_ports(2))
-        self.disk = Disk(trial.directory / f"disk-{number}", trial.file_system)
-        trial.stack.callback(self.disk.unmount)
+        self.disk = Disk(scenario.directory / f"disk-{number}", scenario.file_system)
+        scenario.stack.callback(self.disk.unmount)
         self.data, self.process = self.disk.path / "data", None
-        self.gate = trial.stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
-        self.gate.bind(str(trial.directory / f"gate-{number}"))
+        self.gate = scenario.stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
+        self.gate.bind(str(scenario.directory / f"gate-{number}"))
         self.gate.listen()
         keeper = threading.Thread(target=self.keep_gate)
         keeper.start()
-        trial.stack.callback(keeper.join)
-        trial.stack.callback(self.gate.shutdown, socket.SHUT_RDWR)
+        scenario.stack.callback(keeper.join)
+        scenario.stack.callback(self.gate.shutdown, socket.SHUT_RDWR)
 
     def __str__(self):
         return f"node {self.number}"
 
     def start(self, *command):
         environment = {
-            "LD_PRELOAD": self.trial.library,
+            "LD_PRELOAD": self.scenario.library,
             "GATE": self.gate.getsockname(),
             "RUST_LOG": LOG,
             "NO_COLOR": "1",
         }
-        environment |= {} if self.trial.is_direct else {"NO_DIRECT": "1"}
-        self.process = Process(self.trial, *command, env=environment, process_group=0)
+        environment |= {} if self.scenario.is_direct else {"NO_DIRECT": "1"}
+        self.process = Process(self.scenario, *command, env=environment, process_group=0)
 
     def status(self):
         """The exit status of the process, or `None` while it runs."""
@@ -148,7 +148,7 @@ class Machine:
                         call += f" after {last_change}"
                     elif not call.startswith(("sync", "create /data/zeros")):
                         last_change = call
-                    caller.send(b"y" if self.trial.allows(self, call) else b"n")
+                    caller.send(b"y" if self.scenario.allows(self, call) else b"n")
 
 
 def cut_power(machines, commits_journal):

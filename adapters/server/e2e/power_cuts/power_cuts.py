@@ -31,7 +31,7 @@ sys.path += [str(HERE.parents[2] / adapter / "e2e") for adapter in ("tokio", "se
 try:
     from machines import FILE_SYSTEMS, INTERRUPTED, Disk, execute
     from programs import PROGRAMS, Lost
-    from trial import PHASES, Trial
+    from scenario import PHASES, Scenario
 except ModuleNotFoundError as error:
     sys.exit(f"{error}: install it with pip, or run `.ci/deep power-cuts`")
 
@@ -57,49 +57,48 @@ def find_obstacles(directory):
     return obstacles
 
 
-def run_trial(trial, has_syncs):
-    error = trial.run(Trial.with_syncs if has_syncs else Trial.without_syncs)
-    has_passed = error is None if has_syncs else isinstance(error, Lost) and not trial.has_syncs
+def run_scenario(scenario, has_syncs):
+    error = scenario.run(Scenario.with_syncs if has_syncs else Scenario.without_syncs)
+    has_passed = error is None if has_syncs else isinstance(error, Lost) and not scenario.has_syncs
     return {
-        "seed": trial.seed,
-        "program": trial.name,
-        "file_system": trial.file_system,
-        "story": trial.story if has_syncs else "no syncs",
+        "seed": scenario.seed,
+        "program": scenario.name,
+        "file_system": scenario.file_system,
+        "story": scenario.story if has_syncs else "no syncs",
         "has_syncs": has_syncs,
-        "is_direct": trial.is_direct,
+        "is_direct": scenario.is_direct,
         "has_passed": has_passed,
         "error": error and f"{type(error).__name__}: {error}",
-        "writes": trial.program.writes(),
-        "cuts": trial.cuts,
-        "outputs": {} if has_passed else trial.outputs,
+        "writes": scenario.program.writes(),
+        "cuts": scenario.cuts,
+        "outputs": {} if has_passed else scenario.outputs,
     }
 
 
-def run_trials(options, library, obstacles):
-    """Runs each program on each file system without syncs, and then trials with syncs until they have made
+def run_scenarios(options, library, obstacles):
+    """Runs each program on each file system without syncs, and then scenarios with syncs until they have made
     enough cuts."""
 
-    def trials(seeds):
-        made = (Trial(options.target, library, seed) for seed in seeds)
+    def scenarios(seeds):
+        made = (Scenario(options.target, library, seed) for seed in seeds)
         return (
-            trial
-            for trial in made
-            if trial.file_system not in obstacles and options.only in (None, trial.name)
+            scenario
+            for scenario in made
+            if scenario.file_system not in obstacles and options.only in (None, scenario.name)
         )
 
-    controls = list(trials(range(options.seed, options.seed + len(PROGRAMS) * len(FILE_SYSTEMS))))
-    others, results, running, cuts, failures = trials(itertools.count(options.seed)), [], set(), 0, 0
+    controls = list(scenarios(range(options.seed, options.seed + len(PROGRAMS) * len(FILE_SYSTEMS))))
+    others, results, running, cuts, failures = scenarios(itertools.count(options.seed)), [], set(), 0, 0
     with concurrent.futures.ThreadPoolExecutor(options.jobs) as pool:
         while not INTERRUPTED.is_set():
-            # Each running trial is about to add a cut, at least.
+            # Each running scenario is about to add a cut, at least.
             while (
                 len(running) < options.jobs
                 and failures < MAX_FAILURES
                 and (controls or cuts + len(running) < options.cuts)
             ):
-                running.add(
-                    pool.submit(run_trial, *((controls.pop(0), False) if controls else (next(others), True)))
-                )
+                scenario, has_syncs = (controls.pop(0), False) if controls else (next(others), True)
+                running.add(pool.submit(run_scenario, scenario, has_syncs))
             if not running:
                 break
             ended, running = concurrent.futures.wait(running, return_when="FIRST_COMPLETED")
@@ -146,7 +145,7 @@ def table(results):
     yield row("all cuts", cuts(lambda _: True))
     yield row("  of all nodes at once", cuts(lambda cut: cut["all"]))
     yield row("acknowledged writes", lambda result: result["writes"])
-    yield row("failed trials", lambda result: not result["has_passed"])
+    yield row("failed scenarios", lambda result: not result["has_passed"])
     yield row("loss seen without syncs", lambda result: result["has_passed"], has_syncs=False)
 
 
@@ -157,7 +156,7 @@ def main():
     parser.add_argument("target", type=lambda path: pathlib.Path(path).resolve(), help="such as target/debug")
     parser.add_argument("--cuts", type=int, default=300, help="least number of cuts (default: 300)")
     parser.add_argument(
-        "--seed", type=int, default=random.randrange(10**6), help="of the first trial (default: random)"
+        "--seed", type=int, default=random.randrange(10**6), help="of the first scenario (default: random)"
     )
     parser.add_argument("--jobs", type=int, default=4, help="clusters at a time (default: 4)")
     parser.add_argument("--only", choices=PROGRAMS)
@@ -177,18 +176,23 @@ def main():
             print(f"SKIPPED power cuts on {file_system}: {reason}", file=sys.stderr)
         if len(obstacles) < len(FILE_SYSTEMS):
             execute("cc", "-shared", "-fPIC", "-O", HERE / "gate.c", "-o", library, "-ldl")
-            results = run_trials(options, library, obstacles)
+            results = run_scenarios(options, library, obstacles)
 
     failed = sum(not result["has_passed"] for result in results)
     # The phases are known by the names of files, which may change.
     hit = {cut["phase"] for result in results for cut in result["cuts"] if cut["call"]}
     missed = set(PHASES) - hit if results and options.cuts >= 1000 and not options.only else set()
     for phase in sorted(missed):
-        print(f"FAILED  no cut has hit '{phase}': check its patterns in trial.py", file=sys.stderr)
+        print(f"FAILED  no cut has hit '{phase}': check its patterns in scenario.py", file=sys.stderr)
     if options.output == "json":
         print(
             json.dumps(
-                {"passed": len(results) - failed, "failed": failed, "skipped": obstacles, "trials": results}
+                {
+                    "passed": len(results) - failed,
+                    "failed": failed,
+                    "skipped": obstacles,
+                    "scenarios": results,
+                }
             )
         )
     else:

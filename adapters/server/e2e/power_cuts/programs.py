@@ -34,8 +34,8 @@ class Store:
     """A program with a client at each node. A subclass has its `command`, a `write`, and a search for
     `missing` writes."""
 
-    def __init__(self, trial):
-        self.trial, self.numbers = trial, itertools.count()
+    def __init__(self, scenario):
+        self.scenario, self.numbers = scenario, itertools.count()
         # The reply to each write, by its number.
         self.acknowledged, self.has_served = {}, set()
 
@@ -47,7 +47,7 @@ class Store:
         """Writes after a start and before a cut. With a steady load, a slow machine would have ever more to
         replay."""
         while process.process.poll() is None:
-            if (self.trial.is_cut_near() or process not in self.has_served) and self.write_next(node):
+            if (self.scenario.is_cut_near() or process not in self.has_served) and self.write_next(node):
                 self.has_served.add(process)
             time.sleep(PAUSE)
 
@@ -75,7 +75,7 @@ class Server(Store):
     stories = ["join", "restore", "recover", "compact"]
 
     def command(self, node):
-        founders = self.trial.founders
+        founders = self.scenario.founders
         if node in founders:
             cluster = ",".join(f"{founder.number}={founder.address}" for founder in founders)
             return self.quorate("serve", node, "--id", node.number, "--cluster", cluster, "--groups", 2)
@@ -84,7 +84,7 @@ class Server(Store):
 
     def quorate(self, verb, node, *options):
         return [
-            self.trial.target / "quorate",
+            self.scenario.target / "quorate",
             verb,
             "--data",
             node.data,
@@ -146,12 +146,12 @@ class Sqlite(Store):
 
     stories = ["join", "join", "join", "compact"]
 
-    def __init__(self, trial):
-        super().__init__(trial)
+    def __init__(self, scenario):
+        super().__init__(scenario)
         self.mutexes = collections.defaultdict(threading.Lock)
 
     def command(self, node):
-        return ["sqlite", node.data, node.address, *(founder.address for founder in self.trial.founders)]
+        return ["sqlite", node.data, node.address, *(founder.address for founder in self.scenario.founders)]
 
     def ask(self, node, line):
         process = node.process
@@ -181,7 +181,7 @@ class Redb(Store):
     stories = ["join", "join", "join", "compact"]
 
     def command(self, node):
-        founders = (founder.address for founder in self.trial.founders)
+        founders = (founder.address for founder in self.scenario.founders)
         return ["scheduler", node.data, node.client_address, "no-hook", node.address, *founders]
 
     def write(self, node, number, padding):
@@ -223,15 +223,15 @@ class Transfers:
 
     stories = ["join"]
 
-    def __init__(self, trial):
+    def __init__(self, scenario):
         # For each node its processes, each with the withdrawals that were known before it started.
-        self.trial, self.runs = trial, collections.defaultdict(list)
+        self.scenario, self.runs = scenario, collections.defaultdict(list)
 
     def start(self, node):
         if not self.runs[node]:
             with self.database(node) as database:
                 database.executescript(BANK)
-        earlier, founders = self.withdrawals(node), (founder.address for founder in self.trial.founders)
+        earlier, founders = self.withdrawals(node), (founder.address for founder in self.scenario.founders)
         node.start("transfers", node.disk.path / "bank.db", node.data, 10**9, node.address, *founders)
         self.runs[node].append((node.process, earlier))
 

@@ -78,7 +78,7 @@ impl Simulation {
     /// invariant, the cause, the path of the page, and the shrunk run as a test. A million steps in 20
     /// simulated seconds for each four nodes are a violation too.
     ///
-    /// A call that does not return within 20 s, or `QUORATE_PATIENCE` seconds, ends the process with a
+    /// A call that does not return within 20 s, or `QUORATE_CALL_TIMEOUT` seconds, ends the process with a
     /// report.
     #[track_caller]
     pub fn check<M: DurableMachine + 'static, W: Workload<M>>(&self, new: impl Fn(u64) -> W) {
@@ -100,7 +100,7 @@ struct Protocol<'r> {
 impl Protocol<'_> {
     fn run(&self, mut simulation: Simulation) -> (Outcome, Aim) {
         let advice = "Look for a loop in the machine, or a request that is repeated without a pause.";
-        let _watchdog = Watchdog::start(watchdog::patience(), format!("{advice}{}", self.repeat_line()));
+        let _watchdog = Watchdog::start(watchdog::call_timeout(), format!("{advice}{}", self.repeat_line()));
         let seconds = (simulation.faults.duration + simulation.faults.outage).as_secs();
         let max_steps = (MAX_STEPS * simulation.nodes.div_ceil(4) as u64).saturating_mul(1 + seconds / 20);
         simulation.max_steps = simulation.max_steps.min(max_steps);

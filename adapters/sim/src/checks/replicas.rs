@@ -14,8 +14,8 @@ mod path;
 mod probe;
 mod process;
 mod programs;
+mod scenarios;
 mod slow_requests;
-mod trials;
 mod upgrades;
 
 use super::application::{Checkable, Inspect};

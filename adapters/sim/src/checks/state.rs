@@ -256,9 +256,9 @@ impl<A: Checkable> Checker<A> {
     }
 
     /// The real time after which a call of the application counts as endless. The default is 20 s, or
-    /// `QUORATE_PATIENCE` seconds.
-    pub fn patience(mut self, patience: Duration) -> Self {
-        self.copies.iter_mut().for_each(|copies| copies.patience = patience);
+    /// `QUORATE_CALL_TIMEOUT` seconds.
+    pub fn call_timeout(mut self, call_timeout: Duration) -> Self {
+        self.copies.iter_mut().for_each(|copies| copies.call_timeout = call_timeout);
         self
     }
 
@@ -360,7 +360,7 @@ impl<A: Checkable> Copies<A> {
                 thread.spawn(move || sender.send(search(&searched.0, &searched.1))).expect("a thread starts");
             let (mut calls, mut looks) = (0, 0);
             while looks < LOOKS {
-                match result.recv_timeout(copies.patience / LOOKS) {
+                match result.recv_timeout(copies.call_timeout / LOOKS) {
                     Ok(failure) => return failure,
                     Err(RecvTimeoutError::Disconnected) => std::panic::resume_unwind(thread.join().err()?),
                     Err(RecvTimeoutError::Timeout) if calls == copies.calls() => looks += 1,
@@ -398,7 +398,7 @@ impl<A: Checkable> Copies<A> {
     fn fuzz(self: &Arc<Self>, bytes: &[u8]) {
         let (steps, origin) = (commands::decode(bytes), failure::Origin::of::<A>);
         let _watchdog =
-            Watchdog::start(self.patience, "Pass the input to `replay` to see its commands.".into());
+            Watchdog::start(self.call_timeout, "Pass the input to `replay` to see its commands.".into());
         if let Some(flaw) = self.examine(&steps, 1).or_else(|| self.examine_remembered(steps.clone())) {
             panic!("{}", Failure::of(self, flaw, &origin(), None));
         }

@@ -17,12 +17,12 @@ pub(super) async fn schedule<P: Program>(program: Rc<P>) -> Check {
     // Bounded by the time of the faults.
     loop {
         program.tasks.sleep(program.delay(faults.interval)).await;
-        if program.is_calm() || faults.processes.is_empty() {
+        if program.is_liveness_phase() || faults.processes.is_empty() {
             return Ok(());
         }
 
         let span = program.draw_span(&mut outage);
-        let until = program.calm_at.min(program.now() + span);
+        let until = program.faults_end_at.min(program.now() + span);
         let at = program.leader().filter(|_| program.below(2) == 0).unwrap_or_else(|| program.any_host());
         let kind = program.choose(&faults.processes);
         if program.strikes(at, kind) {
@@ -149,7 +149,7 @@ impl Site {
         self.host(at).full_until = until + 1;
         self.tasks.sleep_until(until).await;
 
-        if self.below(2) == 0 && !self.is_calm() {
+        if self.below(2) == 0 && !self.is_liveness_phase() {
             self.crash(at, false, None);
         }
         self.host(at).disk.set_capacity(None);

@@ -219,7 +219,8 @@ impl Runner {
         ready!(program.tasks.poll_time(due, &mut self.armed, context));
 
         let now = program.now();
-        let batch = if program.is_calm() { 0 } else { program.below(program.faults.max_batch_micros) };
+        let batch =
+            if program.is_liveness_phase() { 0 } else { program.below(program.faults.max_batch_micros) };
         self.next_turn = now + 1 + batch + program.host(at).slow.at(now);
         self.count_turn(now)?;
 

@@ -178,7 +178,7 @@ fn spawn_all<P: Program>(program: &Rc<P>) {
 
     let this = Rc::clone(program);
     program.spawn(async move {
-        this.tasks.sleep_until(this.calm_at).await;
+        this.tasks.sleep_until(this.faults_end_at).await;
         this.disarm_faults();
         this.run_scenarios().await?;
         this.end.borrow_mut().get_or_insert(Ok(()));

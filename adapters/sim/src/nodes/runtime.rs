@@ -192,7 +192,7 @@ impl Io for SimulatedIo {
 
     fn set_timer(&mut self, delay: Duration) {
         let site = &self.site;
-        let late = if site.is_calm() { 0 } else { site.below(site.faults.max_wake_delay_micros) };
+        let late = if site.is_liveness_phase() { 0 } else { site.below(site.faults.max_wake_delay_micros) };
         if late > 0 {
             site.hit(Fault::WokenLate);
         }

@@ -11,7 +11,7 @@ pub(crate) const LOOKS: u32 = 10;
 
 struct Watched {
     progress: AtomicU64,
-    /// The patience and the end of the report, while the thread is watched.
+    /// The timeout and the end of the report, while the thread is watched.
     terms: Mutex<Option<(Duration, String)>>,
     start: Once,
 }
@@ -22,10 +22,10 @@ thread_local! {
 }
 
 /// The real time after which a call counts as endless.
-pub(crate) fn patience() -> Duration {
-    Duration::from_secs(std::env::var("QUORATE_PATIENCE").map_or(20, |text| {
+pub(crate) fn call_timeout() -> Duration {
+    Duration::from_secs(std::env::var("QUORATE_CALL_TIMEOUT").map_or(20, |text| {
         let seconds = text.parse().ok().filter(|seconds| *seconds > 0);
-        seconds.unwrap_or_else(|| panic!("QUORATE_PATIENCE is '{text}': set it to seconds, or unset it"))
+        seconds.unwrap_or_else(|| panic!("QUORATE_CALL_TIMEOUT is '{text}': set it to seconds, or unset it"))
     }))
 }
 
@@ -38,15 +38,15 @@ pub(crate) fn note_progress() {
 pub(crate) struct Watchdog(());
 
 impl Watchdog {
-    pub(crate) fn start(patience: Duration, advice: String) -> Self {
+    pub(crate) fn start(timeout: Duration, advice: String) -> Self {
         WATCHED.with(|watched| {
             watched.start.call_once(|| {
                 let watched = Arc::downgrade(watched);
                 // A platform without threads runs unwatched.
-                drop(std::thread::Builder::new().spawn(move || watch(&watched, patience)));
+                drop(std::thread::Builder::new().spawn(move || watch(&watched, timeout)));
             });
         });
-        set_terms(Some((patience, advice)));
+        set_terms(Some((timeout, advice)));
         Self(())
     }
 }
@@ -63,21 +63,21 @@ fn set_terms(terms: Option<(Duration, String)>) {
 }
 
 /// Ends with the watched thread.
-fn watch(watched: &Weak<Watched>, mut patience: Duration) {
+fn watch(watched: &Weak<Watched>, mut timeout: Duration) {
     let (mut last, mut looks) = (0, 0);
     while let Some(watched) = watched.upgrade() {
-        std::thread::sleep(patience / LOOKS);
+        std::thread::sleep(timeout / LOOKS);
         let terms = watched.terms.lock().expect("no holder panics");
         let progress = watched.progress.load(Ordering::Relaxed);
         (last, looks) = (progress, if progress == last && terms.is_some() { looks + 1 } else { 0 });
         let Some((wanted, advice)) = &*terms else { continue };
-        patience = *wanted;
+        timeout = *wanted;
         if looks == LOOKS {
             // The test harness would capture `eprintln`, and lose it.
             let _ = writeln!(
                 io::stderr(),
-                "violated: each call ends\n  seen: a call has not returned within {patience:?}\n  \
-                 If it is only slow, set QUORATE_PATIENCE to more seconds.\n  {advice}"
+                "violated: each call ends\n  seen: a call has not returned within {timeout:?}\n  \
+                 If it is only slow, set QUORATE_CALL_TIMEOUT to more seconds.\n  {advice}"
             );
             std::process::exit(101);
         }

@@ -122,7 +122,7 @@ fn deadline_that_stays_due_is_found() {
 #[test]
 #[ignore = "slow: .ci/deep runs it"]
 fn endless_tick_ends_a_fuzzer_with_a_report() {
-    let (passes, text) = output_of(&[("QUORATE_PATIENCE", "1")], || fuzz::<Alarms<LOOPS>>(&[0, 1]));
+    let (passes, text) = output_of(&[("QUORATE_CALL_TIMEOUT", "1")], || fuzz::<Alarms<LOOPS>>(&[0, 1]));
     assert!(!passes && text.contains("violated: each call ends"));
 }
 

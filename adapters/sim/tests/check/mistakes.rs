@@ -248,7 +248,8 @@ fn mistake_that_only_a_cluster_shows_gets_its_page() {
 #[ignore = "slow: .ci/deep runs it"]
 fn application_that_does_not_end_is_reported() {
     // A busy machine may stall the check earlier, so only the kind of the failure is certain.
-    let failure = checker::<ENDLESS>().patience(Duration::from_millis(500)).find().expect("it is noticed");
+    let failure =
+        checker::<ENDLESS>().call_timeout(Duration::from_millis(500)).find().expect("it is noticed");
     assert_eq!(failure.invariant, "each call ends");
 }
 

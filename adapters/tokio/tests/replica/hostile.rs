@@ -159,8 +159,8 @@ async fn client_that_floods_is_disconnected() {
 async fn client_that_never_reads_is_disconnected() {
     let machines = Machines::new();
     // The system would end the connection by itself.
-    let patient = machines.unlisted::<List>(0).limits(|it| it.tcp_user_timeout = std::time::Duration::ZERO);
-    let node = ready(patient.alone().serve_query::<Numbers>()).await;
+    let builder = machines.unlisted::<List>(0).limits(|it| it.tcp_user_timeout = std::time::Duration::ZERO);
+    let node = ready(builder.alone().serve_query::<Numbers>()).await;
     let mut raw = Raw::connect(&machines).await;
     // The answers are refusals of less than 200 bytes, so they stay below the limit for all clients together.
     let unknown = request((2_u8, "x".repeat(64), [0_u8; 3]));

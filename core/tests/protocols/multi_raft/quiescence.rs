@@ -375,7 +375,7 @@ fn snapshot_chunk_for_a_crashed_node_wakes_nobody() {
 }
 
 /// A cluster in which a short loss of messages causes no election, and makes no node silent.
-fn patient(id: u64) -> Settings<replicated::Settings<Space>> {
+fn long_timeouts(id: u64) -> Settings<replicated::Settings<Space>> {
     let mut settings = Settings { liveness_timeout: 2 * SECOND, ..settings(id, 1) };
     settings.groups.iter_mut().for_each(|(_, settings)| settings.raft.election_timeout = SECOND);
     settings
@@ -390,7 +390,7 @@ fn has_entries(envelope: &Envelope) -> bool {
 
 #[test]
 fn leader_stays_active_while_a_follower_answers_but_lacks_an_entry() {
-    let mut cluster = Cluster::quiescent(patient);
+    let mut cluster = Cluster::quiescent(long_timeouts);
     let (leader, behind) = (cluster.leader(0), cluster.followers(0)[0]);
     cluster.submit(leader, 0, add(1));
     cluster.advance_dropping(SECOND, |envelope| envelope.to == behind && has_entries(envelope));
@@ -401,7 +401,7 @@ fn leader_stays_active_while_a_follower_answers_but_lacks_an_entry() {
 
 #[test]
 fn leader_stays_active_while_a_reply_is_on_its_way() {
-    let mut cluster = Cluster::quiescent(patient);
+    let mut cluster = Cluster::quiescent(long_timeouts);
     let (leader, slow) = (cluster.leader(0), cluster.followers(0)[0]);
     cluster.submit(leader, 0, add(1));
     cluster.advance(SECOND / 10);
@@ -413,7 +413,7 @@ fn leader_stays_active_while_a_reply_is_on_its_way() {
 
 #[test]
 fn leader_tells_a_removed_node_and_releases_it_before_it_quiesces() {
-    let mut cluster = Cluster::quiescent(patient);
+    let mut cluster = Cluster::quiescent(long_timeouts);
     let (leader, removed) = (cluster.leader(0), cluster.followers(0)[0]);
     let wanted = |id| WantedMember {
         id: node(id),

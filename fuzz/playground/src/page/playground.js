@@ -84,8 +84,8 @@ class Playground {
   }
 
   onSettings() {
-    const {name, calm, seeded} = this.index.machines[$('machine').selectedIndex];
-    const seed = seeded && ($('seed').value.trim() || !calm && 1);
+    const {name, manual, seeded} = this.index.machines[$('machine').selectedIndex];
+    const seed = seeded && ($('seed').value.trim() || !manual && 1);
     if (seed && !/^\d{1,19}$/.test(seed)) $('notice').textContent = 'A seed is a whole number, such as 7.';
     else this.follow(`machine=${name}&nodes=${$('nodes').value}${seed ? `&seed=${seed}` : ''}`);
   }

@@ -294,11 +294,11 @@ pub(super) async fn attempts(scenario: Scenario) -> Played {
         // The request with more time goes on.
         1 | 2 => {
             second.send(if kind == 1 { acquire } else { format!("{acquire} {short}") });
-            let (brief, patient) = if kind == 1 { (first, second) } else { (second, first) };
+            let (brief, longer) = if kind == 1 { (first, second) } else { (second, first) };
             brief.expect_within(short + 1_000, "nil").await?;
-            patient.expect_silence(scenario.below(20)).await?;
+            longer.expect_silence(scenario.below(20)).await?;
             client.call(release, "1").await?;
-            patient.expect_within(0, "#").await.map(drop)
+            longer.expect_within(0, "#").await.map(drop)
         }
         // Both get the same grant.
         3 => {

@@ -1,4 +1,4 @@
-//! A client: it sends pipelines in pieces, loses its patience, and connects to another node.
+//! A client: it sends pipelines in pieces, times out, and connects to another node.
 
 use super::messages::Moment;
 use super::{Context, OTHER_CLUSTER, Path, World, final_reads};

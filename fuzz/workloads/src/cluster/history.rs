@@ -2,7 +2,7 @@
 
 use super::application::{GroupEvent, Link, Shape};
 use super::host::Skew;
-use super::trial::Trial;
+use super::scenario::Scenario;
 use super::workload::{Context, Site};
 use quorate::cluster::{Digest, Fact, Request};
 use quorate::{GroupId, NodeId, replicated};
@@ -27,7 +27,7 @@ impl<M: Shape> Site<M> {
     /// No two wrong hashes are equal, so a majority that agrees is right.
     fn report_digest(&mut self, node: NodeId, group: GroupId, link: Link, context: &mut Context<M>) {
         let miscomputes = std::mem::take(&mut self.host(node).process.miscomputes);
-        let skew = if let Trial::WrongStates(_, skews) = &self.trial {
+        let skew = if let Scenario::WrongStates(_, skews) = &self.scenario {
             skews.get(&node).copied()
         } else {
             (miscomputes && self.try_lose(node)).then(|| context.rng.choose(&Skew::ALL))

@@ -60,7 +60,7 @@ quorate_sim::paths! {
         /// A node whose members are fixed stopped for good.
         FixedLost = "cluster: fixed member stopped after a loss",
         /// A settled cluster got a last fault.
-        Trial = "cluster: reaction of a settled cluster tried",
+        Scenario = "cluster: reaction of a settled cluster tried",
         /// A run beyond the limit ended with a problem in the status.
         LossReported = "cluster: loss beyond the limit reported",
     }

@@ -8,8 +8,8 @@ use super::limit::Limit;
 use super::operator::{Act, LATEST_VERSION, Mishap};
 use super::past::{self, Drill};
 use super::path::Path;
+use super::scenario::{Cut, Scenario};
 use super::service::{PROBE_INTERVAL, Service};
-use super::trial::{Cut, Trial};
 use quorate::cluster::{
     Cluster, Config, Configure, DiskSpace, DiskState, Event, Fact, Identity, IdentityFile, Loss, Message,
     NodeRecord, Problem, Record, Request, Role, Settings, Start, Status,
@@ -49,7 +49,7 @@ pub struct Site<M: Shape> {
     pub(super) roster: Roster,
     pub(super) services: Vec<Service>,
     pub(super) drill: Drill,
-    pub(super) trial: Trial,
+    pub(super) scenario: Scenario,
     pub(super) cut: Cut,
     /// The host that has last sent a heartbeat of the table's group.
     pub(super) table_leader: NodeId,
@@ -116,7 +116,7 @@ impl<M: Shape> Site<M> {
             roster: Roster::default(),
             services: (0..groups).map(|_| Service::new()).collect(),
             drill: Drill::default(),
-            trial: Trial::NotBegun,
+            scenario: Scenario::NotBegun,
             cut: Cut::default(),
             table_leader: node_id(0),
             age: None,
@@ -530,8 +530,8 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
         machines: &[(NodeId, &Cluster<M>)],
         context: &mut Context<M>,
     ) -> Result<Option<String>, BrokenInvariant> {
-        if !matches!(self.trial, Trial::NotBegun | Trial::Over) {
-            return self.continue_trial(now, machines, context);
+        if !matches!(self.scenario, Scenario::NotBegun | Scenario::Over) {
+            return self.continue_scenario(now, machines, context);
         }
         for (node, _) in machines.iter().filter(|(_, machine)| machine.status().disk != DiskState::Ample) {
             let space = DiskSpace { free_bytes: u64::MAX, ..DiskSpace::default() };
@@ -540,16 +540,18 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
         self.tidy(machines, context);
         let missing = self.missing(now.since(self.healed_at.unwrap_or(now)), machines);
         let has_operator = !self.acts.is_empty() && !self.is_fixed;
-        let may_begin =
-            missing.is_none() && self.trial == Trial::NotBegun && has_operator && !self.limit.is_exceeded;
-        if may_begin && self.begin_trial(now, machines[0].1, context) {
-            return Ok(Some("a trial has begun".into()));
+        let may_begin = missing.is_none()
+            && self.scenario == Scenario::NotBegun
+            && has_operator
+            && !self.limit.is_exceeded;
+        if may_begin && self.begin_scenario(now, machines[0].1, context) {
+            return Ok(Some("a scenario has begun".into()));
         }
         Ok(missing)
     }
 
     /// A node that vanished while it joined keeps its place for 20 seconds, and a suspension lasts for 30. A
-    /// trial follows.
+    /// scenario follows.
     fn liveness_timeout(&self) -> Duration {
         Duration::from_secs(60)
     }

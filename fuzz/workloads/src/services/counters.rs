@@ -78,7 +78,7 @@ impl Engine for Counting {
     }
 
     async fn client(world: &World<Self>, _: usize, service: Self::Service) -> Check {
-        while !world.is_calm() {
+        while !world.is_liveness_phase() {
             world.engine.attempted.update(|count| count + 1);
             let is_added = service.add(1).await.is_ok();
             world.engine.acknowledged.update(|count| count + i64::from(is_added));
@@ -87,7 +87,7 @@ impl Engine for Counting {
         Ok(())
     }
 
-    async fn trials(world: &Rc<World<Self>>) -> Check {
+    async fn check_progress(world: &Rc<World<Self>>) -> Check {
         world.tasks.sleep(10 * SECOND).await;
         let possible = world.engine.acknowledged.get()..=world.engine.attempted.get();
         let mut sum = succeeds("a node has a value", world.service(0).value().await)?;
@@ -188,7 +188,7 @@ impl Engine for Spending {
     }
 
     async fn client(world: &World<Self>, _: usize, service: Self::Service) -> Check {
-        while !world.is_calm() {
+        while !world.is_liveness_phase() {
             match world.below(3) {
                 0 => drop(world.add(&service, 3).await),
                 1 => drop(service.transfer(&address_of(world.any_host()).to_string(), 1).await),
@@ -199,7 +199,7 @@ impl Engine for Spending {
         Ok(())
     }
 
-    async fn trials(world: &Rc<World<Self>>) -> Check {
+    async fn check_progress(world: &Rc<World<Self>>) -> Check {
         world.tasks.sleep(10 * SECOND).await;
         for at in world.all() {
             world.spend_all(&world.service(at)).await?;

@@ -80,7 +80,7 @@ impl Engine for Observers {
         Ok(())
     }
 
-    async fn trials(world: &Rc<World<Self>>) -> Check {
+    async fn check_progress(world: &Rc<World<Self>>) -> Check {
         world.eventually(60, async || world.try_quiet_fleet().await).await?;
         let (last, sockets) =
             (world.all().len() - 1, world.all().map(|at| world.host(at).sockets).sum::<usize>());

@@ -43,7 +43,7 @@ impl Engine for Clients {
 
     async fn client(world: &World<Self>, at: usize, service: Self::Service) -> Check {
         let caller = async || {
-            while !world.is_calm() {
+            while !world.is_liveness_phase() {
                 let wait = world.below(world.choose(&[SECOND / 100, SECOND]));
                 match world.tasks.within(wait, service.lock()).await {
                     None => world.reach(Path::Cancelled),
@@ -57,7 +57,7 @@ impl Engine for Clients {
         try_join_all([caller(), caller()]).await.map(drop)
     }
 
-    async fn trials(world: &Rc<World<Self>>) -> Check {
+    async fn check_progress(world: &Rc<World<Self>>) -> Check {
         try_join_all(world.all().map(async |at| world.take_turn(&world.service(at)).await)).await?;
         world.tasks.sleep(2 * SECOND).await;
         let (service, last, served, began) =

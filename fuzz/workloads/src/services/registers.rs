@@ -142,7 +142,7 @@ impl Engine for Clients {
     async fn start(world: &World<Self>, at: usize) -> Result<Service, Error> {
         world
             .listed(at, Service::at)?
-            .timeout(Duration::from_millis(if world.is_calm() { 5_000 } else { 1_000 }))
+            .timeout(Duration::from_millis(if world.is_liveness_phase() { 5_000 } else { 1_000 }))
             .start()
             .await
     }
@@ -152,7 +152,7 @@ impl Engine for Clients {
     }
 
     async fn client(world: &World<Self>, _: usize, service: Service) -> Check {
-        while !world.is_calm() {
+        while !world.is_liveness_phase() {
             world.increment(&service).await;
             match service.lock_within(0, TTL, Duration::from_micros(world.below(2 * SECOND))).await {
                 Ok(Some(guard)) => world.hold(guard).await?,
@@ -163,7 +163,7 @@ impl Engine for Clients {
         Ok(())
     }
 
-    async fn trials(world: &Rc<World<Self>>) -> Check {
+    async fn check_progress(world: &Rc<World<Self>>) -> Check {
         let serves = async |at| {
             ensure(world.increment(&world.service(at)).await, "a majority serves", || format!("n{}", at + 1))
         };

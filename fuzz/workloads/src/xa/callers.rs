@@ -26,7 +26,7 @@ pub(super) struct Order {
 impl Bank {
     pub(super) async fn send_orders(self: Rc<Self>) -> Check {
         let pause = self.choose(&[60_000, 300_000]);
-        while !self.is_calm() {
+        while !self.is_liveness_phase() {
             let first = self.any_host();
             let order =
                 self.new_order(self.all().filter(|at| *at == first || self.below(3) > 0), self.below(2) == 0);
@@ -43,9 +43,11 @@ impl Bank {
     /// One attempt on any node, by a caller that may give up.
     async fn call(self: Rc<Self>, order: usize) -> Check {
         self.tasks.sleep(self.below(self.choose(&[1, 20_000, 2 * self.timeout_micros]))).await;
-        let Some(node) = self.node(self.any_host()).filter(|_| !self.is_calm()) else { return Ok(()) };
-        let patience = if self.below(8) == 0 { self.below(30_000) } else { self.calm_at - self.now() };
-        self.tasks.within(patience, self.transact(&node, order)).await.transpose()?;
+        let Some(node) = self.node(self.any_host()).filter(|_| !self.is_liveness_phase()) else {
+            return Ok(());
+        };
+        let timeout = if self.below(8) == 0 { self.below(30_000) } else { self.faults_end_at - self.now() };
+        self.tasks.within(timeout, self.transact(&node, order)).await.transpose()?;
         let Order { key: Some(key), committed, .. } = self.order(order) else { return Ok(()) };
         let Ok(status) = node.outcome_of_key(key).await else { return Ok(()) };
         let is_known =

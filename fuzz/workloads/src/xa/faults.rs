@@ -11,10 +11,11 @@ const HEALING_MICROS: u64 = 40 * SECOND;
 impl Bank {
     pub(super) async fn disturb_databases(self: Rc<Self>) -> Check {
         let pause = self.choose(&[SECOND / 2, 3 * SECOND]);
-        while !self.is_calm() && !self.faults.processes.is_empty() {
+        while !self.is_liveness_phase() && !self.faults.processes.is_empty() {
             let (at, kind) = (self.any_host(), self.below(3) as usize);
-            let until =
-                self.calm_at.min(self.now() + self.below(self.choose(&[100_000, 3 * self.timeout_micros])));
+            let until = self
+                .faults_end_at
+                .min(self.now() + self.below(self.choose(&[100_000, 3 * self.timeout_micros])));
             match self.below(10) {
                 0..3 => self.database(at).hangs_until[kind] = until,
                 3..5 => self.database(at).fails_until[kind] = until,
@@ -49,7 +50,7 @@ impl Bank {
         let Some(node) = self.node(at) else { return Ok(()) };
         self.host(at).process.is_shutting_down = true;
         self.tasks.within(1 + self.below(2_000), node.shutdown()).await;
-        let limit = self.calm_at.saturating_sub(self.now()) + HEALING_MICROS;
+        let limit = self.faults_end_at.saturating_sub(self.now()) + HEALING_MICROS;
         let has_stopped = self.tasks.within(limit, node.stopped()).await.is_some();
         ensure(has_stopped, "a shutdown outlives its future", || format!("n{}", at + 1))
     }
@@ -96,7 +97,7 @@ impl Bank {
 
     /// Waits until each node is an active member that has all entries.
     pub(super) async fn heal(&self) -> Check {
-        let limit = self.calm_at.saturating_sub(self.now()) + HEALING_MICROS;
+        let limit = self.faults_end_at.saturating_sub(self.now()) + HEALING_MICROS;
         let has_healed = async || {
             for at in self.all() {
                 let Some(node) = self.node(at).filter(|_| self.is_whole()) else { return false };

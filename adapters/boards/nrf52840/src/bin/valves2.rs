@@ -9,7 +9,7 @@ use quorate_embassy::{EntryMeta, State, Voter};
 
 /// Board 1 finishes the upgrade when it has run for this long, so update it last. The tests on emulated
 /// boards set a shorter time.
-const TRIAL_SECONDS: u64 = boards::number_or(option_env!("TRIAL_SECONDS"), 24 * 3600);
+const PROBATION_SECONDS: u64 = boards::number_or(option_env!("PROBATION_SECONDS"), 24 * 3600);
 
 /// The board whose valve is open, and the openings since the upgrade.
 #[derive(Debug, Default, MaxSize, serde::Serialize, serde::Deserialize)]
@@ -59,7 +59,7 @@ async fn main(_spawner: embassy_executor::Spawner) {
         },
         async {
             if me == 1 {
-                Timer::after_secs(TRIAL_SECONDS).await;
+                Timer::after_secs(PROBATION_SECONDS).await;
                 defmt::info!("upgrade: {}", VALVES.finish_upgrade().await);
             }
             core::future::pending::<()>().await

@@ -1,6 +1,6 @@
-//! Trials with a fault at the moment at which it matters, which random faults seldom hit.
+//! Scenarios with a fault at the moment at which it matters, which random faults seldom hit.
 
-use super::trials::RESIGNATION_MICROS;
+use super::scenarios::RESIGNATION_MICROS;
 use super::{Cluster, SECOND};
 use crate::checks::application::Checkable;
 use crate::nodes::{Delay, Program};
@@ -79,7 +79,7 @@ impl<S: Checkable> Cluster<S> {
 
     /// Several attempts of the commands of a client are committed, and none is answered.
     async fn try_repeated_attempts(&self) -> Check {
-        let Some(client) = self.patient_client() else { return Ok(()) };
+        let Some(client) = self.long_timeout_client() else { return Ok(()) };
         self.lost_answers.set(3);
         let answers = join_all((0..8).map(|_| self.send_command(&client))).await;
         self.lost_answers.set(0);

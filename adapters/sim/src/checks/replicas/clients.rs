@@ -23,7 +23,7 @@ impl<S: Checkable> Cluster<S> {
     /// Sends requests to any node while there are faults.
     pub(super) async fn send_requests(self: Rc<Self>) -> Check {
         let interval = self.choose(&[20_000, 60_000, 300_000]);
-        while !self.is_calm() {
+        while !self.is_liveness_phase() {
             let (at, count) = (self.any_host(), if self.below(25) == 0 { 1 + self.below(30) } else { 1 });
             for node in std::iter::repeat_n(self.node(at), count as usize).flatten() {
                 self.spawn(Rc::clone(&self).send_request(at, node));
@@ -193,7 +193,7 @@ impl<S: Checkable> Cluster<S> {
         self.history.borrow_mut().open_requests += 1;
         let (mut last, pause) = (None, self.choose(&[0, 3_000, 100_000]));
         while let Some(change) = changes.next().await {
-            self.tasks.sleep_until(self.calm_at.min(self.now() + pause)).await;
+            self.tasks.sleep_until(self.faults_end_at.min(self.now() + pause)).await;
             let Change::Applied { entry, command: (number, _), reply: (index, ..) } = change else {
                 self.reach(Path::Skipped);
                 last = None;

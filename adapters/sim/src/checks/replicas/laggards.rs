@@ -1,6 +1,6 @@
-//! Trials of a node that stays behind the others, although nothing fails.
+//! Scenarios of a node that stays behind the others, although nothing fails.
 
-use super::trials::{RESIGNATION_MICROS, none_in_doubt};
+use super::scenarios::{RESIGNATION_MICROS, none_in_doubt};
 use super::{Cluster, SECOND};
 use crate::checks::application::Checkable;
 use crate::nodes::{Delay, Program};

@@ -16,7 +16,7 @@ impl<S: Checkable> Cluster<S> {
         let has_lease = self.settings.leases.drift_percent.is_some() && self.leader() == Some(at);
         if has_lease && matches!(kind, Pause | MinorityPartition) {
             // Only its clock can tell this leader that it has a successor.
-            self.isolate(at, self.calm_at.min(until + 50_000));
+            self.isolate(at, self.faults_end_at.min(until + 50_000));
             self.spawn(Rc::clone(self).read_after_successor(at));
         }
         match kind {

@@ -56,7 +56,7 @@ impl<S: Checkable> Program for Cluster<S> {
     }
 
     async fn run_scenarios(self: &Rc<Self>) -> Check {
-        self.try_calm_cluster().await
+        self.check_liveness().await
     }
 
     fn spawn_tasks(self: &Rc<Self>) {

@@ -37,7 +37,8 @@ impl<S: Checkable> Cluster<S> {
     pub(super) async fn run_program(self: Rc<Self>, number: usize) -> Check {
         // Bounded by the run.
         loop {
-            let known = if self.below(2) == 0 || self.is_calm() { 0..self.hosts.len() } else { 0..1 };
+            let known =
+                if self.below(2) == 0 || self.is_liveness_phase() { 0..self.hosts.len() } else { 0..1 };
             let client = Client::<Probe<S>, Simulated>::of(known.map(|at| address_of(at).to_string()));
             let mut connect =
                 client.timeout(Duration::from_micros(self.settings.client_timeout_micros)).connect();
@@ -51,7 +52,7 @@ impl<S: Checkable> Cluster<S> {
                 self.clients[number].replace(Some(Handle::clone(&client)));
                 let (interval, ends_at) =
                     (self.choose(&[20_000, 200_000]), self.now() + self.below(20 * SECOND));
-                while !self.is_calm() {
+                while !self.is_liveness_phase() {
                     if self.now() >= ends_at {
                         self.reach(Path::ClientKilled);
                         return Ok(());
@@ -174,7 +175,9 @@ impl<S: Checkable> Cluster<S> {
 
     /// A client leaves a node that only its peers cannot reach.
     pub(super) async fn try_isolation(&self) -> Check {
-        let Some(client) = self.patient_client().filter(|_| self.hosts.len() >= 3) else { return Ok(()) };
+        let Some(client) = self.long_timeout_client().filter(|_| self.hosts.len() >= 3) else {
+            return Ok(());
+        };
         for at in 0..self.hosts.len() {
             let node = self.running(at)?;
             let cut = |is_cut| node.status().members.iter().for_each(|it| node.node().set_cut(it.id, is_cut));
@@ -193,7 +196,9 @@ impl<S: Checkable> Cluster<S> {
     /// A node that was paused passes on a command which its client has completed elsewhere, before a further
     /// one.
     pub(super) async fn try_late_attempt(&self) -> Check {
-        let Some(client) = self.patient_client().filter(|_| self.hosts.len() >= 3) else { return Ok(()) };
+        let Some(client) = self.long_timeout_client().filter(|_| self.hosts.len() >= 3) else {
+            return Ok(());
+        };
         for at in 0..self.hosts.len() {
             let until = self.now() + 8 * SECOND;
             self.host(at).paused_until = until;
@@ -224,7 +229,7 @@ impl<S: Checkable> Cluster<S> {
         }
     }
 
-    pub(super) fn patient_client(&self) -> Option<Handle<S>> {
+    pub(super) fn long_timeout_client(&self) -> Option<Handle<S>> {
         self.clients.first()?.borrow().clone().filter(|_| self.settings.client_timeout_micros > SECOND)
     }
 
@@ -312,7 +317,7 @@ impl<S: Checkable> Cluster<S> {
     /// Nodes restart one after the other, or all at once. No request of a client fails, and a key keeps its
     /// reply.
     pub(super) async fn try_restarts(self: &Rc<Self>) -> Check {
-        let Some(client) = self.patient_client() else { return Ok(()) };
+        let Some(client) = self.long_timeout_client() else { return Ok(()) };
         let (keyed, seen) = (self.new_command(), self.history.borrow().acknowledged);
         let first = client.command_with_key("trial", keyed.clone()).await;
         let mut answers = vec![self.check_answer(&keyed, seen, first)?];

@@ -34,7 +34,9 @@ impl<S: Checkable> Query<Probe<S>> for SlowQuery {
 impl<S: Checkable> Cluster<S> {
     /// A slow query holds back one node. Its client continues on the others.
     pub(super) async fn try_slow_query(&self) -> Check {
-        let Some(client) = self.patient_client().filter(|_| self.hosts.len() >= 3) else { return Ok(()) };
+        let Some(client) = self.long_timeout_client().filter(|_| self.hosts.len() >= 3) else {
+            return Ok(());
+        };
         let later = async {
             self.tasks.sleep(self.below(SECOND)).await;
             self.tasks.within(8 * SECOND, self.send_query(&client)).await.transpose()
@@ -57,7 +59,7 @@ impl<S: Checkable> Cluster<S> {
         }
         let node = Handle::clone(&*self.running(self.any_host())?);
         let mut guards = vec![take_lock(&node, "node").await?];
-        if let Some(client) = self.patient_client() {
+        if let Some(client) = self.long_timeout_client() {
             guards.push(take_lock(&client, "client").await?);
         }
 
@@ -75,7 +77,9 @@ impl<S: Checkable> Cluster<S> {
 
     /// The disk of each node hangs in turn. A watch on that node fails, and that of a client moves.
     pub(super) async fn try_stuck_watches(&self) -> Check {
-        let Some(client) = self.patient_client().filter(|_| self.hosts.len() >= 3) else { return Ok(()) };
+        let Some(client) = self.long_timeout_client().filter(|_| self.hosts.len() >= 3) else {
+            return Ok(());
+        };
         for at in 0..self.hosts.len() {
             let stuck = Handle::clone(&*self.running(at)?);
             let other = Handle::clone(&*self.running((at + 1) % self.hosts.len())?);

@@ -11,12 +11,12 @@ impl<S: Checkable> Cluster<S> {
     /// Restarts nodes with later and earlier releases while there are faults, and tries to finish the
     /// upgrades.
     pub(super) async fn change_releases(self: Rc<Self>) -> Check {
-        while !self.is_calm() && self.settings.first_version < S::VERSION {
+        while !self.is_liveness_phase() && self.settings.first_version < S::VERSION {
             self.tasks.sleep(self.below(SECOND)).await;
             let at = self.any_host();
             let (Some(node), release) = (self.node(at), self.host(at).process.release) else { continue };
             match self.below(6) {
-                _ if self.is_calm() => {}
+                _ if self.is_liveness_phase() => {}
                 0 if release > self.settings.first_version => {
                     self.reach(Path::WentBack);
                     self.restart_with(at, release - 1);
@@ -28,7 +28,9 @@ impl<S: Checkable> Cluster<S> {
                         (before < release).then(|| self.reach(Path::Upgraded));
                         self.check_in_force(release)?;
                         // The next leader may not have heard of the upgrade.
-                        if let Some(leader) = self.leader().filter(|_| before < release && !self.is_calm()) {
+                        if let Some(leader) =
+                            self.leader().filter(|_| before < release && !self.is_liveness_phase())
+                        {
                             self.crash(leader, false, None);
                         }
                     }
@@ -72,7 +74,7 @@ impl<S: Checkable> Cluster<S> {
             self.try_upgrade_without_member().await?;
         }
         let finished = self.running(self.any_host())?.finish_upgrade().await;
-        ensure(finished.is_ok(), "a calm cluster finishes its upgrade", || format!("{finished:?}"))?;
+        ensure(finished.is_ok(), "a healthy cluster finishes its upgrade", || format!("{finished:?}"))?;
         self.check_in_force(S::VERSION)
     }
 

@@ -97,7 +97,7 @@ pub(super) struct Copies<A: Checkable> {
     /// The check of an earlier release.
     pub(super) release: Option<Examine<A>>,
     pub(super) omitted: Vec<Technique>,
-    pub(super) patience: Duration,
+    pub(super) call_timeout: Duration,
     /// The calls that have asked for all this.
     pub(super) settings: Vec<Setting>,
     pub(super) route: Option<Route>,
@@ -123,7 +123,7 @@ impl<A: Checkable> Copies<A> {
             earliest_version: None,
             release: None,
             omitted: Vec::new(),
-            patience: watchdog::patience(),
+            call_timeout: watchdog::call_timeout(),
             settings: vec![call],
             route: None,
             lack_of_processes: OnceLock::new(),

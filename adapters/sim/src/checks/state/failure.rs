@@ -71,14 +71,15 @@ impl Failure {
     }
 
     pub(super) fn endless<A: Checkable>(copies: &Copies<A>, origin: &Origin) -> Self {
-        let (steps, patience) = (copies.current(), copies.patience);
+        let (steps, call_timeout) = (copies.current(), copies.call_timeout);
         let call = if steps.is_empty() {
             "a call of the application"
         } else {
             "the last command, or a tick, migration or snapshot beside it,"
         };
-        let detail =
-            format!("{call} has not ended within {patience:?}\n  If it is only slow, raise `patience`.");
+        let detail = format!(
+            "{call} has not ended within {call_timeout:?}\n  If it is only slow, raise `call_timeout`."
+        );
         let seen = vec![Observation::default(); steps.len() + 1];
         let flaw = Flaw { broken: BrokenInvariant::new("each call ends", detail), steps, copies: vec![seen] };
         Self::explain(copies, &flaw, "not shrunk".into(), origin, None)

@@ -30,7 +30,7 @@ pub(super) const NEEDS_OTHER_LISTS: &str =
     "\n  These commands fail only among the other lists of their seed: repeat that.";
 
 /// A new process may take as long as this many endless calls. It runs all code before the check too.
-const PATIENCES: u32 = 100;
+const PROCESS_TIMEOUT_FACTOR: u32 = 100;
 /// After its answer, a process has this time for the destructors of the test.
 const CLEANUP: Duration = Duration::from_secs(3);
 
@@ -189,13 +189,13 @@ impl<A: Checkable> Copies<A> {
         let mut child = program.spawn().map_err(|error| format!("no process starts: {error}"))?;
         let answer = || read::<Vec<Task>>(&directory.path().join("answer"));
         let mut has_ended = || !matches!(child.try_wait(), Ok(None));
-        let limit = self.patience.saturating_mul(PATIENCES);
+        let limit = self.call_timeout.saturating_mul(PROCESS_TIMEOUT_FACTOR);
         let is_in_time = self.wait_until(limit, || has_ended() || answer().is_some());
         self.wait_until(CLEANUP, has_ended);
         drop(child.kill());
         let status = child.wait()?;
         Ok(answer().ok_or_else(|| match (is_in_time, status.success()) {
-            (false, _) => format!("a new process has not answered within {limit:?}: raise `patience`"),
+            (false, _) => format!("a new process has not answered within {limit:?}: raise `call_timeout`"),
             (true, false) => format!("a new process has failed with {status}"),
             (true, true) => {
                 "a new process has not reached the check: run it on the thread of its test".into()
@@ -218,7 +218,7 @@ impl<A: Checkable> Copies<A> {
 
     fn in_new_thread(&self, mut tasks: Vec<Task>) -> Vec<Task> {
         let work = || {
-            let _watchdog = has_job().then(|| Watchdog::start(self.patience, String::new()));
+            let _watchdog = has_job().then(|| Watchdog::start(self.call_timeout, String::new()));
             for task in &mut tasks {
                 if let Err(BrokenInvariant { detail, .. }) = panics::catch(|| self.perform(task)) {
                     task.seen

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 /// After this time no sample of an earlier fault counts: the longest election timeout, and the decay of the
 /// round trip.
-const CALM: Duration = Duration::from_secs(8);
+const STABLE: Duration = Duration::from_secs(8);
 /// After this time the estimates of a leader follow its own heartbeats.
 const SETTLED: Duration = Duration::from_secs(3);
 /// Time that late wake-ups and the interval of the heartbeats may add to a wait.
@@ -155,16 +155,16 @@ impl TimingChecker {
         self.availability = None;
     }
 
-    /// Forgets a node. If it has led for a calm time, its followers have a time limit.
+    /// Forgets a node. If it has led for long without faults, its followers have a time limit.
     pub(crate) fn on_crash(&mut self, at: At) {
         for index in 0..self.nodes.len() {
             let Some(Observation { status, .. }) = self.nodes[index].last else { continue };
-            let is_calm = self.is_calm(at.now, &[status.id, at.node], CALM + SLACK);
+            let is_stable = self.is_stable(at.now, &[status.id, at.node], STABLE + SLACK);
             let node = &self.nodes[index];
-            let is_settled = at.now.since(node.steady_since) >= CALM;
-            if status.leader == Some(at.node) && status.id != at.node && is_calm && is_settled {
+            let is_settled = at.now.since(node.steady_since) >= STABLE;
+            if status.leader == Some(at.node) && status.id != at.node && is_stable && is_settled {
                 let silence = self.liveness_timeout.unwrap_or_default() + self.round_trip();
-                let wait = silence + 2 * self.longest_calm_timeout(node) + SLACK;
+                let wait = silence + 2 * self.longest_stable_timeout(node) + SLACK;
                 self.nodes[index].notices_by = Some(at.now.after(wait));
             }
         }
@@ -216,7 +216,7 @@ impl TimingChecker {
 
     /// A follower leaves a leader that has crashed, however slow the cluster was earlier.
     fn check_fail_over(&mut self, at: At, has_same_leader: bool) -> Check {
-        let is_healthy = self.is_healthy(at, CALM);
+        let is_healthy = self.is_healthy(at, STABLE);
         let node = &mut self.nodes[node_index(at.node)];
         let Some(limit) = node.notices_by else { return Ok(()) };
         node.notices_by.take_if(|_| !has_same_leader || !is_healthy);
@@ -233,14 +233,14 @@ impl TimingChecker {
         let (round_trip, sync) = (self.health.round_trip.min, self.health.sync.min * u64::from(has_synced));
         let least = Duration::from_micros((3 * round_trip + 2 * sync) * 99 / 100).min(node.longest);
         // A group that quiesces measures only while it is awake.
-        let most = self.liveness_timeout.map_or(self.longest_calm_timeout(node), |_| node.longest);
+        let most = self.liveness_timeout.map_or(self.longest_stable_timeout(node), |_| node.longest);
         // A link that releases its frames delivers them faster than any other.
-        let are_all_calm =
-            || self.health.connected_since(&self.voters).is_some_and(|since| since.after(CALM) <= at.now);
-        let is_right = (seen.timeout <= most && (seen.timeout >= least || !are_all_calm()))
+        let are_all_stable =
+            || self.health.connected_since(&self.voters).is_some_and(|since| since.after(STABLE) <= at.now);
+        let is_right = (seen.timeout <= most && (seen.timeout >= least || !are_all_stable()))
             || seen.is_quiescent
             || at.now.since(node.steady_since) < SETTLED + 2 * self.round_trip()
-            || !self.is_calm(at.now, &[at.node, leader], CALM);
+            || !self.is_stable(at.now, &[at.node, leader], STABLE);
         ensure(is_right, "the election timeout follows the majority", || {
             format!("{} has {:?}, outside of {least:?} to {most:?}", at.node, seen.timeout)
         })
@@ -258,12 +258,13 @@ impl TimingChecker {
         // A node may have raised its term before a fault cut it off.
         if seen.status.term > before.status.term {
             let since = self.health.connected_since(&self.all_nodes()).zip(self.voters_since);
-            let is_calm = since.is_some_and(|(since, voters)| at.now.since(since.max(voters)) >= CALM + span);
-            return ensure(!is_calm, "a healthy leader is not deposed", || format!("{leader} has led"));
+            let is_stable =
+                since.is_some_and(|(since, voters)| at.now.since(since.max(voters)) >= STABLE + span);
+            return ensure(!is_stable, "a healthy leader is not deposed", || format!("{leader} has led"));
         }
-        let is_calm = self.is_calm(at.now, &[at.node, leader], span);
+        let is_stable = self.is_stable(at.now, &[at.node, leader], span);
         if at.node == leader {
-            return ensure(!is_calm, "a healthy leader does not step down", || {
+            return ensure(!is_stable, "a healthy leader does not step down", || {
                 format!("{:?}", before.status)
             });
         }
@@ -272,15 +273,16 @@ impl TimingChecker {
             .is_some_and(|led| (led.status.role, led.status.term) == (Role::Leader, seen.status.term));
         // A follower that misses the message by which its leader quiesces wakes it with a pre-vote.
         let is_needless =
-            is_calm && leads && self.voters.contains(&at.node) && self.liveness_timeout.is_none();
+            is_stable && leads && self.voters.contains(&at.node) && self.liveness_timeout.is_none();
         ensure(!is_needless, "a follower keeps a healthy leader", || format!("{} leaves {leader}", at.node))
     }
 
     /// A leader with a healthy disk hands over only on request.
     fn check_transfer(&self, at: At) -> Check {
-        let is_requested = at.now.since(self.transfer_requested_at) < CALM || self.liveness_timeout.is_some();
+        let is_requested =
+            at.now.since(self.transfer_requested_at) < STABLE || self.liveness_timeout.is_some();
         ensure(
-            is_requested || !self.is_calm(at.now, &[at.node], CALM),
+            is_requested || !self.is_stable(at.now, &[at.node], STABLE),
             "a healthy leader does not hand over",
             || format!("{} starts a transfer", at.node),
         )
@@ -307,8 +309,11 @@ impl TimingChecker {
         let (node, sync) = (&self.nodes[node_index(at.node)], Duration::from_micros(self.health.sync.max));
         let (waited, timeout) = (now - node.wait.began, node.wait.longest_timeout + 2 * sync);
         if let Some(stall @ (Stall::Disk | Stall::NoQuorum)) = seen.stall {
-            let is_calm = self.is_calm(at.now, &[at.node], CALM) && OVERDUE * node.shortest > 3 * timeout;
-            ensure(!is_calm, "a healthy node reports no stall", || format!("{} reports {stall:?}", at.node))?;
+            let is_stable =
+                self.is_stable(at.now, &[at.node], STABLE) && OVERDUE * node.shortest > 3 * timeout;
+            ensure(!is_stable, "a healthy node reports no stall", || {
+                format!("{} reports {stall:?}", at.node)
+            })?;
         }
         // Waits are counted in heartbeats, and late wake-ups stretch them.
         let limit = match applied < commit {
@@ -323,7 +328,7 @@ impl TimingChecker {
         let has_majority = since
             .zip(self.voters_since)
             .is_some_and(|(since, voters)| since.max(voters).after(SETTLED) <= node.wait.began_at);
-        // A leader is more patient if it has not committed yet, or has last heard of slow syncs.
+        // A leader waits longer if it has not committed yet, or has last heard of slow syncs.
         let has_applied = |node: &NodeTiming| {
             node.applied_at[1].after(SETTLED) >= self.nodes[node_index(at.node)].wait.began_at
         };
@@ -340,7 +345,7 @@ impl TimingChecker {
     }
 
     /// Returns true if these nodes, and a majority with them, have been healthy and connected for `span`.
-    fn is_calm(&self, now: Instant, nodes: &[NodeId], span: Duration) -> bool {
+    fn is_stable(&self, now: Instant, nodes: &[NodeId], span: Duration) -> bool {
         let mut chosen = nodes.to_vec();
         chosen.dedup();
         let learners = chosen.iter().filter(|node| !self.voters.contains(node)).count();
@@ -359,7 +364,7 @@ impl TimingChecker {
     }
 
     /// Three round trips and two syncs, on a clock that drifts.
-    fn longest_calm_timeout(&self, node: &NodeTiming) -> Duration {
+    fn longest_stable_timeout(&self, node: &NodeTiming) -> Duration {
         let micros = (3 * self.health.round_trip.max + 2 * self.health.sync.max) * 101 / 100;
         Duration::from_micros(micros).max(node.shortest)
     }

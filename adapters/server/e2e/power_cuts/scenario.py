@@ -1,4 +1,4 @@
-"""A trial: the life of one cluster, with a power cut in each of its phases."""
+"""A scenario: the life of one cluster, with a power cut in each of its phases."""
 
 import contextlib
 import dataclasses
@@ -65,7 +65,7 @@ class Aim:
             self.is_over.wait()
 
 
-class Trial:
+class Scenario:
     """The seed chooses the program, the file system, the story and the aims. It cannot repeat the timing."""
 
     def __init__(self, target, library, seed):

@@ -11,15 +11,13 @@ use quorate_sim::{BrokenInvariant, Check, ensure};
 use std::fmt::Debug;
 use std::rc::Rc;
 
-const TRIALS: usize = 3;
+const SCENARIOS: usize = 3;
 /// A transaction without a fault waits for no timer.
 const PROMPT_MICROS: u64 = 50_000;
 const FOR_EVER: u64 = u64::MAX;
 
-type Trial<T> = Result<T, BrokenInvariant>;
-
 impl Bank {
-    pub(super) async fn try_calm_cluster(self: &Rc<Self>) -> Check {
+    pub(super) async fn check_liveness(self: &Rc<Self>) -> Check {
         while self.is_changing.get() {
             self.tasks.sleep(SECOND / 10).await;
         }
@@ -34,7 +32,7 @@ impl Bank {
             "a cluster outlives a power failure",
             |now| *now == member,
         )?;
-        for _ in 0..TRIALS {
+        for _ in 0..SCENARIOS {
             let (at, nodes) = (self.any_host(), self.hosts.len());
             match self.below(12) {
                 0 => self.try_keys(at).await?,
@@ -380,7 +378,7 @@ impl Bank {
         expect(self.any_node().applied(tx).await, "a commit outlives a machine", Result::is_ok)
     }
 
-    async fn begin(&self, node: &Node) -> Trial<TxId> {
+    async fn begin(&self, node: &Node) -> Result<TxId, BrokenInvariant> {
         let begun = node.begin(None, self.attempt(self.new_order(self.all(), false)).1).await;
         begun
             .map_err(|error| BrokenInvariant { invariant: "a transaction begins", detail: error.to_string() })
@@ -394,7 +392,7 @@ impl Bank {
     }
 
     /// Commits a transaction that one database cannot apply.
-    pub(super) async fn commit_without(&self, at: usize) -> Trial<TxId> {
+    pub(super) async fn commit_without(&self, at: usize) -> Result<TxId, BrokenInvariant> {
         self.database(at).fails_until[END] = FOR_EVER;
         let tx = self.begin(&self.any_node()).await?;
         expect(self.any_node().decided(tx).await, "a healthy cluster commits", Result::is_ok)?;

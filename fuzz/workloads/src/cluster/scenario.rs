@@ -18,11 +18,11 @@ const BOOTSTRAP_TIME: Duration = Duration::from_secs(2);
 const START_TIME: Duration = Duration::from_secs(2);
 /// Links stay cut, and copies run, for longer than a node takes to act on what it misses or hears.
 const FAULT_TIME: Duration = Duration::from_secs(7);
-/// No trial begins later after the faults, because the cluster has to settle again.
+/// No scenario begins later after the faults, because the cluster has to settle again.
 const LATEST_BEGIN: Duration = Duration::from_secs(35);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Trial {
+pub(super) enum Scenario {
     NotBegun,
     /// A voter is off until a spare has replaced it.
     Silence(NodeId),
@@ -50,7 +50,7 @@ pub(super) enum Trial {
     Over,
 }
 
-/// The links that a trial cuts, in both directions.
+/// The links that a scenario cuts, in both directions.
 #[derive(Debug, Default)]
 pub(super) struct Cut {
     links: Vec<[NodeId; 2]>,
@@ -65,8 +65,8 @@ impl Cut {
 }
 
 impl<M: Shape> Site<M> {
-    /// Draws a trial that suits a settled cluster. Returns false if there is none.
-    pub(super) fn begin_trial(
+    /// Draws a scenario that suits a settled cluster. Returns false if there is none.
+    pub(super) fn begin_scenario(
         &mut self,
         now: Instant,
         machine: &Cluster<M>,
@@ -78,7 +78,7 @@ impl<M: Shape> Site<M> {
             Vec::from_iter(rows.filter_map(|row| self.host_of(row.id)))
         };
         let (voters, spares, used) = (with_role(Role::Voter), with_role(Role::Spare), self.used_hosts());
-        self.trial = Trial::Over;
+        self.scenario = Scenario::Over;
         let is_late = self.healed_at.is_some_and(|at| now.since(at) > LATEST_BEGIN);
         let is_intact = |node: &NodeId| self.hosts[node_index(*node)].directory.is_intact();
         if voters.len() < 3 || is_late || !used.iter().all(is_intact) {
@@ -93,33 +93,33 @@ impl<M: Shape> Site<M> {
                 && matches!(&host.config.start, Start::Listed { nodes, .. } if nodes.len() == used.len())
         };
         let (replaces_soon, rejoins) = (config.replace_after < FAULT_TIME, config.rejoins);
-        self.trial = match context.rng.below(12) {
+        self.scenario = match context.rng.below(12) {
             0..=2 if replaces_soon && !spares.is_empty() => {
                 self.cut.links.push([self.table_leader, victim]);
-                Trial::Until(now.after(FAULT_TIME), now.after(FAULT_TIME))
+                Scenario::Until(now.after(FAULT_TIME), now.after(FAULT_TIME))
             }
             draw if replaces_soon && !spares.is_empty() => {
                 self.switch_off(&[victim], context);
-                if draw < 6 { Trial::Silence(victim) } else { Trial::LateReturn(victim) }
+                if draw < 6 { Scenario::Silence(victim) } else { Scenario::LateReturn(victim) }
             }
             8..=11 if rejoins => {
                 let Some(id) = self.dismiss(victim) else { return false };
                 self.isolate(victim);
-                Trial::Absence(victim, id)
+                Scenario::Absence(victim, id)
             }
             5 => {
                 self.host(victim).backup = None;
                 context.copy_disk(victim);
-                Trial::Duplicate(victim, context.rng.choose(&others))
+                Scenario::Duplicate(victim, context.rng.choose(&others))
             }
             6 => {
                 self.begin_drill(context);
                 self.drill.is_in_place = true;
-                Trial::Accusation(victim)
+                Scenario::Accusation(victim)
             }
             7 | 8 if replaces_soon && !self.has_spares && self.hosts.iter().any(Host::is_free) => {
                 self.grow(Role::Spare, None, context);
-                Trial::NotBegun
+                Scenario::NotBegun
             }
             0 | 1 => {
                 self.switch_off(
@@ -132,7 +132,7 @@ impl<M: Shape> Site<M> {
                         skews.insert(voter, context.rng.choose(&Skew::ALL));
                     }
                 }
-                Trial::WrongStates(victim, skews)
+                Scenario::WrongStates(victim, skews)
             }
             2 | 3 => {
                 let full: Vec<_> = used.into_iter().filter(|_| context.rng.below(2) == 0).collect();
@@ -140,63 +140,63 @@ impl<M: Shape> Site<M> {
                     context.submit(*node, 0, Request::Fact(Fact::DiskSpace(DiskSpace::default())));
                 }
                 let with_space = voters.iter().filter(|voter| !full.contains(voter)).count();
-                Trial::FullDisks(now, 2 * with_space <= voters.len())
+                Scenario::FullDisks(now, 2 * with_space <= voters.len())
             }
             4 if used.iter().all(is_listed) => {
                 self.limit.is_exceeded = true;
                 self.switch_off(&others[1..], context);
                 self.empty(victim, context);
-                Trial::Witness(victim)
+                Scenario::Witness(victim)
             }
             _ => return false,
         };
-        self.hit(Path::Trial);
+        self.hit(Path::Scenario);
         true
     }
 
-    /// Takes the next step of a trial. Returns what it waits for, or `None` at the end of the run.
-    pub(super) fn continue_trial(
+    /// Takes the next step of a scenario. Returns what it waits for, or `None` at the end of the run.
+    pub(super) fn continue_scenario(
         &mut self,
         now: Instant,
         machines: &[(NodeId, &Cluster<M>)],
         context: &mut Context<M>,
     ) -> Result<Option<String>, BrokenInvariant> {
-        let is_over = match self.trial {
-            Trial::NotBegun | Trial::Over => true,
-            Trial::Silence(node) | Trial::LateReturn(node) if self.cut.links.is_empty() => {
+        let is_over = match self.scenario {
+            Scenario::NotBegun | Scenario::Over => true,
+            Scenario::Silence(node) | Scenario::LateReturn(node) if self.cut.links.is_empty() => {
                 let id = self.hosts[node_index(node)].directory.id();
                 id.and_then(|id| self.roster.removed.get(&id)) == Some(&Removal::Silent)
             }
-            Trial::Silence(_) | Trial::LateReturn(_) => {
+            Scenario::Silence(_) | Scenario::LateReturn(_) => {
                 self.switch_on(context);
-                self.trial = Trial::Until(now.after(FAULT_TIME / 2), now.after(FAULT_TIME));
+                self.scenario = Scenario::Until(now.after(FAULT_TIME / 2), now.after(FAULT_TIME));
                 false
             }
-            Trial::Absence(node, id) => {
+            Scenario::Absence(node, id) => {
                 let asked = Some(self.any_host(context)).filter(|asked| *asked != node);
                 asked
                     .into_iter()
                     .for_each(|it| context.submit(it, 0, Request::Operation(Operation::Remove(id))));
                 self.limit.is_removed(id)
             }
-            Trial::Duplicate(node, other) => {
+            Scenario::Duplicate(node, other) => {
                 self.start_duplicate(node, now, context);
                 context.restart(other, Duration::ZERO);
                 self.isolate(other);
-                self.trial = Trial::Until(now.after(START_TIME / 4), now.after(FAULT_TIME));
+                self.scenario = Scenario::Until(now.after(START_TIME / 4), now.after(FAULT_TIME));
                 false
             }
-            Trial::Accusation(node) => {
+            Scenario::Accusation(node) => {
                 self.host(node).mishap = Some(Mishap::DrilledCopy);
                 self.used_hosts().into_iter().for_each(|node| context.restart(node, Duration::ZERO));
-                self.trial = Trial::Until(now, now.after(2 * FAULT_TIME));
+                self.scenario = Scenario::Until(now, now.after(2 * FAULT_TIME));
                 false
             }
-            Trial::Until(reconnect_at, end) => {
+            Scenario::Until(reconnect_at, end) => {
                 self.cut.ended_at = Some(reconnect_at).filter(|at| *at <= now);
                 now >= end
             }
-            Trial::WrongStates(node, _) => {
+            Scenario::WrongStates(node, _) => {
                 self.submit_command(node, Default::default(), context);
                 let own = machines.iter().filter(|(other, _)| *other == node);
                 let has_noticed = own.flat_map(|it| &it.1.status().problems).any(Problem::distrusts_state);
@@ -207,39 +207,39 @@ impl<M: Shape> Site<M> {
                 }
                 has_noticed
             }
-            Trial::FullDisks(since, refuses) if now.since(since) > START_TIME + self.handshake_time() => {
+            Scenario::FullDisks(since, refuses) if now.since(since) > START_TIME + self.handshake_time() => {
                 let wrong = machines.iter().find(|(_, machine)| machine.status().refuses_data != refuses);
                 ensure(wrong.is_none(), "data are refused exactly while no majority has space", || {
                     format!("host {:?} does not say {refuses}", wrong.map(|(node, _)| node))
                 })?;
                 true
             }
-            Trial::FullDisks(..) => false,
-            Trial::Witness(witness) => {
+            Scenario::FullDisks(..) => false,
+            Scenario::Witness(witness) => {
                 let mut problems =
                     machines.iter().filter(|(node, _)| *node == witness).map(|it| &it.1.status().problems);
                 if problems.any(|problems| problems.contains(&Problem::AwaitsId(Loss::Empty))) {
                     let others = self.used_hosts().into_iter().filter(|node| *node != witness);
                     others.for_each(|node| self.empty(node, context));
-                    self.trial = Trial::AllEmpty(now);
+                    self.scenario = Scenario::AllEmpty(now);
                 }
                 false
             }
-            Trial::AllEmpty(since) if now.since(since) > BOOTSTRAP_TIME => return Ok(None),
-            Trial::AllEmpty(_) => false,
+            Scenario::AllEmpty(since) if now.since(since) > BOOTSTRAP_TIME => return Ok(None),
+            Scenario::AllEmpty(_) => false,
         };
         if is_over {
-            self.trial = Trial::Over;
+            self.scenario = Scenario::Over;
             self.cut.ended_at.get_or_insert(now);
             self.dismiss_visitors(context);
             self.switch_on(context);
         }
-        Ok(Some(format!("the cluster does not react to {:?}", self.trial)))
+        Ok(Some(format!("the cluster does not react to {:?}", self.scenario)))
     }
 
     /// A host has appended a proposal that would remove a member.
     pub(super) fn on_threat(&mut self, at: At) {
-        if matches!(self.trial, Trial::LateReturn(_)) {
+        if matches!(self.scenario, Scenario::LateReturn(_)) {
             self.isolate(at.node);
         }
     }

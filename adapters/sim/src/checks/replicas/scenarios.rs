@@ -1,5 +1,5 @@
-//! After the faults: the cluster has to heal, and then keeps the promises that only a calm one can keep. One
-//! thing goes wrong at a time here.
+//! After the faults: the cluster has to heal, and then keeps the promises that only a healthy one can keep.
+//! One thing goes wrong at a time here.
 
 use super::clients::Answer;
 use super::process::Node;
@@ -30,7 +30,7 @@ const ENTRY_BYTES: usize = 128;
 type Answers = Rc<RefCell<Vec<Result<(), Error>>>>;
 
 impl<S: Checkable> Cluster<S> {
-    pub(super) async fn try_calm_cluster(self: &Rc<Self>) -> Check {
+    pub(super) async fn check_liveness(self: &Rc<Self>) -> Check {
         self.upgrade_all();
         self.heal().await?;
         // Replicas of a new release compare their states while an old version is in force.
@@ -38,7 +38,7 @@ impl<S: Checkable> Cluster<S> {
             self.tasks.sleep(self.settings.timeout_micros).await;
         }
         self.try_upgrade().await?;
-        self.trace.borrow_mut().fault(None, || "a trial with a planned fault begins".into());
+        self.trace.borrow_mut().fault(None, || "a scenario with a planned fault begins".into());
         match if self.faults.disk.loses_synced_writes { 0 } else { self.seed % SCENARIOS } {
             0 => (0..self.hosts.len()).for_each(|at| self.crash(at, true, None)),
             1 => self.try_hung_application().await?,
@@ -356,7 +356,7 @@ impl<S: Checkable> Cluster<S> {
             let (at, count) = (self.any_host(), self.settings.snapshot_entries);
             let answers = self.send_commands(at, count)?;
             self.tasks.sleep(2 * SECOND).await;
-            all_succeed(&answers, count, "a calm cluster serves")?;
+            all_succeed(&answers, count, "a healthy cluster serves")?;
         }
         let stuck =
             (0..self.hosts.len()).find(|at| snapshots(*at) == before[*at] || snapshots(*at).len() > 4);
@@ -393,7 +393,7 @@ impl<S: Checkable> Cluster<S> {
 
     pub(super) fn running(&self, at: usize) -> Result<Node<S>, BrokenInvariant> {
         self.node(at)
-            .ok_or_else(|| BrokenInvariant::new("a calm cluster serves", format!("n{} is down", at + 1)))
+            .ok_or_else(|| BrokenInvariant::new("a healthy cluster serves", format!("n{} is down", at + 1)))
     }
 
     pub(super) fn send_commands(
