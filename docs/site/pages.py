@@ -62,7 +62,7 @@ def replace_links(markup, change):
     return LINK.sub(replace, markup)
 
 
-def mend_rustdoc(file):
+def fix_rustdoc(file):
     """Returns a page without the links that rustdoc leaves broken by design."""
     # A summary that comes from another crate keeps the Rust paths of its links.
     text = re.sub(r'<a href="\w[\w:()]*(?:#[\w-]+)?">(.*?)</a>', r"\1", file.read_text("utf-8"))
@@ -186,6 +186,6 @@ class Site:
     def add_api(self, folder, libraries):
         shutil.copytree(folder, self.output / "api", ignore=shutil.ignore_patterns(".*"))
         for file in (self.output / "api").rglob("*.html"):
-            file.write_text(mend_rustdoc(file), "utf-8")
+            file.write_text(fix_rustdoc(file), "utf-8")
         items = [f"- [`{package}`]({name}/index.html): {about}" for package, name, about in libraries]
         self.write_page("api/index.html", MARKDOWN.render("\n".join(["# API reference", *items])))

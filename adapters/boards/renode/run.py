@@ -43,10 +43,10 @@ class Script:
         self.images, self.now = {}, 0.0
         self.symbols = symbols(image)
         self.lines = [f"include @{HERE}/Models.cs", "logLevel 3", "emulation SetSeed 1"]
-        self.lines += ['emulation CreateIEEE802_15_4Medium "air"', 'emulation SetGlobalQuantum "0.0002"']
+        self.lines += ['emulation CreateIEEE802_15_4Medium "wireless"', 'emulation SetGlobalQuantum "0.0002"']
         for board in range(1, boards + 1):
             self.lines += [f'mach create "{board}"', f"machine LoadPlatformDescription @{HERE}/chip.repl"]
-            self.on(board, "connector Connect sysbus.radio air", "radio LossPercent 20", "probe Paint")
+            self.on(board, "connector Connect sysbus.radio wireless", "radio LossPercent 20", "probe Paint")
             self.on(board, f"pins LongestBreakMillis {30 * boards**3}")
             # The pins for reset and NFC in UICR, which embassy-nrf would set.
             self.on(

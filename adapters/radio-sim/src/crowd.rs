@@ -86,7 +86,7 @@ impl Site {
         let conditions = Conditions { loss, ..Conditions::default() };
         let mut cluster =
             Cluster::new(conditions, seed, |config| config.key = (seed % 2 == 1).then_some(KEY));
-        cluster.world.air.borrow_mut().recording = Some(Vec::new());
+        cluster.world.channel.borrow_mut().recording = Some(Vec::new());
         let commands = Rc::<RefCell<Commands>>::default();
         let observed = commands.clone();
         cluster.on_change = Rc::new(move |_, journal| observed.borrow_mut().on_change(journal));
@@ -175,12 +175,12 @@ impl Site {
 
     /// The frames that the boards have sent, from the frame `first` on.
     fn recording(&self, first: usize) -> Vec<Vec<u8>> {
-        self.cluster.world.air.borrow().recording.iter().flatten().skip(first).cloned().collect()
+        self.cluster.world.channel.borrow().recording.iter().flatten().skip(first).cloned().collect()
     }
 
     /// The frames that the boards send during an action.
     fn record(&mut self, action: impl FnOnce(&mut Self)) -> Vec<Vec<u8>> {
-        let first = self.cluster.world.air.borrow().recording.as_ref().map_or(0, Vec::len);
+        let first = self.cluster.world.channel.borrow().recording.as_ref().map_or(0, Vec::len);
         action(self);
         self.recording(first)
     }

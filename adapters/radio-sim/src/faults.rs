@@ -289,7 +289,7 @@ impl<A: Workload, const NODES: usize> Run<A, NODES> {
 /// Replays, cuts and makes up frames, until [`World::INTERFERENCE`] is switched off.
 fn interfere(world: &mut World) {
     let (mut antenna, channel, mut rng) =
-        (world.antenna(World::INTERFERENCE), world.air.clone(), Rng::new(world.rng.next()));
+        (world.antenna(World::INTERFERENCE), world.channel.clone(), Rng::new(world.rng.next()));
     world.spawn(World::INTERFERENCE, async move {
         let mut recorded = Vec::new();
         loop {

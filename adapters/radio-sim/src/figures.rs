@@ -45,10 +45,10 @@ pub fn measure<const VOTERS: usize>(
     cluster.world.run_for(Duration::from_secs(4));
 
     let follower = (cluster.wait_for_leader()?.0 + 1) % VOTERS;
-    let (airtime, powered) = (total_airtime(&cluster), cluster.world.air.borrow().powered(follower));
+    let (airtime, powered) = (total_airtime(&cluster), cluster.world.channel.borrow().powered(follower));
     cluster.world.run_for(Duration::from_secs(IDLE_SECONDS.into()));
     let idle_airtime = (total_airtime(&cluster) - airtime) / IDLE_SECONDS;
-    let receiver = (cluster.world.air.borrow().powered(follower) - powered) / IDLE_SECONDS;
+    let receiver = (cluster.world.channel.borrow().powered(follower) - powered) / IDLE_SECONDS;
 
     let mut time_lock = |board, name| {
         let (_, took) = cluster.call(board, async move |handle| hold(handle, name, 60, async {}).await)?;
@@ -81,7 +81,7 @@ pub fn measure<const VOTERS: usize>(
 }
 
 fn total_airtime<const VOTERS: usize>(cluster: &Cluster<Locks, VOTERS>) -> Duration {
-    Duration::from_micros(cluster.world.air.borrow().medium.counters().airtime_micros)
+    Duration::from_micros(cluster.world.channel.borrow().medium.counters().airtime_micros)
 }
 
 async fn hold(handle: &Handle<Locks>, name: &str, seconds: u64, work: impl Future<Output = ()>) {

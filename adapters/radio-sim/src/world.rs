@@ -69,7 +69,7 @@ struct Task {
 /// with its power.
 pub struct World {
     /// The shared channel, with its conditions, counters and recorded frames.
-    pub air: Rc<RefCell<Channel>>,
+    pub channel: Rc<RefCell<Channel>>,
     /// Draw a test's random choices from this, so that its seed repeats them.
     pub rng: Rng,
     /// When the clock of each board has started, and its rate in parts per million.
@@ -88,37 +88,43 @@ impl World {
     pub fn new(conditions: Conditions, seed: u64) -> Self {
         let (channel, rng, clocks) =
             (Channel::new(Medium::new(conditions, 0, seed)), Rng::new(seed), BTreeMap::new());
-        Self { air: Rc::new(RefCell::new(channel)), rng, clocks, stalls: BTreeMap::new(), tasks: Vec::new() }
+        Self {
+            channel: Rc::new(RefCell::new(channel)),
+            rng,
+            clocks,
+            stalls: BTreeMap::new(),
+            tasks: Vec::new(),
+        }
     }
 
     /// The virtual time since this world was made. The clock of each board differs from it.
     #[must_use]
     pub fn now(&self) -> Instant {
-        self.air.borrow().now
+        self.channel.borrow().now
     }
 
     /// The radio of a board.
     #[must_use]
     pub fn antenna(&self, board: usize) -> Antenna {
-        Antenna { channel: self.air.clone(), station: self.station(board) }
+        Antenna { channel: self.channel.clone(), station: self.station(board) }
     }
 
     /// Puts a board into a partition; all begin in partition 0.
     pub fn set_partition(&mut self, board: usize, partition: u8) {
         let station = self.station(board);
-        self.air.borrow_mut().medium.set_partition(station, partition);
+        self.channel.borrow_mut().medium.set_partition(station, partition);
     }
 
     /// Starts or stops jamming a board.
     pub fn set_jammed(&mut self, board: usize, is_jammed: bool) {
         let station = self.station(board);
-        self.air.borrow_mut().medium.set_jammed(station, is_jammed);
+        self.channel.borrow_mut().medium.set_jammed(station, is_jammed);
     }
 
     /// Cuts or restores the path from one board to another, in that direction only.
     pub fn set_cut(&mut self, from: usize, to: usize, is_cut: bool) {
         let (from, to) = (self.station(from), self.station(to));
-        self.air.borrow_mut().medium.set_cut(from, to, is_cut);
+        self.channel.borrow_mut().medium.set_cut(from, to, is_cut);
     }
 
     /// Starts a task on a board.
@@ -156,8 +162,8 @@ impl World {
             let timers =
                 self.tasks.iter().filter_map(|task| self.stalls.get(&task.board).copied().or(task.timer));
             let next =
-                timers.chain(self.air.borrow().medium.deadline()).fold(start.after(limit), Instant::min);
-            self.air.borrow_mut().advance(next);
+                timers.chain(self.channel.borrow().medium.deadline()).fold(start.after(limit), Instant::min);
+            self.channel.borrow_mut().advance(next);
         }
     }
 
@@ -196,6 +202,6 @@ impl World {
     }
 
     fn station(&self, board: usize) -> Station {
-        self.air.borrow_mut().station(board)
+        self.channel.borrow_mut().station(board)
     }
 }

@@ -74,7 +74,7 @@ fn firmware<F: NorFlash>(
 /// A thread, whose radio is a channel to each board.
 struct Thread {
     boot: std::time::Instant,
-    air: Vec<mpsc::Sender<Vec<u8>>>,
+    radios: Vec<mpsc::Sender<Vec<u8>>>,
     antenna: mpsc::Receiver<Vec<u8>>,
     is_pressed: bool,
     /// Gets a message when all lamps are lit.
@@ -87,7 +87,7 @@ impl Hardware for Thread {
     }
 
     fn send(&mut self, frame: &[u8]) -> bool {
-        self.air.iter().for_each(|board| _ = board.send(frame.to_vec()));
+        self.radios.iter().for_each(|board| _ = board.send(frame.to_vec()));
         true
     }
 
@@ -145,11 +145,11 @@ impl NorFlash for Ram {
 }
 
 fn main() {
-    let (air, antennas): (Vec<_>, Vec<_>) = (0..3).map(|_| mpsc::channel()).unzip();
+    let (radios, antennas): (Vec<_>, Vec<_>) = (0..3).map(|_| mpsc::channel()).unzip();
     let (observer, lit) = mpsc::channel();
     for (id, antenna) in (1..).zip(antennas) {
         let (boot, observer) = (std::time::Instant::now(), Some(observer.clone()));
-        let chip = Thread { boot, air: air.clone(), antenna, is_pressed: true, observer };
+        let chip = Thread { boot, radios: radios.clone(), antenna, is_pressed: true, observer };
         // On a real radio, add `with_keys`.
         let config = Config::new(7, id, getrandom::u64().expect("the operating system has random numbers"));
         std::thread::spawn(move || {

@@ -59,7 +59,7 @@ impl<E: fmt::Debug> fmt::Display for Error<E> {
             Self::Flash(error) => return error.fmt(f),
             Self::InvalidConfig(why) => why,
             Self::InvalidRecords => "the stored state cannot be read: use the firmware that wrote it",
-            Self::Outdated => "a later version is in force: install its firmware, and keep the flash",
+            Self::Outdated => "a later version is active: install its firmware, and keep the flash",
             Self::DataLost => {
                 "this board has lost data: erase it, and let it replace its old ID under a new one, \
                  or set up a new cluster"

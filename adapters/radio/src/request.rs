@@ -91,7 +91,7 @@ impl fmt::Display for CommandError {
             }
             Self::Exhausted => "the log has reached its last index or term: set up a new cluster",
             Self::Outdated => {
-                "the version is not in force: run its firmware on all members, and finish the upgrade"
+                "the version is not active: run its firmware on all members, and finish the upgrade"
             }
             Self::Stopped => "this board has stopped: see the error that its task has returned",
         })

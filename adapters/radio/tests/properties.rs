@@ -37,9 +37,9 @@ fn all_frames(lengths: &[u16], mtu: usize) -> (Vec<Vec<u8>>, BTreeMap<Vec<u8>, u
 /// Drops, duplicates, delays, reorders and damages frames, and inserts noise.
 fn disturb(frames: Vec<Vec<u8>>, rng: &mut Rng) -> Vec<Vec<u8>> {
     let disturbance = rng.below(8) + 1;
-    let mut on_air: Vec<(usize, Vec<u8>)> = Vec::new();
+    let mut in_flight: Vec<(usize, Vec<u8>)> = Vec::new();
     for (at, frame) in frames.into_iter().enumerate() {
-        let mut put = |delay: u64, frame: Vec<u8>| on_air.push((at + delay as usize, frame));
+        let mut put = |delay: u64, frame: Vec<u8>| in_flight.push((at + delay as usize, frame));
         if rng.below(16) >= disturbance {
             put(0, frame);
             continue;
@@ -60,8 +60,8 @@ fn disturb(frames: Vec<Vec<u8>>, rng: &mut Rng) -> Vec<Vec<u8>> {
             }
         }
     }
-    on_air.sort_by_key(|&(at, _)| at);
-    on_air.into_iter().map(|(_, frame)| frame).collect()
+    in_flight.sort_by_key(|&(at, _)| at);
+    in_flight.into_iter().map(|(_, frame)| frame).collect()
 }
 
 fn corrupt(mut frame: Vec<u8>, rng: &mut Rng) -> Vec<u8> {

@@ -84,7 +84,7 @@ Own(s, l) == {g \in held : g.session = s /\ g.lock = l}
 
 \* A grant with a delay outlasts its session.
 \* Code: `available_at`.
-IsInForce(g) ==
+IsActive(g) ==
   \/ lease[g.session].state = "Open"
   \/ last.time < lease[g.session].ends + g.delay /\ ~Off("lock.delay")
 
@@ -103,7 +103,7 @@ Renew(s) == IsLive(s) /\ Extend(s, lease[s].ttl)
 Grant(s, l, k, limit, delay) ==
   LET new == [session |-> s, lock |-> l, token |-> k,
               limit |-> limit, delay |-> delay]
-      others == {g \in held : g.lock = l /\ g.session # s /\ IsInForce(g)} IN
+      others == {g \in held : g.lock = l /\ g.session # s /\ IsActive(g)} IN
   /\ IsLive(s) /\ k = last.index
   /\ \A g \in Own(s, l) :
        IF limit < g.limit THEN s \in waived ELSE Off("lock.repeat")

@@ -98,7 +98,7 @@ pub struct Lease {
     anchor: Entry,
     leader: Leader,
     leases: BTreeMap<SessionNumber, SessionLease>,
-    /// Each grant drops those that are in force no more.
+    /// Each grant drops those that are no longer active.
     held: Vec<Grant>,
     granted: BTreeSet<(SessionNumber, Lock, Index)>,
     waived: BTreeSet<SessionNumber>,
@@ -186,7 +186,7 @@ impl Lease {
             self.has_waived(new.session)?;
         }
         let mut held: Vec<_> =
-            self.held.iter().copied().filter(|g| Some(*g) != own && self.is_in_force(g)).collect();
+            self.held.iter().copied().filter(|g| Some(*g) != own && self.is_active(g)).collect();
         held.push(new);
         let mut holders = held.iter().filter(|g| g.lock == new.lock);
         let count = holders.clone().count();
@@ -267,7 +267,7 @@ impl Lease {
         require(self.waived.contains(&s), "a holder stops before it gives up its lock")
     }
 
-    fn is_in_force(&self, grant: &Grant) -> bool {
+    fn is_active(&self, grant: &Grant) -> bool {
         let lease = self.lease(grant.session);
         lease.is_open || self.last.time < lease.ends.saturating_add(grant.delay)
     }

@@ -91,7 +91,7 @@ impl fmt::Display for Status {
                 if self.leader.as_ref() == Some(address) { "Leader".into() } else { format!("{role:?}") };
             let mut state = if *is_live { format!("{state:?}") } else { format!("{state:?}, silent") };
             if *version != self.version {
-                state = format!("{state}, release {version} ({} in force)", self.version);
+                state = format!("{state}, release {version} ({} active)", self.version);
             }
 
             let role = role.to_lowercase();

@@ -145,7 +145,7 @@ impl Site {
     pub(super) fn hold_join(&mut self) -> Checked {
         let spare = self.add_replacement(9, 1);
         let frames = self.record(|site| {
-            let channel = site.cluster.world.air.clone();
+            let channel = site.cluster.world.channel.clone();
             site.cluster
                 .world
                 .run_until(SECOND, || header(&channel.borrow().last_frame).is_some_and(|it| it.1 == 9));
@@ -173,7 +173,7 @@ impl Site {
     /// Starts a command on a client, and returns its frame while that is being sent.
     fn send_command(&mut self, client: usize) -> Vec<u8> {
         self.command(client);
-        let (channel, id) = (self.cluster.world.air.clone(), self.cluster.boards[client].config.id.get());
+        let (channel, id) = (self.cluster.world.channel.clone(), self.cluster.boards[client].config.id.get());
         channel.borrow_mut().last_frame.clear();
         let is_command =
             || header(&channel.borrow().last_frame).is_some_and(|(_, from, to)| from == id && to != 0);
@@ -217,7 +217,7 @@ impl Site {
 
     /// Without loss, an idle cluster has no reason of its own to write.
     fn set_loss(&mut self, loss: f64) {
-        self.cluster.world.air.borrow_mut().medium.conditions_mut().loss = loss;
+        self.cluster.world.channel.borrow_mut().medium.conditions_mut().loss = loss;
     }
 }
 

@@ -155,11 +155,11 @@ impl<const NODES: usize> Run<NODES> {
 
     fn stop_work(&mut self) {
         self.note("the boards are reset, and no more frames are lost".into());
-        *self.world.air.borrow_mut().medium.conditions_mut() = Conditions::default();
+        *self.world.channel.borrow_mut().medium.conditions_mut() = Conditions::default();
         self.is_working = false;
         (0..NODES).for_each(|at| self.boot(at));
         self.wait(TTL);
-        let sent = |run: &Self| run.world.air.borrow().medium.counters().sent;
+        let sent = |run: &Self| run.world.channel.borrow().medium.counters().sent;
         let before = sent(self);
         self.wait(TTL);
         self.ensure(sent(self) == before, "idle boards are silent");

@@ -120,10 +120,10 @@ fn invalid_command_uses_its_call_up() {
     let (mut cluster, leader) = started::<Ledger, 3, false>();
     // The second packet stands for the first, as later firmware decodes it.
     for packet in [&[31, 1, 0, 1, 0][..], &[31, 1, 0, 1, 0, 1, 0]] {
-        cluster.world.air.borrow_mut().recording = Some(Vec::new());
+        cluster.world.channel.borrow_mut().recording = Some(Vec::new());
         repeat(&mut cluster.world, request_frame(leader, packet), 100);
         cluster.world.run_for(SECOND);
-        let frames = cluster.world.air.borrow_mut().recording.take().expect("it was set");
+        let frames = cluster.world.channel.borrow_mut().recording.take().expect("it was set");
         let (.., response) = frames
             .iter()
             .rev()

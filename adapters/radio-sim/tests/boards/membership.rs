@@ -221,7 +221,7 @@ fn erased_board_repeats_no_nonce() {
     let [first, second] = [(); 2].map(|()| {
         cluster.erase(0);
         cluster.boot(0);
-        let channel = cluster.world.air.clone();
+        let channel = cluster.world.channel.clone();
         channel.borrow_mut().last_frame.clear();
         cluster.world.run_until(SECOND, || !channel.borrow().last_frame.is_empty()).expect("a claim");
         // Kind, cluster, sender, receiver, incarnation and counter.

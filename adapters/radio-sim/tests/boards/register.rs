@@ -57,10 +57,10 @@ fn messages_have_golden_bytes() {
         register
     });
     world.run_for(Duration::from_secs(2));
-    world.air.borrow_mut().recording = Some(Vec::new());
+    world.channel.borrow_mut().recording = Some(Vec::new());
     world.spawn(0, async move { assert_eq!(first.set(9).await, Ok(())) });
     world.run_for(Duration::from_secs(1));
-    let frames = world.air.borrow_mut().recording.take().expect("it was set");
+    let frames = world.channel.borrow_mut().recording.take().expect("it was set");
     // The third frame proposes the value. Its header, the ID of the request and its checksum are left out.
     let mut message = &frames[2][6..frames[2].len() - 4];
     let (promise_and_tag, _): ([u8; 4], u64) = codec::decode(&mut message).expect("a message");

@@ -161,7 +161,7 @@ async fn upgrade_is_finished_without_a_command_and_a_replay_agrees() {
     assert_eq!(start().await.read(|state| state.0).await, Ok(1029));
 }
 
-/// Returns three idle nodes that run version 2, while version 1 is in force.
+/// Returns three idle nodes that run version 2, while version 1 is active.
 async fn upgraded(machines: &Machines) -> Vec<Replica<Fee<false>>> {
     for old in machines.three_with::<Old>(|node| node.name("Sum")).await {
         kill(old).await;

@@ -162,7 +162,7 @@ fn uncommitted_change_is_undone_by_the_next_leader() {
     let mut cluster = three_nodes();
     let new = add_learner(&mut cluster, 1);
     append(&mut cluster, 1, MembershipChange::AddVoter(node(new))).expect("it has the log");
-    assert_eq!(voters(&cluster, 1), [1, 2, 3, new], "a change is in force when it is appended");
+    assert_eq!(voters(&cluster, 1), [1, 2, 3, new], "a change is active when it is appended");
     assert!(
         !cluster.call(1, |raft, now| raft.transfer_leadership(now, node(2))),
         "the next leader might undo the change"

@@ -53,7 +53,7 @@ pub fn run(mut tape: Tape<'_>) {
         let (peer, mut message) = (&mut peers[usize::from(what >> 7)], Vec::new());
         let kind = match what % 8 {
             0..=3 => {
-                // The version in force.
+                // The active version.
                 message.push(1);
                 model.put_peer_message(&mut tape, &mut message);
                 Some(if what % 8 == 0 { MessageKind::Beacon } else { MessageKind::Peer })

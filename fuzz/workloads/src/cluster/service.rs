@@ -26,7 +26,7 @@ const NO_HOST: NodeId = NodeId::new(64);
 pub(super) struct Service {
     pub(super) availability: Availability,
     last_write_at: Instant,
-    /// The hosts of each set of voters that may be in force.
+    /// The hosts of each set of voters that may be active.
     quorums: Vec<Vec<NodeId>>,
 }
 

@@ -46,7 +46,7 @@ async fn acknowledged_writes_survive_their_node() {
 }
 
 #[tokio::test]
-async fn front_that_is_made_after_the_stop_of_its_node_has_ended() {
+async fn frontend_of_a_stopped_node_has_ended() {
     let data = data_directory();
     let (replica, _served) = cluster(1, &data).await.remove(0);
     replica.shutdown().await;

@@ -285,9 +285,9 @@ impl<S: Checkable> StateMachine for Probe<S> {
 
     fn snapshot(&mut self, version: u8) -> Result<StateWriter, StateError> {
         let (write, alteration) = call(|cluster: &Cluster<S>, at| {
-            let in_force = cluster.history.borrow().version_at(self.committed);
-            ensure(S::IS_DURABLE || version == in_force, "a snapshot has the version in force", || {
-                format!("{version}, not {in_force}")
+            let active = cluster.history.borrow().version_at(self.committed);
+            ensure(S::IS_DURABLE || version == active, "a snapshot has the active version", || {
+                format!("{version}, not {active}")
             })?;
             ensure(self.applied == Some(self.committed), "a snapshot follows a commit", String::new)?;
             Ok((self.state.snapshot(version).map_err(failed("snapshot"))?, cluster.host(at).alteration))

@@ -33,7 +33,7 @@ impl<S: Checkable> Cluster<S> {
     pub(super) async fn check_liveness(self: &Rc<Self>) -> Check {
         self.upgrade_all();
         self.heal().await?;
-        // Replicas of a new release compare their states while an old version is in force.
+        // Replicas of a new release compare their states while an old version is active.
         if self.below(2) == 0 {
             self.tasks.sleep(self.settings.timeout_micros).await;
         }

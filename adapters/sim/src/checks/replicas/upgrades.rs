@@ -26,7 +26,7 @@ impl<S: Checkable> Cluster<S> {
                     let before = self.history.borrow().version_at(self.history.borrow().last());
                     if node.finish_upgrade().await.is_ok() {
                         (before < release).then(|| self.reach(Path::Upgraded));
-                        self.check_in_force(release)?;
+                        self.check_active_version(release)?;
                         // The next leader may not have heard of the upgrade.
                         if let Some(leader) =
                             self.leader().filter(|_| before < release && !self.is_liveness_phase())
@@ -75,7 +75,7 @@ impl<S: Checkable> Cluster<S> {
         }
         let finished = self.running(self.any_host())?.finish_upgrade().await;
         ensure(finished.is_ok(), "a healthy cluster finishes its upgrade", || format!("{finished:?}"))?;
-        self.check_in_force(S::VERSION)
+        self.check_active_version(S::VERSION)
     }
 
     /// A member that has just stopped may be on its way back to an earlier release.
@@ -100,8 +100,8 @@ impl<S: Checkable> Cluster<S> {
         self.crash(at, false, None);
     }
 
-    fn check_in_force(&self, version: u8) -> Check {
-        let in_force = self.history.borrow().version_at(self.history.borrow().last());
-        ensure(in_force >= version, "a finished upgrade is in force", || format!("{in_force}, not {version}"))
+    fn check_active_version(&self, version: u8) -> Check {
+        let active = self.history.borrow().version_at(self.history.borrow().last());
+        ensure(active >= version, "a finished upgrade is active", || format!("{active}, not {version}"))
     }
 }

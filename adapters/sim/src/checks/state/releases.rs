@@ -45,7 +45,7 @@ pub(super) fn examine<Old: Checkable, New: Checkable>(
     compare::<Old, New>(copies, steps, Old::VERSION, &[Schedule::Last, Schedule::Alternating])
 }
 
-/// The law of versions: a restart from a snapshot changes nothing while an earlier version is in force.
+/// The law of versions: a restart from a snapshot changes nothing while an earlier version is active.
 pub(super) fn examine_versions<A: Checkable>(
     copies: &Copies<A>,
     steps: &[Step<A::Command>],
