@@ -171,7 +171,7 @@ def message(frame, formats):
 
 
 def pump(image, boards, renode, claim):
-    # The lease of a failed holder has to end first.
+    # The lease of a failed holder has to expire first.
     script, last, recovery = Script(image, boards), boards, LEASE_SECONDS + 2 + boards
     spans = {"the boards start": script.wait(3 + boards / 2)}
     script.on(1, "records CutAtWord 20")

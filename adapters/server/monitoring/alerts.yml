@@ -54,11 +54,11 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.job }} have an unknown outcome"
           description: See `quorate explain Q107`.
-      - alert: QuorateCertificateEnds
+      - alert: QuorateCertificateExpires
         expr: quorate_certificate_expiry_timestamp_seconds - time() < 14 * 86400
         labels: { severity: warning }
         annotations:
-          summary: The certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}
+          summary: The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}
           description: See `quorate explain Q304`.
       - alert: QuorateDiskAlmostFull
         expr: quorate_disk_almost_full == 1

@@ -77,7 +77,7 @@ pub struct LeaseHolder {
     /// When the next `Open`, `Renew` or `Close` is due. `None` while one is in flight.
     send_at: Option<Instant>,
     /// When the state times out. While the session is in use, this is the expiry of its lease.
-    ends_at: Instant,
+    expires_at: Instant,
     /// See [`renewing_rarely`](Self::renewing_rarely).
     renews_rarely: bool,
 }
@@ -182,7 +182,7 @@ impl LeaseHolder {
             ttl,
             state,
             send_at: Some(now),
-            ends_at: now.after(open_timeout),
+            expires_at: now.after(open_timeout),
             renews_rarely: false,
         }
     }
@@ -200,7 +200,7 @@ impl LeaseHolder {
     /// Releases the lock, or withdraws the request for it. Has no effect on a holder that is closing or has
     /// finished.
     pub fn release(&mut self, now: Instant) {
-        let reason = if now < self.ends_at { Reason::Released } else { self.timeout_reason() };
+        let reason = if now < self.expires_at { Reason::Released } else { self.timeout_reason() };
         self.become_closing(now, reason);
     }
 
@@ -254,7 +254,7 @@ impl LeaseHolder {
 
     /// The time of the next [`poll`](Self::poll). `None` once the holder has finished, and can be dropped.
     pub fn deadline(&self) -> Option<Instant> {
-        let next = self.send_at.map_or(self.ends_at, |at| at.min(self.ends_at));
+        let next = self.send_at.map_or(self.expires_at, |at| at.min(self.expires_at));
         match self.state {
             State::Ended { .. } => None,
             State::Waiting { acquire_at, .. } => Some(acquire_at.map_or(next, |at| at.min(next))),
@@ -268,7 +268,7 @@ impl LeaseHolder {
     pub const fn status(&self) -> Status {
         match self.state {
             State::Opening { .. } | State::Waiting { .. } => Status::Pending,
-            State::Holding { token, .. } => Status::Held { token, valid_until: self.ends_at },
+            State::Holding { token, .. } => Status::Held { token, valid_until: self.expires_at },
             State::Finding { reason, .. } | State::Closing { reason, .. } => Status::Closing(reason),
             State::Ended { is_closed: true, reason } => Status::Closed(reason),
             State::Ended { is_closed: false, reason } => Status::Abandoned(reason),
@@ -287,7 +287,7 @@ impl LeaseHolder {
     }
 
     fn on_time(&mut self, now: Instant) {
-        if now < self.ends_at {
+        if now < self.expires_at {
             return;
         }
         match self.status() {
@@ -318,7 +318,7 @@ impl LeaseHolder {
         let margin = ttl / CLOCK_DRIFT_DIVISOR;
         // The lease is counted from the time when the call was sent. The cluster's lease begins later, so the
         // holder's expires first. Counting from the reply would let the holder outlast the cluster's lease.
-        self.ends_at = call.sent_at.after_micros(ttl - margin);
+        self.expires_at = call.sent_at.after_micros(ttl - margin);
         self.send_at = Some(call.sent_at.after_micros(self.renewal_micros() - margin));
     }
 
@@ -412,7 +412,7 @@ impl LeaseHolder {
         };
 
         // The holder gives up after one more lease, because the session then expires by itself.
-        self.ends_at = now.after_micros(self.ttl.into());
+        self.expires_at = now.after_micros(self.ttl.into());
     }
 
     const fn timeout_reason(&self) -> Reason {

@@ -211,8 +211,8 @@ impl<
         // Rule lock.once: An entry does not grant a lock twice, since both grants would have the same token.
         if self.queues.was_granted(session, now.index) {
             // `tick` granted a lock to the session in this entry. Passing it on at once would give the next
-            // holder the same token. The lease therefore ends now, and the next entry, which is due at once,
-            // passes the lock on.
+            // holder the same token. The lease therefore expires now, and the next entry, which is due at
+            // once, passes the lock on.
             self.sessions.expire_now(now, session);
             self.schedule_tick(now.time);
         } else {

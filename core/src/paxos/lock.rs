@@ -71,7 +71,7 @@ impl Lease {
 
     /// The time at which the lease expires for the holder, by the holder's clock. `sent` is a time before the
     /// holder first sent the request that acquired or renewed the lock.
-    pub const fn ends(&self, sent: Instant) -> Instant {
+    pub const fn expires_at(&self, sent: Instant) -> Instant {
         sent.after(self.ttl())
     }
 }
@@ -204,7 +204,7 @@ mod tests {
 
             *lock = changed.unwrap_or(*lock);
             let is_held = changed.is_some_and(|lock| lock.lease.is_some());
-            self.held = is_held.then(|| (lock.token, lease.ends(sent)));
+            self.held = is_held.then(|| (lock.token, lease.expires_at(sent)));
         }
     }
 

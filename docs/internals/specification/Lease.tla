@@ -38,7 +38,7 @@ Init ==
   /\ last = [index |-> 0, time |-> 0, at |-> 0]
   /\ anchor = [index |-> 0, time |-> 0, at |-> 0] /\ leader = "Elected"
   /\ lease = [s \in Session |->
-                [state |-> "Unused", ttl |-> 0, ends |-> 0, renewedAt |-> 0]]
+                [state |-> "Unused", ttl |-> 0, expiresAt |-> 0, renewedAt |-> 0]]
   /\ held = {} /\ granted = {} /\ relied = {} /\ waived = {}
 
 ------------------------------------------------------------------------------
@@ -79,19 +79,19 @@ Stamp(i, t, r) ==
 ------------------------------------------------------------------------------
 \* The table applies the last entry: session s, lock l, token k
 
-IsLive(s) == lease[s].state = "Open" /\ last.time < lease[s].ends
+IsLive(s) == lease[s].state = "Open" /\ last.time < lease[s].expiresAt
 Own(s, l) == {g \in held : g.session = s /\ g.lock = l}
 
 \* A grant with a delay outlasts its session.
 \* Code: `available_at`.
 IsActive(g) ==
   \/ lease[g.session].state = "Open"
-  \/ last.time < lease[g.session].ends + g.delay /\ ~Off("lock.delay")
+  \/ last.time < lease[g.session].expiresAt + g.delay /\ ~Off("lock.delay")
 
 Extend(s, ttl) ==
   /\ lease' = [lease EXCEPT ![s] =
                  [state |-> "Open", ttl |-> ttl, renewedAt |-> last.at,
-                  ends |-> Max(lease[s].ends, last.time + ttl)]]
+                  expiresAt |-> Max(lease[s].expiresAt, last.time + ttl)]]
   /\ UNCHANGED <<clock, held, granted, holders>>
 
 \* Code: `open`, `renew`.
@@ -132,16 +132,16 @@ Update(s, l, k, limit, delay) ==
 \* Code: `close`, `waive_delays`.
 Close(s) ==
   /\ s \in waived /\ IsLive(s)
-  /\ lease' = [lease EXCEPT ![s].ends = last.time]
+  /\ lease' = [lease EXCEPT ![s].expiresAt = last.time]
   /\ held' = {IF g.session = s THEN [g EXCEPT !.delay = 0] ELSE g : g \in held}
   /\ UNCHANGED <<clock, granted, holders>>
 
 \* No other action ends a session, and this one reads only cluster time.
 \* Code: `tick`, `expire`, `close`.
 End(s) ==
-  /\ lease[s].state = "Open" /\ lease[s].ends <= last.time
+  /\ lease[s].state = "Open" /\ lease[s].expiresAt <= last.time
   /\ \A g \in held : g.session # s \/ g.token < last.index \/ Off("lock.once")
-  /\ lease' = [lease EXCEPT ![s].state = "Ended", ![s].ends = last.time]
+  /\ lease' = [lease EXCEPT ![s].state = "Ended", ![s].expiresAt = last.time]
   /\ UNCHANGED <<clock, held, granted, holders>>
 
 ------------------------------------------------------------------------------

@@ -75,7 +75,7 @@ enum Leader {
 struct SessionLease {
     is_open: bool,
     ttl: Micros,
-    ends: Micros,
+    expires_at: Micros,
     renewed_at: Micros,
 }
 
@@ -173,8 +173,8 @@ impl Lease {
     }
 
     fn extend(&mut self, s: SessionNumber, ttl: Micros) {
-        let ends = self.lease(s).ends.max(self.last.time.saturating_add(ttl));
-        self.leases.insert(s, SessionLease { is_open: true, ttl, ends, renewed_at: self.last.at });
+        let expires_at = self.lease(s).expires_at.max(self.last.time.saturating_add(ttl));
+        self.leases.insert(s, SessionLease { is_open: true, ttl, expires_at, renewed_at: self.last.at });
     }
 
     fn grant(&mut self, new: Grant) -> Verdict {
@@ -207,7 +207,7 @@ impl Lease {
 
     fn close(&mut self, s: SessionNumber) -> Verdict {
         self.has_waived(s)?;
-        self.leases.insert(s, SessionLease { ends: self.last.time, ..self.live(s)? });
+        self.leases.insert(s, SessionLease { expires_at: self.last.time, ..self.live(s)? });
         self.held.iter_mut().filter(|g| g.session == s).for_each(|g| g.delay = 0);
         Ok(())
     }
@@ -215,10 +215,10 @@ impl Lease {
     fn end(&mut self, s: SessionNumber) -> Verdict {
         let lease = self.lease(s);
         require(lease.is_open, "a session ends once")?;
-        require(lease.ends <= self.last.time, "no session expires before its lease is over")?;
+        require(lease.expires_at <= self.last.time, "no session expires before its lease is over")?;
         let is_old = |g: &Grant| g.session != s || g.token < self.last.index;
         require(self.held.iter().all(is_old), "a grant outlasts its entry")?;
-        self.leases.insert(s, SessionLease { is_open: false, ends: self.last.time, ..lease });
+        self.leases.insert(s, SessionLease { is_open: false, expires_at: self.last.time, ..lease });
         Ok(())
     }
 
@@ -259,7 +259,7 @@ impl Lease {
 
     fn live(&self, s: SessionNumber) -> Result<SessionLease, &'static str> {
         let lease = self.lease(s);
-        require(lease.is_open && self.last.time < lease.ends, "a session acts only within its lease")?;
+        require(lease.is_open && self.last.time < lease.expires_at, "a session acts only within its lease")?;
         Ok(lease)
     }
 
@@ -269,6 +269,6 @@ impl Lease {
 
     fn is_active(&self, grant: &Grant) -> bool {
         let lease = self.lease(grant.session);
-        lease.is_open || self.last.time < lease.ends.saturating_add(grant.delay)
+        lease.is_open || self.last.time < lease.expires_at.saturating_add(grant.delay)
     }
 }

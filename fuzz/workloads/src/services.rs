@@ -24,7 +24,7 @@ quorate_sim::paths! {
         PutBack = "a node went on with an old copy of its disk",
         ShutOut = "a voter that had lost data stopped",
         Cancelled = "a caller gave up its wait for a lock",
-        LeaseEnded = "a lease ended under its guard",
+        LeaseExpired = "a lease expired under its guard",
     }
 }
 

@@ -51,7 +51,7 @@ pub struct NodeFigures {
     /// The size and the free space of the disk in bytes, and whether it is almost full.
     pub disk: Option<(u64, u64, bool)>,
     /// Unix time in seconds at which the certificate expires.
-    pub certificate_ends_at: Option<u64>,
+    pub certificate_expires_at: Option<u64>,
 }
 
 #[allow(missing_docs, reason = "each has its help")]
@@ -133,7 +133,7 @@ impl<T: AsRef<NodeFigures>> Metric<T> {
         "",
         Gauge,
         "Unix time from which the certificate of this node is not valid any more.",
-        |all| optional(all.as_ref().certificate_ends_at),
+        |all| optional(all.as_ref().certificate_expires_at),
     );
 }
 

@@ -136,7 +136,7 @@ pub fn explain_tls_error(error: io::Error) -> io::Error {
     let Some(Error::InvalidCertificate(reason)) = inner else { return error };
 
     let reason = match reason {
-        CertificateError::Expired | CertificateError::ExpiredContext { .. } => "has ended",
+        CertificateError::Expired | CertificateError::ExpiredContext { .. } => "has expired",
         CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => "is not valid yet",
         CertificateError::UnknownIssuer => {
             return invalid(
@@ -251,7 +251,7 @@ impl Files {
             }
         };
 
-        Ok(NodeTls { files: self, cluster, expires_at: own.ends_at, connector, for_peers, for_clients })
+        Ok(NodeTls { files: self, cluster, expires_at: own.expires_at, connector, for_peers, for_clients })
     }
 }
 
@@ -290,7 +290,7 @@ impl Tls {
 
     /// The time at which the certificate of the node expires.
     #[must_use]
-    pub fn ends_at(&self) -> SystemTime {
+    pub fn expires_at(&self) -> SystemTime {
         self.current().expires_at
     }
 
@@ -446,8 +446,8 @@ impl Watcher {
         }
         let expiry = match expires_at.duration_since(SystemTime::now()) {
             Ok(left) if left >= RENEWAL_TIME => return,
-            Ok(left) => format!("ends in {} days", left.as_secs() / 86_400),
-            Err(_) => "has ended".to_owned(),
+            Ok(left) => format!("expires in {} days", left.as_secs() / 86_400),
+            Err(_) => "has expired".to_owned(),
         };
 
         self.warned_at = Some(Instant::now());
@@ -541,7 +541,7 @@ mod tests {
             explain_tls_error(error).to_string()
         };
         assert_eq!(reason(2), reason(3));
-        assert!(reason(2).contains("has ended"), "{}", reason(2));
+        assert!(reason(2).contains("has expired"), "{}", reason(2));
     }
 
     #[test]

@@ -163,7 +163,7 @@ impl<S: StateMachine> ClientHandle<S> {
                     info!(
                         name,
                         token = guard.token(),
-                        "a singleton was dropped, because its lease has ended"
+                        "a singleton was dropped, because its lease has expired"
                     );
                 }
                 Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::LockLost) => {
@@ -346,7 +346,7 @@ impl LockRequest {
             Some(Reason::SessionEnded) => match self.origin.end.get() {
                 Some(error) if error.kind() == ErrorKind::Restored => Error::lock_lost(error),
                 Some(error) => error.clone(),
-                None => Error::lock_lost("its lease has ended"),
+                None => Error::lock_lost("its lease has expired"),
             },
             Some(Reason::Released | Reason::Denied) => Error::lock_lost("its request has ended"),
         }

@@ -96,12 +96,12 @@ fn node_figures(port: &NodePort) -> NodeFigures {
         syncs: metrics.sync_timer.finished.read(),
         disk: port.node.disk().map(|disk| (disk.total_bytes, disk.free_bytes, is_almost_full)),
         #[cfg(feature = "tls")]
-        certificate_ends_at: port
+        certificate_expires_at: port
             .shared
             .tls
             .as_ref()
-            .and_then(|tls| Some(tls.ends_at().duration_since(std::time::UNIX_EPOCH).ok()?.as_secs())),
+            .and_then(|tls| Some(tls.expires_at().duration_since(std::time::UNIX_EPOCH).ok()?.as_secs())),
         #[cfg(not(feature = "tls"))]
-        certificate_ends_at: None,
+        certificate_expires_at: None,
     }
 }

@@ -57,7 +57,7 @@ struct Shared {
 enum State {
     Idle,
     Wanted,
-    Granted { token: u64, ends: Instant },
+    Granted { token: u64, expires_at: Instant },
 }
 
 impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
@@ -121,12 +121,12 @@ impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
     async fn serve(&self, expired: Option<Lease>) {
         let lease = Lease { holder: self.random(), nonce: 0, ttl_millis: self.ttl_millis };
         // A lease counts from before its request, because other boards may see the lease from then on.
-        let ends = lease.ends(now());
+        let expires_at = lease.expires_at(now());
 
         match self.register.mailbox.call(Some(Edit::Lock(LockChange::Acquire { lease, expired }))).await {
             Some(Outcome::Applied((_, lock))) => {
                 self.shared
-                    .set_if(State::Granted { token: lock.token, ends }, |state| state == State::Wanted);
+                    .set_if(State::Granted { token: lock.token, expires_at }, |state| state == State::Wanted);
                 self.renew(lock.token, lease).await;
             }
             // The lock may have been acquired, so withdraw the lease.
@@ -141,8 +141,8 @@ impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
     /// Renews a lease whenever a third of its remaining time has passed, until its guard is lost or dropped.
     async fn renew(&self, token: u64, mut lease: Lease) {
         let shared = &self.shared;
-        while let Some(ends) = shared.held_until() {
-            let millis = ends.as_micros().saturating_sub(now().as_micros()) / 3_000;
+        while let Some(expires_at) = shared.held_until() {
+            let millis = expires_at.as_micros().saturating_sub(now().as_micros()) / 3_000;
             let dropped = shared.until(&shared.runner, |state| state.held_until().is_none());
             if select(dropped, Timer::after_millis(millis.max(PAUSE_MILLIS.into()))).await.is_first() {
                 return;
@@ -151,7 +151,7 @@ impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
             // A waiter that sees the same lease for its whole duration takes the lock over.
             // Rule embassy.lease.nonce: Each renewal changes the lease, so that waiters restart their timers.
             lease.nonce += 1;
-            let renewed = State::Granted { token, ends: lease.ends(now()) };
+            let renewed = State::Granted { token, expires_at: lease.expires_at(now()) };
             let renewal = LockChange::Renew { token, lease };
             let next = match self.register.mailbox.call(Some(Edit::Lock(renewal))).await {
                 Some(Outcome::Applied(_)) => renewed,
@@ -173,10 +173,10 @@ impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
 impl State {
     /// The expiry of the lease, unless the lease has expired already.
     fn held_until(self) -> Option<Instant> {
-        if let Self::Granted { ends, .. } = self
-            && now() < ends
+        if let Self::Granted { expires_at, .. } = self
+            && now() < expires_at
         {
-            Some(ends)
+            Some(expires_at)
         } else {
             None
         }
@@ -233,9 +233,9 @@ impl RegisterGuard<'_> {
 
     /// Waits until [`is_held`](Self::is_held) is false: no majority has renewed the lease in time.
     pub async fn lost(&self) {
-        while let ends @ Some(_) = self.shared.held_until() {
+        while let expires_at @ Some(_) = self.shared.held_until() {
             let taken_over = self.shared.until(&self.shared.owner, |state| state == State::Idle);
-            select(Timer::at(on_clock(ends)), taken_over).await;
+            select(Timer::at(on_clock(expires_at)), taken_over).await;
         }
     }
 }

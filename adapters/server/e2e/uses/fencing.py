@@ -28,7 +28,7 @@ from uses.sagas import postgres
 
 CHECKS = pathlib.Path(__file__).parents[4] / "docs/server/guides/fencing"
 sys.path.append(str(CHECKS))
-# A lease that ends while its holder is paused, in milliseconds.
+# A lease that expires while its holder is paused, in milliseconds.
 LEASE = 2000
 SQLITE_FENCE = "INSERT INTO fence VALUES (?, ?) ON CONFLICT DO UPDATE SET token = excluded.token"
 

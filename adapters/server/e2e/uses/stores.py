@@ -18,7 +18,7 @@ import redis
 from claims import equal, until
 from cluster import HOST, TIMEOUT, Cluster, Node, free_ports
 
-# Lease that ends during a claim, and one that does not, in seconds.
+# Lease that expires during a claim, and one that does not, in seconds.
 SHORT, LONG = 5, 60
 # Duration of the random faults.
 FAULTS_SECONDS = 10

@@ -88,7 +88,7 @@ fn node_accepts_only_the_certificate_of_a_peer_at_its_address() {
         (
             "expired",
             ours.issue("expired", "quorate://a/node", "127.0.0.2", expire),
-            ["CertificateExpired", "certificate of the other end has ended"],
+            ["CertificateExpired", "certificate of the other end has expired"],
         ),
         (
             "other authority",

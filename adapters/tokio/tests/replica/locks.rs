@@ -37,7 +37,7 @@ async fn holder_that_is_cut_off_learns_of_its_loss_before_another_gets_the_lock(
     let first = nodes[0].lock("report").await.expect("it is free");
     nodes[0].status().members.iter().for_each(|member| nodes[0].node().set_cut(member.id, true));
     let second =
-        within(nodes[1].lock_with_ttl("report", Duration::from_secs(60))).await.expect("the lease ends");
+        within(nodes[1].lock_with_ttl("report", Duration::from_secs(60))).await.expect("the lease expires");
     assert_eq!(first.lost().now_or_never().map(|error| error.kind()), Some(ErrorKind::LockLost));
     assert!(first.remaining().is_zero() && second.token() > first.token());
     first.release().await.expect_err("it is lost");
@@ -59,7 +59,7 @@ async fn lock_is_lost_with_its_node_and_ends_after_a_restart() {
     let node = start().await;
     assert!(node.try_lock("report").await.expect("it runs").is_none(), "its lease goes on");
     tokio::time::pause();
-    assert!(within(node.lock("report")).await.expect("the lease ends").token() > guard.token());
+    assert!(within(node.lock("report")).await.expect("the lease expires").token() > guard.token());
 }
 
 #[tokio::test(start_paused = true)]
@@ -129,7 +129,7 @@ async fn singleton_moves_on_when_its_node_is_cut_off_and_its_old_guard_changes_n
     let cut = |is_cut| nodes[0].status().members.iter().for_each(|it| nodes[0].node().set_cut(it.id, is_cut));
     cut(true);
     assert_eq!(within(runs.recv()).await, Some(1));
-    let _next = within(nodes[1].lock("other")).await.expect("the lease ends");
+    let _next = within(nodes[1].lock("other")).await.expect("the lease expires");
     cut(false);
     let refused = within(nodes[0].command_under(&stale, 9)).await.expect_err("the lock has passed on");
     assert_eq!((refused.kind(), refused.may_have_taken_effect()), (ErrorKind::LockLost, false));

@@ -107,7 +107,7 @@ fn entry_that_grants_a_lock_does_not_abandon_it() {
     script.granted(bob, "a");
     let ann = script.at_seconds(5).open(7);
     script.attempt(ann, 1, Tentative);
-    // Bob's lease ends in this entry. The next holder would get Ann's token.
+    // Bob's lease expires in this entry. The next holder would get Ann's token.
     assert!(matches!(script.at_seconds(10).abandon(ann, 1).0, Reply::Granted { .. }));
     assert_eq!(script.abandon(ann, 1).0, Reply::Released);
 }

@@ -112,7 +112,7 @@ fn copy_of_the_status_has_no_time_left_after_a_suspend() {
 }
 
 #[test]
-fn reply_after_the_end_of_the_lease_does_not_count() {
+fn reply_after_the_lease_has_expired_does_not_count() {
     // The reply is that to the open, to the acquire, and to a renewal.
     for late in 0..3 {
         let mut client = Client::new();

@@ -26,7 +26,7 @@ fn reads_alone(cluster: &mut Cluster) -> bool {
     !cluster.app(1).readable.is_empty()
 }
 
-/// Pauses node 1 until its lease has ended, and returns the milliseconds that this took.
+/// Pauses node 1 until its lease has expired, and returns the milliseconds that this took.
 fn remaining_millis(cluster: &mut Cluster) -> usize {
     let passes = |_: &u32| {
         cluster.now = cluster.now.after(MILLISECOND);

@@ -80,7 +80,7 @@ class Timeline {
     const captions = this.story?.captions.map(({step}) => step);
     const first = captions?.[0] ?? 0;
     const fixed = new Set([first, this.last, ...captions ?? this.actionSteps]);
-    // An idle service shows nothing. Without these stops, a lease would end before a person could act.
+    // An idle service shows nothing. Without these stops, a lease would expire before a person could act.
     const ticks = this.story || !this.protocol.service ? []
       : this.run.steps.filter(({micros}, at, all) => micros - all[at - 1]?.micros > 100e3);
     const steps = [...new Set([

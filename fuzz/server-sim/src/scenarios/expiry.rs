@@ -1,4 +1,4 @@
-//! Keys and leases end neither early nor late, also across elections, restarts and snapshots.
+//! Keys and leases expire neither early nor late, also across elections, restarts and snapshots.
 
 use crate::stage::{Played, Scenario};
 
@@ -47,7 +47,7 @@ impl Lifetime {
     }
 }
 
-/// A key ends with its last deadline, and its neighbor, whose deadline was removed, stays.
+/// A key expires at its last deadline, and its neighbor, whose deadline was removed, stays.
 pub(super) async fn key(scenario: Scenario) -> Played {
     let (client, millis) = (scenario.connect(), scenario.choose(&[60, 300, 1_000, 1_000, 2_000]));
     let removal =

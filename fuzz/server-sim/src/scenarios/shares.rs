@@ -157,10 +157,10 @@ pub(super) async fn sessions(scenario: Scenario) -> Played {
     let (admin, tenant) = (scenario.connect(), scenario.user("$u", "~$* +@all -@admin").await?);
     let ttl = 6 * scenario.slack();
     let session = tenant.call(format!("LOCK.OPEN 1 {ttl}"), "#").await?.number();
-    let ends_at = scenario.now() + ttl;
+    let expires_at = scenario.now() + ttl;
     scenario.sleep(ttl / 3).await;
     tenant.call(format!("LOCK.ACQUIRE {session} $a"), "#|-NOSESSION").await?;
-    for (expected, time) in [(1, 0), (0, ends_at + scenario.slack())] {
+    for (expected, time) in [(1, 0), (0, expires_at + scenario.slack())] {
         scenario.sleep(time.saturating_sub(scenario.now())).await;
         let rows = admin.call("LOCK.SESSIONS", "*").await?;
         let count = rows.items().iter().filter(|row| row.matches("[# $u ...]")).count();

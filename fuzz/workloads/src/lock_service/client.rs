@@ -88,7 +88,7 @@ impl LockClient {
         }
     }
 
-    /// The grant of the holder at its last step. Its lease may have ended since.
+    /// The grant of the holder at its last step. Its lease may have expired since.
     pub(super) fn grant(&self) -> Option<(SessionId, Token)> {
         let Status::Held { token, .. } = self.holder.status() else { return None };
         Some((self.holder.session()?, token))

@@ -73,7 +73,7 @@ impl ReadRounds {
             format!("{} serves a read that followed {before:?}, the nodes are in {:?}", at.node, self.latest)
         };
         ensure(is_confirmed || has_leases, "a quorum confirms the leader after a read is requested", detail)?;
-        ensure(self.term(at.node) >= before.0, "a lease ends before another node leads", detail)?;
+        ensure(self.term(at.node) >= before.0, "a lease expires before another node leads", detail)?;
         Ok(!is_confirmed)
     }
 

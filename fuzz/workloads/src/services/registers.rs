@@ -51,7 +51,7 @@ impl World<Clients> {
         ensure(last_token.replace(token) < token, "tokens rise", || token.to_string())?;
         guards.borrow_mut().insert(token, guard);
         if self.tasks.within(self.below(self.choose(&[SECOND / 10, 2 * SECOND])), lost).await.is_some() {
-            self.reach(Path::LeaseEnded);
+            self.reach(Path::LeaseExpired);
         }
         guards.borrow_mut().remove(&token);
         Ok(())

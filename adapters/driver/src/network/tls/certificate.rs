@@ -66,7 +66,7 @@ pub struct Certificate {
     /// Name of the authority that has signed the certificate.
     pub issuer: String,
     /// The time at which the certificate expires.
-    pub ends_at: SystemTime,
+    pub expires_at: SystemTime,
 }
 
 impl Certificate {
@@ -96,7 +96,7 @@ impl Certificate {
             hosts: names.iter().filter_map(host).collect(),
             subject: parsed.subject().to_string(),
             issuer: parsed.issuer().to_string(),
-            ends_at: UNIX_EPOCH + Duration::from_secs(expiry_seconds),
+            expires_at: UNIX_EPOCH + Duration::from_secs(expiry_seconds),
         })
     }
 }

@@ -90,7 +90,7 @@ impl<V: RegisterValue, R: Runtime> Registers<V, R> {
 pub struct RegisterGuard {
     token: u64,
     /// The time at which the lease expires.
-    ends: Arc<Monitor<Instant>>,
+    expires_at: Arc<Monitor<Instant>>,
     clock: Arc<dyn Tasks>,
     result: Shared<oneshot::Receiver<Result<(), Error>>>,
     /// Dropping it makes the holder release the lock.
@@ -107,7 +107,7 @@ impl RegisterGuard {
     /// The time for which no other guard gets the lock, even if it is not renewed again.
     #[must_use]
     pub fn remaining(&self) -> Duration {
-        self.ends.read(|ends| ends.since(self.clock.now()))
+        self.expires_at.read(|expires_at| expires_at.since(self.clock.now()))
     }
 
     /// Waits until the lease has expired or the node has stopped, and returns the reason.
@@ -147,7 +147,7 @@ impl<V: RegisterValue> Holder<V> {
 
         let tasks = self.node.handle.tasks();
         let holder = self.lease.holder;
-        let end = self.lease.ends(tasks.now());
+        let end = self.lease.expires_at(tasks.now());
         while self.locks.read(|locks| locks.claims.contains(&holder)) {
             let withdrawn = self.change(LockChange::Withdraw { holder }).await;
             if withdrawn.is_ok() || tasks.now() >= end {
@@ -159,8 +159,8 @@ impl<V: RegisterValue> Holder<V> {
     }
 
     async fn serve(&mut self, grant: oneshot::Sender<Result<RegisterGuard, Error>>) {
-        let (token, ends) = match self.acquire(|| grant.is_canceled()).await {
-            Ok((token, ends)) => (token, Arc::new(Monitor::new(ends))),
+        let (token, expires_at) = match self.acquire(|| grant.is_canceled()).await {
+            Ok((token, expires_at)) => (token, Arc::new(Monitor::new(expires_at))),
             Err(error) => {
                 let _ = grant.send(Err(error));
                 return;
@@ -170,11 +170,12 @@ impl<V: RegisterValue> Holder<V> {
         let (_keep, dropped) = oneshot::channel();
         let (report, result) = oneshot::channel();
         let clock = Arc::clone(&self.node.handle.0);
-        let guard = RegisterGuard { token, ends: ends.clone(), clock, result: result.shared(), _keep };
+        let guard =
+            RegisterGuard { token, expires_at: expires_at.clone(), clock, result: result.shared(), _keep };
         // If the caller has left, this drops the guard, and `hold` releases the lock at once.
         drop(grant.send(Ok(guard)));
 
-        let result = self.hold(token, &ends, dropped).await;
+        let result = self.hold(token, &expires_at, dropped).await;
         let _ = report.send(result);
     }
 
@@ -184,7 +185,7 @@ impl<V: RegisterValue> Holder<V> {
             // Unlike an attempt to acquire, a read does not delay the renewals of the holder.
             let (_, lock) = self.node.read(self.register).await?;
             let now = self.node.handle.now();
-            let (lease, ends) = self.next_lease();
+            let (lease, expires_at) = self.next_lease();
             let expired = self
                 .locks
                 .update(|locks| locks.observers.entry(self.register).or_default().expired(now, &lock));
@@ -192,12 +193,12 @@ impl<V: RegisterValue> Holder<V> {
             if lock.lease == expired
                 && let Some(token) = self.change(LockChange::Acquire { lease, expired }).await?
             {
-                if self.node.handle.now() >= ends {
+                if self.node.handle.now() >= expires_at {
                     return Err(Error::lock_lost(
-                        "its lease ended before it was granted: choose a longer `ttl`",
+                        "its lease expired before it was granted: choose a longer `ttl`",
                     ));
                 }
-                return Ok((token, ends));
+                return Ok((token, expires_at));
             }
             self.node.handle.tasks().sleep(Duration::from_micros(self.rng.below(POLL_MICROS))).await;
         }
@@ -209,12 +210,12 @@ impl<V: RegisterValue> Holder<V> {
     async fn hold(
         &mut self,
         token: u64,
-        ends: &Monitor<Instant>,
+        expires_at: &Monitor<Instant>,
         mut dropped: oneshot::Receiver<()>,
     ) -> Result<(), Error> {
         let node = Arc::clone(&self.node);
         let tasks = node.handle.tasks();
-        let end = || ends.read(|end| *end);
+        let end = || expires_at.read(|end| *end);
 
         // Bounded by the life of the guard.
         loop {
@@ -226,12 +227,12 @@ impl<V: RegisterValue> Holder<V> {
             let (lease, next_end) = self.next_lease();
             let renewed = tasks.until(end(), self.change(LockChange::Renew { token, lease })).await;
             match renewed.filter(|_| tasks.now() < end()) {
-                Some(Ok(Some(_))) => ends.update(|end| *end = next_end),
+                Some(Ok(Some(_))) => expires_at.update(|end| *end = next_end),
                 // The renewal has failed, but the guard relies on the rest of its lease. So keep the lock,
                 // and try again.
                 Some(Err(_)) => {}
                 Some(Ok(None)) | None => {
-                    ends.update(|end| *end = Instant::default());
+                    expires_at.update(|end| *end = Instant::default());
                     return Err(Error::lock_lost("no majority has renewed its lease in time"));
                 }
             }
@@ -245,7 +246,7 @@ impl<V: RegisterValue> Holder<V> {
     fn next_lease(&mut self) -> (Lease, Instant) {
         // Rule services.lock.nonce: Each renewal changes the lease, so that waiters begin to count again.
         self.lease.nonce = self.rng.next();
-        (self.lease, self.lease.ends(self.node.handle.now()))
+        (self.lease, self.lease.expires_at(self.node.handle.now()))
     }
 
     /// Returns the token if the lock has allowed the change.

@@ -171,7 +171,7 @@ class Session:
         if self.is_forked():
             return
         self.is_over.set()
-        with contextlib.suppress(redis.exceptions.RedisError):  # no node answers: the lease ends by itself
+        with contextlib.suppress(redis.exceptions.RedisError):  # no node answers: the lease expires by itself
             ask(
                 self.client.nodes, lambda node: node.execute_command("LOCK.CLOSE", self.number), CLOSE_TIMEOUT
             )

@@ -367,10 +367,13 @@ mod tests {
     #[tokio::test]
     async fn lease_runs_from_sending_of_acknowledged_renewal() {
         let (session, _socket, received_at) = renewed(Duration::from_millis(200), "+OK\r\n").await;
-        let ends_at = next_lease_end(&session).await;
-        assert!(ends_at > received_at && ends_at <= received_at + TTL, "{ends_at:?}, {received_at:?}");
+        let expires_at = next_lease_end(&session).await;
+        assert!(
+            expires_at > received_at && expires_at <= received_at + TTL,
+            "{expires_at:?}, {received_at:?}"
+        );
         let error = session.jeopardy(Duration::ZERO).await;
-        assert!(matches!(error, Error::Unavailable(_)) && clock::now() >= ends_at, "{error}");
+        assert!(matches!(error, Error::Unavailable(_)) && clock::now() >= expires_at, "{error}");
     }
 
     #[tokio::test]
@@ -400,7 +403,7 @@ mod tests {
         tokio::select! {
             biased;
             error = session.jeopardy(4 * TTL) => panic!("{error}"),
-            ends_at = next_lease_end(&session) => assert!(ends_at > clock::now()),
+            expires_at = next_lease_end(&session) => assert!(expires_at > clock::now()),
         }
     }
 

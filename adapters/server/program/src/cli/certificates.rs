@@ -27,7 +27,7 @@ struct Listed {
     hosts: Vec<String>,
     issuer: String,
     /// Seconds since 1970.
-    ends_at: u64,
+    expires_at: u64,
     days_left: u64,
 }
 
@@ -156,8 +156,8 @@ fn list(dir: &Path, output: Option<Output>) -> Result<ExitCode, BoxError> {
         owner: certificate.owner.map_or(certificate.subject, |owner| owner.to_string()),
         hosts: certificate.hosts,
         issuer: certificate.issuer,
-        ends_at: certificate.ends_at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),
-        days_left: certificate.ends_at.duration_since(now).unwrap_or_default().as_secs() / DAY.as_secs(),
+        expires_at: certificate.expires_at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs(),
+        days_left: certificate.expires_at.duration_since(now).unwrap_or_default().as_secs() / DAY.as_secs(),
     };
 
     let mut lines = Vec::new();
@@ -172,14 +172,14 @@ fn list(dir: &Path, output: Option<Output>) -> Result<ExitCode, BoxError> {
     match output {
         Some(Output::Json) => println!("{}", serde_json::to_string(&lines)?),
         None => {
-            println!("{:<28}  {:<10}  {:>9}  owner", "file", "ends", "days left");
-            for Listed { file, owner, hosts, ends_at, days_left, .. } in &lines {
-                let ends =
-                    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(*ends_at)).to_string();
+            println!("{:<28}  {:<10}  {:>9}  owner", "file", "expires", "days left");
+            for Listed { file, owner, hosts, expires_at, days_left, .. } in &lines {
+                let expiry = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(*expires_at))
+                    .to_string();
                 println!(
                     "{:<28}  {}  {days_left:>9}  {owner} {}",
                     file.display().to_string(),
-                    &ends[..10],
+                    &expiry[..10],
                     hosts.join(" ")
                 );
             }

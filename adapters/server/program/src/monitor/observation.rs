@@ -43,7 +43,7 @@ pub struct Observation {
     pub(crate) disk: Option<DiskStatus>,
     pub(crate) refuses_data: bool,
     /// Unix time at which the node's certificate expires, in seconds.
-    pub(crate) certificate_ends_at: Option<u64>,
+    pub(crate) certificate_expires_at: Option<u64>,
     pub(crate) connections: u64,
     pub(crate) max_connections: u64,
     pub(crate) refused_connections: u64,
@@ -124,10 +124,10 @@ impl<S: Service> Monitor<S> {
         };
         let disk = self.host.disk();
         let counters = &node.counters;
-        let certificate_ends_at = self
+        let certificate_expires_at = self
             .tls
             .as_ref()
-            .map(|tls| tls.ends_at().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
+            .map(|tls| tls.expires_at().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
         let group_figures = node.groups.iter().map(|group| {
             let status = &group.status;
             (status.group, status.role == "leader", status.commit.saturating_sub(status.applied))
@@ -139,7 +139,7 @@ impl<S: Service> Monitor<S> {
             commits: counters.commits,
             syncs: counters.syncs,
             disk: disk.as_ref().map(|disk| (disk.total_bytes, disk.free_bytes, disk.almost_full)),
-            certificate_ends_at,
+            certificate_expires_at,
         };
 
         Ok(Observation {
@@ -160,7 +160,7 @@ impl<S: Service> Monitor<S> {
             longest_in_doubt: in_doubt.iter().map(|(_, age)| *age).max().unwrap_or_default(),
             disk,
             refuses_data: cluster.refuses_data,
-            certificate_ends_at,
+            certificate_expires_at,
             connections: self.metrics.connections.load(Ordering::Relaxed) as u64,
             max_connections: self.max_connections as u64,
             refused_connections: self.metrics.refused_connections.read(),

@@ -271,7 +271,7 @@ async fn killed_lock_command_takes_its_process_group_with_it() {
     killed.end().await;
     wait_until_gone(one.parse().expect("a number")).await;
     wait_until_gone(other.parse().expect("a number")).await;
-    assert_eq!(output(nodes.lock("", "exit 5")).await.0, Some(5), "the lease ends");
+    assert_eq!(output(nodes.lock("", "exit 5")).await.0, Some(5), "the lease expires");
     // A process that the command leaves behind goes on.
     let mut ended = LockProcess::start(nodes.lock("", "sleep 1000 >/dev/null & echo $!"));
     let left: u32 = ended.line().await.parse().expect("a number");
@@ -358,7 +358,7 @@ async fn signal_that_was_ignored_at_the_start_ends_nothing() {
 }
 
 #[tokio::test]
-async fn command_is_stopped_before_its_lease_ends() {
+async fn command_is_stopped_before_its_lease_expires() {
     // The second command ignores SIGTERM.
     for (trap, says) in [("echo stopped; exit", Some("stopped")), ("", None)] {
         let mut nodes = TestCluster::start(1).await;

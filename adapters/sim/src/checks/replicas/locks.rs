@@ -119,7 +119,7 @@ impl<S: Checkable> Cluster<S> {
         ensure(runs == [first, second], "a singleton runs in one place, and moves on", || format!("{runs:?}"))
     }
 
-    /// All locks are free once their guards are dropped and the leases of lost ones have ended.
+    /// All locks are free once their guards are dropped and the leases of lost ones have expired.
     pub(super) async fn try_locks(&self) -> Check {
         let handle =
             self.any_handle().map_or_else(|| self.running(0).map(|node| Handle::clone(&node)), Ok)?;

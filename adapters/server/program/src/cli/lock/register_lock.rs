@@ -68,7 +68,7 @@ impl RegisterLock {
     fn new_lease(&mut self) -> (Lease, Duration) {
         let ttl_millis = u32::try_from(self.ttl.as_millis()).unwrap_or(u32::MAX);
         let lease = Lease { holder: self.holder, nonce: self.rng.next(), ttl_millis };
-        (lease, Duration::from_micros(lease.ends(now()).as_micros()))
+        (lease, Duration::from_micros(lease.expires_at(now()).as_micros()))
     }
 
     /// Acquires the lock if it is free or its lease has expired.
@@ -97,7 +97,7 @@ impl RegisterLock {
                     // Another client may already have taken over a lease that has expired.
                     // Rule stores.late: A lease that expires before the stores have agreed does not count.
                     Ok(Ok(_)) if expires_at <= clock::now() => {
-                        return Err("its lease ended before the stores had agreed".to_owned());
+                        return Err("its lease expired before the stores had agreed".to_owned());
                     }
                     Ok(Ok(lock)) => {
                         self.token = lock.token;
