@@ -31,7 +31,7 @@ enum Slot<Q, R> {
     Empty,
     Request(Q),
     Response(R),
-    /// The board has stopped after it took the request. `has_stopped` alone would not tell the caller,
+    /// The board has stopped after it accepted the request. `has_stopped` alone would not tell the caller,
     /// because the board may run again before the caller is polled.
     Abandoned,
 }

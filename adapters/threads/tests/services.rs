@@ -149,7 +149,7 @@ fn all_know_each_other(members: &[Fleet]) -> bool {
 }
 
 #[test]
-fn fleet_with_tls_takes_in_members_and_no_strangers() -> Outcome {
+fn fleet_with_tls_admits_members_and_no_strangers() -> Outcome {
     let hosts = Hosts::new(5);
     let issue = |name| Authority::open(hosts.1.path().join(name), "fleet")?.issue_node("127.0.0.1");
     let (own, foreign) = (issue("own")?, issue("foreign")?);

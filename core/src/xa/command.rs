@@ -165,7 +165,7 @@ impl fmt::Display for Rejection {
                 )
             }
             Self::Aborted(tx) => write!(f, "transaction {tx} with this key was aborted: repeat it"),
-            Self::Unavailable(at) => write!(f, "{at} takes no transactions: check that this node runs"),
+            Self::Unavailable(at) => write!(f, "{at} refuses transactions: check that this node runs"),
             Self::Busy(at) => write!(
                 f,
                 "{at} has too many unfinished transactions: send fewer, check its resource, and resolve \

@@ -48,7 +48,7 @@ impl Cluster {
         cluster
     }
 
-    /// Begins a new cluster with old data.
+    /// Bootstraps a new cluster with old data.
     fn restore(data: &Data, now: Duration, seed: u64) -> Result<Self, WrongClock> {
         let clock = WallClock { now, written_at: data.written_at };
         let node = Self::open(data.clone(), seed).host(1).machine.take().expect("it has started");

@@ -25,5 +25,5 @@ fn old_copy_becomes_ready_under_its_new_id() {
 #[ignore = "slow: .ci/deep runs it"]
 fn recovery_decides_nothing_from_an_uncommitted_entry() {
     let runs = (0..400).map(|seed| machine("xa").run(Simulation::new(seed, 3, Faults::none())));
-    assert_passes_path("a new cluster began from survivors", 25, runs);
+    assert_passes_path("a new cluster was bootstrapped from survivors", 25, runs);
 }

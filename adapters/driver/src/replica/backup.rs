@@ -134,7 +134,7 @@ impl<N: ReplicaKind> Builder<N> {
         for path in files_in(&settings.directory) {
             let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path));
         }
-        Err(Error::setup(format!("no cluster was begun: {error}")))
+        Err(Error::setup(format!("no cluster was bootstrapped: {error}")))
     }
 }
 

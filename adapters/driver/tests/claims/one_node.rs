@@ -118,7 +118,7 @@ fn slow_storage_leaves_requests_in_the_mailbox() {
     let mut outcomes = vec![submit_paused(&node, &disk), submit(&node)];
     wait_until_taken(&node, 2);
     outcomes.extend((0..4).map(|_| handle.try_request(Request::Add(1)).expect("the mailbox has capacity")));
-    (0..100).for_each(|_| assert_eq!(total(handle, ONE), 2, "the machine took more requests"));
+    (0..100).for_each(|_| assert_eq!(total(handle, ONE), 2, "the machine accepted more requests"));
     assert!(matches!(handle.try_request(Request::Add(1)), Err(RequestError::Full(_))));
     disk.set_paused(false);
     for pending in outcomes {

@@ -29,7 +29,7 @@ pub(super) fn run(old: &Firmware, new: &Firmware, seed: u64) -> Result<(), Viola
         new_decodes_state: new.decodes_state,
     });
     site.install(site.clients.start, new);
-    // A cluster also begins with the old version if only one founder has that.
+    // A cluster also bootstraps with the old version if only one founder has that.
     if seed % 5 == 1 {
         site.voters.clone().skip(1).for_each(|at| site.install(at, new));
     }

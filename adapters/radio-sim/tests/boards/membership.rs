@@ -201,7 +201,7 @@ fn old_copy_is_noticed_after_many_boots_alone() {
 }
 
 #[test]
-fn founder_may_be_erased_before_the_cluster_begins() {
+fn founder_may_be_erased_before_the_bootstrap() {
     let mut cluster = Cluster::<Ledger, 3>::new(Conditions::default(), 1, |_| {});
     for at in [0, 1, 1, 1] {
         cluster.boot(at);

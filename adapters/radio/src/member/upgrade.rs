@@ -160,7 +160,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             }
             // Rule radio.upgrade.applied: A member stores the version of an upgrade that it has applied.
             self.admission.raise_version(self.stored.machine.version());
-            // Rule radio.upgrade.first: A new cluster begins with the version of its founders.
+            // Rule radio.upgrade.first: A new cluster bootstraps with the version of its founders.
             let _ = self.stored.machine.upgrade(now, self.admission.version);
         }
         Ok(())

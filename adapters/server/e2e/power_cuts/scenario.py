@@ -106,7 +106,7 @@ class Scenario:
         self.cut_load()
 
     def without_syncs(self):
-        """Has to fail. The cluster begins with syncs, so that it loses writes and not its whole
+        """Has to fail. The cluster bootstraps with syncs, so that it loses writes and not its whole
         directories."""
         self.is_direct = False
         self.verify()

@@ -136,7 +136,7 @@ fn serve<'a>(id: &'a str, cluster: &'a str, listen: &'a str, data: &'a Path) -> 
     vec!["serve", "--id", id, "--cluster", cluster, "--listen", listen, "--data", data]
 }
 
-/// Begins a cluster of one node.
+/// Bootstraps a cluster of one node.
 fn init(peer: &str, listen: &str, data: &Path) {
     let data = data.to_str().expect("a plain name");
     assert!(run(&["init", "--peer-address", peer, "--listen", listen, "--data", data]).status.success());
@@ -360,7 +360,7 @@ fn spare_keeps_its_id_without_its_settings_and_makes_no_backup() {
 }
 
 #[test]
-fn single_listed_node_begins_no_cluster_until_it_is_initialized() {
+fn single_listed_node_does_not_bootstrap_until_it_is_initialized() {
     let data = TempDir::new().expect("a directory");
     let (peer, client) = (free_address(), free_address());
     let cluster = format!("1={peer}");

@@ -71,7 +71,7 @@ impl Availability {
         let Some(since) = healthy_since.map(|since| since.max(waiting_since)) else { return Ok(()) };
         let limit = limit + since.since(self.last_write_at);
         ensure(now.since(since) <= limit, "a healthy majority serves", || {
-            format!("{voter_sets:?} took no write for {:?}, more than {limit:?}", now.since(since))
+            format!("{voter_sets:?} accepted no write for {:?}, more than {limit:?}", now.since(since))
         })
     }
 }

@@ -47,7 +47,7 @@ struct Cluster<S: Checkable> {
 
 /// What all nodes of a run are started with.
 struct Settings {
-    /// The first node begins the cluster, and the others join it.
+    /// The first node bootstraps the cluster, and the others join it.
     is_initialized: bool,
     /// The release with which all hosts begin.
     first_version: u8,

@@ -12,7 +12,7 @@ use quorate_driver::{Contents, DiskStorage, Storage, StorageError};
 use std::fs;
 use std::path::PathBuf;
 
-/// The data with which a new cluster begins.
+/// The data from which a new cluster is bootstrapped.
 #[derive(Clone, Debug)]
 pub enum Origin {
     /// A [file](Nodes::backup_file) that a node has written.

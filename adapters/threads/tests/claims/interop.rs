@@ -50,7 +50,7 @@ fn tokio_and_thread_nodes_form_one_cluster() {
 }
 
 #[test]
-fn tokio_and_thread_nodes_begin_one_managed_cluster() {
+fn tokio_and_thread_nodes_bootstrap_one_managed_cluster() {
     let [Host { listener, config }, second, third] = Host::listed();
     let runtime = tokio::runtime::Runtime::new().expect("the runtime starts");
     let starting = async {

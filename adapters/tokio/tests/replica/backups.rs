@@ -78,7 +78,7 @@ async fn unusable_backup_is_refused_and_leaves_the_directory_empty() {
 }
 
 #[tokio::test]
-async fn survivor_with_the_longest_log_begins_a_new_cluster() {
+async fn survivor_with_the_longest_log_bootstraps_a_new_cluster() {
     // With a snapshot that lacks the state, and without any.
     for entries in [20, 1000] {
         let machines = Machines::new();
@@ -119,7 +119,7 @@ async fn state_in_memory_is_recovered_from_its_snapshot_and_its_log() {
 }
 
 #[tokio::test]
-async fn new_cluster_can_be_begun_again_after_its_port_was_in_use() {
+async fn bootstrap_can_be_repeated_after_its_port_was_in_use() {
     let machines = Machines::new();
     let (node, file) =
         (ready(machines.unlisted::<List>(0).alone()).await, machines.root.path().join("backup"));

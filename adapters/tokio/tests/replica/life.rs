@@ -1,4 +1,4 @@
-//! A cluster begins, serves, heals, and changes its members.
+//! A cluster bootstraps, serves, heals, and changes its members.
 
 use std::sync::{Condvar, Mutex};
 use std::time::Duration;
@@ -10,7 +10,7 @@ use quorate_tokio::{Change, ErrorKind, Replica, tls::Authority};
 use crate::nodes::{List, Machines, kill, leader, numbers, ready, status_where, within};
 
 #[tokio::test]
-async fn any_node_takes_commands_and_reads_and_shows_all_changes() {
+async fn any_node_accepts_commands_and_reads_and_shows_all_changes() {
     let machines = Machines::new();
     let nodes = machines.three::<List>().await;
     let (mut changes, mut expected) = (nodes[2].changes(), Vec::new());

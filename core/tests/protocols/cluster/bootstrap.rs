@@ -7,7 +7,7 @@ use quorate::cluster::{Config, Loss, Problem, Role, Start};
 const THREE: [u64; 3] = [1, 2, 3];
 
 #[test]
-fn cluster_begins_once_all_listed_nodes_have_met() {
+fn cluster_bootstraps_once_all_listed_nodes_have_met() {
     let mut hosts = Hosts::default();
     [1, 2].into_iter().for_each(|host| hosts.launch(host, listed(host, &THREE)));
     hosts.run_seconds(10);
@@ -20,7 +20,7 @@ fn cluster_begins_once_all_listed_nodes_have_met() {
 }
 
 #[test]
-fn two_listed_nodes_begin_no_cluster() {
+fn two_listed_nodes_do_not_bootstrap() {
     let mut hosts = Hosts::default();
     for host in [1, 2] {
         hosts.launch(host, listed(host, &THREE));
@@ -32,7 +32,7 @@ fn two_listed_nodes_begin_no_cluster() {
 }
 
 #[test]
-fn nodes_with_different_lists_begin_no_cluster() {
+fn nodes_with_different_lists_do_not_bootstrap() {
     let mut hosts = Hosts::default();
     [1, 2].into_iter().for_each(|host| hosts.launch(host, listed(host, &THREE)));
     hosts.launch(3, listed(3, &[1, 2, 3, 4]));
@@ -42,7 +42,7 @@ fn nodes_with_different_lists_begin_no_cluster() {
 }
 
 #[test]
-fn nodes_with_damaged_logs_begin_no_cluster() {
+fn nodes_with_damaged_logs_do_not_bootstrap() {
     let mut hosts = Hosts::three();
     for host in THREE {
         hosts.swap_disk(host, Disk { is_damaged: true, ..Disk::default() });
@@ -235,7 +235,7 @@ fn cluster_serves_within_a_second_of_its_start() {
 }
 
 #[test]
-fn nodes_that_are_empty_one_after_the_other_begin_no_cluster() {
+fn nodes_that_are_empty_one_after_the_other_do_not_bootstrap() {
     let mut hosts = Hosts::three();
     THREE.into_iter().for_each(|host| _ = hosts.kill(host));
     [1, 3].into_iter().for_each(|host| _ = hosts.swap_disk(host, Disk::default()));
@@ -248,7 +248,7 @@ fn nodes_that_are_empty_one_after_the_other_begin_no_cluster() {
 }
 
 #[test]
-fn node_that_has_met_its_cluster_begins_no_other() {
+fn node_that_has_met_its_cluster_bootstraps_no_other() {
     for first in THREE {
         let mut hosts = Hosts::three();
         hosts.kill(first % 3 + 1);
@@ -267,7 +267,7 @@ fn node_that_has_met_its_cluster_begins_no_other() {
 }
 
 #[test]
-fn listed_nodes_begin_no_cluster_once_a_later_member_has_reached_one() {
+fn listed_nodes_do_not_bootstrap_once_a_later_member_has_reached_one() {
     let mut hosts = Hosts::three();
     hosts.launch(4, joining(4, 1, Role::Voter, None));
     hosts.settle(4, &[1, 2, 3, 4]);
@@ -320,7 +320,7 @@ fn led_by(first: u64, host: u64) -> Config {
 }
 
 #[test]
-fn lists_with_the_same_ids_and_other_addresses_begin_no_cluster() {
+fn lists_with_the_same_ids_and_other_addresses_do_not_bootstrap() {
     let mut hosts = Hosts::default();
     [(1, 1), (1, 2), (4, 3), (4, 4)]
         .into_iter()

@@ -35,7 +35,7 @@ fn emptied_node_makes_no_majority_with_one_that_is_behind() {
 }
 
 #[test]
-fn loss_is_reported_while_a_group_does_not_take_the_successor_in() {
+fn loss_is_reported_while_a_group_does_not_admit_the_successor() {
     let mut hosts = Hosts::three();
     hosts.swap_disk(3, Disk::default());
     for _ in 0..500 {

@@ -99,7 +99,7 @@ impl Envelope {
 }
 
 impl Hosts {
-    /// Three listed nodes that have begun a cluster.
+    /// Three listed nodes that have bootstrapped a cluster.
     pub fn three() -> Self {
         let mut hosts = Self::default();
         (1..=3).for_each(|host| hosts.launch(host, listed(host, &[1, 2, 3])));
@@ -119,7 +119,7 @@ impl Hosts {
         host.app.unreadable = is_damaged.then(|| std::mem::take(&mut host.disk));
     }
 
-    /// Begins a cluster of one node by an explicit act.
+    /// Bootstraps a cluster of one node explicitly.
     pub fn init(&mut self, host: u64, cluster: u64) {
         let identity =
             Identity::first(ClusterId::new(cluster), id(1), &[(id(1), address(host))].into(), 1, 1);

@@ -74,7 +74,7 @@ fn cluster_shrinks_to_one_voter_and_no_further() {
 }
 
 #[test]
-fn full_cluster_takes_a_node_only_as_a_replacement() {
+fn full_cluster_accepts_a_node_only_as_a_replacement() {
     let mut hosts = Hosts::default();
     (1..=3).for_each(|host| hosts.launch(host, Config { max_members: 3, ..listed(host, &[1, 2, 3]) }));
     hosts.launch(4, joining(4, 1, Role::Voter, None));

@@ -67,7 +67,7 @@ fn only_a_position_that_contradicts_a_committed_entry_is_noticed() {
 }
 
 #[test]
-fn diverged_node_takes_no_entries_and_does_not_stand() {
+fn diverged_node_accepts_no_entries_and_does_not_stand() {
     let mut cluster = restarted_follower(1);
     deliver_as(&mut cluster, 3, 2, append_entries(3, position(2, 2), &[entry(3, 66)], 3));
     deliver_as(&mut cluster, 3, 2, append_entries(3, position(2, 4), &[entry(3, 67)], 5));

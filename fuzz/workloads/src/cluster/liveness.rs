@@ -126,7 +126,7 @@ impl<M: Shape> Site<M> {
         self.attend(context);
         let addresses = self.addresses();
         for &(node, machine) in machines {
-            let has_begun = self.cluster.is_some();
+            let is_bootstrapped = self.cluster.is_some();
             let host = self.host(node);
             for problem in &machine.status().problems {
                 if let Problem::TooOld { version, .. } = *problem {
@@ -148,7 +148,7 @@ impl<M: Shape> Site<M> {
             // The addresses in its command line may all be out of use, and the table may lack its own.
             let is_astray =
                 host.has_moved || host.is_dismissed || matches!(host.config.start, Start::Join { .. });
-            if has_begun && machine.status().member.is_none() && is_astray && !is_joining {
+            if is_bootstrapped && machine.status().member.is_none() && is_astray && !is_joining {
                 if host.has_moved || host.is_dismissed {
                     self.rejoin(node);
                 } else {

@@ -96,7 +96,7 @@ impl Act {
     }
 }
 
-/// The latest version of the application. Clusters may begin with the one before.
+/// The latest version of the application. Clusters may bootstrap with the one before.
 pub(super) const LATEST_VERSION: u8 = 2;
 
 impl<M: Shape> Site<M> {
@@ -110,7 +110,7 @@ impl<M: Shape> Site<M> {
         node = self.last_victim.filter(|_| context.rng.below(3) == 0).unwrap_or(node);
         self.last_victim = Some(node);
         let down = Duration::from_micros(context.rng.choose(&[1_000, 100_000, 1_500_000]));
-        let has_begun = self.cluster.is_some();
+        let is_bootstrapped = self.cluster.is_some();
         let host = &mut self.hosts[node_index(node)];
         match act {
             Act::Mishap(Mishap::OldCopy) if host.backup.is_none() => context.copy_disk(node),
@@ -128,16 +128,20 @@ impl<M: Shape> Site<M> {
             }
             Act::Backup => context.copy_disk(node),
             Act::SwitchOff if self.has_spares => context.restart(node, Duration::from_secs(6)),
-            Act::SwitchOff if has_begun => self.grow(Role::Spare, None, context),
-            Act::Grow if has_begun => match context.rng.choose(&[Role::Voter, Role::Voter, Role::Learner]) {
-                Role::Voter if context.rng.below(2) == 0 => self.grow(Role::Voter, Some(node), context),
-                role => self.grow(role, None, context),
-            },
-            Act::Move if has_begun && host.directory.record.is_some() => self.relocate(node, down, context),
-            Act::Swap if has_begun => self.swap_addresses([node, asked], down, context),
+            Act::SwitchOff if is_bootstrapped => self.grow(Role::Spare, None, context),
+            Act::Grow if is_bootstrapped => {
+                match context.rng.choose(&[Role::Voter, Role::Voter, Role::Learner]) {
+                    Role::Voter if context.rng.below(2) == 0 => self.grow(Role::Voter, Some(node), context),
+                    role => self.grow(role, None, context),
+                }
+            }
+            Act::Move if is_bootstrapped && host.directory.record.is_some() => {
+                self.relocate(node, down, context)
+            }
+            Act::Swap if is_bootstrapped => self.swap_addresses([node, asked], down, context),
             Act::Relist => self.relist(node, context),
             Act::Drill if self.drill.is_over() => self.bring_back_copies(node, context),
-            Act::Drill if has_begun => self.begin_drill(context),
+            Act::Drill if is_bootstrapped => self.begin_drill(context),
             Act::Duplicate if host.backup.as_ref().is_none_or(|(copy, _)| copy.record.is_none()) => {
                 context.copy_disk(node)
             }

@@ -3,8 +3,8 @@
 quorate_sim::paths! {
     /// Rare paths that many seeds together must reach.
     pub enum Path {
-        /// Listed nodes met empty, and began a cluster.
-        Bootstrapped = "cluster: begun by listed nodes",
+        /// Listed nodes met empty, and bootstrapped a cluster.
+        Bootstrapped = "cluster: bootstrapped by listed nodes",
         /// A directory was emptied.
         Emptied = "cluster: directory emptied",
         /// All hosts were stopped at once.

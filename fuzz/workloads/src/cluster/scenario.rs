@@ -12,7 +12,7 @@ use quorate_sim::{At, BrokenInvariant, ensure, node_index};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The time in which empty nodes would have begun a cluster.
+/// The time in which empty nodes would have bootstrapped a cluster.
 const BOOTSTRAP_TIME: Duration = Duration::from_secs(2);
 /// A node that has just started refuses peers that have moved for this long.
 const START_TIME: Duration = Duration::from_secs(2);

@@ -26,7 +26,7 @@ type Node = Cluster<OneGroup>;
 /// The number of the latest greeting to each host.
 type Greetings = [Option<u32>; MAX_NODES];
 
-/// Fewer listed nodes never begin a cluster.
+/// Fewer listed nodes never bootstrap a cluster.
 const MIN_FOUNDERS: usize = 3;
 
 /// A host and its process.

@@ -367,7 +367,7 @@ fn address(at: usize) -> String {
     address_of(at).to_string()
 }
 
-/// Returns true for an index or a token of a cluster that has begun with old data.
+/// Returns true for an index or a token of a cluster that was bootstrapped with old data.
 const fn is_of_successor(number: u64) -> bool {
     number >= WallClock::MIN_INDEX.get()
 }

@@ -1,5 +1,5 @@
-//! The cluster is lost amid transactions, and a new one begins from a survivor or a backup. The databases
-//! live on, and remember each decision that the old cluster has passed to them.
+//! The cluster is lost amid transactions, and a new one is bootstrapped from a survivor or a backup. The
+//! databases live on, and remember each decision that the old cluster has passed to them.
 
 use super::database::{END, PREPARE};
 use super::{Bank, Path, SECOND};
@@ -22,7 +22,7 @@ struct Loss {
     /// The host whose database prepares nothing until just after the cut.
     slow: usize,
     survivors: Vec<usize>,
-    /// The new cluster begins from a backup instead, if one was written in time.
+    /// The new cluster is bootstrapped from a backup instead, if one was written in time.
     uses_backup: bool,
 }
 

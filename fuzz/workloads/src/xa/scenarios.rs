@@ -319,7 +319,7 @@ impl Bank {
             self.tasks.within(PROMPT_MICROS, operator.begin(None, writes)).await
         };
         let (removed, late) = join(operator.remove(&self.address(at)), late).await;
-        expect(late, "a node that leaves takes no transaction", Option::is_none)?;
+        expect(late, "a node that leaves accepts no transaction", Option::is_none)?;
         expect((removed, self.prepared()), "a removal leaves nothing prepared", |(it, left)| {
             it.is_ok() && *left == 0
         })?;

@@ -147,7 +147,7 @@ impl Admission {
 }
 
 impl StateService {
-    /// Takes a request of a handle or of a client.
+    /// Accepts a request of a handle or of a client.
     pub(super) fn accept(&mut self, request: Request) {
         if let Err(error) = self.check_request(&request) {
             request.fail(error);

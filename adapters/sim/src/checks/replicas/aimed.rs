@@ -27,7 +27,7 @@ impl<S: Checkable> Cluster<S> {
         }
     }
 
-    /// A host takes the connections of its peers, and loses power before it answers them.
+    /// A host accepts the connections of its peers, and loses power before it answers them.
     async fn try_silence_in_handshake(&self, at: usize) -> Check {
         self.crash(at, false, None);
         self.host(at).paused_until = self.now() + SECOND;

@@ -91,7 +91,7 @@ impl<S: Checkable> Cluster<S> {
 
     fn restart_with(&self, at: usize, release: u8) {
         self.host(at).release = release.min(S::VERSION);
-        // A cluster begins with the latest version that all its founders can run.
+        // A cluster bootstraps with the latest version that all its founders can run.
         if self.history.borrow().last() == Index::default() {
             let releases = (0..self.hosts.len()).map(|at| self.host(at).release);
             self.allow_version(releases.min().expect("there are hosts"));

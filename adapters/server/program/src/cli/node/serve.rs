@@ -183,9 +183,9 @@ impl Process {
             if cluster.0.len() < 3 && identity.is_none() {
                 tracing::warn!(
                     code = "Q108",
-                    "fewer than three listed nodes do not begin a cluster, since a lost disk would begin a \
-                     second one; if this is a new cluster, stop this node, run `quorate init --data {}`, and \
-                     let any other node join",
+                    "fewer than three listed nodes do not bootstrap a cluster, since a lost disk would \
+                     start a second one; if this is a new cluster, stop this node, run `quorate init --data \
+                     {}`, and let any other node join",
                     data.display()
                 );
             }
