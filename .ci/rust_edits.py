@@ -180,8 +180,8 @@ def edit_rule(source, offset, change):
         has_names = source.word(start) == "let" and change == "false"
         return Edit(start, end, source.slice(start, end) + " && false" if has_names else change)
     # What follows the statement belongs to it if the pattern says so.
-    goes_on = re.search(r"[;,].*\S.*~>", change)
-    return next(replacements(source, start, source.end_of_block(start) if goes_on else end, change), None)
+    spans_statements = re.search(r"[;,].*\S.*~>", change)
+    return next(replacements(source, start, source.end_of_block(start) if spans_statements else end, change), None)
 
 
 def replacements(source, start, end, change):

@@ -1,4 +1,4 @@
-//! Three nodes count in one register. One of them dies during its change, and the others go on at once.
+//! Three nodes count in one register. One of them dies during its change, and the others continue at once.
 //!
 //! ```text
 //! cargo run -p quorate --example register

@@ -11,7 +11,7 @@
 //! effect](ExploredWorkload). All timers of a node expire in one step and at any time, so clocks have no
 //! other effect. Two disks are equal if a restart leads to equal machines, and the writes that are not
 //! durable are the same. A machine cannot be copied, because its receipts belong to one run. So the search
-//! stores the steps that led to each state of a node, and repeats them to go on from there. That is rare,
+//! stores the steps that led to each state of a node, and repeats them to continue from there. That is rare,
 //! since a node is in the same state in many states of the cluster.
 //!
 //! **Reductions.** None of them hides a violation:

@@ -254,7 +254,7 @@ def statements(scope):
 
 
 def sqlite(scope):
-    """a database is filled, a node restarts, and a new one copies it while writes go on"""
+    """a database is filled, a node restarts, and a new one copies it while writes continue"""
     nodes = addresses(4)
     start = lambda at: Process(scope, "sqlite", at, nodes[at], *nodes[:3])
     running = [node.ready() for node in [start(at) for at in range(3)]]

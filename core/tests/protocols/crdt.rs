@@ -256,7 +256,7 @@ fn change_is_durable_before_others_learn_of_it() {
 }
 
 #[test]
-fn restored_node_goes_on_as_the_same_actor() {
+fn restored_node_continues_as_the_same_actor() {
     let mut driver = changed_node();
     let (actor, document) = (driver.node(1).actor(), copy(driver.node(1).document()));
     driver.restart(1);

@@ -174,7 +174,7 @@ Waive(s) ==
 \* Invariants
 
 \* The grants in use when the last entry was stamped, which is before anybody
-\* learns of it. The work of a holder may go on for the delay of its grant.
+\* learns of it. The work of a holder may continue for the delay of its grant.
 InUse ==
   {g \in held : lease[g.session].state = "Open"} \cup
   {r.grant : r \in {x \in relied : last.at < x.until + x.grant.delay}}

@@ -181,7 +181,7 @@ def assert_fits(browser, name):
 
 
 def screens(scope):
-    "each caption and each machine fits a phone and a desktop; with reduced motion, a key goes on at once"
+    "each caption and each machine fits a phone and a desktop; with reduced motion, a key advances at once"
     browser = scope.browser
     for size, scheme in itertools.product([DESKTOP, PHONE], ["light", "dark"]):
         browser.emulate(size, scheme, motion="reduce")

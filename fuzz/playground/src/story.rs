@@ -102,7 +102,7 @@ impl Story {
         self
     }
 
-    /// Goes on to the next event whose line has this text. Returns its node.
+    /// Advances to the next event whose line has this text. Returns its node.
     pub(super) fn until(&mut self, text: &str) -> u32 {
         let has_text = |event: &TraceEvent| line(event).contains(text);
         let Some(event) = self.future(has_text).pop().filter(has_text) else { self.fail(text) };
@@ -128,7 +128,7 @@ impl Story {
         self.fail(&text)
     }
 
-    /// Goes on until only long timers are left.
+    /// Advances until only long timers are left.
     pub(super) fn settle(&mut self) -> &mut Self {
         while self.advance(|_| false) {}
         self
@@ -140,7 +140,8 @@ impl Story {
         self
     }
 
-    /// Goes on to the next event of a kind or short timer, and returns true, unless a long timer comes first.
+    /// Advances to the next event of a kind or short timer, and returns true, unless a long timer comes
+    /// first.
     fn advance(&mut self, is_wanted: impl Fn(&TraceEvent) -> bool) -> bool {
         let mut events = self.future(|event| is_wanted(event) || event.what == Happening::Wake);
         let wake = events.pop_if(|event| event.what == Happening::Wake);

@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn write_without_a_reply_can_be_late_unless_its_connection_goes_on() {
+    fn write_without_a_reply_can_be_late_unless_its_connection_continues() {
         let late = |reader| {
             is_linearizable(&[
                 (1, Set('a', 7), None),

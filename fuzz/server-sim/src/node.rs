@@ -84,7 +84,7 @@ impl fmt::Debug for Bytes {
 pub(crate) enum Request {
     Connect(u64),
     Send(u64, Bytes),
-    /// It stops reading, or goes on.
+    /// It stops reading, or resumes.
     Pause(u64, bool),
     /// It sends no more.
     Close(u64),

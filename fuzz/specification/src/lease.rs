@@ -224,7 +224,7 @@ impl Lease {
 
     fn rely(&self, s: SessionNumber, l: Lock, k: Index, sent: Micros, length: Micros) -> Verdict {
         let SessionLease { ttl, renewed_at, .. } = self.lease(s);
-        require(!self.waived.contains(&s), "a holder that has stopped does not go on")?;
+        require(!self.waived.contains(&s), "a holder that has stopped does not continue")?;
         require(self.granted.contains(&(s, l, k)), "a holder relies only on its own grant")?;
         require(sent <= renewed_at, "a holder counts from a call that the table has executed")?;
         require((1..=ttl - ttl / self.drift).contains(&length), "a holder leaves a margin for its clock")

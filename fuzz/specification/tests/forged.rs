@@ -128,7 +128,7 @@ fn holder_counts_from_its_call_with_a_margin() {
         .takes(&[Rely(1, 0, 2, 0, 990)])
         .refuses(&Close(1), "a holder stops before it gives up its lock")
         .takes(&[Waive(1), Close(1)])
-        .refuses(&Rely(1, 0, 2, 0, 990), "a holder that has stopped does not go on");
+        .refuses(&Rely(1, 0, 2, 0, 990), "a holder that has stopped does not continue");
 }
 
 #[test]

@@ -82,7 +82,7 @@ impl<S: Space, const MAX_KEYS: usize, const MAX_TRANSACTIONS: usize>
                 (self.model[at].holds, self.model[at].is_newly_granted) = (true, true);
             }
         }
-        // Now and then the manager goes on from its snapshot.
+        // Now and then the manager continues from its snapshot.
         if tx.number.is_multiple_of(8) {
             let bytes = encoded(|sink| self.manager.write_snapshot(sink));
             self.manager = LockManager::restore(&mut &bytes[..]).expect("a snapshot can be restored");

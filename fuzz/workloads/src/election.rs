@@ -49,7 +49,7 @@ impl Observers {
         }
     }
 
-    /// The workload of a seed that goes on with two leaders, to show what follows.
+    /// The workload of a seed that continues with two leaders, to show what follows.
     #[must_use]
     pub fn allowing_two_leaders(seed: u64) -> Self {
         Self { allows_two: true, ..Self::new(seed) }

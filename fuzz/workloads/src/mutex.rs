@@ -18,7 +18,7 @@ quorate_sim::paths! {
     pub enum Path {
         /// A node crashed while it held the resource.
         CrashHolding = "mutex: crash of the holder",
-        /// The others went on without a crashed node.
+        /// The others continued without a crashed node.
         Gone = "mutex: reported as gone",
         /// A node or its peer had restarted before the report about that peer arrived.
         Outdated = "mutex: late report refused",

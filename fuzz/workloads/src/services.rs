@@ -20,8 +20,8 @@ type Call<T> = Pin<Box<dyn Future<Output = T>>>;
 quorate_sim::paths! {
     /// The rare paths that the seeds should reach.
     enum Path {
-        Emptied = "a node went on with an empty disk",
-        PutBack = "a node went on with an old copy of its disk",
+        Emptied = "a node continued with an empty disk",
+        PutBack = "a node continued with an old copy of its disk",
         ShutOut = "a voter that had lost data stopped",
         Cancelled = "a caller gave up its wait for a lock",
         LeaseExpired = "a lease expired under its guard",

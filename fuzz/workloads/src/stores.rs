@@ -354,7 +354,7 @@ impl<const QUOTA: bool> Workload<Machine<QUOTA>> for Operator<QUOTA> {
         })?;
         let is_early = QUOTA && Standing::of(actor) == Standing::Private && count.versions().get(actor) > 0;
         ensure(!is_early, "a private actor changes no quota", || format!("{actor:?}"))?;
-        ensure(!count.is_retired(actor), "no retired actor goes on", || format!("{actor:?}"))
+        ensure(!count.is_retired(actor), "no retired actor continues", || format!("{actor:?}"))
     }
 
     fn on_record(&mut self, at: At, record: &Record<Tally<QUOTA>>) -> Check {

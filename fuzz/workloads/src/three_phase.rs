@@ -75,7 +75,7 @@ impl Transactions {
         }
     }
 
-    /// The workload of a seed in which all nodes vote yes, and that goes on after a split, to show what
+    /// The workload of a seed in which all nodes vote yes, and that continues after a split, to show what
     /// follows.
     #[must_use]
     pub fn allowing_split(seed: u64) -> Self {

@@ -500,7 +500,7 @@ fn fail_over_that_needs_the_far_voter_takes_few_round_trips() {
 }
 
 #[test]
-fn quiescent_leader_goes_on_with_the_far_voter() {
+fn quiescent_leader_continues_with_the_far_voter() {
     let (mut cluster, leader, [near, _]) = with_far_follower::<ManyGroups>(0);
     let before = term(&cluster, leader);
     cluster.crash(near);

@@ -165,7 +165,7 @@ fn node_joins_through_an_alias_and_stops_when_it_is_removed() {
     wait_until("the removal is stored", || is_gone(one.handle().operate(Operation::Remove(TWO))));
     let reason = run_with_timeout("stop", move || two.handle().stopped());
     assert!(matches!(reason, StopReason::Rejected(Rejection::Removed)), "{reason:?}");
-    assert!(count(one.handle()) > before + 1, "the other node goes on alone");
+    assert!(count(one.handle()) > before + 1, "the other node continues alone");
 }
 
 #[test]

@@ -127,7 +127,7 @@ fn leader_hands_over_before_it_shuts_down() {
 }
 
 #[test]
-fn leader_that_has_handed_over_goes_on_serving() {
+fn leader_that_has_handed_over_still_serves() {
     for cluster in clusters::<Store>(3, long_timeouts) {
         let old = cluster.handle(leader(&cluster));
         let before = count(&old);

@@ -82,7 +82,7 @@ impl<E: fmt::Debug> fmt::Display for FlashError<E> {
             Self::NotEmpty { page } => write!(f, "page {page} holds something else: erase the region first"),
             Self::Corrupt { page } => write!(f, "page {page} is damaged: erase the region, and use a new ID"),
             Self::MissingSnapshot => f.write_str("the snapshot to keep is missing or incomplete"),
-            Self::OutOfOrder { next_offset } => write!(f, "the snapshot goes on at byte {next_offset}"),
+            Self::OutOfOrder { next_offset } => write!(f, "the snapshot resumes at byte {next_offset}"),
             Self::Poisoned => f.write_str("an earlier write failed: open the flash again"),
         }
     }

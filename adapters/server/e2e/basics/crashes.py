@@ -97,9 +97,9 @@ def kill_the_leader(claims, cluster, writers):
     leader.send(signal.SIGKILL)
     leader.ended()
     with claims.claim(f"writes resume within {OUTAGE_SECONDS} s of a kill -9 of the leader") as note:
-        went_on = until("a write", lambda: first_written_after(writers, killed), TIMEOUT)
-        assert went_on - killed < OUTAGE_SECONDS, f"it took {went_on - killed:.2f} s"
-        note(f"it took {went_on - killed:.2f} s")
+        resumed = until("a write", lambda: first_written_after(writers, killed), TIMEOUT)
+        assert resumed - killed < OUTAGE_SECONDS, f"it took {resumed - killed:.2f} s"
+        note(f"it took {resumed - killed:.2f} s")
     with claims.claim(
         "a lock that was held before is still held, with the same token, on the remaining nodes"
     ):

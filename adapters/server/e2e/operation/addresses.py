@@ -147,7 +147,7 @@ def addresses(claims, binary, directory):
             until("it serves its clients", lambda: reads(two), TIMEOUT)
             writer.stop()
         with claim(
-            "a node that cannot store the new address of a peer goes on, starts again, and stores it later"
+            "a node that cannot store the new address of a peer continues, starts again, and stores it later"
         ):
             until("it has tried", lambda: "cannot write" in moved.log.read_text(), TIMEOUT)
             stop([moved])

@@ -76,7 +76,7 @@ def run(claims, cluster):
     written = []
 
     with claim(
-        "when the disks are almost full, writes that add data are refused, and all else goes on"
+        "when the disks are almost full, writes that add data are refused, and all else continues"
     ) as note:
         lock = client.lock("kept", timeout=600)
         assert lock.acquire(blocking=False)
@@ -128,12 +128,12 @@ def run(claims, cluster):
         (leader.data / "filler").unlink()
         eventually("it catches up", lambda: equal_all(applied(cluster, others[0])), TIMEOUT)
         until("its disk has space", lambda: not almost_full(cluster, others[0]), TIMEOUT)
-    with claim("when another program fills all disks, reads and deletes go on"):
+    with claim("when another program fills all disks, reads and deletes continue"):
         for node in cluster.nodes:
             fill(node)
         equal(client.get(f"value:{written[0]}"), VALUE)
         equal(client.delete(f"value:{written.pop(0)}"), 1)
-    with claim("nodes that are killed and restart on full disks lose nothing, and go on when there is space"):
+    with claim("nodes that are killed and restart on full disks lose nothing, and continue when there is space"):
         for node in cluster.nodes:
             node.send(signal.SIGKILL)
             node.ended()

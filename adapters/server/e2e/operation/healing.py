@@ -112,7 +112,7 @@ def healing(claims, binary, directory):
             (three.data / "identity.json").write_bytes(b"\xff\0{")
             three.start()
             equal(until("the file is whole", lambda: latest_id(three), TIMEOUT), previous)
-        with claim("a leader that is stopped hands over, and requests to the other nodes go on") as note:
+        with claim("a leader that is stopped hands over, and requests to the other nodes continue") as note:
             statuses = set()
 
             def restart(node):

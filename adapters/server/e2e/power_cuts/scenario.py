@@ -202,7 +202,7 @@ class Scenario:
         )
         try:
             begin()
-            until(f"the phase '{phase}' goes on", lambda: aim.stopped_call or is_over())
+            until(f"the phase '{phase}' continues", lambda: aim.stopped_call or is_over())
             call, victims = aim.stopped_call, aim.victims()
             time.sleep(HOLD_SECONDS)
             self.expect_no_healing()

@@ -17,7 +17,7 @@ from claims import until
 from cluster import HOST, TIMEOUT, Cluster
 
 PROGRAMS = pathlib.Path(__file__).parents[1] / "clients"
-# Extensions that show that a client goes on after a node was killed. The first one may have come before.
+# Extensions that show that a client continues after a node was killed. The first one may have come before.
 EXTENSIONS = 3
 
 # `.ci/deep` installs the libraries and builds the programs.
@@ -93,7 +93,7 @@ class Client:
             self.pause = max(self.pause, now - (last or now))
             self.extensions, last = self.extensions + 1, now
 
-    def goes_on(self, when):
+    def check_progress(self, when):
         """Waits for further extensions, unless the client has failed before."""
         wanted = self.extensions + EXTENSIONS
         try:
@@ -122,17 +122,17 @@ def client_libraries(claims, binary, directory):
             cluster.leader()
             clients = [Client(language, library, cluster, directory) for library in libraries]
             for client in clients:
-                client.goes_on("at the start")
+                client.check_progress("at the start")
             for node in cluster.nodes:
                 node.send(signal.SIGKILL)
                 node.ended()
                 for client in clients:
                     if client.knows_all:
-                        client.goes_on(f"while node {node.number} is down")
+                        client.check_progress(f"while node {node.number} is down")
                 node.start()
                 cluster.leader()
                 for client in clients:
-                    client.goes_on(f"after node {node.number} has restarted")
+                    client.check_progress(f"after node {node.number} has restarted")
             for client in clients:
                 with claims.claim(
                     f"{language}: {client.library} keeps its lock while each node is killed"

@@ -217,7 +217,7 @@ def paused_holder(claims, stores, kind):
 
 def paused_redlock(claims, stores, kind):
     with claims.claim(
-        f"{kind}: with Redlock, a paused holder goes on after another client has acquired the lock"
+        f"{kind}: with Redlock, a paused holder continues after another client has acquired the lock"
     ):
         ports = [str(store.port) for store in stores.nodes]
         command = [sys.executable, "-c", REDLOCK_JOB, *ports]

@@ -56,7 +56,7 @@ pub(super) struct Search<'a, M: DurableMachine, S> {
     pub(super) transitions: HashMap<(u32, Step), Transition>,
     /// For a state of a node and a message: whether the node can ignore the message for ever.
     obsolete: HashMap<(u32, u32), bool>,
-    /// The workloads of all states that the search still has to go on from, by hash.
+    /// The workloads of all states that the search still has to expand, by hash.
     workloads: HashMap<u64, S>,
     /// Hash of the workload after each step that was checked with these workloads.
     checked: HashMap<(u64, u32, Step), u64>,

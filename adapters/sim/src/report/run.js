@@ -121,7 +121,7 @@ class Run {
     return this.messages.get(event.frame)?.send;
   }
 
-  /** True for what goes on all the time: heartbeats, their timers, syncs and refused requests. */
+  /** True for what happens all the time: heartbeats, their timers, syncs and refused requests. */
   isRoutine(event) {
     if (event.frame !== undefined) return /^Heartbeat/.test(this.sendOf(event)?.name);
     if (event.kind == 'state') return !event.isRelabelled;

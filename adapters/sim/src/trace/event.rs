@@ -32,7 +32,7 @@ pub enum Happening {
     Crash { lost: usize },
     /// Its process stops for a while.
     Pause,
-    /// Its process goes on.
+    /// Its process continues.
     Resume,
     /// Its timer expires.
     Wake,

@@ -1,7 +1,7 @@
 //! Faults at the moments at which a machine sends, writes and decides.
 //!
 //! A fault at a random time rarely falls between a write and its sync, and never before a decision of the
-//! first milliseconds. So each message and each poll loop with an effect is a *choice*: the run goes on, or
+//! first milliseconds. So each message and each poll loop with an effect is a *choice*: the run continues, or
 //! deviates. A search names the deviations, and a seed draws them.
 //!
 //! A quorum hides single faults. So a seed selects *classes* of choices, such as all messages on one link, or

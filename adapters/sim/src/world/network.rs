@@ -98,7 +98,7 @@ impl Fate {
 }
 
 /// The loss of all messages that begin with the same bytes as a sample. The first bytes of a message are its
-/// kind and its group, so the loss stops one part of a protocol while the others go on.
+/// kind and its group, so the loss stops one part of a protocol while the others continue.
 #[derive(Debug, Default)]
 struct SelectiveLoss {
     until_micros: u64,

@@ -104,7 +104,7 @@ impl SimRng {
         self.tape = vec::IntoIter::default();
     }
 
-    /// Goes on as a generator with this seed.
+    /// Continues as a generator with this seed.
     pub(crate) fn reseed(&mut self, seed: u64) {
         *self = Self { replay: self.replay.take(), ..Self::seeded(seed) };
     }

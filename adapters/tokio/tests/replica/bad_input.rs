@@ -155,7 +155,7 @@ async fn command_or_state_that_cannot_be_read_back_is_not_stored() {
 }
 
 #[tokio::test]
-async fn full_disk_is_named_and_the_node_goes_on_when_there_is_space() {
+async fn full_disk_is_named_and_the_node_continues_when_there_is_space() {
     let (machines, disk) = (Machines::new(), MemoryDisk::default());
     let node =
         ready(machines.unlisted::<List>(0).alone().storage(disk.open()).timeout(Duration::from_millis(500)))

@@ -200,7 +200,7 @@ impl State for Alarms {
 }
 
 #[tokio::test]
-async fn watch_has_the_events_of_commands_and_timers_and_goes_on_at_another_node() {
+async fn watch_has_the_events_of_commands_and_timers_and_continues_at_another_node() {
     let machines = Machines::new();
     let mut nodes = machines.three_with::<Alarms>(|node| node.serve_clients()).await;
     let client = client::<Alarms>(&machines.addresses[..1]).await;

@@ -57,7 +57,7 @@ async fn lock_is_lost_with_its_node_and_ends_after_a_restart() {
     kill(stopping).await;
     assert!(guard.remaining().is_zero() && guard.lost().await.kind() == ErrorKind::LockLost);
     let node = start().await;
-    assert!(node.try_lock("report").await.expect("it runs").is_none(), "its lease goes on");
+    assert!(node.try_lock("report").await.expect("it runs").is_none(), "its lease continues");
     tokio::time::pause();
     assert!(within(node.lock("report")).await.expect("the lease expires").token() > guard.token());
 }
@@ -137,7 +137,7 @@ async fn singleton_moves_on_when_its_node_is_cut_off_and_its_old_guard_changes_n
 }
 
 #[tokio::test(start_paused = true)]
-async fn singleton_does_not_go_on_after_a_pause_that_outlasts_its_lease() {
+async fn singleton_does_not_continue_after_a_pause_that_outlasts_its_lease() {
     let machines = Machines::new();
     let node = ready(machines.unlisted::<Locks>(0).alone()).await;
     let (begun, resumed) = (Notify::new(), Notify::new());

@@ -109,7 +109,7 @@ async fn new_command_is_refused_until_all_nodes_know_it_and_nodes_can_go_back_un
 }
 
 #[tokio::test]
-async fn node_that_cannot_decode_a_command_stops_with_the_reason_and_goes_on_after_its_upgrade() {
+async fn node_that_cannot_decode_a_command_stops_with_the_reason_and_continues_after_its_upgrade() {
     let machines = Machines::new();
     let first = machines.builder::<New<1>>(0).name("Sum").start().await.expect("it starts");
     let _second = machines.builder::<New<1>>(1).name("Sum").start().await.expect("it starts");

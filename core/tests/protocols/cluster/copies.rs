@@ -76,7 +76,7 @@ fn originals_and_a_later_copy() -> (Hosts, Disk) {
 }
 
 #[test]
-fn serving_majority_goes_on_when_one_peer_accuses_one_of_its_nodes() {
+fn serving_majority_continues_when_one_peer_accuses_one_of_its_nodes() {
     let (mut hosts, later) = originals_and_a_later_copy();
     [1, 2].into_iter().for_each(|host| hosts.relaunch(host));
     assert_eq!(hosts.add(1, 1), Some(1));
@@ -88,7 +88,7 @@ fn serving_majority_goes_on_when_one_peer_accuses_one_of_its_nodes() {
 }
 
 #[test]
-fn suspended_nodes_that_are_a_majority_go_on() {
+fn suspended_nodes_that_are_a_majority_continue() {
     let (mut hosts, later) = originals_and_a_later_copy();
     hosts.swap_disk(3, later);
     for host in [1, 2] {
@@ -254,7 +254,7 @@ fn suspension_ends_the_sessions_of_a_node_at_once() {
 }
 
 #[test]
-fn node_that_its_leader_accuses_does_not_go_on_for_a_moment() {
+fn node_that_its_leader_accuses_does_not_continue_for_a_moment() {
     let mut hosts = Hosts::three();
     hosts.run_seconds(1);
     let leader = hosts.leader(1).expect("the cluster has settled");

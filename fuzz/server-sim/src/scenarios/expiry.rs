@@ -240,7 +240,7 @@ pub(super) async fn units(scenario: Scenario) -> Played {
     client.call(ids, format!("*; -ERR; *; {AT}000-1")).await.map(drop)
 }
 
-/// While all nodes are off, the time of day goes on, and durations do not.
+/// While all nodes are off, the time of day advances, and durations do not.
 pub(super) async fn power_cut(scenario: Scenario) -> Played {
     let Some(end) = scenario.time_of_day().map(|now| now + 30_000) else { return Ok(()) };
     let (client, writes) = (scenario.connect(), scenario.choose(&[0, 50]));

@@ -291,7 +291,7 @@ pub(super) async fn attempts(scenario: Scenario) -> Played {
             client.call(format!("LOCK.ACQUIRE {holder} $a"), "#").await?;
             await_waiters(&scenario, "${t}b", 0, None).await
         }
-        // The request with more time goes on.
+        // The request with more time keeps waiting.
         1 | 2 => {
             second.send(if kind == 1 { acquire } else { format!("{acquire} {short}") });
             let (brief, longer) = if kind == 1 { (first, second) } else { (second, first) };

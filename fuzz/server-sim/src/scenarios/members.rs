@@ -4,7 +4,7 @@ use super::{expiry, waiters};
 use crate::stage::{Played, Scenario};
 use futures_util::future::try_join3;
 
-/// A node is demoted and promoted, or removed. Leases and waits go on meanwhile.
+/// A node is demoted and promoted, or removed. Leases and waits continue meanwhile.
 pub(super) async fn change(scenario: Scenario) -> Played {
     if !scenario.are_all_nodes_up() || scenario.nodes().len() < 3 {
         return Ok(());

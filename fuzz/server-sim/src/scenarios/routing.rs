@@ -7,7 +7,7 @@ use std::time::Duration;
 /// Time in which all nodes notice that one of them has fallen behind: two seconds, a look and a greeting.
 const NOTICE_MILLIS: u64 = 3_000;
 
-/// The disk of a node completes no write for a while. The node goes on answering its peers.
+/// The disk of a node completes no write for a while. The node still answers its peers.
 pub(super) async fn stuck_disk(scenario: Scenario) -> Played {
     let all = scenario.nodes();
     if !scenario.are_all_nodes_up() || all.len() < 3 {

@@ -81,7 +81,7 @@ fn client_has_to_finish_a_request_but_may_be_idle() {
 }
 
 #[test]
-fn client_has_to_go_on_with_a_backup() {
+fn client_has_to_keep_reading_a_backup() {
     assert_eq!(end_of(&send(&Standalone::new(1), b"QUORATE.BACKUP\r\n")), Some((End::TimedOut, 60)));
 }
 

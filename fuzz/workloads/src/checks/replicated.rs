@@ -52,8 +52,8 @@ pub(crate) fn random_limits<S: Space>(mut config: Config<S>, rng: &mut Rng) -> C
     config
 }
 
-/// Random settings for the elections of a node. A deposed leader that checks its quorum seldom or never goes
-/// on leading its followers beside the new one. Half of the runs keep the settings that ship.
+/// Random settings for the elections of a node. A deposed leader that checks its quorum seldom or never keeps
+/// leading its followers beside the new one. Half of the runs keep the settings that ship.
 pub(crate) fn random_elections<S: Space>(config: Config<S>, rng: &mut Rng) -> Config<S> {
     if rng.below(2) == 0 {
         return config;

@@ -20,7 +20,7 @@ pub(super) struct Directory {
     pub(super) lacks_log: bool,
     /// For an old copy: the members that remembered a later incarnation when it was put back.
     pub(super) witnesses: Option<BTreeSet<NodeId>>,
-    /// For a copy: its node may have been the only voter, which needs no peer to go on.
+    /// For a copy: its node may have been the only voter, which needs no peer to continue.
     pub(super) was_alone: bool,
     /// Its node has reported a wrong digest.
     pub(super) differs: bool,

@@ -167,7 +167,7 @@ impl<M: Shape> Site<M> {
     /// Replaces a directory by its copy from the drill, if the limit allows that.
     pub(super) fn put_back_drilled_copy(&mut self, node: NodeId, disk: &mut Disk) {
         let Some(at) = self.drill.copies.iter().position(|(original, ..)| *original == node) else { return };
-        // Copies that have met each other would go on together.
+        // Copies that have met each other would continue together.
         if !self.hosts.iter().any(|host| host.directory.is_foreign) && self.try_lose(node) {
             let (_, directory, copy) = self.drill.copies.swap_remove(at);
             (self.host(node).directory, *disk) = (directory, copy);

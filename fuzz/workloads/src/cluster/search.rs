@@ -9,7 +9,7 @@
 //! voters, which it needs for an entry.
 //!
 //! **Bounds.** No timer expires, and members exchange nothing with each other, so the search ends where Raft
-//! begins. A [`World`] goes on from there: for each combination of directories, it starts all hosts without
+//! begins. A [`World`] continues from there: for each combination of directories, it starts all hosts without
 //! further faults, and checks the invariants of the simulator until all vote in one cluster.
 
 use crate::cluster::{OneGroup, Site};
@@ -204,7 +204,7 @@ impl<'a> Search<'a> {
         Ok(())
     }
 
-    /// Lets a world go on from the directories of a state, unless a majority may be lost.
+    /// Lets a world continue from the directories of a state, unless a majority may be lost.
     fn resume(&mut self, state: State, past: &Past) -> Check {
         let files: Vec<_> = self.hosts_of(state).map(|host| host.file.clone()).collect();
         let can_heal = files.len() >= MIN_FOUNDERS && 2 * past.lost_disks < files.len();

@@ -51,7 +51,7 @@ impl<M: Shape> Site<M> {
         for group in 0..self.services.len() {
             let mut quorums = self.quorums(group);
             if self.limit.has_ambiguous_copy {
-                // The accused go on once they all hear the claim.
+                // The accused continue once they all hear the claim.
                 quorums.push(used.clone());
             }
             if quorums.len() > 1 {

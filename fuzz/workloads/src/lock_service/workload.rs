@@ -255,8 +255,8 @@ impl ModelledClients<8> for Clients {
             return;
         }
         self.final_client_is_done |= is_healed && is_last && owner.grant().is_some();
-        let goes_on = !is_healed || (is_last && !self.final_client_is_done);
-        if !goes_on {
+        let is_active = !is_healed || (is_last && !self.final_client_is_done);
+        if !is_active {
             owner.holder.release(now);
         }
         let is_busy = !owner.calls.is_empty() || !owner.inputs.is_empty();
@@ -269,7 +269,7 @@ impl ModelledClients<8> for Clients {
         owner.run_holder(now, !is_healed, &mut context.rng);
         let verdict = self.check_step(client, now, before);
         self.verdict = self.verdict.clone().and(verdict);
-        if was_finished && goes_on {
+        if was_finished && is_active {
             self.replace_client(client, now, &mut context.rng);
         }
         self.step_connection(client, now_micros, context);

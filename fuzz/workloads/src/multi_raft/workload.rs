@@ -398,7 +398,7 @@ impl ReplicatedClients<Machine> for BurstClients {
     }
 
     fn on_timer(&mut self, now: Instant, group: u64, context: &mut Context) -> Check {
-        // Pauses between the bursts are long enough for most groups to become quiescent. A burst goes on
+        // Pauses between the bursts are long enough for most groups to become quiescent. A burst continues
         // until a write succeeds.
         let seen = &mut self.groups[group as usize];
         let next = if context.rng.below(8) == 0 && seen.total > seen.total_at_pause {

@@ -297,7 +297,7 @@ impl Bank {
         let result = self.transact(&other, self.new_order(self.all(), false)).await?;
         fails(result, ErrorKind::Unavailable, "no locks are taken for a node that is down")?;
         let order = self.new_order(self.all().filter(|other| *other != at), false);
-        expect(self.transact(&other, order).await?, "the other databases go on", Result::is_ok)?;
+        expect(self.transact(&other, order).await?, "the other databases continue", Result::is_ok)?;
         if self.below(2) == 0 {
             expect(other.remove(&self.address(at)).await, "a dead node is removed", Result::is_ok)?;
             let resolved = (other.resolve(tx, Decision::Abort).await, other.in_doubt().await);

@@ -272,7 +272,7 @@ async fn killed_lock_command_takes_its_process_group_with_it() {
     wait_until_gone(one.parse().expect("a number")).await;
     wait_until_gone(other.parse().expect("a number")).await;
     assert_eq!(output(nodes.lock("", "exit 5")).await.0, Some(5), "the lease expires");
-    // A process that the command leaves behind goes on.
+    // A process that the command leaves behind continues.
     let mut ended = LockProcess::start(nodes.lock("", "sleep 1000 >/dev/null & echo $!"));
     let left: u32 = ended.line().await.parse().expect("a number");
     assert!(ended.end().await.success());
@@ -444,7 +444,7 @@ async fn command_ends_if_its_guard_is_killed() {
 }
 
 #[tokio::test]
-async fn command_goes_on_if_its_guard_is_paused_while_the_lock_is_renewed() {
+async fn command_continues_if_its_guard_is_paused_while_the_lock_is_renewed() {
     let nodes = TestCluster::start(1).await;
     let mut guarded = LockProcess::start(nodes.lock("--ttl 5s", "echo $PPID; sleep 7; echo done; exit 7"));
     let guard = guarded.line().await.parse().expect("a number");

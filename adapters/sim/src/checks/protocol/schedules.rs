@@ -17,7 +17,7 @@ const SPEEDS: [(u64, u64); 4] = [(1_000, 200), (10_000, 25_000), (1_000, 5_000),
 const BUDGETS: [u64; 2] = [50_000, 200_000];
 /// The run without faults has this many steps to reach its choices.
 const MAX_STEPS: u64 = 2_000;
-/// A schedule goes on for this many steps after the last of those choices, so that harm can show.
+/// A schedule continues for this many steps after the last of those choices, so that harm can show.
 pub(super) const LAST_STEPS: u64 = 60;
 
 type Run<'r> = &'r dyn Fn(Simulation) -> (Outcome, Aim);

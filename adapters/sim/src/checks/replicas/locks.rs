@@ -83,7 +83,7 @@ impl<S: Checkable> Cluster<S> {
         })
     }
 
-    /// A task runs in one place. It moves on when that node is paused, and does not go on there.
+    /// A task runs in one place. It moves on when that node is paused, and does not continue there.
     pub(super) async fn try_singleton(&self) -> Check {
         if self.hosts.len() < 3 {
             return Ok(());

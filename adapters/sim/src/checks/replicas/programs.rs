@@ -164,7 +164,7 @@ impl<S: Checkable> Cluster<S> {
         let mut bytes = encode(command);
         let at = self.choose(&[0, bytes.len() - 1, self.below(bytes.len() as u64) as usize]);
         bytes[at] ^= 1;
-        // A type may refuse such bytes in any way, or reorder them. The run goes on alike then.
+        // A type may refuse such bytes in any way, or reorder them. The rest of the run is then the same.
         let decoded = std::panic::catch_unwind(|| postcard::from_bytes(&bytes).ok()).ok().flatten();
         let similar = decoded.filter(|it| encode(it) == bytes).unwrap_or((command.0 ^ 1, command.1.clone()));
         let result = handle.command_with_key(command.0.to_string(), similar).await;
@@ -276,7 +276,10 @@ impl<S: Checkable> Cluster<S> {
                     return Ok(());
                 }
                 Err(error) => {
-                    return Err(BrokenInvariant::new("a watch of recent events goes on", error.to_string()));
+                    return Err(BrokenInvariant::new(
+                        "a watch of recent events continues",
+                        error.to_string(),
+                    ));
                 }
             };
             let history = self.history.borrow();

@@ -107,7 +107,7 @@ struct Part<'de> {
 }
 
 impl<'de> Probe<'de> {
-    /// Goes on to the next part on the path, or stops at its end.
+    /// Advances to the next part on the path, or stops at its end.
     fn enter(
         self,
         id: Option<&'static str>,

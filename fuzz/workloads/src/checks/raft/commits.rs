@@ -12,7 +12,7 @@ impl History {
         let log = &self.disks[node_index(at.node)].written;
         let (first, known) = (before.max(log.snapshot()).next(), self.committed());
         ensure(first <= known.next(), "a snapshot contains committed entries only", || {
-            format!("{} goes on after {first}, {known} is the last that was committed", at.node)
+            format!("{} continues after {first}, {known} is the last that was committed", at.node)
         })?;
         for index in (first.get()..=commit.get()).map(Index::new) {
             let missing = || {

@@ -86,7 +86,7 @@ async fn change(connect: &Endpoint, request: &[&str], changed: NodeId, goal: &st
             // The contact may be the removed node, which has stopped. Ask another node.
             Err(error) => {
                 let unseen =
-                    || format!("the change goes on, and `quorate members` shows how far it is: {error}");
+                    || format!("the change continues, and `quorate members` shows how far it is: {error}");
                 contact = others.pop().ok_or_else(unseen)?;
                 continue;
             }
@@ -108,7 +108,7 @@ async fn change(connect: &Endpoint, request: &[&str], changed: NodeId, goal: &st
         if started.elapsed() > COMPLETION_TIMEOUT {
             return Err(
                 "not all groups have made the change: they have no majority for it, or a new node is still \
-                        copying its data; they go on with it, and `quorate members` shows the progress"
+                        copying its data; they continue, and `quorate members` shows the progress"
                     .into(),
             );
         }
