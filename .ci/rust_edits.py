@@ -181,7 +181,8 @@ def edit_rule(source, offset, change):
         return Edit(start, end, source.slice(start, end) + " && false" if has_names else change)
     # What follows the statement belongs to it if the pattern says so.
     spans_statements = re.search(r"[;,].*\S.*~>", change)
-    return next(replacements(source, start, source.end_of_block(start) if spans_statements else end, change), None)
+    limit = source.end_of_block(start) if spans_statements else end
+    return next(replacements(source, start, limit, change), None)
 
 
 def replacements(source, start, end, change):

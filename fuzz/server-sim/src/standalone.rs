@@ -203,7 +203,7 @@ impl Standalone {
     pub fn submit(&self, group: GroupId, command: Command) {
         let state = &mut *self.0.borrow_mut();
         let request = cluster::Request::Machine(transaction::Request::Command { group, command });
-        state.server.cluster.request(state.now, request).expect("the machine takes it");
+        state.server.cluster.request(state.now, request).expect("the machine accepts it");
         state.set_time(state.now);
     }
 

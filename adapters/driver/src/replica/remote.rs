@@ -170,7 +170,7 @@ impl Remote {
         let was_untried = self.untried.contains(&self.node);
         self.untried.retain(|seed| *seed != self.node);
         if was_untried && self.untried.is_empty() {
-            self.fail_all(&Error::setup(format!("no node takes this client{}", self.causes())));
+            self.fail_all(&Error::setup(format!("no node accepts this client{}", self.causes())));
         }
     }
 

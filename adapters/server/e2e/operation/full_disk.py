@@ -133,7 +133,7 @@ def run(claims, cluster):
             fill(node)
         equal(client.get(f"value:{written[0]}"), VALUE)
         equal(client.delete(f"value:{written.pop(0)}"), 1)
-    with claim("nodes that are killed and restart on full disks lose nothing, and continue when there is space"):
+    with claim("nodes that are killed and restart on full disks lose nothing, and resume with free space"):
         for node in cluster.nodes:
             node.send(signal.SIGKILL)
             node.ended()

@@ -265,8 +265,8 @@ class Transfers:
         return sum(self.acknowledged(process).total() for runs in self.runs.values() for process, _ in runs)
 
     def verify(self, nodes):
-        # The transfers continue. Each one that has committed by now has ended everywhere once those prepared now
-        # have ended.
+        # The transfers continue. Each one that has committed by now has ended everywhere once those prepared
+        # now have ended.
         acknowledged = {
             process: self.acknowledged(process) for node in nodes for process, _ in self.runs[node]
         }

@@ -34,7 +34,8 @@ async fn start_with_paused_disk(limits: Limits) -> (Node<Adder>, MemoryDisk) {
     (node, disk)
 }
 
-/// Polls 13 requests once. The machine takes four of them, the mailbox eight, and one waits for the mailbox.
+/// Polls 13 requests once. The machine accepts four of them, the mailbox eight, and one waits for the
+/// mailbox.
 async fn fill_mailbox(
     node: &Node<Adder>,
 ) -> Vec<Pin<Box<impl Future<Output = Result<Outcome, RequestError<Adder>>>>>> {
@@ -93,6 +94,6 @@ async fn shutdown_continues_after_its_future_is_dropped() {
     }
     disk.set_paused(false);
     assert!(matches!(handle.stopped().await, StopReason::Shutdown));
-    assert_eq!(pending.await.expect("the node has taken it"), Outcome::Added(1));
+    assert_eq!(pending.await.expect("the node has accepted it"), Outcome::Added(1));
     assert_eq!(machine_records(&disk), 1);
 }

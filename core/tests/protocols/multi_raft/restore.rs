@@ -45,7 +45,7 @@ fn invalid_settings_are_rejected() {
     let stranger = Settings { groups: vec![(group(1), group_settings(9))], ..sound() };
     assert!(
         matches!(restore_error(&stranger), Some(RestoreError::InvalidSettings(_))),
-        "what a group does not take, its node does not"
+        "a node rejects what its group rejects"
     );
 }
 

@@ -7,7 +7,7 @@ BEGIN
 END;
 
 -- Begin each transaction that writes with these statements. They fail if a later holder of the lock has written. Then do not
--- continue: the transaction has ended, and the next statement would write without it. The sqlite3 program needs -bail for this.
+-- proceed: the transaction has ended, and the next statement would write without it. The sqlite3 program needs -bail for this.
 --
 --     BEGIN IMMEDIATE;
 --     INSERT INTO fence VALUES ('report', 33) ON CONFLICT DO UPDATE SET token = excluded.token;

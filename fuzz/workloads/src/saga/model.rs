@@ -228,7 +228,7 @@ impl Saga {
         }
     }
 
-    /// Continues to the next action or compensation, or ends.
+    /// Advances to the next action or compensation, or ends.
     fn begin_operation(&mut self, now: EntryMeta) {
         self.attempts = 0;
         self.phase = match self.current() {

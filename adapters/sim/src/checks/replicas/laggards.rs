@@ -28,7 +28,7 @@ impl<S: Checkable> Cluster<S> {
         Ok(())
     }
 
-    /// The application of a node needs several timeouts for the commands of another one. The node takes no
+    /// The application of a node needs several timeouts for the commands of another one. The node accepts no
     /// command that it cannot answer in time, and does not lead.
     pub(super) async fn try_long_backlog(self: &Rc<Self>) -> Check {
         const COMMANDS: u64 = 120;

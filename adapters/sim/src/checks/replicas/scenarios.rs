@@ -245,7 +245,7 @@ impl<S: Checkable> Cluster<S> {
         self.tasks.sleep(self.settings.election_micros / 4).await;
         let has_successor = !was_leader || self.hosts.len() < 3 || self.leader().is_some();
         ensure(has_successor, "a leader hands over when it is shut down", || format!("n{}", at + 1))?;
-        none_in_doubt(&answers, 12, "a shutdown answers the commands that it has taken")
+        none_in_doubt(&answers, 12, "a shutdown answers the commands that it has accepted")
     }
 
     /// The others serve while a node is down or its disk hangs, and it serves soon after its return.
