@@ -98,7 +98,7 @@ def emulate(image):
     command = [
         "qemu-system-arm",
         "-machine",
-        "lm3s6965evb",
+        "mps2-an385",
         "-nographic",
         "-monitor",
         "none",
