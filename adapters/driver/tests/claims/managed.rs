@@ -10,6 +10,7 @@ use quorate::replicated::Settings;
 use quorate::space::Heap;
 use quorate::{ClusterId, NodeId, Replicated};
 use quorate_driver::{MemoryDisk, RequestError, StopReason, Storage};
+use quorate_threads::node::{Builder, Handle, Node};
 
 use super::counter::Counter;
 use super::handshake::{HELLO_BYTES, URGENT, VERSION, head};
@@ -19,7 +20,6 @@ use super::{
     CLUSTER, ONE, THREE, TIMEOUT, TWO, bind, limits_without_timeouts, run_with_timeout, wait_for_outcome,
     wait_until,
 };
-use crate::driver::{Builder, Handle, Node};
 
 pub type Store = Replicated<Counter, Heap<8, 64>>;
 

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use quorate_disk::{Error, Options};
 use quorate_driver::{StartError, StopReason, StorageError};
+use quorate_threads::node::Node;
 
 use super::adder::{Adder, Outcome, Request, Settings};
 use super::{CLUSTER, ONE, TWO, add_one, node, run_with_timeout, settings, wait_until};
-use crate::driver::Node;
 
 pub fn small_options() -> Options {
     Options { segment_bytes: 1 << 16, max_record_bytes: 1 << 12, reserve_bytes: 0, ..Options::default() }

@@ -11,13 +11,13 @@ use quorate_driver::{
     Contents, Limits, MemoryDisk, RequestError, SnapshotReader, SnapshotWriter, StartError, StopReason,
     Storage, StorageError,
 };
+use quorate_threads::node::{Node, PendingOutcome};
 
 use super::adder::{Adder, Busy, Event, Outcome, Request, Settings};
 use super::{
     CLUSTER, ONE, TWO, add_one, bind, block_machine, limits_without_timeouts, machine_records, node,
     run_with_timeout, settings, start_single_node, total, wait_for_outcome, wait_until,
 };
-use crate::driver::{Node, PendingOutcome};
 
 /// A node without peers whose disk is paused after the first sync, which stores its incarnation.
 fn start_with_paused_disk(limits: Limits) -> (Node<Adder>, MemoryDisk) {

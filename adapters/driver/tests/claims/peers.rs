@@ -6,15 +6,16 @@ use std::time::Duration;
 
 use quorate::ClusterId;
 use quorate_driver::{Counters, Limits, MemoryDisk};
+use quorate_threads::node::Node;
 
 use super::adder::{Adder, Message, Outcome, Request};
+use super::cluster::TestCluster;
 use super::handshake::{DATA, HELLO_BYTES, REPLY_BYTES, URGENT, VERSION, head, hello};
 use super::raw_peer::{PerLane, RawPeer, accept, connect, dial, dial_lane, framed, receive};
 use super::{
     CLUSTER, ONE, THREE, TWO, add_one, bind, limits_without_timeouts, node, run_with_timeout, settings,
     total, wait_for_outcome, wait_until,
 };
-use crate::driver::{Node, clusters};
 
 /// Node one, listening, whose peer node two does not run.
 fn start_with_absent_peer(limits: Limits) -> (Node<Adder>, String) {
@@ -321,34 +322,32 @@ fn stalled_peer_blocks_neither_node_nor_shutdown() {
 
 #[test]
 fn restarted_peer_reconnects() {
-    for mut cluster in clusters::<Adder>(2, settings) {
-        assert_eq!(add_one(&cluster.handle(ONE)), 1);
-        for sum in 2..5 {
-            cluster.kill(TWO);
-            let pending = cluster.handle(ONE).submit(Request::Add(1)).expect("the node runs");
-            cluster.restart(TWO);
-            assert_eq!(wait_for_outcome("addition", pending).expect("the node runs"), Outcome::Added(sum));
-        }
-        assert_eq!(total(&cluster.handle(TWO), ONE), 4, "each addition takes effect once");
+    let mut cluster = TestCluster::<Adder>::start(2, settings);
+    assert_eq!(add_one(&cluster.handle(ONE)), 1);
+    for sum in 2..5 {
+        cluster.kill(TWO);
+        let pending = cluster.handle(ONE).submit(Request::Add(1)).expect("the node runs");
+        cluster.restart(TWO);
+        assert_eq!(wait_for_outcome("addition", pending).expect("the node runs"), Outcome::Added(sum));
     }
+    assert_eq!(total(&cluster.handle(TWO), ONE), 4, "each addition takes effect once");
 }
 
 #[test]
 fn cut_at_one_end_drops_both_directions_until_healed() {
-    for cluster in clusters::<Adder>(3, settings) {
-        let [one, two, three] = [ONE, TWO, THREE].map(|id| cluster.handle(id));
-        assert_eq!((add_one(&one), add_one(&two)), (1, 1));
-        one.set_cut(TWO, true);
-        let pending = [&one, &two].map(|handle| {
-            let pending = handle.submit(Request::Add(1)).expect("the node runs");
-            pending.wait_timeout(Duration::from_millis(100)).expect_err("the link is cut")
-        });
-        wait_until("the third node has the addition", || total(&three, ONE) == 2);
-        assert_eq!((total(&two, ONE), total(&one, TWO)), (1, 1));
-        one.set_cut(TWO, false);
-        for pending in pending {
-            assert_eq!(wait_for_outcome("addition", pending).expect("the node runs"), Outcome::Added(2));
-        }
+    let cluster = TestCluster::<Adder>::start(3, settings);
+    let [one, two, three] = [ONE, TWO, THREE].map(|id| cluster.handle(id));
+    assert_eq!((add_one(&one), add_one(&two)), (1, 1));
+    one.set_cut(TWO, true);
+    let pending = [&one, &two].map(|handle| {
+        let pending = handle.submit(Request::Add(1)).expect("the node runs");
+        pending.wait_timeout(Duration::from_millis(100)).expect_err("the link is cut")
+    });
+    wait_until("the third node has the addition", || total(&three, ONE) == 2);
+    assert_eq!((total(&two, ONE), total(&one, TWO)), (1, 1));
+    one.set_cut(TWO, false);
+    for pending in pending {
+        assert_eq!(wait_for_outcome("addition", pending).expect("the node runs"), Outcome::Added(2));
     }
 }
 
@@ -363,21 +362,20 @@ fn messages_to_unreachable_peers_are_counted() {
 
 #[test]
 fn three_nodes_agree_under_load() {
-    for mut cluster in clusters::<Adder>(3, settings) {
-        let handles = cluster.handles();
-        std::thread::scope(|scope| {
-            for handle in &handles {
-                for _ in 0..10 {
-                    scope.spawn(|| (0..100).for_each(|_| _ = add_one(handle)));
-                }
+    let mut cluster = TestCluster::<Adder>::start(3, settings);
+    let handles = cluster.handles();
+    std::thread::scope(|scope| {
+        for handle in &handles {
+            for _ in 0..10 {
+                scope.spawn(|| (0..100).for_each(|_| _ = add_one(handle)));
             }
-        });
-        for id in [ONE, TWO, THREE] {
-            cluster.kill(id);
-            cluster.restart(id);
-            for of in [ONE, TWO, THREE] {
-                assert_eq!(total(&cluster.handle(id), of), 1000, "{of} on {id}");
-            }
+        }
+    });
+    for id in [ONE, TWO, THREE] {
+        cluster.kill(id);
+        cluster.restart(id);
+        for of in [ONE, TWO, THREE] {
+            assert_eq!(total(&cluster.handle(id), of), 1000, "{of} on {id}");
         }
     }
 }

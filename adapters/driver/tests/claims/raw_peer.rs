@@ -7,11 +7,11 @@ use quorate::cluster::{self, Cluster, Settings};
 use quorate::codec::{self, FrameHeader};
 use quorate::{DurableMachine, Input, Instant, Machine, NodeId, Output, StoredState};
 use quorate_driver::{Limits, MemoryDisk};
+use quorate_threads::node::Node;
 
 use super::adder::{Adder, Message, Request};
 use super::handshake::{DATA, HELLO_BYTES, REPLY_BYTES, URGENT, VERSION, head, hello};
 use super::{CLUSTER, ONE, TIMEOUT, TWO, bind, node, run_with_timeout, settings, wait_until};
-use crate::driver::Node;
 
 /// A peer that node one has admitted.
 pub struct RawPeer {

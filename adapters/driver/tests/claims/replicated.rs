@@ -8,10 +8,11 @@ use quorate::replicated::{Outcome, Request, Settings};
 use quorate::space::Heap;
 use quorate::{Index, NodeId, Replicated};
 use quorate_driver::{MemoryDisk, StopReason};
+use quorate_threads::node::{Handle, Node};
 
+use super::cluster::TestCluster;
 use super::counter::{Command, Counter};
 use super::{ONE, THREE, TWO, run_with_timeout, wait_for_outcome, wait_until};
-use crate::driver::{Handle, Node, TestCluster, clusters};
 
 type Store = Replicated<Counter, Heap<3, 1024>>;
 /// Takes snapshots often and sends them in small chunks.
@@ -72,37 +73,35 @@ fn leader(cluster: &TestCluster<Store>) -> NodeId {
 
 #[test]
 fn every_node_serves_commands_and_queries() {
-    for cluster in clusters::<Store>(3, Settings::new) {
-        let mut least = 0;
+    let cluster = TestCluster::<Store>::start(3, Settings::new);
+    let mut least = 0;
+    for handle in cluster.handles() {
+        let sum = count(&handle);
+        assert!(sum > least, "{sum} after {least}");
         for handle in cluster.handles() {
-            let sum = count(&handle);
-            assert!(sum > least, "{sum} after {least}");
-            for handle in cluster.handles() {
-                let seen = read(&handle);
-                assert!(seen >= sum, "{seen} after {sum}");
-                least = seen.max(least);
-            }
+            let seen = read(&handle);
+            assert!(seen >= sum, "{seen} after {sum}");
+            least = seen.max(least);
         }
     }
 }
 
 #[test]
 fn killed_leader_is_replaced_without_data_loss() {
-    for mut cluster in clusters::<Store>(3, Settings::new) {
-        let mut least = 0;
-        for _ in 0..3 {
-            let old = leader(&cluster);
-            least = count(&cluster.handle(old));
-            cluster.kill(old);
-            let sum = count(&cluster.handles()[0]);
-            assert!(sum > least, "{sum} after {least}");
-            least = sum;
-            cluster.restart(old);
-        }
-        for handle in cluster.handles() {
-            let seen = read(&handle);
-            assert!(seen >= least, "{seen} after {least}");
-        }
+    let mut cluster = TestCluster::<Store>::start(3, Settings::new);
+    let mut least = 0;
+    for _ in 0..3 {
+        let old = leader(&cluster);
+        least = count(&cluster.handle(old));
+        cluster.kill(old);
+        let sum = count(&cluster.handles()[0]);
+        assert!(sum > least, "{sum} after {least}");
+        least = sum;
+        cluster.restart(old);
+    }
+    for handle in cluster.handles() {
+        let seen = read(&handle);
+        assert!(seen >= least, "{seen} after {least}");
     }
 }
 
@@ -115,82 +114,76 @@ fn long_timeouts(id: NodeId, ids: &[NodeId]) -> Settings<Heap<3, 1024>> {
 
 #[test]
 fn leader_hands_over_before_it_shuts_down() {
-    for cluster in clusters::<Store>(3, long_timeouts) {
-        let old = leader(&cluster);
-        count(&cluster.handle(old));
-        let term = |id| cluster.handle(id).inspect(Replicated::status).expect("the node runs").term;
-        let before = term(old);
-        cluster.handle(old).shutdown();
-        // The successor has begun its election before the leader stopped.
-        assert!([ONE, TWO, THREE].into_iter().any(|id| id != old && term(id) > before));
-    }
+    let cluster = TestCluster::<Store>::start(3, long_timeouts);
+    let old = leader(&cluster);
+    count(&cluster.handle(old));
+    let term = |id| cluster.handle(id).inspect(Replicated::status).expect("the node runs").term;
+    let before = term(old);
+    cluster.handle(old).shutdown();
+    // The successor has begun its election before the leader stopped.
+    assert!([ONE, TWO, THREE].into_iter().any(|id| id != old && term(id) > before));
 }
 
 #[test]
 fn leader_that_has_handed_over_still_serves() {
-    for cluster in clusters::<Store>(3, long_timeouts) {
-        let old = cluster.handle(leader(&cluster));
-        let before = count(&old);
-        old.hand_over();
-        assert_ne!(old.inspect(Replicated::status).expect("the node runs").role, Role::Leader);
-        assert!(count(&old) > before);
-    }
+    let cluster = TestCluster::<Store>::start(3, long_timeouts);
+    let old = cluster.handle(leader(&cluster));
+    let before = count(&old);
+    old.hand_over();
+    assert_ne!(old.inspect(Replicated::status).expect("the node runs").role, Role::Leader);
+    assert!(count(&old) > before);
 }
 
 #[test]
 fn leader_shuts_down_although_nobody_takes_over() {
-    for mut cluster in clusters::<Store>(3, Settings::new) {
-        let old = leader(&cluster);
-        [ONE, TWO, THREE].into_iter().for_each(|other| cluster.set_cut(old, other, true));
-        let old = cluster.handle(old);
-        assert!(matches!(run_with_timeout("shutdown", move || old.shutdown()), StopReason::Shutdown));
-    }
+    let mut cluster = TestCluster::<Store>::start(3, Settings::new);
+    let old = leader(&cluster);
+    [ONE, TWO, THREE].into_iter().for_each(|other| cluster.set_cut(old, other, true));
+    let old = cluster.handle(old);
+    assert!(matches!(run_with_timeout("shutdown", move || old.shutdown()), StopReason::Shutdown));
 }
 
 #[test]
 fn isolated_leader_is_replaced_and_catches_up() {
-    for mut cluster in clusters::<Store>(3, Settings::new) {
-        let old = leader(&cluster);
-        let before = count(&cluster.handle(old));
-        let others: Vec<_> = [ONE, TWO, THREE].into_iter().filter(|id| *id != old).collect();
-        others.iter().for_each(|other| cluster.set_cut(old, *other, true));
-        let after = count(&cluster.handle(others[0]));
-        assert!(after > before);
-        others.iter().for_each(|other| cluster.set_cut(old, *other, false));
-        assert!(read(&cluster.handle(old)) >= after);
-    }
+    let mut cluster = TestCluster::<Store>::start(3, Settings::new);
+    let old = leader(&cluster);
+    let before = count(&cluster.handle(old));
+    let others: Vec<_> = [ONE, TWO, THREE].into_iter().filter(|id| *id != old).collect();
+    others.iter().for_each(|other| cluster.set_cut(old, *other, true));
+    let after = count(&cluster.handle(others[0]));
+    assert!(after > before);
+    others.iter().for_each(|other| cluster.set_cut(old, *other, false));
+    assert!(read(&cluster.handle(old)) >= after);
 }
 
 #[test]
 fn free_storage_replaces_even_a_short_log_by_a_snapshot() {
-    for cluster in clusters::<Store>(3, Settings::new) {
-        let handle = cluster.handle(ONE);
-        count(&handle);
-        assert_eq!(handle.counters().snapshot_tasks, 0);
-        handle.free_storage();
-        // A leader may already read the snapshot to send it, which counts as well.
-        wait_until("a snapshot is written", || handle.counters().snapshot_tasks > 0);
-    }
+    let cluster = TestCluster::<Store>::start(3, Settings::new);
+    let handle = cluster.handle(ONE);
+    count(&handle);
+    assert_eq!(handle.counters().snapshot_tasks, 0);
+    handle.free_storage();
+    // A leader may already read the snapshot to send it, which counts as well.
+    wait_until("a snapshot is written", || handle.counters().snapshot_tasks > 0);
 }
 
 #[test]
 fn lagging_node_receives_a_snapshot() {
-    for mut cluster in clusters::<SmallStore>(3, Settings::new) {
-        count(&cluster.handle(ONE));
-        cluster.kill(THREE);
-        let large = || Request::Command(Command::Pad("x".repeat(3000)));
-        request_until_known(&cluster.handle(ONE), large);
-        let mut sum = 0;
-        for _ in 0..200 {
-            sum = count(&cluster.handle(ONE));
-        }
-        cluster.restart(THREE);
-        assert!(count(&cluster.handle(THREE)) > sum);
-        let counters = cluster.handle(THREE).counters();
-        assert!(counters.snapshot_tasks > 0, "no snapshot was loaded: {counters:?}");
-        let applied = cluster.handle(THREE).inspect(|store| store.status().applied).expect("the node runs");
-        assert!(applied > Index::new(200));
+    let mut cluster = TestCluster::<SmallStore>::start(3, Settings::new);
+    count(&cluster.handle(ONE));
+    cluster.kill(THREE);
+    let large = || Request::Command(Command::Pad("x".repeat(3000)));
+    request_until_known(&cluster.handle(ONE), large);
+    let mut sum = 0;
+    for _ in 0..200 {
+        sum = count(&cluster.handle(ONE));
     }
+    cluster.restart(THREE);
+    assert!(count(&cluster.handle(THREE)) > sum);
+    let counters = cluster.handle(THREE).counters();
+    assert!(counters.snapshot_tasks > 0, "no snapshot was loaded: {counters:?}");
+    let applied = cluster.handle(THREE).inspect(|store| store.status().applied).expect("the node runs");
+    assert!(applied > Index::new(200));
 }
 
 /// Each command takes a while.
@@ -208,21 +201,20 @@ impl quorate::State for Slow {
 
 #[test]
 fn slow_application_lets_its_node_work_between_two_commands() {
-    for cluster in clusters::<Replicated<Slow, Heap>>(1, Settings::new) {
-        let handle = cluster.handle(ONE);
-        let submit = || handle.submit(Request::Command(())).expect("the node runs");
-        wait_for_outcome("the first command", submit()).expect("the node runs");
-        let pending: Vec<_> = (0..60).map(|_| submit()).collect();
-        // An inspection takes place between two steps, as a heartbeat does.
-        let mut backlogs = std::collections::BTreeSet::new();
-        let status = || handle.inspect(Replicated::status).expect("the node runs");
-        while status().applied < Index::new(63) {
-            let status = status();
-            backlogs.insert(status.commit.get() - status.applied.get());
-        }
-        assert!(backlogs.iter().any(|backlog| *backlog > 0), "it applies all entries in one step");
-        drop(pending);
+    let cluster = TestCluster::<Replicated<Slow, Heap>>::start(1, Settings::new);
+    let handle = cluster.handle(ONE);
+    let submit = || handle.submit(Request::Command(())).expect("the node runs");
+    wait_for_outcome("the first command", submit()).expect("the node runs");
+    let pending: Vec<_> = (0..60).map(|_| submit()).collect();
+    // An inspection takes place between two steps, as a heartbeat does.
+    let mut backlogs = std::collections::BTreeSet::new();
+    let status = || handle.inspect(Replicated::status).expect("the node runs");
+    while status().applied < Index::new(63) {
+        let status = status();
+        backlogs.insert(status.commit.get() - status.applied.get());
     }
+    assert!(backlogs.iter().any(|backlog| *backlog > 0), "it applies all entries in one step");
+    drop(pending);
 }
 
 /// A later release of `Slow`, with commands that it does not know.

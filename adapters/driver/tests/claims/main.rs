@@ -1,20 +1,24 @@
-//! The claims that every driver keeps.
+//! Claims about the driver on real threads, sockets and clocks.
 //!
-//! The test crate of a driver includes this module beside a module `driver`, which has the driver under test
-//! with calls that block.
+//! The logic of a node is the same on each runtime, so most claims run only on `quorate-threads`, whose calls
+//! block. One program holds them all, so that the node is compiled
+//! once for each machine.
 
-#[path = "../common/adder.rs"]
-pub mod adder;
-pub mod counter;
-#[path = "../common/handshake.rs"]
-pub mod handshake;
+mod adder;
+mod addresses;
+mod cluster;
+mod counter;
+mod groups;
+mod handshake;
+mod interop;
 mod lost_data;
-pub mod managed;
+mod managed;
 mod on_disk;
+mod on_tokio;
 mod one_node;
 mod peers;
 mod raw_peer;
-pub mod replicated;
+mod replicated;
 
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
@@ -23,53 +27,52 @@ use adder::{Adder, Request, Settings};
 use quorate::cluster::StoredRecord;
 use quorate::{ClusterId, NodeId};
 use quorate_driver::{Driven, Limits, MemoryDisk, RequestResult};
+use quorate_threads::node::{Builder, Handle, Node, PendingOutcome};
 
-use crate::driver::{Builder, Handle, Node, PendingOutcome};
-
-pub const CLUSTER: ClusterId = ClusterId::new(7);
-pub const ONE: NodeId = NodeId::new(1);
-pub const TWO: NodeId = NodeId::new(2);
-pub const THREE: NodeId = NodeId::new(3);
+const CLUSTER: ClusterId = ClusterId::new(7);
+const ONE: NodeId = NodeId::new(1);
+const TWO: NodeId = NodeId::new(2);
+const THREE: NodeId = NodeId::new(3);
 
 /// Time limit of each wait: long enough for a busy computer.
-pub const TIMEOUT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The default limits, with timeouts that a busy computer does not reach.
-pub fn limits_without_timeouts() -> Limits {
+fn limits_without_timeouts() -> Limits {
     Limits { handshake_timeout: TIMEOUT, shutdown_timeout: TIMEOUT, ..Limits::default() }
 }
 
 /// A node whose adder waits for all `peers`.
-pub fn node(id: NodeId, peers: &[NodeId]) -> Builder<Adder> {
+fn node(id: NodeId, peers: &[NodeId]) -> Builder<Adder> {
     Node::builder(CLUSTER, id, settings(id, peers)).limits(limits_without_timeouts())
 }
 
 /// A running node without peers.
-pub fn start_single_node(disk: &MemoryDisk) -> Node<Adder> {
+fn start_single_node(disk: &MemoryDisk) -> Node<Adder> {
     node(ONE, &[]).start(disk.open()).expect("the node starts")
 }
 
-pub fn settings(id: NodeId, peers: &[NodeId]) -> Settings {
+fn settings(id: NodeId, peers: &[NodeId]) -> Settings {
     let peers = peers.iter().copied().filter(|peer| *peer != id).collect();
     Settings { id, peers, window: 1024, snapshot_after: 0 }
 }
 
 /// The number of durable records of the machine, without those that the node writes about itself.
-pub fn machine_records(disk: &MemoryDisk) -> usize {
+fn machine_records(disk: &MemoryDisk) -> usize {
     let is_of_machine =
         |record: &&Vec<u8>| matches!(StoredRecord::decode(record), Ok(StoredRecord::Machine(_)));
     disk.contents().records.iter().filter(is_of_machine).count()
 }
 
 /// A listener on a free port, and its address.
-pub fn bind() -> (TcpListener, String) {
+fn bind() -> (TcpListener, String) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let address = listener.local_addr().expect("the socket is bound").to_string();
     (listener, address)
 }
 
 /// Adds one and returns the sum.
-pub fn add_one(handle: &Handle<Adder>) -> u64 {
+fn add_one(handle: &Handle<Adder>) -> u64 {
     let pending = handle.submit(Request::Add(1)).expect("the node runs");
     match wait_for_outcome("addition", pending).expect("the node runs") {
         adder::Outcome::Added(sum) => sum,
@@ -78,17 +81,17 @@ pub fn add_one(handle: &Handle<Adder>) -> u64 {
 }
 
 /// The sum of node `of`, as the node of `handle` knows it.
-pub fn total(handle: &Handle<Adder>, of: NodeId) -> u64 {
+fn total(handle: &Handle<Adder>, of: NodeId) -> u64 {
     handle.inspect(move |adder| adder.total(of)).expect("the node runs")
 }
 
 /// Waits for an outcome, and fails after [`TIMEOUT`].
-pub fn wait_for_outcome<M: Driven>(name: &str, pending: PendingOutcome<M>) -> RequestResult<M> {
+fn wait_for_outcome<M: Driven>(name: &str, pending: PendingOutcome<M>) -> RequestResult<M> {
     pending.wait_timeout(TIMEOUT).unwrap_or_else(|_| panic!("{name}: no outcome after {TIMEOUT:?}"))
 }
 
 /// Runs `work` on a thread of its own, and fails after [`TIMEOUT`].
-pub fn run_with_timeout<T: Send + 'static>(name: &str, work: impl FnOnce() -> T + Send + 'static) -> T {
+fn run_with_timeout<T: Send + 'static>(name: &str, work: impl FnOnce() -> T + Send + 'static) -> T {
     let (sender, result) = std::sync::mpsc::channel();
     let thread = std::thread::spawn(move || drop(sender.send(work())));
     match result.recv_timeout(TIMEOUT) {
@@ -99,7 +102,7 @@ pub fn run_with_timeout<T: Send + 'static>(name: &str, work: impl FnOnce() -> T 
 }
 
 /// Waits until `condition` holds, and fails after [`TIMEOUT`].
-pub fn wait_until(name: &str, mut condition: impl FnMut() -> bool) {
+fn wait_until(name: &str, mut condition: impl FnMut() -> bool) {
     let start = Instant::now();
     while !condition() {
         assert!(start.elapsed() < TIMEOUT, "not after {TIMEOUT:?}: {name}");
@@ -108,7 +111,7 @@ pub fn wait_until(name: &str, mut condition: impl FnMut() -> bool) {
 }
 
 /// Blocks the thread of the machine until the sender is dropped. The returned thread ends then.
-pub fn block_machine(handle: &Handle<Adder>) -> (std::sync::mpsc::Sender<()>, std::thread::JoinHandle<()>) {
+fn block_machine(handle: &Handle<Adder>) -> (std::sync::mpsc::Sender<()>, std::thread::JoinHandle<()>) {
     let (release, released) = std::sync::mpsc::channel::<()>();
     let (begin, began) = std::sync::mpsc::channel();
     let handle = handle.clone();

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use quorate_tokio::MemoryDisk;
 
-use crate::shared::adder::{Event, Request};
-use crate::shared::{ONE, TWO, bind, node};
+use super::adder::{Event, Request};
+use super::{ONE, TWO, bind, node};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 

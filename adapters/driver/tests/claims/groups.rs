@@ -13,8 +13,8 @@ use quorate_disk::Options;
 use quorate_threads::MemoryDisk;
 use quorate_threads::node::{Builder, Handle, Node, PendingOutcome};
 
-use crate::shared::counter::{Command, Counter};
-use crate::shared::{CLUSTER, ONE, run_with_timeout, wait_for_outcome, wait_until};
+use super::counter::{Command, Counter};
+use super::{CLUSTER, ONE, run_with_timeout, wait_for_outcome, wait_until};
 
 /// Takes snapshots often.
 type Store = MultiRaft<Replicated<Counter, Heap<1, 64, 256>>>;

@@ -1,11 +1,11 @@
-//! Benchmark of the driver with a machine that does little work itself.
-//! `cargo run --release -p quorate-tokio --example throughput [DIRECTORY]`
+//! Benchmark of the driver on tokio, with a machine that does little work itself.
+//! `cargo run --release -p quorate-driver --example throughput [DIRECTORY]`
 //!
 //! With a directory, each node stores and syncs its records there. Otherwise storage is in memory. Each
 //! client has one request in flight.
 
 #[allow(dead_code, unreachable_pub, missing_docs, reason = "shared with the tests")]
-#[path = "../../driver/tests/common/adder.rs"]
+#[path = "../tests/claims/adder.rs"]
 mod adder;
 
 use std::net::TcpListener;

@@ -13,7 +13,7 @@ use quorate_tokio::MemoryDisk;
 use quorate_tokio::node::Node;
 use tokio::net::TcpListener;
 
-use crate::shared::{CLUSTER, ONE};
+use crate::{CLUSTER, ONE};
 
 static APPLIED: AtomicUsize = AtomicUsize::new(0);
 static PEER: OnceLock<TcpStream> = OnceLock::new();

@@ -8,8 +8,8 @@ use quorate_tokio::MemoryDisk;
 use quorate_tokio::node::{Builder, Limits, Node, RequestError, StopReason};
 use tokio::time::timeout;
 
-use crate::shared::adder::{Adder, Outcome, Request};
-use crate::shared::{CLUSTER, ONE, TIMEOUT, limits_without_timeouts, machine_records, settings};
+use crate::adder::{Adder, Outcome, Request};
+use crate::{CLUSTER, ONE, TIMEOUT, limits_without_timeouts, machine_records, settings};
 
 fn builder() -> Builder<Adder> {
     Node::builder(CLUSTER, ONE, settings(ONE, &[]))

@@ -1,23 +1,13 @@
-//! The driver under test.
+//! A cluster on threads.
 
 use std::net::TcpListener;
 use std::time::Duration;
 
 use quorate::NodeId;
 use quorate_threads::MemoryDisk;
-use quorate_threads::node::{Driven, Limits};
+use quorate_threads::node::{Driven, Handle, Limits, Node};
 
-use crate::shared::{CLUSTER, bind, run_with_timeout};
-
-pub use quorate_threads::node::{Builder, Handle, Node, PendingOutcome};
-
-/// A cluster of `count` nodes.
-pub fn clusters<M: Driven>(
-    count: u64,
-    settings: fn(NodeId, &[NodeId]) -> M::Settings,
-) -> impl Iterator<Item = TestCluster<M>> {
-    std::iter::once_with(move || TestCluster::start(count, settings))
-}
+use super::{CLUSTER, bind, run_with_timeout};
 
 /// Nodes in this process, on disks in memory.
 pub struct TestCluster<M: Driven> {
@@ -35,7 +25,7 @@ struct TestNode<M: Driven> {
 }
 
 impl<M: Driven> TestCluster<M> {
-    fn start(count: u64, settings: fn(NodeId, &[NodeId]) -> M::Settings) -> Self {
+    pub fn start(count: u64, settings: fn(NodeId, &[NodeId]) -> M::Settings) -> Self {
         let ids: Vec<_> = (1..=count).map(NodeId::new).collect();
         let nodes = ids.iter().map(|id| {
             let (listener, address) = bind();

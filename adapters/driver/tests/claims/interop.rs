@@ -5,10 +5,10 @@ use std::net::TcpListener;
 use quorate::NodeId;
 use quorate_threads::MemoryDisk;
 
-use crate::shared::adder::{Adder, Outcome, Request};
-use crate::shared::managed::{self, Host, Store, wait_for_members};
-use crate::shared::replicated::count;
-use crate::shared::{CLUSTER, ONE, THREE, TWO, add_one, bind, node, settings, total};
+use super::adder::{Adder, Outcome, Request};
+use super::managed::{self, Host, Store, wait_for_members};
+use super::replicated::count;
+use super::{CLUSTER, ONE, THREE, TWO, add_one, bind, node, settings, total};
 
 const ALL: [NodeId; 3] = [ONE, TWO, THREE];
 
