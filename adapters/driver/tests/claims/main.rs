@@ -1,11 +1,10 @@
 //! Claims about the driver on real threads, sockets and clocks.
 //!
 //! The logic of a node is the same on each runtime, so most claims run only on `quorate-threads`, whose calls
-//! block. One program holds them all, so that the node is compiled
+//! block. Those in [`sockets`] run on both runtimes. One program holds them all, so that the node is compiled
 //! once for each machine.
 
 mod adder;
-mod addresses;
 mod cluster;
 mod counter;
 mod groups;
@@ -19,6 +18,8 @@ mod one_node;
 mod peers;
 mod raw_peer;
 mod replicated;
+mod runtime;
+mod sockets;
 
 use std::net::TcpListener;
 use std::time::{Duration, Instant};

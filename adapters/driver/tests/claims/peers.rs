@@ -1,52 +1,35 @@
-//! Claims about peers: handshakes, malformed input and reconnects.
+//! Claims about peers: handshakes, malformed input and restarts.
 
-use std::io::{ErrorKind, Read, Write};
-use std::net::TcpStream;
+use std::io::{Read, Write};
 use std::time::Duration;
 
 use quorate::ClusterId;
 use quorate_driver::{Counters, Limits, MemoryDisk};
-use quorate_threads::node::Node;
 
 use super::adder::{Adder, Message, Outcome, Request};
 use super::cluster::TestCluster;
 use super::handshake::{DATA, HELLO_BYTES, REPLY_BYTES, URGENT, VERSION, head, hello};
-use super::raw_peer::{PerLane, RawPeer, accept, connect, dial, dial_lane, framed, receive};
+use super::raw_peer::{
+    RawPeer, accept, assert_closed, connect, dial, dial_lane, framed, receive, start_with_absent_peer,
+    wait_until_added,
+};
+use super::runtime::Runtime;
 use super::{
     CLUSTER, ONE, THREE, TWO, add_one, bind, limits_without_timeouts, node, run_with_timeout, settings,
     total, wait_for_outcome, wait_until,
 };
 
-/// Node one, listening, whose peer node two does not run.
-fn start_with_absent_peer(limits: Limits) -> (Node<Adder>, String) {
-    let (listener, address) = bind();
-    let addresses = [(TWO, "127.0.0.1:1".to_string())];
-    let builder = node(ONE, &[]).peers(addresses).listener(listener).limits(limits);
-    (builder.start(MemoryDisk::default().open()).expect("the node starts"), address)
-}
-
-fn assert_closed(stream: &mut TcpStream) {
-    match stream.read(&mut [0]) {
-        Ok(0) => {}
-        Ok(_) => panic!("the node sent a byte"),
-        Err(error) => assert!(error.kind() != ErrorKind::WouldBlock, "the connection is open"),
-    }
-}
-
-fn wait_until_added(node: &Node<Adder>, sum: u64) {
-    wait_until("the additions are handled", || total(node.handle(), TWO) == sum);
-}
-
 /// Sends bytes over a new connection, waits until the node closes it, and returns the counters.
 fn counters_after_close(bytes: &[u8]) -> Counters {
-    let (node, address) = start_with_absent_peer(Limits { frame_bytes: 1000, ..limits_without_timeouts() });
+    let (node, address) =
+        start_with_absent_peer(Runtime::Threads, Limits { frame_bytes: 1000, ..limits_without_timeouts() });
     let mut stream = dial(&address);
     stream.write_all(bytes).expect("the connection is open");
     assert_closed(&mut stream);
     // The node still runs and accepts the peer again.
     dial(&address);
-    assert_eq!(add_one(node.handle()), 1);
-    node.handle().counters()
+    assert_eq!(node.add_one(), Outcome::Added(1));
+    node.counters()
 }
 
 #[test]
@@ -74,57 +57,19 @@ fn frame_with_wrong_sender_closes_the_connection() {
 
 #[test]
 fn frames_before_garbage_are_handled() {
-    let (node, peer) = RawPeer::start(&[], limits_without_timeouts());
+    let (node, peer) = RawPeer::start(Runtime::Threads, &[], limits_without_timeouts());
     let mut stream = dial(&peer.address);
     let garbage = vec![9, 0, 0, 0, 1, 2, 3, 4, 5, 6, 7, 8, 9];
     stream
         .write_all(&[peer.addition(1), peer.addition(2), garbage].concat())
         .expect("the connection is open");
     assert_closed(&mut stream);
-    assert_eq!(total(node.handle(), TWO), 2);
-}
-
-#[test]
-fn incomplete_frame_waits_for_more_bytes() {
-    let (node, peer) = RawPeer::start(&[], limits_without_timeouts());
-    let mut stream = dial(&peer.address);
-    for byte in peer.addition(1) {
-        stream.write_all(&[byte]).expect("the connection is open");
-    }
-    wait_until_added(&node, 1);
-}
-
-#[test]
-fn frame_longer_than_the_read_buffer_is_reassembled() {
-    let (node, peer) = RawPeer::start(&[], limits_without_timeouts());
-    let mut stream = dial(&peer.address);
-    // Malformed content is counted only after the checksum of the whole frame matched.
-    stream.write_all(&framed(TWO, &vec![9; 1_000_000])).expect("the connection is open");
-    assert_closed(&mut stream);
-    assert_eq!(node.handle().counters().malformed_content, 1);
-    // One read returns many short frames and the first part of another.
-    let mut stream = dial(&peer.address);
-    stream
-        .write_all(&(1..=5000).flat_map(|at| peer.addition(at)).collect::<Vec<_>>())
-        .expect("the connection is open");
-    wait_until_added(&node, 5000);
-}
-
-#[test]
-fn incomplete_frame_is_dropped_at_disconnect() {
-    let (node, peer) = RawPeer::start(&[], limits_without_timeouts());
-    let mut stream = dial(&peer.address);
-    let frame = peer.addition(1);
-    stream.write_all(&frame[..frame.len() - 1]).expect("the connection is open");
-    drop(stream);
-    let mut stream = dial(&peer.address);
-    stream.write_all(&frame).expect("the connection is open");
-    wait_until_added(&node, 1);
+    assert_eq!(node.peer_total(), 2);
 }
 
 #[test]
 fn new_connection_replaces_the_old_one() {
-    let (node, peer) = RawPeer::start(&[], limits_without_timeouts());
+    let (node, peer) = RawPeer::start(Runtime::Threads, &[], limits_without_timeouts());
     let mut old = dial(&peer.address);
     let mut new = dial(&peer.address);
     assert_closed(&mut old);
@@ -134,7 +79,7 @@ fn new_connection_replaces_the_old_one() {
 
 #[test]
 fn urgent_frame_overtakes_an_incomplete_one() {
-    let (node, peer) = RawPeer::start(&[], limits_without_timeouts());
+    let (node, peer) = RawPeer::start(Runtime::Threads, &[], limits_without_timeouts());
     let (mut data, mut urgent) = (dial(&peer.address), dial_lane(&peer.address, URGENT));
     let frame = peer.addition(2);
     data.write_all(&frame[..10]).expect("the connection is open");
@@ -146,7 +91,7 @@ fn urgent_frame_overtakes_an_incomplete_one() {
 
 #[test]
 fn invalid_hello_gets_a_verdict_and_is_rejected() {
-    let (node, address) = start_with_absent_peer(limits_without_timeouts());
+    let (node, address) = start_with_absent_peer(Runtime::Threads, limits_without_timeouts());
     // With the counts of refusals for the protocol, the cluster and the node.
     let wrong = [
         (head(99, CLUSTER, TWO, ONE), 1, (1, 0, 0)),
@@ -162,69 +107,34 @@ fn invalid_hello_gets_a_verdict_and_is_rejected() {
         stream.read_to_end(&mut reply).expect("the node replies and closes");
         assert_eq!((reply.len(), reply[32]), (REPLY_BYTES, verdict));
         wait_until("the refusal is counted", || {
-            let counters = node.handle().counters();
+            let counters = node.counters();
             (counters.refused_protocol, counters.refused_cluster, counters.refused_node) == refusals
         });
     }
-    assert_eq!(node.handle().counters().connections, 0);
+    assert_eq!(node.counters().connections, 0);
 }
 
 #[test]
 fn other_protocols_get_no_reply() {
-    let (node, address) = start_with_absent_peer(limits_without_timeouts());
+    let (node, address) = start_with_absent_peer(Runtime::Threads, limits_without_timeouts());
     let mut stream = connect(&address);
     stream.write_all(b"GET / HTTP/1.1\r\nHost: example.org\r\n\r\n").expect("the connection is open");
     let mut reply = Vec::new();
     // Closing with unread bytes may reset the connection.
     let _ = stream.read_to_end(&mut reply);
     assert!(reply.is_empty());
-    wait_until("the refusal is counted", || node.handle().counters().refused_protocol == 1);
+    wait_until("the refusal is counted", || node.counters().refused_protocol == 1);
 }
 
 #[test]
 fn peer_displaces_the_oldest_silent_connection() {
-    let (node, address) = start_with_absent_peer(Limits { handshakes: 2, ..limits_without_timeouts() });
+    let (node, address) =
+        start_with_absent_peer(Runtime::Threads, Limits { handshakes: 2, ..limits_without_timeouts() });
     let (mut silent, mut dripping) = (connect(&address), connect(&address));
     dripping.write_all(b"quo").expect("the connection is open");
     let _peer = dial(&address);
     assert_closed(&mut silent);
-    assert_eq!(node.handle().counters().refused_busy, 1);
-}
-
-#[test]
-fn peer_connects_behind_more_strangers_than_there_are_places() {
-    let (node, address) = start_with_absent_peer(limits_without_timeouts());
-    let places = Limits::default().handshakes;
-    let _strangers: Vec<_> = (0..2 * places).map(|_| connect(&address)).collect();
-    assert!(is_accepted(&address));
-    assert_eq!(node.handle().counters().refused_busy, places as u64 + 1);
-}
-
-/// Returns `true` if the node replies to a hello.
-fn is_accepted(address: &str) -> bool {
-    let mut stream = connect(address);
-    // Fails if the node has closed the connection.
-    let _ = stream.write_all(&hello(CLUSTER, TWO, ONE, DATA));
-    stream.read_exact(&mut [0; REPLY_BYTES]).is_ok()
-}
-
-#[test]
-fn silent_connection_times_out() {
-    let limits =
-        Limits { handshakes: 2, handshake_timeout: Duration::from_millis(500), ..limits_without_timeouts() };
-    let (_node, address) = start_with_absent_peer(limits);
-    let (mut silent, mut slow) = (connect(&address), connect(&address));
-    // Single bytes do not extend the timeout: the connection is closed before a whole hello was sent.
-    slow.set_nonblocking(true).expect("the socket is open");
-    let is_closed = (1..32).any(|_| {
-        std::thread::sleep(Duration::from_millis(300));
-        // Fails if the node has closed the connection.
-        let _ = slow.write_all(b"q");
-        !matches!(slow.read(&mut [0]), Err(error) if error.kind() == ErrorKind::WouldBlock)
-    });
-    assert!(is_closed, "the slow connection is still open");
-    assert_closed(&mut silent);
-    wait_until("another connection is accepted", || is_accepted(&address));
+    assert_eq!(node.counters().refused_busy, 1);
 }
 
 #[test]
@@ -252,22 +162,6 @@ fn dialer_rejects_a_wrong_peer() {
     }
 }
 
-#[test]
-fn both_connections_are_redialled_after_one_is_closed() {
-    let (listener, address) = bind();
-    let limits = Limits { max_backoff: Duration::from_millis(50), ..limits_without_timeouts() };
-    let node = node(ONE, &[]).peers([(TWO, address)]).limits(limits);
-    let node = node.start(MemoryDisk::default().open()).expect("the node starts");
-    for (round, closes_urgent) in (1..).zip([false, true, false]) {
-        let PerLane { data, urgent } = accept(&listener);
-        wait_until("both are connected", || node.handle().counters().connections == 2 * round);
-        let (closed, mut other) = if closes_urgent { (urgent, data) } else { (data, urgent) };
-        drop(closed);
-        // Greetings may precede the end.
-        run_with_timeout("the other connection ends", move || _ = other.read_to_end(&mut Vec::new()));
-    }
-}
-
 #[cfg(target_os = "linux")]
 #[test]
 fn node_leaves_the_former_host_of_a_peer_that_answers_at_its_address() {
@@ -284,40 +178,13 @@ fn node_leaves_the_former_host_of_a_peer_that_answers_at_its_address() {
 
 #[test]
 fn urgent_messages_have_their_own_connection() {
-    let (node, mut peer) = RawPeer::start(&[TWO], limits_without_timeouts());
+    let (node, mut peer) = RawPeer::start(Runtime::Threads, &[TWO], limits_without_timeouts());
     // The node repeats its addition, since nobody acknowledges it.
-    let _pending = node.handle().submit(Request::Add(1)).expect("the node runs");
+    let _pending = node.submit();
     assert!(matches!(receive(&mut peer.incoming.data), Message::Add { .. }));
     let mut stream = dial(&peer.address);
     stream.write_all(&peer.addition(1)).expect("the connection is open");
     assert!(matches!(receive(&mut peer.incoming.urgent), Message::Acknowledge { sequence: 1 }));
-}
-
-#[test]
-fn stalled_peer_blocks_neither_node_nor_shutdown() {
-    // So long that the system keeps the stalled connection.
-    let tcp_user_timeout = Duration::from_secs(60);
-    let limits = Limits { outgoing_bytes: 1 << 16, tcp_user_timeout, ..limits_without_timeouts() };
-    let (node, peer) = RawPeer::start(&[], limits);
-    // The node acknowledges each addition. The acknowledgements fill all buffers towards the stalled peer.
-    let mut stream = dial(&peer.address);
-    let mut stalled_rounds = 0;
-    for first in (0..2_000_000).step_by(10_000) {
-        let before = node.handle().counters();
-        let additions: Vec<_> = (first + 1..=first + 10_000).flat_map(|at| peer.addition(at)).collect();
-        stream.write_all(&additions).expect("the connection is open");
-        wait_until_added(&node, first + 10_000);
-        let after = node.handle().counters();
-        let is_stalled = after.bytes_out == before.bytes_out && after.dropped_full > before.dropped_full;
-        stalled_rounds = if is_stalled { stalled_rounds + 1 } else { 0 };
-        if stalled_rounds == 3 {
-            assert_eq!(after.dropped_unreachable, 0);
-            assert_eq!(add_one(node.handle()), 1);
-            run_with_timeout("shutdown", || node.shutdown());
-            return;
-        }
-    }
-    panic!("no message was ever dropped: {:?}", node.handle().counters());
 }
 
 #[test]
@@ -349,15 +216,6 @@ fn cut_at_one_end_drops_both_directions_until_healed() {
     for pending in pending {
         assert_eq!(wait_for_outcome("addition", pending).expect("the node runs"), Outcome::Added(2));
     }
-}
-
-#[test]
-fn messages_to_unreachable_peers_are_counted() {
-    let builder = node(ONE, &[ONE, TWO]).peers([(TWO, "127.0.0.1:1".to_string())]);
-    let node = builder.start(MemoryDisk::default().open()).expect("the node starts");
-    let pending = node.handle().submit(Request::Add(1)).expect("the node runs");
-    wait_until("a dropped message is counted", || node.handle().counters().dropped_unreachable > 0);
-    assert!(pending.wait_timeout(Duration::from_millis(20)).is_err());
 }
 
 #[test]

@@ -1,17 +1,20 @@
 //! Node two as a test plays it, on sockets of its own.
 
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream};
 
 use quorate::cluster::{self, Cluster, Settings};
 use quorate::codec::{self, FrameHeader};
 use quorate::{DurableMachine, Input, Instant, Machine, NodeId, Output, StoredState};
-use quorate_driver::{Limits, MemoryDisk};
-use quorate_threads::node::Node;
+use quorate_driver::Limits;
 
 use super::adder::{Adder, Message, Request};
 use super::handshake::{DATA, HELLO_BYTES, REPLY_BYTES, URGENT, VERSION, head, hello};
-use super::{CLUSTER, ONE, TIMEOUT, TWO, bind, node, run_with_timeout, settings, wait_until};
+use super::runtime::{AdderNode, Runtime, Setup};
+use super::{CLUSTER, ONE, TIMEOUT, TWO, bind, run_with_timeout, settings, wait_until};
+
+/// An address at which nobody listens.
+pub const ABSENT: &str = "127.0.0.1:1";
 
 /// A peer that node one has admitted.
 pub struct RawPeer {
@@ -25,10 +28,10 @@ pub struct RawPeer {
 impl RawPeer {
     /// Starts node one, whose adder waits for `awaited`, and exchanges greetings with it until it admits this
     /// peer.
-    pub fn start(awaited: &[NodeId], limits: Limits) -> (Node<Adder>, Self) {
-        let ((listener, address), (own_listener, own_address)) = (bind(), bind());
-        let builder = node(ONE, awaited).peers([(TWO, own_address)]).listener(listener).limits(limits);
-        let node = builder.start(MemoryDisk::default().open()).expect("the node starts");
+    pub fn start(runtime: Runtime, awaited: &[NodeId], limits: Limits) -> (AdderNode, Self) {
+        let (listener, address) = bind();
+        let (own_listener, peer_address) = bind();
+        let node = Setup { awaited: awaited.to_vec(), peer_address, listener, limits }.start(runtime);
         let (mut incoming, mut outgoing) = (accept(&own_listener), dial_lane(&address, URGENT));
 
         let settings = Settings::fixed(CLUSTER, TWO, [(ONE, address.clone())].into(), settings(TWO, &[ONE]));
@@ -45,7 +48,7 @@ impl RawPeer {
         }
         own.request(now, cluster::Request::Machine(Request::Add(1))).expect("the window has capacity");
         let session = carry_out(&mut own, &mut outgoing).expect("the addition is sent");
-        wait_until("the peer is admitted", || node.handle().status().admitted == [TWO]);
+        wait_until("the peer is admitted", || node.handle.status().admitted == [TWO]);
         (node, Self { address, incoming, session })
     }
 
@@ -75,6 +78,25 @@ fn carry_out(machine: &mut Cluster<Adder>, stream: &mut TcpStream) -> Option<u64
         }
     }
     last_session
+}
+
+/// Node one and its address. Node two does not run.
+pub fn start_with_absent_peer(runtime: Runtime, limits: Limits) -> (AdderNode, String) {
+    let (listener, address) = bind();
+    let setup = Setup { awaited: Vec::new(), peer_address: ABSENT.into(), listener, limits };
+    (setup.start(runtime), address)
+}
+
+pub fn assert_closed(stream: &mut TcpStream) {
+    match stream.read(&mut [0]) {
+        Ok(0) => {}
+        Ok(_) => panic!("the node sent a byte"),
+        Err(error) => assert!(error.kind() != ErrorKind::WouldBlock, "the connection is open"),
+    }
+}
+
+pub fn wait_until_added(node: &AdderNode, sum: u64) {
+    wait_until("the additions are handled", || node.peer_total() == sum);
 }
 
 pub fn connect(address: &str) -> TcpStream {
