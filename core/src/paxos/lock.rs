@@ -3,7 +3,7 @@
 //! The lock can be stored in any register whose [changes](Change) a majority chooses, so it needs no lock
 //! server. There is no common clock. A waiting client takes the lock over after it has seen the same
 //! [`Lease`] for the whole duration of that lease, by its own clock ([`Observer`]). There is no wait queue
-//! either: clients retry after random delays.
+//! either: clients retry after random delays. [`Holder`] is the logic of a client.
 //!
 //! ```text
 //!           Acquire: token + 1              Renew: new nonce
@@ -34,6 +34,10 @@
 //! assert_eq!((lock.token, lock.lease), (2, Some(bob)));
 //! ```
 
+mod holder;
+
+pub use holder::{Grant, Holder};
+
 use super::Change;
 use crate::Instant;
 use core::time::Duration;
@@ -58,7 +62,7 @@ impl MaxSize for Lock {
 pub struct Lease {
     /// Number of the client.
     pub holder: u64,
-    /// A new random number for each acquisition and renewal. Observers recognise a live holder by its change.
+    /// Changes with each acquisition and renewal. Observers recognise a live holder by that change.
     pub nonce: u64,
     /// Duration of the lease.
     pub ttl_millis: u32,
@@ -94,14 +98,9 @@ pub enum LockChange {
         /// The lease that replaces the current one.
         lease: Lease,
     },
-    /// Frees the lock. Fails if another client has taken the lock over.
-    Release {
-        /// The token of the holder.
-        token: u64,
-    },
     /// Frees the lock if this client holds it. This change never fails. It also undoes an `Acquire` whose
     /// outcome is unknown, and for which the client therefore has no token.
-    Withdraw {
+    Release {
         /// The number of the client.
         holder: u64,
     },
@@ -128,13 +127,10 @@ impl Change for LockChange {
                 let is_holder = lock.token == token && lock.lease.is_some();
                 is_holder.then_some(Lock { token, lease: Some(lease) })
             }
-            Self::Release { token } => {
+            Self::Release { holder } => {
                 // Rule paxos.lock.release: Only the latest holder releases the lock.
-                let is_holder = lock.token == token;
-                is_holder.then_some(Lock { token, lease: None })
-            }
-            Self::Withdraw { holder } => {
-                Some(Lock { lease: lock.lease.filter(|lease| lease.holder != holder), ..*lock })
+                let is_holder = lock.lease.is_some_and(|lease| lease.holder == holder);
+                Some(if is_holder { Lock { lease: None, ..*lock } } else { *lock })
             }
         }
     }
@@ -172,11 +168,9 @@ mod tests {
 
     /// A client whose clock runs up to 1.5 % too fast or too slow.
     struct Client {
-        holder: u64,
         clock_ppm: u64,
         observer: Observer,
-        /// The token that the client holds, and the time at which its lease expires.
-        held: Option<(u64, Instant)>,
+        holder: Holder,
     }
 
     impl Client {
@@ -185,26 +179,26 @@ mod tests {
         }
 
         fn believes_to_hold(&self, now: u64) -> bool {
-            self.held.is_some_and(|(_, end)| self.clock(now) < end)
+            self.holder.grant(self.clock(now)).is_some()
         }
 
-        /// Sends a random request. Some time passes before it takes effect, and again before the answer.
+        /// Sends the next request. Some time passes before it takes effect, and again before the answer.
         fn act(&mut self, lock: &mut Lock, now: &mut u64, rng: &mut Rng) {
             let sent = self.clock(*now);
-            let lease = Lease { holder: self.holder, nonce: rng.next(), ttl_millis: TTL_MILLIS };
-            let change = match self.held {
-                Some((token, _)) if rng.below(8) == 0 => LockChange::Release { token },
-                Some((token, _)) => LockChange::Renew { token, lease },
-                None => LockChange::Acquire { lease, expired: self.observer.expired(sent, lock) },
+            let change = match self.holder.grant(sent) {
+                Some(_) if rng.below(8) == 0 => self.holder.release(sent),
+                Some(_) => self.holder.renew(sent),
+                None => {
+                    self.holder = Holder::new(rng.next(), TTL_MILLIS);
+                    self.holder.acquire(sent, lock, &mut self.observer)
+                }
             };
+            let Some(change) = change else { return };
 
             *now += rng.below(20_000);
-            let changed = change.apply(lock);
+            *lock = change.apply(lock).unwrap_or(*lock);
             *now += rng.below(20_000);
-
-            *lock = changed.unwrap_or(*lock);
-            let is_held = changed.is_some_and(|lock| lock.lease.is_some());
-            self.held = is_held.then(|| (lock.token, lease.expires_at(sent)));
+            self.holder.on_answer(self.clock(*now), lock);
         }
     }
 
@@ -215,9 +209,9 @@ mod tests {
             let mut rng = Rng::new(seed);
             let mut lock = Lock::default();
             let mut now = 1;
-            let mut clients = [1, 2, 3].map(|holder| {
+            let mut clients = [1, 2, 3].map(|id| {
                 let clock_ppm = 985_000 + rng.below(30_001);
-                Client { holder, clock_ppm, observer: Observer::default(), held: None }
+                Client { clock_ppm, observer: Observer::default(), holder: Holder::new(id, TTL_MILLIS) }
             });
 
             for _ in 0..300 {
@@ -246,7 +240,7 @@ mod tests {
         for change in [
             LockChange::Acquire { lease: lease(1), expired: None },
             LockChange::Renew { token: 1, lease: lease(2) },
-            LockChange::Release { token: 1 },
+            LockChange::Release { holder: 1 },
         ] {
             lock = change.apply(&lock).expect("the client is the holder");
             assert_eq!(change.apply(&lock), Some(lock));
@@ -261,15 +255,11 @@ mod tests {
         assert_eq!(acquire(2, None).apply(&first), None);
 
         let second = acquire(2, first.lease).apply(&first).expect("the lease has expired");
-        for change in [LockChange::Renew { token: 1, lease: lease(1) }, LockChange::Release { token: 1 }] {
-            assert_eq!(change.apply(&second), None, "{change:?}");
-        }
+        assert_eq!(LockChange::Renew { token: 1, lease: lease(1) }.apply(&second), None);
+        assert_eq!(LockChange::Release { holder: 1 }.apply(&second), Some(second));
 
-        let released = LockChange::Release { token: 2 }.apply(&second).expect("it is the holder");
-        assert_eq!(
-            [1, 2].map(|holder| LockChange::Withdraw { holder }.apply(&second)),
-            [second, released].map(Some)
-        );
+        let released = Lock { token: 2, lease: None };
+        assert_eq!(LockChange::Release { holder: 2 }.apply(&second), Some(released));
         assert_eq!(LockChange::Renew { token: 2, lease: lease(2) }.apply(&released), None);
     }
 }

@@ -3,7 +3,7 @@
 use super::{Edit, Register, RegisterValue, WithLock};
 use crate::turns::{Turn, Turns};
 use crate::{now, on_clock};
-use core::cell::Cell;
+use core::cell::RefCell;
 use core::future::poll_fn;
 use core::task::Poll;
 use core::time::Duration;
@@ -11,9 +11,8 @@ use embassy_futures::select::select;
 use embassy_sync::blocking_mutex::CriticalSectionMutex;
 use embassy_sync::waitqueue::AtomicWaker;
 use embassy_time::Timer;
-use quorate::Instant;
 use quorate::lock_service::{Token, Ttl};
-use quorate::paxos::lock::{Lease, LockChange, Observer};
+use quorate::paxos::lock::{Grant, Holder, Lock, LockChange, Observer};
 use quorate::paxos::register::Outcome;
 
 /// The shortest pause before a request is retried.
@@ -46,18 +45,26 @@ pub struct RegisterLock<'r, T: RegisterValue, const NODES: usize> {
 
 /// State shared between the task that runs a lock and the task that has its turn.
 struct Shared {
-    state: CriticalSectionMutex<Cell<State>>,
+    state: CriticalSectionMutex<RefCell<State>>,
     /// Wakes the task that runs the lock.
     runner: AtomicWaker,
     /// Wakes the task that has its turn.
     owner: AtomicWaker,
 }
 
+struct State {
+    demand: Demand,
+    /// The holder of the latest attempt to acquire the lock.
+    holder: Holder,
+}
+
+/// The stage of the task that has its turn.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum State {
+enum Demand {
     Idle,
     Wanted,
-    Granted { token: u64, expires_at: Instant },
+    /// The grant of the holder belongs to this turn. No later turn gets the same grant, and its token.
+    Granted,
 }
 
 impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
@@ -69,7 +76,10 @@ impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
     pub const fn new(register: &'r Register<T, NODES, WithLock>, ttl: Duration) -> Self {
         assert!(Ttl::new(ttl).is_some(), "a lease lasts between a millisecond and a day");
 
-        let state = CriticalSectionMutex::new(Cell::new(State::Idle));
+        let state = CriticalSectionMutex::new(RefCell::new(State {
+            demand: Demand::Idle,
+            holder: Holder::new(0, 0),
+        }));
         let shared = Shared { state, runner: AtomicWaker::new(), owner: AtomicWaker::new() };
         Self { register, ttl_millis: ttl.as_millis() as u32, turns: Turns::new(), shared }
     }
@@ -82,12 +92,10 @@ impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
         let shared = &self.shared;
         let mut guard = RegisterGuard { _turn: self.turns.take().await, token: Token::new(0), shared };
         loop {
-            shared.set_if(State::Wanted, |_| true);
-            let state = shared.until(&shared.owner, |state| state != State::Wanted).await;
-            if let State::Granted { token, .. } = state
-                && guard.is_held()
-            {
-                guard.token = Token::new(token);
+            shared.update(|state| state.demand = Demand::Wanted);
+            shared.until(&shared.owner, |state| state.demand != Demand::Wanted).await;
+            if let Some(grant) = shared.grant() {
+                guard.token = Token::new(grant.token);
                 return guard;
             }
         }
@@ -99,112 +107,106 @@ impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
         let pause = PAUSE_MILLIS.max(self.ttl_millis / 128);
 
         loop {
-            self.shared.until(&self.shared.runner, |state| state == State::Wanted).await;
+            self.shared.until(&self.shared.runner, |state| state.demand == Demand::Wanted).await;
 
             let asked = embassy_time::Instant::now();
-            // Unlike an attempt to acquire, a read writes nothing, and does not delay the holder.
-            let millis = match self.register.mailbox.call(None).await {
-                // The lock is free, or its lease has expired.
-                Some(Outcome::Current((_, lock))) if observer.expired(now(), &lock) == lock.lease => {
-                    let read_millis = (asked.elapsed().as_millis() as u32).min(self.ttl_millis / 32);
-                    self.serve(lock.lease).await;
-                    // Another waiter needs a pause and some round trips to acquire the lock first.
-                    2 * pause + 8 * read_millis
-                }
-                _ => pause + self.random() as u32 % (pause / 2),
+            let acquisition = match self.register.mailbox.call(None).await {
+                Some(Outcome::Current((_, lock))) => self.start_attempt(&lock, &mut observer),
+                _ => None,
+            };
+
+            let millis = if let Some(acquisition) = acquisition {
+                let read_millis = (asked.elapsed().as_millis() as u32).min(self.ttl_millis / 32);
+                self.serve(acquisition).await;
+                // Another waiter needs a pause and some round trips to acquire the lock first.
+                2 * pause + 8 * read_millis
+            } else {
+                pause + self.register.mailbox.unique().unwrap_or_default() as u32 % (pause / 2)
             };
             Timer::after_millis(millis.into()).await;
         }
     }
 
+    /// Makes a new holder, and returns its change. Returns `None` if the lock is held, or if the board has
+    /// stopped.
+    fn start_attempt(&self, lock: &Lock, observer: &mut Observer) -> Option<LockChange> {
+        let id = self.register.mailbox.unique()?;
+        self.shared.update(|state| {
+            state.holder = Holder::new(id, self.ttl_millis);
+            state.holder.acquire(now(), lock, observer)
+        })
+    }
+
     /// Tries to acquire the lock, renews it while a guard holds it, and releases it.
-    async fn serve(&self, expired: Option<Lease>) {
-        let lease = Lease { holder: self.random(), nonce: 0, ttl_millis: self.ttl_millis };
-        // A lease counts from before its request, because other boards may see the lease from then on.
-        let expires_at = lease.expires_at(now());
-
-        match self.register.mailbox.call(Some(Edit::Lock(LockChange::Acquire { lease, expired }))).await {
-            Some(Outcome::Applied((_, lock))) => {
-                self.shared
-                    .set_if(State::Granted { token: lock.token, expires_at }, |state| state == State::Wanted);
-                self.renew(lock.token, lease).await;
-            }
-            // The lock may have been acquired, so withdraw the lease.
-            Some(Outcome::Unknown) => {}
-            Some(Outcome::Current(_) | Outcome::TimedOut | Outcome::Refused(_)) | None => return,
-        }
-
-        // If this fails, the lease expires.
-        self.register.mailbox.call(Some(Edit::Lock(LockChange::Withdraw { holder: lease.holder }))).await;
-    }
-
-    /// Renews a lease whenever a third of its remaining time has passed, until its guard is lost or dropped.
-    async fn renew(&self, token: u64, mut lease: Lease) {
+    async fn serve(&self, acquisition: LockChange) {
         let shared = &self.shared;
-        while let Some(expires_at) = shared.held_until() {
-            let millis = expires_at.as_micros().saturating_sub(now().as_micros()) / 3_000;
-            let dropped = shared.until(&shared.runner, |state| state.held_until().is_none());
-            if select(dropped, Timer::after_millis(millis.max(PAUSE_MILLIS.into()))).await.is_first() {
-                return;
+        self.change(acquisition).await;
+        shared.update(|state| {
+            if state.demand == Demand::Wanted && state.holder.grant(now()).is_some() {
+                state.demand = Demand::Granted;
+            }
+        });
+
+        while let Some(grant) = shared.grant() {
+            let renew_at = grant.renew_at.max(now().after(Duration::from_millis(PAUSE_MILLIS.into())));
+            let ended = shared.until(&shared.runner, |state| state.grant().is_none());
+            if select(ended, Timer::at(on_clock(Some(renew_at)))).await.is_first() {
+                break;
             }
 
-            // A waiter that sees the same lease for its whole duration takes the lock over.
-            // Rule embassy.lease.nonce: Each renewal changes the lease, so that waiters restart their timers.
-            lease.nonce += 1;
-            let renewed = State::Granted { token, expires_at: lease.expires_at(now()) };
-            let renewal = LockChange::Renew { token, lease };
-            let next = match self.register.mailbox.call(Some(Edit::Lock(renewal))).await {
-                Some(Outcome::Applied(_)) => renewed,
-                Some(Outcome::Current(_)) => State::Idle,
-                Some(Outcome::TimedOut | Outcome::Unknown | Outcome::Refused(_)) | None => continue,
-            };
+            let Some(renewal) = shared.update(|state| state.holder.renew(now())) else { break };
+            self.change(renewal).await;
+        }
 
-            // Rule embassy.lease.lost: No renewal revives a lease that a guard may have seen expire.
-            shared.set_if(next, |state| state.held_until().is_some());
+        while let Some(release) = shared.update(|state| state.holder.release(now())) {
+            let is_answered = self.change(release).await;
+            if !is_answered {
+                Timer::after_millis(PAUSE_MILLIS.into()).await;
+            }
         }
     }
 
-    fn random(&self) -> u64 {
-        // A board that does not run acquires nothing.
-        self.register.mailbox.unique().unwrap_or_default()
+    /// Sends a change, and passes the answer to the holder. Returns false if there is no answer.
+    async fn change(&self, change: LockChange) -> bool {
+        match self.register.mailbox.call(Some(Edit::Lock(change))).await {
+            Some(Outcome::Applied((_, lock)) | Outcome::Current((_, lock))) => {
+                self.shared.update(|state| state.holder.on_answer(now(), &lock));
+                true
+            }
+            Some(Outcome::TimedOut | Outcome::Unknown | Outcome::Refused(_)) | None => false,
+        }
     }
 }
 
 impl State {
-    /// The expiry of the lease, unless the lease has expired already.
-    fn held_until(self) -> Option<Instant> {
-        if let Self::Granted { expires_at, .. } = self
-            && now() < expires_at
-        {
-            Some(expires_at)
-        } else {
-            None
-        }
+    /// The grant of the present turn. The clock is read here, inside the critical section, so that no renewal
+    /// happens between reading the state and reading the time.
+    fn grant(&self) -> Option<Grant> {
+        self.holder.grant(now()).filter(|_| self.demand == Demand::Granted)
     }
 }
 
 impl Shared {
-    /// The expiry of the lease, if the lock is held. The clock is read inside the critical section, so that
-    /// no renewal happens between reading the state and reading the time.
-    fn held_until(&self) -> Option<Instant> {
-        self.state.lock(|state| state.get().held_until())
+    fn grant(&self) -> Option<Grant> {
+        self.state.lock(|state| state.borrow().grant())
     }
 
-    /// Changes the state if the current one satisfies `is_allowed`, and wakes both tasks.
-    fn set_if(&self, next: State, is_allowed: fn(State) -> bool) {
-        self.state.lock(|cell| cell.update(|state| if is_allowed(state) { next } else { state }));
+    /// Changes the state, and wakes both tasks.
+    fn update<R>(&self, update: impl FnOnce(&mut State) -> R) -> R {
+        let result = self.state.lock(|state| update(&mut state.borrow_mut()));
         self.runner.wake();
         self.owner.wake();
+        result
     }
 
-    /// Waits until the state satisfies `is_awaited`, and returns that state.
-    async fn until(&self, waker: &AtomicWaker, is_awaited: fn(State) -> bool) -> State {
+    /// Waits until the state satisfies `is_awaited`.
+    async fn until(&self, waker: &AtomicWaker, is_awaited: fn(&State) -> bool) {
         poll_fn(|context| {
             waker.register(context.waker());
-            self.state
-                .lock(|state| if is_awaited(state.get()) { Poll::Ready(state.get()) } else { Poll::Pending })
+            let is_ready = self.state.lock(|state| is_awaited(&state.borrow()));
+            if is_ready { Poll::Ready(()) } else { Poll::Pending }
         })
-        .await
+        .await;
     }
 }
 
@@ -228,20 +230,20 @@ impl RegisterGuard<'_> {
     /// result is false, it stays false.
     #[must_use]
     pub fn is_held(&self) -> bool {
-        self.shared.held_until().is_some()
+        self.shared.grant().is_some()
     }
 
     /// Waits until [`is_held`](Self::is_held) is false: no majority has renewed the lease in time.
     pub async fn lost(&self) {
-        while let expires_at @ Some(_) = self.shared.held_until() {
-            let taken_over = self.shared.until(&self.shared.owner, |state| state == State::Idle);
-            select(Timer::at(on_clock(expires_at)), taken_over).await;
+        while let Some(grant) = self.shared.grant() {
+            let taken_over = self.shared.until(&self.shared.owner, |state| state.grant().is_none());
+            select(Timer::at(on_clock(Some(grant.expires_at))), taken_over).await;
         }
     }
 }
 
 impl Drop for RegisterGuard<'_> {
     fn drop(&mut self) {
-        self.shared.set_if(State::Idle, |_| true);
+        self.shared.update(|state| state.demand = Demand::Idle);
     }
 }

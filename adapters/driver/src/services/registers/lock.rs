@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_channel::oneshot;
 use futures_util::future::{BoxFuture, FutureExt, Shared};
-use quorate::paxos::lock::{Lease, LockChange, Observer};
+use quorate::paxos::lock::{Grant, Holder, Lock, LockChange, Observer};
 use quorate::{Instant, Rng};
 
 use super::{Edit, Port, RegisterValue, Registers, Service};
@@ -75,10 +75,10 @@ impl<V: RegisterValue, R: Runtime> Registers<V, R> {
 
         let node = &self.node.port;
         let locks = Arc::clone(&self.locks);
-        let lease = Lease { holder: id, nonce: 0, ttl_millis };
+        let holder = Arc::new(Monitor::new(Holder::new(id, ttl_millis)));
         let (grant, granted) = oneshot::channel();
-        let holder = Holder { node: Arc::clone(node), locks, register, lease, rng: Rng::new(id) };
-        node.handle.tasks().spawn(holder.run(grant).boxed());
+        let task = LockTask { node: Arc::clone(node), locks, register, id, holder, rng: Rng::new(id) };
+        node.handle.tasks().spawn(task.run(grant).boxed());
 
         let Ok(guard) = granted.await else { return Err(node.stop_error().await) };
         guard
@@ -89,11 +89,10 @@ impl<V: RegisterValue, R: Runtime> Registers<V, R> {
 #[must_use = "dropping the guard releases the lock"]
 pub struct RegisterGuard {
     token: u64,
-    /// The time at which the lease expires.
-    expires_at: Arc<Monitor<Instant>>,
+    holder: Arc<Monitor<Holder>>,
     clock: Arc<dyn Tasks>,
     result: Shared<oneshot::Receiver<Result<(), Error>>>,
-    /// Dropping it makes the holder release the lock.
+    /// Dropping it makes the task release the lock.
     _keep: oneshot::Sender<()>,
 }
 
@@ -107,7 +106,10 @@ impl RegisterGuard {
     /// The time for which no other guard gets the lock, even if it is not renewed again.
     #[must_use]
     pub fn remaining(&self) -> Duration {
-        self.expires_at.read(|expires_at| expires_at.since(self.clock.now()))
+        self.holder.read(|holder| {
+            let now = self.clock.now();
+            holder.grant(now).map_or(Duration::ZERO, |grant| grant.expires_at.since(now))
+        })
     }
 
     /// Waits until the lease has expired or the node has stopped, and returns the reason.
@@ -132,35 +134,34 @@ impl RegisterGuard {
     }
 }
 
-struct Holder<V: RegisterValue> {
+/// Sends the changes of one [`Holder`], on behalf of one caller.
+struct LockTask<V: RegisterValue> {
     node: Arc<Port<Service<V>>>,
     locks: Arc<Monitor<Locks>>,
     register: u16,
-    lease: Lease,
+    /// The number of the holder.
+    id: u64,
+    holder: Arc<Monitor<Holder>>,
     rng: Rng,
 }
 
-impl<V: RegisterValue> Holder<V> {
-    /// Serves a caller, and then tries for one `ttl` to release a lock that may be left.
+impl<V: RegisterValue> LockTask<V> {
+    /// Serves the caller, and then releases a lock that may be left.
     async fn run(mut self, grant: oneshot::Sender<Result<RegisterGuard, Error>>) {
         self.serve(grant).await;
 
-        let tasks = self.node.handle.tasks();
-        let holder = self.lease.holder;
-        let end = self.lease.expires_at(tasks.now());
-        while self.locks.read(|locks| locks.claims.contains(&holder)) {
-            let withdrawn = self.change(LockChange::Withdraw { holder }).await;
-            if withdrawn.is_ok() || tasks.now() >= end {
-                break;
+        while let Some(release) = self.with_holder(Holder::release) {
+            let answer = self.change(release).await;
+            if answer.is_err() {
+                self.node.handle.tasks().sleep(Duration::from_micros(POLL_MICROS)).await;
             }
-            tasks.sleep(Duration::from_micros(POLL_MICROS)).await;
         }
-        self.locks.update(|locks| locks.claims.remove(&holder));
+        self.locks.update(|locks| locks.claims.remove(&self.id));
     }
 
     async fn serve(&mut self, grant: oneshot::Sender<Result<RegisterGuard, Error>>) {
-        let (token, expires_at) = match self.acquire(|| grant.is_canceled()).await {
-            Ok((token, expires_at)) => (token, Arc::new(Monitor::new(expires_at))),
+        let token = match self.acquire(|| grant.is_canceled()).await {
+            Ok(token) => token,
             Err(error) => {
                 let _ = grant.send(Err(error));
                 return;
@@ -169,96 +170,87 @@ impl<V: RegisterValue> Holder<V> {
 
         let (_keep, dropped) = oneshot::channel();
         let (report, result) = oneshot::channel();
+        let holder = Arc::clone(&self.holder);
         let clock = Arc::clone(&self.node.handle.0);
-        let guard =
-            RegisterGuard { token, expires_at: expires_at.clone(), clock, result: result.shared(), _keep };
-        // If the caller has left, this drops the guard, and `hold` releases the lock at once.
+        let guard = RegisterGuard { token, holder, clock, result: result.shared(), _keep };
+        // If the caller has left, this drops the guard, and the lock is released at once.
         drop(grant.send(Ok(guard)));
 
-        let result = self.hold(token, &expires_at, dropped).await;
+        let renewed = self.renew_until(dropped).await;
+        // This ends the grant, so a guard that learns of its loss has no time remaining.
+        let release = self.with_holder(Holder::release);
+        let result = match (renewed, release) {
+            (Some(()), Some(release)) => self.release(token, release).await,
+            (None, _) | (_, None) => Err(Error::lock_lost("no majority has renewed its lease in time")),
+        };
         let _ = report.send(result);
     }
 
-    /// Returns the token, and the end of the lease.
-    async fn acquire(&mut self, is_cancelled: impl Fn() -> bool) -> Result<(u64, Instant), Error> {
+    /// Returns the token.
+    async fn acquire(&mut self, is_cancelled: impl Fn() -> bool) -> Result<u64, Error> {
         while !is_cancelled() {
-            // Unlike an attempt to acquire, a read does not delay the renewals of the holder.
             let (_, lock) = self.node.read(self.register).await?;
-            let now = self.node.handle.now();
-            let (lease, expires_at) = self.next_lease();
-            let expired = self
-                .locks
-                .update(|locks| locks.observers.entry(self.register).or_default().expired(now, &lock));
+            let acquisition = self.locks.update(|locks| {
+                let observer = locks.observers.entry(self.register).or_default();
+                self.with_holder(|holder, now| holder.acquire(now, &lock, observer))
+            });
 
-            if lock.lease == expired
-                && let Some(token) = self.change(LockChange::Acquire { lease, expired }).await?
-            {
-                if self.node.handle.now() >= expires_at {
-                    return Err(Error::lock_lost(
-                        "its lease expired before it was granted: choose a longer `ttl`",
-                    ));
+            if let Some(acquisition) = acquisition {
+                self.change(acquisition).await?;
+                if let Some(grant) = self.grant() {
+                    return Ok(grant.token);
                 }
-                return Ok((token, expires_at));
+                if self.holder.read(Holder::has_claim) {
+                    let reason = "its lease expired before it was granted: choose a longer `ttl`";
+                    return Err(Error::lock_lost(reason));
+                }
             }
             self.node.handle.tasks().sleep(Duration::from_micros(self.rng.below(POLL_MICROS))).await;
         }
         Err(Error::lock_lost("its caller has given up"))
     }
 
-    /// Renews the lease whenever a third of its remaining time has passed, and releases the lock when the
-    /// guard is dropped.
-    async fn hold(
-        &mut self,
-        token: u64,
-        expires_at: &Monitor<Instant>,
-        mut dropped: oneshot::Receiver<()>,
-    ) -> Result<(), Error> {
-        let node = Arc::clone(&self.node);
-        let tasks = node.handle.tasks();
-        let end = || expires_at.read(|end| *end);
+    /// Renews the lease until the guard is dropped. Returns `None` if the lock is lost before that.
+    async fn renew_until(&self, mut dropped: oneshot::Receiver<()>) -> Option<()> {
+        let tasks = self.node.handle.tasks();
 
         // Bounded by the life of the guard.
         loop {
-            let renew_at = tasks.now().after(end().since(tasks.now()) / 3);
-            if tasks.until(renew_at, &mut dropped).await.is_some() {
-                break;
+            let grant = self.grant()?;
+            if tasks.until(grant.renew_at, &mut dropped).await.is_some() {
+                return Some(());
             }
 
-            let (lease, next_end) = self.next_lease();
-            let renewed = tasks.until(end(), self.change(LockChange::Renew { token, lease })).await;
-            match renewed.filter(|_| tasks.now() < end()) {
-                Some(Ok(Some(_))) => expires_at.update(|end| *end = next_end),
-                // The renewal has failed, but the guard relies on the rest of its lease. So keep the lock,
-                // and try again.
-                Some(Err(_)) => {}
-                Some(Ok(None)) | None => {
-                    expires_at.update(|end| *end = Instant::default());
-                    return Err(Error::lock_lost("no majority has renewed its lease in time"));
-                }
-            }
+            // If the renewal fails, the guard still relies on the rest of its lease. So the loop continues.
+            let renewal = self.with_holder(Holder::renew)?;
+            let _ = tasks.until(grant.expires_at, self.change(renewal)).await?;
         }
-
-        let released = self.change(LockChange::Release { token }).await?;
-        released.map(drop).ok_or_else(|| Error::lock_lost("another guard has taken it over"))
     }
 
-    /// The lease for a request that is sent after this call, and its end.
-    fn next_lease(&mut self) -> (Lease, Instant) {
-        // Rule services.lock.nonce: Each renewal changes the lease, so that waiters begin to count again.
-        self.lease.nonce = self.rng.next();
-        (self.lease, self.lease.expires_at(self.node.handle.now()))
+    async fn release(&self, token: u64, release: LockChange) -> Result<(), Error> {
+        let lock = self.change(release).await?;
+        if lock.token == token { Ok(()) } else { Err(Error::lock_lost("another guard has taken it over")) }
     }
 
-    /// Returns the token if the lock has allowed the change.
-    async fn change(&self, change: LockChange) -> Result<Option<u64>, Error> {
-        self.locks.update(|locks| locks.claims.insert(self.lease.holder));
-        let result = self.node.run(self.register, Some(Edit::Lock(change))).await?;
+    /// Sends a change, and passes the answer to the holder.
+    async fn change(&self, change: LockChange) -> Result<Lock, Error> {
+        self.locks.update(|locks| locks.claims.insert(self.id));
+        let (Ok((_, lock)) | Err((_, lock))) = self.node.run(self.register, Some(Edit::Lock(change))).await?;
 
-        let (Ok((_, lock)) | Err((_, lock))) = result;
-        if lock.lease.is_none_or(|lease| lease.holder != self.lease.holder) {
-            self.locks.update(|locks| locks.claims.remove(&self.lease.holder));
+        self.with_holder(|holder, now| holder.on_answer(now, &lock));
+        if !self.holder.read(Holder::has_claim) {
+            self.locks.update(|locks| locks.claims.remove(&self.id));
         }
-        Ok(result.is_ok().then_some(lock.token))
+        Ok(lock)
+    }
+
+    fn grant(&self) -> Option<Grant> {
+        self.with_holder(|holder, now| holder.grant(now))
+    }
+
+    /// Calls the holder with the time. The guard shares the holder, so the clock is read under its mutex.
+    fn with_holder<T>(&self, call: impl FnOnce(&mut Holder, Instant) -> T) -> T {
+        self.holder.update(|holder| call(holder, self.node.handle.now()))
     }
 }
 

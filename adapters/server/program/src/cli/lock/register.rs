@@ -126,15 +126,12 @@ impl Register {
         reader.chosen().copied()
     }
 
-    /// Changes the lock, and returns its new state. If `change` returns `None`, the error is the unchanged
-    /// state.
+    /// Changes the lock, and returns its state after that. If `change` returns `None`, the lock stays as it
+    /// is.
     ///
     /// Returns when a majority has accepted. If the caller drops the future earlier, the change may still
     /// take effect. `change` must be idempotent, because a retry may see the result of an earlier attempt.
-    pub(super) async fn change(
-        &mut self,
-        mut change: impl FnMut(&Lock) -> Option<Lock>,
-    ) -> Result<Lock, Lock> {
+    pub(super) async fn change(&mut self, change: impl Fn(&Lock) -> Option<Lock>) -> Lock {
         let reserved = self.chosen.take().map(|(ballot, lock)| Proposer::reserved(ballot, self.quorum, lock));
         let mut proposer = reserved.unwrap_or_else(|| self.next_proposer());
         let mut longest_pause = FIRST_BACKOFF_MILLIS;
@@ -168,7 +165,7 @@ impl Register {
                 .await;
                 if proposer.has_quorum() {
                     self.chosen = Some((proposer.ballot(), lock));
-                    return changed.ok_or(lock);
+                    return lock;
                 }
             }
 

@@ -4,7 +4,7 @@ use super::register::Register;
 use super::{LockClient, RunError};
 use crate::cli::endpoint::Endpoint;
 use quorate::paxos::Change;
-use quorate::paxos::lock::{Lease, Lock, LockChange, Observer};
+use quorate::paxos::lock::{Grant, Holder, Lock, LockChange, Observer};
 use quorate::{Instant, Rng};
 use quorate_server_client::clock;
 use std::time::Duration;
@@ -20,15 +20,10 @@ const STORE_TIMEOUT_RANGE: (Duration, Duration) = (Duration::from_millis(200), D
 pub(super) struct RegisterLock {
     register: Register,
     observer: Observer,
+    holder: Holder,
     rng: Rng,
-    /// Random number of this client.
-    holder: u64,
-    ttl: Duration,
-    /// The fencing token and the expiry time of the lease, while this client holds the lock.
-    token: u64,
-    expires_at: Duration,
-    /// True if the register may contain a lease of this client.
-    has_proposed: bool,
+    /// Time limit for a change: twice that of a store, so that one attempt can wait for a store that hangs.
+    time_to_agree: Duration,
 }
 
 impl RegisterLock {
@@ -43,32 +38,17 @@ impl RegisterLock {
         seed: u64,
     ) -> Result<Self, String> {
         let mut rng = Rng::new(seed);
-        let holder = rng.next();
+        let holder = Holder::new(rng.next(), u32::try_from(ttl.as_millis()).unwrap_or(u32::MAX));
         let register_rng = Rng::new(rng.next());
         let register = Register::open(stores, lock, store_timeout(ttl), register_rng).await?;
 
         Ok(Self {
             register,
             observer: Observer::default(),
-            rng,
             holder,
-            ttl,
-            token: 0,
-            expires_at: Duration::ZERO,
-            has_proposed: false,
+            rng,
+            time_to_agree: 2 * store_timeout(ttl),
         })
-    }
-
-    /// Time limit for a change: twice that of a store, so that one attempt can wait for a store that hangs.
-    fn time_to_agree(&self) -> Duration {
-        2 * store_timeout(self.ttl)
-    }
-
-    /// A new lease, and the time at which it expires for this client.
-    fn new_lease(&mut self) -> (Lease, Duration) {
-        let ttl_millis = u32::try_from(self.ttl.as_millis()).unwrap_or(u32::MAX);
-        let lease = Lease { holder: self.holder, nonce: self.rng.next(), ttl_millis };
-        (lease, Duration::from_micros(lease.expires_at(now()).as_micros()))
     }
 
     /// Acquires the lock if it is free or its lease has expired.
@@ -76,45 +56,57 @@ impl RegisterLock {
     /// # Errors
     /// The reason why the lock was not acquired.
     async fn try_acquire(&mut self) -> Result<u64, String> {
-        let (lease, expires_at) = self.new_lease();
-        let time_to_agree = self.time_to_agree();
-        let Self { register, observer, holder, .. } = self;
-        let mut acquire = |lock: &Lock| {
-            // This client does not hold the lock yet, so a lease of its own stems from an abandoned attempt.
-            // Rule stores.abandoned: A client does not wait for its own abandoned lease to expire.
-            let abandoned = lock.lease.filter(|lease| lease.holder == *holder);
-            let expired = observer.expired(now(), lock).or(abandoned);
-            LockChange::Acquire { lease, expired }.apply(lock)
-        };
-
-        // Read first, so that a waiting client makes no proposals while the lock is held.
-        let held = register.read().await.filter(|lock| acquire(lock).is_none());
-        let held = match held {
-            Some(lock) => lock,
-            None => {
-                self.has_proposed = true;
-                match timeout(time_to_agree, register.change(acquire)).await {
-                    // Another client may already have taken over a lease that has expired.
-                    // Rule stores.late: A lease that expires before the stores have agreed does not count.
-                    Ok(Ok(_)) if expires_at <= clock::now() => {
-                        return Err("its lease expired before the stores had agreed".to_owned());
-                    }
-                    Ok(Ok(lock)) => {
-                        self.token = lock.token;
-                        self.expires_at = expires_at;
-                        return Ok(lock.token);
-                    }
-                    Ok(Err(lock)) => lock,
-                    Err(_) => {
-                        return Err(format!("the stores did not agree in time ({})", register.errors()));
-                    }
-                }
+        let mut lock = self.read().await?;
+        if let Some(acquisition) = self.holder.acquire(now(), &lock, &mut self.observer) {
+            lock = timeout(self.time_to_agree, self.change(acquisition))
+                .await
+                .map_err(|_| self.no_agreement())?;
+            if let Some(grant) = self.holder.grant(now()) {
+                return Ok(grant.token);
             }
-        };
+            if self.holder.has_claim() {
+                return Err("its lease expired before the stores had agreed".to_owned());
+            }
+        }
 
-        let ttl = Duration::from_millis(held.lease.map_or(0, |lease| lease.ttl_millis).into());
+        let ttl = Duration::from_millis(lock.lease.map_or(0, |lease| lease.ttl_millis).into());
         let ttl = humantime::format_duration(ttl);
         Err(format!("another client holds it, or died less than {ttl} ago"))
+    }
+
+    /// Renews the lease once.
+    ///
+    /// # Errors
+    /// No majority has answered, and only `margin` of the lease is left.
+    async fn renew(&mut self, grant: Grant, margin: Duration) -> Result<(), String> {
+        let Some(renewal) = self.holder.renew(now()) else { return Ok(()) };
+        tokio::select! {
+            _ = self.change(renewal) => Ok(()),
+            () = clock::sleep_until(on_clock(grant.expires_at).saturating_sub(margin)) => {
+                Err(format!("the stores did not renew its lease in time ({})", self.register.errors()))
+            }
+        }
+    }
+
+    /// Reads the lock. If the stores differ, this first completes the change that a client has left
+    /// unfinished.
+    async fn read(&mut self) -> Result<Lock, String> {
+        if let Some(lock) = self.register.read().await {
+            return Ok(lock);
+        }
+        let unchanged = timeout(self.time_to_agree, self.register.change(|_| None)).await;
+        unchanged.map_err(|_| self.no_agreement())
+    }
+
+    /// Sends a change until a majority answers, and passes the answer to the holder.
+    async fn change(&mut self, change: LockChange) -> Lock {
+        let lock = self.register.change(|lock| change.apply(lock)).await;
+        self.holder.on_answer(now(), &lock);
+        lock
+    }
+
+    fn no_agreement(&self) -> String {
+        format!("the stores did not agree in time ({})", self.register.errors())
     }
 }
 
@@ -132,45 +124,27 @@ impl LockClient for RegisterLock {
     }
 
     fn lease_end(&self) -> Duration {
-        self.expires_at
+        self.holder.grant(now()).map_or(Duration::ZERO, |grant| on_clock(grant.expires_at))
     }
 
     async fn keep(&mut self, margin: Duration, report: impl Fn(Duration)) -> String {
-        loop {
-            report(self.expires_at);
-            clock::sleep_until(self.expires_at.saturating_sub(self.ttl * 2 / 3)).await;
-
-            let (lease, expires_at) = self.new_lease();
-            let token = self.token;
-            let renewal = |lock: &Lock| LockChange::Renew { token, lease }.apply(lock);
-            let renewed = tokio::select! {
-                renewed = self.register.change(renewal) => renewed,
-                () = clock::sleep_until(self.expires_at.saturating_sub(margin)) => {
-                    return format!("the stores did not renew its lease in time ({})", self.register.errors());
-                }
-            };
-
-            match renewed {
-                Ok(_) => self.expires_at = expires_at,
-                Err(_) => {
-                    report(Duration::ZERO);
-                    return "its lease has expired".to_owned();
-                }
+        while let Some(grant) = self.holder.grant(now()) {
+            report(on_clock(grant.expires_at));
+            clock::sleep_until(on_clock(grant.renew_at)).await;
+            if let Err(reason) = self.renew(grant, margin).await {
+                return reason;
             }
         }
+
+        report(Duration::ZERO);
+        "its lease has expired".to_owned()
     }
 
     async fn release(mut self) {
-        if !self.has_proposed {
-            return;
-        }
+        let Some(release) = self.holder.release(now()) else { return };
 
-        let holder = self.holder;
-        let release = |lock: &Lock| {
-            let is_own = lock.lease.is_some_and(|lease| lease.holder == holder);
-            if is_own { LockChange::Release { token: lock.token }.apply(lock) } else { None }
-        };
-        let released = timeout(self.time_to_agree(), self.register.change(release)).await;
+        // The register repeats the change. The user waits for the exit, so it does not try for a whole lease.
+        let released = timeout(self.time_to_agree, self.change(release)).await;
         if released.is_err() {
             tracing::warn!("cannot release the lock; others get it when its lease expires");
         }
@@ -180,6 +154,11 @@ impl LockClient for RegisterLock {
 /// The current time, in the form that [`quorate::paxos::lock`] uses.
 fn now() -> Instant {
     Instant::from_micros(u64::try_from(clock::now().as_micros()).unwrap_or(u64::MAX))
+}
+
+/// Converts a time of the holder to a time of [`clock`].
+const fn on_clock(time: Instant) -> Duration {
+    Duration::from_micros(time.as_micros())
 }
 
 /// Time limit for a store; leaves time for several attempts before the lease expires.
@@ -193,6 +172,7 @@ mod tests {
     use super::*;
     use futures_util::future::join_all;
     use quorate::cluster::{Config, Identity, Start};
+    use quorate::paxos::lock::Lease;
     use quorate::paxos::synod::Ballot;
     use quorate::{ClusterId, GroupId, NodeId};
     use quorate_server::{Replica, ReplicaConfig, Server, create_node, open_disk};
@@ -228,10 +208,10 @@ mod tests {
         ((stop, data), Endpoint::parse(&format!("redis://{url}")).expect("a URL"))
     }
 
-    async fn open(stores: &[Endpoint], ttl_millis: u64, seed: u64) -> RegisterLock {
+    async fn open(stores: &[Endpoint], ttl_millis: u32, seed: u64) -> RegisterLock {
         let lock = RegisterLock::open(stores, "printer", Duration::from_secs(60), seed).await;
         // A short lease would also shorten the time in which the stores have to answer.
-        RegisterLock { ttl: Duration::from_millis(ttl_millis), ..lock.expect("the stores run") }
+        RegisterLock { holder: Holder::new(seed, ttl_millis), ..lock.expect("the stores run") }
     }
 
     fn far() -> Duration {
@@ -292,11 +272,25 @@ mod tests {
         let next = second.acquire(far()).await.expect("the lease expires");
         assert!(next > token && clock::now() - start >= Duration::from_millis(400));
 
-        // A paused holder does not know that its lease has expired.
-        first.ttl = Duration::from_secs(90);
-        first.expires_at = far();
         assert_eq!(first.keep(Duration::ZERO, |_| ()).await, "its lease has expired");
         first.release().await;
         assert!(matches!(open(&urls, 400, 3).await.acquire(start).await, Err(RunError::NotAcquired(_))));
+    }
+
+    #[tokio::test]
+    async fn holder_with_a_slow_clock_learns_of_a_takeover() {
+        let (_stop, url) = start_store().await;
+        let urls = [url];
+        let mut first = open(&urls, 60_000, 1).await;
+        first.acquire(far()).await.expect("it is free");
+        let grant = first.holder.grant(now()).expect("the lease is long");
+
+        let lease = Lease { holder: 2, nonce: 1, ttl_millis: 60_000 };
+        let take_over = |lock: &Lock| LockChange::Acquire { lease, expired: lock.lease }.apply(lock);
+        open(&urls, 60_000, 2).await.register.change(take_over).await;
+
+        assert_eq!(first.renew(grant, Duration::ZERO).await, Ok(()));
+        assert_eq!(first.lease_end(), Duration::ZERO);
+        assert_eq!(first.keep(Duration::ZERO, |_| ()).await, "its lease has expired");
     }
 }
