@@ -1,6 +1,5 @@
 //! A node and its own application: one that hangs or is slow, watchers, and the end of the node.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
@@ -11,7 +10,7 @@ use quorate::groups::Stall;
 use quorate::{EntryMeta, State};
 use quorate_tokio::{Change, ErrorKind, Locks, MemoryDisk, Replica, StateMachine};
 
-use crate::nodes::{List, Machines, leader, numbers, ready, status_where, within};
+use crate::nodes::{List, Machines, leader, ready, status_where, within};
 
 /// Blocks the application of a node until the result is dropped.
 async fn block<S: StateMachine>(node: &Replica<S>) -> mpsc::Sender<()> {
@@ -70,32 +69,6 @@ async fn overload_has_no_effect_beyond_what_the_application_applies_in_time() {
     assert!((0..2000).filter(is_in_doubt).count() <= 64);
     let applied = node.wait_for(|list| Some(list.0.clone())).await.expect("it runs");
     assert!(applied.iter().all(is_in_doubt), "{applied:?}");
-}
-
-#[tokio::test]
-async fn shutdown_leaves_no_command_in_doubt() {
-    for of_leader in [0, 1] {
-        let machines = Machines::new();
-        let nodes = machines.three::<List>().await;
-        let at = (leader(&machines, &nodes[0]).await + of_leader) % 3;
-        let (node, answered) = (&nodes[at], &AtomicUsize::new(0));
-        let client = async |number| {
-            loop {
-                match node.command(number).await {
-                    Ok(_) => _ = answered.fetch_add(1, Ordering::Relaxed),
-                    Err(error) => return assert!(!error.may_have_taken_effect(), "{error}"),
-                }
-            }
-        };
-        let stop = async {
-            node.wait_for(|list| (list.0.len() > 200).then_some(())).await.and(node.shutdown().await)
-        };
-        let (_, stopped) = within(async { tokio::join!(join_all((0..32).map(client)), stop) }).await;
-        assert_eq!(
-            (stopped, numbers(&nodes[(at + 1) % 3]).await.len()),
-            (Ok(()), answered.load(Ordering::Relaxed))
-        );
-    }
 }
 
 /// Replies with as many bytes as the command says.

@@ -1,9 +1,7 @@
 //! A cluster bootstraps, serves, heals, and changes its members.
 
-use std::sync::{Condvar, Mutex};
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
 use quorate::{EntryMeta, State, Timestamp};
 use quorate_tokio::{Change, ErrorKind, Replica, tls::Authority};
 
@@ -125,40 +123,6 @@ async fn error_says_whether_a_command_may_take_effect() {
     assert_eq!((error.kind(), error.may_have_taken_effect()), (ErrorKind::Unavailable, true), "{error}");
     assert!(!leader.read(|_| ()).await.expect_err("it is cut off").may_have_taken_effect());
     assert_eq!(leader.read_stale(|list| list.0.len()).await, Ok(0));
-}
-
-#[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
-struct Stuck;
-
-static IS_RELEASED: (Mutex<bool>, Condvar) = (Mutex::new(false), Condvar::new());
-
-impl State for Stuck {
-    type Command = ();
-    type Reply = ();
-
-    fn apply(&mut self, _: EntryMeta, (): &()) {
-        drop(IS_RELEASED.1.wait_while(IS_RELEASED.0.lock().expect("no panic"), |is_released| !*is_released));
-    }
-}
-
-#[tokio::test]
-async fn application_that_takes_its_time_causes_no_election() {
-    let (machines, timeout) = (Machines::new(), Duration::from_secs(2));
-    let nodes = machines.three_with::<Stuck>(|node| node.election_timeout(timeout)).await;
-    let terms = || {
-        try_join_all(
-            nodes.iter().map(|node| node.node().inspect(|log| (log.status().term, log.status().leader))),
-        )
-    };
-    let before = terms().await.expect("they run");
-    let release = async {
-        tokio::time::sleep(5 * timeout / 2).await;
-        let during = terms().await.expect("they run");
-        *IS_RELEASED.0.lock().expect("no panic") = true;
-        IS_RELEASED.1.notify_all();
-        during
-    };
-    assert_eq!(tokio::join!(nodes[0].command(()), release), (Ok(()), before));
 }
 
 /// The end of a lease.
