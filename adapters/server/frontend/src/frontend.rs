@@ -58,7 +58,8 @@ pub struct Counters {
 /// wakes the [`Host`], and at the [`deadline`](Self::deadline).
 ///
 /// A frontend may start before its node has an ID. The frontend [ends](Self::ended) if the node discards its
-/// data, so that no client sees the state roll back. A new frontend then waits for the node's next ID.
+/// data, so that no client sees the state roll back. The [service](crate::FrontendService) then
+/// creates a new frontend, which waits for the node's next ID.
 pub struct Frontend {
     servers: Arc<Servers>,
     /// The background task of the node. `None` once the task has ended.
@@ -108,6 +109,13 @@ impl Frontend {
         }
     }
 
+    /// Creates a frontend for the same host, with a secret that is derived from the secret of this one.
+    pub(crate) fn successor(&self, config: Config) -> Self {
+        let secret = self.node().secret_bytes();
+        let secret = secret.as_ref().try_into().expect("HMAC-SHA256 has 32 bytes");
+        Self::new(Arc::clone(&self.node().host), config, secret)
+    }
+
     /// Accepts a client, which has this address and has presented this certificate.
     #[must_use]
     pub fn connect(
@@ -131,7 +139,11 @@ impl Frontend {
         }
 
         let had_started = self.has_started.swap(true, Ordering::Relaxed);
-        if !had_started {
+        // The status of a member that has stopped still names its former ID, until the next machine is
+        // restored. That machine reports its status in an event.
+        // A new frontend does not adopt the ID that its node has given up.
+        let is_member = cluster.machine().is_some();
+        if !had_started && is_member {
             node.on_status(cluster.status());
         }
 
@@ -189,6 +201,12 @@ impl Frontend {
     /// Waits until the node has stopped, or has discarded its data.
     pub async fn ended(&self) {
         self.node().wait_for(|view| view.id() == Err(Unavailable::Stopped)).await;
+    }
+
+    /// Returns true once the node has stopped, or has discarded its data.
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        self.node().id() == Err(Unavailable::Stopped)
     }
 
     /// Makes this node require a password from the default user. The passwords that the cluster stores for

@@ -2,8 +2,8 @@
 //!
 //! A [`Frontend`] serves the [`Machine`] of one node to clients of the Redis protocol, and has a
 //! [`Connection`] for each client. Both accept the [`Time`] and bytes, and return bytes and a deadline.
-//! Scripts and password hashes run as [jobs](Job) on the [`Host`]. The program `quorate` and the simulator
-//! drive the same code.
+//! Scripts and password hashes run as [jobs](Job) on the [`Host`]. A [`FrontendService`] runs the frontends
+//! on a node of [`quorate_driver`]. The program `quorate` and the simulator drive the same code.
 //!
 //! Keys and locks are spread over Raft groups ([`Placement`]). A request whose keys are all in one group
 //! becomes one command in that group. A request for several groups becomes a transaction.
@@ -26,6 +26,7 @@ mod node;
 mod operation;
 mod resp;
 mod script;
+mod service;
 mod sync;
 
 pub use acl::Certificate;
@@ -43,4 +44,5 @@ pub use node::{
 };
 pub use resp::{Protocol, Value};
 pub use script::{ScriptLimits, dry_run_script};
+pub use service::{FrontendService, Frontends, NodeHandle};
 pub use sync::Time;

@@ -17,6 +17,7 @@ const LAYERS: &[(&str, &str, &[&str])] = &[
             "script",
             "connection",
             "frontend",
+            "service",
             "lib",
         ],
     ),

@@ -1,24 +1,21 @@
 //! One node of a cluster, and its frontend.
 
-use super::host::{FrontendService, NodeHandle, Program};
+use super::host::{Program, time_of_day};
 use crate::monitor::round_trips::{self, RoundTrips};
 use quorate::cluster;
-use quorate_driver::{Builder, Node, Setup};
-use quorate_frontend::{Config, Frontend, Host, LOG_BYTES, Release, cluster_settings};
+use quorate_driver::Node;
+use quorate_frontend::{
+    Config, Frontend, FrontendService, Frontends, LOG_BYTES, NodeHandle, Release, cluster_settings,
+};
 use quorate_tokio::Tokio;
-use quorate_tokio::node::{Limits, StartError, StopReason};
+use quorate_tokio::node::{StartError, StopReason};
 use quorate_tokio::storage::DiskStorage;
 use quorate_tokio::tls::Tls;
 use ring::rand::{self, SystemRandom};
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::runtime;
-use tokio::sync::watch;
-
-/// Longest pause between two attempts to connect to a peer.
-const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Settings of a [`Replica`].
 #[derive(Debug)]
@@ -61,8 +58,7 @@ impl ReplicaConfig {
 #[derive(Debug)]
 pub struct Replica {
     node: Node<FrontendService, Tokio>,
-    config: Config,
-    frontends: watch::Sender<Arc<Frontend>>,
+    frontends: Frontends,
     pub(super) program: Arc<Program>,
     pub(super) round_trips: RoundTrips,
 }
@@ -81,17 +77,15 @@ impl Replica {
             let ReplicaConfig { cluster, listener, tls, disk, idle_timeout, log_bytes, release } = config;
             let config = Config { idle_timeout, release, ..Config::new(cluster.groups) };
             let program = Arc::new(Program::new());
-            let frontend = new_frontend(&program, config);
-            let (frontends, latest) = watch::channel(Arc::clone(&frontend));
-            let service = FrontendService { program: Arc::clone(&program), frontend, frontends: latest };
+            let secret = rand::generate(&SystemRandom::new()).expect("the system has random numbers");
+            let service = FrontendService::new(program.clone(), config, &secret.expose(), time_of_day);
+            let frontends = service.frontends();
 
             let listener = listener
                 .into_std()
                 .map_err(|source| StartError::Listen { address: "a socket".into(), source })?;
-            let setup = Setup::new(cluster_settings(cluster, release, log_bytes));
-            let mut builder = Builder::<_, Tokio>::with_service(setup, service)
-                .limits(Limits { max_backoff: MAX_BACKOFF, ..Limits::default() })
-                .listener(listener);
+            let settings = cluster_settings(cluster, release, log_bytes);
+            let mut builder = service.into_builder::<Tokio>(settings).listener(listener);
             if let Some(tls) = tls {
                 builder = builder.security(tls);
             }
@@ -104,58 +98,30 @@ impl Replica {
             let round_trips = RoundTrips::default();
             tokio::spawn(round_trips::measure(handle.clone(), Arc::clone(&round_trips)));
 
-            let replica = Self { node, config, frontends, program, round_trips };
-            if replica.groups() != config.groups {
-                replica.renew();
-            }
             // Wait for the frontend's first step, which reads the users. No client may connect before that.
-            let _ = replica.frontend().groups().await;
-            Ok(replica)
+            // If the node has stopped already, `ended` reports the reason.
+            let _ = frontends.ready(node.handle()).await;
+            Ok(Self { node, frontends, program, round_trips })
         })
     }
 
     /// The frontend for the current ID of the node, or for the first ID if the node has none yet.
     #[must_use]
     pub fn frontend(&self) -> Arc<Frontend> {
-        Arc::clone(&self.frontends.borrow())
+        self.frontends.current()
     }
 
-    /// Ends the current frontend, and creates one for the next ID of the node.
-    pub fn renew(&self) {
-        let config = Config { groups: self.groups(), ..self.config };
-        let previous = self.frontends.send_replace(new_frontend(&self.program, config));
-        previous.end();
-
-        // The node may have stopped for good since the previous frontend ended. Nothing else would then end
-        // the new frontend.
-        if self.program.has_stopped.load(Ordering::SeqCst) {
-            self.frontend().end();
-        }
-        self.program.wake();
+    /// Waits until a frontend of this node ends. Returns the reason if the node has stopped, or `None` once
+    /// the node has a new [frontend](Self::frontend).
+    pub async fn ended(&self, frontend: &Frontend) -> Option<StopReason> {
+        frontend.ended().await;
+        self.frontends.ready(self.handle()).await.err()
     }
 
-    /// The number of groups in the cluster, or the configured number while the node has no groups.
-    fn groups(&self) -> u64 {
-        match self.handle().status().groups {
-            0 => self.config.groups,
-            groups => groups,
-        }
-    }
-
-    /// Waits until the frontend ends. Returns the reason if the node has stopped, or `None` if the node needs
-    /// [another frontend](Self::renew).
-    pub async fn ended(&self) -> Option<StopReason> {
-        self.frontend().ended().await;
-        match self.handle().inspect(|_| ()).await {
-            Ok(()) | Err(StopReason::NotMember) => None,
-            Err(reason) => Some(reason),
-        }
-    }
-
-    /// Transfers the leadership of all groups to other nodes, as far as that is possible within six election
-    /// timeouts. Call this during a shutdown, before clients are disconnected.
+    /// Transfers the leadership of all groups to other nodes, and then closes the connections of clients:
+    /// see [`Frontends::resign`].
     pub async fn resign(&self) {
-        self.handle().hand_over().await;
+        self.frontends.resign(self.handle()).await;
     }
 
     /// Stops the node after its accepted writes are durable. Pending requests fail with an error.
@@ -174,11 +140,6 @@ impl Replica {
     pub(super) const fn handle(&self) -> &NodeHandle {
         self.node.handle()
     }
-}
-
-fn new_frontend(program: &Arc<Program>, config: Config) -> Arc<Frontend> {
-    let secret = rand::generate(&SystemRandom::new()).expect("the system has random numbers");
-    Arc::new(Frontend::new(program.clone(), config, &secret.expose()))
 }
 
 /// The single-threaded runtime of all nodes in this process. It runs tasks in the order in which they become

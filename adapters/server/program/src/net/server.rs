@@ -44,20 +44,29 @@ const LOG_PAUSE: Duration = Duration::from_secs(10);
 /// Time for clients to receive outstanding replies when the server stops.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Serves the current frontend of a node to clients of the Redis protocol.
+/// Serves one frontend of a node to clients of the Redis protocol.
 #[derive(Debug)]
 pub struct Server {
     replica: Arc<Replica>,
+    frontend: Arc<Frontend>,
     max_connections: usize,
     http: Vec<TcpListener>,
     tls: Option<Arc<Tls>>,
 }
 
 impl Server {
-    /// A server with at most [`MAX_CONNECTIONS`] clients.
+    /// A server for the current frontend of a node, with at most [`MAX_CONNECTIONS`] clients.
     #[must_use]
-    pub const fn new(replica: Arc<Replica>) -> Self {
-        Self { replica, max_connections: MAX_CONNECTIONS, http: Vec::new(), tls: None }
+    pub fn new(replica: Arc<Replica>) -> Self {
+        let frontend = replica.frontend();
+        Self { replica, frontend, max_connections: MAX_CONNECTIONS, http: Vec::new(), tls: None }
+    }
+
+    /// The frontend that this server serves. Set the password on this one: the node may replace its
+    /// frontend at any time, and a new frontend has no password.
+    #[must_use]
+    pub fn frontend(&self) -> Arc<Frontend> {
+        Arc::clone(&self.frontend)
     }
 
     /// Sets the limit of client connections.
@@ -86,7 +95,7 @@ impl Server {
     pub fn spawn(mut self, listener: TcpListener, stop: watch::Receiver<bool>) -> io::Result<JoinHandle<()>> {
         let Replica { program, round_trips, .. } = &*self.replica;
         let monitor = Arc::new(Monitor {
-            frontend: self.replica.frontend(),
+            frontend: self.frontend(),
             node: self.replica.handle().clone(),
             host: program.clone(),
             metrics: Arc::clone(&program.metrics),
@@ -123,7 +132,7 @@ impl Server {
     }
 
     async fn serve(&self, listener: TcpListener, mut stop: watch::Receiver<bool>, turn: &Turn) {
-        let frontend = self.replica.frontend();
+        let frontend = self.frontend();
         let program = &self.replica.program;
         frontend.set_max_connections(self.max_connections);
 

@@ -46,12 +46,12 @@ async fn acknowledged_writes_survive_their_node() {
 }
 
 #[tokio::test]
-async fn frontend_of_a_stopped_node_has_ended() {
+async fn frontend_ends_with_the_reason_of_its_node() {
     let data = data_directory();
     let (replica, _served) = cluster(1, &data).await.remove(0);
+    let frontend = replica.frontend();
     replica.shutdown().await;
-    replica.renew();
-    assert!(tokio::time::timeout(LEADER_TIMEOUT, replica.ended()).await.expect("it ends").is_some());
+    assert!(tokio::time::timeout(LEADER_TIMEOUT, replica.ended(&frontend)).await.expect("it ends").is_some());
 }
 
 #[tokio::test]

@@ -17,6 +17,7 @@ use events::Events;
 use quorate::cluster::{Config, Identity, Start};
 use quorate::raft::Status;
 use quorate::{GroupId, NodeId};
+use quorate_frontend::Frontend;
 use quorate_server::{
     HeldLock, MAX_CONNECTIONS, Replica, ReplicaConfig, Server, create_node, held_locks, open_disk,
 };
@@ -144,6 +145,8 @@ enum NodeState {
 
 struct RunningNode {
     replica: Arc<Replica>,
+    /// The frontend that `server` serves.
+    frontend: Arc<Frontend>,
     server: JoinHandle<()>,
     stop: watch::Sender<bool>,
 }
@@ -308,7 +311,8 @@ impl Cluster {
             Box::pin(async move {
                 match &node.state {
                     NodeState::Running(running) => {
-                        let reason = running.replica.ended().await.map(|reason| reason.to_string());
+                        let reason =
+                            running.replica.ended(&running.frontend).await.map(|reason| reason.to_string());
                         let reason =
                             reason.unwrap_or_else(|| "it was removed, or has lost its data".to_owned());
                         format!("node {} stopped: {reason}", node.id.get())
@@ -452,9 +456,10 @@ async fn start_node(
     // All nodes accept on the same socket, so the page is there as long as any of them runs.
     let http = settings.page.as_ref().map(|page| TcpListener::from_std(page.try_clone()?)).transpose()?;
     let server = Server::new(Arc::clone(&replica)).with_max_connections(*max_connections).with_http(http);
+    let frontend = server.frontend();
     let (stop, stopped) = watch::channel(false);
     let server = server.spawn(socket, stopped)?;
-    Ok(NodeState::Running(RunningNode { replica, server, stop }))
+    Ok(NodeState::Running(RunningNode { replica, frontend, server, stop }))
 }
 
 /// Stops a node as a crash would: it sends no further reply and closes all connections.

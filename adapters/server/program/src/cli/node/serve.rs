@@ -47,7 +47,7 @@ enum End {
     Requested,
     /// The node has stopped by itself.
     Stopped(StopReason),
-    /// The node has given up its data, and waits for a new ID.
+    /// The node has a new frontend, for example because it has given up its data.
     Renewed,
     /// The node knows no address of the cluster that it should join.
     Isolated,
@@ -152,7 +152,7 @@ impl Process {
         let _ = sd_notify::notify(&[NotifyState::Ready]);
         loop {
             match self.serve_clients(&replica, has_no_contact).await? {
-                End::Renewed => replica.renew(),
+                End::Renewed => {}
                 end => {
                     replica.shutdown().await;
                     return Ok(end);
@@ -250,16 +250,17 @@ impl Process {
 
     async fn serve_clients(&self, replica: &Arc<Replica>, has_no_contact: bool) -> Result<End, BoxError> {
         let NodeSettings { security, listen, .. } = &self.settings;
-        let frontend = replica.frontend();
+        let server = Server::new(Arc::clone(replica))
+            .with_max_connections(self.max_connections)
+            .with_tls(self.tls.clone())
+            .with_http(self.http.as_ref().map(share).transpose()?);
+
+        let frontend = server.frontend();
         let password = security.password()?;
         if let Some(password) = &password {
             frontend.set_password(password).await?;
         }
 
-        let server = Server::new(Arc::clone(replica))
-            .with_max_connections(self.max_connections)
-            .with_tls(self.tls.clone())
-            .with_http(self.http.as_ref().map(share).transpose()?);
         let (stop, stopped) = watch::channel(false);
         let server = server.spawn(share(&self.clients)?, stopped)?;
 
@@ -276,7 +277,7 @@ impl Process {
 
         let end = tokio::select! {
             () = self.stop_requested() => End::Requested,
-            reason = replica.ended() => reason.map_or(End::Renewed, End::Stopped),
+            reason = replica.ended(&frontend) => reason.map_or(End::Renewed, End::Stopped),
             () = stays_unanswered(&frontend), if has_no_contact => End::Isolated,
             _ = async { tokio::join!(announce, security.watch(&frontend, password)) } => {
                 unreachable!("the files are watched for ever")

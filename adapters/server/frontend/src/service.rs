@@ -1,0 +1,187 @@
+//! Runs frontends as the service of a node, one frontend for each ID of that node.
+
+use crate::frontend::{Config, Frontend};
+use crate::node::Host;
+use crate::node::machine::Machine;
+use crate::sync::{Mutex, Time};
+use quorate::cluster::{self, Cluster, DiskSpace};
+use quorate::{Application, DurableMachine, Instant};
+use quorate_driver::{Builder, Conditions, Event, Handle, Limits, Runtime, Service, Setup, StopReason};
+use quorate_kv::keyspace::{OperationReply, Query, Stats};
+use std::convert::Infallible;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Longest pause between two attempts to connect to a peer.
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
+
+/// The handle through which a program sends requests to its node.
+pub type NodeHandle = Handle<FrontendService>;
+
+/// The service of a server's node. It drives the current [`Frontend`], and replaces a frontend that has
+/// ended.
+///
+/// A frontend ends while its node runs in two cases: the node has discarded its data, or the cluster has
+/// another number of groups than the frontend expected.
+pub struct FrontendService {
+    config: Config,
+    time_of_day: Box<dyn Fn() -> Duration + Send>,
+    frontend: Arc<Frontend>,
+    frontends: Frontends,
+}
+
+/// Gives a program the current frontend of its node. Clones refer to the same node.
+#[derive(Clone, Debug)]
+pub struct Frontends(Arc<Mutex<Arc<Frontend>>>);
+
+impl FrontendService {
+    /// Creates the service with its first frontend. `secret` must be random, and `time_of_day` returns the
+    /// time since 1970.
+    #[must_use]
+    pub fn new(
+        host: Arc<dyn Host>,
+        config: Config,
+        secret: &[u8; 32],
+        time_of_day: impl Fn() -> Duration + Send + 'static,
+    ) -> Self {
+        let frontend = Arc::new(Frontend::new(host, config, secret));
+        let frontends = Frontends(Arc::new(Mutex::new(Arc::clone(&frontend))));
+        Self { config, time_of_day: Box::new(time_of_day), frontend, frontends }
+    }
+
+    /// The frontends of this service, for the program that accepts the clients.
+    #[must_use]
+    pub fn frontends(&self) -> Frontends {
+        self.frontends.clone()
+    }
+
+    /// The builder of a node with this service. `settings` come from
+    /// [`cluster_settings`](crate::cluster_settings).
+    pub fn into_builder<R: Runtime>(self, settings: cluster::Settings<Machine>) -> Builder<Self, R> {
+        let limits = Limits { max_backoff: MAX_BACKOFF, ..Limits::default() };
+        Builder::with_service(Setup::new(settings), self).limits(limits)
+    }
+
+    /// Creates the next frontend, and runs its first step. That step reads the users, so no client may
+    /// reach the frontend earlier.
+    fn replace_frontend(&mut self, time: Time, cluster: &mut Cluster<Machine>) {
+        let mut config = self.config;
+        // A new frontend has the cluster's number of groups, if that is known.
+        if cluster.status().groups > 0 {
+            config.groups = cluster.status().groups;
+        }
+
+        self.frontend = Arc::new(self.frontend.successor(config));
+        self.frontend.before_poll(time, cluster);
+        *self.frontends.0.lock() = Arc::clone(&self.frontend);
+    }
+}
+
+impl Service for FrontendService {
+    type Machine = Machine;
+    /// The frontend has a queue of its own.
+    type Request = Infallible;
+    type Job = Infallible;
+
+    fn on_request(&mut self, _: Instant, request: Infallible, _: &mut Cluster<Machine>) {
+        match request {}
+    }
+
+    fn refuse(request: Infallible, _: &StopReason) {
+        match request {}
+    }
+
+    fn before_poll(&mut self, now: Instant, cluster: &mut Cluster<Machine>) {
+        let time = Time { now, unix: (self.time_of_day)() };
+
+        // A node that continues under a new ID gets a new frontend.
+        if self.frontend.has_ended() {
+            self.replace_frontend(time, cluster);
+        } else {
+            self.frontend.before_poll(time, cluster);
+        }
+    }
+
+    fn on_event(&mut self, event: Event<'_, Machine>) {
+        match event {
+            cluster::Event::Machine(event) if Machine::snapshot_request(&event).is_some() => {}
+            cluster::Event::Machine(event) => self.frontend.on_event(event),
+            event => self.frontend.on_cluster_event(&event),
+        }
+    }
+
+    fn after_poll(&mut self, cluster: &Cluster<Machine>, _: Conditions<'_>) {
+        self.frontend.after_poll(cluster);
+    }
+
+    fn deadline(&self) -> Option<Instant> {
+        self.frontend.deadline()
+    }
+
+    /// Estimates the size of the next snapshots from the keyspaces that this node has applied.
+    fn on_disk_space(&mut self, cluster: &Cluster<Machine>, space: &mut DiskSpace) {
+        let groups = cluster.machine().into_iter().flat_map(|machine| machine.groups().iter());
+        let sizes = Vec::from_iter(groups.map(|(_, group)| {
+            match group.application().application().keyspace.query(group.time(), &Query::Stats) {
+                OperationReply::Stats(Stats { bytes, .. }) => bytes,
+                _ => 0,
+            }
+        }));
+
+        space.state_bytes = sizes.iter().sum();
+        space.largest_state_bytes = sizes.into_iter().max().unwrap_or(0);
+    }
+
+    /// If the node only gives up its ID, an event has already ended the frontend.
+    fn on_stop(&mut self, _: &StopReason, is_final: bool) {
+        // No further step runs, so the requests of the frontend would wait forever.
+        // The frontend ends when its node stops.
+        if is_final {
+            self.frontend.end();
+        }
+    }
+}
+
+impl fmt::Debug for FrontendService {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "FrontendService({:?})", self.frontend)
+    }
+}
+
+impl Frontends {
+    /// The latest frontend, which may have ended. Clients may use it once [`ready`](Self::ready) has
+    /// returned for the first time.
+    #[must_use]
+    pub fn current(&self) -> Arc<Frontend> {
+        Arc::clone(&self.0.lock())
+    }
+
+    /// Waits for a frontend that has run its first step and has not ended. The node need not have an ID.
+    ///
+    /// # Errors
+    /// The node has stopped.
+    pub async fn ready(&self, node: &NodeHandle) -> Result<Arc<Frontend>, StopReason> {
+        // Each round causes a step, which replaces a frontend that has ended.
+        loop {
+            let frontend = self.current();
+            if frontend.inspect(|_| ()).await.is_ok() {
+                return Ok(frontend);
+            }
+
+            match node.inspect(|_| ()).await {
+                Ok(()) | Err(StopReason::NotMember) => {}
+                Err(reason) => return Err(reason),
+            }
+        }
+    }
+
+    /// Begins a shutdown: transfers the leadership of all groups to other nodes, for six election timeouts at
+    /// most, and then [closes](Frontend::close) the connections. Shut the node down when they have ended.
+    pub async fn resign(&self, node: &NodeHandle) {
+        // Clients that move to another node should find it served by leaders that stay.
+        // A node hands over its leaderships before it disconnects its clients.
+        node.hand_over().await;
+        self.current().close();
+    }
+}
