@@ -10,6 +10,10 @@ use std::fmt::Write;
 
 /// States after which the search gives up.
 const MAX_STATES: usize = 200_000;
+/// Operations after which a round ends. The last pipeline and the final reads add some.
+pub(crate) const ROUND_LEN: usize = 24;
+/// It also ends after so many without a known outcome, since each multiplies the orders that are searched.
+const ROUND_UNKNOWN: usize = 3;
 
 /// An operation, with the positions of its request and of its reply among all events of the clients.
 #[derive(Debug)]
@@ -28,6 +32,15 @@ pub(crate) enum Outcome {
     Unknown,
     /// It has no effect.
     Refused,
+}
+
+/// Returns the round for new operations. Adds one if the last round has ended.
+pub(crate) fn open_round(rounds: &mut Vec<Vec<Entry>>) -> usize {
+    let unknown = |round: &[Entry]| round.iter().filter(|entry| entry.outcome == Outcome::Unknown).count();
+    if rounds.last().is_none_or(|last| last.len() >= ROUND_LEN || unknown(last) >= ROUND_UNKNOWN) {
+        rounds.push(Vec::new());
+    }
+    rounds.len() - 1
 }
 
 /// Checks the first 64 operations that matter. Only repeated final reads come after them.

@@ -115,6 +115,21 @@ impl Operation {
     }
 }
 
+/// The reads that show all that is left of a round.
+pub(crate) fn final_reads() -> Vec<Operation> {
+    let strings = Operation::GetAll(KEYS.into_iter().chain(LOCKS).collect());
+    [strings].into_iter().chain(LISTS.map(Operation::List)).collect()
+}
+
+/// The bytes of a request.
+pub(crate) fn encode(request: &[impl AsRef<str>]) -> Vec<u8> {
+    let mut bytes = format!("*{}\r\n", request.len()).into_bytes();
+    for part in request.iter().map(AsRef::as_ref) {
+        bytes.extend(format!("${}\r\n{part}\r\n", part.len()).bytes());
+    }
+    bytes
+}
+
 /// The state of one round.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Model {

@@ -6,7 +6,9 @@ use quorate::{
     ClusterId, DurableMachine, GroupId, Input, Instant, Machine, NodeId, Output, OutputOf, RecordKind,
     Records, RestoreError, Rng, SnapshotRequest, SnapshotResult, StoredState,
 };
-use quorate_frontend::{Connection, End, Frontend, Host, Job, Release, Time, Worker, cluster_settings};
+use quorate_frontend::{
+    Connection, End, Frontend, Host, Job, Release, Time, Worker, cluster_settings, group_settings,
+};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
@@ -26,6 +28,7 @@ pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 const READ_BYTES: usize = 16 * 1024;
 
 pub(crate) type Inner = Cluster<quorate_frontend::Machine>;
+type GroupSettings = <quorate_frontend::Machine as DurableMachine>::Settings;
 
 #[derive(Clone)]
 pub(crate) struct Settings {
@@ -55,6 +58,18 @@ impl Settings {
         };
         Self { cluster, frontend, max_job_micros: 0, time_of_day: EPOCH }
     }
+}
+
+/// The settings of the groups of a node. A run has few entries, so these logs are short enough for snapshots.
+pub(crate) fn configure_short_logs(example: &GroupSettings, identity: &Identity) -> GroupSettings {
+    let example = &example.groups[0].1;
+    let mut settings = group_settings(identity, example.raft.election_timeout, example.log_bytes);
+    for (_, group) in &mut settings.groups {
+        group.request_timeout = example.request_timeout;
+        group.snapshot_entries = 40;
+        group.raft.trailing_entries = 8;
+    }
+    settings
 }
 
 /// Moves whenever it is read, so a script has the same time on any machine.

@@ -8,16 +8,15 @@ mod client;
 mod messages;
 mod replicas;
 
-use crate::history::{self, Entry, Outcome};
-use crate::model::{KEYS, LISTS, LOCKS, Operation};
-use crate::node::{EPOCH, Event, IDLE_TIMEOUT, Server, Settings, SocketEvent, address};
+use crate::history::{self, Entry, Outcome, ROUND_LEN};
+use crate::node::{EPOCH, Event, IDLE_TIMEOUT, Server, Settings, SocketEvent, address, configure_short_logs};
 use crate::scenarios::SCENARIOS;
 use crate::stage::{Phase, Setup, Stage};
 use client::{Client, Role};
 use messages::Messages;
 use quorate::cluster;
 use quorate::{ClusterId, Instant, NodeId, raft};
-use quorate_frontend::{Config, ScriptLimits, group_settings};
+use quorate_frontend::{Config, ScriptLimits};
 use quorate_sim::{
     At, BrokenInvariant, Check, Coverage, Disk, Health, NodeView, SimRng, SubmitResult, Workload,
     WorkloadContext, ensure,
@@ -28,10 +27,6 @@ use std::time::Duration;
 /// The cluster of the nodes, and one whose clients have an address that has passed to it.
 const CLUSTER: ClusterId = ClusterId::new(0x7F3A << 48);
 const OTHER_CLUSTER: ClusterId = ClusterId::new(0x9C01 << 48);
-/// Operations after which a round ends. The last pipeline and the final reads add some.
-const ROUND_LEN: usize = 24;
-/// It also ends after so many without a known outcome, since each multiplies the orders that are searched.
-const ROUND_UNKNOWN: usize = 3;
 /// After so many rounds the clients slow down, so that no seed takes the time of many.
 const BRISK_ROUNDS: usize = 4;
 /// The most that a connection may buffer, while its client asks for ten times as much.
@@ -89,16 +84,6 @@ impl World {
         self.coverage.hit(path as usize);
     }
 
-    /// The round for a new pipeline.
-    fn round(&mut self) -> usize {
-        let unknown =
-            |round: &[Entry]| round.iter().filter(|entry| entry.outcome == Outcome::Unknown).count();
-        if self.rounds.last().is_none_or(|last| last.len() >= ROUND_LEN || unknown(last) >= ROUND_UNKNOWN) {
-            self.rounds.push(Vec::new());
-        }
-        self.rounds.len() - 1
-    }
-
     /// Records the outcome of an operation, and checks its round if that was the last one.
     fn complete(&mut self, (round, at): (usize, usize), outcome: Outcome) -> Check {
         let entries = &mut self.rounds[round];
@@ -109,12 +94,6 @@ impl World {
         }
         Ok(())
     }
-}
-
-/// The reads that show all that is left of a round.
-fn final_reads() -> Vec<Operation> {
-    let strings = Operation::GetAll(KEYS.into_iter().chain(LOCKS).collect());
-    [strings].into_iter().chain(LISTS.map(Operation::List)).collect()
 }
 
 pub(crate) struct Clients {
@@ -187,16 +166,7 @@ impl Workload<Server> for Clients {
         settings.cluster.machine.groups[0].1.request_timeout = self.setup.request_timeout;
         settings.cluster.machine.groups[0].1.log_bytes =
             [4 << 10, 64 << 10, 8 << 30][node.get() as usize % 3];
-        settings.cluster.configure = |example, identity| {
-            let example = &example.groups[0].1;
-            let mut settings = group_settings(identity, example.raft.election_timeout, example.log_bytes);
-            for (_, group) in &mut settings.groups {
-                group.request_timeout = example.request_timeout;
-                // A run has few entries, and shall have snapshots.
-                (group.snapshot_entries, group.raft.trailing_entries) = (40, 8);
-            }
-            settings
-        };
+        settings.cluster.configure = configure_short_logs;
         Settings { max_job_micros: self.setup.max_job_micros, ..settings }
     }
 

@@ -64,7 +64,8 @@ impl SimulatedMachine {
     }
 
     /// The same machine, whose runs need more than random faults.
-    pub(crate) const fn prepared(self, prepare: fn(Simulation) -> Simulation) -> Self {
+    #[must_use]
+    pub const fn prepared(self, prepare: fn(Simulation) -> Simulation) -> Self {
         Self { prepare, ..self }
     }
 
@@ -78,8 +79,8 @@ impl SimulatedMachine {
     }
 
     /// The same machine, of which no other faults are expected.
-    #[cfg(not(target_family = "wasm"))]
-    pub(crate) const fn only_with(self, faults: &'static [Fault]) -> Self {
+    #[must_use]
+    pub const fn only_with(self, faults: &'static [Fault]) -> Self {
         Self { only: Some(faults), ..self }
     }
 

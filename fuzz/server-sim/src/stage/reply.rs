@@ -16,7 +16,7 @@ pub(crate) enum Reply {
 
 impl Reply {
     /// The first reply and the bytes after it, if it is complete.
-    pub(super) fn decode(bytes: &[u8]) -> Option<(Self, &[u8])> {
+    pub(crate) fn decode(bytes: &[u8]) -> Option<(Self, &[u8])> {
         let end = bytes.windows(2).position(|pair| pair == b"\r\n")?;
         let (kind, line) = (char::from(bytes[0]), String::from_utf8_lossy(&bytes[1..end]));
         let (mut rest, length) = (&bytes[end + 2..], || line.parse::<usize>().expect("a reply is valid"));

@@ -1,9 +1,9 @@
 //! A client: it sends pipelines in pieces, times out, and connects to another node.
 
 use super::messages::Moment;
-use super::{Context, OTHER_CLUSTER, Path, World, final_reads};
-use crate::history::{Entry, Outcome};
-use crate::model::{KEYS, LISTS, LOCKS, Operation, list, numbers};
+use super::{Context, OTHER_CLUSTER, Path, World};
+use crate::history::{self, Entry, Outcome};
+use crate::model::{KEYS, LISTS, LOCKS, Operation, encode, final_reads, list, numbers};
 use crate::node::{Bytes, Request};
 use quorate::{Instant, NodeId};
 use quorate_kv::numbering::Numbering;
@@ -207,7 +207,7 @@ impl Client {
                         (round, vec![acquire])
                     }
                     None => {
-                        let round = world.round();
+                        let round = history::open_round(&mut world.rounds);
                         (round, self.choose(kinds, round, world, &mut context.rng))
                     }
                 }
@@ -364,10 +364,7 @@ impl Client {
 
 impl Connection {
     fn push(&mut self, request: &[impl AsRef<str>], expected: Expected) {
-        self.unsent.extend(format!("*{}\r\n", request.len()).bytes());
-        for part in request.iter().map(AsRef::as_ref) {
-            self.unsent.extend(format!("${}\r\n{part}\r\n", part.len()).bytes());
-        }
+        self.unsent.extend(encode(request));
         self.expected.push_back(expected);
     }
 
