@@ -6,15 +6,17 @@
 mod history;
 mod model;
 mod node;
+mod nodes;
 mod redis;
 mod scenarios;
 mod stage;
 mod standalone;
 mod workload;
 
+pub use nodes::Scenario as NodeScenario;
 pub use standalone::{Socket, Standalone};
 
-use quorate_sim::{Outcome, Simulation};
+use quorate_sim::{Fault, Outcome, Simulation};
 use quorate_workloads::{MACHINES, SimulatedMachine};
 
 /// A cluster of servers, and its clients.
@@ -23,6 +25,16 @@ pub const SERVER: SimulatedMachine =
         run.workload(|seed| workload::Clients::new(seed, None))
     })
     .defined_as("quorate_server_sim::SERVER");
+
+/// A cluster of whole servers, and its clients. The seed chooses the [`NodeScenario`].
+pub const SERVER_NODES: SimulatedMachine =
+    SimulatedMachine::new("server-nodes", "Whole servers that join, heal and shut down", |run| {
+        let scenario = NodeScenario::of_seed(run.seed());
+        nodes::run(run, scenario)
+    })
+    .prepared(Simulation::for_replicas)
+    .only_with(&[Fault::Dropped, Fault::Split, Fault::Crash])
+    .defined_as("quorate_server_sim::SERVER_NODES");
 
 /// The names of the scenarios of [`SERVER`]. The paths of a run count the scenarios that reach their ends.
 pub fn scenarios() -> impl Iterator<Item = &'static str> {
@@ -37,5 +49,5 @@ pub fn run_scenario(name: &'static str, run: Simulation) -> Outcome {
 
 /// All machines of this repository: the engines, and the server.
 pub fn machines() -> impl Iterator<Item = &'static SimulatedMachine> {
-    MACHINES.iter().chain([&SERVER])
+    MACHINES.iter().chain([&SERVER, &SERVER_NODES])
 }

@@ -1,0 +1,136 @@
+//! Changes to a healthy cluster. Each seed plays one of them after its faults.
+
+use super::client::Client;
+use super::{Path, World, name};
+use futures_util::future::try_join;
+use quorate::cluster::Start;
+use quorate::raft;
+use quorate_frontend::Machine;
+use quorate_sim::nodes::{Harness, SECOND};
+use quorate_sim::{BrokenInvariant, Check, ensure};
+use std::rc::Rc;
+
+/// What happens to the cluster after the faults.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scenario {
+    /// A node joins, and expects another number of groups than the cluster has.
+    Join,
+    /// A node restarts with an empty disk.
+    Wipe,
+    /// A running node finds its data damaged.
+    Damage,
+    /// A node joins in the place of a member.
+    Replace,
+    /// A node that leads a group shuts down.
+    Shutdown,
+}
+
+impl Scenario {
+    const ALL: [Self; 5] = [Self::Join, Self::Wipe, Self::Damage, Self::Replace, Self::Shutdown];
+
+    pub(crate) const fn of_seed(seed: u64) -> Self {
+        Self::ALL[(seed % Self::ALL.len() as u64) as usize]
+    }
+
+    pub(super) const fn starts_joiner(self) -> bool {
+        matches!(self, Self::Join | Self::Replace)
+    }
+}
+
+impl World {
+    pub(super) async fn play(self: &Rc<Self>, scenario: Scenario) -> Check {
+        let at = self.choose(&self.members());
+        let (result, path) = match scenario {
+            Scenario::Join => (self.join().await, Path::Joined),
+            Scenario::Wipe => (self.heal_wiped(at).await, Path::Wiped),
+            Scenario::Damage => (self.heal_damaged(at).await, Path::Damaged),
+            Scenario::Replace => (self.replace(at).await, Path::Replaced),
+            Scenario::Shutdown => (self.shut_down_leader().await, Path::HandedOver),
+        };
+        result?;
+
+        self.reach(path);
+        Ok(())
+    }
+
+    async fn join(self: &Rc<Self>) -> Check {
+        self.server(self.joiner()).groups = self.groups + 1;
+        self.start(self.joiner())?;
+        self.await_health().await
+    }
+
+    async fn heal_wiped(self: &Rc<Self>, at: usize) -> Check {
+        self.restart_wiped(at)?;
+        self.await_new_id(at).await
+    }
+
+    async fn heal_damaged(&self, at: usize) -> Check {
+        let process = self.process(at);
+        let mut waiter = self.block_client(at).await?;
+
+        self.report_damage(at);
+        self.expect_dismissal(&mut waiter).await?;
+        self.await_new_id(at).await?;
+        ensure(Rc::ptr_eq(&process, &self.process(at)), "a node heals without a restart", || name(at))
+    }
+
+    /// The replaced node stops. Its host restarts it, and it joins as a further member.
+    async fn replace(self: &Rc<Self>, at: usize) -> Check {
+        let replaced = self.allow_new_id(at);
+        if let Start::Join { replaces, .. } = &mut self.server(self.joiner()).start {
+            *replaces = Some(replaced);
+        }
+
+        self.start(self.joiner())?;
+        self.await_new_id(at).await
+    }
+
+    async fn shut_down_leader(&self) -> Check {
+        let mut leaders = Vec::new();
+        for at in self.members() {
+            if self.leads(at).await {
+                leaders.push(at);
+            }
+        }
+        ensure(!leaders.is_empty(), "a healthy cluster has a leader", String::new)?;
+        let at = self.choose(&leaders);
+
+        let mut waiter = self.block_client(at).await?;
+        let observer = async {
+            self.expect_dismissal(&mut waiter).await?;
+            ensure(!self.leads(at).await, "a node hands over before it disconnects clients", || name(at))
+        };
+        let (is_clean, ()) = try_join(self.shut_down(at), observer).await?;
+        ensure(is_clean, "a node shuts down", || name(at))
+    }
+
+    async fn await_new_id(&self, at: usize) -> Check {
+        self.eventually(async || ensure(!self.server(at).is_healing(), "a node gets a new ID", || name(at)))
+            .await?;
+        self.await_health().await
+    }
+
+    /// Connects a client that waits for an element of a list, without a timeout.
+    async fn block_client(&self, at: usize) -> Result<Client, BrokenInvariant> {
+        let mut waiter = self.connect(at).expect("a healthy node accepts clients");
+        waiter.send_line("BLPOP nothing 0");
+
+        let reply = self.tasks.within(SECOND / 5, waiter.next_reply()).await;
+        ensure(reply.is_none(), "a client waits for an element", || format!("{reply:?}"))?;
+        Ok(waiter)
+    }
+
+    /// Checks that a waiting client is told to use another node.
+    async fn expect_dismissal(&self, waiter: &mut Client) -> Check {
+        let reply = waiter.receive(self).await;
+        ensure(reply.matches("-CLUSTERDOWN"), "a node sends its waiting clients away", || reply.to_string())
+    }
+
+    /// Returns true if the node of a host leads a group.
+    async fn leads(&self, at: usize) -> bool {
+        let leads = |machine: &Machine| {
+            machine.groups().iter().any(|(_, group)| group.status().role == raft::Role::Leader)
+        };
+        self.process(at).handle().inspect(leads).await.unwrap_or(false)
+    }
+}
