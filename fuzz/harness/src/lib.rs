@@ -99,6 +99,8 @@ const TARGETS: &[Target] = &[
     Target::Function("two_phase", two_phase::run),
     #[cfg(feature = "server")]
     Target::World(quorate_server_sim::SERVER),
+    #[cfg(feature = "server")]
+    Target::World(quorate_server_sim::SERVER_NODES),
 ];
 
 /// All targets.

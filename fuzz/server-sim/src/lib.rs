@@ -1,7 +1,8 @@
 //! The quorate server in the simulator: the real frontend and the real state, with clients that send bytes.
 //!
-//! [`SERVER`] is `quorate-sim --machine server`. [`Standalone`] is one such node without faults, for tests
-//! and fuzzers.
+//! [`SERVER`] is `quorate-sim --machine server`. It runs the frontend without a driver, which makes its seeds
+//! fast. [`Standalone`] is one such node without faults, for tests and fuzzers. [`SERVER_NODES`] runs whole
+//! nodes, which join, heal and shut down.
 
 mod history;
 mod model;
@@ -45,6 +46,12 @@ pub fn scenarios() -> impl Iterator<Item = &'static str> {
 #[must_use]
 pub fn run_scenario(name: &'static str, run: Simulation) -> Outcome {
     run.workload(|seed| workload::Clients::new(seed, Some(name)))
+}
+
+/// A run of [`SERVER_NODES`] that ends with this scenario.
+#[must_use]
+pub fn run_node_scenario(scenario: NodeScenario, run: Simulation) -> Outcome {
+    nodes::run(run, scenario)
 }
 
 /// All machines of this repository: the engines, and the server.

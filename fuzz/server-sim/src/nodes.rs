@@ -9,6 +9,7 @@ mod client;
 mod process;
 mod scenarios;
 mod traffic;
+mod upgrade;
 
 pub use scenarios::Scenario;
 
@@ -41,6 +42,7 @@ quorate_sim::paths! {
         Damaged = "scenario: a damaged node healed",
         Replaced = "scenario: a node replaced another",
         HandedOver = "scenario: a leader shut down",
+        Upgraded = "scenario: the cluster was upgraded",
         NewIdInFaults = "a node got a new ID during the faults",
         FrontendForNewId = "a frontend was replaced for a new ID",
         FrontendForGroups = "a frontend was replaced for the cluster's number of groups",
@@ -96,7 +98,7 @@ pub(crate) fn run(mut simulation: Simulation, scenario: Scenario) -> Outcome {
 
     let setup = Setup { paths: Path::NAMES, ..Setup::default() };
     let nodes = Nodes::new(simulation.with_nodes(servers.len()), setup);
-    let joins_early = wants_early_join && nodes.calm_at > 0 && !scenario.starts_joiner();
+    let joins_early = wants_early_join && nodes.faults_end_at > 0 && !scenario.starts_joiner();
     nodes::run(World {
         nodes,
         scenario,
@@ -144,7 +146,7 @@ impl Program for World {
 
     async fn run_scenarios(self: &Rc<Self>) -> Check {
         // A disk may have failed in the last job of the faults, and a removal may still take effect.
-        if self.calm_at > 0 {
+        if self.faults_end_at > 0 {
             self.tasks.sleep(2 * SECOND).await;
         }
         for at in self.all().filter(|at| self.host(*at).process.has_failed) {
@@ -186,7 +188,7 @@ impl Program for World {
         if at != self.joiner() {
             0
         } else if self.joins_early {
-            self.below(self.calm_at)
+            self.below(self.faults_end_at)
         } else {
             NEVER
         }
@@ -237,7 +239,7 @@ impl World {
         let may_change = server.id.is_none() || server.is_healing();
         ensure(may_change, "a node with its data keeps its ID", || format!("{} has {id}", name(at)))?;
 
-        if server.id.is_some() && !self.is_calm() {
+        if server.id.is_some() && !self.is_liveness_phase() {
             self.reach(Path::NewIdInFaults);
         }
         server.id = Some(id);

@@ -141,7 +141,7 @@ impl Frontend {
         let had_started = self.has_started.swap(true, Ordering::Relaxed);
         // The status of a member that has stopped still names its former ID, until the next machine is
         // restored. That machine reports its status in an event.
-        // A new frontend does not adopt the ID that its node has given up.
+        // Rule frontend.replace.id: A new frontend does not adopt the ID that its node has given up.
         let is_member = cluster.machine().is_some();
         if !had_started && is_member {
             node.on_status(cluster.status());

@@ -67,7 +67,7 @@ impl FrontendService {
     /// reach the frontend earlier.
     fn replace_frontend(&mut self, time: Time, cluster: &mut Cluster<Machine>) {
         let mut config = self.config;
-        // A new frontend has the cluster's number of groups, if that is known.
+        // Rule frontend.replace.groups: A new frontend has the cluster's number of groups, if that is known.
         if cluster.status().groups > 0 {
             config.groups = cluster.status().groups;
         }
@@ -95,7 +95,7 @@ impl Service for FrontendService {
     fn before_poll(&mut self, now: Instant, cluster: &mut Cluster<Machine>) {
         let time = Time { now, unix: (self.time_of_day)() };
 
-        // A node that continues under a new ID gets a new frontend.
+        // Rule frontend.replace: A node that continues under a new ID gets a new frontend.
         if self.frontend.has_ended() {
             self.replace_frontend(time, cluster);
         } else {
@@ -136,7 +136,7 @@ impl Service for FrontendService {
     /// If the node only gives up its ID, an event has already ended the frontend.
     fn on_stop(&mut self, _: &StopReason, is_final: bool) {
         // No further step runs, so the requests of the frontend would wait forever.
-        // The frontend ends when its node stops.
+        // Rule frontend.stop: The frontend ends when its node stops.
         if is_final {
             self.frontend.end();
         }
@@ -180,7 +180,7 @@ impl Frontends {
     /// most, and then [closes](Frontend::close) the connections. Shut the node down when they have ended.
     pub async fn resign(&self, node: &NodeHandle) {
         // Clients that move to another node should find it served by leaders that stay.
-        // A node hands over its leaderships before it disconnects its clients.
+        // Rule frontend.resign: A node hands over its leaderships before it disconnects its clients.
         node.hand_over().await;
         self.current().close();
     }

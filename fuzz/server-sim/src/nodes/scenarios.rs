@@ -23,10 +23,13 @@ pub enum Scenario {
     Replace,
     /// A node that leads a group shuts down.
     Shutdown,
+    /// The nodes change to a later release, one after the other.
+    Upgrade,
 }
 
 impl Scenario {
-    const ALL: [Self; 5] = [Self::Join, Self::Wipe, Self::Damage, Self::Replace, Self::Shutdown];
+    const ALL: [Self; 6] =
+        [Self::Join, Self::Wipe, Self::Damage, Self::Replace, Self::Shutdown, Self::Upgrade];
 
     pub(crate) const fn of_seed(seed: u64) -> Self {
         Self::ALL[(seed % Self::ALL.len() as u64) as usize]
@@ -46,6 +49,7 @@ impl World {
             Scenario::Damage => (self.heal_damaged(at).await, Path::Damaged),
             Scenario::Replace => (self.replace(at).await, Path::Replaced),
             Scenario::Shutdown => (self.shut_down_leader().await, Path::HandedOver),
+            Scenario::Upgrade => (self.upgrade().await, Path::Upgraded),
         };
         result?;
 

@@ -1,0 +1,60 @@
+//! The scenarios of `quorate-sim --machine server-nodes`, without random faults. `.ci/mutants` asks them
+//! about the rules of the frontend's service.
+
+use quorate_server_sim::{NodeScenario, SERVER_NODES, run_node_scenario};
+use quorate_sim::{Faults, Simulation};
+
+/// Plays a scenario, and checks that it has reached these paths.
+fn assert_reaches(scenario: NodeScenario, paths: &[&str]) {
+    let outcome = run_node_scenario(scenario, Simulation::new(1, 3, Faults::none()));
+    if let Some(violation) = outcome.violation {
+        panic!("{violation}");
+    }
+
+    for path in paths {
+        let is_reached = outcome.report.paths.iter().any(|(name, count)| name == *path && count > 0);
+        assert!(is_reached, "{path}");
+    }
+}
+
+#[test]
+fn joining_node_adopts_the_groups_of_its_cluster() {
+    let paths = ["scenario: a node joined", "a frontend was replaced for the cluster's number of groups"];
+    assert_reaches(NodeScenario::Join, &paths);
+}
+
+#[test]
+fn wiped_node_heals_under_a_new_id() {
+    assert_reaches(NodeScenario::Wipe, &["scenario: a wiped node healed"]);
+}
+
+#[test]
+fn damaged_node_heals_with_a_new_frontend() {
+    let paths = ["scenario: a damaged node healed", "a frontend was replaced for a new ID"];
+    assert_reaches(NodeScenario::Damage, &paths);
+}
+
+#[test]
+fn replaced_node_stops() {
+    assert_reaches(NodeScenario::Replace, &["scenario: a node replaced another", "a removed node stopped"]);
+}
+
+#[test]
+fn leader_hands_over_before_it_disconnects_clients() {
+    assert_reaches(NodeScenario::Shutdown, &["scenario: a leader shut down"]);
+}
+
+#[test]
+fn new_command_finishes_an_upgrade_only_if_no_member_is_outdated() {
+    assert_reaches(NodeScenario::Upgrade, &["scenario: the cluster was upgraded"]);
+}
+
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
+fn seed_with_faults_repeats_its_run() {
+    for seed in 0..6 {
+        let [first, second] = [(); 2].map(|()| SERVER_NODES.run(Simulation::random(seed, 3)));
+        assert_eq!(first.violation, None, "seed {seed}");
+        assert_eq!(first, second, "seed {seed}");
+    }
+}
