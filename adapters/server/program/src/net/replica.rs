@@ -33,23 +33,13 @@ pub struct ReplicaConfig {
     pub idle_timeout: Option<Duration>,
     /// Size of the log that this node retains on disk for a node that is catching up from a snapshot.
     pub log_bytes: u64,
-    /// The versions of the commands.
-    pub release: Release,
 }
 
 impl ReplicaConfig {
-    /// A node of this release, without TLS.
+    /// A node without TLS.
     #[must_use]
     pub const fn new(cluster: cluster::Config, listener: TcpListener, disk: DiskStorage) -> Self {
-        Self {
-            cluster,
-            listener,
-            tls: None,
-            disk,
-            idle_timeout: None,
-            log_bytes: LOG_BYTES,
-            release: Release::THIS,
-        }
+        Self { cluster, listener, tls: None, disk, idle_timeout: None, log_bytes: LOG_BYTES }
     }
 }
 
@@ -74,8 +64,8 @@ impl Replica {
         // The future is boxed because each crate that awaits an `async fn` compiles it again, and this one
         // contains the whole machine.
         Box::pin(async move {
-            let ReplicaConfig { cluster, listener, tls, disk, idle_timeout, log_bytes, release } = config;
-            let config = Config { idle_timeout, release, ..Config::new(cluster.groups) };
+            let ReplicaConfig { cluster, listener, tls, disk, idle_timeout, log_bytes } = config;
+            let config = Config { idle_timeout, ..Config::new(cluster.groups) };
             let program = Arc::new(Program::new());
             let secret = rand::generate(&SystemRandom::new()).expect("the system has random numbers");
             let service = FrontendService::new(program.clone(), config, &secret.expose(), time_of_day);
@@ -84,7 +74,7 @@ impl Replica {
             let listener = listener
                 .into_std()
                 .map_err(|source| StartError::Listen { address: "a socket".into(), source })?;
-            let settings = cluster_settings(cluster, release, log_bytes);
+            let settings = cluster_settings(cluster, Release::THIS, log_bytes);
             let mut builder = service.into_builder::<Tokio>(settings).listener(listener);
             if let Some(tls) = tls {
                 builder = builder.security(tls);

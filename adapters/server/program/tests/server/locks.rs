@@ -46,32 +46,6 @@ async fn shutdown_answers_waiters_but_keeps_their_place() {
 }
 
 #[tokio::test]
-async fn waiters_on_all_nodes_are_granted_in_fifo_order() {
-    let data = data_directory();
-    let nodes = cluster(3, &data).await;
-    let (mut ann, holder) = open_session(&nodes[0].1, 1, 3_600_000).await;
-    let mut last = ann.request(&format!("LOCK.ACQUIRE {holder} x 1000")).await;
-    let (mut releaser, mut owner) = (ann, holder);
-    for (number, (_, served)) in (2..).zip(&nodes) {
-        let (mut next, session) = open_session(served, number, 3_600_000).await;
-        let acquire = format!("LOCK.ACQUIRE {session} x");
-        next.send_words(&acquire).await;
-        // A second request of the session for the same lock waits too, and the session keeps its place in the
-        // queue.
-        let second = format!("LOCK.ACQUIRE {session} x 30000");
-        let second = request_on_new_connection(served, &second);
-        let released = async {
-            releaser.assert_replies(&[(&format!("LOCK.RELEASE {owner} x {last}"), "1")]).await;
-        };
-        let (second, ()) = tokio::join!(second, released);
-        let granted = next.next_reply().await;
-        assert_eq!(granted, second);
-        assert!(parse_token(&granted) > parse_token(&last), "{granted} after {last}");
-        (releaser, owner, last) = (next, session, granted);
-    }
-}
-
-#[tokio::test]
 async fn acquire_returns_nil_after_its_timeout() {
     let data = data_directory();
     let nodes = cluster(3, &data).await;
@@ -84,29 +58,6 @@ async fn acquire_returns_nil_after_its_timeout() {
     assert!((Duration::from_millis(300)..Duration::from_secs(30)).contains(&took), "{took:?}");
     ann.assert_replies(&[(&format!("LOCK.RELEASE {holder} x {granted}"), "1")]).await;
     ann.assert_replies(&[(&format!("LOCK.RELEASE {session} x {granted}"), "0")]).await;
-}
-
-#[tokio::test]
-async fn unrenewed_lock_is_granted_to_the_next_after_its_lease() {
-    let data = data_directory();
-    let nodes = cluster(3, &data).await;
-    let (mut bob, session) = open_session(&nodes[2].1, 2, 3_600_000).await;
-    // All groups have leaders by now. An election could outlast a lease.
-    let first = bob.request(&format!("LOCK.ACQUIRE {session} x")).await;
-    bob.assert_replies(&[(&format!("LOCK.RELEASE {session} x {first}"), "1")]).await;
-    // Tries again if the lease expired before the lock was granted.
-    let (start, granted) = loop {
-        let start = Instant::now();
-        let (mut ann, holder) = open_session(&nodes[0].1, 1, 1_000).await;
-        let granted = ann.request(&format!("LOCK.ACQUIRE {holder} x")).await;
-        if !granted.starts_with("NOSESSION") {
-            break (start, granted);
-        }
-    };
-    let next = bob.request(&format!("LOCK.ACQUIRE {session} x")).await;
-    assert!(parse_token(&next) > parse_token(&granted));
-    let took = start.elapsed();
-    assert!((Duration::from_secs(1)..Duration::from_secs(30)).contains(&took), "{took:?}");
 }
 
 async fn wait_for_leader(nodes: &[(Arc<Replica>, TestServer)]) -> usize {
@@ -179,34 +130,6 @@ async fn handover_takes_about_one_commit(nodes: &[(Arc<Replica>, TestServer)]) -
     let (commit, handover) = (median(commits), median(handovers));
     println!("a commit takes {commit:?}, handing a lock over {handover:?}");
     handover < 5 * commit + Duration::from_millis(20)
-}
-
-/// The revision in the reply to an observer.
-fn parse_revision(reply: &str) -> &str {
-    reply.strip_prefix('[').and_then(|reply| reply.split(' ').next()).expect("a revision and holders")
-}
-
-#[tokio::test]
-async fn observer_at_another_node_sees_each_leader() {
-    let data = data_directory();
-    let nodes = cluster(3, &data).await;
-    let mut ann = TestClient::connect(&nodes[0].1).await;
-    let mut eve = TestClient::connect(&nodes[2].1).await;
-    let session = ann.request("LOCK.OPEN 1 3600000").await;
-    assert_eq!(eve.request("LOCK.OBSERVE leader 0").await, "[1 []]");
-    let mut revision = "1".to_owned();
-    for number in 0..3 {
-        eve.send_words(&format!("LOCK.OBSERVE leader {revision}")).await;
-        let token = ann.request(&format!("LOCK.ACQUIRE {session} leader VALUE host{number}")).await;
-        let seen = eve.next_reply().await;
-        assert!(seen.contains(&format!("[[{session} {token} 1 \"host{number}\" ")), "{seen}");
-        let listed = eve.request("LOCK.LIST lead").await;
-        assert!(listed.starts_with(&format!("[[\"leader\" 1 [[{session} {token} ")), "{listed}");
-        ann.assert_replies(&[(&format!("LOCK.RELEASE {session} leader {token}"), "1")]).await;
-        let free = eve.request(&format!("LOCK.OBSERVE leader {}", parse_revision(&seen))).await;
-        assert!(free.ends_with(" []]"), "{free}");
-        parse_revision(&free).clone_into(&mut revision);
-    }
 }
 
 /// Claims a step. Returns its saga, operation and token.

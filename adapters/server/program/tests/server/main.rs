@@ -8,4 +8,3 @@ mod locks;
 mod order;
 mod replicated;
 mod support;
-mod upgrade;

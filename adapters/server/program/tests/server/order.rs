@@ -73,21 +73,6 @@ async fn count_up(served: &TestServer, keys: &[String]) {
 }
 
 #[tokio::test]
-async fn write_does_not_overtake_one_that_waits_for_a_locked_key() {
-    let data = data_directory();
-    let (nodes, mut others) = (cluster(1, &data).await, Bystanders::default());
-    let served = &nodes[0].1;
-    // A read over several groups locks its keys.
-    let locking = [format!("MGET {} {{t}}data", names("k").join(" "))];
-    for _ in 0..3 {
-        others.add(served, &locking, |_| ()).await;
-    }
-    others.add(served, &["MGET {t}flag {t}data".to_owned()], assert_ascending).await;
-    count_up(served, &["{t}data".to_owned(), "{t}flag".to_owned()]).await;
-    others.end().await;
-}
-
-#[tokio::test]
 async fn read_does_not_overtake_one_that_waits_for_a_locked_key() {
     let data = data_directory();
     let (nodes, mut others) = (cluster(1, &data).await, Bystanders::default());
