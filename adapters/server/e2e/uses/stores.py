@@ -49,7 +49,12 @@ def quorate_node(number, binary, directory):
     """A cluster of one node."""
     directory.mkdir(exist_ok=True)
     port, peer_port = free_ports(2)
-    return Node(number, binary, f"{number}={HOST}:{peer_port}", port, directory)
+    node = Node(number, binary, "", port, directory)
+    node.command = [binary, "serve", "--data", str(node.data)]
+
+    addresses = ["--listen", f"{HOST}:{port}", "--peer-address", f"{HOST}:{peer_port}"]
+    subprocess.run([binary, "init", "--data", str(node.data), *addresses], check=True, capture_output=True)
+    return node
 
 
 def answers(store):
