@@ -58,7 +58,7 @@ pub trait Spawn: Runtime {
 /// - [`resolve`](Self::resolve) and [`resolve_here`](Self::resolve_here) may still take effect, and can be
 ///   repeated. A [`shutdown`](Self::shutdown) continues once it was polled.
 /// - [`remove`](Self::remove) may leave the member in place. Its resource then accepts no transactions for
-/// six   times the timeout.
+///   six times the timeout.
 /// - All others only wait or read, and lose nothing but their progress.
 #[must_use = "dropping the node stops it as in a crash"]
 pub struct Transactions<T, R> {

@@ -8,6 +8,8 @@ use crate::raft::Content;
 use crate::space::Profile;
 use crate::{Index, Position, Space};
 
+type Stamped<A, S> = StampedOperation<<A as Application>::Command, <S as Space>::Profile>;
+
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     Replicated<A, S, SESSIONS, REPLIES>
 {
@@ -55,7 +57,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     /// The next committed entry that is not applied: its position, and its operation unless it is empty.
-    fn next_entry(&self) -> Option<(Position, Option<StampedOperation<A::Command, S::Profile>>)> {
+    fn next_entry(&self) -> Option<(Position, Option<Stamped<A, S>>)> {
         if self.applied.index >= self.commit_index {
             return None;
         }
