@@ -42,9 +42,9 @@ impl Availability {
         self.longest_timeout = self.longest_timeout.max(timeout);
     }
 
-    /// The voters have changed. A majority of them could not serve before.
-    pub const fn on_new_voters(&mut self, now: Instant) {
-        self.voters_since = now;
+    /// The voters have changed. A majority of them could not serve before `since`.
+    pub fn on_new_voters(&mut self, since: Instant) {
+        self.voters_since = self.voters_since.max(since);
     }
 
     /// A write has succeeded.

@@ -35,6 +35,21 @@ impl Default for Health {
 }
 
 impl Health {
+    /// For tests of checks: the first `nodes` nodes and their links have never had a fault. Further nodes are
+    /// not healthy.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn without_faults(nodes: usize, round_trip: MicrosRange, sync: MicrosRange) -> Self {
+        let since = Some(Instant::default());
+        Self {
+            nodes: vec![since; nodes],
+            links: vec![since; nodes * nodes],
+            round_trip,
+            sync,
+            ..Self::default()
+        }
+    }
+
     /// The time since which a node runs at its normal speed, with a steady clock and a disk that neither
     /// hangs, crawls nor is full.
     #[must_use]

@@ -322,9 +322,12 @@ impl ReplicatedClients<Machine> for Operators {
             let is_stable =
                 !members.is_joint() && members == Configuration::of_members(&machine.applied_members());
             let voters = self.base.nodes.iter().copied().filter(|node| members.has_voter(*node));
-            match is_stable {
-                true => timing.on_voters(at.now, status.term, voters.collect()),
-                false => timing.on_voters_changing(),
+            if is_stable {
+                timing.on_voters(at.now, status.term, voters.collect());
+            } else if members.is_joint() {
+                timing.on_joint_voters(voters);
+            } else {
+                timing.on_voters_changing();
             }
         }
         // A follower may hold a change that its leader has reversed in a later entry.

@@ -5,6 +5,7 @@ use crate::checks::timeouts::RunningTime;
 use quorate::raft::{Config, FollowerStatus, Role, Stall, Status};
 use quorate::{Application, Index, Instant, NodeId, Replicated, Space, Term};
 use quorate_sim::{At, Availability, Check, Health, ensure, node_index};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// After this time no sample of an earlier fault counts: the longest election timeout, and the decay of the
@@ -69,12 +70,29 @@ struct NodeTiming {
     steady_since: Instant,
     /// The last two times at which it applied entries.
     applied_at: [Instant; 2],
+    /// The time at which [`Self::has_synced`] last became true.
+    synced_since: Instant,
     /// The last time at which it was transferring its leadership.
     transferred_at: Instant,
     running_time: RunningTime,
     wait: Wait,
     /// Its leader has failed. By this time it has to notice.
     notices_by: Option<Instant>,
+}
+
+impl NodeTiming {
+    /// Returns true if the node has applied entries twice, recently and under its present leader. It has then
+    /// timed two syncs.
+    fn has_synced(&self, now: Instant) -> bool {
+        now.since(self.applied_at[0]) < SETTLED && self.applied_at[0] > self.steady_since
+    }
+
+    fn on_applied(&mut self, now: Instant) {
+        if !self.has_synced(now) {
+            self.synced_since = now;
+        }
+        self.applied_at = [self.applied_at[1], now];
+    }
 }
 
 /// The timing of one group.
@@ -84,6 +102,8 @@ pub(crate) struct TimingChecker {
     voters: Vec<NodeId>,
     /// The time since which these are the voters. `None` during a change.
     voters_since: Option<Instant>,
+    /// All voters of the joint configurations that leaders have had during the pending change.
+    joint_voters: BTreeSet<NodeId>,
     /// The last term whose leader had no pending change.
     voters_term: Term,
     /// All nodes use pre-vote and check-quorum. Otherwise a faulty node may disturb the others.
@@ -132,6 +152,22 @@ impl TimingChecker {
         if voters != self.voters || self.voters_since.is_none() {
             (self.voters, self.voters_since) = (voters, Some(now));
         }
+
+        // The leader may have reversed its own change. Until then, a commit needed a majority of both sets of
+        // voters, so a single faulty voter could prevent it.
+        let joint_voters = Vec::from_iter(std::mem::take(&mut self.joint_voters));
+        if let Some(availability) = &mut self.availability
+            && !joint_voters.is_empty()
+        {
+            let healthy_since = self.health.connected_since(&joint_voters);
+            availability.on_new_voters(healthy_since.map_or(now, |since| since.min(now)));
+        }
+    }
+
+    /// The leader has a joint configuration, whose two sets have these voters.
+    pub(crate) fn on_joint_voters(&mut self, voters: impl IntoIterator<Item = NodeId>) {
+        self.joint_voters.extend(voters);
+        self.on_voters_changing();
     }
 
     /// Some node has a pending change of the voters.
@@ -188,7 +224,7 @@ impl TimingChecker {
             node.transferred_at = at.now;
         }
         if before.status.applied != seen.status.applied {
-            node.applied_at = [node.applied_at[1], at.now];
+            node.on_applied(at.now);
         }
         let is_same = (before.status.leader, before.status.term) == (seen.status.leader, seen.status.term);
         self.check_fail_over(at, is_same)?;
@@ -229,7 +265,15 @@ impl TimingChecker {
     fn check_timeout(&self, at: At, seen: &Observation) -> Check {
         let node = &self.nodes[node_index(at.node)];
         let Some(leader) = seen.status.leader.filter(|_| self.voters.len() > 1) else { return Ok(()) };
-        let has_synced = at.now.since(node.applied_at[0]) < SETTLED && node.applied_at[0] > node.steady_since;
+        // Only heartbeats bring the timeout up to date. A follower whose leader has stepped down gets none,
+        // and keeps its last timeout until its election timer expires.
+        if !self.leads(leader, seen.status.term) {
+            return Ok(());
+        }
+
+        // A sync counts from the next heartbeat on. Before that, a node that was idle has only old samples.
+        let has_synced =
+            node.has_synced(at.now) && at.now.since(node.synced_since) >= SLACK + self.round_trip();
         let (round_trip, sync) = (self.health.round_trip.min, self.health.sync.min * u64::from(has_synced));
         let least = Duration::from_micros((3 * round_trip + 2 * sync) * 99 / 100).min(node.longest);
         // A group that quiesces measures only while it is awake.
@@ -268,9 +312,7 @@ impl TimingChecker {
                 format!("{:?}", before.status)
             });
         }
-        let leads = led
-            .last
-            .is_some_and(|led| (led.status.role, led.status.term) == (Role::Leader, seen.status.term));
+        let leads = self.leads(leader, seen.status.term);
         // A follower that misses the message by which its leader quiesces wakes it with a pre-vote.
         let is_needless =
             is_stable && leads && self.voters.contains(&at.node) && self.liveness_timeout.is_none();
@@ -344,6 +386,12 @@ impl TimingChecker {
         })
     }
 
+    /// Returns true if a node was the leader of this term at its last step.
+    fn leads(&self, node: NodeId, term: Term) -> bool {
+        let last = self.nodes[node_index(node)].last;
+        last.is_some_and(|seen| seen.status.role == Role::Leader && seen.status.term == term)
+    }
+
     /// Returns true if these nodes, and a majority with them, have been healthy and connected for `span`.
     fn is_stable(&self, now: Instant, nodes: &[NodeId], span: Duration) -> bool {
         let mut chosen = nodes.to_vec();
@@ -371,5 +419,103 @@ impl TimingChecker {
 
     fn all_nodes(&self) -> Vec<NodeId> {
         (1..=self.nodes.len() as u64).map(NodeId::new).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate::space::Fixed;
+    use quorate_sim::MicrosRange;
+
+    const VOTERS: [NodeId; 3] = [NodeId::new(1), NodeId::new(2), NodeId::new(3)];
+    const TERM: Term = Term::new(1);
+    const SHORTEST: Duration = Duration::from_millis(300);
+    const LONGEST: Duration = Duration::from_secs(5);
+    const FOLLOWS_MAJORITY: Option<&str> = Some("the election timeout follows the majority");
+    const SERVES: Option<&str> = Some("a healthy majority serves");
+
+    fn instant(millis: u64) -> Instant {
+        Instant::from_micros(millis * 1_000)
+    }
+
+    /// Checks three voters, of which the first `healthy` have no fault. Node 1 leads, and node 2 follows it.
+    fn checker(healthy: usize, sync_micros: u64, pause: Duration) -> TimingChecker {
+        let mut checker = TimingChecker::default();
+        let sync = MicrosRange::new(sync_micros, sync_micros);
+        checker.on_health(&Health::without_faults(healthy, MicrosRange::new(1_000, 1_000), sync));
+        checker.start(&VOTERS.map(|id| Config::<Fixed<3, 8>>::new(id, &VOTERS)), &VOTERS, pause);
+        checker.on_voters(instant(0), TERM, VOTERS.to_vec());
+
+        let mut leader = follower(SHORTEST, 0);
+        leader.status.id = VOTERS[0];
+        leader.status.role = Role::Leader;
+        assert_eq!(violation(&mut checker, 0, leader), None);
+        assert_eq!(violation(&mut checker, 0, follower(SHORTEST, 0)), None);
+        checker
+    }
+
+    fn follower(timeout: Duration, applied: u64) -> Observation {
+        let applied = Index::new(applied);
+        let status = Status {
+            id: VOTERS[1],
+            role: Role::Follower,
+            term: TERM,
+            leader: Some(VOTERS[0]),
+            commit: applied,
+            applied,
+            last: applied,
+        };
+        let followers = (0, Duration::ZERO);
+        Observation { status, timeout, stall: None, is_transferring: false, is_quiescent: false, followers }
+    }
+
+    fn violation(checker: &mut TimingChecker, millis: u64, seen: Observation) -> Option<&'static str> {
+        let at = At { now: instant(millis), node: seen.status.id, clock: Some(instant(millis)) };
+        checker.after_step(at, seen).err().map(|broken| broken.invariant)
+    }
+
+    #[test]
+    fn long_timeout_is_a_violation_only_while_the_leader_leads() {
+        let mut led = checker(3, 1_000, Duration::from_secs(60));
+        let mut abandoned = led.clone();
+        assert_eq!(violation(&mut led, 9_000, follower(LONGEST, 0)), FOLLOWS_MAJORITY);
+
+        let mut former_leader = follower(SHORTEST, 0);
+        former_leader.status.id = VOTERS[0];
+        former_leader.status.leader = None;
+        assert_eq!(violation(&mut abandoned, 1_000, former_leader), None);
+        assert_eq!(violation(&mut abandoned, 9_000, follower(LONGEST, 0)), None);
+    }
+
+    #[test]
+    fn slow_syncs_have_to_count_after_the_next_heartbeat() {
+        let mut checker = checker(3, 230_000, Duration::from_secs(60));
+        assert_eq!(violation(&mut checker, 9_000, follower(SHORTEST, 1)), None);
+        assert_eq!(violation(&mut checker, 9_030, follower(SHORTEST, 2)), None);
+
+        // Further entries do not postpone the check.
+        assert_eq!(violation(&mut checker, 9_200, follower(SHORTEST, 3)), None);
+        assert_eq!(violation(&mut checker, 9_240, follower(SHORTEST, 4)), FOLLOWS_MAJORITY);
+    }
+
+    #[test]
+    fn reversed_change_excuses_an_outage_only_if_one_of_its_voters_was_faulty() {
+        for (healthy, expected) in [(2, None), (3, SERVES)] {
+            let mut checker = checker(healthy, 1_000, Duration::ZERO);
+            checker.on_joint_voters(VOTERS);
+            checker.on_voters(instant(9_000), TERM, VOTERS.to_vec());
+
+            assert_eq!(violation(&mut checker, 9_000, follower(SHORTEST, 0)), expected);
+            assert_eq!(violation(&mut checker, 30_000, follower(SHORTEST, 0)), SERVES);
+        }
+    }
+
+    #[test]
+    fn change_that_only_a_follower_holds_excuses_no_outage() {
+        let mut checker = checker(2, 1_000, Duration::ZERO);
+        checker.on_voters_changing();
+        checker.on_voters(instant(9_000), TERM, VOTERS.to_vec());
+        assert_eq!(violation(&mut checker, 9_000, follower(SHORTEST, 0)), SERVES);
     }
 }
