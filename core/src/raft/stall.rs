@@ -104,6 +104,11 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
+    /// Returns true while this node lets the others campaign, because it has stalled as leader.
+    pub const fn is_abstaining(&self) -> bool {
+        self.stalls.abstentions > 0
+    }
+
     /// Adds one heartbeat interval to the waits of a leader.
     pub(super) fn count_waits(&mut self) {
         let RoleState::Leader(leader) = &mut self.state else { return };

@@ -37,9 +37,10 @@ fn seeds_violate_no_invariant() {
     });
 }
 
+/// The leader stalls with an election timeout of 5 s. Then two nodes fail, and only its log can win.
 #[test]
-fn idle_group_may_abandon_the_catch_up_of_an_absent_node() {
-    assert_passes_corner("groups", Corner::TransferExpired, [391]);
+fn leader_that_has_stalled_is_elected_again_if_no_other_node_can_win() {
+    assert_passes_corner("raft", Corner::ElectionAfterAbstention, [5753]);
 }
 
 /// The check of availability must not expect progress if the leader is lost in a joint configuration.

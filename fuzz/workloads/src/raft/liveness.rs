@@ -1,9 +1,10 @@
 //! The liveness phase of Raft.
 
 use super::workload::{Machine, Proposals};
+use crate::Corner;
 use quorate::raft::{Request, Role};
 use quorate::{Instant, NodeId, Term};
-use quorate_sim::{BrokenInvariant, WorkloadContext, ensure};
+use quorate_sim::{BrokenInvariant, Check, WorkloadContext, ensure};
 use std::time::Duration;
 
 /// Twenty election timeouts. All nodes must follow the same leader for this long.
@@ -20,6 +21,8 @@ const SETTLED_AFTER: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug)]
 pub(super) struct LivenessPhase {
     began: Instant,
+    /// The time from which [`ELECTION_LIMIT`] runs.
+    electable_since: Instant,
     /// The leader that all nodes follow, and the time since when.
     leader: Option<(NodeId, Term, Instant)>,
     had_leader: bool,
@@ -30,7 +33,14 @@ pub(super) struct LivenessPhase {
 
 impl LivenessPhase {
     pub(super) const fn new(began: Instant) -> Self {
-        Self { began, leader: None, had_leader: false, command: None, reads_are_asked: false }
+        Self {
+            began,
+            electable_since: began,
+            leader: None,
+            had_leader: false,
+            command: None,
+            reads_are_asked: false,
+        }
     }
 
     /// Requires a stable leader, one new committed proposal, one new read on each node, no pending
@@ -94,11 +104,10 @@ impl LivenessPhase {
             machines.iter().all(follows) && first.leader.is_some_and(leads)
         });
         let found = agreed.and_then(|status| Some((status.leader?, status.term)));
-        ensure(
-            found.is_some() || self.had_leader || now.since(self.began) < ELECTION_LIMIT,
-            "a leader is elected",
-            || format!("the nodes follow no common leader after {ELECTION_LIMIT:?}"),
-        )?;
+        if found.is_none() && !self.had_leader {
+            self.check_election(now, machines)?;
+        }
+
         if let Some((leader, term, since)) =
             self.leader.take_if(|(leader, term, _)| found != Some((*leader, *term)))
         {
@@ -109,5 +118,24 @@ impl LivenessPhase {
         self.had_leader = true;
         self.leader.get_or_insert((leader, term, now));
         Ok(Some(leader))
+    }
+
+    /// The nodes have had no common leader since the faults stopped.
+    fn check_election(&mut self, now: Instant, machines: &[(NodeId, &Machine)]) -> Check {
+        // A leader that has stalled lets some of its election timeouts pass, and refuses its vote to shorter
+        // logs meanwhile. If the other nodes are no majority without it, they have to wait.
+        let voters = machines.first().map_or(0, |(_, machine)| machine.members().len());
+        let abstaining = machines.iter().filter(|(_, machine)| machine.is_abstaining()).count();
+        if abstaining > 0 && (machines.len() - abstaining) * 2 <= voters {
+            self.electable_since = now;
+        }
+
+        ensure(now.since(self.electable_since) < ELECTION_LIMIT, "a leader is elected", || {
+            format!("the nodes follow no common leader after {:?}", now.since(self.began))
+        })?;
+        if now.since(self.began) >= ELECTION_LIMIT {
+            Corner::ElectionAfterAbstention.reach();
+        }
+        Ok(())
     }
 }
