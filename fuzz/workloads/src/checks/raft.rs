@@ -8,6 +8,7 @@ mod replayed_log;
 mod steps;
 mod timing;
 
+pub(crate) use catch_ups::QuiescenceTimeouts;
 pub(crate) use configuration::Configuration;
 pub use history::History;
 pub(crate) use timing::{Observation, TimingChecker};

@@ -3,7 +3,7 @@
 
 use super::checker::CounterChecker;
 use super::counter::{CounterApplication, CounterCommand};
-use crate::checks::raft::{History, Observation, TimingChecker};
+use crate::checks::raft::{History, Observation, QuiescenceTimeouts, TimingChecker};
 use crate::checks::replicated::{
     Base, Checked, Group, Liveness, ReplicatedClients, random_settings, start_timers,
 };
@@ -115,6 +115,7 @@ pub struct BurstClients {
     timeouts: Timeouts<GroupTicket>,
     request_timeout: Duration,
     liveness_timeout: Duration,
+    idle_timeout: Duration,
     /// In the liveness phase, each group answers two requests, and becomes quiescent after each of them.
     round: u64,
 }
@@ -131,6 +132,7 @@ impl BurstClients {
             timeouts: Timeouts::default(),
             request_timeout: Duration::from_millis(500 + SimRng::seeded(seed ^ 0x71E0).below(5_000)),
             liveness_timeout: Duration::ZERO,
+            idle_timeout: Duration::ZERO,
             round: 0,
         })
     }
@@ -359,7 +361,10 @@ impl ReplicatedClients<Machine> for BurstClients {
     }
 
     fn on_start(&mut self, nodes: &[NodeId]) {
-        self.liveness_timeout = self.settings(nodes[0], nodes).liveness_timeout;
+        let settings = self.settings(nodes[0], nodes);
+        self.liveness_timeout = settings.liveness_timeout;
+        self.idle_timeout = settings.idle_timeout;
+
         let layout = self.layout(nodes);
         let timing = TimingChecker::quiescing(self.liveness_timeout);
         let histories = layout.iter().map(|(_, voters, _)| History::of(nodes).among(voters));
@@ -525,11 +530,14 @@ impl ReplicatedClients<Machine> for BurstClients {
     fn after_step(&mut self, at: At, machine: &Machine) -> Check {
         let deadline = quorate::Machine::deadline(machine);
         self.timeouts.after_step(at, deadline, self.request_timeout)?;
+
+        // A node is absent after two liveness timeouts on the leader's clock, which may run fast.
+        let quiescence =
+            QuiescenceTimeouts { absence: self.liveness_timeout * 3 / 2, idle: self.idle_timeout };
         for (group, member) in machine.iter() {
             let status = member.status();
             let history = &mut self.base.group(group).history;
-            // After two timeouts of its own clock, an idle leader may apply the rule `quiesce.catch-up`.
-            history.catch_ups.after_step(at, member, self.liveness_timeout * 3 / 2)?;
+            history.catch_ups.after_step(at, member, Some(quiescence))?;
             history.check_members(at, &status, member.members(), member.outdated_followers().next())?;
             self.check_quiescence(at, group.get() as usize, machine, status)?;
             let (seen, timing) = (&mut self.groups[group.get() as usize], &mut self.base.group(group).timing);

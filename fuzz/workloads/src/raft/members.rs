@@ -314,8 +314,7 @@ impl ReplicatedClients<Machine> for Operators {
 
     fn after_step(&mut self, at: At, machine: &Machine) -> Check {
         let (status, Group { history, timing, .. }) = (machine.status(), &mut self.base.groups[0]);
-        // A leader waits much longer for a silent follower.
-        history.catch_ups.after_step(at, machine, Duration::from_secs(10))?;
+        history.catch_ups.after_step(at, machine, None)?;
         history.check_members(at, &status, machine.members(), machine.outdated_followers().next())?;
         if status.role == Role::Leader && history.leader() == Some(at.node) {
             let members = Configuration::of_members(machine.members());
