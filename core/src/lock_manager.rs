@@ -204,7 +204,6 @@ impl<K: Debug + Ord, S: Space, const KEYS: usize, const TXS: usize> LockManager<
             RequestStatus::Granted
         };
 
-        self.assert_invariants();
         Ok(status)
     }
 
@@ -220,8 +219,6 @@ impl<K: Debug + Ord, S: Space, const KEYS: usize, const TXS: usize> LockManager<
             // Rule locks.release: A released lock goes to the next request.
             self.grant_waiting();
         }
-
-        self.assert_invariants();
     }
 
     /// Returns the oldest transaction that got its locks after waiting. Each grant is reported once.
@@ -441,8 +438,11 @@ impl<K: Debug + Ord, S: Space, const KEYS: usize, const TXS: usize> LockManager<
         find(&self.transactions, tx)
     }
 
-    /// Checks the invariants, also for restored snapshots. The error names the broken rule.
-    fn check_invariants(&self) -> Result<(), &'static str> {
+    /// Checks all invariants. This reads all locks, so the manager itself checks only restored snapshots.
+    ///
+    /// # Errors
+    /// The rule that is broken.
+    pub fn check_invariants(&self) -> Result<(), &'static str> {
         if !self.transactions.is_sorted_by(|first, second| first.tx < second.tx) {
             return Err("transactions are sorted by ID");
         }
@@ -492,13 +492,6 @@ impl<K: Debug + Ord, S: Space, const KEYS: usize, const TXS: usize> LockManager<
             request
                 .is_some_and(|request| queue::is_blocked(queue, request, |tx| holds(&self.transactions, tx)))
         })
-    }
-
-    fn assert_invariants(&self) {
-        if cfg!(debug_assertions) {
-            let broken = self.check_invariants().err();
-            assert!(broken.is_none(), "{broken:?}");
-        }
     }
 }
 

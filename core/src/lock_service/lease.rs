@@ -131,8 +131,8 @@ impl<S: Space, const N: usize> Sessions<S, N> {
             return Err("no session has the ID that stands for none");
         }
 
-        // Debug builds run this check after each entry, so it has to be fast. A bitmap of the 11 low bits of
-        // each client avoids most searches for a duplicate.
+        // Each restored snapshot is checked, so this has to be fast. A bitmap of the 11 low bits of each
+        // client avoids most searches for a duplicate.
         let mut seen = [0_u8; 256];
         for (at, session) in self.sessions.iter().enumerate() {
             let [low, high, ..] = session.client.to_le_bytes();

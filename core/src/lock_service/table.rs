@@ -123,7 +123,6 @@ impl<
         let is_held = !holders.is_empty();
 
         self.schedule_tick(self.earliest_deadline().unwrap_or(now.time));
-        self.assert_invariants();
         is_held
     }
 
@@ -177,8 +176,8 @@ impl<
         }
     }
 
-    /// Checks all invariants. This takes quadratic time. Debug builds run it after each entry, and all builds
-    /// run it on restored snapshots.
+    /// Checks all invariants. This takes quadratic time, so the table itself checks only restored snapshots.
+    /// The simulator and the tests call it after each entry.
     ///
     /// # Errors
     /// The rule that is broken.
@@ -251,13 +250,6 @@ impl<
     fn earliest_deadline(&self) -> Option<Timestamp> {
         self.sessions.deadline().into_iter().chain(self.queues.deadline()).min()
     }
-
-    fn assert_invariants(&self) {
-        if cfg!(debug_assertions) {
-            let broken = self.check_invariants().err();
-            assert!(broken.is_none(), "{broken:?}");
-        }
-    }
 }
 
 impl<
@@ -290,7 +282,6 @@ impl<
         queues.expire_and_grant(now, &|session| sessions.contains(session), notifications);
 
         self.next_deadline = self.earliest_deadline();
-        self.assert_invariants();
     }
 
     fn apply(&mut self, now: EntryMeta, command: &Command<NAME, T>) -> Reply {
@@ -324,7 +315,6 @@ impl<
         {
             self.notifications.on_changed::<T>(now.index, name);
         }
-        self.assert_invariants();
         reply
     }
 

@@ -125,7 +125,8 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
         updated.is_some()
     }
 
-    /// Checks all invariants. It runs after each entry in debug builds only, and on restored snapshots.
+    /// Checks all invariants. This reads all sagas, so the table itself checks only restored snapshots. The
+    /// simulator and the tests call it after each entry.
     ///
     /// # Errors
     /// The rule that is broken.
@@ -262,13 +263,6 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
         let rest = self.sagas.iter().skip(first).map(Saga::summary);
         rest.filter(|saga| status.is_none_or(|status| saga.status == status)).take(super::PAGE_LEN).collect()
     }
-
-    fn assert_invariants(&self) {
-        if cfg!(debug_assertions) {
-            let broken = self.check_invariants().err();
-            assert!(broken.is_none(), "{broken:?}");
-        }
-    }
 }
 
 impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> Application
@@ -299,7 +293,7 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> Application
     }
 
     fn apply(&mut self, now: EntryMeta, command: &Command<T, LENGTH>) -> Reply<T> {
-        let reply = match command {
+        match command {
             Command::Start { saga, steps, pivot, timeout, keep } => {
                 self.start(Saga::new(now, saga, steps, *pivot, *timeout, *keep))
             }
@@ -330,10 +324,7 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> Application
                 Some(false) => Reply::TooLate,
                 None => Reply::Stale,
             },
-        };
-
-        self.assert_invariants();
-        reply
+        }
     }
 
     fn next_notification(&mut self) -> Option<Notification<T>> {

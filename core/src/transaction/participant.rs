@@ -156,7 +156,7 @@ impl<A: Transactional> Participant<A> {
 
         // The complete check takes quadratic time.
         if cfg!(debug_assertions) && self.transactions.pending().len() <= 64 {
-            let broken = self.check_invariants().err();
+            let broken = self.check_invariants().and_then(|()| self.lock_manager.check_invariants()).err();
             assert!(broken.is_none(), "{broken:?}");
         }
     }

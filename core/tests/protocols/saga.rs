@@ -66,7 +66,9 @@ impl Script {
         self.entry += 1;
         let now = EntryMeta::new(Index::new(self.entry), self.time);
         self.table.tick(now);
-        self.table.apply(now, &command)
+        let reply = self.table.apply(now, &command);
+        assert_eq!(self.table.check_invariants(), Ok(()));
+        reply
     }
 
     fn wait(&mut self, time: Duration) -> &mut Self {
@@ -517,6 +519,7 @@ quickcheck! {
             inline.tick(now);
             let replies = (heap.apply(now, command), inline.apply(now, command));
             replies.0 == replies.1
+                && heap.check_invariants().is_ok()
                 && snapshot(&heap) == snapshot(&*inline)
                 && heap.deadline() == inline.deadline()
         })

@@ -141,6 +141,8 @@ impl<S: Space, const MAX_KEYS: usize, const MAX_TRANSACTIONS: usize>
     }
 
     pub fn compare(&self) {
+        assert_eq!(self.manager.check_invariants(), Ok(()));
+
         let Self { manager, model } = self;
         let status = |holds| if holds { RequestStatus::Granted } else { RequestStatus::Waiting };
         let has_same_status =

@@ -146,6 +146,8 @@ fn carry_out<S: Space>(
 ) -> (Option<Reply>, Vec<Notification>) {
     table.tick(now);
     let reply = command.map(|command| table.apply(now, command));
+    assert_eq!(table.check_invariants(), Ok(()));
+
     let notifications = core::iter::from_fn(|| table.next_notification());
     (reply, notifications.filter(|notice| !matches!(notice, Notification::Changed { .. })).collect())
 }

@@ -37,6 +37,7 @@ impl Script {
         let now = self.next_entry();
         self.table.tick(now);
         let reply = self.table.apply(now, &command);
+        assert_eq!(self.table.check_invariants(), Ok(()));
         (reply, self.notifications())
     }
 
@@ -44,6 +45,7 @@ impl Script {
     pub(crate) fn tick(&mut self) -> Vec<Notification> {
         let now = self.next_entry();
         self.table.tick(now);
+        assert_eq!(self.table.check_invariants(), Ok(()));
         self.notifications()
     }
 

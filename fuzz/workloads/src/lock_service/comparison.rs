@@ -10,7 +10,7 @@ use quorate::lock_service::{
 use quorate::{Application, EntryMeta, Index};
 use quorate_kv::service::LockCommand as Command;
 use quorate_sim::internals::Trace;
-use quorate_sim::{Check, ensure};
+use quorate_sim::{BrokenInvariant, Check, ensure};
 use quorate_support::lock_table_model::{Model, Request};
 use std::collections::BTreeSet;
 
@@ -149,6 +149,7 @@ impl replicated::Model<Table> for Comparison {
         notifications: &[Notification],
         table: &Table,
     ) -> Check {
+        table.check_invariants().map_err(|rule| BrokenInvariant::new(rule, now.index))?;
         self.steps.on_applied(executed, notifications)?;
         self.last = Some(now);
         let (command, reply) = executed.unzip();

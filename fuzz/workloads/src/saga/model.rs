@@ -8,7 +8,7 @@ use quorate::saga::{
     StepState, StepStatus, Task, Work,
 };
 use quorate::{Application, EntryMeta, Index, Timestamp};
-use quorate_sim::Check;
+use quorate_sim::{BrokenInvariant, Check};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -46,6 +46,8 @@ impl Model<Table> for SagaModel {
         notifications: &[Notification],
         table: &Table,
     ) -> Check {
+        table.check_invariants().map_err(|rule| BrokenInvariant::new(rule, now.index))?;
+
         self.0.values_mut().for_each(|saga| saga.tick(now));
         self.remove_ended(now);
         if let Some((command, reply)) = executed {
