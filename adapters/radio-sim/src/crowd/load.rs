@@ -8,6 +8,11 @@ use std::time::Duration;
 const SIMILAR_KEY: Key = Key::new([222; 32]);
 const COMMAND_TIMEOUT_MICROS: u64 = 5_000_000;
 
+/// Bytes of a short frame on the channel: 8 of the PHY, 22 of header and message, and a checksum of 4.
+const PLAIN_FRAME_BYTES: f64 = 34.0;
+/// With a key, its hint and a tag of 16 bytes replace the checksum.
+const AUTHENTICATED_FRAME_BYTES: f64 = PLAIN_FRAME_BYTES - 4.0 + 17.0;
+
 impl Site {
     /// Each board is served with one write, a voter more often than a client, and few commands stay in doubt.
     pub(super) fn rush(&mut self) -> Checked {
@@ -27,8 +32,18 @@ impl Site {
             entries as usize <= replies + in_doubt + 12,
             format!("{entries} entries for {replies} replies"),
         )?;
-        ensure(rate > 14.0 - 35.0 * self.loss, format!("only {rate:.1} commands in a second"))?;
+        ensure(rate > self.min_rate(), format!("only {rate:.1} commands in a second"))?;
         ensure(of_voter >= replies / 10, format!("a voter has had {of_voter} of {replies} replies"))
+    }
+
+    /// The fewest commands that busy boards have to complete in a second.
+    ///
+    /// The channel limits them, and all their frames are short. So the rate falls as a key makes each frame
+    /// longer.
+    fn min_rate(&self) -> f64 {
+        let has_key = self.cluster.boards[0].config.key.is_some();
+        let frame_bytes = if has_key { AUTHENTICATED_FRAME_BYTES } else { PLAIN_FRAME_BYTES };
+        (20.0 - 50.0 * self.loss) * PLAIN_FRAME_BYTES / frame_bytes
     }
 
     /// The attacker repeats the last frames of the leader.
