@@ -21,6 +21,9 @@ HERE = pathlib.Path(__file__).resolve().parent
 TEMPLATE = HERE.parent / "nrf52840"
 LEASE_SECONDS = 5
 PROBATION_SECONDS = 0
+# The request timeout of `quorate-radio`, and the pause that Models.cs adds to each break between two taps.
+REQUEST_TIMEOUT_SECONDS = 5
+SHORTEST_BREAK_SECONDS = 0.2
 RUNS = ["flash", "valves", "register", "3", "7", "update-3", "update-7"]
 CUSTOMER = 0x10001080
 # Bytes of whole images, and of RAM with the stack. They are promises: make an image smaller, and never
@@ -306,8 +309,15 @@ def register(image, renode, claim):
 
 def update(old, new, boards, renode, claim):
     script, everyone = Script(old, boards), range(1, boards + 1)
+    break_millis = 200 * boards
     for board in everyone:
-        script.on(board, "pins IsTapped true", f"pins LongestBreakMillis {200 * boards}")
+        script.on(board, "pins IsTapped true", f"pins LongestBreakMillis {break_millis}")
+
+    # After a restart, three boards serve within 3 s. Seven have needed more: a board that has restarted is
+    # admitted by one peer after the other, and each lost claim waits for the next message of Raft. No
+    # constant limits that. But the command of the first tap has to succeed before it times out.
+    first_tap = SHORTEST_BREAK_SECONDS + break_millis / 1000
+    recovery = 3 if boards == 3 else round(first_tap + REQUEST_TIMEOUT_SECONDS, 1)
 
     def install(image, some, seconds):
         for board in some:
@@ -318,10 +328,10 @@ def update(old, new, boards, renode, claim):
     script.wait(1 + boards / 3)
     # Board 1 tries to finish the upgrade after each of its starts.
     spans = {"all but one are updated": install(new, reversed(everyone[:-1]), PROBATION_SECONDS + 4)}
-    spans["all have gone back"] = install(old, everyone[:-1], boards)
+    spans["all have gone back"] = install(old, everyone[:-1], recovery)
     spans["all are updated"] = install(new, reversed(everyone), PROBATION_SECONDS + 6)
     late = install(old, [boards], 0.6)
-    spans["the last board has the new image again"] = install(new, [boards], boards)
+    spans["the last board has the new image again"] = install(new, [boards], recovery)
 
     events = script.run(renode)
     for name, (start, end) in spans.items():

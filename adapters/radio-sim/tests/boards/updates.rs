@@ -1,9 +1,14 @@
 //! Updates of simulated boards, boards that catch up, and the mistakes that `Firmware` finds in a state.
 
+use embassy_time::Timer;
 use postcard::experimental::max_size::MaxSize;
+use quorate::Rng;
 use quorate_embassy::{Board, EntryMeta, Error, Membership, Region, State, Timestamp, Voter};
-use quorate_radio_sim::{Cluster, Conditions, Firmware, updates};
+use quorate_radio_sim::{Cluster, Conditions, Firmware, Ledger, updates};
 use serde::{Deserialize, Serialize};
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
 use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 use std::time::Duration;
 
@@ -12,6 +17,45 @@ use std::time::Duration;
 fn boards_are_updated_and_go_back_under_faults() {
     for seed in [0, 1, 6, 10, 12] {
         assert_eq!(updates::run::<3>(0.2, seed), Ok(()));
+    }
+}
+
+/// Lets a board send a command after each pause of 0.2 to 1.6 s. A reply adds the board to `served`.
+fn tap(cluster: &mut Cluster<Ledger, 7>, at: usize, served: Rc<RefCell<BTreeSet<usize>>>) {
+    let mut rng = Rng::new(cluster.world.rng.next());
+    cluster.spawn(at, async move |handle| {
+        loop {
+            Timer::after_micros(200_000 + rng.below(1_400_000)).await;
+            let result = handle.command((1, 0)).await;
+            if result.is_ok() {
+                served.borrow_mut().insert(at);
+            }
+        }
+    });
+}
+
+/// The restarts, taps and loss are those of the emulated run `update-7`.
+#[test]
+fn seven_boards_serve_within_three_seconds_of_a_rolling_restart() {
+    for seed in 0..5 {
+        let conditions = Conditions { loss: 0.2, ..Conditions::default() };
+        let mut cluster = Cluster::<Ledger, 7>::new(conditions, seed, |_| {});
+        let served = Rc::<RefCell<BTreeSet<usize>>>::default();
+        cluster.boot_all();
+        for at in 0..7 {
+            tap(&mut cluster, at, served.clone());
+        }
+        cluster.wait_for_leader().expect("a leader");
+
+        for at in 0..6 {
+            cluster.world.run_for(Duration::from_millis(400));
+            cluster.boot(at);
+            tap(&mut cluster, at, served.clone());
+        }
+        served.borrow_mut().clear();
+
+        let took = cluster.world.run_until(Duration::from_secs(3), || served.borrow().len() == 7);
+        assert!(took.is_some(), "seed {seed}: only {served:?} have a reply");
     }
 }
 
