@@ -1,8 +1,9 @@
 //! Properties of links that hold for any loss, duplication, reordering and damage.
 
-use quickcheck::{QuickCheck, TestResult, quickcheck};
+use quickcheck::TestResult;
 use quorate::Rng;
 use quorate_radio::MessageKind;
+use quorate_support::properties::{quickcheck, runner};
 use quorate_support::radio::*;
 use std::collections::BTreeMap;
 
@@ -103,10 +104,7 @@ fn each_message_arrives_intact_from_its_sender_at_most_once() {
         assert!(counters.frames_received >= counters.messages_received + counters.dropped.total());
         if newest.is_empty() { TestResult::discard() } else { TestResult::passed() }
     }
-    QuickCheck::new()
-        .tests(400)
-        .min_tests_passed(400)
-        .quickcheck(property as fn(u64, Vec<u16>, u8) -> TestResult);
+    runner().tests(400).min_tests_passed(400).quickcheck(property as fn(u64, Vec<u16>, u8) -> TestResult);
 }
 
 #[test]

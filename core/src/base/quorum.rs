@@ -177,7 +177,7 @@ impl Quorum {
 mod tests {
     extern crate std;
     use super::*;
-    use quickcheck::quickcheck;
+    use quorate_support::quickcheck;
     use std::vec::Vec;
 
     /// The textbook method: sort the values and take the median.

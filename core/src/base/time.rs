@@ -68,7 +68,7 @@ pub(crate) const fn duration_from_micros(micros: u64) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quickcheck::quickcheck;
+    use quorate_support::quickcheck;
 
     fn converts_losslessly(micros: u64) -> bool {
         duration_from_micros(micros) == Duration::from_micros(micros)

@@ -228,7 +228,7 @@ fn deviations_at(phi: Phi) -> Fixed16 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quickcheck::quickcheck;
+    use quorate_support::quickcheck;
 
     /// The same approximation in floating-point numbers.
     fn reference(deviations: f64) -> f64 {

@@ -76,7 +76,7 @@ impl<S: Space> SlotQueue<S> {
 mod tests {
     use super::*;
     use crate::space::Fixed;
-    use quickcheck::quickcheck;
+    use quorate_support::quickcheck;
     extern crate std;
     use std::vec::Vec;
 

@@ -1,9 +1,9 @@
 //! Tests of the load balancer.
 
-use quickcheck::quickcheck;
 use quorate::placement::{Balancer, Policy, Refusal};
 use quorate::space::Fixed;
 use quorate::{Instant, Space};
+use quorate_support::quickcheck;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 

@@ -2,7 +2,7 @@
 
 use crate::driver::disk::{Disk, encoded};
 use crate::driver::{Driver, node};
-use quickcheck::{Arbitrary, Gen, quickcheck};
+use quickcheck::{Arbitrary, Gen};
 use quorate::crdt::{
     Actor, BoundedCounter, Busy, Document, Event, Full, Message, OrSet, PnCounter, Record, Replica,
     SpendError,
@@ -12,6 +12,7 @@ use quorate::{
     ClusterConfig, DurableMachine, Input, Instant, Machine, NodeId, Output, Pending, RestoreError, Space,
     codec,
 };
+use quorate_support::quickcheck;
 use quorate_support::stock::{Command, Stock};
 use std::time::Duration;
 

@@ -1,11 +1,12 @@
 //! Lock manager: one test for each guarantee, and a comparison with a simple model.
 
-use quickcheck::{Arbitrary, Gen, TestResult, quickcheck};
+use quickcheck::{Arbitrary, Gen, TestResult};
 use quorate::codec::Malformed;
 use quorate::lock_manager::{CapacityExceeded, LockManager, Mode, RequestStatus};
 use quorate::space::{Fixed, Heap};
 use quorate::{NodeId, Space, TxId, TxTimestamp};
 use quorate_support::lock_manager_model::{CheckedLocks, KEY_RANGE};
+use quorate_support::quickcheck;
 
 use Mode::{Exclusive, Shared};
 use RequestStatus::{Granted, Waiting};

@@ -1,9 +1,9 @@
 //! Tests of the ring, bounded loads and partitions.
 
-use quickcheck::quickcheck;
 use quorate::placement::{BoundedRing, Move, Partition, PlacementTarget, Refusal, Rendezvous, Ring, hash};
 use quorate::space::{Fixed, Heap};
 use quorate::{GroupId, NodeId, Space};
+use quorate_support::quickcheck;
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 

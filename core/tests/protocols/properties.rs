@@ -1,10 +1,10 @@
 //! Properties of pure functions and collections, for arbitrary input.
 
-use quickcheck::quickcheck;
 use quorate::codec::{self, FrameHeader, Malformed};
 use quorate::lock_service::{Name, Ttl};
 use quorate::space::{Fixed, Heap, List, Window};
 use quorate::{Batch, ClusterId, NodeId, Space};
+use quorate_support::quickcheck;
 use std::collections::VecDeque;
 use std::time::Duration;
 

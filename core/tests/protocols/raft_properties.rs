@@ -1,6 +1,6 @@
 //! Arbitrary messages and records never make a node panic or exceed its limits.
 
-use quickcheck::{TestResult, quickcheck};
+use quickcheck::TestResult;
 use quorate::codec::decode_exact;
 use quorate::raft::{
     Campaign, Config, Content, Entry, Message, Record, Request, Round, WantedMember, WantedRole,
@@ -10,6 +10,7 @@ use quorate::{
     Batch, DurableMachine, Index, Input, Instant, Machine, NodeId, Output, Pending, Position, Raft, Rng,
     SnapshotId, Space, StoredState, Term,
 };
+use quorate_support::quickcheck;
 use std::fmt::Write;
 
 /// A random number, usually small and sometimes near the maximum.

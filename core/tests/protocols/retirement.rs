@@ -2,10 +2,10 @@
 
 use crate::driver::Driver;
 use crate::driver::disk::Disk;
-use quickcheck::quickcheck;
 use quorate::crdt::{Actor, BoundedCounter, Message, PnCounter, QuotaCommand, Replica, Standing};
 use quorate::space::Fixed;
 use quorate::{ClusterConfig, DurableMachine, NodeId};
+use quorate_support::quickcheck;
 use std::time::Duration;
 
 type Space = Fixed<6, 1, 1, 4>;

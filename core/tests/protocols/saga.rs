@@ -1,7 +1,7 @@
 //! Saga table, tested through [`quorate::Application`] only.
 
 use core::time::Duration;
-use quickcheck::{Arbitrary, Gen, quickcheck};
+use quickcheck::{Arbitrary, Gen};
 use quorate::codec::{self, Malformed};
 use quorate::lock_service::{Name, Token, Ttl};
 use quorate::saga::{
@@ -10,6 +10,7 @@ use quorate::saga::{
 };
 use quorate::space::{Fixed, Heap};
 use quorate::{Application, Command as _, EntryMeta, Index, Timestamp};
+use quorate_support::quickcheck;
 
 type Table = SagaTable<Heap<4, 64>, Name, 6, 3>;
 type InlineTable = SagaTable<Fixed<4, 64>, Name, 6, 3>;

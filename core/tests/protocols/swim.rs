@@ -6,13 +6,13 @@ mod fleet;
 use crate::driver::disk::Disk;
 use crate::driver::{Driver, Envelope, node};
 use fleet::Fleet;
-use quickcheck::quickcheck;
 use quorate::codec::Malformed;
 use quorate::space::{Fixed, Heap};
 use quorate::swim::{Config, Event, Incarnation, Message, MessageKind, Probe, Status, Swim, Update};
 use quorate::{
     Batch, ClusterId, DurableMachine, Input, Instant, Machine, NodeId, Output, RestoreError, StoredState,
 };
+use quorate_support::quickcheck;
 use std::time::Duration;
 
 type Inline = Fixed<2, 1, 1, 16>;

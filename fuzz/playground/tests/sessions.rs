@@ -87,7 +87,7 @@ fn copied_script_takes_the_steps_of_its_replay() {
     );
 }
 
-quickcheck::quickcheck! {
+quorate_support::quickcheck! {
     #[ignore = "slow: .ci/deep runs it"]
     fn any_actions_are_played_without_a_violation(machine: u8, actions: Vec<(u8, u8, u8)>) -> bool {
         let verbs = [

@@ -2,7 +2,7 @@
 //!
 //! Without features, this crate needs no allocator: `adapters/boards/sizes` runs [`world`] on a chip.
 //!
-//! `std` and `radio` must not enable `alloc`. The tests of `quorate` and `quorate-radio` use those features,
+//! The other features must not enable `alloc`. The tests of `quorate` and `quorate-radio` use them,
 //! so they would never run without `alloc`, and would not compile with `--cfg quorate_narrow`.
 
 #![cfg_attr(not(feature = "std"), no_std)]
@@ -21,6 +21,8 @@ pub mod disk;
 pub mod lock_manager_model;
 #[cfg(feature = "std")]
 pub mod lock_table_model;
+#[cfg(feature = "properties")]
+pub mod properties;
 #[cfg(feature = "radio")]
 pub mod radio;
 #[cfg(feature = "std")]

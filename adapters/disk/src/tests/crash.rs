@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quickcheck::quickcheck;
+use quorate_support::quickcheck;
 
 use super::{GROWING_OPTIONS, IDENTITY, LONG, SECTOR, SMALL_OPTIONS, all_records, open, record, records};
 use crate::log::RecordLog;

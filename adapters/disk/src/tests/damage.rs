@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quickcheck::quickcheck;
+use quorate_support::quickcheck;
 
 use super::{LONG, SECTOR, open, record, records};
 use crate::error::Error;

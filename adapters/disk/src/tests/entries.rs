@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use quickcheck::quickcheck;
+use quorate_support::quickcheck;
 
 use super::{open, record, records};
 use crate::error::Error;

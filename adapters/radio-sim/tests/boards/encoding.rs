@@ -56,5 +56,5 @@ fn serial_line_finds_frames_after_noise() {
             .last()
             == Some(frame)
     }
-    quickcheck::quickcheck(holds as fn(Vec<u8>, Vec<u8>) -> bool);
+    quorate_support::properties::quickcheck(holds as fn(Vec<u8>, Vec<u8>) -> bool);
 }

@@ -206,8 +206,8 @@ mod tests {
     use super::*;
     use crate::Phy;
     use core::time::Duration;
-    use quickcheck::quickcheck;
     use quorate::{ClusterId, NodeId};
+    use quorate_support::properties::quickcheck;
     use std::vec::Vec;
 
     fn channel(duty: DutyCycle) -> ChannelAccess {

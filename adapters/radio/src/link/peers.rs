@@ -106,7 +106,7 @@ impl ReplayWindow {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quickcheck::quickcheck;
+    use quorate_support::properties::quickcheck;
     use std::collections::BTreeSet;
     use std::vec::Vec;
 

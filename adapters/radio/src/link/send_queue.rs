@@ -217,7 +217,7 @@ impl QueuedMessage {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quickcheck::quickcheck;
+    use quorate_support::properties::quickcheck;
     use std::vec::Vec;
 
     fn add(queue: &mut SendQueue<128>, to: u64, message: &[u8]) -> Result<QueuedMessage, EnqueueError> {

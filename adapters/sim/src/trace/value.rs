@@ -291,7 +291,7 @@ mod tests {
         assert_eq!(sorted.to_string(), "A { z: {1: [], 2: [2, 1]}, a: {'a', '}'} }");
     }
 
-    quickcheck::quickcheck! {
+    quorate_support::quickcheck! {
         fn any_text_has_a_tree(parts: Vec<(u8, String)>) -> bool {
             let part = |(kind, text): &(u8, String)| {
                 let parts = ["(", ")", "[", "]", "{", "}", ", ", ": ", "\"", "\\", "A", text];

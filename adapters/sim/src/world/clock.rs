@@ -58,7 +58,7 @@ impl SkewedClock {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quickcheck::quickcheck;
+    use quorate_support::quickcheck;
 
     quickcheck! {
         fn clock_reaches_an_instant_when_predicted(since: u32, shown: u32, ahead: u32, drift: i16) -> bool {

@@ -5,13 +5,14 @@ use super::rare_cases;
 use core::num::NonZeroU32;
 use core::sync::atomic::{AtomicU32, Ordering};
 use core::time::Duration;
-use quickcheck::{Arbitrary, Gen, QuickCheck, TestResult, Testable};
+use quickcheck::{Arbitrary, Gen, TestResult, Testable};
 use quorate::lock_service::{
     Command, LockOptions, LockTable, Name, Notification, Reply, SessionId, Token, Ttl, Value, Wait,
 };
 use quorate::space::{Fixed, Heap};
 use quorate::{Application, EntryMeta, Index, Space, Timestamp};
 use quorate_support::lock_table_model::Model;
+use quorate_support::properties::runner_with_size;
 use std::collections::BTreeMap;
 
 /// Limits for the sessions, the holders and the waiters.
@@ -164,7 +165,7 @@ fn sorted(mut notifications: Vec<Notification>) -> Vec<Notification> {
 }
 
 fn check(tests: u64, property: impl Testable) {
-    QuickCheck::new().rng(Gen::new(200)).tests(tests).min_tests_passed(tests).quickcheck(property);
+    runner_with_size(200).tests(tests).min_tests_passed(tests).quickcheck(property);
 }
 
 #[test]

@@ -267,7 +267,7 @@ impl Parts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quickcheck::quickcheck;
+    use quorate_support::quickcheck;
 
     fn decoder(bytes: &[u8]) -> RequestDecoder {
         RequestDecoder { buffer: bytes.into(), scanner: Scanner::default() }

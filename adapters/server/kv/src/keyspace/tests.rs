@@ -8,9 +8,9 @@ mod streams;
 use self::model::Model;
 use super::limits::{COMMAND_BYTES, ITEM_BYTES, KEY_BYTES, KEYS, OPERATIONS, VALUE_BYTES};
 use super::*;
-use quickcheck::quickcheck;
 use quorate::transaction::Transactional;
 use quorate::{Command as _, GroupId, Index, NodeId, TxId, codec};
+use quorate_support::quickcheck;
 use std::vec;
 use std::vec::Vec;
 

@@ -196,7 +196,7 @@ mod tests {
         std::time::Duration,
     );
 
-    quickcheck::quickcheck! {
+    quorate_support::quickcheck! {
         fn fields_make_the_same_command(command: Command) -> bool {
             format!("{:?}", join::<Command>(&split(&command))) == format!("{:?}", Some(command))
         }

@@ -384,7 +384,7 @@ fn is_same(one: &Tree, other: &Tree) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quickcheck::quickcheck;
+    use quorate_support::quickcheck;
     use std::vec;
 
     type Numbers = Records<2>;
