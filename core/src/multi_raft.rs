@@ -149,7 +149,7 @@ pub struct MultiRaft<M> {
     counters: Counters,
 }
 
-/// One group on this node. Its bit sets have one bit for each position in [`GroupMachine::peers`].
+/// One group on this node. The bit sets of a group have one bit for each position in [`GroupMachine::peers`].
 #[derive(Debug)]
 struct Group<M> {
     id: GroupId,
@@ -168,7 +168,7 @@ struct Group<M> {
     /// The peers that are owed a quiesce message for this group.
     quiesce_pending: u64,
     /// The peers that were absent, or were not members, when the group became quiescent.
-    absent_voters: u64,
+    absent_peers: u64,
     /// The members are being changed, so the group stays awake and keeps its leader until this time.
     steered_until: Instant,
 }
@@ -186,7 +186,7 @@ impl<M: GroupMachine> Group<M> {
             last_leader: None,
             awaiting_reply: 0,
             quiesce_pending: 0,
-            absent_voters: 0,
+            absent_peers: 0,
             steered_until: Instant::default(),
         }
     }
@@ -197,17 +197,17 @@ impl<M: GroupMachine> Group<M> {
         if let Quiescence::Quiescent { state } = self.quiescence {
             let is_leader = state.leader == self.machine.node();
             // Rule groups.transfer.retry: A quiescent group wakes up for a leadership transfer.
-            let wants_transfer = is_leader && self.transfer_target(self.absent_voters).is_some();
+            let wants_transfer = is_leader && self.transfer_target(self.absent_peers).is_some();
             return wants_transfer.then_some(self.next_transfer_at);
         }
 
         self.machine.deadline()
     }
 
-    /// The preferred leader, if it is another node and not in `absent_voters`.
-    fn transfer_target(&self, absent_voters: u64) -> Option<NodeId> {
+    /// The preferred leader, if it is another node and not in `absent_peers`.
+    fn transfer_target(&self, absent_peers: u64) -> Option<NodeId> {
         let preferred = self.preferred_leader?;
-        let is_eligible = preferred != self.machine.node() && self.voter_bit(preferred) & !absent_voters != 0;
+        let is_eligible = preferred != self.machine.node() && self.peer_bit(preferred) & !absent_peers != 0;
         is_eligible.then_some(preferred)
     }
 
@@ -229,18 +229,18 @@ impl<M: GroupMachine> Group<M> {
     }
 
     /// The bit of a node in this group's bit sets, or 0 if the group does not know the node.
-    fn voter_bit(&self, node: NodeId) -> u64 {
+    fn peer_bit(&self, node: NodeId) -> u64 {
         self.peers().find(|(_, peer)| peer.id == node).map_or(0, |(bit, _)| bit)
     }
 
     /// Returns true if the group became quiescent without this node.
     fn has_quiesced_without(&self, node: NodeId) -> bool {
-        self.voter_bit(node) & self.absent_voters != 0
+        self.peer_bit(node) & self.absent_peers != 0
     }
 
     /// Returns true if the group knows this node, and became quiescent with it.
     fn has_quiesced_with(&self, node: NodeId) -> bool {
-        self.voter_bit(node) & !self.absent_voters != 0
+        self.peer_bit(node) & !self.absent_peers != 0
     }
 }
 
@@ -382,10 +382,10 @@ impl<M: GroupMachine> MultiRaft<M> {
         };
 
         if let Some(group) = self.groups.get_mut(index) {
-            group.awaiting_reply &= !group.voter_bit(from);
-            // On a link with a long round trip, some replies are always in flight, and the group would never
-            // stay quiescent.
+            group.awaiting_reply &= !group.peer_bit(from);
             // Rule groups.quiesce.replies: Replies to the last heartbeats of a group do not wake it.
+            // Otherwise the group would never stay quiescent on a link with a long round trip, where some
+            // replies are always in flight.
             if matches!(group.quiescence, Quiescence::Quiescent { .. }) && !group.machine.wakes(&message) {
                 return;
             }

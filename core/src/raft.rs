@@ -183,7 +183,8 @@ pub struct Raft<C: Command, S: Space> {
     stalls: Stalls,
     /// This node has postponed its own election for a pre-candidate since it last had a leader.
     has_yielded: bool,
-    /// This node has refused a candidate with an outdated log, since it last had a leader or timed out.
+    /// This node has refused a candidate whose log is outdated. A new leader or an election timeout clears
+    /// the flag.
     blocks_candidate: bool,
     /// A leader has contradicted a committed entry.
     has_diverged: bool,

@@ -224,7 +224,8 @@ pub struct Replicated<A: Application, S: Space, const SESSIONS: usize = 16, cons
     pending_flush: Option<(NodeId, u64)>,
     /// The latest time that this node has assigned as leader.
     last_stamp: Timestamp,
-    /// No tick has followed the last command, which may have set a deadline that is due at once.
+    /// The last entry that this node appended is no tick. That entry may have set a deadline that is due at
+    /// once.
     ends_with_command: bool,
     /// The driver is writing a snapshot: it has reported neither success nor failure.
     is_writing_snapshot: bool,
@@ -305,7 +306,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.raft.members_at(self.applied.index)
     }
 
-    /// Followers that have lost entries which they had acknowledged to this leader. They must not vote.
+    /// The followers that have lost acknowledged entries: see [`Raft::outdated_followers`].
     pub fn outdated_followers(&self) -> impl Iterator<Item = NodeId> {
         self.raft.outdated_followers()
     }
@@ -460,8 +461,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Mach
 
         match input {
             Input::Message { from, message: Message::Raft(message) } => {
-                // Rule clock.heard: Cluster time counts up to the last message of a leader, which may be a
-                // transfer.
+                // Rule clock.heard: Cluster time counts up to the last message of a leader, even if that
+                // message is a `TimeoutNow`.
                 if shows_live_leader(&message) {
                     self.clock.on_leader_heard(self.now);
                 }
@@ -514,15 +515,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Mach
             .pending_commands
             .oldest_awaited()
             .map(|(_, requested_at)| requested_at.after(self.limits.request_timeout));
-        let query_timeout = self
-            .pending_queries
-            .get(0)
-            .filter(|_| S::READS)
-            .map(|query| query.requested_at.after(self.limits.request_timeout));
-        let change_timeout = self
-            .pending_change
-            .filter(|_| S::MEMBERSHIP_CHANGES)
-            .map(|change| change.requested_at.after(self.limits.request_timeout));
+        let oldest_query = if S::READS { self.pending_queries.get(0) } else { None };
+        let query_timeout = oldest_query.map(|query| query.requested_at.after(self.limits.request_timeout));
+        let pending_change = if S::MEMBERSHIP_CHANGES { self.pending_change } else { None };
+        let change_timeout =
+            pending_change.map(|change| change.requested_at.after(self.limits.request_timeout));
 
         let deadlines = [tick, command_timeout, query_timeout, change_timeout, self.delivery_deadline()];
         for deadline in &deadlines {

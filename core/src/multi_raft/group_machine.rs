@@ -9,8 +9,8 @@ use crate::{
 };
 use alloc::vec::Vec;
 
-/// A group stays awake for this long after it was steered, because a leader changes the members only while it
-/// hears from them.
+/// A group stays awake for this long after a call of [`Groups::steer`]. A leader changes the members only
+/// while it hears from them.
 const STEERED_MICROS: u64 = 500_000;
 
 /// A machine that can be one of many groups on a node.

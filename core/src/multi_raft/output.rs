@@ -66,7 +66,7 @@ impl<M: GroupMachine> SplitPoll for MultiRaft<M> {
 
             let id = group.id;
             if let Some(to) = group.machine.recipient(&plan) {
-                group.awaiting_reply |= group.voter_bit(to);
+                group.awaiting_reply |= group.peer_bit(to);
                 self.on_message_sent(to);
             }
 
@@ -163,7 +163,7 @@ impl<M: GroupMachine> MultiRaft<M> {
         while self.quiesce_batch.len() < MAX_QUIESCE_BATCH {
             let Some(index) = peer.quiesce_pending.pop() else { break };
             let Some(group) = self.groups.get_mut(index) else { continue };
-            group.quiesce_pending &= !group.voter_bit(peer.id);
+            group.quiesce_pending &= !group.peer_bit(peer.id);
 
             // Rule groups.quiesce.woken: A group that woke up meanwhile is not reported as quiescent.
             if let Quiescence::Quiescent { state } = group.quiescence

@@ -67,6 +67,7 @@ impl<M: GroupMachine> MultiRaft<M> {
         if !is_due || matches!(group.quiescence, Quiescence::Quiescent { .. }) {
             return false;
         }
+        // No peer is excluded here: the check below uses the latest absences.
         let Some(to) = group.transfer_target(0) else { return false };
 
         let absence_micros = self.timing.absence_timeout_micros();
@@ -94,8 +95,9 @@ impl<M: GroupMachine> MultiRaft<M> {
 
         let peers = &self.peers;
         let absence_micros = self.timing.absence_timeout_micros();
-        let absent = |node| peers.iter().any(|peer| peer.id == node && peer.is_absent(now, absence_micros));
-        let current = group.machine.quiescent_state(&absent);
+        let is_node_absent =
+            |node| peers.iter().any(|peer| peer.id == node && peer.is_absent(now, absence_micros));
+        let current = group.machine.quiescent_state(&is_node_absent);
 
         // The group becomes active, unless one of the cases below applies.
         let before = core::mem::replace(&mut group.quiescence, Quiescence::Active);
@@ -108,17 +110,19 @@ impl<M: GroupMachine> MultiRaft<M> {
             // The leader is still idle.
             (Some(state), Quiescence::Idle { state: idle, since }) if state == idle => {
                 // Rule groups.quiesce.members: A node that has left a group does not keep it awake.
-                let is_absent = |peer: &Member| absent(peer.id) || !peer.role.is_member();
-                let absent_voters =
-                    group.peers().filter(|(_, peer)| is_absent(peer)).fold(0, |bits, (bit, _)| bits | bit);
+                let is_absent_or_gone = |peer: &Member| is_node_absent(peer.id) || !peer.role.is_member();
+                let absent_peers = group
+                    .peers()
+                    .filter(|(_, peer)| is_absent_or_gone(peer))
+                    .fold(0, |bits, (bit, _)| bits | bit);
                 // Rule groups.quiesce.absent: An absent node does not keep a group awake.
-                let have_all_replied = group.awaiting_reply & !absent_voters == 0;
-                let has_paused = now >= since.after_micros(self.timing.idle_timeout_micros);
+                let have_all_replied = group.awaiting_reply & !absent_peers == 0;
+                let has_idled_long_enough = now >= since.after_micros(self.timing.idle_timeout_micros);
 
                 // A reply that is still in flight would wake the group at once.
                 // Rule groups.quiesce.ready: A group quiesces after a pause, if all peers have replied.
-                if has_paused && have_all_replied {
-                    self.quiesce(index, state, absent_voters);
+                if has_idled_long_enough && have_all_replied {
+                    self.quiesce(index, state, absent_peers);
                 } else {
                     group.quiescence = before;
                 }
@@ -137,20 +141,20 @@ impl<M: GroupMachine> MultiRaft<M> {
         }
     }
 
-    fn quiesce(&mut self, index: usize, state: QuiescentState, absent_voters: u64) {
+    fn quiesce(&mut self, index: usize, state: QuiescentState, absent_peers: u64) {
         let Some(group) = self.groups.get_mut(index) else { return };
 
         // Shrinking drops the entries before the snapshot. If a follower lacks them, a new snapshot may be
         // due now, so the state is checked again.
         group.machine.shrink_to_fit();
-        let is_absent = |node| group.voter_bit(node) & absent_voters != 0;
+        let is_absent = |node| group.peer_bit(node) & absent_peers != 0;
         if group.machine.quiescent_state(&is_absent) != Some(state) {
             self.enqueue(index);
             return;
         }
 
         group.quiescence = Quiescence::Quiescent { state };
-        group.absent_voters = absent_voters;
+        group.absent_peers = absent_peers;
         // Rule groups.transfer.due: A group that becomes quiescent does not extend the pause before its next
         // transfer.
         if group.next_transfer_at <= self.now {
@@ -164,7 +168,7 @@ impl<M: GroupMachine> MultiRaft<M> {
         // A follower counts the group for its leader. A leader counts it for each follower, and tells them.
         for peer in self.peers.iter_mut() {
             // Rule groups.quiesce.without: An absent node is not asked to quiesce.
-            let bit = group.voter_bit(peer.id) & !absent_voters;
+            let bit = group.peer_bit(peer.id) & !absent_peers;
             if state.leader == peer.id {
                 peer.quiescent_led += 1;
             } else if state.leader == self.id && bit != 0 {
@@ -191,9 +195,9 @@ impl<M: GroupMachine> MultiRaft<M> {
         for peer in self.peers.iter_mut() {
             if state.leader == peer.id {
                 peer.quiescent_led -= 1;
-                // A quiescent group would otherwise replace a dead leader later than an active one does.
                 // Rule groups.silent.timeout: The silence of the leader's node counts towards the election
                 // timeout.
+                // A quiescent group would otherwise replace a dead leader later than an active one does.
                 if peer.is_silent(self.now, self.timing.liveness_timeout_micros) {
                     leader_heard_at = peer.last_heard_at;
                 }
@@ -344,7 +348,7 @@ impl<M: GroupMachine> MultiRaft<M> {
             // After a restart, the node leads no group, and knows no leader.
             let id = self.id;
             // Rule groups.restart.follower: A node that restarts also wakes the groups that it followed.
-            self.wake_if(|group, leader| leader == from || (leader == id && group.voter_bit(from) != 0));
+            self.wake_if(|group, leader| leader == from || (leader == id && group.peer_bit(from) != 0));
         }
         found
     }

@@ -105,7 +105,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.announce_commit(self.other_peers(), self.commit_index);
     }
 
-    /// On a leader, notes that a follower waits for the entries that are in the log now.
+    /// On a leader, makes sure that `follower` gets a commit notice without a delay for each entry that is in
+    /// the log now.
     pub(crate) fn announce_commit_to(&mut self, follower: NodeId) {
         let mut peers = NodeSet::EMPTY;
         if let Some(peer) = self.peer_index(follower) {

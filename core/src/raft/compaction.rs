@@ -44,7 +44,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             self.compact_on_disk(snapshot.last_included, applied, trailing_bytes);
         } else {
             self.log.compact(snapshot.last_included, self.trailing_limits());
-            self.restart_transfers(snapshot);
+            self.restart_snapshot_transfers(snapshot);
         }
         self.on_window_freed();
         Ok(())
@@ -57,7 +57,7 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     /// Restarts all transfers with the new snapshot, because the coming checkpoint deletes the other
     /// snapshots from the store.
-    fn restart_transfers(&mut self, snapshot: SnapshotId) {
+    fn restart_snapshot_transfers(&mut self, snapshot: SnapshotId) {
         self.incoming = None;
         if let RoleState::Leader(leader) = &mut self.state {
             for progress in leader.progress.iter_mut() {
@@ -117,9 +117,9 @@ impl<C: Command, S: Space> Raft<C, S> {
             let Some(progress) = leader.progress.get(peer) else { return false };
             // Rule raft.catch-up.copy: A log on the disk retains the snapshot that a follower is receiving,
             // so that follower needs no other.
-            let has_snapshot = self.is_log_on_disk() && progress.transfer::<S>().is_some();
+            let is_receiving_snapshot = self.is_log_on_disk() && progress.snapshot_transfer::<S>().is_some();
             !progress.has_lost_entries
-                && !has_snapshot
+                && !is_receiving_snapshot
                 && (self.needs_snapshot(peer, progress) || progress.lacks_state::<S>())
         };
 
@@ -180,11 +180,13 @@ impl<C: Command, S: Space> Raft<C, S> {
         let RoleState::Leader(leader) = &self.state else { return false };
         leader.progress.iter().enumerate().any(|(peer, progress)| {
             let ProgressState::Snapshot { snapshot, received_bytes } = progress.state else { return false };
+            // The whole transfer adds half a window to the allowed length. The 1 avoids a division by zero.
             let bytes_per_entry = snapshot.size_bytes as usize / S::WINDOW.div_ceil(2) + 1;
             let allowed = S::WINDOW * 3 / 16 + received_bytes as usize / bytes_per_entry;
 
             // Rule raft.pace.active: No command waits for a follower that is silent, or has stored nothing.
             let is_receiving = received_bytes > 0 && leader.active_peers().contains(peer);
+            // A log that is a quarter of the window too long has overtaken the transfer, and waits no more.
             is_receiving
                 && (allowed.saturating_sub(reserved)..allowed + S::WINDOW / 4).contains(&self.log.len())
         })

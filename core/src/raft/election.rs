@@ -127,10 +127,10 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
 
         if S::MEMBERSHIP_CHANGES && !up_to_date && !self.has_live_leader() {
-            // This node votes in the candidate's configuration, and its longer log keeps the candidate from
-            // winning. If this node is no voter in its own configuration, it would never campaign either, and
-            // the cluster could stay without a leader.
             // Rule raft.members.blocks: A node that refuses an outdated candidate may campaign itself.
+            // This node votes in the candidate's configuration, and its longer log keeps the candidate from
+            // winning. But this node may be no voter in its own configuration. Without this rule it would
+            // never campaign either, and the cluster could stay without a leader.
             self.blocks_candidate = true;
         }
         if S::MEMBERSHIP_CHANGES && matches!(self.state, RoleState::Leader(_)) {
@@ -168,14 +168,15 @@ impl<C: Command, S: Space> Raft<C, S> {
     #[cold]
     pub(super) fn on_request_vote_reply(&mut self, from: usize, term: Term, granted: bool, pre_vote: bool) {
         if !granted {
-            // A refusal matters only to a leader, whose transfer target declines in this way.
+            // A candidate ignores refusals. A leader gets one if the target of its leadership transfer
+            // declines.
             self.on_transfer_refused(from);
             return;
         }
         let RoleState::Candidate(candidate) = &mut self.state else { return };
         let is_pre_candidate = candidate.campaign == Campaign::PreVote;
 
-        // A pre-candidate receives a real vote of its current term only if its last election timed out too
+        // A pre-candidate receives a real vote of the current term only if its last election timed out too
         // early. The next election needs a longer timeout.
         // Rule raft.timeout.late-vote: A vote that arrives after its election has ended measures the round
         // trip.
@@ -203,10 +204,10 @@ impl<C: Command, S: Space> Raft<C, S> {
         let is_eligible = has_next_term && !self.has_diverged && self.has_space_to_lead() && self.may_lead();
         // A new leader could commit writes while the old one still serves reads under its lease.
         // Rule raft.lease.stand: A node does not campaign during its promise, unless its leader asks it to.
-        let is_free = campaign == Campaign::Transfer || !self.has_promised();
+        let is_free_of_promise = campaign == Campaign::Transfer || !self.has_promised();
 
         self.blocks_candidate = false;
-        if is_eligible && is_free && self.stalls.abstentions == 0 {
+        if is_eligible && is_free_of_promise && self.stalls.abstentions == 0 {
             self.become_candidate(campaign);
             return;
         }
@@ -250,8 +251,8 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// Counts the candidate's own vote, once that vote is durable.
     pub(super) fn count_own_vote(&mut self) {
         let RoleState::Candidate(candidate) = &mut self.state else { return };
-        // A node could otherwise win with a vote that a crash erases, and vote again in the same term.
         // Rule raft.vote.own: A candidate counts its own vote only after it is durable.
+        // Otherwise a node could win with a vote that a crash erases, and vote again in the same term.
         let is_durable = self.ledger.open(&candidate.gate).is_some();
         if !is_durable || candidate.votes.contains(self.me) {
             return;
@@ -447,8 +448,8 @@ impl<C: Command, S: Space> Raft<C, S> {
             return;
         }
 
-        // A failed pre-vote does not count, so a partition does not lengthen the timeout of an isolated node.
         // Rule raft.timeout.back-off: A failed election doubles the timeout.
+        // A failed pre-vote does not count, so a partition does not lengthen the timeout of an isolated node.
         if self.role() == Role::Candidate {
             self.timing.back_off();
         }
@@ -511,9 +512,9 @@ impl<C: Command, S: Space> Raft<C, S> {
     #[cold]
     pub(super) fn plan_request_vote(&mut self, to: usize) -> Option<MessagePlan> {
         let RoleState::Candidate(candidate) = &mut self.state else { return None };
+        // Rule raft.candidate.durable: A candidate requests votes only after its new term is durable.
         // After a crash, the node could otherwise campaign in the same term again with another log, and count
         // replies to its earlier requests.
-        // Rule raft.candidate.durable: A candidate requests votes only after its new term is durable.
         if self.ledger.open(&candidate.gate).is_none() {
             self.peers_gated.insert(to);
             return None;

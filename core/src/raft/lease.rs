@@ -120,8 +120,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
-    /// Starts a promise. The election timer runs at least as long, so a promise delays no election.
-    pub(super) fn promise(&mut self) {
+    /// Starts a promise not to vote or campaign, if leases are on. The election timer runs at least as long,
+    /// so a promise delays no election.
+    pub(super) fn start_promise(&mut self) {
         if let Some(until) = self.promised_until.get_mut()
             && self.config.lease_drift_percent.is_some()
         {
@@ -131,7 +132,7 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     /// The minimum length of this node's promises in real time, or 0 if it makes none.
     pub(super) fn promise_micros(&self) -> u32 {
-        let drift_percent = self.config.lease_drift_percent.filter(|_| S::IS_ON_HEAP);
+        let drift_percent = if S::IS_ON_HEAP { self.config.lease_drift_percent } else { None };
         discount(time::duration_to_micros(self.config.election_timeout), drift_percent)
     }
 
@@ -141,7 +142,8 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 }
 
-/// Converts an interval from a node's clock to real time or back, and errs on the short side.
+/// Converts an interval from a node's clock to real time or back, and errs on the short side. Returns 0
+/// without `drift_percent`, because leases are off then.
 fn discount(micros: u64, drift_percent: Option<u8>) -> u32 {
     let Some(drift_percent) = drift_percent else { return 0 };
     // Rule raft.lease.drift: Each node allows for the drift of its own clock.

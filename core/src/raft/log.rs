@@ -90,7 +90,7 @@ impl<C: Command, S: Space> Log<C, S> {
 
     /// Summarises the entries up to `to` in spans, as far as the spans fit. Returns the end of the last span,
     /// which the caller has to make the new base.
-    pub(super) fn describe(&mut self, to: Index) -> Position {
+    pub(super) fn summarize_in_spans(&mut self, to: Index) -> Position {
         let base = self.base;
         let end_offset = self.offset(to.next());
         let Some(older) = self.older.get_mut() else { return base };
@@ -242,9 +242,9 @@ impl<C: Command, S: Space> Log<C, S> {
         self.last_epoch = epoch;
 
         self.saved = self.saved.min(index);
-        // The node would otherwise acknowledge the replacements before they are on its disk.
         // Rule raft.log.overwritten: The receipt for a removed entry says nothing about the entry that
         // replaces it.
+        // Otherwise the node would acknowledge the new entry before that entry is on the disk.
         self.durable = self.durable.min(index);
     }
 
@@ -265,11 +265,11 @@ impl<C: Command, S: Space> Log<C, S> {
     /// Removes the oldest trailing entries, until the others are within these limits.
     #[cold]
     fn trim(&mut self, entries: usize, bytes: u64) {
-        let is_kept = |log: &Self| {
+        let is_within_limits = |log: &Self| {
             let is_small = |first: &WindowSlot<_>| log.base_end_bytes - first.end_bytes <= bytes;
             log.trailing <= entries && log.window.get(0).is_some_and(is_small)
         };
-        while self.trailing > 0 && !is_kept(self) {
+        while self.trailing > 0 && !is_within_limits(self) {
             self.window.pop_front();
             self.trailing -= 1;
         }
@@ -443,7 +443,7 @@ mod tests {
             );
         }
 
-        let end = log.describe(Index::new(4));
+        let end = log.summarize_in_spans(Index::new(4));
         log.compact(end, (1, u64::MAX));
 
         assert_eq!(log.batch_end(Index::new(3), 1_000), Index::new(4));

@@ -41,7 +41,7 @@ enum ChangeKind {
 }
 
 impl LoggedChange {
-    /// `None` if the ID of the node needs more than 32 bits.
+    /// Converts a change for the log. Returns `None` if the ID of the node needs more than 32 bits.
     pub(super) fn new(change: MembershipChange) -> Option<Self> {
         let kind = match change {
             MembershipChange::AddLearner(_) => ChangeKind::AddLearner,
@@ -187,7 +187,7 @@ pub(super) fn greatest_id(members: &[Member]) -> NodeId {
     members.iter().filter(is_or_was_member).map(|member| member.id).max().unwrap_or_default()
 }
 
-/// The role of a node, which is a stranger if the list lacks it.
+/// The role of the node `id`, or `Stranger` if `members` does not list that node.
 pub(super) fn role_in(members: &[Member], id: NodeId) -> MemberRole {
     members.iter().find(|member| member.id == id).map_or(MemberRole::Stranger, |member| member.role)
 }

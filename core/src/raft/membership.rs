@@ -53,7 +53,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         &self.members
     }
 
-    /// Followers that have lost entries which they had acknowledged to this leader. They must not vote.
+    /// The followers that have acknowledged entries to this leader, and then lost them. Such followers must
+    /// not vote. Empty on any other node.
     pub fn outdated_followers(&self) -> impl Iterator<Item = NodeId> {
         let progress = match &self.state {
             RoleState::Leader(leader) => Some(leader.progress.iter()),
@@ -101,7 +102,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         Ok(members)
     }
 
-    /// Adopts the members in a loaded snapshot as those at the start of the log.
+    /// Takes the members at the start of the log from a loaded snapshot.
     pub(super) fn on_members_loaded(&mut self, members: &[Member]) -> Result<(), RestoreError> {
         if !S::MEMBERSHIP_CHANGES {
             // Rule raft.members.fixed: A node with fixed members refuses a snapshot with other members.
@@ -155,7 +156,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             return Err(self.refusal());
         }
         let id_fits = super::width::fits::<S>(change.node().get());
-        let Some(logged) = LoggedChange::new(change).filter(|_| id_fits) else {
+        let (Some(logged), true) = (LoggedChange::new(change), id_fits) else {
             return Err(Reason::Membership(ChangeRefusal::IdTooLarge));
         };
 
@@ -604,7 +605,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
         let RoleState::Leader(leader) = &self.state else { return false };
 
-        let is_waiting = |(peer, (member, progress)): (usize, (&Member, &Progress))| {
+        let waits_for_snapshot = |(peer, (member, progress)): (usize, (&Member, &Progress))| {
             peer != self.me
                 && self.needs_snapshot(peer, progress)
                 && self.has_joined_in_log(member)
@@ -612,7 +613,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         };
         S::MEMBERSHIP_CHANGES
             && self.last_change > self.compacted().index
-            && self.members.iter().zip(leader.progress.iter()).enumerate().any(is_waiting)
+            && self.members.iter().zip(leader.progress.iter()).enumerate().any(waits_for_snapshot)
     }
 
     /// Returns true if a peer is a member that was added after the last snapshot.

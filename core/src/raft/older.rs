@@ -130,8 +130,8 @@ impl<C: Command, S: Space> OlderEntries<C, S> {
         self.spans.push(span).is_ok()
     }
 
-    /// Forgets the oldest spans, while they fail `is_kept` or exceed `max_spans`. The entries after `index`
-    /// always stay.
+    /// Forgets the oldest spans, until the first one satisfies `is_kept` and at most `max_spans` are left.
+    /// The entries after `index` always stay.
     pub(super) fn release(&mut self, index: Index, is_kept: impl Fn(&Span) -> bool, max_spans: usize) {
         let excess = self.spans.len().saturating_sub(max_spans);
         let unwanted = self.spans.partition_point(|span| !is_kept(span)).max(excess);
@@ -183,7 +183,7 @@ impl<C: Command, S: Space> OlderEntries<C, S> {
         self.spans.partition_point(|span| span.last.index < index)
     }
 
-    /// The entries after `after`, up to `to`, as far as one page has them.
+    /// The entries after `after`, up to `to`, as far as one page has them. Empty if no page has the first.
     #[cold]
     #[inline(never)]
     pub(super) fn loaded(&self, after: Index, to: Index) -> (&Slots<C>, &Slots<C>) {

@@ -226,9 +226,10 @@ impl<C: Command, S: Space> Raft<C, S> {
         // Rule raft.apply.durable: An entry is applied only after it is durable on this node, so a crash
         // cannot undo it.
         let to = self.commit_index.min(self.log.durable());
-        // A snapshot of these entries could otherwise survive a crash that erases the term. The node would
-        // restart in an earlier term, whose leader does not know that the entries are committed.
         // Rule raft.apply.term: An entry is applied only after the current term is durable.
+        // Otherwise a crash could erase the term, but leave a snapshot of the applied entries. The node would
+        // restart in an earlier term, and the leader of that term does not know that those entries are
+        // committed.
         if after < to && self.ledger.is_durable(self.hard_state_epoch) {
             self.last_applied = to;
             return Some(RaftPlan::Event(EventPlan::Committed { after, to }));

@@ -27,8 +27,8 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     /// Returns true if this node could append the first entry of a leader.
     ///
-    /// That is impossible if the log ends with a committed placeholder, and lacks the entry that committed
-    /// it. It is also impossible if the log is full because it was written with a larger window.
+    /// That is impossible if the last entry is a committed placeholder, which must not be replaced. It is
+    /// also impossible if the log is full because it was written with a larger window.
     pub(super) fn has_space_to_lead(&self) -> bool {
         if self.log.ends_with_placeholder() {
             self.known_commit() < self.log.last().index

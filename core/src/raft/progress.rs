@@ -147,7 +147,8 @@ impl Progress {
         advanced
     }
 
-    /// Sends all unacknowledged entries again (go-back-N), provided that they follow `base`.
+    /// Schedules all unacknowledged entries again (go-back-N), unless the first of them is compacted. `base`
+    /// is the last compacted index.
     ///
     /// Asking the follower first would take two more messages, which a lossy channel drops just as often.
     pub(super) fn assume_loss(&mut self, base: Index) {
@@ -199,7 +200,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         others.map(|(member, progress)| FollowerStatus {
             id: member.id,
             matched: progress.matched,
-            snapshot: progress.transfer::<S>(),
+            snapshot: progress.snapshot_transfer::<S>(),
             round: progress.acknowledged_round,
             round_trip: (progress.round_trip_micros > 0)
                 .then(|| Duration::from_micros(progress.round_trip_micros.into())),

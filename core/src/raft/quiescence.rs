@@ -39,7 +39,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             && self.peers_gated.is_empty()
             && !self.status_due
             && self.pending_load.is_none()
-            // A partial snapshot does not count once the commit index has passed it.
+            // A half-received snapshot is no work once the commit index has reached its end.
             && self.incoming.as_ref().is_none_or(|part| part.id.last_included.index <= self.commit_index)
             // Rule quiesce.reads: A node with pending reads does not quiesce.
             && self.reads.is_idle();
@@ -64,8 +64,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.heartbeat_at = self.now.after_micros(self.config.heartbeat_interval_micros());
 
         let is_round_trip_old = self.has_aged(self.election_timer.started_at);
-        // The election timer has long expired, so every wake-up would otherwise start an election.
         // Rule quiesce.resume.follower: A follower that wakes up gives its leader time to send a heartbeat.
+        // The election timer has long expired, so every wake-up would otherwise start an election.
         self.election_timer.started_at = self.election_timer.started_at.max(leader_heard_at);
         // Rule quiesce.resume.timeout: A node that wakes up does not count samples that have aged meanwhile.
         self.adapt_election_timer();
@@ -120,9 +120,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.pending_replies.shrink_to_fit();
 
         if let RoleState::Leader(leader) = &mut self.state {
-            // A quiescent group counts no timeouts, so it would retain the entries for an absent node
-            // forever.
             // Rule quiesce.catch-up: A leader that quiesces gives up all catch-ups.
+            // A quiescent group counts no timeouts, so it would otherwise retain the entries for an absent
+            // node forever.
             for progress in leader.progress.iter_mut() {
                 progress.catch_up.give_up();
             }

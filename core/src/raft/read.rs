@@ -76,14 +76,19 @@ impl<S: Space> Reads<S> {
         }
     }
 
-    /// The request to the leader, if one is due.
+    /// On a follower, returns the `ReadIndex` request for the batch in flight, if that request is due. If no
+    /// batch is in flight, the unconfirmed reads first become one.
     pub(super) fn plan_read_index(&mut self) -> Option<MessagePlan> {
+        if !S::READS {
+            return None;
+        }
+
         if self.in_flight.is_none() && self.has_unconfirmed() {
             self.in_flight =
                 Some(ReadBatch { through: self.last_requested, leader_round: None, request_due: true });
         }
 
-        let batch = self.in_flight.as_mut().filter(|batch| S::READS && batch.request_due)?;
+        let batch = self.in_flight.as_mut().filter(|batch| batch.request_due)?;
         batch.request_due = false;
         Some(MessagePlan::ReadIndex { id: batch.through })
     }
@@ -96,7 +101,10 @@ impl<S: Space> Reads<S> {
     }
 
     pub(super) fn take_ready(&mut self) -> Option<(ReadTicket, Index)> {
-        self.ready.take_if(|_| S::READS).map(|(through, index)| (ReadTicket(through), index))
+        if !S::READS {
+            return None;
+        }
+        self.ready.take().map(|(through, index)| (ReadTicket(through), index))
     }
 }
 
@@ -105,7 +113,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// ones. There is no confirmation while the cluster has no leader, and none without [`Space::READS`].
     pub fn request_read_index(&mut self, now: Instant) -> ReadTicket {
         self.advance_clock(now);
-        let is_only_read = !self.reads.has_unconfirmed();
+        let is_first_unconfirmed_read = !self.reads.has_unconfirmed();
         self.reads.last_requested += 1;
 
         let has_lease = self.has_lease();
@@ -119,7 +127,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
 
         // Start the timer that repeats the request.
-        if is_only_read && !matches!(self.state, RoleState::Leader(_)) {
+        if is_first_unconfirmed_read && !matches!(self.state, RoleState::Leader(_)) {
             self.heartbeat_at = self.now.after_micros(self.config.heartbeat_interval_micros());
         }
         ReadTicket(self.reads.last_requested)
@@ -253,10 +261,13 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     /// The reply to a follower's request, once a quorum has confirmed it.
     pub(super) fn plan_read_index_reply(&mut self, to: usize) -> Option<MessagePlan> {
+        if !S::READS {
+            return None;
+        }
+
         let RoleState::Leader(leader) = &mut self.state else { return None };
         let progress = leader.progress.get_mut(to)?;
-        let FollowerRead { id, index, .. } =
-            progress.pending_read.take_if(|read| S::READS && read.confirmed)?;
+        let FollowerRead { id, index, .. } = progress.pending_read.take_if(|read| read.confirmed)?;
         Some(MessagePlan::ReadIndexReply { id, index })
     }
 }

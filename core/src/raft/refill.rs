@@ -38,7 +38,7 @@ impl Progress {
 
     /// The snapshot that the follower is receiving, and the number of its durable bytes. The transfer may
     /// serve a compacted log or a refill.
-    pub(super) const fn transfer<S: Space>(&self) -> Option<(SnapshotId, u64)> {
+    pub(super) const fn snapshot_transfer<S: Space>(&self) -> Option<(SnapshotId, u64)> {
         match (self.state, &self.refill) {
             (ProgressState::Snapshot { snapshot, received_bytes }, _) => Some((snapshot, received_bytes)),
             (_, Some(refill)) if S::IS_ON_HEAP => refill.transfer,
@@ -58,7 +58,7 @@ impl Progress {
     }
 
     /// Ends a transfer. The next one begins with the latest snapshot.
-    pub(super) fn end_transfer(&mut self) {
+    pub(super) fn end_snapshot_transfer(&mut self) {
         if matches!(self.state, ProgressState::Snapshot { .. }) {
             self.state = ProgressState::Probe { sent: false };
         }
@@ -67,8 +67,8 @@ impl Progress {
         }
     }
 
-    /// The [transfer](Self::transfer), to advance it.
-    pub(super) fn transfer_mut<S: Space>(&mut self) -> Option<(&mut SnapshotId, &mut u64)> {
+    /// The [transfer](Self::snapshot_transfer), to advance it.
+    pub(super) fn snapshot_transfer_mut<S: Space>(&mut self) -> Option<(&mut SnapshotId, &mut u64)> {
         match (&mut self.state, &mut self.refill) {
             (ProgressState::Snapshot { snapshot, received_bytes }, _) => Some((snapshot, received_bytes)),
             (_, Some(Refill { transfer: Some((id, bytes)), .. })) if S::IS_ON_HEAP => Some((id, bytes)),
@@ -121,7 +121,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.withhold_snapshot();
         let RoleState::Leader(leader) = &mut self.state else { return };
         for progress in leader.progress.iter_mut() {
-            progress.end_transfer();
+            progress.end_snapshot_transfer();
         }
     }
 
@@ -153,12 +153,13 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// A follower has lost its state, and asks for a snapshot that includes the entry `applied`.
     #[cold]
     pub(super) fn on_request_snapshot(&mut self, from: usize, applied: Position, round: Round) {
-        let is_in_snapshot = self.members.get(from).is_some_and(|member| !self.has_joined_in_log(member));
+        let is_member_in_snapshot =
+            self.members.get(from).is_some_and(|member| !self.has_joined_in_log(member));
         let RoleState::Leader(leader) = &mut self.state else { return };
         let Some(progress) = leader.progress.get_mut(from) else { return };
 
-        // If the logs of its followers are full, the leader has no other way to learn of this commit.
         // Rule raft.refill.commit: An entry that a follower has applied is committed.
+        // If the logs of all followers are full, the leader has no other way to learn of that commit.
         if self.log.contains(applied) {
             self.commit_index = self.commit_index.max(applied.index);
         }
@@ -169,7 +170,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         // Continue the current transfer, or else start one with the latest snapshot.
         let is_usable = |snapshot: &SnapshotId| snapshot.last_included.index >= applied.index;
         refill.transfer.take_if(|(snapshot, _)| !is_usable(snapshot));
-        let latest = self.snapshot.filter(|snapshot| is_usable(snapshot) && !self.withholds_snapshot);
+        let latest = if self.withholds_snapshot { None } else { self.snapshot.filter(is_usable) };
         let Some(snapshot) = refill.transfer.map(|(snapshot, _)| snapshot).or(latest) else {
             // Withholding the snapshot makes `awaits_snapshot` ask for a new one. The follower is waiting for
             // this leader, so it does not count as stalled if its log fills up meanwhile.
@@ -177,7 +178,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             self.withholds_snapshot = true;
             return;
         };
-        if !is_in_snapshot || matches!(progress.state, ProgressState::Snapshot { .. }) {
+        if !is_member_in_snapshot || matches!(progress.state, ProgressState::Snapshot { .. }) {
             return;
         }
 

@@ -116,9 +116,9 @@ impl<C: Command, S: Space> Raft<C, S> {
                 len + 1 < S::WINDOW && used_bytes + log::FRAMING_BYTES <= limit_bytes
             }
             Content::Command(_) | Content::Membership(_) => {
-                let reserved = S::WINDOW.div_ceil(2 * RESERVE_DIVISOR);
+                let reserved_entries = S::WINDOW.div_ceil(2 * RESERVE_DIVISOR);
                 let reserved_bytes = limit_bytes / (2 * RESERVE_DIVISOR as u64);
-                len == 0 || (len + reserved < S::WINDOW && used_bytes <= limit_bytes - reserved_bytes)
+                len == 0 || (len + reserved_entries < S::WINDOW && used_bytes <= limit_bytes - reserved_bytes)
             }
         }
     }
@@ -152,7 +152,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     /// Follows the sender of an append, heartbeat or snapshot chunk of the current term, and restarts the
-    /// election timer. Returns false if this node knows another leader of the term.
+    /// election timer. Returns false if this node leads, or knows another leader of the term.
     pub(super) fn accept_leader(&mut self, from: usize, round: Round) -> bool {
         match &self.state {
             RoleState::Follower(Follower { leader: Some(leader), .. }) if *leader == from => {}
@@ -239,7 +239,8 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     /// Appends the entries after `prev_log`, as far as the log has space. Returns the last index that matches
-    /// the leader's log, or the reason why no correct leader sends these entries.
+    /// the leader's log. Fails if an entry is invalid, or contradicts a committed one; a full log is no
+    /// error.
     fn append_entries(&mut self, prev_log: Position, entries: Batch<'_, Entry<C>>) -> Result<Index, Stop> {
         let mut last_matched = prev_log;
         let result = entries.try_for_each_owned(|entry| {
@@ -547,7 +548,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             // The reply may name a later round than the heartbeat did. A promise that had started with the
             // heartbeat could expire before the lease of that round.
             // Rule raft.lease.promise: A promise starts when its reply is sent.
-            self.promise();
+            self.start_promise();
             let sync_micros = self.sync_micros();
             return Some(MessagePlan::HeartbeatReply { round, sent_at, sync_micros });
         }

@@ -104,6 +104,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             outgoing: None,
             pending_replies: S::PeerList::from_items(members.iter().map(|_| None)),
             base_members: S::PeerList::from_items(
+                // With fixed members, the list stays empty.
                 config.voters.iter().filter(|_| S::MEMBERSHIP_CHANGES).map(voter),
             ),
             members,
@@ -203,7 +204,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         // more records.
         let identity =
             [self.config.id.get(), record_count, self.log.last().index.get(), self.now.as_micros()];
-        // The rotation prevents a seed that equals the node ID from cancelling it out.
+        // Without the rotation, a seed and a node ID that are equal could cancel each other out.
         let incarnation = identity
             .into_iter()
             .fold(mix(!seed), |hash, number| mix(hash.rotate_left(21).wrapping_add(number)));
@@ -211,7 +212,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.reads = Reads::new(incarnation);
         self.rng = Rng::new(mix(seed) ^ self.config.id.get());
 
-        // An entry may have a later term than the last hard state record, if the latter was lost in a crash.
+        // An entry may have a later term than the last hard state record, because a crash may have lost the
+        // record of that term.
         let log_term = self.log.last().term;
         if self.term < log_term {
             self.term = log_term;
@@ -228,7 +230,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         // during the lease of the old one.
         // Rule raft.lease.restart: A node that restarts keeps any promise that it may have made.
         if self.term > Term::default() {
-            self.promise();
+            self.start_promise();
         }
 
         self.restore_snapshots(snapshots)?;

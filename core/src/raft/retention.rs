@@ -166,7 +166,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.snapshot.map_or(Position::ORIGIN, |snapshot| snapshot.last_included)
     }
 
-    /// Returns true if the entries after the snapshot exceed the limit by this many margins.
+    /// Returns true if the evicted entries after the snapshot exceed the limit by this many margins (see
+    /// `MARGIN_DIVISOR`), or if the spans run out. Without a margin, half of `MAX_SPANS` is too many; with
+    /// one, all of them.
     pub(crate) fn exceeds_disk_limit(&self, margins: u8) -> bool {
         self.log.older.get().is_some_and(|older| {
             let margin_bytes = older.limit_bytes / MARGIN_DIVISOR * u64::from(margins);
@@ -184,8 +186,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         let unapplied_bytes = self.log.bytes_between(applied.max(self.log.base().index), self.evictable());
         // Rule raft.evict.behind: The checkpoints of a node that catches up do not copy its window.
         let is_behind = unapplied_bytes > self.config.record_bytes as u64;
-        // Evicting makes space for more entries, and no snapshot can free those that are not applied.
         // Rule raft.evict.space: Entries that are not applied do not take the last space on the disk.
+        // Evicting them would let the node accept more entries, and no snapshot can free entries that are not
+        // applied.
         let lacks_space = self.retention.get().is_some_and(|retention| retention.lacks_space);
 
         let evicts_unapplied = (is_full || is_behind) && !lacks_space && !self.exceeds_disk_limit(1);
@@ -226,7 +229,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     fn evict(&mut self, to: Index) {
-        let end = self.log.describe(to);
+        let end = self.log.summarize_in_spans(to);
         self.log.compact(end, self.trailing_limits());
     }
 
@@ -234,8 +237,8 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// `to` stay on the disk.
     pub(super) fn compact_on_disk(&mut self, to: Position, applied: Index, trailing_bytes: u64) {
         // Without spans for all entries up to the snapshot, the older entries would not join the window.
-        let described = self.log.describe(to.index);
-        if described.index < to.index {
+        let spans_end = self.log.summarize_in_spans(to.index);
+        if spans_end.index < to.index {
             self.log.forget_older();
         }
         self.log.compact(to.max(self.log.base()), self.trailing_limits());
@@ -262,7 +265,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// for followers.
     ///
     /// Returns true if a full checkpoint is now possible and cheap: it would fit into an ordinary record, and
-    /// let the store free all earlier records.
+    /// let the store free all earlier records. That is always the case for a log in memory.
     pub(crate) fn release_disk(&mut self, now: Instant) -> bool {
         self.advance_clock(now);
         if !self.is_log_on_disk() {
@@ -278,15 +281,15 @@ impl<C: Command, S: Space> Raft<C, S> {
         let mut transfers = self.followers().filter_map(|follower| follower.snapshot);
         // Rule raft.catch-up.checkpoint: No full checkpoint replaces entries or a snapshot that a follower
         // needs.
-        let is_unneeded =
+        let has_nothing_to_retain =
             self.log.spans().len() <= 1 && transfers.all(|(snapshot, _)| Some(snapshot) == self.snapshot);
-        is_unneeded && self.log.size_bytes() <= self.config.record_bytes as u64
+        has_nothing_to_retain && self.log.size_bytes() <= self.config.record_bytes as u64
     }
 
     /// Forgets the entries before the snapshot, except for `trailing_bytes` and those that a catch-up needs.
     fn release_entries(&mut self, trailing_bytes: u64) {
         let Some((_, limit_bytes)) = self.disk_usage() else { return };
-        let needed_after = self.hold_entries(limit_bytes);
+        let needed_after = self.retain_for_catch_ups(limit_bytes);
         let compacted = self.compacted().index;
         let trailing_bytes = trailing_bytes.min(limit_bytes / MARGIN_DIVISOR);
         let lacks_space = self.retention.get().is_some_and(|retention| retention.lacks_space);
@@ -299,7 +302,7 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     /// Returns the index after which the log is still needed. Abandons the catch-ups that need too much of
     /// the log.
-    fn hold_entries(&mut self, limit_bytes: u64) -> Index {
+    fn retain_for_catch_ups(&mut self, limit_bytes: u64) -> Index {
         let compacted = self.compacted().index;
         let last = self.log.last().index;
         let RoleState::Leader(leader) = &mut self.state else { return compacted };
@@ -315,8 +318,8 @@ impl<C: Command, S: Space> Raft<C, S> {
             // Rule raft.catch-up.limit: A leader retains no more than the limit for a follower, and nothing
             // on a full disk.
             let is_within_limit = missing_bytes <= limit_bytes && !retention.lacks_space;
-            // A transfer that takes longer than the interval between snapshots would otherwise never end.
             // Rule raft.catch-up.kept: A leader retains the snapshot and the entries for a catch-up.
+            // A transfer that takes longer than the interval between snapshots would otherwise never end.
             if is_catching_up && is_within_limit {
                 needed_after = needed_after.min(after);
                 continue;
@@ -329,8 +332,9 @@ impl<C: Command, S: Space> Raft<C, S> {
                 progress.catch_up.give_up();
             }
             // Rule raft.catch-up.ended: No transfer continues with a snapshot that the store deletes.
-            if progress.transfer::<S>().is_some_and(|(snapshot, _)| Some(snapshot) != self.snapshot) {
-                progress.end_transfer();
+            if progress.snapshot_transfer::<S>().is_some_and(|(snapshot, _)| Some(snapshot) != self.snapshot)
+            {
+                progress.end_snapshot_transfer();
                 self.peers_due.insert(peer);
             }
         }
@@ -366,12 +370,13 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.retention.get_mut()?.abandoned.remove(0)
     }
 
-    /// The next entry to read from the disk. The reader is a follower, or the application if it has `applied`
-    /// fewer entries than Raft has delivered.
+    /// The next entry to read from the disk, for a follower or for the application. The application has
+    /// applied the entries up to `applied`.
     pub(crate) fn plan_read_entries(&mut self, applied: Index) -> Option<Index> {
         // Rule raft.older.loaded: An application gets no entry before it has loaded the snapshot.
-        let is_waiting = applied < self.last_applied && self.pending_load.is_none();
-        if is_waiting && self.log.is_evicted(applied.next()) {
+        let application_needs_entries = applied < self.last_applied && self.pending_load.is_none();
+        if application_needs_entries && self.log.is_evicted(applied.next()) {
+            // This call requests the page if that is not in memory. Its result is not needed.
             self.log.message_end(self.me, applied, &self.config, self.now);
         }
 
@@ -379,7 +384,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     /// Requests the entries after `applied`, and drops all earlier requests and pages.
-    pub(crate) fn await_entries(&mut self, applied: Index) {
+    pub(crate) fn request_entries_after(&mut self, applied: Index) {
         if let Some(older) = self.log.older.get_mut() {
             older.drop_pages();
         }

@@ -332,15 +332,15 @@ impl<C: Command, S: Space> Raft<C, S> {
         leader.recently_active.insert(from);
         let Some(progress) = leader.progress.get_mut(from) else { return };
 
-        // A report for an earlier snapshot counts as progress too. Otherwise a slow follower could miss one
-        // snapshot after another.
+        // Any report that differs from the last one counts as progress, even if it is for an earlier
+        // snapshot. Otherwise a slow follower could miss one snapshot after another.
         if self.retention.get().is_some()
-            && progress.transfer::<S>().is_some_and(|sent| sent != (snapshot, offset))
+            && progress.snapshot_transfer::<S>().is_some_and(|sent| sent != (snapshot, offset))
         {
             progress.catch_up = CatchUp::RENEWED;
         }
 
-        if let Some((current, received_bytes)) = progress.transfer_mut::<S>()
+        if let Some((current, received_bytes)) = progress.snapshot_transfer_mut::<S>()
             && *current == snapshot
             && offset < snapshot.size_bytes
             // The reply to a duplicate chunk must not request the next chunk a second time.
@@ -374,7 +374,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         let Some(to) = self.peer_index(to) else { return };
         let RoleState::Leader(leader) = &mut self.state else { return };
         let Some(progress) = leader.progress.get(to) else { return };
-        let is_wanted = progress.transfer::<S>() == Some((snapshot, offset));
+        let is_wanted = progress.snapshot_transfer::<S>() == Some((snapshot, offset));
 
         // All followers share one outgoing chunk. If it is in use, this chunk is read again later.
         let is_slot_free = self.outgoing.as_ref().is_none_or(|outgoing| {
@@ -424,7 +424,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         let progress = leader.progress.get_mut(to)?;
         outgoing.is_sent = true;
 
-        let is_current = progress.transfer::<S>().is_some_and(|(snapshot, _)| snapshot == outgoing.snapshot);
+        let is_current =
+            progress.snapshot_transfer::<S>().is_some_and(|(snapshot, _)| snapshot == outgoing.snapshot);
         if self.retention.get().is_some() && is_current && progress.catch_up == CatchUp::NONE {
             progress.catch_up = CatchUp::RENEWED;
         }
@@ -472,7 +473,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         let RoleState::Leader(leader) = &mut self.state else { return None };
         while let Some(peer) = leader.chunk_reads_due.next_wrapping(self.next_peer) {
             leader.chunk_reads_due.remove(peer);
-            if let Some((snapshot, offset)) = leader.progress.get(peer).and_then(Progress::transfer::<S>)
+            if let Some((snapshot, offset)) =
+                leader.progress.get(peer).and_then(Progress::snapshot_transfer::<S>)
                 && let Some(member) = self.members.get(peer)
             {
                 let len = (snapshot.size_bytes - offset).min(S::CHUNK as u64) as usize;

@@ -104,7 +104,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
-    /// Returns true while this node lets the others campaign, because it has stalled as leader.
+    /// Returns true while this node does not campaign, because it has stalled as leader.
     pub const fn is_abstaining(&self) -> bool {
         self.stalls.abstentions > 0
     }
@@ -162,13 +162,13 @@ impl<C: Command, S: Space> Raft<C, S> {
         let RoleState::Leader(leader) = &self.state else { return };
         let timeout_micros = self.timeout_micros_for(self.timing.round_trip_micros, 0);
         // Rule raft.disk.leader: A leader does not continue with a disk that hangs or is very slow.
-        let has_disk =
+        let is_disk_working =
             !S::ADAPTIVE_TIMING || self.stalls.disk_lag_micros < timeout_micros.saturating_mul(DISK_TIMEOUTS);
         // Rule raft.leader.quorum: A leader does not continue without a quorum that stores its entries
         // (thesis 6.2).
         let has_quorum =
             !self.config.check_quorum || self.has_working_quorum(&|peer| self.max_wait_micros(peer));
-        if has_disk && has_quorum {
+        if is_disk_working && has_quorum {
             return;
         }
         let hears_quorum = self.quorum.is_met(self.quorum.all_voters().difference(leader.silent_voters()));
@@ -236,9 +236,9 @@ impl<C: Command, S: Space> Raft<C, S> {
             .saturating_add(self.timeout_micros_with(peer))
             .saturating_add(u64::from(message_bytes) * MICROS_PER_BYTE + 2 * u64::from(own_sync_micros));
 
-        // If the limit is too short for this network, no leader would ever commit.
         // Rule raft.stall.back-off: A leader waits twice as long if nothing was committed since its last
         // stall.
+        // Otherwise no leader would ever commit on a network for which the limit is too short.
         let doublings = self.stalls.count_at(self.commit_index);
         micros.saturating_mul(1 << doublings)
     }
@@ -250,8 +250,8 @@ impl<C: Command, S: Space> Raft<C, S> {
 
         let mut faster = self.other_voters();
         for (peer, progress) in leader.progress.iter().enumerate() {
-            // The leader's own hung disk may be the reason why it does not hear a voter.
             // Rule raft.stall.silent: A silent voter counts as having a fast disk.
+            // The voter may seem silent only because the leader's own disk hangs.
             let is_silent = leader.silent_voters().contains(peer);
             let sync_micros = if is_silent { 0 } else { progress.sync_micros };
             // Rule raft.disk.equal: A leader does not hand over to disks that are as slow as its own.

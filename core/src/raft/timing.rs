@@ -99,6 +99,8 @@ impl Timing {
 
     /// Doubles the timeout after an election that has failed.
     pub(super) fn back_off(&mut self) {
+        // The timeout is derived from the round trip, so this sets the round trip that yields twice the
+        // timeout.
         self.round_trip_micros = (saturate(self.timeout_micros) / ROUND_TRIPS).saturating_mul(2);
     }
 
@@ -196,7 +198,9 @@ impl<C: Command, S: Space> Raft<C, S> {
             let estimate = self.timing.round_trip_micros;
             let decayed = estimate - estimate / DECAY_DIVISOR;
             let longest_timeout = self.timeout_micros_for(u32::MAX, 0);
-            let micros = measured.max(decayed).min(saturate(longest_timeout) / ROUND_TRIPS + 1);
+            // A greater estimate would not lengthen the timeout, and would take longer to decay.
+            let max_estimate = saturate(longest_timeout) / ROUND_TRIPS + 1;
+            let micros = measured.max(decayed).min(max_estimate);
             // Rule raft.timeout.round-trip: The election timeout follows the round trip.
             self.timing.round_trip_micros = micros;
         }

@@ -40,7 +40,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     pub fn transfer_leadership(&mut self, now: Instant, to: NodeId) -> bool {
         self.advance_clock(now);
         let Some(to) = self.peer_index(to) else { return false };
-        // A transfer that fails ends with an empty entry.
+        // If the transfer fails, the leader has to append an empty entry.
         if !self.has_space_for_noop() {
             return false;
         }
@@ -53,16 +53,17 @@ impl<C: Command, S: Space> Raft<C, S> {
         let has_resigned = self.now < self.resigned_until;
         // Rule raft.disk.target: Unless it has resigned, a leader does not hand over to a node whose disk is
         // much slower.
-        let is_slow = !has_resigned && is_much_slower(target.sync_micros, self.timing.sync_micros(self.now));
+        let is_target_slow =
+            !has_resigned && is_much_slower(target.sync_micros, self.timing.sync_micros(self.now));
         let is_ready = matches!(target.state, ProgressState::Replicate)
-            && (!is_slow || target.matched == self.log.last().index);
+            && (!is_target_slow || target.matched == self.log.last().index);
         let can_start = S::LEADERSHIP_TRANSFER
             && to != self.me
             && is_ready
             && is_stable_voter
             && leader.transfer == Transfer::Inactive;
 
-        if can_start && is_slow {
+        if can_start && is_target_slow {
             // The target's disk may have recovered since its last write. An empty entry measures the disk
             // again, for the next attempt.
             leader.refusals.insert(to);

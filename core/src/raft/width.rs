@@ -1,8 +1,8 @@
 //! Limits of [narrow](Space::NUMBER_BITS) IDs, terms and indexes.
 //!
-//! A node holds only numbers that have a successor within their width. It checks the numbers in its settings,
-//! its records and its messages, and those that it increments itself. Commands are refused one window before
-//! the last index, so that later leaders still have indexes for the entries that commit them.
+//! A node holds a number only if the next number also fits into the width. It checks the numbers in its
+//! settings, its records and its messages, and those that it increments itself. Commands are refused one
+//! window before the last index, so that later leaders still have indexes for the entries that commit them.
 
 use super::{Message, Raft};
 use crate::id::Word;

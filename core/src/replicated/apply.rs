@@ -13,7 +13,8 @@ type Stamped<A, S> = StampedOperation<<A as Application>::Command, <S as Space>:
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     Replicated<A, S, SESSIONS, REPLIES>
 {
-    /// Applies the next committed entry. Returns whether there was one.
+    /// Applies the next committed entry. Returns false if there is none in memory, if the driver has paused
+    /// the application, or if the entry activates an unknown version.
     pub(super) fn apply_next(&mut self) -> bool {
         if S::IS_ON_HEAP && self.pace == Pace::Paused {
             return false;
@@ -46,8 +47,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             self.application.tick(entry);
             self.apply(entry, operation);
 
-            // Nobody reads these events. Only a `Replica` has watchers, and it applies commands outside this
-            // machine.
+            // The events are dropped, because nobody watches this application. Only a `Replica` has watchers,
+            // and a `Replica` applies its commands outside this machine.
             #[cfg(feature = "alloc")]
             drop(self.application.take_events());
         }

@@ -14,13 +14,13 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     Replicated<A, S, SESSIONS, REPLIES>
 {
     /// Returns true if the next command has to wait. The next chunk or heartbeat repeats the check.
-    pub(super) fn is_waiting_for_transfer(&self) -> bool {
+    pub(super) fn is_waiting_for_snapshot_transfer(&self) -> bool {
         self.is_paced(0)
     }
 
     /// Returns true if the next tick has to wait. A tick leaves one slot to commands, which advance the time
     /// as well.
-    pub(super) fn is_tick_waiting_for_transfer(&self) -> bool {
+    pub(super) fn is_tick_waiting_for_snapshot_transfer(&self) -> bool {
         self.is_paced(1)
     }
 

@@ -69,7 +69,7 @@ impl ClusterClock {
         self.heard_at = now;
     }
 
-    /// The time that the cluster had reached at the last sign of a leader, if the log is behind it.
+    /// The cluster time at the last sign of a leader. `None` if the last applied entry has reached that time.
     pub(super) fn unlogged_time(&self) -> Option<Timestamp> {
         Some(self.estimate(self.heard_at)).filter(|time| *time > self.applied)
     }
@@ -87,7 +87,8 @@ impl ClusterClock {
 
         // Rule clock.leader: The entries of a leader do not slow its own clock.
         let is_follower = self.leading_term.is_none();
-        // An entry is ahead of its leader's clock if it adds the time that passed under the previous leader.
+        // An entry can be ahead of this leader's clock: the first tick adds the time that passed under the
+        // previous leader.
         let is_ahead = self.applied > self.anchor.time.after(now.since(self.anchor.at));
         // Rule clock.unstamped: An entry without a timestamp does not discard the time since the last one.
         if stamp.is_some() && (is_follower || is_ahead) {

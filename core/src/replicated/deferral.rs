@@ -55,7 +55,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         has_space && self.propose(operation)
     }
 
-    /// Ends the wait of the deferred commands. Returns true if the log had space for all.
+    /// Appends the deferred commands to the log. Returns true if the log had space for all.
     pub(super) fn propose_deferred(&mut self) -> bool {
         while let Some(operation) = self.deferred(0).cloned() {
             let is_proposed = self.propose(operation);
@@ -70,14 +70,15 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         true
     }
 
-    /// Ends the wait if a write is due anyway, or the wait has expired.
+    /// Appends the deferred commands if a write is due anyway, if their wait has expired, or if they only
+    /// wait for space.
     pub(super) fn propose_if_due(&mut self) {
         if self.raft.has_unsaved() || self.deferral_deadline().is_none_or(|until| until <= self.now) {
             self.propose_deferred();
         }
     }
 
-    /// Ends the wait if an applied entry has made a deferred command urgent.
+    /// Appends the deferred commands if an applied entry has made one of them urgent.
     pub(super) fn propose_urgent(&mut self) {
         let can_all_wait =
             (0..MAX_DEFERRED).map_while(|at| self.deferred(at)).all(|operation| self.can_wait(operation));
@@ -91,7 +92,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     pub(super) fn deferred(&self, at: usize) -> Option<&LogOperation<A::Command>> {
-        self.deferred.get().filter(|_| Self::DEFERS)?.queue.get(at)
+        if !Self::DEFERS {
+            return None;
+        }
+        self.deferred.get()?.queue.get(at)
     }
 
     fn can_wait(&self, operation: &LogOperation<A::Command>) -> bool {

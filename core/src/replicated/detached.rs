@@ -34,8 +34,8 @@ const LATEST: u64 = (1 << 53) / ENTRIES_PER_SECOND;
 /// The time of day at which a new cluster is bootstrapped from old data. Both times count from 1970.
 ///
 /// Several clusters may be restored from the same data, and the data do not show that. So only the clock
-/// orders these clusters. A clock that is behind the data is refused. A clock that is only behind an earlier
-/// restore goes unnoticed.
+/// orders these clusters. A clock that is behind the data is refused. A clock that is ahead of the data, but
+/// behind an earlier restore, goes unnoticed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WallClock {
     /// The reading of this machine's clock.
@@ -180,7 +180,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     /// Applies the log of a restored node as far as it is in memory. Returns the entry that the node then has
-    /// to [read from the disk](crate::SnapshotRequest::ReadEntries). The node must not run afterwards.
+    /// to [read from the disk](crate::SnapshotRequest::ReadEntries), or `None` once the whole log is applied.
+    /// The node must not run afterwards.
     pub fn apply_log(
         node: &mut Replicated<A, S, SESSIONS, REPLIES>,
         mut notify: impl FnMut(A::Notification),
@@ -195,7 +196,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             return None;
         }
 
-        node.raft.await_entries(node.applied.index);
+        node.raft.request_entries_after(node.applied.index);
         Some(node.applied.index.next())
     }
 

@@ -214,8 +214,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             return;
         }
 
-        // It would also delete a snapshot that is being received, and a slow transfer might never finish.
         // Rule replicated.checkpoint.transfer: A checkpoint does not end a transfer that advances.
+        // Otherwise the checkpoint would delete the snapshot that is being received, and a slow transfer
+        // might never finish.
         let is_transfer_advancing = self.raft.take_transfer_progress();
         if !is_transfer_advancing {
             self.raft.checkpoint(now);
@@ -229,7 +230,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             self.raft.release_disk(now);
             self.is_snapshot_requested = true;
         } else {
-            // Space matters more than a snapshot transfer, so its progress must not prevent the checkpoint.
+            // Space matters more than a snapshot transfer. This call forgets the progress of a transfer,
+            // which would prevent the checkpoint.
             self.raft.take_transfer_progress();
             self.checkpoint(now);
         }

@@ -15,7 +15,7 @@ use crate::{Index, Instant, NodeId, Space};
 /// A node's knowledge of the commands that it has sent.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Delivery {
-    /// At this time, the commands were sent or the oldest one completed.
+    /// No loss is suspected. `since` is the time at which the commands were sent, or the last one completed.
     Progressing { since: Instant },
     /// The follower repeats a `Flush` with this ID until the leader answers.
     Flushing { id: u64, sent_at: Instant },
@@ -37,7 +37,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
     /// On a follower, sends pending commands to the leader.
     pub(super) fn plan_forward(&mut self) -> Option<ReplicatedPlan<A>> {
-        let to = self.leader_route.leader.filter(|_| S::FORWARDING && !self.is_leader())?;
+        let to = self.leader_route.leader?;
+        if !S::FORWARDING || self.is_leader() {
+            return None;
+        }
+
         let from = self.pending_commands.sent_count();
         let sendable_end = self.sendable_end();
         if from >= sendable_end {
@@ -97,7 +101,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if self.is_applied(&operation) {
             return true;
         }
-        !self.is_waiting_for_transfer() && self.propose_or_defer(operation)
+        !self.is_waiting_for_snapshot_transfer() && self.propose_or_defer(operation)
     }
 
     /// Restarts the wait for the pending commands.
@@ -158,7 +162,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             return Some(ReplicatedPlan::FlushReply { to, id });
         }
 
-        let to = self.leader_route.leader.filter(|_| self.is_delivery_overdue())?;
+        let to = self.leader_route.leader?;
+        if !self.is_delivery_overdue() {
+            return None;
+        }
+
         let id = match self.delivery {
             Delivery::Flushing { id, .. } => id,
             Delivery::Progressing { .. } | Delivery::Flushed { .. } => self.now.as_micros(),
@@ -167,8 +175,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         Some(ReplicatedPlan::Flush { to, id })
     }
 
-    /// Schedules the reply to a `Flush`. The leader remembers one request only. A follower whose request is
-    /// replaced repeats it, as after a lost message.
+    /// Schedules the reply to a `Flush`. The leader remembers one request only. If a later request replaces
+    /// it, its sender asks again, as after a lost message.
     pub(super) fn on_flush(&mut self, from: NodeId, id: u64) {
         if !self.is_leader() || !self.raft.is_peer(from) {
             return;

@@ -251,7 +251,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
     /// The reply to the oldest query, once the state includes its read index.
     fn plan_query_reply(&mut self) -> Option<ReplicatedPlan<A>> {
-        let is_confirmed = |query: &&PendingQuery<A>| S::READS && query.read_ticket <= self.confirmed.through;
+        if !S::READS {
+            return None;
+        }
+
+        let is_confirmed = |query: &&PendingQuery<A>| query.read_ticket <= self.confirmed.through;
         let oldest = self.pending_queries.get(0).filter(is_confirmed)?;
 
         // Under a steady load of reads and writes, the latest read index may always be ahead of the state. A
@@ -280,10 +284,13 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         Some(ReplicatedPlan::RequestCompleted { ticket, outcome: Outcome::Failed(Failure::TimedOut) })
     }
 
-    /// Reports that a membership change was committed, replaced by another entry, or not committed in time.
+    /// The outcome of the pending membership change, once it is known. A change fails with `TimedOut` if it
+    /// was not applied in time, and also if another entry has replaced it.
     fn plan_change_outcome(&mut self) -> Option<ReplicatedPlan<A>> {
-        let PendingChange { ticket, requested_at, entry } =
-            self.pending_change.filter(|_| S::MEMBERSHIP_CHANGES)?;
+        if !S::MEMBERSHIP_CHANGES {
+            return None;
+        }
+        let PendingChange { ticket, requested_at, entry } = self.pending_change?;
 
         let outcome = if self.applied.index < entry.index {
             if self.now < requested_at.after(self.limits.request_timeout) {

@@ -123,7 +123,8 @@ impl<A: Application, S: Space> PendingCommands<A, S> {
         self.sent_count > self.completed_count
     }
 
-    /// The operation at `at`, with the latest acknowledgement, so that the session can drop old replies.
+    /// Writes the `latest` acknowledgement into the operation at `at`, so that the session can drop old
+    /// replies. Returns that operation.
     pub(super) fn prepare(&mut self, at: usize, latest: Sequence) -> Option<&LogOperation<A::Command>> {
         let operation = self.operation_mut(at)?;
         if let LogOperation::Apply { acknowledged, .. } = operation {

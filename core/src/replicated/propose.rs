@@ -56,7 +56,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             let Some(operation) = self.pending_commands.prepare(at, self.own_acknowledged) else { return };
             let operation = operation.clone();
 
-            let is_proposed = !self.is_waiting_for_transfer() && self.propose_or_defer(operation);
+            let is_proposed = !self.is_waiting_for_snapshot_transfer() && self.propose_or_defer(operation);
             if !is_proposed {
                 return;
             }
@@ -67,8 +67,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// Appends an operation to the leader's log, after an upgrade if one is required. Returns whether there
     /// was space.
     pub(super) fn propose(&mut self, operation: LogOperation<A::Command>) -> bool {
-        // Otherwise a command of a new version could be applied to a state that has not been migrated.
         // Rule replicated.upgrade.first: The required version precedes each operation in the log.
+        // Otherwise a command of a new version could be applied to a state that has not been migrated.
         let has_version = self.propose_required_version();
         has_version && self.append(operation)
     }
@@ -105,9 +105,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         // The estimate of this node counts from the last applied timestamp, and is known to be safe only
         // against that one. A later entry may have renewed a lease, which the added time would shorten.
         // Rule clock.unlogged: A new leader adds time only if it has applied all timestamps in its log.
-        let is_current = !(1..first.since(self.applied.index)).any(may_have_timestamp);
+        let has_applied_all_timestamps = !(1..first.since(self.applied.index)).any(may_have_timestamp);
         if let Some(time) = self.clock.unlogged_time()
-            && is_current
+            && has_applied_all_timestamps
             && self.has_deadline()
         {
             self.last_stamp = self.last_stamp.max(time);

@@ -75,7 +75,8 @@ pub(super) enum Dedup<R> {
     Executed(CachedReply<R>),
     /// An earlier command of the session is missing.
     Gap,
-    /// The reply to the command was acknowledged already, or the session could not cache it.
+    /// The command is not executed: either its reply was acknowledged already, or the cache has no space for
+    /// that reply.
     OutOfRange,
     /// The session was evicted, or never opened.
     SessionExpired,
@@ -184,7 +185,9 @@ where
         let session = self.list.iter().find(|session| session.client_id == call.client);
         let is_new = if let Some(session) = session {
             let last_number = session.acknowledged.0.wrapping_add(1);
-            if let Some(cached) = session.replies.get(0).filter(|_| call.number == last_number) {
+            if let Some(cached) = session.replies.get(0)
+                && call.number == last_number
+            {
                 return CallStatus::Applied(cached.index, cached.reply.as_ref());
             }
 
@@ -194,11 +197,13 @@ where
             // its index `since` are later.
             let is_later = follows && call.since.get() >= session.id.0;
 
-            // A call that had no effect up to the last use of the session has had none at all.
+            // The call is also new if `since` covers the last use of the session, since applying it would
+            // have used the session again.
             is_later || call.since >= session.last_used
         } else {
-            // Sessions are evicted only from a full list, and were used before its oldest session.
-            let oldest = self.list.first().filter(|_| self.list.len() == SESSIONS);
+            // Only a full list has evicted sessions. Each of those was last used before the oldest session
+            // that is left.
+            let oldest = if self.list.len() == SESSIONS { self.list.first() } else { None };
             // Rule call.floor: A call without a session is refused if a removed session may have applied it.
             oldest.is_none_or(|oldest| call.since >= oldest.last_used)
         };

@@ -79,8 +79,12 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Snap
 
     #[cfg(feature = "alloc")]
     fn freeze(&self) -> Option<crate::FrozenSnapshot> {
-        // A frozen state has the layout of this release, which a node on an earlier version must not write.
-        let rest = self.application.freeze().filter(|_| self.version == A::VERSION)?;
+        // A frozen state has the layout of this release. That layout must not be written while an earlier
+        // version is active.
+        let rest = self.application.freeze()?;
+        if self.version != A::VERSION {
+            return None;
+        }
 
         let mut encoded = alloc::vec::Vec::new();
         self.write_header(&mut encoded).ok()?;
@@ -214,7 +218,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         is_awaited || self.is_snapshot_worthwhile(log) || self.needs_space()
     }
 
-    /// Returns true if this node has a state from which a new snapshot would be of any use.
+    /// Returns true if this node has its state, and a new snapshot would cover more entries or replace a
+    /// withheld one.
     fn has_state_to_write(&self) -> bool {
         // Rule replicated.state.lost: A node without the state writes no snapshot.
         if self.raft.lacks_state() {
@@ -224,10 +229,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         let compacted = self.raft.snapshot().map_or(Index::default(), |last| last.last_included.index);
         // Rule replicated.state.again: A withheld snapshot is written again at the same index, because no
         // later entry may commit without the follower that needs it.
-        let is_repeated = self.raft.is_snapshot_withheld() && self.raft.is_snapshot_needed();
+        let must_write_again = self.raft.is_snapshot_withheld() && self.raft.is_snapshot_needed();
 
         self.applied.index > compacted
-            || (is_repeated && self.applied.index == compacted && compacted > Index::default())
+            || (must_write_again && self.applied.index == compacted && compacted > Index::default())
     }
 
     /// Returns true if a snapshot is worth its cost, although nobody waits for it and the `log` has space.
@@ -242,7 +247,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             return false;
         }
 
-        // Each snapshot writes the whole state again, so a log that is smaller may grow by half.
+        // Each snapshot writes the whole state again. So a log that is smaller than the state may exceed the
+        // threshold by half.
         let is_log_cheaper = log.bytes < state_bytes && log.is_below(threshold.one_and_a_half());
         // Rule replicated.snapshot.needed: A leader keeps its log for a follower that catches up, while there
         // is space.

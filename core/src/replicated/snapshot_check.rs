@@ -69,6 +69,6 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
     /// The last check, if it failed. Always `None` without checks, so that firmware omits the code.
     pub(super) fn last_refused_snapshot(&self) -> Option<(Index, RefusedSnapshot)> {
-        self.refused_snapshot.filter(|_| S::ENCODING_CHECKS && A::CHECKS_SNAPSHOTS)
+        if S::ENCODING_CHECKS && A::CHECKS_SNAPSHOTS { self.refused_snapshot } else { None }
     }
 }

@@ -4,8 +4,9 @@
 //! a cluster whose nodes all restart continues from the last logged time.
 //!
 //! A deadline comes from the [application](Application::deadline), or from a host that applies the
-//! commands outside this machine. The application sees each entry, so any entry serves its deadline. A host
-//! may withhold commands from its state, so only a tick serves the host's deadline.
+//! commands outside this machine. An entry *serves* a deadline if it brings the state to that time. The
+//! application sees each entry, so any entry serves the application's deadline. A host may withhold commands
+//! from the state that it keeps, so only a tick serves the host's deadline.
 
 use super::{ENVELOPE_BYTES, LogOperation, Replicated};
 use crate::space::HeapOnly;
@@ -48,7 +49,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         // A full log accepts no tick. The next poll or deadline checks again.
         let may_tick = self.clock.is_running()
             && self.raft.accepts_command(ENVELOPE_BYTES)
-            && !self.is_tick_waiting_for_transfer();
+            && !self.is_tick_waiting_for_snapshot_transfer();
         if !may_tick {
             return None;
         }
@@ -68,15 +69,17 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         Some(for_application.map_or(for_host, |time| time.min(for_host)))
     }
 
-    /// The time of the next tick for a deadline, if the log serves the deadlines up to `served`.
-    fn tick_for(&self, due: Timestamp, served: Timestamp) -> Timestamp {
+    /// The time of the next tick for the deadline `due`. The log already has an entry for each deadline up to
+    /// `logged`.
+    fn tick_for(&self, due: Timestamp, logged: Timestamp) -> Timestamp {
         let periodic = self.last_stamp.max(self.clock.applied()).after(self.limits.tick_interval);
 
         // The state ticks before a command. So a deadline that the last command has set needs another entry,
         // even if it is not later than that command.
         // Rule replicated.tick.due: A command does not serve the deadline that it has set itself.
-        let is_new = self.ends_with_command && self.applied.index == self.raft.last_entry().index;
-        let is_served = due <= served && !is_new;
-        if is_served { periodic } else { due.min(periodic) }
+        let may_be_set_by_last_command =
+            self.ends_with_command && self.applied.index == self.raft.last_entry().index;
+        let is_covered_by_log = due <= logged && !may_be_set_by_last_command;
+        if is_covered_by_log { periodic } else { due.min(periodic) }
     }
 }
