@@ -122,7 +122,7 @@ impl LocalNode {
         let mut members: Vec<_> = members.collect();
         members.sort_by_key(|(_, theirs)| theirs.addresses.own.len());
 
-        let mut accepted: Vec<_> = self.live_members().filter(|_| has_leader).collect();
+        let mut accepted: Vec<_> = if has_leader { self.live_members().collect() } else { Vec::new() };
         let mut relations = BTreeMap::new();
         for (peer, theirs) in members {
             let relation = self.relation_to(peer, theirs, &accepted, departed);
@@ -178,9 +178,9 @@ impl LocalNode {
                 || (is_new && other.addresses.has_met_copy(theirs.id, &theirs.addresses))
         };
 
-        // Such a peer looks like an accuser. Without this check, copies from a drill could suspend a healthy
-        // node.
         // Rule cluster.fork.own: A peer that has met a copy of this node, or is a copy of a peer, is ignored.
+        // Such a peer looks like an accuser, so copies that were started for a test could otherwise suspend a
+        // healthy node.
         let conflicts_with_this_node =
             theirs.addresses.has_met_copy(self.id(), own) || own.has_met_copy(theirs.id, &theirs.addresses);
 
@@ -240,15 +240,20 @@ impl LocalNode {
     pub(super) fn update_sessions(&mut self) {
         self.record_incarnations();
 
-        // A crash could otherwise erase the only evidence that the peer has taken part in this incarnation.
         // Rule cluster.lineage.durable: An incarnation is admitted only after its record is durable.
+        // A crash could otherwise erase the only evidence that the peer has taken part in this incarnation.
         let is_durable = self.is_durable();
         // Rule cluster.suspended.sessions: A suspended node neither votes nor acknowledges.
         let participates = self.condition.standing != Standing::Suspended;
+        if !participates {
+            self.sessions = Vec::new();
+            return;
+        }
+
         self.sessions = self
             .related(Relation::Accepted)
             .filter_map(|(peer, _)| self.session_with(peer))
-            .filter(|session| participates && (is_durable || self.sessions.contains(session)))
+            .filter(|session| is_durable || self.sessions.contains(session))
             .collect();
     }
 
@@ -297,8 +302,8 @@ impl LocalNode {
         // A recorded accusation lapses if the node serves under a leader, or if the accuser now supports it.
         let is_serving = has_leader && self.condition.standing != Standing::Suspended;
         let has_lapsed = |id| is_serving || self.supporters().any(|(_, theirs)| theirs.id == id);
-        // An old copy could otherwise vote again as soon as its accuser goes down.
         // Rule cluster.suspended.durable: An accusation outlasts its accuser's process, and a restart.
+        // An old copy could otherwise vote again as soon as its accuser goes down.
         let recorded_accuser = self.record.accuser.filter(|id| !has_lapsed(*id));
         let accusers: BTreeSet<_> = live_accusers.iter().copied().chain(recorded_accuser).collect();
 
@@ -328,8 +333,10 @@ impl LocalNode {
 
         // An old copy may not know the latest voters, so this node cannot tell whether its supporters are a
         // majority. If the accuser is silent, the node can only wait.
-        let is_waiting = live_accusers.is_empty() && !is_dispensable && self.supporters().next().is_some();
-        self.accused_for = if is_waiting { self.accused_for + self.elapsed } else { Duration::ZERO };
+        let awaits_silent_accuser =
+            live_accusers.is_empty() && !is_dispensable && self.supporters().next().is_some();
+        self.accused_for =
+            if awaits_silent_accuser { self.accused_for + self.elapsed } else { Duration::ZERO };
         // Rule cluster.disputed.waited: A node does not wait forever for an accuser that is gone.
         let has_waited = self.accused_for >= MAX_SUSPENSION;
 
@@ -343,9 +350,10 @@ impl LocalNode {
         }
     }
 
-    /// Returns true if each group has a majority without `absent`, of voters that this node or a peer hears.
+    /// Returns true if this node and its peers hear a majority of the voters of each group, not counting
+    /// `absent`.
     pub(super) fn hears_quorums_without(&self, absent: NodeId) -> bool {
-        let is_heard = |id| id != absent && self.heard_at(id).next().is_some();
+        let is_heard = |id| id != absent && self.heard_addresses(id).next().is_some();
         self.groups.iter().all(|group| is_quorum(&group.members, &BTreeSet::new(), is_heard))
     }
 
@@ -359,9 +367,13 @@ impl LocalNode {
     /// The claim to send to a member of this cluster. It confirms the peer's own claim only if that peer may
     /// get a session.
     pub(super) fn claim_for(&self, peer: &Peer) -> Option<(NodeId, Claim)> {
-        let id = peer.as_member().filter(|_| peer.relation != Relation::Outsider)?.id;
+        let id = peer.as_member()?.id;
+        if peer.relation == Relation::Outsider {
+            return None;
+        }
+
         let is_vouched_for = matches!(peer.relation, Relation::Accepted | Relation::Suspended);
-        let theirs = self.claim_of(peer).filter(|_| is_vouched_for);
+        let theirs = if is_vouched_for { self.claim_of(peer) } else { None };
         Some((id, self.record.lineage.claim(id, theirs.as_ref())))
     }
 
@@ -422,7 +434,8 @@ impl LocalNode {
 }
 
 /// Returns true if the nodes that `counts` selects are a majority of the old voters and of the new voters.
-/// An old copy does not know the nodes that have joined since, so such `accusers` count as voters.
+/// An old copy does not know the nodes that have joined since it was taken. So an accuser counts as a voter
+/// if its ID is greater than those of all `members`.
 fn is_quorum(members: &[Member], accusers: &BTreeSet<NodeId>, counts: impl Fn(NodeId) -> bool) -> bool {
     use MemberRole::{Demoting, Incoming, Outgoing, Voter};
 

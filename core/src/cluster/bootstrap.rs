@@ -30,7 +30,8 @@ impl JoinRequest {
 
 impl Peers {
     /// The identity of a new cluster, if this node has the lowest listed ID and all listed nodes are empty.
-    /// After its restart under that identity, the node invites the other founders.
+    /// The node restarts under that identity, and then gives the other first voters (the *founders*) their
+    /// IDs.
     pub(super) fn bootstrap(&self, own: &JoinRequest) -> Option<Identity> {
         let Start::Listed { id, nodes } = &own.start else { return None };
         if nodes.keys().next() != Some(id) || own.knows_cluster {
@@ -87,8 +88,9 @@ impl Peers {
     /// Returns true if the bootstrap that produced the identity `own` can never get a majority. Either
     /// another attempt with the same list has entries, or half of the founders are out.
     ///
-    /// A founder is out if it belongs to another attempt. For a founder that is still a joiner, `is_out`
-    /// decides. Its argument is true if that joiner still has the nonce with which it was found empty.
+    /// A founder is *out* if it belongs to another attempt. For a founder that is still a joiner, `is_out`
+    /// decides. The argument of `is_out` is true if that joiner still has the nonce that it had at the
+    /// bootstrap.
     pub(super) fn has_failed(&self, own: &Identity, now: Instant, is_out: impl Fn(bool) -> bool) -> bool {
         let is_listed = |peer: &&Peer| peer.is_live(now) && self.list.is_some() && peer.list() == self.list;
         let listed = self.iter().filter(is_listed);

@@ -76,8 +76,8 @@ impl Digest {
 
     /// Returns true if this digest has every hash that `other` has, with the same value.
     fn includes(&self, other: &Self) -> bool {
-        let includes = |own: Option<u64>, theirs: Option<u64>| theirs.is_none() || own == theirs;
-        includes(self.state, other.state) && includes(self.replies, other.replies)
+        let part_includes = |own: Option<u64>, theirs: Option<u64>| theirs.is_none() || own == theirs;
+        part_includes(self.state, other.state) && part_includes(self.replies, other.replies)
     }
 }
 
@@ -204,8 +204,8 @@ enum Tally {
 }
 
 impl Comparison {
-    /// Stores a digest. It replaces an earlier one at the same index, because its sender may have replayed
-    /// the log.
+    /// Stores a digest. A sender that replays its log sends a second digest for the same index, which
+    /// replaces the first.
     fn add(&mut self, group: &GroupStatus, from: NodeId, digest: Digest) {
         let kept = self.digests.entry(from).or_default();
         kept.retain(|kept| kept.index != digest.index);
@@ -256,7 +256,7 @@ impl Comparison {
         }
     }
 
-    /// Forgets the digests of a state that its node has given up.
+    /// Forgets the digests of `node` that `verdict` shows to be those of a rejected state.
     fn apply_verdict(&mut self, node: NodeId, verdict: Verdict) {
         if let Some(kept) = self.digests.get_mut(&node) {
             kept.retain(|digest| verdict.admits(digest.index));
@@ -275,7 +275,7 @@ impl Comparison {
 
     /// Notes whether this replica lacks a source for its copy. Returns true once it has lacked one for
     /// `DECISION_TIMEOUT`.
-    fn is_stranded(&mut self, lacks_source: bool, now: Instant) -> bool {
+    fn update_stranded(&mut self, lacks_source: bool, now: Instant) -> bool {
         self.stranded_since = lacks_source.then(|| self.stranded_since.unwrap_or(now));
         self.stranded_since.is_some_and(|since| now >= since.after(DECISION_TIMEOUT))
     }
@@ -334,7 +334,7 @@ impl LocalNode {
             let lacks_source = verdict.is_some_and(Verdict::is_rejected) && self.lacks_source(group);
             let Some(comparison) = self.comparisons.groups.get_mut(&group.group) else { continue };
             let dispute = comparison.take_dispute(group, self.now);
-            let is_stranded = comparison.is_stranded(lacks_source, self.now);
+            let is_stranded = comparison.update_stranded(lacks_source, self.now);
 
             let next = match verdict {
                 // Rule cluster.differs.disputed: A replica that differs without a majority is not trusted.
@@ -368,7 +368,8 @@ impl LocalNode {
             && !voters(group).any(|node| has_state(node) && is_trusted(node))
     }
 
-    /// Returns true if all other voters have lost their states. That is how an operator ends a dispute.
+    /// Returns true if this node is the only voter that has not lost its state. That is how an operator ends
+    /// a dispute.
     fn has_only_state(&self, group: &GroupStatus) -> bool {
         let has_lost_state = |node| self.condition_of(node).is_some_and(|condition| condition.has_lost_state);
         has_vote(group, self.id()) && voters(group).all(|node| has_lost_state(node) != (node == self.id()))
@@ -483,9 +484,9 @@ fn is_quorum(group: &GroupStatus, holds: impl Fn(NodeId) -> bool) -> bool {
     use MemberRole::{Demoting, Incoming, Outgoing, Voter};
 
     let is_majority = |roles: &[MemberRole]| {
-        let half = group.members.iter().filter(|member| roles.contains(&member.role));
+        let side = group.members.iter().filter(|member| roles.contains(&member.role));
         // Rule cluster.digest.majority: A replica gives up its state only if a majority agrees on another.
-        half.clone().filter(|member| holds(member.id)).count() > half.count() / 2
+        side.clone().filter(|member| holds(member.id)).count() > side.count() / 2
     };
     is_majority(&[Voter, Outgoing, Demoting]) && is_majority(&[Voter, Incoming])
 }

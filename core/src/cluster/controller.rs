@@ -40,7 +40,7 @@ pub(super) struct Controller {
     /// The status of the table's group at the last tick.
     pub(super) group: Option<GroupStatus>,
     /// The Raft status of that group at the last tick. A change triggers another tick.
-    pub(super) progress: Option<raft::Status>,
+    pub(super) raft_status: Option<raft::Status>,
     pub(super) steering: Steering,
     /// The correction of the table that this node waits for.
     pub(super) proposal: Option<replicated::Ticket>,
@@ -73,7 +73,7 @@ impl Controller {
             table,
             is_table_ready: true,
             group: None,
-            progress: None,
+            raft_status: None,
             steering: Steering::Allowed(Vec::new()),
             proposal: None,
             silence: BTreeMap::new(),
@@ -96,18 +96,19 @@ impl Controller {
 
     /// Reads the status of the table's group, and keeps it until the next tick.
     pub(super) fn refresh_status(&mut self) -> GroupStatus {
-        self.progress = Some(self.table.status());
+        self.raft_status = Some(self.table.status());
         self.group.insert(self.table.group_status()).clone()
     }
 
-    /// Processes the outcome of a request to the table. Returns the result if an operator made the request.
+    /// Processes the outcome of a request to the table. Returns the result if an operator made the request,
+    /// and `None` for this node's own reads and corrections.
     pub(super) fn on_outcome(
         &mut self,
         ticket: replicated::Ticket,
         outcome: replicated::Outcome<Table>,
     ) -> Option<Result<(), Rejection>> {
         // This makes `poll` tick as soon as the table has no more outputs.
-        self.progress = None;
+        self.raft_status = None;
 
         if let Steering::Reading(read, leaderships) = &mut self.steering
             && *read == ticket
@@ -161,7 +162,7 @@ impl Controller {
         }
     }
 
-    /// Stops the node if a peer has answered its request with an invitation or a rejection.
+    /// Stops the node if a peer has answered its request with a new ID (an *invitation*) or with a rejection.
     fn follow_answers(&self, node: &mut LocalNode) {
         // An answer can make this node give up its ID, so it counts only while the node is asking that peer.
         let asked = node.peers.members().filter(|(peer, _)| self.own_request(node, peer).is_some());
@@ -176,9 +177,9 @@ impl Controller {
         // A single broken link to the leader must not get a healthy member replaced.
         // Rule cluster.silence.all: A member is silent only if no peer of the leader hears it either.
         let silent =
-            self.table().members().map(|row| row.id).filter(|id| node.heard_at(*id).next().is_none());
-        let silence = |id| self.silence.get(&id).map_or(Duration::ZERO, |before| *before + node.elapsed);
-        self.silence = silent.map(|id| (id, silence(id))).collect();
+            self.table().members().map(|row| row.id).filter(|id| node.heard_addresses(*id).next().is_none());
+        let silence_of = |id| self.silence.get(&id).map_or(Duration::ZERO, |before| *before + node.elapsed);
+        self.silence = silent.map(|id| (id, silence_of(id))).collect();
     }
 
     /// Proposes the most urgent correction that the table would accept.
@@ -247,7 +248,7 @@ impl Controller {
         let is_ready = node.condition_of(row.id).is_some_and(|condition| condition.is_ready);
         // Rule cluster.join.contested: A node does not replace a running member, even if only a peer hears
         // that member.
-        let is_contested = row.replaces.iter().any(|old| node.heard_at(*old).next().is_some());
+        let is_contested = row.replaces.iter().any(|old| node.heard_addresses(*old).next().is_some());
         (is_ready && !is_contested).then_some(Command::Activate(row.id))
     }
 
@@ -259,8 +260,9 @@ impl Controller {
         let spare =
             members.clone().find(|row| row.is_active(Role::Spare) && node.condition_of(row.id).is_some())?;
 
-        let is_settled = members.all(|row| self.state_of(node, row) == NodeState::Active || is_overdue(row));
-        is_settled.then_some(Command::Replace(spare.id, silent.id, Removal::Silent))
+        let is_nothing_in_progress =
+            members.all(|row| self.state_of(node, row) == NodeState::Active || is_overdue(row));
+        is_nothing_in_progress.then_some(Command::Replace(spare.id, silent.id, Removal::Silent))
     }
 
     /// Turns the request of an operator into a command, and proposes it.
@@ -305,7 +307,8 @@ impl Controller {
         // A stored address is dropped only when a current table shows that no member has it.
         let stored = &node.record.identity.contacts;
         let is_table_current = self.is_current() && !self.table().rows.is_empty();
-        let kept = stored.iter().filter(|address| !is_table_current && !known.contains(*address));
+        let retained: &[String] = if is_table_current { &[] } else { stored };
+        let kept = retained.iter().filter(|address| !known.contains(*address));
         let contacts: BTreeSet<_> = known.iter().chain(kept).take(MAX_PEERS / 2).cloned().collect();
 
         // The addresses to dial, the most important ones first.

@@ -210,7 +210,8 @@ impl<M: DurableMachine> Settings<M> {
     }
 }
 
-/// Returns true for damage, which other nodes can repair. Any other error is passed on.
+/// Returns false for success, and true for damage, which other nodes can repair. Any other error is passed
+/// on.
 const fn is_damage(result: Result<(), RestoreError>) -> Result<bool, RestoreError> {
     match result {
         Ok(()) => Ok(false),
@@ -229,8 +230,8 @@ impl<M: DurableMachine> Cluster<M> {
         let Some(sender) = member.node.sender(from, u64::from_le_bytes(*session)) else { return };
 
         let groups = machine.as_groups().map(|groups| groups.statuses()).unwrap_or_default();
-        // Otherwise any peer could stop this node with garbage.
         // Rule cluster.undecodable.leader: Only its leader can make a node stop.
+        // Otherwise any peer could stop this node with garbage.
         let is_leader = groups.iter().any(|group| group.leader == Some(sender));
         if is_leader {
             member.node.stop(Stop::Rejected(Rejection::Undecodable(sender)));

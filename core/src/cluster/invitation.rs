@@ -1,4 +1,6 @@
 //! Requests for an ID: when a member makes one, and how it answers the requests of its peers.
+//!
+//! An *invitation* is the answer that grants a request. It contains the peer's new identity.
 
 use super::admission::{Relation, Standing};
 use super::controller::Controller;
@@ -74,8 +76,8 @@ impl Controller {
         }
     }
 
-    /// The command that gives an ID to a peer without an invitation, or the reason why the peer gets none.
-    /// `None` if there is nothing to decide yet.
+    /// Decides on the request of a peer for an ID. Returns the command that grants one, or the reason for a
+    /// rejection. Returns `None` if the peer has no request, was granted an ID already, or has to wait.
     pub(super) fn decide(&self, node: &LocalNode, peer: &Peer) -> Option<Result<Command, Rejection>> {
         let request = self.request_of(node, peer)?;
         if self.invitation(node, peer).is_some() {
@@ -88,7 +90,7 @@ impl Controller {
         let mut joining = self.table().members().filter(|row| row.joining.is_some());
         // Rule cluster.join.stale: The last request of a dead process does not displace its successor.
         if previous.is_none()
-            && joining.any(|row| node.heard_at(row.id).any(|address| address == peer.address))
+            && joining.any(|row| node.heard_addresses(row.id).any(|address| address == peer.address))
         {
             return None;
         }
@@ -113,7 +115,7 @@ impl Controller {
     fn is_copy_of(&self, node: &LocalNode, peer: &Peer, id: NodeId) -> bool {
         let is_at_member_address = self.table().members().any(|row| row.node.address == peer.address);
         peer.relation == Relation::Duplicate
-            || (!is_at_member_address && node.heard_at(id).any(|address| address != peer.address))
+            || (!is_at_member_address && node.heard_addresses(id).any(|address| address != peer.address))
     }
 
     /// Translates the request of a peer for the table.
@@ -132,12 +134,13 @@ impl Controller {
 
         // The instruction to join applies only to the first start, when the node has no data.
         let is_empty = previous.is_none();
+        let (first_role, relieves) = if is_empty { (role, replaces) } else { (None, None) };
         Some(Join {
             node: peer.info().clone(),
             process: peer.process()?,
             previous,
-            as_new: role.filter(|_| is_empty).or(rejoins_as),
-            relieves: replaces.filter(|_| is_empty),
+            as_new: first_role.or(rejoins_as),
+            relieves,
             max_members: self.config.max_members,
         })
     }
@@ -188,11 +191,14 @@ impl Controller {
         Some(Identity { id: row.id, founders: Vec::new(), contacts, ..own.clone() })
     }
 
-    /// Returns true if a joiner or a successor has taken the address of a member.
+    /// Returns true if the member `id` does not run, and a joiner or a successor has taken its address.
     pub(super) fn is_lost(&self, node: &LocalNode, id: NodeId) -> bool {
-        let Some(row) = self.table().row(id).filter(|_| node.condition_of(id).is_none()) else {
+        let Some(row) = self.table().row(id) else { return false };
+        let is_running = node.condition_of(id).is_some();
+        if is_running {
             return false;
-        };
+        }
+
         let peer = node.peers.get(super::address_id(&row.node.address));
 
         // The table of this node may lack the row of a successor.

@@ -25,8 +25,8 @@ pub(super) enum Directory {
     Unusable(Option<Identity>, Loss),
 }
 
-/// Evidence that a cluster with entries exists. The member that showed it may lose its entries later, so the
-/// joiner remembers the evidence, and does not bootstrap a second cluster.
+/// Evidence that a cluster with entries exists. The joiner remembers the evidence, because the member that
+/// reported entries may lose them later. The joiner must not bootstrap a second cluster even then.
 #[derive(Debug, PartialEq, Eq)]
 enum KnownData {
     /// The member runs at this address, but nothing shows that its cluster is the right one.

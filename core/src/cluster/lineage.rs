@@ -144,7 +144,7 @@ impl<const PEERS: usize, const RUNS: usize> Lineage<PEERS, RUNS> {
         }
     }
 
-    /// Processes the claim of a peer. A peer beyond the first `PEERS` is never admitted.
+    /// Processes the claim of a peer. Once `PEERS` peers are recorded, no further peer is admitted.
     pub fn on_claim(&mut self, peer: NodeId, theirs: &Claim) -> Finding {
         // The node may have voted or acknowledged entries in that incarnation. Without those data, it could
         // vote twice in a term, or help to elect a leader that lacks committed entries.

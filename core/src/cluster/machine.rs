@@ -406,7 +406,7 @@ impl<M: DurableMachine> Cluster<M> {
             let controller = controller.as_mut().filter(|controller| controller.is_table_ready)?;
             let Some(plan) = controller.table_mut().plan_output() else {
                 controller.is_table_ready = false;
-                if controller.progress != Some(controller.table_group().status()) {
+                if controller.raft_status != Some(controller.table_group().status()) {
                     self.tick();
                 }
                 continue;
@@ -440,7 +440,7 @@ impl<M: DurableMachine> Cluster<M> {
             Plan::Table(plan) => match member?.controller.as_ref()?.table_group().build_output(plan) {
                 Output::Save(write) => Output::Save(write.map(Record::Table)),
                 Output::Send { to, message } => {
-                    let (to, session) = address(member?, to);
+                    let (to, session) = route_to(member?, to);
                     Output::Send { to, message: Message::Table { session, message } }
                 }
                 Output::Event(event) => Output::Event(Event::Table(event)),
@@ -455,8 +455,8 @@ impl<M: DurableMachine> Cluster<M> {
     }
 }
 
-/// The address ID and the session for a message to a peer.
-fn address(member: &Member, to: NodeId) -> (NodeId, u64) {
+/// The address ID and the session for a message to a peer. Without a session, the address ID is `NOWHERE`.
+fn route_to(member: &Member, to: NodeId) -> (NodeId, u64) {
     let session = member.node.sessions.iter().find(|session| session.id == to);
     session.map_or((NOWHERE, 0), |session| (session.address_id, session.outgoing))
 }
@@ -489,9 +489,9 @@ impl<M: DurableMachine> Machine for Cluster<M> {
                 Ok(Ticket::Done)
             }
             (request, None) => refuse(request, Reason::NotMember),
-            // Closing its sessions is not enough. If its old data name the node as the only voter, it would
-            // answer requests without any peer.
             // Rule cluster.suspended.requests: A suspended node refuses requests.
+            // Closing the sessions is not enough: if old data name this node as the only voter, the node
+            // would answer requests without any peer.
             (request, Some((member, _))) if member.node.condition.standing == Standing::Suspended => {
                 refuse(request, Reason::NotMember)
             }
@@ -570,7 +570,7 @@ impl<M: DurableMachine> Machine for Cluster<M> {
             Output::Save(write) => Output::Save(write.map(Record::Machine)),
             Output::Send { to, message } => {
                 // Without voters there are no sessions, and the address ID is the node's ID.
-                let (to, session) = if Self::HAS_VOTERS { address(member, to) } else { (to, 0) };
+                let (to, session) = if Self::HAS_VOTERS { route_to(member, to) } else { (to, 0) };
                 Output::Send { to, message: Message::Machine { session, message } }
             }
             Output::Event(event) => Output::Event(Event::Machine(event)),

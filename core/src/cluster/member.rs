@@ -153,9 +153,9 @@ impl Member {
     /// greetings. Then runs the controller.
     pub(super) fn tick(&mut self, mut groups: Option<&mut (dyn Groups + '_)>) {
         let Self { node, controller } = self;
-        // After a long pause, the node would otherwise find all peers silent, and start to replace them.
         // Rule cluster.silence.frozen: The time in which this node was frozen does not count against its
         // peers.
+        // Otherwise, after a long pause, the node would find all peers silent, and start to replace them.
         node.elapsed = node.now.since(node.ticked_at).min(2 * INTERVAL);
         node.ticked_at = node.now;
 
@@ -170,9 +170,10 @@ impl Member {
 
         // Decide which peers get a session.
         let leader = table.as_ref().or(node.groups.first()).and_then(|group| group.leader);
-        let has_left =
+        let is_departed =
             |id: &NodeId| controller.as_ref().is_some_and(|controller| controller.has_left(node, *id));
-        let departed: Vec<_> = node.peers.members().map(|(_, theirs)| theirs.id).filter(has_left).collect();
+        let departed: Vec<_> =
+            node.peers.members().map(|(_, theirs)| theirs.id).filter(is_departed).collect();
         node.classify(&departed, leader.is_some());
         let members = match controller {
             Some(controller) => controller.table_group().members().to_vec(),
@@ -520,7 +521,7 @@ impl LocalNode {
     }
 
     /// The addresses at which this node or one of its peers hears a member.
-    pub(super) fn heard_at(&self, id: NodeId) -> impl Iterator<Item = &str> {
+    pub(super) fn heard_addresses(&self, id: NodeId) -> impl Iterator<Item = &str> {
         let peers = self.related(Relation::Accepted).chain(self.related(Relation::Moved));
         self.addresses_of(id, peers.filter(|(peer, _)| peer.is_live(self.now) && self.agrees_with(peer)))
     }

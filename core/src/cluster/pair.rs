@@ -14,8 +14,8 @@ use crate::groups::{Groups, MemberRole};
 use alloc::vec::Vec;
 
 impl Controller {
-    /// Tells all groups which voters are lost. A group forgets that when its members change, so the tick
-    /// calls this after it has steered the groups.
+    /// Tells all groups which voters are lost. A group forgets the lost voters when its members change, so
+    /// the tick calls this after it has steered the groups.
     pub(super) fn exclude_lost_partners(&mut self, node: &mut LocalNode, groups: &mut dyn Groups) {
         if !self.config.allows_pair {
             return;
@@ -49,7 +49,8 @@ impl Controller {
                 .peers
                 .iter()
                 .filter(|peer| peer.is_live(node.now) && address_hash(&peer.address) == address);
-            node.heard_at(id).next().is_none() && at_address.any(|peer| self.shows_loss(node, peer, id))
+            node.heard_addresses(id).next().is_none()
+                && at_address.any(|peer| self.shows_loss(node, peer, id))
         };
         let recorded = node.record.addresses.peers.iter();
         recorded.filter(|(id, address)| is_lost(**id, **address)).map(|(id, _)| *id).collect()

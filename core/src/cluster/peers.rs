@@ -43,7 +43,8 @@ pub(super) struct Peer {
     is_wanted: bool,
     /// The stamp and the time of the last greeting that arrived, even if that greeting did not count.
     seen: Option<(Stamp, Instant)>,
-    /// The last process at this address that dialled this node of its own accord, under whichever address.
+    /// The last process at this address that has dialled this node of its own accord. It may have dialled any
+    /// address of this node.
     pub(super) caller: Option<u64>,
     /// The latest greeting that answers this process.
     pub(super) greeting: Option<Greeting>,
@@ -244,13 +245,13 @@ impl Peers {
     /// The peer that sent a greeting. `None` if the greeting names another sender than the transport does.
     fn sender_of(&mut self, from: NodeId, greeting: &Greeting) -> Option<&mut Peer> {
         if self.is_fixed {
-            let is_own_id = matches!(&greeting.sender, Sender::Member(member) if member.id == from);
-            return self.by_address.get_mut(&from).filter(|_| is_own_id);
+            let names_sender = matches!(&greeting.sender, Sender::Member(member) if member.id == from);
+            return if names_sender { self.by_address.get_mut(&from) } else { None };
         }
 
         // Rule cluster.greeting.address: A greeting names the address that the transport has verified.
-        let is_own_address = address_id(&greeting.node.address) == from && greeting.node.fits();
-        if is_own_address { self.add(&greeting.node.address) } else { None }
+        let names_verified_address = address_id(&greeting.node.address) == from && greeting.node.fits();
+        if names_verified_address { self.add(&greeting.node.address) } else { None }
     }
 
     /// Schedules a greeting that asks for one in return, for each wanted peer that `needs_one` selects.

@@ -152,13 +152,14 @@ impl Config {
         listed.into_iter().flatten().chain(&self.seeds)
     }
 
-    /// The ID with which this node may become a first voter. `None` unless the node runs at the address that
-    /// is listed for that ID.
+    /// The ID with which this node may become a first voter. `None` unless enough nodes are listed, and this
+    /// node runs at the address that is listed for that ID.
     pub(super) fn founder_id(&self) -> Option<NodeId> {
         let Start::Listed { id, nodes } = &self.start else { return None };
         // Rule cluster.bootstrap.three: Only three or more nodes bootstrap a cluster by themselves.
         let is_enough = nodes.len() >= self.min_founders();
-        Some(*id).filter(|id| is_enough && nodes.get(id) == Some(&self.node.address))
+        let is_founder = is_enough && nodes.get(id) == Some(&self.node.address);
+        is_founder.then_some(*id)
     }
 
     /// The minimum number of listed nodes for an automatic bootstrap. If all of them lose their disks, they
@@ -200,8 +201,8 @@ impl Config {
     }
 }
 
-/// What a node does if it starts without data. In every case, it replaces the member that its cluster has at
-/// its address.
+/// What a node does if it starts without data. In every case, the node replaces a member that the cluster has
+/// at the node's address.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Start {
     /// The node waits for the cluster that knows its address.

@@ -79,8 +79,8 @@ impl Controller {
         roles.into_iter().map(|(id, role)| WantedMember { id, role }).collect()
     }
 
-    /// Spreads the leaders over the voters with the highest [`Leadership`](super::Leadership). Hands this
-    /// node's groups to a voter with a higher one than its own.
+    /// Spreads the leaders over the voters with the highest [`Leadership`](super::Leadership). If a voter has
+    /// a higher priority than this node, hands this node's groups to that voter.
     pub(super) fn steer_leaders(&mut self, node: &LocalNode, groups: &mut dyn Groups) {
         let now = node.now;
         let table = self.table();
@@ -111,8 +111,8 @@ impl Controller {
     /// The status of each row. Until the table has its first rows, the founders stand in for them.
     pub(super) fn nodes(&self, node: &LocalNode) -> Vec<NodeStatus> {
         let identity = &node.record.identity;
-        let founders = identity.founders.iter().filter(|_| self.table().rows.is_empty());
-        let founders = founders.map(|founder| Row::of_founder(founder, identity.version));
+        let founders: &[_] = if self.table().rows.is_empty() { &identity.founders } else { &[] };
+        let founders = founders.iter().map(|founder| Row::of_founder(founder, identity.version));
 
         let status = |row: Row| {
             let info = node.info_of(row.id);
@@ -131,12 +131,14 @@ impl Controller {
     }
 
     pub(super) fn state_of(&self, node: &LocalNode, row: &Row) -> NodeState {
-        let is_settled = node.groups.iter().chain(&self.group).all(|group| is_settled(group, row));
+        let is_settled_in_all = node.groups.iter().chain(&self.group).all(|group| is_settled(group, row));
         match row.removal {
             Some(_) if self.has_left(node, row.id) => NodeState::Removed,
             Some(_) => NodeState::Leaving,
             // Operations on a founder fail until the table has its row, so it counts as joining until then.
-            None if is_settled && row.joining.is_none() && !self.table().rows.is_empty() => NodeState::Active,
+            None if is_settled_in_all && row.joining.is_none() && !self.table().rows.is_empty() => {
+                NodeState::Active
+            }
             None => NodeState::Joining,
         }
     }
@@ -157,13 +159,13 @@ impl Controller {
     fn has_left_groups(&self, groups: &[GroupStatus], id: NodeId) -> bool {
         // A node that was still joining has no vote anywhere, and some groups may never have added it.
         let may_vote = self.table().row(id).is_some_and(|row| row.joining.is_none());
-        let has_left = |group: &GroupStatus| {
+        let has_left_group = |group: &GroupStatus| {
             // Rule cluster.removed.lag: A replica that has not applied the addition of a node knows nothing
             // of its removal.
             let has_applied_addition = group.members.iter().any(|member| member.id >= id);
             has_applied_addition && !group.role_of(id).is_member()
         };
-        !may_vote || (!groups.is_empty() && groups.iter().all(has_left))
+        !may_vote || (!groups.is_empty() && groups.iter().all(has_left_group))
     }
 }
 

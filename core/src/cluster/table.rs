@@ -64,7 +64,7 @@ pub enum Removal {
     Requested,
     /// The node's successor has all data.
     Replaced,
-    /// A spare took the node's place. Its machine may return as a spare.
+    /// A spare took the node's place. The removed node's machine may return as a spare.
     Silent,
     /// The node vanished while it was joining. Its machine may try again.
     Withdrawn,
@@ -81,7 +81,7 @@ pub struct Row {
     pub role: Role,
     /// The node's priority for leadership.
     pub leadership: Leadership,
-    /// The process that was invited under this ID. It is set until the node has the data of all groups.
+    /// The process that was granted this ID. The field is set until the node has the data of all groups.
     pub joining: Option<u64>,
     /// The members whose address or data this node has taken over. They leave once this node has all data,
     /// unless they turn out to be running.
@@ -379,7 +379,7 @@ impl Table {
 
     /// The row for a joiner, with the latest ID.
     fn row_for(&self, join: &Join) -> Result<Row, Rejection> {
-        let (predecessor, role) = self.place_of(join)?;
+        let (predecessor, role) = self.predecessor_and_role(join)?;
         let replaces = predecessor.into_iter().flat_map(|old| old.replaces.iter().copied().chain([old.id]));
 
         Ok(Row {
@@ -396,7 +396,7 @@ impl Table {
 
     /// The row from which a joiner inherits, if any, and the joiner's role. A member at the joiner's address
     /// is preferred to the member whose data the joiner has, and both to a removed node.
-    fn place_of(&self, join: &Join) -> Result<(Option<&Row>, Role), Rejection> {
+    fn predecessor_and_role(&self, join: &Join) -> Result<(Option<&Row>, Role), Rejection> {
         let has_same_address = |row: &&Row| row.node.address == join.node.address;
         let is_same_machine = |row: &&Row| has_same_address(row) || Some(row.id) == join.previous;
         let member = self.members().rfind(has_same_address).or_else(|| self.members().find(is_same_machine));
@@ -405,13 +405,14 @@ impl Table {
         let is_old_copy =
             |row: &&Row| member.is_some_and(|later| later.id > row.id && later.joining.is_none());
         let row_of_data = join.previous.and_then(|id| self.row(id)).filter(|row| !is_old_copy(row));
-        // Rule cluster.join.dismissed: A node that was removed does not return by another row at its address.
+        // Rule cluster.join.dismissed: A node that an operator has removed does not return as the successor
+        // of another member at its address.
         if join.as_new.is_none() && row_of_data.is_some_and(|row| row.removal == Some(Removal::Requested)) {
             return Err(Rejection::Removed);
         }
 
         let old = member.or_else(|| self.rows.iter().rfind(is_same_machine));
-        let place = match (old.map(|row| (row.removal, row.role)), join.as_new) {
+        let result = match (old.map(|row| (row.removal, row.role)), join.as_new) {
             // The machine replaces a member. Its settings may still name the role of its first start, which
             // an operator has changed since. So the role in the table counts.
             (Some((None, role)), _) => (old, role),
@@ -426,7 +427,7 @@ impl Table {
                 return Err(Rejection::Removed);
             }
         };
-        Ok(place)
+        Ok(result)
     }
 
     fn member_mut(&mut self, id: NodeId) -> Result<&mut Row, Rejection> {
