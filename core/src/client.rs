@@ -18,8 +18,9 @@
 //! entry of each command that a client may repeat. A [`Feed`](feed::Feed) consults it for each entry.
 //!
 //! A session is never opened or closed. Instead, a command names an index that was committed before its first
-//! attempt. When the table has to forget a session, it remembers the last entry that used it. A command with
-//! a later index cannot have been executed before, so an idle client loses nothing with its session.
+//! attempt. When `Executions` has to forget a session, it remembers the index of that session's last use. A
+//! command that names a later index cannot have been executed before, so an idle client can continue after
+//! its session was forgotten.
 //!
 //! **Leaves out** the order of commands that are in flight together, and the replies: the node that runs the
 //! application stores them by the index of their entries.

@@ -29,8 +29,9 @@ pub trait Command: Clone + Debug + Serialize + DeserializeOwned + 'static {
     /// skip both checks. If the claim is wrong, a node may store a log that it cannot read back.
     const IS_VERIFIED: bool = false;
 
-    /// The first byte of each record of a [`Raft`](crate::Raft) log with these commands. A node refuses
-    /// records with another one, and so does not take an earlier encoding of the type for damage.
+    /// The first byte of each record of a [`Raft`](crate::Raft) log with these commands. A node refuses a
+    /// record with another first byte as unsupported. So it does not mistake an earlier encoding of the
+    /// commands for damage.
     const RECORD_VERSION: u8 = codec::VERSION;
 
     /// Size of the encoding, which counts toward the limits of logs and messages. The default measures it.

@@ -50,7 +50,7 @@ impl Affiliation {
         self.strangers
     }
 
-    /// Judges a node by its heartbeat. The client knows this number of `addresses`.
+    /// Judges a node by its heartbeat. `addresses` is the number of addresses that the client knows.
     pub(super) fn on_heartbeat(&mut self, now: Instant, theirs: Heartbeat, addresses: usize) -> Verdict {
         let own = self.own.get_or_insert(theirs);
         if own.cluster == theirs.cluster {
@@ -96,7 +96,8 @@ impl Affiliation {
     }
 }
 
-/// A successor starts beyond all indexes of the clusters before it.
+/// Returns true if the cluster of `theirs` was restored from data of the same family as `own`, and later. A
+/// successor starts beyond all indexes of the clusters before it.
 fn is_successor(theirs: Heartbeat, own: Heartbeat) -> bool {
     let is_restored = theirs.cluster.first_index(theirs.index) > Index::default();
     is_restored && theirs.cluster.family() == own.cluster.family() && theirs.index > own.index

@@ -37,7 +37,7 @@ const MAX_LOCK_SESSIONS: usize = 4096;
 
 /// The sessions that all clients together may have. The rest is reserved for the nodes.
 const MAX_CLIENT_SESSIONS: usize = MAX_LOCK_SESSIONS / 4 * 3;
-/// The application gets at least one of this many entries, so that a longer gap always means a restore.
+/// The application gets at least one entry in this many, so that a longer gap always means a restore.
 const MAX_WITHHELD_ENTRIES: u64 = 4096;
 
 type Locks = LockTable<
@@ -151,7 +151,7 @@ impl Feed {
         grants.any(|grant| grant.token == token && self.locks.client(grant.session) == Some(holder))
     }
 
-    fn lock(&mut self, entry: EntryMeta, call: &LockCall) -> lock_service::Reply {
+    fn apply_lock_call(&mut self, entry: EntryMeta, call: &LockCall) -> lock_service::Reply {
         let is_own = |session| self.locks.client(session) == Some(call.holder);
         // Rule replica.renewal.grant: A renewal proves the grant, and not only the session.
         let has_grant = call.token.is_none_or(|token| self.is_held(call.holder, &call.name, token));
@@ -180,12 +180,15 @@ impl Feed {
         Application::apply(&mut self.locks, entry, &command)
     }
 
-    /// A client may open a session while more are free than it has. So it takes half of the free ones at
-    /// most (dynamic thresholds: Choudhury and Hahne, IEEE/ACM Transactions on Networking, 1998).
+    /// Returns true if `holder` has a session already, or may open one. A client may open a session while it
+    /// has fewer sessions than are free. So one client takes at most half of the free sessions (dynamic
+    /// thresholds: Choudhury and Hahne, IEEE/ACM Transactions on Networking, 1998).
     fn has_share_for(&self, holder: u64) -> bool {
         let open = self.locks.totals().sessions as usize;
         let free = MAX_CLIENT_SESSIONS.saturating_sub(open);
-        if free > open || self.locks.session(holder).is_some() {
+        // A shortcut that spares the count below: no client has more than all open sessions.
+        let is_surely_within_share = free > open;
+        if is_surely_within_share || self.locks.session(holder).is_some() {
             return true;
         }
 
@@ -201,8 +204,9 @@ impl Feed {
             || waiters.iter().any(|waiter| waiter.session == session && waiter.name != *name)
     }
 
-    /// Takes the present entry back, unless the application has had none for a long time. The entry of a lock
-    /// call would only cost the application a commit, and fill its backlog while it is slow.
+    /// Keeps the present entry from the application, unless `MAX_WITHHELD_ENTRIES` have passed since the last
+    /// delivery. The entry of a lock call would only cost the application a commit, and fill its backlog
+    /// while it is slow.
     fn withhold_entry(&mut self) {
         let gap = self.last.index.get().saturating_sub(self.previous.index.get());
         if gap < MAX_WITHHELD_ENTRIES {
@@ -243,7 +247,7 @@ impl Application for Feed {
                 Verdict::Accepted
             }
             Operation::Command(command) => self.admit(command, &mut entry),
-            Operation::Lock(call) => Verdict::Lock(self.lock(meta, call)),
+            Operation::Lock(call) => Verdict::Lock(self.apply_lock_call(meta, call)),
         };
         self.next = Some(Delivery::Entry(entry));
 

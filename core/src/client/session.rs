@@ -69,9 +69,9 @@ pub struct Session<C, A, E> {
     node: usize,
     link: Link,
     /// The number of pauses since the last answer.
-    setbacks: u32,
+    pause_count: u32,
     /// The number of connections that have timed out since the last heartbeat.
-    silences: u32,
+    timeout_count: u32,
     requests: BTreeMap<u64, Pending<C, E>>,
     /// The numbers of the requests that wait to be sent, in the order of sending.
     unsent: BTreeSet<(Priority, u64)>,
@@ -207,7 +207,7 @@ pub enum Cause {
     OtherCluster,
     /// The request has kept its node busy until the session had to leave. It is not retried on another node.
     Slow,
-    /// The cluster was restored from its data, and may lack commands that were answered. Later requests go to
+    /// The cluster was restored from old data, and may lack commands that were answered. Later requests go to
     /// the new cluster.
     Restored,
     /// The cluster uses this version of the application, which the caller does not know.
@@ -230,8 +230,8 @@ impl<C: Clone, A, E> Session<C, A, E> {
             seed_count: nodes.len(),
             nodes,
             link: Link::Paused { until: now },
-            setbacks: 0,
-            silences: 0,
+            pause_count: 0,
+            timeout_count: 0,
             requests: BTreeMap::new(),
             unsent: BTreeSet::new(),
             held_count: 0,
@@ -336,12 +336,12 @@ impl<C: Clone, A, E> Session<C, A, E> {
 
         match self.link {
             Link::Paused { until } if until <= now => {
-                let timeout = SILENCE_TIMEOUT * (1 << self.silences.min(2));
+                let timeout = SILENCE_TIMEOUT * (1 << self.timeout_count.min(2));
                 self.link = Link::Connecting { until: now.after(timeout) };
                 self.nodes.get(self.node).cloned().map(Action::Connect)
             }
             Link::Connecting { until } | Link::Open { until, .. } if until <= now => {
-                self.silences = self.silences.saturating_add(1);
+                self.timeout_count = self.timeout_count.saturating_add(1);
                 Some(self.become_paused(now))
             }
             Link::Closing => Some(self.become_paused(now)),
@@ -421,7 +421,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
 
     /// Returns true if the session may use the node with this heartbeat. Otherwise closes the link.
     fn admit(&mut self, now: Instant, heartbeat: Heartbeat) -> bool {
-        self.silences = 0;
+        self.timeout_count = 0;
 
         let verdict = self.affiliation.on_heartbeat(now, heartbeat, self.nodes.len());
         match verdict {
@@ -460,7 +460,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
         let Refusal { error, is_in_doubt, remedy } = match result {
             Ok(answer) => {
                 self.remove(number);
-                self.setbacks = 0;
+                self.pause_count = 0;
                 self.completed.push_back((number, Ok(answer)));
                 return;
             }
@@ -468,7 +468,8 @@ impl<C: Clone, A, E> Session<C, A, E> {
         };
 
         request.error = Some(error);
-        // Rule client.doubt: A refusal says nothing about earlier attempts, unless it is that of the log.
+        // Rule client.doubt: A refusal says nothing about earlier attempts, unless the log itself has refused
+        // the command.
         request.is_in_doubt = is_in_doubt || (request.is_in_doubt && remedy != Remedy::Final);
         if remedy == Remedy::AnyOther {
             request.refusals += 1;
@@ -546,16 +547,17 @@ impl<C: Clone, A, E> Session<C, A, E> {
     /// The end of a backoff. It is random, so that the clients of a failed node do not all reach the next
     /// node at once.
     fn end_of_pause(&mut self, now: Instant) -> Instant {
-        let longest = MIN_PAUSE_MICROS << self.setbacks.min(5);
-        self.setbacks = self.setbacks.saturating_add(1);
+        let longest = MIN_PAUSE_MICROS << self.pause_count.min(5);
+        self.pause_count = self.pause_count.saturating_add(1);
         now.after_micros(longest / 2 + self.rng.below(longest / 2))
     }
 
-    /// Returns true if a stalled node has a request that no other node may serve better.
+    /// Returns true if the session has a reason to stay on a stalled node: an urgent request, or a request
+    /// that the node is still executing. Requests that wait for another node do not count.
     fn needs_stalled_node(&self) -> bool {
-        let is_served =
+        let should_stay =
             |request: &Pending<C, E>| request.priority == Priority::Urgent || request.stage == Stage::Slow;
-        self.requests.values().any(|request| request.stage != Stage::Held && is_served(request))
+        self.requests.values().any(|request| request.stage != Stage::Held && should_stay(request))
     }
 
     /// The next request for a node that has committed `index`. Without an index, only urgent requests are

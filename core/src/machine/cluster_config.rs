@@ -49,7 +49,7 @@ impl<S: Space> ClusterConfig<S> {
         self.index_of(self.id).unwrap_or_default()
     }
 
-    /// The index of another node.
+    /// The index of another node. `None` for this node, and for a node that is not listed.
     pub(crate) fn peer_index(&self, node: NodeId) -> Option<usize> {
         self.index_of(node).filter(|_| node != self.id)
     }

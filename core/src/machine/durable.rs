@@ -206,8 +206,8 @@ impl Ledger {
 
     /// Issues the write of a record. `closes_epoch` states that no staged change remains unsaved after it.
     pub const fn write<R>(&mut self, record: R, closes_epoch: bool) -> Write<R> {
-        // If an earlier write ended it, its receipt would release messages whose changes are not written yet.
         // Rule durable.epoch: Only a write that leaves nothing unsaved ends an epoch.
+        // Otherwise the receipt of an earlier write would release messages that depend on unwritten changes.
         if closes_epoch {
             self.issued_epoch = self.epoch();
             self.unsaved = false;

@@ -95,7 +95,8 @@ pub struct GroupStatus {
     pub members: Vec<Member>,
     /// The members that a later entry of the log removes.
     pub departing: Vec<NodeId>,
-    /// On the leader: followers that have lost entries which they had acknowledged. They must not vote.
+    /// On the leader: the followers that have acknowledged entries, and then lost them. Such followers must
+    /// not vote.
     pub outdated_followers: Vec<NodeId>,
     /// This node leads, and another voter would take over.
     pub has_successor: bool,

@@ -47,7 +47,7 @@ pub struct Retained {
     pub entries_from: Index,
     /// The entry after the last one that stays. The entries of the checkpoint begin here.
     pub entries_until: Index,
-    /// Snapshots stay if they include this entry, also those that are being written or received.
+    /// A snapshot stays if it includes this entry, even if it is still being written or received.
     pub snapshots_from: Index,
 }
 

@@ -254,9 +254,9 @@ fn encodes_as<T: Serialize>(item: &T, bytes: &mut [u8]) -> bool {
 /// Encodes an item into all of `buffer`. Returns the bits that have changed in any byte, or `None` if the
 /// encoding has another size.
 fn overwrite<T: Serialize + ?Sized>(buffer: &mut [u8], item: &T) -> Option<u8> {
-    let mut unfilled = Unfilled::new(buffer);
-    encode(item, &mut unfilled).ok()?;
-    unfilled.rest.is_empty().then_some(unfilled.changed_bits)
+    let mut overwriter = Overwriter::new(buffer);
+    encode(item, &mut overwriter).ok()?;
+    overwriter.rest.is_empty().then_some(overwriter.changed_bits)
 }
 
 /// Checks that `read` accepts the bytes that `write` produces.
@@ -275,7 +275,7 @@ pub fn check_readable(
     }
 
     with_buffer(counter.bytes.0, &mut |buffer| {
-        write(&mut Unfilled::new(buffer)).map_err(|BufferFull| EncodingError::Unencodable)?;
+        write(&mut Overwriter::new(buffer)).map_err(|BufferFull| EncodingError::Unencodable)?;
         if read(buffer) { Ok(()) } else { Err(EncodingError::Undecodable) }
     })
 }
@@ -321,18 +321,18 @@ impl Sink for ProbingCounter {
 }
 
 /// A sink that overwrites a buffer from the front, and notices whether any byte changes.
-struct Unfilled<'b> {
+struct Overwriter<'b> {
     rest: &'b mut [u8],
     changed_bits: u8,
 }
 
-impl<'b> Unfilled<'b> {
+impl<'b> Overwriter<'b> {
     const fn new(buffer: &'b mut [u8]) -> Self {
         Self { rest: buffer, changed_bits: 0 }
     }
 }
 
-impl Sink for Unfilled<'_> {
+impl Sink for Overwriter<'_> {
     fn put(&mut self, bytes: &[u8]) -> Result<(), BufferFull> {
         let filled = self.rest.split_off_mut(..bytes.len()).ok_or(BufferFull)?;
         for (to, from) in filled.iter_mut().zip(bytes) {
@@ -345,15 +345,15 @@ impl Sink for Unfilled<'_> {
 
 type UseBuffer<'u> = &'u mut dyn FnMut(&mut [u8]) -> Result<(), EncodingError>;
 
-/// Calls `borrow` with a buffer of `len` bytes. A small buffer is on the stack, as is every buffer without
-/// `alloc`. Its stack space is rounded up to a power of two, of at least 128 bytes.
-fn with_buffer(len: usize, borrow: UseBuffer<'_>) -> Result<(), EncodingError> {
+/// Calls `use_buffer` with a buffer of `len` bytes. A small buffer is on the stack, as is every buffer
+/// without `alloc`. Its stack space is rounded up to a power of two, of at least 128 bytes.
+fn with_buffer(len: usize, use_buffer: UseBuffer<'_>) -> Result<(), EncodingError> {
     #[inline(never)]
-    fn on_stack<const N: usize>(len: usize, borrow: UseBuffer<'_>) -> Result<(), EncodingError> {
-        borrow([0; N].get_mut(..len).ok_or(EncodingError::TooLongToCheck)?)
+    fn on_stack<const N: usize>(len: usize, use_buffer: UseBuffer<'_>) -> Result<(), EncodingError> {
+        use_buffer([0; N].get_mut(..len).ok_or(EncodingError::TooLongToCheck)?)
     }
 
-    let lend = match len {
+    let with_stack_buffer = match len {
         0..=128 => on_stack::<128>,
         129..=256 => on_stack::<256>,
         257..=512 => on_stack::<512>,
@@ -361,7 +361,7 @@ fn with_buffer(len: usize, borrow: UseBuffer<'_>) -> Result<(), EncodingError> {
         1025..=2048 => on_stack::<2048>,
         2049..=4096 => on_stack::<4096>,
         #[cfg(feature = "alloc")]
-        _ => return borrow(&mut alloc::vec![0; len]),
+        _ => return use_buffer(&mut alloc::vec![0; len]),
         #[cfg(not(feature = "alloc"))]
         4097..=8192 => on_stack::<8192>,
         #[cfg(not(feature = "alloc"))]
@@ -371,5 +371,5 @@ fn with_buffer(len: usize, borrow: UseBuffer<'_>) -> Result<(), EncodingError> {
         #[cfg(not(feature = "alloc"))]
         _ => on_stack::<65_536>,
     };
-    lend(len, borrow)
+    with_stack_buffer(len, use_buffer)
 }

@@ -21,7 +21,7 @@ use serde::ser::{self, Serializer};
 /// assert_ne!(digest(&(1, 2)), digest(&(2, 1)));
 /// ```
 pub fn digest<T: Serialize + ?Sized>(value: &T) -> u64 {
-    Hasher::<false>(0).finish(value)
+    Hasher::<false>(0).hash(value)
 }
 
 /// As [`digest`], but also covers the names of fields and variants.
@@ -41,7 +41,7 @@ pub fn digest<T: Serialize + ?Sized>(value: &T) -> u64 {
 /// assert_eq!(fingerprint(&100_u32), fingerprint(&100_u64));
 /// ```
 pub fn fingerprint<T: Serialize + ?Sized>(value: &T) -> u64 {
-    Hasher::<true>(0).finish(value)
+    Hasher::<true>(0).hash(value)
 }
 
 /// Hashes a value, with the names of its fields and variants if `NAMES` is true. The parameter is a constant,
@@ -75,7 +75,7 @@ impl<const NAMES: bool> Hasher<NAMES> {
         self.name(name)
     }
 
-    fn finish<T: Serialize + ?Sized>(mut self, value: &T) -> u64 {
+    fn hash<T: Serialize + ?Sized>(mut self, value: &T) -> u64 {
         let _ = value.serialize(&mut self);
         self.0
     }
@@ -275,7 +275,7 @@ impl<const NAMES: bool> ser::SerializeMap for Unordered<'_, NAMES> {
     type Error = fmt::Error;
 
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> HashResult {
-        self.key = Hasher::<NAMES>(0).finish(key);
+        self.key = Hasher::<NAMES>(0).hash(key);
         Ok(())
     }
 

@@ -95,14 +95,15 @@ pub struct Fence {
 }
 
 impl LockCall {
-    /// The cluster whose session the call relies on. Any cluster may close a session that it has inherited.
+    /// The cluster whose session the call relies on. `None` if the holder does not know the cluster yet, or
+    /// if the call closes the session: any cluster may close a session that it has inherited.
     #[must_use]
     pub fn granting_cluster(&self) -> Option<ClusterId> {
-        self.cluster.filter(|_| !matches!(self.action, Action::Close(_)))
+        if matches!(self.action, Action::Close(_)) { None } else { self.cluster }
     }
 }
 
-/// The client or node that has a holder. The holders of one owner differ in their lower half.
+/// The client or node to which a holder belongs. That is the upper half of the holder's number.
 #[must_use]
 pub const fn owner_of(holder: u64) -> u32 {
     (holder >> 32) as u32
