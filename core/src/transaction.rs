@@ -94,6 +94,8 @@ const RECOVERY_RETRY_MAX: Duration = Duration::from_secs(2);
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which a waiting task checks its group. A notification may be lost when the leader changes.
 const TASK_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Delay before the next attempt to send a request that was refused, not confirmed, or held back.
+const RESEND_DELAY: Duration = Duration::from_millis(10);
 /// Limit on the transactions in one end record.
 const MAX_END_BATCH: usize = 64;
 /// Limit on the transactions that one node coordinates at a time.
@@ -436,14 +438,14 @@ where
         group: GroupId,
         request: GroupRequest<A>,
     ) -> Result<(GroupId, replicated::Ticket), (GroupRequest<A>, Reason)> {
-        // A heuristic decision may use the reserved capacity, because all other requests may be waiting for
-        // it.
+        // Part of each group's capacity is reserved for the requests of tasks, so that clients cannot starve
+        // the tasks. A heuristic decision may use that reserve, because all other requests may be waiting for
+        // the decision.
         let is_heuristic =
             matches!(request, replicated::Request::Command(Command::DecideHeuristically { .. }));
-        // Part of each group's capacity is reserved for the requests of tasks. Otherwise clients could starve
-        // the tasks.
-        let is_crowded = self.groups.get(group).is_some_and(|machine| !machine.has_spare_capacity(&request));
-        if is_crowded && !is_heuristic {
+        let needs_reserve =
+            self.groups.get(group).is_some_and(|machine| !machine.has_spare_capacity(&request));
+        if needs_reserve && !is_heuristic {
             return Err((request, Reason::Busy));
         }
 
@@ -488,9 +490,9 @@ fn refuse<A: Transactional<Query: Clone>>(
 
 /// Returns true if the request may have to wait for locks.
 fn has_keys<A: Transactional<Query: Clone>>(request: &GroupRequest<A>) -> bool {
-    let mut has_keys = false;
-    visit_keys(request, &mut |_, _| has_keys = true);
-    has_keys
+    let mut is_key_found = false;
+    visit_keys(request, &mut |_, _| is_key_found = true);
+    is_key_found
 }
 
 /// Reports the keys of a client's request.
@@ -576,7 +578,7 @@ where
                     return Some(Output::Event(Event::Notification { group, notification }));
                 }
                 Notification::HeuristicMixed { tx, heuristic_commit } => {
-                    let applied = self.groups.get(group).map(|group| group.applied());
+                    let applied = self.groups.get(group).map(|machine| machine.applied());
                     let is_replayed = applied <= self.restored.get(&group).copied();
                     let event = Event::HeuristicMixed { group, tx, heuristic_commit, is_replayed };
                     return Some(Output::Event(event));

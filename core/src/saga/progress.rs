@@ -94,7 +94,7 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
             return None;
         }
 
-        let at = self.current()?;
+        let at = self.current_position()?;
         let operation = self.operation;
         let token = Token::new(now.index.get());
         let step = self.steps.get_mut(at)?;
@@ -137,7 +137,8 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
         }
     }
 
-    /// Ends an attempt with the answer of its worker. Returns false if the token is stale.
+    /// Ends an attempt with the answer of its worker. Returns true if the answer is accepted, or repeats the
+    /// last accepted one. Returns false if the token is stale.
     pub(super) fn answer(&mut self, now: EntryMeta, token: Token, answer: &Answer<T>) -> bool {
         // Rule saga.token: Only the worker that holds the step can answer.
         if matches!(&self.state, State::Running { token: valid, .. } if *valid == token) {
@@ -156,7 +157,8 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
         self.operation == Operation::Action && !is_pivot_started && !is_ended
     }
 
-    /// Switches the saga to compensation. Returns false if it is too late for that.
+    /// Switches the saga to compensation. Returns true if the saga is being undone or has been undone, also
+    /// because of an earlier call. Returns false if it is too late to abort.
     pub(super) fn abort(&mut self, now: EntryMeta) -> bool {
         if self.can_abort() {
             self.operation = Operation::Compensation;
@@ -194,7 +196,7 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
     /// Ends the running attempt. `answer` is `None` if the lease has expired.
     fn end_attempt(&mut self, now: EntryMeta, answer: Option<&Answer<T>>) {
         let State::Running { operation, .. } = self.state else { return };
-        let Some(at) = self.current() else { return };
+        let Some(at) = self.current_position() else { return };
         let pivot = self.pivot.and_then(|pivot| usize::try_from(pivot).ok());
         let Some(step) = self.steps.get_mut(at) else { return };
 
@@ -215,10 +217,11 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
                 if is_action && can_be_undone {
                     self.operation = Operation::Compensation;
 
-                    // A step that is marked as failed is not compensated. The pivot has no compensation, so
-                    // its service has to block late attempts before it reports a failure.
-                    // Rule saga.earlier-attempt: An earlier attempt may have taken effect, so the step is
-                    // compensated.
+                    // A step that is marked as failed is not compensated. A step is marked if its first
+                    // attempt fails. The pivot is marked after any attempt, because it has no compensation.
+                    // The pivot's service therefore has to block late attempts before it reports a failure.
+                    // Rule saga.earlier-attempt: A step that fails in a later attempt is compensated, since
+                    // an earlier attempt may have taken effect.
                     if self.attempts == 1 || pivot == Some(at) {
                         step.status = StepStatus::Failed;
                     }
@@ -227,10 +230,12 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
             None => {}
         }
 
-        let is_repeated = self.operation == operation && self.current() == Some(at);
+        let is_repeated = self.operation == operation && self.current_position() == Some(at);
         if !is_repeated {
             self.attempts = 0;
         }
+        // An operation that has failed is repeated after a pause. One whose lease has expired is repeated at
+        // once.
         if is_repeated && answer.is_some() {
             let doublings = self.attempts.saturating_sub(1).min(MAX_DOUBLINGS);
             self.state = State::Paused { until: now.time.after(FIRST_PAUSE * (1 << doublings)) };
@@ -241,14 +246,14 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
 
     /// Makes the current step available to workers. Ends the saga if no step is left.
     fn await_worker(&mut self, now: EntryMeta) {
-        self.state = match self.current().and_then(|at| self.steps.get(at)) {
+        self.state = match self.current_position().and_then(|at| self.steps.get(at)) {
             Some(state) => State::Ready { queue: state.step.queue.clone(), since: now.index },
             None => State::Ended { until: now.time.after(self.keep) },
         };
     }
 
     /// Position of the step whose operation is next; `None` if there is none.
-    fn current(&self) -> Option<usize> {
+    fn current_position(&self) -> Option<usize> {
         match self.operation {
             Operation::Action => self.steps.iter().position(|step| step.status != StepStatus::Done),
             // Rule saga.reverse: Steps are compensated from the last one to the first.
@@ -274,7 +279,7 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
 
     /// Checks the invariants, also for restored snapshots. The error names the broken rule.
     pub(super) fn check_invariants(&self) -> Result<(), &'static str> {
-        let current = self.current().and_then(|at| self.steps.get(at));
+        let current = self.current_position().and_then(|at| self.steps.get(at));
         let is_consistent = match &self.state {
             State::Ready { queue, .. } => current.is_some_and(|state| state.step.queue == *queue),
             State::Running { .. } | State::Paused { .. } => current.is_some(),

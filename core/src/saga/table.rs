@@ -200,6 +200,7 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
 
         let result = change(saga);
 
+        // A change can only remove a deadline. It never adds or moves one.
         if let Some(old_deadline) = old_deadline
             && saga.deadline().is_none()
             && let Ok(position) = self.deadlines.binary_search(&old_deadline)
@@ -209,15 +210,15 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
 
         let new_item = AgendaItem::of(saga);
         let step_count = saga.steps.len();
-        let is_over = matches!(saga.state, State::Ended { until } if until <= now.time);
-        if old_item == new_item && !is_over {
+        let is_due_for_removal = matches!(saga.state, State::Ended { until } if until <= now.time);
+        if old_item == new_item && !is_due_for_removal {
             return Some(result);
         }
 
         if let Ok(position) = self.agenda.binary_search(&old_item) {
             let _ = self.agenda.remove(position);
         }
-        if is_over {
+        if is_due_for_removal {
             let _ = self.sagas.remove(at);
             self.step_count -= step_count;
         } else {

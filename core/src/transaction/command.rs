@@ -92,16 +92,19 @@ const TX_ID_BYTES: usize = 20;
 
 /// Largest encoded size of [`Command::Decide`] for this many groups.
 const fn decide_bytes(groups: usize) -> usize {
+    // The 11 bytes are for the tag, the length of the list and the deadline. A group takes up to 10.
     11 + TX_ID_BYTES + 10 * groups
 }
 
 /// Largest encoded size of [`Command::PrepareAndDecide`] for this many groups, without the write set.
 pub(super) const fn prepare_and_decide_bytes(groups: usize) -> usize {
+    // The 30 bytes cover the timestamp and the commit group, which `Decide` lacks.
     30 + decide_bytes(groups)
 }
 
 /// Largest encoded size of [`Command::End`] for this many transactions.
 pub(super) const fn end_bytes(count: usize) -> usize {
+    // The 5 bytes are for the tag and the length of the list.
     5 + TX_ID_BYTES * count
 }
 

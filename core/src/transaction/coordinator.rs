@@ -32,6 +32,7 @@ where
             return self.forward(group, replicated::Request::Command(Command::OnePhaseCommit(write_set)));
         }
 
+        // The ticket is the ID that the first task of this transaction gets.
         let ticket = Ticket::Transaction(self.last_task_id + 1);
         let groups = write_sets.iter().filter_map(|(group, _)| self.groups.get(*group));
         let latest = groups.map(|group| group.application().latest_timestamp).max().unwrap_or_default();
@@ -206,8 +207,8 @@ where
             transaction.phase = CoordinatorPhase::PreparingCommitGroup;
         }
 
-        // A wounded transaction that kept its locks could end up waiting for the older one that waits for it,
-        // which is a deadlock.
+        // An older transaction waits for the locks of a wounded one. If the wounded transaction kept those
+        // locks and waited too, the two could deadlock.
         // Rule transaction.wound.commit: A transaction that is wounded during its commit restarts if it has
         // to wait.
         if is_wounded {
@@ -287,15 +288,15 @@ where
         let tx = transaction.tx;
         let commit_group = transaction.commit_group;
 
-        // The commit group has applied a commit when it decided. It needs to hear of an abort only if it has
-        // queued the transaction, or has not answered.
-        let is_commit_group_involved = !commit
+        // The commit group never needs to be sent a commit, which it applies as part of deciding. It needs to
+        // be sent an abort only if it has queued the transaction, or has not answered.
+        let must_tell_commit_group = !commit
             && matches!(
                 transaction.phase,
                 CoordinatorPhase::PreparingCommitGroup | CoordinatorPhase::Deciding
             );
         let groups = transaction.participants.iter().map(|participant| participant.group);
-        let recipients = groups.filter(|group| is_commit_group_involved || *group != commit_group);
+        let recipients = groups.filter(|group| must_tell_commit_group || *group != commit_group);
         let requests = recipients.map(|group| (group, RequestState::Due)).collect();
 
         // An abort leaves no record (presumed abort).

@@ -9,8 +9,8 @@
 //! the commands.
 
 use super::{
-    GroupRequest, MAX_PENDING_BYTES, QUEUE_TIMEOUT, TASK_POLL_INTERVAL, Ticket, TransactionManager,
-    Transactional, visit_keys,
+    GroupRequest, MAX_PENDING_BYTES, QUEUE_TIMEOUT, RESEND_DELAY, Ticket, TransactionManager, Transactional,
+    visit_keys,
 };
 use crate::codec::{encoded_bytes, round_trip};
 use crate::{GroupId, Instant, Space, replicated};
@@ -97,7 +97,7 @@ where
     fn push_held(&mut self, group: GroupId, command: HeldCommand<A>) {
         self.held_commands.entry(group).or_default().push(command);
         if self.held_due_at.is_none() {
-            self.held_due_at = Some(self.now.after(TASK_POLL_INTERVAL / 10));
+            self.held_due_at = Some(self.now.after(RESEND_DELAY));
         }
     }
 

@@ -91,7 +91,8 @@ impl<A: Transactional> Participant<A> {
         &self.application
     }
 
-    /// The time at which a transaction started in this group, if it has not ended.
+    /// The time at which a transaction started in this group. `None` if the transaction has ended, or if the
+    /// ID belongs to a queued request.
     pub(super) fn received_at(&self, tx: TxId) -> Option<Timestamp> {
         let PendingEntry::Participant(transaction) = self.transactions.pending().get(&tx)? else {
             return None;
@@ -202,7 +203,7 @@ impl<A: Transactional<Query: Clone>> Application for Participant<A> {
     fn tick(&mut self, now: EntryMeta) {
         self.application.tick(now);
         self.check_deadlines(now);
-        // Processing the grants may release further locks. Those are granted in a later entry.
+        // Requests that got their locks through a release in an earlier entry continue now.
         if self.grants_due_at.is_some_and(|at| at <= now.time) {
             self.process_grants(now);
         }
@@ -278,8 +279,9 @@ impl<A: Transactional<Query: Clone>> Application for Participant<A> {
             A::query_keys(query, &mut |key, mode| {
                 is_blocked |= self.lock_manager.conflicts(key, mode) && self.is_locked_by_transaction(key);
             });
-            // The transaction may have committed in other groups already, so an earlier value would be a
-            // stale read. Queued commands block no query, because they have not changed anything yet.
+            // A transaction that locks a key may have committed in other groups already, so reading the value
+            // in this group could be a stale read. Queued commands block no query, because they have not
+            // changed anything yet.
             // Rule transaction.query: A query waits for transactions that lock its keys.
             if is_blocked {
                 let keys = collect_keys(|visit| A::query_keys(query, visit));

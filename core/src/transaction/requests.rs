@@ -7,8 +7,8 @@ use super::command::{Notification, QueryReply, Reply};
 use super::participant::{NotificationOf, Participant, ReplyOf};
 use super::task::{CoordinatorPhase, RequestState, Task, TaskKey, TaskKind};
 use super::{
-    Failure, MAX_PARTICIPANTS, Outcome, ParticipantGroup, QUEUE_TIMEOUT, TASK_POLL_INTERVAL, Ticket,
-    TransactionManager, Transactional,
+    Failure, MAX_PARTICIPANTS, Outcome, ParticipantGroup, QUEUE_TIMEOUT, RESEND_DELAY, TASK_POLL_INTERVAL,
+    Ticket, TransactionManager, Transactional,
 };
 use crate::raft::Role;
 use crate::{EntryMeta, GroupId, Instant, Machine, Space, Timestamp, TxId, multi_raft, replicated};
@@ -77,7 +77,8 @@ where
         }
     }
 
-    /// Sends the request of a task to a group, or repeats it later if the group is at capacity.
+    /// Sends the request of a task to a group. If the group is at capacity, the request is sent later. If a
+    /// request is already in flight, the call is due to a grant of locks, and only notes that grant.
     fn send(&mut self, task_id: u64, group: GroupId) {
         let Some(task) = self.tasks.get_mut(&task_id) else { return };
         let Some((_, state)) = task.requests.iter_mut().find(|(asked, _)| *asked == group) else { return };
@@ -115,7 +116,7 @@ where
     fn retry_later(&mut self, task_id: u64, group: GroupId) {
         self.set_request_state(task_id, group, RequestState::Due);
         self.counters.steps_retried += 1;
-        self.arm_timer(task_id, TASK_POLL_INTERVAL / 10);
+        self.arm_timer(task_id, RESEND_DELAY);
     }
 
     /// Sets the state of a task's request to a group, and returns the previous state.
@@ -146,6 +147,7 @@ where
             return;
         };
 
+        // The request is no longer in flight. It counts as queued, unless a handler below ends or repeats it.
         let previous_state = self.set_request_state(task_id, group, RequestState::Queued);
         let waits_for_locks = matches!(
             outcome,
@@ -253,7 +255,7 @@ where
             &mut (TaskKind::ExecuteQueued { ticket: Some(ticket), .. }
             | TaskKind::AcquireReadLocks { ticket, .. }
             | TaskKind::Query { ticket, .. }) => {
-                // The group drops a queued query after a timeout.
+                // The locks of a query need no release here: the group drops a queued query after a timeout.
                 self.remove_task(task_id);
                 self.report_outcome(ticket, Outcome::Failed(Failure::TimedOut));
             }
@@ -459,29 +461,32 @@ where
     /// Repeats the requests of a task that were refused or not confirmed. If all requests of the task wait
     /// for locks, they are repeated too, since a notification may be lost when the leader changes.
     fn on_timer(&mut self, task_id: u64) {
-        self.expire(task_id);
+        self.expire_if_overdue(task_id);
         let Some(task) = self.tasks.get_mut(&task_id) else { return };
         task.timer_at = None;
 
-        let is_idle = task.requests.iter().all(|(_, state)| *state == RequestState::Queued);
+        let are_all_queued = task.requests.iter().all(|(_, state)| *state == RequestState::Queued);
         // Each attempt adds a log entry. So a queued command is not repeated while this node's replica shows
         // that it still waits.
-        let is_waiting = |(group, _): &(GroupId, _)| {
+        let is_still_blocked = |(group, _): &(GroupId, _)| {
             let TaskKind::ExecuteQueued { tx, .. } = task.kind else { return false };
             self.groups.get(*group).is_some_and(|machine| machine.application().is_waiting(tx))
         };
-        if is_idle && !task.requests.iter().any(is_waiting) {
+        if are_all_queued && !task.requests.iter().any(is_still_blocked) {
             for (_, state) in &mut task.requests {
                 *state = RequestState::Due;
             }
         }
 
         self.send_due(task_id);
-        self.arm_timer(task_id, if is_idle { 5 * TASK_POLL_INTERVAL } else { TASK_POLL_INTERVAL });
+
+        // A task whose requests are all queued checks less often, because a notification usually wakes it.
+        let interval = if are_all_queued { 5 * TASK_POLL_INTERVAL } else { TASK_POLL_INTERVAL };
+        self.arm_timer(task_id, interval);
     }
 
     /// Fails a request that has waited too long for locks, capacity or a quorum.
-    fn expire(&mut self, task_id: u64) {
+    fn expire_if_overdue(&mut self, task_id: u64) {
         let Some(task) = self.tasks.get(&task_id) else { return };
         let waited = self.now.since(task.began_at);
         let (ticket, read_locks) = match &task.kind {
@@ -500,8 +505,8 @@ where
             return;
         }
 
-        // A request in flight may still succeed, so it does not expire. A request that is due or queued has
-        // no effect once its task is removed.
+        // Only a request that is due or queued expires, because it has no effect once its task is removed. A
+        // request in flight may still succeed.
         if let Some(&(group, RequestState::Due | RequestState::Queued)) = task.requests.first() {
             self.remove_task(task_id);
             if let Some(ticket) = ticket {

@@ -24,11 +24,13 @@ pub struct Config<S: Space> {
 impl<S: Space> Config<S> {
     /// Settings with a vote timeout of 500 ms and a resend interval of 50 ms.
     pub fn new(id: NodeId, nodes: &[NodeId]) -> Self {
+        // Too many nodes leave the list empty, which `check` rejects. A truncated list would exclude nodes
+        // silently.
+        let listed = if nodes.len() <= S::PEERS { nodes } else { &[] };
+
         Self {
             id,
-            // Too many nodes leave the list empty, which `check` rejects. A truncated list would exclude
-            // nodes silently.
-            nodes: S::NodeIds::from_items(nodes.iter().copied().filter(|_| nodes.len() <= S::PEERS)),
+            nodes: S::NodeIds::from_items(listed.iter().copied()),
             vote_timeout: Duration::from_millis(500),
             resend_interval: Duration::from_millis(50),
             write_set_bytes: 64 << 10,

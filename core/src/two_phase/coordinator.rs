@@ -313,8 +313,9 @@ impl<W: Command, S: Space> Coordinator<W, S> {
         for at in self.transactions.slots() {
             if let Some((_, transaction)) = self.transactions.get(at)
                 && let Phase::Deciding(epoch) = transaction.phase
-                // If the decision were sent earlier, a crash could lose the record after one participant has
-                // committed. The restarted coordinator would then tell the others to abort.
+                // If the decision were sent before its record is durable, a crash could lose the record after
+                // one participant has committed. The restarted coordinator would then tell the others to
+                // abort.
                 // Rule 2pc.commit.durable: The decision to commit is durable before the coordinator sends it.
                 && self.ledger.is_durable(epoch)
             {
@@ -470,7 +471,7 @@ impl<W: Command, S: Space> Machine for Coordinator<W, S> {
         // Rule two-phase.write-set.decodes: Each write set is replaced by its decoded copy, which is what the
         // participant prepares. A write set that does not decode is refused.
         if let Request::Begin(transaction) = &mut request
-            && let Err(error) = transaction.check_write_sets()
+            && let Err(error) = transaction.round_trip_write_sets()
         {
             return Err(Refusal { request, reason: Reason::Encoding(error) });
         }

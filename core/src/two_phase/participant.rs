@@ -127,7 +127,8 @@ enum ParticipantState {
     Prepared,
     /// The decision is to commit, and the application applies it.
     Committing,
-    /// An operator has decided, and the application applies that decision. `is_mixed` is true if the
+    /// An operator has decided, and the application applies that decision. `is_applied` is true once the
+    /// application has acknowledged a commit, and from the start for an abort. `is_mixed` is true if the
     /// coordinator decided otherwise. The application is notified of the contradiction before the transaction
     /// ends.
     HeuristicDecision { commit: bool, is_applied: bool, is_mixed: bool },
@@ -309,6 +310,12 @@ impl<W: Command, S: Space> Participant<W, S> {
         Counters { foreign_receipts: self.ledger.foreign(), ..self.counters }
     }
 
+    /// Returns true until the application has received all restored transactions. The last of the
+    /// `recovery_events` is [`Event::Recovered`], which does not count.
+    const fn is_reacquiring_locks(&self) -> bool {
+        self.recovery_events > 1
+    }
+
     /// Debug builds run this after each call from outside. Release builds run it only when the resend timer
     /// fires, because `handle` is on the hot path.
     fn assert_invariants(&self) {
@@ -355,7 +362,7 @@ impl<W: Command, S: Space> Machine for Participant<W, S> {
         match input {
             // Until recovery ends, the application has not locked all keys of the prepared transactions, and
             // a new transaction could take them. Dropping the message is safe because peers resend.
-            Input::Message { .. } if self.recovery_events > 1 => {}
+            Input::Message { .. } if self.is_reacquiring_locks() => {}
             Input::Message { from, message } => self.on_message(from, message),
             Input::Saved(receipt) => {
                 let has_advanced = self.ledger.accept(receipt);

@@ -102,7 +102,7 @@ impl<W: Command, S: Space> Transaction<W, S> {
     }
 
     /// Replaces each write set by the one that a participant decodes.
-    pub(super) fn check_write_sets(&mut self) -> Result<(), EncodingError> {
+    pub(super) fn round_trip_write_sets(&mut self) -> Result<(), EncodingError> {
         let write_sets =
             self.participants.iter_mut().filter_map(|participant| participant.write_set.as_mut());
         for write_set in write_sets {

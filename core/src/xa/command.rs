@@ -130,12 +130,12 @@ impl Begin {
 }
 
 impl Failure {
-    /// Keeps the first 512 bytes of the message, and an encoded value of up to that size.
+    /// Truncates the message to 512 bytes. Drops the encoded value if it is longer than that.
     pub fn new(message: &str, value: Option<Bytes>) -> Self {
         // The message is cut at a character boundary.
-        let start = (0..=MAX_FAILURE_BYTES.min(message.len())).rev().find_map(|end| message.get(..end));
+        let truncated = (0..=MAX_FAILURE_BYTES.min(message.len())).rev().find_map(|end| message.get(..end));
         let value = value.filter(|value| value.len() <= MAX_FAILURE_BYTES);
-        Self { message: start.unwrap_or_default().into(), value }
+        Self { message: truncated.unwrap_or_default().into(), value }
     }
 
     /// The text of the error, for an operator.

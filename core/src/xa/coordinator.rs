@@ -213,7 +213,7 @@ impl Coordinator {
             return Ok(tx);
         }
 
-        let hash = key.as_ref().map(|_| self.hash_of(writes));
+        let hash = if key.is_some() { Some(self.hash_of(writes)) } else { None };
         if let Some(&(earlier, earlier_hash)) = key.as_ref().and_then(|key| self.keys.get(key)) {
             // Rule xa.key.writes: A key stands for one set of writes.
             if hash != Some(earlier_hash) {
@@ -254,7 +254,7 @@ impl Coordinator {
         else {
             return;
         };
-        let is_pending = !is_undecided && resource.branches.get(&tx) == Some(&BranchState::Pending);
+        let must_apply_decision = !is_undecided && resource.branches.get(&tx) == Some(&BranchState::Pending);
 
         match report {
             Report::Prepared if resource.owes_vote(tx) => {
@@ -269,11 +269,11 @@ impl Coordinator {
                 self.decide(entry, tx, Outcome::Aborted(reason));
             }
             Report::Overdue => self.on_overdue(entry, tx),
-            Report::Ended if is_pending => {
+            Report::Ended if must_apply_decision => {
                 resource.branches.remove(&tx);
                 self.on_branch_ended(tx);
             }
-            Report::Mixed if is_pending => {
+            Report::Mixed if must_apply_decision => {
                 resource.branches.insert(tx, BranchState::Mixed);
             }
             Report::Found if !is_undecided && resource.branches.len() < MAX_BRANCHES => {
@@ -369,11 +369,12 @@ impl Coordinator {
         let finished = if has_key { keyed } else { anonymous };
         finished.push_back(tx);
 
-        let kept = self.resources.iter().map(|resource| resource.limits.outcomes).max().unwrap_or(0);
-        let excess = finished.len().saturating_sub(kept as usize);
+        let limit = self.resources.iter().map(|resource| resource.limits.outcomes).max().unwrap_or(0);
+        let excess = finished.len().saturating_sub(limit as usize);
         for oldest in finished.drain(..excess) {
             let Some(key) = self.records.remove(&oldest).and_then(|record| record.key) else { continue };
-            // The key may belong to a retry by now. If it were forgotten, the same writes could commit twice.
+            // The key may belong to a retry by now. If the key were forgotten with the older transaction, the
+            // same writes could commit twice.
             // Rule xa.key.latest: A key outlasts its aborted transactions.
             if self.keys.get(&key).is_some_and(|(latest, _)| *latest == oldest) {
                 self.keys.remove(&key);
@@ -386,8 +387,8 @@ impl Coordinator {
     /// # Errors
     /// [`Rejection::Unavailable`] or [`Rejection::Busy`].
     pub fn check_resource(&self, address: &str) -> Result<(), Rejection> {
-        // The limit exceeds what the resource prepares at a time. The rest wait in the order of the log, so
-        // that no node starves the others.
+        // The coordinator accepts more transactions than the resource prepares at a time. The excess waits in
+        // the order of the log, so that no node starves the others.
         let limit = |resource: &Resource| {
             (resource.limits.branches as usize).saturating_mul(self.resources.len()).min(MAX_BRANCHES)
         };

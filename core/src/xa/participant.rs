@@ -158,8 +158,8 @@ impl Participant {
         }
         let branch = self.branches.get_mut(&tx).ok_or(Rejection::Unknown)?;
         match branch.step {
-            Step::Due(made, _) | Step::Ending(made) | Step::Ended(Some(made)) => {
-                return if made == decision { Ok(()) } else { Err(Rejection::Decided) };
+            Step::Due(earlier, _) | Step::Ending(earlier) | Step::Ended(Some(earlier)) => {
+                return if earlier == decision { Ok(()) } else { Err(Rejection::Decided) };
             }
             Step::Queued(..) | Step::Preparing | Step::Cancelling | Step::Ended(None) => {
                 return Err(Rejection::Unknown);
@@ -194,8 +194,8 @@ impl Participant {
             self.access = Some((own.access, now));
         }
 
-        let seen_at = |tx| (tx, self.unfinished.get(&tx).copied().unwrap_or(now));
-        self.unfinished = coordinator.unfinished().into_iter().map(seen_at).collect();
+        let with_seen_at = |tx| (tx, self.unfinished.get(&tx).copied().unwrap_or(now));
+        self.unfinished = coordinator.unfinished().into_iter().map(with_seen_at).collect();
         let is_overdue = |&(tx, seen_at): &(&TxId, &Instant)| {
             now.since(*seen_at) >= self.vote_timeout()
                 && coordinator.outcome(*tx) == Some(&Outcome::Undecided)
@@ -347,8 +347,8 @@ impl Participant {
                 queued.push((index, tx));
             }
         }
-        // In different orders, two resources could each fill up with transactions that wait for capacity at
-        // the other one.
+        // If two resources prepared in different orders, each could fill up with transactions that wait for
+        // capacity at the other one.
         // Rule xa.prepare.order: All resources prepare transactions in the order of the log.
         queued.sort_by_key(|(index, _)| *index);
 
@@ -409,7 +409,8 @@ impl Participant {
             }
             Some((Access::Open, _)) => false,
             Some((Access::Silent, _)) => true,
-            // An operator has begun to remove this node, and has not finished.
+            // An operator has closed the resource to remove this node. If the node is still here after six
+            // timeouts, the removal counts as abandoned, and the resource opens again.
             Some((Access::Closed, since)) => !self.is_closing && now.since(since) / 6 >= self.timeout,
         };
         if must_register {

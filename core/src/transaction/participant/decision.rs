@@ -116,8 +116,8 @@ impl<A: Transactional> Participant<A> {
     ) -> ReplyOf<A> {
         let is_committed = self.transactions.records().get(&tx).is_some_and(TransactionRecord::is_commit);
         if is_committed || self.transactions.pending().contains_key(&tx) {
-            // This request is a repetition. The results of the first one were not kept, so there is no
-            // answer.
+            // This request is a repetition. The group cannot repeat its first reply, because it has not kept
+            // the results.
             return Reply::UnknownTransaction;
         }
         // Rule transaction.deadline.prepare: The commit group does not prepare a transaction after its
@@ -171,6 +171,7 @@ impl<A: Transactional> Participant<A> {
         self.release_locks(now, tx);
     }
 
+    /// Deletes the record of a commit. The record of an abort stays until its deadline.
     pub(super) fn end(&mut self, tx: TxId) {
         if self.transactions.records().get(&tx).is_some_and(TransactionRecord::is_commit) {
             self.transactions.remove_record(tx);
@@ -190,6 +191,7 @@ impl<A: Transactional> Participant<A> {
         // no record. Until then, a record has to prevent a later commit.
         let due_at = decide_by.after(Duration::from_micros(1));
         let is_early = now.time <= decide_by;
+        // `due_at` equals `decide_by` only at the largest timestamp. No record could outlast that deadline.
         let can_record = self.transactions.records().len() < MAX_TRANSACTIONS && due_at != decide_by;
         if is_early && !can_record {
             return Reply::Undecided;

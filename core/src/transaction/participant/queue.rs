@@ -22,7 +22,8 @@ impl<A: Transactional> Participant<A> {
         self.execute_or_queue(now, keys, PendingEntry::Command(QueueState::default(), command.clone()))
     }
 
-    /// Executes a request, or queues it if its keys are locked or requested.
+    /// Executes a request, or queues it if its keys are locked or requested. A request for read locks is
+    /// always queued, because it has to hold the locks until its query has run.
     pub(super) fn execute_or_queue(
         &mut self,
         now: EntryMeta,

@@ -61,7 +61,7 @@ impl<A: Transactional> Participant<A> {
         }
 
         let mut prepared_count = 0;
-        let mut has_locks = true;
+        let mut are_all_keys_requested = true;
         for (&tx, entry) in pending {
             if !is_consistent(entry, lock_manager.status(tx)) {
                 return Err("a pending transaction holds or waits for its locks, as its state says");
@@ -78,10 +78,12 @@ impl<A: Transactional> Participant<A> {
                 }
             }
             // Rule transaction.snapshot: Each transaction in a snapshot has requested locks on its keys.
-            visit_keys(entry, &mut |key, mode| has_locks &= lock_manager.has_request(tx, key, mode));
+            visit_keys(entry, &mut |key, mode| {
+                are_all_keys_requested &= lock_manager.has_request(tx, key, mode)
+            });
         }
 
-        if !has_locks {
+        if !are_all_keys_requested {
             return Err("a pending transaction has requested locks on its keys");
         }
         if application.prepared_count() != prepared_count {

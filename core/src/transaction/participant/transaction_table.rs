@@ -101,7 +101,7 @@ impl<A: Transactional> PendingEntry<A> {
         }
     }
 
-    /// State of a queued request.
+    /// State of a queued request; `None` for a transaction over several groups.
     pub(super) const fn queue_state(&mut self) -> Option<&mut QueueState> {
         match self {
             Self::Participant(_) => None,

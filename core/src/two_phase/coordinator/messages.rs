@@ -38,7 +38,7 @@ impl<W: Command, S: Space> Coordinator<W, S> {
         let is_ours = tx.coordinator == self.config.id;
         // Rule 2pc.recovery.stranger: A node outside the cluster gets no outcome.
         let is_known_node = self.config.nodes.contains(&from);
-        // An active transaction may still commit, so a presumed abort could be wrong.
+        // An active transaction may still commit, so it must not be reported as aborted.
         // Rule 2pc.recovery.active: A node that does not participate in an active transaction gets no
         // outcome.
         let is_active = self.transactions.find(tx).is_some();
@@ -115,8 +115,8 @@ impl<W: Command, S: Space> Coordinator<W, S> {
 
     /// Repeats the decision for a participant that asks, or votes again.
     fn repeat_decision(&mut self, from: NodeId, at: usize, participant: usize, prepare_id: PrepareId) {
-        // `sent_at` stays as it is. Otherwise a participant that keeps asking would keep postponing the
-        // resend.
+        // This function deliberately does not update `sent_at`. If it did, a participant that keeps asking
+        // would keep postponing the resend.
         // Rule 2pc.resend: An answer to one participant does not delay the decision for the others.
         let (tx, transaction) = self.transactions.entry_mut(at);
         let counted_id =

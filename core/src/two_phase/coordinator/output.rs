@@ -74,6 +74,7 @@ impl<W: Command, S: Space> SplitPoll for Coordinator<W, S> {
 impl<W: Command, S: Space> Coordinator<W, S> {
     fn plan_save(&mut self) -> Option<<Self as SplitPoll>::Plan> {
         self.records_since_checkpoint += 1;
+        // A checkpoint is due after four records for each slot of the table.
         let record = if self.records_since_checkpoint > 4 * S::REQUESTS as u64 {
             // The checkpoint covers all records that are waiting.
             self.is_reserving = false;
@@ -119,8 +120,8 @@ impl<W: Command, S: Space> Coordinator<W, S> {
             let participant = transaction.participants.get(participant)?.node;
             Some(Output::Event(Event::HeuristicMixed { tx, participant }))
         } else {
-            // If a commit were forgotten earlier, a participant that missed it would ask later and get a
-            // presumed abort.
+            // If a commit were forgotten before its last acknowledgement, a participant that missed the
+            // decision would ask later and get a presumed abort.
             // Rule 2pc.forget: The coordinator forgets a transaction after all participants confirm its
             // outcome.
             if transaction.has_ended() {

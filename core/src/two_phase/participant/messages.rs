@@ -37,7 +37,7 @@ impl<W: Command, S: Space> Participant<W, S> {
         write_set: Batch<'_, W>,
     ) {
         let PrepareHeader { tx, ended_below, is_one_phase, timestamp } = header;
-        let coordinator = self.config.peer_index(from).filter(|_| from == tx.coordinator);
+        let coordinator = if from == tx.coordinator { self.config.peer_index(from) } else { None };
         let Some((coordinator, write_set)) = coordinator.zip(write_set.first()) else {
             self.counters.drop_message(&self.config, from);
             return;
@@ -110,9 +110,10 @@ impl<W: Command, S: Space> Participant<W, S> {
             return;
         };
 
-        let is_participant = |peer| transaction.is_first && transaction.participants.contains(peer);
+        // A transaction that may be a second copy accepts a decision from its coordinator only.
+        let is_trusted_peer = |peer| transaction.is_first && transaction.participants.contains(peer);
         // Rule 2pc.decision.sender: A decision counts only if the coordinator or a participant sends it.
-        if from != tx.coordinator && !self.config.peer_index(from).is_some_and(is_participant) {
+        if from != tx.coordinator && !self.config.peer_index(from).is_some_and(is_trusted_peer) {
             self.counters.drop_message(&self.config, from);
             return;
         }
@@ -205,7 +206,7 @@ impl<W: Command, S: Space> Participant<W, S> {
         // The coordinator has to be in the cluster too. Otherwise a no vote would reach nobody, and its
         // outcome would be retained for ever.
         let coordinator = self.config.peer_index(tx.coordinator);
-        let Some(peer) = self.config.peer_index(from).filter(|_| coordinator.is_some()) else {
+        let (Some(peer), Some(_)) = (self.config.peer_index(from), coordinator) else {
             self.counters.drop_message(&self.config, from);
             return;
         };
@@ -232,11 +233,11 @@ impl<W: Command, S: Space> Participant<W, S> {
 
         let can_retain = self.can_retain();
         let Some((at, transaction)) = self.transactions.find_mut(tx) else { return };
-        let has_refused = transaction.state == ParticipantState::Aborted && transaction.is_retained;
+        let has_retained_abort = transaction.state == ParticipantState::Aborted && transaction.is_retained;
         // Any node may learn of a no vote. That is harmless, and the record of the vote does not list the
         // participants.
         // Rule 2pc.recovery.participant: Only another participant may ask a participant for the outcome.
-        if !has_refused && !transaction.participants.contains(peer) {
+        if !has_retained_abort && !transaction.participants.contains(peer) {
             self.counters.drop_message(&self.config, from);
             return;
         }
@@ -254,7 +255,7 @@ impl<W: Command, S: Space> Participant<W, S> {
             transaction.pending_sends.insert(peer);
             self.retain(at);
             self.save(at);
-        } else if has_refused {
+        } else if has_retained_abort {
             transaction.pending_sends.insert(peer);
             self.ready.push(at);
         }
@@ -303,7 +304,8 @@ impl<W: Command, S: Space> Participant<W, S> {
             }
         }
 
-        // End records wait for another record to be written with, and there may have been none.
+        // End records are usually written along with the next record of another kind. The timer writes them
+        // in case no such record comes.
         self.flush_ended();
         self.resend_at = (self.transactions.len() > 0).then(|| self.now.after(resend_interval));
     }

@@ -23,6 +23,7 @@ impl<W: Command, S: Space> SplitPoll for Participant<W, S> {
             return self.plan_save();
         }
 
+        // All restored transactions are reported, and only `Event::Recovered` is left.
         if self.recovery_events == 1 {
             self.recovery_events = 0;
             return Some(Output::Event(None));
@@ -65,6 +66,7 @@ impl<W: Command, S: Space> Participant<W, S> {
         assert!(at.is_some(), "a staged record is in the queue");
         let mut record = RecordPlan::Transaction(at?);
 
+        // A checkpoint is due after eight records for each slot of the table.
         if self.records_since_checkpoint > 8 * S::REQUESTS as u64 {
             // The checkpoint covers all records that are waiting.
             record = RecordPlan::Checkpoint;

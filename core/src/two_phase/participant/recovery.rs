@@ -118,6 +118,7 @@ impl<W: Command, S: Space> Participant<W, S> {
 
         let stored_counts = [self.transactions.len() as u64, self.records_since_checkpoint];
         self.ledger = Ledger::new(self.config.incarnation(seed, stored_counts, self.now));
+        // Vote numbers are odd, so that none equals `PrepareId::ANY`.
         self.next_prepare_id = PrepareId(self.ledger.incarnation() | 1);
 
         let restored = || self.transactions.iter().map(|(_, transaction)| transaction);

@@ -13,9 +13,10 @@ impl<W: Command, S: Space> Participant<W, S> {
         | Request::Wound(tx)
         | Request::DecideHeuristically { tx, .. }) = request;
         let Some((at, transaction)) = self.transactions.find_mut(tx) else {
-            let is_applied = request == Request::Acknowledge(tx);
-            return if is_applied { self.adopt_applied(tx) } else { Err(Reason::UnknownTransaction) };
+            let is_acknowledgement = request == Request::Acknowledge(tx);
+            return if is_acknowledgement { self.adopt_applied(tx) } else { Err(Reason::UnknownTransaction) };
         };
+        // The application has to receive the transaction's pending event first.
         if transaction.owes_event {
             return Err(Reason::Recovering);
         }
@@ -118,7 +119,7 @@ impl<W: Command, S: Space> Participant<W, S> {
     fn decide_heuristically(&mut self, at: usize, commit: bool) -> Result<(), Reason> {
         // Rule 2pc.heuristic.recovery: A heuristic decision waits until all prepared transactions are
         // recovered.
-        if self.recovery_events > 1 {
+        if self.is_reacquiring_locks() {
             return Err(Reason::Recovering);
         }
         let Some((_, transaction)) = self.transactions.get_mut(at) else { return Err(Reason::WrongState) };

@@ -56,7 +56,8 @@ impl<W: Command, S: Space> Participant<W, S> {
         if let ParticipantState::Preparing { is_one_phase } = previous_state {
             self.note_aborted(tx);
             if is_one_phase || is_first {
-                // A peer in doubt may ask for this decision, and `on_prepare` rejects a delayed copy by it.
+                // A peer in doubt may ask for this decision. `on_prepare` also looks the decision up, to
+                // reject a delayed copy of the transaction.
                 self.remember_decision(tx, false);
             }
             if is_one_phase {
@@ -85,7 +86,7 @@ impl<W: Command, S: Space> Participant<W, S> {
         self.save(at);
     }
 
-    /// Returns true if one more outcome may be retained.
+    /// Returns true if one more outcome may be retained. Retained outcomes may occupy half of the slots.
     pub(super) const fn can_retain(&self) -> bool {
         self.retained_count < S::REQUESTS / 2
     }
@@ -159,8 +160,8 @@ impl<W: Command, S: Space> Participant<W, S> {
     /// along with the next such record.
     pub(super) fn save(&mut self, at: usize) {
         let (_, transaction) = self.transactions.entry_mut(at);
-        // With the epoch of an earlier record, an output that depends on the new record could leave before
-        // that is durable.
+        // If the transaction kept the epoch of its earlier record, an output could be sent before the new
+        // record is durable.
         // Rule 2pc.vote.rewritten: A record that was written again is durable only with the later receipt.
         transaction.epoch = self.ledger.stage();
         self.unsaved.push(at);
