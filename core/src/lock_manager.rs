@@ -306,8 +306,8 @@ impl<K: Debug + Ord, S: Space, const KEYS: usize, const TXS: usize> LockManager<
 
     /// Returns whether a grant or a wound is unreported.
     pub fn has_notifications(&self) -> bool {
-        // `may_have_notifications` is not in snapshots, so it serves only as a shortcut. Otherwise a restored
-        // replica could disagree with the others.
+        // `may_have_notifications` only saves the search. It must not decide the result alone, because
+        // snapshots omit it, and a restored replica could disagree with the others.
         self.may_have_notifications
             && self
                 .transactions

@@ -186,12 +186,12 @@ pub struct Acquired(pub Ticket);
 impl<S: Space> RicartAgrawala<S> {
     /// The peers that this node waits for. Each of them may have crashed, be slow, or hold the resource.
     pub fn silent_peers(&self) -> impl Iterator<Item = SilentPeer> {
-        let awaited = if self.has_started() { self.awaited() } else { NodeSet::EMPTY };
+        let awaited = if self.is_incarnation_durable() { self.awaited() } else { NodeSet::EMPTY };
         awaited.iter().filter_map(|index| self.silent_peer(index))
     }
 
     /// Returns true once the incarnation is durable. Only then may the node reveal it.
-    const fn has_started(&self) -> bool {
+    const fn is_incarnation_durable(&self) -> bool {
         // Rule mutex.incarnation: An incarnation is durable before anyone sees it, so no two starts use the
         // same.
         self.ledger.is_durable(self.ledger.epoch())
@@ -373,7 +373,7 @@ impl<S: Space> Machine for RicartAgrawala<S> {
         if self.ledger.has_unsaved() {
             return Some(Output::Save(self.ledger.write(self.incarnation, true)));
         }
-        if !self.has_started() {
+        if !self.is_incarnation_durable() {
             return None;
         }
 

@@ -88,15 +88,15 @@ pub(super) fn merge_sorted<K: Ord>(requests: &mut [LockRequest<K>], second_start
     // Moves the pivot to its final position: the requests of the first run that sort after it go behind it.
     let index =
         first.partition_point(|request| (&request.key, request.priority) < (&pivot.key, pivot.priority));
-    let left = second_start - index;
+    let moved_count = second_start - index;
     if let Some(between) = requests.get_mut(index..=middle) {
-        between.rotate_left(left);
+        between.rotate_left(moved_count);
     }
 
     // Each side of the pivot now consists of two sorted runs again.
-    let (before, after) = requests.split_at_mut(middle - left);
+    let (before, after) = requests.split_at_mut(middle - moved_count);
     merge_sorted(before, index);
     if let Some((_, after)) = after.split_first_mut() {
-        merge_sorted(after, left);
+        merge_sorted(after, moved_count);
     }
 }

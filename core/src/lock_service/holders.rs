@@ -148,7 +148,10 @@ impl<S: Space, const N: usize, const NAME: usize, T: OptionsStorage> Holders<S, 
     /// Removes a holder.
     pub(super) fn remove(&mut self, now: EntryMeta, at: usize) {
         let removed = self.holders.remove(at);
-        if let Some(Holder { name, .. }) = removed.filter(|_| has_options::<T>()) {
+        // Only a lock with options can have other holders.
+        if has_options::<T>()
+            && let Some(Holder { name, .. }) = removed
+        {
             let (first, others) = self.of(&name);
             let end = first + others.len();
             // Rule lock.observe: Observers notice that a holder has left the others.
@@ -190,7 +193,7 @@ impl<S: Space, const N: usize, const NAME: usize, T: OptionsStorage> Holders<S, 
     ) {
         // The expired holder may still have requests on their way to a resource that cannot check tokens.
         // Rule lock.delay: A lock is not available before its delay is over.
-        let is_over =
+        let must_leave =
             |holder: &Holder<NAME, T>| !is_open(holder.session) && holder.available_at() <= now.time;
 
         if has_options::<T>() {
@@ -204,9 +207,10 @@ impl<S: Space, const N: usize, const NAME: usize, T: OptionsStorage> Holders<S, 
                 }
             }
 
-            // The holders that stay carry the revision for those that leave.
+            // The revision of a lock is computed from its holders. So the holders that stay record this entry
+            // if another one leaves.
             for lock in self.holders.chunk_by_mut(|left, right| left.name == right.name) {
-                if lock.iter().any(is_over) {
+                if lock.iter().any(must_leave) {
                     for holder in lock {
                         holder.changed_by = now.index;
                     }
@@ -215,7 +219,7 @@ impl<S: Space, const N: usize, const NAME: usize, T: OptionsStorage> Holders<S, 
         }
 
         retain(&mut self.holders, |holder| {
-            if !is_over(holder) {
+            if !must_leave(holder) {
                 return true;
             }
             assert!(holder.token.entry() < now.index, "an entry grants a lock once");

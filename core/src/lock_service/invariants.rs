@@ -21,7 +21,7 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
         if !self.waiters.is_sorted_by(|left, right| left.queue_position() < right.queue_position()) {
             return Err("waiters are sorted by lock and by the entry that queued them");
         }
-        if self.holder_count() > LOCKS {
+        if self.used_holder_slots() > LOCKS {
             return Err("waiters for a shared lock have the capacity to hold it");
         }
 

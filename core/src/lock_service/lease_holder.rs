@@ -208,7 +208,7 @@ impl LeaseHolder {
     pub fn handle(&mut self, now: Instant, input: Input) {
         // The owner may already have seen the lease expire, and must not find it valid again.
         // Rule holder.late: A grant or a renewal that arrives after the lease has expired does not count.
-        self.on_time(now);
+        self.check_timeout(now);
 
         match input {
             Input::Replied(call, Reply::Opened { session }) => self.on_opened(now, call, session),
@@ -224,13 +224,13 @@ impl LeaseHolder {
         }
 
         // The reply to a slow `Open` may confirm a lease that has already expired.
-        self.on_time(now);
+        self.check_timeout(now);
     }
 
     /// Returns the next call that is due. If the call opens or renews a lease, that lease is counted from
     /// `now`.
     pub fn poll(&mut self, now: Instant) -> Option<Call> {
-        self.on_time(now);
+        self.check_timeout(now);
 
         let take_if_due = |at: &mut Option<Instant>| at.take_if(|at| *at <= now).is_some();
         let is_send_due = take_if_due(&mut self.send_at);
@@ -286,7 +286,7 @@ impl LeaseHolder {
         }
     }
 
-    fn on_time(&mut self, now: Instant) {
+    fn check_timeout(&mut self, now: Instant) {
         if now < self.expires_at {
             return;
         }
@@ -338,8 +338,8 @@ impl LeaseHolder {
     fn on_reply(&mut self, now: Instant, reply: &Reply) {
         match (self.state, reply) {
             (State::Waiting { session, .. }, &Reply::Granted { token }) => {
-                // A holder may renew more often than a waiter, so the next renewal moves forward by the
-                // difference.
+                // The interval between renewals may be shorter once the lock is held. The next renewal is
+                // then due earlier by the difference.
                 let waiting_interval = self.renewal_micros();
                 self.state = State::Holding { session, token };
                 let advance = waiting_interval - self.renewal_micros();

@@ -82,6 +82,7 @@ impl<S: Space, const SESSIONS: usize, const WAITERS: usize, const NAME: usize>
             SessionEnd::Closed(session) => Notification::Closed { session },
         });
         let ended = ended.or_else(|| self.wait_ends.next());
+        // A table without options reports no changes.
         if ended.is_some() || !has_options::<T>() {
             return ended;
         }

@@ -33,7 +33,8 @@ pub struct LockOptions {
     /// Value that others can read while the session holds the lock or waits for it.
     pub value: Option<Value>,
     /// Time for which nobody gets the lock after the lease of its holder has expired (Chubby's lock-delay).
-    /// It protects resources that cannot check tokens from late requests of the holder.
+    /// The delay is for resources that cannot check tokens. It gives late requests of the former holder time
+    /// to arrive before the next grant.
     pub delay: Option<Ttl>,
     /// True promises that the session neither requests nor releases another lock while it waits. The request
     /// is refused if it would close a cycle of such waits.

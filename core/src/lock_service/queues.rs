@@ -120,7 +120,7 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
         // Rule lock.fifo: A request waits behind earlier ones, even if the holders tolerate it.
         let is_next = queue.is_empty() || is_upgrade;
         if is_next && self.holders.admits(name, session, limit) {
-            if !is_upgrade && self.holder_count() >= LOCKS {
+            if !is_upgrade && self.used_holder_slots() >= LOCKS {
                 return Reply::Full(Limit::Locks);
             }
             let granted = self.holders.grant(now, name.clone(), session, options.cloned());
@@ -141,7 +141,7 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
         }
         // One release can admit many shared waiters at once, and those grants must not fail.
         // Rule lock.capacity: A session that waits for a shared lock has reserved the capacity to hold it.
-        if limit > 1 && self.holder_count() >= LOCKS {
+        if limit > 1 && self.used_holder_slots() >= LOCKS {
             return Reply::Full(Limit::Locks);
         }
 
@@ -236,17 +236,20 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
         notifications: &mut Notifications<S, SESSIONS, WAITERS, NAME>,
     ) -> Reply {
         // Rule lock.attempt: An attempt abandons only a wait or a grant that still belongs to it.
-        let own = |options: &Option<T>| attempt_of(options.as_ref()).filter(|attempt| attempt.id == id);
+        let own_attempt =
+            |options: &Option<T>| attempt_of(options.as_ref()).filter(|attempt| attempt.id == id);
 
         let (first, queue) = self.waiters_of(name);
-        let is_own = |waiter: &Waiter<NAME, T>| waiter.session == session && own(&waiter.options).is_some();
+        let is_own =
+            |waiter: &Waiter<NAME, T>| waiter.session == session && own_attempt(&waiter.options).is_some();
         if let Some(ahead) = queue.iter().position(is_own) {
             let _ = self.waiters.remove(first + ahead);
             notifications.on_wait_ended(now.index, Notification::TimedOut { session, name: name.clone() });
             self.grant_next(now, name, notifications);
         }
 
-        let held = self.holders.find(name, session).map(|(_, holder)| (holder.token, own(&holder.options)));
+        let held =
+            self.holders.find(name, session).map(|(_, holder)| (holder.token, own_attempt(&holder.options)));
         match held {
             Some((token, Some(attempt))) if attempt.grant != Grant::Final => {
                 let reply = self.release(now, session, name, token, notifications);
@@ -424,7 +427,7 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
 
     /// Number of holders, plus the sessions that wait for a shared lock. Those waiters count because they may
     /// all be granted at once.
-    pub(super) fn holder_count(&self) -> usize {
+    pub(super) fn used_holder_slots(&self) -> usize {
         let shared = self.waiters.iter().filter(|waiter| waiter.max_holders() > 1);
         self.holders.holders.len() + shared.count()
     }

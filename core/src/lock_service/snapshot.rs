@@ -38,6 +38,7 @@ impl<S: Space, const SESSIONS: usize, const LOCKS: usize, const WAITERS: usize, 
     /// `Acquire` with a time limit: two tags, a session, a name, seconds and nanoseconds.
     const COMMAND_BYTES: usize = 2 + NUMBER_BYTES + (2 + NAME) + NUMBER_BYTES + 5;
     const REPLY_BYTES: usize = 1 + NUMBER_BYTES;
+    /// The header with the three counts, and then the largest sessions, holders and waiters.
     const STATE_BYTES: usize = (3 + 4 * NUMBER_BYTES)
         + SESSIONS * 4 * NUMBER_BYTES
         + LOCKS * (2 + NAME + 2 * NUMBER_BYTES)

@@ -276,7 +276,8 @@ impl<
         }
 
         let Self { sessions, queues, notifications, .. } = self;
-        // Rule lock.expired: All expired sessions end before any lock is granted to one of them.
+        // Rule lock.expired: All expired sessions end before any lock is granted, so that none of them gets a
+        // lock.
         sessions
             .expire(now, |session| notifications.on_session_ended(now.index, SessionEnd::Expired(session)));
         queues.expire_and_grant(now, &|session| sessions.contains(session), notifications);

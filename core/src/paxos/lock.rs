@@ -116,10 +116,10 @@ impl Change for LockChange {
             Self::Acquire { lease, expired } => {
                 // Rule paxos.lock.held: A held lock is taken over only from a lease that has expired, and was
                 // not renewed since.
-                let is_free = lock.lease.is_none() || lock.lease == expired;
+                let is_available = lock.lease.is_none() || lock.lease == expired;
                 // Rule paxos.lock.token: Each grant has a higher token than all before it.
                 let token = lock.token + 1;
-                is_free.then_some(Lock { token, lease: Some(lease) })
+                is_available.then_some(Lock { token, lease: Some(lease) })
             }
             Self::Renew { token, lease } => {
                 // Rule paxos.lock.renew: Only the latest holder renews the lock, and only until it releases

@@ -188,7 +188,8 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
         self.rng = Rng::new(mix(seed) ^ self.config.id.get());
         self.ledger = Ledger::new(self.rng.next());
 
-        // The leader relies on every entry that this node accepted from it before a crash.
+        // Restores `matched`. The leader relies on every entry that this node had accepted at the promised
+        // ballot before the crash.
         let is_accepted = |slot: &WindowSlot<Entry<C>>| slot.item.ballot == self.promised;
         self.matched = self.chosen;
         while self.log.get(self.matched.get() as usize).is_some_and(is_accepted) {
@@ -490,8 +491,11 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
         let own = self.config.own_index();
         self.peers.get_mut(own)?.is_due = false;
 
-        let is_follower = matches!(self.role, Role::Follower { .. });
-        self.peers.iter().position(|peer| peer.is_due && !is_follower)
+        if matches!(self.role, Role::Follower { .. }) {
+            return None;
+        }
+
+        self.peers.iter().position(|peer| peer.is_due)
     }
 
     fn message_to(&mut self, at: usize) -> Option<Message<'_, C>> {

@@ -125,10 +125,12 @@ pub struct Config<S: Space> {
 impl<S: Space> Config<S> {
     /// Settings with a retry interval of 50 ms and a request timeout of 5 s.
     pub fn new(id: NodeId, nodes: &[NodeId]) -> Self {
+        // Too many nodes leave the list empty, which `check` rejects.
+        let listed = if nodes.len() <= S::PEERS { nodes } else { &[] };
+
         Self {
             id,
-            // Too many nodes leave the list empty, which `check` rejects.
-            nodes: S::NodeIds::from_items(nodes.iter().copied().filter(|_| nodes.len() <= S::PEERS)),
+            nodes: S::NodeIds::from_items(listed.iter().copied()),
             retry_interval: Duration::from_millis(50),
             request_timeout: Duration::from_secs(5),
         }
@@ -351,6 +353,7 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
         }
 
         match operation.attempt.take() {
+            // The operation is a read, or a change that the value does not allow.
             None => {
                 let value = proposer.value().value.clone();
                 self.finish(at, Outcome::Current(value));
@@ -378,11 +381,12 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
         let is_competing = |(other, operation): (usize, &Operation<C, S>)| {
             other != at && operation.register == number && matches!(operation.phase, Phase::Proposing(_))
         };
-        let is_queued = S::REQUESTS > 1 && self.operations.iter().enumerate().any(is_competing);
+        // The constant is only a shortcut: it removes the search from a node with one request at a time.
+        let must_queue = S::REQUESTS > 1 && self.operations.iter().enumerate().any(is_competing);
 
         let Some(register) = self.registers.get_mut(usize::from(number)) else { return };
         let Some(operation) = self.operations.get_mut(at) else { return };
-        if is_queued {
+        if must_queue {
             operation.phase = Phase::Queued;
             return;
         }
@@ -426,13 +430,16 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
         operation.retries += 1;
 
         match &operation.phase {
-            // If the acceptors disagreed, a change was in progress, and has probably completed by now.
+            // A read is repeated while no majority answers. It is also repeated once if the acceptors
+            // disagreed, because the change that was in progress has probably completed by now. After that,
+            // the reader completes the change itself by proposing.
             Phase::Reading(reader) if is_first || !reader.is_answered() => self.read(at),
             Phase::Reading(_) | Phase::Proposing(_) => self.propose(at),
             Phase::Queued | Phase::Done(_) => {}
         }
     }
 
+    /// Ends an operation, and starts the next one that is queued for the same register.
     fn finish(&mut self, at: usize, outcome: Outcome<C::Value>) {
         let Some(operation) = self.operations.get_mut(at) else { return };
         operation.finish(outcome);
@@ -441,6 +448,7 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
         let is_next = |operation: &Operation<C, S>| {
             operation.register == register && matches!(operation.phase, Phase::Queued)
         };
+        // The constant is only a shortcut, as in `propose`.
         if S::REQUESTS > 1
             && let Some(next) = self.operations.iter().position(is_next)
         {

@@ -61,6 +61,7 @@ impl Ballot {
     #[must_use]
     #[cfg_attr(target_pointer_width = "32", inline(never))]
     pub const fn next(self, proposer: u16) -> Self {
+        // The low 16 bits are the proposer. Setting them all and adding 1 carries into the round.
         Self((self.0 | u16::MAX as u64).saturating_add(1) | proposer as u64)
     }
 
@@ -190,6 +191,7 @@ impl Tally {
         Self { quorum, yes: NodeSet::EMPTY, no: NodeSet::EMPTY }
     }
 
+    /// Returns true if the acceptors that have not answered no are too few for a quorum.
     const fn is_lost(&self) -> bool {
         !self.quorum.is_met(NodeSet::first(NodeSet::MAX_NODES).difference(self.no))
     }

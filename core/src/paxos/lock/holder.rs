@@ -82,9 +82,9 @@ impl Holder {
         }
     }
 
-    /// Returns the change that takes the lock, unless another client holds it or this holder has had its
-    /// turn. `now` is a time after `lock` was read. A waiting client only reads, so that it does not delay
-    /// the renewals of the present holder.
+    /// Returns the change that takes the lock, unless another client holds it, or this holder has already
+    /// held or released it. `now` is a time after `lock` was read. A waiting client only reads, so that it
+    /// does not delay the renewals of the present holder.
     ///
     /// The `observer` may outlive this holder, so that several short waits add up to a lease.
     pub fn acquire(&mut self, now: Instant, lock: &Lock, observer: &mut Observer) -> Option<LockChange> {
@@ -99,6 +99,7 @@ impl Holder {
         // Rule paxos.holder.abandoned: A holder does not wait for its own abandoned lease to expire.
         let abandoned = lock.lease.filter(|lease| lease.holder == self.lease.holder);
         let expired = observer.expired(now, lock).or(abandoned);
+        // The two are equal if the lock is free, or if its lease has expired or is abandoned.
         if lock.lease != expired {
             return None;
         }
@@ -170,8 +171,8 @@ impl Holder {
             return None;
         }
 
-        let remaining_micros = expires_at.as_micros().saturating_sub(self.requested_at.as_micros());
-        let renew_at = self.requested_at.after_micros(remaining_micros.div_ceil(3));
+        let span_micros = expires_at.as_micros().saturating_sub(self.requested_at.as_micros());
+        let renew_at = self.requested_at.after_micros(span_micros.div_ceil(3));
         Some(Grant { token, renew_at, expires_at })
     }
 

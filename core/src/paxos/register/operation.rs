@@ -77,7 +77,8 @@ impl<C: Change, S: Space> Operation<C, S> {
         Some(Message::Request { id: self.request_id?, register: self.register, request })
     }
 
-    /// Starts phase 2 if a majority has promised the ballot.
+    /// Starts phase 2 if a majority has promised the ballot, and does nothing otherwise. Fails if the new
+    /// value does not survive encoding.
     pub(super) fn propose(&mut self) -> Result<(), EncodingError> {
         let Phase::Proposing(proposer) = &mut self.phase else { return Ok(()) };
         if !proposer.has_quorum() {
@@ -91,8 +92,11 @@ impl<C: Change, S: Space> Operation<C, S> {
         // would apply it twice. Once the unchanged value is chosen, it shows whether the attempt took effect.
         // Rule register.settle: While an earlier attempt may still take effect, a proposer only proposes the
         // value that it has found.
-        let change = self.change.as_ref().filter(|_| self.attempt.is_none());
-        if let Some(value) = change.and_then(|change| change.apply(&contents.value)) {
+        let may_apply = self.attempt.is_none();
+        if may_apply
+            && let Some(change) = &self.change
+            && let Some(value) = change.apply(&contents.value)
+        {
             // Rule register.decodes: A register holds a value as other nodes decode it, or not at all.
             let value = if S::ENCODING_CHECKS { codec::round_trip(&value)? } else { value };
             contents.update(ballot, value.clone());
