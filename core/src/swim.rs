@@ -173,7 +173,8 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
         self.rng = Rng::new(seed);
         self.ledger = Ledger::new(seed);
 
-        // Otherwise an old claim that this member is dead would outrank its new claim to be alive.
+        // If a start reused an incarnation, an old claim that this member is dead would outrank the new claim
+        // that it is alive.
         // Rule swim.start: Each start has an incarnation that was never used before.
         self.own_mut().incarnation.starts = stored_starts.saturating_add(1);
         self.ledger.stage();
@@ -217,13 +218,13 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
     }
 
     /// Number of running members, this one included.
-    fn running(&self) -> u32 {
+    fn running_count(&self) -> u32 {
         self.members.iter().filter(|member| member.is_running()).count() as u32
     }
 
     /// Number of messages that repeat a change: 4 for each decimal digit of the number of running members.
     fn transmission_limit(&self) -> u8 {
-        4 * (self.running().ilog10() as u8 + 1)
+        4 * (self.running_count().ilog10() as u8 + 1)
     }
 
     /// The time by which this node's timers run. It excludes pauses.
@@ -231,6 +232,7 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
         Instant::from_micros(self.now.as_micros().saturating_sub(self.paused_micros))
     }
 
+    /// Lengthens a timeout by the local health multiplier.
     fn scaled(&self, timeout: Duration) -> Duration {
         timeout.saturating_mul(1 + u32::from(self.health_score))
     }
@@ -251,6 +253,7 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
             // expired.
             // Rule swim.pause: After a pause, a node first reads its messages, and accuses nobody meanwhile.
             if late > timeout {
+                // The timers also go back by up to one probe timeout, which leaves time to read.
                 let grace = timeout.min(due.since(self.now));
                 self.paused_micros += duration_to_micros(late + grace);
                 self.change_health_score(1);
@@ -437,7 +440,8 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
         let confirmations = member.accusers.len().checked_sub(1)?;
         // With three members or fewer, a suspicion cannot get two confirmations, so the shortest timeout
         // applies.
-        let factor = FACTORS_THOUSANDTHS.get(confirmations).filter(|_| running > 3).unwrap_or(&1_000);
+        let factor =
+            if running > 3 { FACTORS_THOUSANDTHS.get(confirmations).unwrap_or(&1_000) } else { &1_000 };
         // log10(2) is 0.301. The logarithm is rounded up to the next power of two.
         let scale_thousandths = u64::from(301 * (running.ilog2() + 1)).max(1_000);
 
@@ -448,7 +452,7 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
 
     fn on_wake(&mut self) {
         let time = self.time();
-        let running = self.running();
+        let running = self.running_count();
 
         if self.has_news() && time >= self.gossip_at {
             self.gossip_at = time.after(self.config.gossip_interval);
@@ -469,7 +473,7 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
             if let Some(member) = self.members.get(at)
                 && self.suspicion_deadline(member, running).is_some_and(|deadline| deadline <= time)
             {
-                let death = Update { status: Status::Dead, ..member.update() };
+                let death = Update { status: Status::Dead, ..member.to_update() };
                 self.on_update(self.config.id, &death);
             }
         }
@@ -477,7 +481,7 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
 
     fn has_news(&self) -> bool {
         let limit = self.transmission_limit();
-        self.running() > 1 && self.members.iter().any(|member| member.transmissions < limit)
+        self.running_count() > 1 && self.members.iter().any(|member| member.transmissions < limit)
     }
 
     fn probe_deadline(&self) -> Instant {
@@ -499,7 +503,8 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
                 return;
             }
             ProbeStage::Indirect { asked, silent } => {
-                // If no relay has confirmed either, this node is more likely cut off than the target dead.
+                // If none of the members that were asked has confirmed, the likely cause is that this node is
+                // cut off. It then accuses the target only once its health score is at the maximum.
                 // Rule swim.accuse: A node that gets no answer from anybody first raises its own health
                 // score.
                 if asked == 0 || silent < asked || self.health_score == MAX_HEALTH_SCORE {
@@ -518,7 +523,7 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
     fn accuse(&mut self, target: NodeId) {
         if let Some(member) = self.member(target).filter(|member| member.is_running()) {
             let accuser = Some(self.config.id);
-            let suspicion = Update { status: Status::Suspect, accuser, ..member.update() };
+            let suspicion = Update { status: Status::Suspect, accuser, ..member.to_update() };
             self.on_update(self.config.id, &suspicion);
         }
     }
@@ -576,7 +581,7 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
             });
             let Some(member) = next else { return };
 
-            let mut update = member.update();
+            let mut update = member.to_update();
             // Rule swim.dispute: An old death is passed on only as a suspicion, since the recipient may still
             // be in contact with that member.
             if member.is_long_dead() && member.id != to {
@@ -639,7 +644,8 @@ impl<S: Space, const MEMBERS: usize> Machine for Swim<S, MEMBERS> {
             return Some(Output::Event(Event { member, incarnation, status }));
         }
 
-        // After a crash, this node would otherwise reuse an incarnation that other members already know.
+        // If a crash lost the record of a start that other members know, this node would reuse that
+        // incarnation.
         // Rule swim.start.durable: Other members learn of a start only after it is durable.
         if !self.ledger.is_durable(self.ledger.epoch()) {
             return None;
@@ -656,7 +662,7 @@ impl<S: Space, const MEMBERS: usize> Machine for Swim<S, MEMBERS> {
             return None;
         }
 
-        let running = self.running();
+        let running = self.running_count();
         let suspicions = self.members.iter().filter_map(|member| self.suspicion_deadline(member, running));
         let gossip = self.has_news().then_some(self.gossip_at);
         let next = suspicions.chain(gossip).fold(self.probe_deadline(), Instant::min);

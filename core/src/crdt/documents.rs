@@ -84,7 +84,7 @@ impl<S: Space, const TOTALS: usize> Document for Quota<S, TOTALS> {
     type Reply = Result<bool, Full>;
 
     fn apply(&mut self, actor: Actor, command: QuotaCommand) -> Self::Reply {
-        let spent = |result| match result {
+        let spending_reply = |result| match result {
             Ok(()) => Ok(true),
             Err(SpendError::InsufficientPermissions { .. }) => Ok(false),
             Err(SpendError::Full) => Err(Full),
@@ -92,8 +92,8 @@ impl<S: Space, const TOTALS: usize> Document for Quota<S, TOTALS> {
 
         match command {
             QuotaCommand::Create(amount) => self.parts.increment(actor, amount).map(|()| true),
-            QuotaCommand::Spend(amount) => spent(self.parts.decrement(actor, amount)),
-            QuotaCommand::Give(to, amount) => spent(self.parts.transfer(actor, to, amount)),
+            QuotaCommand::Spend(amount) => spending_reply(self.parts.decrement(actor, amount)),
+            QuotaCommand::Give(to, amount) => spending_reply(self.parts.transfer(actor, to, amount)),
             QuotaCommand::Inherit => self.parts.inherit(actor).map(|amount| amount > 0),
             QuotaCommand::Announce if self.recipient(actor.node) == Some(actor) => Ok(true),
             QuotaCommand::Announce => self.ranks.increment(actor, 1).map(|()| true),

@@ -315,7 +315,8 @@ impl<D: Document, S: Space> Replica<D, S> {
         }
     }
 
-    /// Executes the waiting commands. Returns false if there are none.
+    /// Executes the pending commands, and returns true. Returns false if there are none, or if they have to
+    /// [wait for a survey](Self::is_waiting).
     fn apply_commands(&mut self) -> bool {
         if self.pending.is_empty() {
             return false;
@@ -354,8 +355,8 @@ impl<D: Document, S: Space> Replica<D, S> {
     }
 
     fn poll_exchange(&mut self) -> Option<(NodeId, Message<D>)> {
-        // A private actor is renamed when it joins. Changes that peers had received under the old name would
-        // then count twice.
+        // A private actor is renamed when it joins. If peers had received its changes under the old name,
+        // those changes would count twice.
         // Rule crdt.private: A private actor sends no changes.
         if Standing::of(self.actor) == Standing::Private {
             return None;
@@ -419,7 +420,7 @@ impl<D: Document, S: Space> Machine for Replica<D, S> {
         if self.ledger.has_unsaved() {
             return Some(Output::Save(self.next_record()));
         }
-        // After a crash, the actor would otherwise reuse the number of a change that a peer already has.
+        // If a crash lost a change that a peer already has, the actor would reuse the number of that change.
         // Rule crdt.durable: Peers learn of a change only after it is durable. Until then, new commands wait.
         if !self.ledger.is_durable(self.ledger.epoch()) {
             return None;

@@ -104,12 +104,12 @@ where
     /// The changes that a state with these versions lacks. The delta has a dot for each element, but omits
     /// the elements that the recipient already has.
     pub fn delta_since(&self, versions: &Versions<S>) -> Self {
-        let known = |dot: &Dot| dot.1 <= versions.get(dot.0);
-        let known_dots = || self.elements.iter().map(|(dot, _)| *dot).filter(known);
+        let recipient_knows = |dot: &Dot| dot.1 <= versions.get(dot.0);
+        let known_dots = || self.elements.iter().map(|(dot, _)| *dot).filter(recipient_knows);
 
         // If the dots do not all fit into `unknown`, the delta repeats the elements instead.
         let dots_fit = self.unknown.len() + known_dots().count() <= ELEMENTS;
-        let is_left_out = |dot: &Dot| dots_fit && known(dot);
+        let is_left_out = |dot: &Dot| dots_fit && recipient_knows(dot);
 
         Self {
             elements: S::Items::from_items(

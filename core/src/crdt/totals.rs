@@ -126,7 +126,8 @@ impl<K: Key, S: Space, const TOTALS: usize> Totals<K, S, TOTALS> {
             self.retire(last)?;
         }
 
-        // The sum may already include the late total, which would then count twice.
+        // The sum of the retired actors may already include a total that arrives late. Adding that total
+        // would count it twice.
         // Rule crdt.retire.late: A late total of a retired actor is compared with the sum, not added to it.
         let totals = delta.renamed(|actor| self.name_of(actor));
 

@@ -222,7 +222,7 @@ impl<N: PlacementTarget, S: Space, const NODES: usize> Balancer<N, S, NODES> {
     /// Records that a request failed, which may eject the node. Returns `false` like [`done`](Self::done).
     pub fn failed(&mut self, node: N, now: Instant) -> bool {
         let was_unfinished = self.done(node);
-        let may_eject = self.allows_ejected(self.ejected(now) + 1);
+        let may_eject = self.allows_ejected(self.count_ejected(now) + 1);
         if let Some(target) = self.target_mut(node) {
             target.health.failed();
             if may_eject && target.health.is_bad() && !target.health.is_ejected(now) {
@@ -236,7 +236,7 @@ impl<N: PlacementTarget, S: Space, const NODES: usize> Balancer<N, S, NODES> {
     /// Returns the number of nodes that get no requests.
     #[must_use]
     pub fn ejected_nodes(&self, now: Instant) -> usize {
-        if self.skips_ejected(now) { self.ejected(now) } else { 0 }
+        if self.skips_ejected(now) { self.count_ejected(now) } else { 0 }
     }
 
     /// Sets the load of a node to a reported value. Returns whether the node exists.
@@ -261,14 +261,15 @@ impl<N: PlacementTarget, S: Space, const NODES: usize> Balancer<N, S, NODES> {
     /// many nodes have left that the ejected ones exceed the allowed share.
     fn skips_ejected(&self, now: Instant) -> bool {
         now < self.ejected_until
-            && self.allows_ejected(self.ejected(now))
+            && self.allows_ejected(self.count_ejected(now))
             && 2 * self.targets.iter().filter(|target| target.health.is_bad()).count() < self.targets.len()
     }
 
-    fn ejected(&self, now: Instant) -> usize {
+    fn count_ejected(&self, now: Instant) -> usize {
         self.targets.iter().filter(|target| target.health.is_ejected(now)).count()
     }
 
+    /// Returns true if this many nodes may be ejected. Any share above 0 allows at least one node.
     fn allows_ejected(&self, count: usize) -> bool {
         let percent = u64::from(self.max_ejected_percent);
         count as u64 <= (self.targets.len() as u64 * percent / 100).max(percent.min(1))
@@ -342,6 +343,7 @@ fn smooth_weighted<N>(
         target.credit = target.credit.saturating_add(per_weight * i64::from(target.weight));
     }
 
+    // The order is reversed because `max_by_key` returns the last of equal items.
     let usable = targets.iter_mut().enumerate().rev().filter(|(_, target)| is_usable(target));
     let (at, chosen) = usable.max_by_key(|(_, target)| target.credit)?;
     chosen.credit = chosen.credit.saturating_sub(per_weight * total);

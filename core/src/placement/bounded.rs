@@ -59,7 +59,7 @@ impl<N: PlacementTarget, S: Space, const NODES: usize, const POINTS: usize> Boun
         let has_capacity = |&(rank, target): &(usize, WeightedTarget<N>)| {
             self.loads.get(rank).is_some_and(|load| *load < self.limit(total, target.weight))
         };
-        let found = self.ring.from(hash).find(has_capacity);
+        let found = self.ring.targets_from(hash).find(has_capacity);
         // The sum of the limits is at least `total`, and fewer keys are assigned, so some node has capacity.
         let Some((rank, member)) = found else { return self.ring.owner_at(hash) };
 
@@ -135,8 +135,8 @@ impl<N: PlacementTarget, S: Space, const NODES: usize, const POINTS: usize> Boun
 
     /// `ceil(percent / 100 * total * weight / all weights)`.
     fn limit(&self, total: u64, weight: u32) -> u64 {
-        let share = u128::from(self.percent) * u128::from(weight) * u128::from(total);
-        let limit = share.div_ceil(100 * self.ring.points() as u128);
+        let numerator = u128::from(self.percent) * u128::from(weight) * u128::from(total);
+        let limit = numerator.div_ceil(100 * self.ring.points() as u128);
         u64::try_from(limit).unwrap_or(u64::MAX)
     }
 }

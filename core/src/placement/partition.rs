@@ -49,8 +49,8 @@ impl Partition {
             state = state.wrapping_mul(2_862_933_555_777_941_757).wrapping_add(1);
             // Floating point as in the paper: IEEE 754 defines the rounding of each step, so the result is
             // the same everywhere.
-            let chance = (1_u64 << 31) as f64 / ((state >> 33) + 1) as f64;
-            next = ((part + 1) as f64 * chance) as i64;
+            let jump_factor = (1_u64 << 31) as f64 / ((state >> 33) + 1) as f64;
+            next = ((part + 1) as f64 * jump_factor) as i64;
         }
         part as u32 // below `parts`
     }

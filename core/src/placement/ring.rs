@@ -148,7 +148,7 @@ impl<N: PlacementTarget, S: Space, const NODES: usize, const POINTS: usize> Ring
     pub fn replicas_of<const R: usize>(&self, key: &[u8]) -> heapless::Vec<N, R> {
         let wanted = R.min(self.targets.len());
         let mut found = heapless::Vec::<N, R>::new();
-        for (_, WeightedTarget { node, .. }) in self.from(hash(key)) {
+        for (_, WeightedTarget { node, .. }) in self.targets_from(hash(key)) {
             if found.len() == wanted {
                 break;
             }
@@ -160,7 +160,7 @@ impl<N: PlacementTarget, S: Space, const NODES: usize, const POINTS: usize> Ring
     }
 
     /// Returns the rank and node of each point once around the ring, starting at a hash.
-    pub(super) fn from(&self, hash: u64) -> impl Iterator<Item = (usize, WeightedTarget<N>)> {
+    pub(super) fn targets_from(&self, hash: u64) -> impl Iterator<Item = (usize, WeightedTarget<N>)> {
         let (before, after) = self.points.split_at_checked(self.point_index(hash)).unwrap_or_default();
         let ranks = after.iter().chain(before).map(|point| (point & RANK_MASK) as usize);
         ranks.filter_map(|rank| self.targets.get(rank).map(|target| (rank, *target)))

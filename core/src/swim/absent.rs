@@ -17,7 +17,8 @@ pub(super) const MAX_SPARE_CONTACTS: usize = 8;
 impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
     /// Pings an absent contact and a dead member, so that the sides of a healed partition find each other.
     pub(super) fn search(&mut self) {
-        if self.rng.below(self.running().into()) >= SEARCHERS {
+        // Each member searches with a probability of `SEARCHERS` divided by the number of running members.
+        if self.rng.below(self.running_count().into()) >= SEARCHERS {
             return;
         }
 
@@ -43,7 +44,7 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
     }
 
     /// Returns true if the claim says that a member is alive, although this node considers it dead or may
-    /// have forgotten it.
+    /// have forgotten it. An unknown member counts only if the table could take it.
     pub(super) fn is_disputed(&self, update: &Update) -> bool {
         let has_space = || self.members.len() < MEMBERS || self.dead().next().is_some();
         update.status == Status::Alive
@@ -73,7 +74,7 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
 
     /// Forgets the member that has been dead for longest, if there is one.
     pub(super) fn forget_oldest(&mut self) {
-        let has_majority = self.running() as usize > self.dead().count();
+        let has_majority = self.running_count() as usize > self.dead().count();
         let oldest = self.members.iter().position(|member| !member.is_running());
         let Some(oldest) = oldest else { return };
         let Some(Member { id, .. }) = self.members.remove(oldest) else { return };

@@ -132,8 +132,8 @@ impl<const SAMPLES: usize> FailureDetector<SAMPLES> {
 
     /// Records a heartbeat. Any message of the peer counts if it sends messages regularly.
     pub fn on_heartbeat(&mut self, now: Instant) {
-        // Such a sample would inflate the mean and the deviation, and delay the detection of the next
-        // failure.
+        // A sample that contains an outage would inflate the mean and the deviation, and delay the detection
+        // of the next failure.
         // Rule detector.outage: The interval that contains an outage is not a sample.
         if !self.is_suspected(now) {
             self.add_sample(duration_to_micros(now.since(self.last_heartbeat)));
@@ -189,6 +189,8 @@ impl<const SAMPLES: usize> FailureDetector<SAMPLES> {
 /// The logistic function 1 / (1 + e^-z) with z = y (1.5976 + 0.070566 y²) approximates the normal
 /// distribution, so φ = log10(1 + e^z).
 fn phi_of(deviations: Fixed16) -> Phi {
+    // The three constants are 1.5976, 0.070566 and log10(e), each times 2^16. The last step uses
+    // log10(1 + e^z) = max(z, 0) log10(e) + log10(1 + e^-|z|).
     let square = (deviations * deviations) >> 16;
     let exponent = (deviations * (104_700 + ((square * 4_625) >> 16))) >> 16;
     let linear = (exponent.max(0) * 28_462) >> 16;

@@ -112,7 +112,7 @@ impl Member {
     }
 
     /// The claim about this member in the next message. Consecutive messages name the accusers in turn.
-    pub(super) fn update(&self) -> Update {
+    pub(super) fn to_update(&self) -> Update {
         let at = usize::from(self.transmissions).checked_rem(self.accusers.len());
         let accuser = at.and_then(|at| self.accusers.get(at)).copied();
         Update { member: self.id, incarnation: self.incarnation, status: self.status, accuser }

@@ -83,6 +83,7 @@ impl Update {
         let number_bytes = |number: u64| (70 - (number | 1).leading_zeros() as usize) / 7;
         let Incarnation { starts, refutations } = self.incarnation;
         let numbers = [self.member.get(), starts.into(), refutations.into()].into_iter();
+        // The status and the tag of `accuser` take one byte each.
         2 + numbers.chain(self.accuser.map(NodeId::get)).map(number_bytes).sum::<usize>()
     }
 }

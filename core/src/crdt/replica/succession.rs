@@ -41,7 +41,7 @@ const JOIN_TIMEOUTS: u8 = 10;
 /// Timeouts after a start for which commands wait until the actor has resumed.
 const RESUME_TIMEOUTS: u8 = 10;
 
-/// The kind of actor that a [`Replica`] has. The actor changes with it.
+/// The kind of actor that a [`Replica`] has. A replica gets another actor whenever its standing changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
     /// The store is new. The actor counts locally, but sends no changes. Give no permissions to this actor.
@@ -294,9 +294,10 @@ impl<D: Document, S: Space> Replica<D, S> {
         *timeouts = timeouts.saturating_add(1);
         match goal {
             Goal::Join if *timeouts > JOIN_TIMEOUTS => match self.origin {
-                // Every restart during an outage ends here, so the actor must be one that can be retired
-                // later, or the tables would fill up. Its order is correct unless this store and all that
-                // have reported have lost data.
+                // A distrusted store can get here after each restart while a peer is down. Permanent actors
+                // would then fill the tables, so the store takes an ordered actor, which can be retired. That
+                // actor follows all earlier ones, unless this store and all peers that have reported have
+                // lost data.
                 Origin::Distrusted => self.become_ordered(None),
                 Origin::Empty | Origin::Restored => self.become_permanent(),
             },
@@ -367,8 +368,8 @@ impl<D: Document, S: Space> Replica<D, S> {
             document.for_each_counter(|counter| counter.remove(self.actor));
         }
 
-        // An old copy may not know all retired actors. It reports a permanent incarnation, because a joining
-        // peer would rely on a single report from an ordered one.
+        // An old copy may not know all retired actors. So a resuming node reports a permanent incarnation in
+        // place of its own, because a joining peer relies on a single report from an ordered actor.
         let stand_in = PERMANENT.start + self.actor.incarnation % (PERMANENT.end - PERMANENT.start);
         let incarnation = if self.is_resuming() { stand_in } else { self.actor.incarnation };
         Message::Report { round, incarnation, document }

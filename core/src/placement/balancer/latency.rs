@@ -48,8 +48,8 @@ fn decay(value: u64, elapsed: Duration) -> u64 {
     };
 
     // 2^-x is about (3 - x) / (3 + x) for x from 0 to 1: exactly at both ends, and within 1.1 % between them.
-    let part = ((3 * HALF_LIFE_MICROS - rest) << 32) / (3 * HALF_LIFE_MICROS + rest);
-    ((u128::from(value) * u128::from(part)) >> 32) as u64
+    let factor = ((3 * HALF_LIFE_MICROS - rest) << 32) / (3 * HALF_LIFE_MICROS + rest);
+    ((u128::from(value) * u128::from(factor)) >> 32) as u64
 }
 
 #[cfg(test)]

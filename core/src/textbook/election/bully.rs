@@ -13,7 +13,7 @@ pub struct Bully {
     /// Peers to which `Election` has yet to be sent.
     unasked: NodeSet,
     /// Peers to which `Answer` has yet to be sent.
-    unanswered: NodeSet,
+    owed_answers: NodeSet,
     /// Peers to which `Leader` has yet to be sent.
     unannounced: NodeSet,
     /// True if a node with a greater ID has answered. It is expected to announce a leader.
@@ -44,6 +44,7 @@ impl Algorithm for Bully {
         self.has_answer = false;
 
         if self.unasked.is_empty() {
+            // No node has a greater ID, so this one wins without waiting.
             self.on_timeout(node);
         } else {
             node.wait(1);
@@ -53,7 +54,7 @@ impl Algorithm for Bully {
     fn on_message<S: Space>(&mut self, node: &mut Context<S>, from: usize, message: BullyMessage) {
         match message {
             BullyMessage::Election => {
-                self.unanswered.insert(from);
+                self.owed_answers.insert(from);
                 self.elect(node);
             }
             BullyMessage::Answer if node.deadline.is_some() => {
@@ -83,7 +84,7 @@ impl Algorithm for Bully {
 
     fn next_message<S: Space>(&mut self, _: &Context<S>) -> Option<(usize, BullyMessage)> {
         let messages = [
-            (&mut self.unanswered, BullyMessage::Answer),
+            (&mut self.owed_answers, BullyMessage::Answer),
             (&mut self.unasked, BullyMessage::Election),
             (&mut self.unannounced, BullyMessage::Leader),
         ];

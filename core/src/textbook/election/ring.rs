@@ -110,7 +110,11 @@ impl Algorithm for Ring {
             return Some((peer, RingMessage::Received));
         }
 
-        let message = self.passing.filter(|_| !self.is_sent)?;
+        if self.is_sent {
+            return None;
+        }
+
+        let message = self.passing?;
         self.is_sent = true;
         Some((self.next, message))
     }
