@@ -394,7 +394,8 @@ impl<I: StoreView> Executor<'_, I> {
             total_searched_bytes += searched_bytes;
 
             // A rate limiter removes its old entries and then adds one. The removal may use up the budget, so
-            // operations that search nothing still run. Otherwise that transaction would always fail.
+            // operations that search nothing still run. If they did not, the transaction of the rate limiter
+            // would always fail.
             let searches_too_much = total_searched_bytes > max_bytes && searched_bytes + rebuilt_bytes > 0;
             let is_refused = searches_too_much || total_removed_bytes > max_bytes;
             let reply = match operation {
@@ -407,7 +408,9 @@ impl<I: StoreView> Executor<'_, I> {
                 Operation::Query(query) => execute_query(self.store, now.time, query),
             };
             if let Operation::Write(WriteOperation::Collection { command, .. }) = operation {
-                total_searched_bytes += collection::removal_bytes(*command, &reply).min(2 * rebuilt_bytes);
+                // Many removals are replaced by one rebuild, which takes as long as two searches.
+                let rebuild_cost = 2 * rebuilt_bytes;
+                total_searched_bytes += collection::removal_bytes(*command, &reply).min(rebuild_cost);
             }
 
             // The reply is the only copy of a removed value. If an error replaced that reply while the write
@@ -430,7 +433,7 @@ impl<I: StoreView> Executor<'_, I> {
         replies
     }
 
-    /// Bytes of a collection that an operation may rebuild. A rebuild takes as long as two searches.
+    /// Size of the collection that an operation may rebuild, or 0.
     fn rebuilt_bytes(&self, operation: &Operation) -> usize {
         match operation {
             Operation::Write(WriteOperation::Collection { key, command, arguments })

@@ -137,8 +137,8 @@ pub fn with_attempt(command: Command, attempt: Attempt) -> Command {
     Command::AcquireWith { options, session, name, wait }
 }
 
-/// The number by which a client knows `session`. That is a primary session or a subsession in `group`, and
-/// the cluster has `count` groups. `client` is the number with which `session` was opened.
+/// The number by which a client knows `session`, which is a primary session or a subsession in `group`. The
+/// cluster has `count` groups. `client` is the number with which `session` was opened.
 #[must_use]
 pub const fn client_session((group, count): (GroupId, u64), session: SessionId, client: u64) -> SessionId {
     if count == 1 {
@@ -247,8 +247,8 @@ impl<G: LockGroups> LockSessions<G> {
         let abandon = |name: &Name| {
             let command = Command::Abandon { session, name: name.clone(), attempt };
             async move {
-                // A log entry cannot release a lock that the same entry has granted, so that takes a second
-                // one.
+                // A log entry cannot release a lock that the same entry has granted. In that case, a second
+                // command releases the lock.
                 match self.execute(command.clone()).await? {
                     Reply::Granted { .. } => self.execute(command).await,
                     reply => Ok(reply),
@@ -491,7 +491,8 @@ impl<G: LockGroups> LockSessions<G> {
         while after.is_some() {
             let query = self.groups.query(session.primary_group, Query::Locks { after });
             let QueryReply::Locks(page) = query.await? else { break };
-            after = page.last().filter(|_| page.len() == PAGE_LEN).map(|last| last.name.clone());
+            let is_page_full = page.len() == PAGE_LEN;
+            after = if is_page_full { page.last().map(|last| last.name.clone()) } else { None };
 
             for HeldLock { name, owner, .. } in page {
                 let Some((group, subsession)) = parse_registration(session, &name) else { return Ok(found) };

@@ -215,14 +215,15 @@ impl quorate::Command for Command {
             Self::Keyspace(command, _) => command.size_bytes(),
             Self::Lock(command, _) => command.size_bytes(),
             Self::Saga(command, _) => command.size_bytes(),
-            // The number takes up to five bytes.
+            // As a varint, a `u32` takes up to 5 bytes. A `u64` or a length takes up to 10.
             Self::Pipelined(_, command, _) => 5 + command.size_bytes(),
             Self::TimeOfDay(_) => 10,
             Self::BreakLock(name) => 1 + name.len(),
             Self::DeleteSaga(name) => 10 + name.len(),
             Self::SetUsers(users) => 21 + users.list.as_ref().map_or(0, |list| list.len()),
         };
-        1 + Account::BYTES + payload_bytes
+        let tag_bytes = 1;
+        tag_bytes + Account::BYTES + payload_bytes
     }
 }
 
@@ -308,8 +309,8 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
     fn apply(&mut self, now: EntryMeta, command: &Command) -> Reply {
         match command {
             Command::Keyspace(command, account) | Command::Pipelined(_, command, account) => {
-                let is_held = |name: &[u8]| is_held(&self.locks, name);
-                Reply::Keyspace(self.keyspace.apply_beside(now, command, *account, &is_held))
+                let is_held_by_session = |name: &[u8]| is_held(&self.locks, name);
+                Reply::Keyspace(self.keyspace.apply_beside(now, command, *account, &is_held_by_session))
             }
             Command::Lock(command, account) => {
                 // A Redis client that has created the key believes that it holds the lock. A grant to a
@@ -415,7 +416,7 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         self.locks.load_snapshot(locks)?;
         self.sagas.load_snapshot(sagas)?;
 
-        if self.has_billed_entries() { Ok(()) } else { Err(Malformed::Content) }
+        if self.all_billed_entries_exist() { Ok(()) } else { Err(Malformed::Content) }
     }
 }
 

@@ -164,7 +164,8 @@ pub(super) fn searched_bytes(command: CollectionCommand, arguments: &[Blob], val
 
 /// The cost of the removals that a reply reports, as the bytes that could be searched in the same time.
 pub(super) fn removal_bytes(command: CollectionCommand, reply: &OperationReply) -> usize {
-    const ELEMENT: usize = 1024;
+    /// Searching this many bytes takes as long as removing one element.
+    const BYTES_PER_REMOVAL: usize = 1024;
     let removed = match (command, reply) {
         (CollectionCommand::SortedSet(SortedSetCommand::RemoveRange), OperationReply::Integer(removed)) => {
             usize::try_from(*removed).unwrap_or(0)
@@ -174,7 +175,7 @@ pub(super) fn removal_bytes(command: CollectionCommand, reply: &OperationReply) 
         }
         _ => 0,
     };
-    removed.saturating_mul(ELEMENT)
+    removed.saturating_mul(BYTES_PER_REMOVAL)
 }
 
 /// The fields and values of an entry that a [`StreamCommand`] returns.
@@ -337,21 +338,24 @@ fn scan<'r, const PARTS: usize>(
     records: &'r Records<PARTS>,
     cursor: &[u8],
 ) -> Result<(Blob, Vec<Record<'r, PARTS>>), OperationError> {
+    /// Number of possible hashes.
     const HASHES: u64 = 1 << 32;
     /// Approximate size of a page.
-    const BYTES: u64 = REPLY_BYTES as u64 / 4;
+    const PAGE_BYTES: u64 = REPLY_BYTES as u64 / 4;
 
     let start = u64::try_from(parse_integer(cursor)?).map_err(|_| OperationError::IndexOutOfRange)?;
-    let share = HASHES * BYTES / BYTES.max(records.bytes() as u64);
-    let mut end = start.saturating_add(share).min(HASHES);
-    let hash = |record: &Record<'_, PARTS>| u64::from(hash(name(record)));
-    let mut found: Vec<_> = records.iter().filter(|record| (start..end).contains(&hash(record))).collect();
+    // Hashes are spread evenly, so a page covers the same fraction of the hashes as of the bytes.
+    let hashes_per_page = HASHES * PAGE_BYTES / PAGE_BYTES.max(records.bytes() as u64);
+    let mut end = start.saturating_add(hashes_per_page).min(HASHES);
+    let name_hash = |record: &Record<'_, PARTS>| u64::from(hash(name(record)));
+    let mut found: Vec<_> =
+        records.iter().filter(|record| (start..end).contains(&name_hash(record))).collect();
 
     // Halve the range of hashes until its records fit into a reply. A single record always fits.
     let bytes = |page: &[Record<'_, PARTS>]| page.iter().flatten().map(|part| part.len()).sum::<usize>();
     while bytes(&found) > REPLY_BYTES / 2 && end - start > 1 {
         end = start + (end - start) / 2;
-        found.retain(|record| hash(record) < end);
+        found.retain(|record| name_hash(record) < end);
     }
 
     let next = if end >= HASHES { 0 } else { end };

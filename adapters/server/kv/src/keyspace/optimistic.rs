@@ -172,7 +172,7 @@ impl OptimisticTransaction {
 
     /// The operations that repeat, in the commit, the effect of a write that returned `reply`.
     fn writes_to_commit(&mut self, write: WriteOperation, reply: &OperationReply) -> Vec<WriteOperation> {
-        let mut writes = split_move(write, reply);
+        let mut writes = simplify_write(write, reply);
         let Some(WriteOperation::Collection { key, command, arguments }) = writes.last_mut() else {
             return writes;
         };
@@ -207,7 +207,8 @@ impl OptimisticTransaction {
     }
 }
 
-/// A command that removes the same elements as a pop, but does not return them. `None` if there is none.
+/// A command that removes the same elements as a pop, but does not return them. `None` if no such command
+/// exists.
 fn silent_removal(command: CollectionCommand, arguments: &[Blob]) -> Option<(CollectionCommand, Vec<Blob>)> {
     let number = arguments.first().map_or(Some(1), |number| parse_canonical_integer(number))?;
     let trim = CollectionCommand::List(ListCommand::Trim);
@@ -223,9 +224,9 @@ fn silent_removal(command: CollectionCommand, arguments: &[Blob]) -> Option<(Col
     Some((command, [first, last].map(|position| position.to_string().as_str().into()).into()))
 }
 
-/// Replaces a write by others with the same effect. A move becomes a push and a pop: the moved element is
-/// already known, so the two lists can be in different groups.
-fn split_move(write: WriteOperation, reply: &OperationReply) -> Vec<WriteOperation> {
+/// Returns writes with the same effect that are easier to commit. Most writes stay as they are. A move
+/// becomes a push and a pop: the moved element is already known, so the two lists can be in different groups.
+fn simplify_write(write: WriteOperation, reply: &OperationReply) -> Vec<WriteOperation> {
     match (write, reply) {
         (
             WriteOperation::Move(ListMove { from, to, source, target }),

@@ -6,7 +6,7 @@
 //! still increase, because no other command can write a locked key in between.
 //!
 //! Locked keys do not expire until the transaction ends, so a key may expire late but never early. No new
-//! transaction is prepared on a key whose deadline has passed. Otherwise overlapping readers could keep the
+//! transaction is prepared on a key whose deadline has passed, so that overlapping readers cannot keep the
 //! key alive forever.
 
 use super::executor::Executor;
@@ -98,7 +98,7 @@ impl<const BYTES: u64> Transactional for Keyspace<BYTES> {
         assert!(transaction.is_some() || !commit, "only a prepared transaction commits");
 
         // Rule keyspace.abort: An aborted transaction changes nothing.
-        if let Some(transaction) = transaction.filter(|_| commit) {
+        if commit && let Some(transaction) = transaction {
             transaction.commit(&mut self.store);
             self.notify_all(&write_set.transaction);
             if write_set.requires_all {

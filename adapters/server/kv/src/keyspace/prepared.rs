@@ -165,11 +165,16 @@ impl PreparedTransactions {
 
     /// Returns whether a prepared transaction gives the key a value.
     pub(super) fn puts(&self, key: &[u8]) -> bool {
+        // A shortcut that avoids the search: only a key that is locked exclusively can have a new value.
+        let is_locked_exclusively = matches!(self.key_locks.get(key), Some(KeyLock::Exclusive));
+        if !is_locked_exclusively {
+            return false;
+        }
+
         let is_put = |(written, intent): &(Blob, WriteIntent)| {
             **written == *key && matches!(intent, WriteIntent::Put(_))
         };
-        self.conflicts(key, Mode::Shared)
-            && self.transactions.values().any(|transaction| transaction.intents.iter().any(is_put))
+        self.transactions.values().any(|transaction| transaction.intents.iter().any(is_put))
     }
 
     /// Adds a prepared transaction. Its keys do not expire until [`remove`](Self::remove).
@@ -269,14 +274,14 @@ impl PreparedTransactions {
             // This bounds the memory that a corrupt count can take.
             remaining_bytes = remaining_bytes.checked_sub(entry_bytes(&key, 0)).ok_or(Malformed::Content)?;
 
-            let is_valid = match &intent {
+            let is_well_formed = match &intent {
                 WriteIntent::Put(item) => is_valid(&key, Some(item)),
                 WriteIntent::Read | WriteIntent::Unchanged | WriteIntent::Delete => is_valid(&key, None),
             };
             let is_ascending = intents.last().is_none_or(|(last, _)| *last < key);
             // Rule keyspace.snapshot: A snapshot with conflicting prepared transactions is rejected.
             let is_conflicting = self.conflicts(&key, intent.lock_mode());
-            if !is_valid || !is_ascending || is_conflicting {
+            if !is_well_formed || !is_ascending || is_conflicting {
                 return Err(Malformed::Content);
             }
 

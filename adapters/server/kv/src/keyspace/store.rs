@@ -253,8 +253,10 @@ impl Values {
     /// The digest does not depend on whether the values are split, because a replica that has loaded a
     /// snapshot may have a single part where another replica has many.
     fn digest(&self, round: u64, size_bytes: u64) -> u64 {
+        // The number of parts that hold about `DIGEST_BYTES` together.
         let count = (DIGEST_BYTES.saturating_mul(PARTS as u64) / size_bytes.max(1)).clamp(1, PARTS as u64);
         let first = round.wrapping_mul(count) as usize;
+        // The selected parts begin at `first`, and wrap around after the last part.
         let is_selected = |part: usize| (part.wrapping_sub(first) & (PARTS - 1)) < count as usize;
 
         let is_split = self.parts.len() == PARTS;
@@ -384,8 +386,8 @@ impl ValueStore {
     }
 
     pub(super) fn deadline(&self) -> Option<Timestamp> {
-        let next = self.by_key.overdue_at.map(|time| time.after(EXPIRY_INTERVAL));
-        next.or(self.deadlines.first().map(|(deadline, _)| *deadline))
+        let next_removal = self.by_key.overdue_at.map(|time| time.after(EXPIRY_INTERVAL));
+        next_removal.or(self.deadlines.first().map(|(deadline, _)| *deadline))
     }
 
     /// Keeps a key from expiring until [`resume_expiry`](Self::resume_expiry).

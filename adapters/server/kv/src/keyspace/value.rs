@@ -206,8 +206,7 @@ impl Value {
 
         let parts = self.parts();
         let digester = digester.bytes(self.head());
-        let start = (round as usize).wrapping_mul(PARTS).checked_rem(parts.len()).unwrap_or_default();
-        let start = if parts.len() <= PARTS { 0 } else { start };
+        let start = if parts.len() <= PARTS { 0 } else { (round as usize).wrapping_mul(PARTS) % parts.len() };
         parts.range(start..start + PARTS).fold(digester, |digester, [part]| digester.bytes(part))
     }
 }

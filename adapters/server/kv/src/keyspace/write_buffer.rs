@@ -26,7 +26,7 @@ impl<'i> WriteBuffer<'i> {
     }
 
     /// Subtracts the current value of a key from the statistics. Returns whether the key exists.
-    fn subtract_bytes(&mut self, key: &[u8]) -> bool {
+    fn subtract_from_stats(&mut self, key: &[u8]) -> bool {
         let Some(item) = self.get(key) else { return false };
         let bytes = entry_bytes(key, item.value.len());
 
@@ -45,14 +45,14 @@ impl StoreView for WriteBuffer<'_> {
     }
 
     fn put(&mut self, key: Blob, item: StoredValue) {
-        self.subtract_bytes(&key);
+        self.subtract_from_stats(&key);
         self.stats.keys += 1;
         self.stats.bytes += entry_bytes(&key, item.value.len());
         self.writes.insert(key, Some(item));
     }
 
     fn remove(&mut self, key: &[u8]) -> bool {
-        let exists = self.subtract_bytes(key);
+        let exists = self.subtract_from_stats(key);
         if exists {
             self.writes.insert(key.into(), None);
         }

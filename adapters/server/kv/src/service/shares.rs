@@ -118,7 +118,7 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
     }
 
     /// Returns true if all billed sessions and sagas exist.
-    pub(super) fn has_billed_entries(&self) -> bool {
+    pub(super) fn all_billed_entries_exist(&self) -> bool {
         self.owners.sessions.keys().all(|session| self.locks.client(*session).is_some())
             && self.owners.sagas.keys().all(|name| self.sagas.contains(name))
     }
@@ -175,6 +175,7 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         self.locks.client(*session)?;
 
         let holder = self.locks.holders(name).iter().find(|holder| holder.session == *session);
+        // A request that allows fewer holders than the session's grant is an upgrade, not a repetition.
         let is_already_held = holder.is_some_and(|holder| {
             holder.options.as_ref().is_none_or(|held| held.max_holders <= options.max_holders)
         });

@@ -156,9 +156,9 @@ impl<const PARTS: usize> Records<PARTS> {
     /// Removes the records at these positions, which must be strictly ascending.
     pub(super) fn remove_all(&mut self, positions: &[usize]) {
         /// Copying this many records takes as long as removing one.
-        const COPIED: usize = 256;
+        const COPIES_PER_REMOVAL: usize = 256;
 
-        if positions.len() <= COPIED.max(self.len() / COPIED) {
+        if positions.len() <= COPIES_PER_REMOVAL.max(self.len() / COPIES_PER_REMOVAL) {
             for &at in positions.iter().rev() {
                 self.remove(at..at + 1);
             }
@@ -198,21 +198,21 @@ pub(in crate::keyspace) struct RecordIter<'r, const PARTS: usize> {
 }
 
 impl<'r, const PARTS: usize> RecordIter<'r, PARTS> {
-    /// Descends into `node`, and skips its first `after` parts.
-    fn enter(&mut self, mut node: &'r Subtree, mut after: usize) {
+    /// Descends into `node`, and skips its first `skip` parts.
+    fn enter(&mut self, mut node: &'r Subtree, mut skip: usize) {
         loop {
             match &node.content {
                 Content::Block(block) => {
                     self.block = Parts(block);
-                    self.block.advance(after);
+                    self.block.advance(skip);
                     return;
                 }
-                Content::Pair(left, right) if after < left.parts => {
+                Content::Pair(left, right) if skip < left.parts => {
                     self.next.push(right);
                     node = left;
                 }
                 Content::Pair(left, right) => {
-                    after -= left.parts;
+                    skip -= left.parts;
                     node = right;
                 }
             }
@@ -269,10 +269,10 @@ impl Subtree {
 fn build<const PARTS: usize>(mut bytes: &[u8]) -> Option<Tree> {
     let mut tree = None;
     while !bytes.is_empty() {
-        let end = if bytes.len() <= MAX_BLOCK_BYTES { bytes.len() } else { BLOCK_BYTES };
+        let target_bytes = if bytes.len() <= MAX_BLOCK_BYTES { bytes.len() } else { BLOCK_BYTES };
         let mut parts = Parts(bytes);
         let mut count = 0;
-        while bytes.len() - parts.0.len() < end {
+        while bytes.len() - parts.0.len() < target_bytes {
             let Some(_) = parts.record::<PARTS>() else { break };
             count += PARTS;
         }

@@ -196,13 +196,13 @@ impl SortedSet {
     /// Removes the elements at these positions in the order of scores.
     fn remove_positions(&mut self, range: Range<usize>) {
         /// Comparing this many members takes as long as removing one.
-        const COMPARED: usize = 256;
+        const COMPARISONS_PER_REMOVAL: usize = 256;
 
         let element_at = |at| self.by_score.get(at).map(element);
         let Some(first) = element_at(range.start) else { return };
         let Some(last) = element_at(range.end.saturating_sub(1)) else { return };
 
-        if range.len() > COMPARED.max(self.by_name.len() / COMPARED) {
+        if range.len() > COMPARISONS_PER_REMOVAL.max(self.by_name.len() / COMPARISONS_PER_REMOVAL) {
             let is_kept = |record: &Record<'_, 2>| {
                 is_before(element(*record), first) || is_before(last, element(*record))
             };

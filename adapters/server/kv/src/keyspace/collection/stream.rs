@@ -154,10 +154,11 @@ impl Stream {
     /// The ID of a new entry. Fails unless that ID is higher than the last one.
     fn next_id(&self, text: &[u8], now: &[u8]) -> Result<EntryId, OperationError> {
         let last = self.last().unwrap_or_default();
-        let after = |millis| if millis == last.0 { (millis, last.1.saturating_add(1)) } else { (millis, 0) };
+        let next_at =
+            |millis| if millis == last.0 { (millis, last.1.saturating_add(1)) } else { (millis, 0) };
         let id = match text {
-            b"*" => after(parse_number(now)?.max(last.0)),
-            [millis @ .., b'-', b'*'] => after(parse_number(millis)?),
+            b"*" => next_at(parse_number(now)?.max(last.0)),
+            [millis @ .., b'-', b'*'] => next_at(parse_number(millis)?),
             id => parse_id(id, 0)?,
         };
         if id > last { Ok(id) } else { Err(OperationError::IdTooLow) }
@@ -229,6 +230,7 @@ impl Stream {
         };
 
         self.entries.remove_first(len - kept);
+        // While the stream is still too large, remove the oldest eighth of its entries.
         while self.entries.bytes() > TRIMMED_BYTES {
             self.entries.remove_first(self.entries.len().div_ceil(8));
         }
