@@ -140,11 +140,12 @@ impl Users {
             logged.chain([&group.application().application().users]).max_by_key(|record| record.revision);
 
         let mut source = self.source.lock();
-        // Otherwise a restarted node would begin with the default user, who needs no password. Anybody could
-        // then log in until a majority has confirmed the list.
+        // If a restarted node ignored the list on its disk, it would begin with the default user, who needs
+        // no password. Anybody could then log in until a majority has confirmed the list.
         //
         // Rule users.restart: A node without a majority requires the passwords that are on its disk.
         source.record = latest.cloned().unwrap_or_default();
+        // A group that has committed entries but has applied none is still waiting for its snapshot.
         source.is_loading = group.applied().get() == 0 && group.status().commit.get() > 0;
         self.publish(&source);
         !source.is_loading

@@ -85,6 +85,7 @@ async fn count_replicas(node: &Node) -> Result<u64, Unavailable> {
         members.iter().filter(|member| member.role == MemberRole::Voter).count() as u64
     };
     let groups = members::applied(node).await?.into_iter();
+    // A majority of `n` voters is `n / 2 + 1`.
     Ok(groups.map(|(_, members)| count_voters(members) / 2).min().unwrap_or(0))
 }
 
@@ -214,9 +215,10 @@ impl ProblemLists {
                 Problem::Diverged(node) => lists.diverged.push(node_value(*node)),
                 Problem::OtherCluster { address, .. } => lists.other_clusters.push(Value::text(address)),
                 Problem::OtherHistory { address } => lists.other_histories.push(Value::text(address)),
-                // The peers of such a node report the difference, and a dispute has two parties.
+                // These need no field: the nodes involved report the difference as `Differs`.
                 Problem::Outvoted { .. } | Problem::Quarantined { .. } | Problem::Disputed { .. } => {}
-                // The field `stalls` reports these earlier, directly from the groups.
+                // The field `stalls` has these already. It is filled directly from the groups, which know
+                // sooner.
                 Problem::Stalled { .. } | Problem::TooOld { .. } => {}
                 // Only an application with its own storage can lose its state; the server has none.
                 Problem::LostState => {}

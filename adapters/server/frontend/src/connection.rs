@@ -106,7 +106,7 @@ pub struct Connection {
     /// waiting for its own timeout.
     outage: Option<Unavailable>,
     /// The permissions of the user were reduced while the step ran.
-    is_reduced: bool,
+    has_reduced_permissions: bool,
     backup: Option<BackupStream>,
     /// The connection starts no further request.
     is_closing: bool,
@@ -167,7 +167,7 @@ impl Connection {
             pipeline: Pipeline(node.random_number() as u32),
             has_unknown_outcome: false,
             outage: None,
-            is_reduced: false,
+            has_reduced_permissions: false,
             backup: None,
             is_closing: false,
             failure: None,
@@ -271,9 +271,10 @@ impl Connection {
         Poll::Pending
     }
 
-    /// Returns true if there may be more to do.
+    /// Advances the replies, the current step and the next request once. Returns true if there may be more to
+    /// do.
     fn round(&mut self, context: &mut Context<'_>) -> Result<bool, End> {
-        let is_behind = self.output.can_encode();
+        let has_waiting_replies = self.output.can_encode();
         self.poll_replies(context);
         let has_completed_step = self.poll_step(context);
         let has_ended_wait = self.follow_changes();
@@ -282,14 +283,14 @@ impl Connection {
         }
 
         // Rule meter.connection: A connection accepts requests and messages only within its user's share.
-        let has_turn = self.has_turn(is_behind, context);
+        let has_turn = self.has_turn(has_waiting_replies, context);
         if has_turn && self.can_take_messages() {
             self.take_messages();
         }
 
         // A few bytes of requests can produce megabytes of replies. Only their first portion is encoded
         // without a turn.
-        let has_encoded = if has_turn || !is_behind {
+        let has_encoded = if has_turn || !has_waiting_replies {
             self.output.encode(&self.server.large_replies, &self.server.node.timers, context)?
         } else {
             false
@@ -320,7 +321,7 @@ impl Connection {
         let Poll::Ready(done) = step.future.poll_unpin(context) else { return false };
 
         self.step = None;
-        self.is_reduced = false;
+        self.has_reduced_permissions = false;
         self.on_done(done);
         true
     }
@@ -348,9 +349,9 @@ impl Connection {
 
         // The user may have lost the permission for the waiting request.
         if permissions != Permissions::Kept {
-            self.is_reduced = true;
+            self.has_reduced_permissions = true;
         }
-        let server_ends_wait = (is_stopping || self.is_reduced) && !wait.is_taking();
+        let server_ends_wait = (is_stopping || self.has_reduced_permissions) && !wait.is_taking();
         let must_end = self.input.has_ended || server_ends_wait;
         if must_end {
             let reason = (is_stopping && !self.input.has_ended).then_some(Unavailable::Stopped);
@@ -370,7 +371,9 @@ impl Connection {
             self.counted = Arc::clone(&self.server.connections);
 
             let limit = self.servers.tenant_connections.load(Ordering::Relaxed);
-            if tenant.is_some() && Arc::strong_count(&self.counted) - 1 > limit {
+            // One of the references belongs to the server itself.
+            let connections = Arc::strong_count(&self.counted) - 1;
+            if tenant.is_some() && connections > limit {
                 let error = format!("OOM a tenant has at most {limit} connections to a node: close some");
                 self.next = Some(Next::Call(Call::Close(Value::error(error))));
             }
@@ -416,8 +419,8 @@ impl Connection {
         }
     }
 
-    /// Starts a call if it may run beside the requests in flight. Otherwise the call waits, and the collected
-    /// queries are sent. Returns true if either has started.
+    /// Starts a call if it may run beside the requests in flight. If the call has to wait, sends the
+    /// collected queries instead. Returns true if the call or the queries have started.
     fn try_start(&mut self, call: Call) -> bool {
         let must_settle = self.has_unknown_outcome && ordering::uses_cluster(&call);
         let in_flight = if self.is_idle() {
@@ -568,12 +571,15 @@ impl Connection {
 
         let idle_timeout = if self.backup.is_some() {
             Some(BACKUP_TIMEOUT)
-        } else {
+        } else if self.state.is_subscribed() {
             // A subscriber only listens, so it is never idle.
-            self.server.idle_timeout.filter(|_| !self.state.is_subscribed())
+            None
+        } else {
+            self.server.idle_timeout
         };
         let is_silent = self.awaits_input() && self.input.requests.len() == 0;
-        let idle_deadline = idle_timeout.filter(|_| is_silent).map(|timeout| self.active_at.after(timeout));
+        let idle_deadline =
+            if is_silent { idle_timeout.map(|timeout| self.active_at.after(timeout)) } else { None };
 
         [stall_deadline, login_deadline, idle_deadline].into_iter().flatten().min()
     }

@@ -67,7 +67,7 @@ pub struct Frontend {
     maintenance_waker: Arc<TaskWaker>,
     /// The first step has run.
     has_started: AtomicBool,
-    /// Nothing is left to read of the users that the node had on its disk.
+    /// The users on the node's disk have been read, or the node has none to restore.
     has_restored_users: AtomicBool,
     last_client_id: AtomicI64,
 }

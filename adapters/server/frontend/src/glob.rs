@@ -40,7 +40,8 @@ impl Pattern {
     }
 }
 
-/// `compare_rest` gets the pattern from its first star on, and the text that is left.
+/// Matches a pattern up to its first star, and leaves the rest to `compare_rest`. That function gets the
+/// pattern from its first star on, and the text that is left.
 fn compare(mut pattern: &[u8], mut text: &[u8], compare_rest: impl Fn(&[u8], &[u8]) -> bool) -> bool {
     if text.is_empty() {
         // In Redis, not even `**` matches the empty text.

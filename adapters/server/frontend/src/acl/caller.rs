@@ -18,7 +18,7 @@ use std::sync::atomic::Ordering;
 use std::task::Waker;
 use std::time::Duration;
 
-/// The first sentence is that of Redis.
+/// The reply to a client that is not logged in. Redis sends the same first sentence.
 const NOT_LOGGED_IN: &str = "NOAUTH Authentication required. The commands of quorate read QUORATE_PASSWORD.";
 
 /// A user who is logged in.
@@ -58,6 +58,7 @@ pub(crate) fn parse(
     let row =
         row.ok_or_else(|| Value::error(format!("ERR unknown command '{}'", excerpt(request.part(0)))))?;
     let (min, max) = row.arity;
+    // As in Redis, only a fixed arity is checked here. Other maximums count as errors in the arguments.
     if request.len() < min || min == max && request.len() > max {
         return Err(wrong_arity(row.command()));
     }

@@ -92,7 +92,7 @@ impl Users {
         }
 
         let set = |users: &mut StoredUsers| {
-            if let Some(other) = find_session_sharer(users, name) {
+            if let Some(other) = find_user_with_same_owner(users, name) {
                 return Err(Value::error(format!(
                     "ERR choose another name: '{name}' could use the lock sessions of '{other}'"
                 )));
@@ -124,7 +124,7 @@ fn delete_users(users: &mut StoredUsers, names: &[Blob]) -> i64 {
 
 /// Finds an existing user with the same [`SessionOwner`] as a new user. The two could use each other's lock
 /// sessions.
-fn find_session_sharer<'u>(users: &'u StoredUsers, name: &str) -> Option<&'u str> {
+fn find_user_with_same_owner<'u>(users: &'u StoredUsers, name: &str) -> Option<&'u str> {
     if name == DEFAULT_USER || users.contains_key(name) {
         return None;
     }
@@ -169,8 +169,8 @@ mod tests {
         let users = |name: &str| StoredUsers::from([(name.to_owned(), String::new())]);
         // These names have the same hash in 20 bits.
         let [one, other] = ["user231", "user581"];
-        assert_eq!(find_session_sharer(&users(one), other), Some(one));
-        assert_eq!(find_session_sharer(&users("ann"), other), None);
-        assert_eq!(find_session_sharer(&users(other), other), None);
+        assert_eq!(find_user_with_same_owner(&users(one), other), Some(one));
+        assert_eq!(find_user_with_same_owner(&users("ann"), other), None);
+        assert_eq!(find_user_with_same_owner(&users(other), other), None);
     }
 }

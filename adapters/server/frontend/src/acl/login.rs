@@ -57,8 +57,8 @@ impl LoginState {
     /// Logs the client in as a user whose password was checked. The next request applies any changes to that
     /// user since the check.
     pub(crate) fn log_in(&mut self, name: String, user: Arc<User>) {
-        // The password may have been checked against an older list than the last one seen. Forgetting that
-        // one makes the next refresh compare the user again.
+        // The password may have been checked against an older list than the last one seen. Clearing `seen`
+        // makes the next refresh compare the user again.
         self.seen = None;
         self.is_provisional = false;
         self.caller = Some(self.new_caller(name, user));

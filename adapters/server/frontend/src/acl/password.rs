@@ -17,7 +17,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Hashes with other parameters could take any time and memory.
+/// The algorithm and parameters of every accepted hash. Other parameters could take any time and memory.
 const HASH_PREFIX: &str = "$argon2id$v=19$m=19456,t=2,p=1$";
 const SALT_BYTES: usize = 16;
 /// Maximum number of hashes that are computed at the same time. Each takes 19 MiB.
@@ -103,8 +103,8 @@ impl Passwords {
         let begun_at = timers.now();
         let is_correct = self.find(password, hashes).await.is_some();
 
-        // Guesses that need hashing get half of a core. A longer pause would delay clients with the right
-        // password.
+        // The pause is twice the time of the check, so guesses that need hashing get half of a core. A longer
+        // pause would delay clients with the right password.
         let pause = GUESS_INTERVAL.max(2 * timers.now().since(begun_at));
         *queue.next.lock() = if is_correct { next } else { begun_at.after(pause) };
         is_correct

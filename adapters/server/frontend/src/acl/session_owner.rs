@@ -20,6 +20,7 @@ impl SessionOwner {
     /// The account of this user as a tenant. It is unique, because `ACL SETUSER` refuses a name whose hash
     /// another user has.
     pub(crate) const fn account(self) -> Account {
+        // Account 0 is that of the administrators.
         Account(self.0 as u32 + 1)
     }
 

@@ -4,9 +4,9 @@ use crate::command::{Access, Categories, ROWS, Row};
 use crate::glob::is_match;
 use std::fmt::Write;
 
-/// Maximum number of passwords, of patterns and of rules for commands.
+/// Maximum number of key patterns, of channel patterns, and of rules for commands.
 const MAX_RULES: usize = 128;
-/// A login may have to compute the hash for each password of its user.
+/// Maximum number of passwords of a user. A login may have to compute the hash for each of them.
 const MAX_PASSWORDS: usize = 4;
 /// Maximum length of a pattern, since each key is compared with it.
 const MAX_PATTERN_BYTES: usize = 256;

@@ -80,9 +80,10 @@ pub(crate) fn list(status: &Status) -> Value {
 
 /// `QUORATE.JOIN`.
 pub(crate) fn seed_nodes(status: &Status) -> Value {
-    let Some((cluster, _)) = status.member.filter(|_| !status.nodes.is_empty()) else {
+    let Some((cluster, _)) = status.member else { return no_member(status) };
+    if status.nodes.is_empty() {
         return no_member(status);
-    };
+    }
     let peers = present(status).map(|node| node.row.node.address.clone()).collect();
     json(&SeedNodes { cluster, groups: status.groups, peers })
 }

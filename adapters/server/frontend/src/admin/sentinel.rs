@@ -10,7 +10,8 @@ use crate::node::Node;
 use crate::resp::Value;
 
 pub(crate) async fn query(node: &Node, query: SentinelQuery) -> Value {
-    // Clients ask the next sentinel if this one knows no master, but some give up after an error.
+    // If no node can serve, the reply is null and not an error. Clients then ask the next sentinel, whereas
+    // some would give up after an error.
     let mut others = shards(node, 1).await;
     others.sort_by_key(|shard| !shard.is_own);
     let master_shard = if others.is_empty() { None } else { Some(others.remove(0)) };

@@ -39,8 +39,8 @@ pub(crate) async fn query(node: &Node, query: ClusterQuery) -> Value {
         return Value::text(&format_id(members::own_id(&node.cluster())));
     }
 
-    // Clients forget the nodes that a reply omits. A client that knew only one node would not survive that
-    // node's failure.
+    // Wait for two nodes, because clients forget the nodes that a reply omits. A client that knew only one
+    // node would not survive that node's failure.
     let shards = shards(node, 2).await;
     if shards.is_empty() {
         return Value::error(NO_NODE);
@@ -91,7 +91,8 @@ fn current_shards(node: &Node, cluster: &Status) -> Vec<Shard> {
         let host = host.trim_matches(['[', ']']).to_owned();
         let is_own = id == members::own_id(cluster);
         let shard = Shard { id: format_id(id), host, port: port.parse().ok()?, slots: (0, 0), is_own };
-        // A killed process loses its connection long before its last greeting expires.
+        // The status of a killed process still says for a while that it can serve, but its connection is lost
+        // at once.
         (is_own || node.host.is_connected(id)).then_some(shard)
     });
     let mut shards: Vec<_> = nodes.collect();

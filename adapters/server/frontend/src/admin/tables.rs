@@ -69,7 +69,7 @@ pub(super) async fn sessions(node: &Node, users: &Users, after: u64) -> Result<V
 pub(super) async fn break_lock(node: &Node, name: Name) -> Result<Value, Unavailable> {
     let group = node.placement.group(&name);
     let was_held = node.administer(group, Command::BreakLock(name)).await?;
-    // The next entry grants the lock to the next waiter, so an empty one follows.
+    // The next waiter gets the lock only with the next log entry. An empty transaction provides that entry.
     node.command(group, keyspace::Command::Transaction(Transaction::default())).await?;
     Ok(Value::Integer(was_held.into()))
 }

@@ -35,10 +35,12 @@ pub(super) fn add_entry(
 ) -> ParseResult {
     let mut arguments = arguments(request, added);
     if request.is(2, "maxlen") || request.is(2, "minid") {
-        let threshold = if request.is(3, "=") || request.is(3, "~") { 4 } else { 3 };
-        let end = threshold + if request.is(threshold + 1, "limit") { 3 } else { 1 };
-        if request.is(end, "nomkstream") {
-            arguments[..=end - 2].rotate_right(1);
+        let threshold_at = if request.is(3, "=") || request.is(3, "~") { 4 } else { 3 };
+        let has_limit = request.is(threshold_at + 1, "limit");
+        let after_trimming = if has_limit { threshold_at + 3 } else { threshold_at + 1 };
+        if request.is(after_trimming, "nomkstream") {
+            // `arguments` lacks the first two parts of the request: the command and the key.
+            arguments[..=after_trimming - 2].rotate_right(1);
         }
     }
     Ok(ParsedCommand::Write(WriteOperation::Collection { key: request.blob(1), command, arguments }, format))
@@ -78,6 +80,7 @@ pub(super) fn pop(
 
 /// A random seed as an argument, so that all nodes choose the same members.
 pub(super) fn random(context: &Context<'_>) -> String {
+    // The keyspace parses the seed as an `i64`, so it has 63 bits.
     (context.random >> 1).to_string()
 }
 

@@ -47,7 +47,9 @@ pub(super) fn parse_set(
             at += 1;
         } else if is_option("keepttl") {
             set_option(&mut expiry, Expiry::Keep)?;
-        } else if let Some(unit) = Unit::parse_option(request.part(at)).filter(|_| has_argument) {
+        } else if let Some(unit) = Unit::parse_option(request.part(at))
+            && has_argument
+        {
             at += 1;
             set_option(&mut expiry, unit.positive("set", request.integer(at), unix_millis)?)?;
         } else {
@@ -406,7 +408,10 @@ impl Unit {
         now_millis: u64,
     ) -> Result<Expiry, Value> {
         let number = number.ok_or_else(not_an_integer)?;
-        self.expiry(number, now_millis).filter(|_| number > 0).ok_or_else(|| invalid_expire(command))
+        if number <= 0 {
+            return Err(invalid_expire(command));
+        }
+        self.expiry(number, now_millis).ok_or_else(|| invalid_expire(command))
     }
 }
 

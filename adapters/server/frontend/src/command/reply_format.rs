@@ -205,14 +205,14 @@ fn entries_value(values: Vec<Option<Blob>>) -> Value {
     Value::Array(entries.map(entry).collect())
 }
 
-/// Formats a time, rounded to a unit. `millis` computes that time from the time to live, and from the Unix
+/// Formats a time, rounded to a unit. `to_millis` computes that time from the time to live, and from the Unix
 /// deadline if the key has one.
-fn in_unit(remaining: Remaining, unit_millis: u64, millis: impl Fn(u64, Option<u64>) -> u64) -> Value {
+fn in_unit(remaining: Remaining, unit_millis: u64, to_millis: impl Fn(u64, Option<u64>) -> u64) -> Value {
     let millis = match remaining {
         Remaining::Absent => return Value::Integer(-2),
         Remaining::Unlimited => return Value::Integer(-1),
-        Remaining::Millis(left) => millis(left, None),
-        Remaining::Until(time) => millis(time.millis, Some(time.unix_millis)),
+        Remaining::Millis(left) => to_millis(left, None),
+        Remaining::Until(time) => to_millis(time.millis, Some(time.unix_millis)),
     };
     Value::integer(millis.saturating_add(unit_millis / 2) / unit_millis)
 }

@@ -69,7 +69,7 @@ pub(super) fn eval(request: &Request<'_>, context: &Context<'_>) -> ParseResult 
     }
 
     let script = if request.is(0, "eval") || request.is(0, "eval_ro") {
-        context.scripts.evaluate(request.part(1))
+        context.scripts.store_evaluated(request.part(1))
     } else {
         context
             .scripts
@@ -118,9 +118,9 @@ fn translate(script: LockScript, keys: &[Blob], request: &Request<'_>) -> Option
     let first = 3 + keys.len();
     // A script that reads several values stops halfway at a key of another type, and an operation does not.
     // So of the scripts for several keys, only the one that reads no value is replaced.
-    let takes_many_keys = script.kind == ScriptKind::Create;
+    let can_replace_for_many_keys = script.kind == ScriptKind::Create;
     let lacks_arguments = request.len() < first + script.argument_count();
-    if lacks_arguments || (keys.len() > 1 && !takes_many_keys) {
+    if lacks_arguments || (keys.len() > 1 && !can_replace_for_many_keys) {
         return None;
     }
 

@@ -16,7 +16,8 @@ use quorate_kv::keyspace::{
     HashCommand as H, ListCommand as L, SetCommand as S, SortedSetCommand as Z, StreamCommand as X,
 };
 
-/// Only the limit for requests applies.
+/// The maximum arity of a command that takes any number of arguments: only the limit for all requests
+/// applies.
 const ANY: usize = crate::resp::MAX_PARTS;
 const R: Access = Access::READ;
 const W: Access = Access::WRITE;
@@ -272,7 +273,8 @@ const fn channels(kind: NameKind, last: isize) -> Keys {
     Keys { kind, ..keys(1, last, R, R) }
 }
 
-/// `first` is the position of a key that is always there, or 0.
+/// Keys whose positions `find` determines from the request. `first` is the position of a key that is always
+/// there, or 0.
 const fn found(first: usize, find: fn(&Request<'_>, &mut Visit<'_>)) -> Keys {
     Keys { positions: Positions { first, last: first as isize, step: first }, find: Some(find), ..NONE }
 }

@@ -357,14 +357,15 @@ impl Connection {
             Done::Submitted(reply) => self.replies.push_back(reply),
             Done::Replied(value, info) => self.reply(value, info),
             Done::Queried(mut formats, Ok((answers, rest))) => {
-                let is_large = answers.is_empty();
+                // A batch returns no replies only if its first reply is too large.
+                let is_first_too_large = answers.is_empty();
                 for ((format, info), answer) in formats.drain(..answers.len()).zip(answers) {
                     self.reply(format.value(answer), info);
                 }
 
                 self.batch.queries = rest;
                 self.batch.formats = formats;
-                if is_large {
+                if is_first_too_large {
                     self.start_large_query();
                 }
             }

@@ -16,14 +16,14 @@ use quorate_kv::keyspace::{Command, Operation, Query, Transaction, WriteOperatio
 /// Maximum number of concurrent requests of a connection.
 const IN_FLIGHT: usize = 128;
 /// A request for the elements of a collection counts as this many requests: its reply can take some MiB.
-const LIST_SHARE: usize = 16;
+const LIST_WEIGHT: usize = 16;
 /// A command that searches a collection counts as this many requests, so that two are never in flight
 /// together. Their group would apply both without a pause. Queries need no such limit, because the group cuts
 /// their batch short.
-const SEARCH_SHARE: usize = IN_FLIGHT / 2 + 1;
+const SEARCH_WEIGHT: usize = IN_FLIGHT / 2 + 1;
 /// A query counts as one more request for each this many bytes of keys. The keys of a batch then fit into a
 /// log entry, in case the batch has to lock them.
-const KEY_BYTES_PER_SHARE: usize = 4096;
+const KEY_BYTES_PER_WEIGHT: usize = 4096;
 
 /// Requests that may be in flight together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,7 +70,8 @@ impl CallClass {
 pub(super) struct InFlight {
     /// `None` if there are only known replies.
     pub(super) class: Option<CallClass>,
-    shares: usize,
+    /// The number of ordinary requests that these count as, towards [`IN_FLIGHT`].
+    weight: usize,
 }
 
 impl InFlight {
@@ -80,17 +81,17 @@ impl InFlight {
             query.keys(&mut |key| key_bytes += key.len() + ITEM_BYTES);
         }
 
-        let shares = if matches!(call, Call::Command(_, command, _) if searches(command)) {
-            SEARCH_SHARE
+        let weight = if matches!(call, Call::Command(_, command, _) if searches(command)) {
+            SEARCH_WEIGHT
         } else if lists_elements(call) {
-            LIST_SHARE
+            LIST_WEIGHT
         } else if let Call::Subscribe(_, confirmations) = call {
-            1 + confirmations.len() * ITEM_BYTES / KEY_BYTES_PER_SHARE
+            1 + confirmations.len() * ITEM_BYTES / KEY_BYTES_PER_WEIGHT
         } else {
-            1 + key_bytes / KEY_BYTES_PER_SHARE
+            1 + key_bytes / KEY_BYTES_PER_WEIGHT
         };
 
-        Self { class: Some(CallClass::of(call)).filter(|class| *class != CallClass::Reply), shares }
+        Self { class: Some(CallClass::of(call)).filter(|class| *class != CallClass::Reply), weight }
     }
 
     /// Adds the next request to those in flight. Returns `None` if it has to wait for them.
@@ -108,8 +109,8 @@ impl InFlight {
             (_, next) => next,
         };
 
-        let shares = self.shares + next.shares;
-        (shares <= IN_FLIGHT).then_some(Self { class, shares })
+        let weight = self.weight + next.weight;
+        (weight <= IN_FLIGHT).then_some(Self { class, weight })
     }
 }
 

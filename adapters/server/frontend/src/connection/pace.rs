@@ -24,14 +24,14 @@ pub(super) struct Pace {
 
 impl Connection {
     /// Returns true if the connection may now accept a request or messages, or encode waiting replies.
-    /// `is_behind` says that such replies exist. An unused turn lapses.
-    pub(super) fn has_turn(&mut self, is_behind: bool, context: &mut Context<'_>) -> bool {
+    /// `has_waiting_replies` says that such replies exist. An unused turn lapses.
+    pub(super) fn has_turn(&mut self, has_waiting_replies: bool, context: &mut Context<'_>) -> bool {
         if self.pace.turn.is_none() {
             let Some(meter) = self.meter().filter(|meter| meter.is_exhausted()).cloned() else { return true };
-            let is_free = self.state.caller().is_none() && self.pace.requests < FREE_REQUESTS;
+            let is_exempt = self.state.caller().is_none() && self.pace.requests < FREE_REQUESTS;
             let has_input = !self.input.is_starved && self.input.requests.len() > 0;
-            let has_output = is_behind || self.can_take_messages();
-            if is_free || (!has_input && !has_output) {
+            let has_output = has_waiting_replies || self.can_take_messages();
+            if is_exempt || (!has_input && !has_output) {
                 return true;
             }
 

@@ -231,7 +231,8 @@ impl ConnectionState {
 
     /// Notes that the client relies on these keys being watched.
     fn expect_watched(&mut self, keys: &[Blob]) {
-        // A client can watch at most `KEYS` keys. If some are left out here, others stay unmet anyway.
+        // The set is bounded at twice the number of keys that a client can watch. If keys are left out here,
+        // the set has more keys than can ever be watched, so the transaction fails anyway.
         let free = (2 * KEYS).saturating_sub(self.unmet.len());
         self.unmet.extend(keys.iter().take(free).map(|key| Precondition::watch(key)));
     }

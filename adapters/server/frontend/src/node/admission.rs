@@ -20,8 +20,8 @@ const MIN_PERMITS: usize = 8;
 
 /// Maximum number of client commands in flight in a group. The machine reserves a quarter of its capacity for
 /// commands of transactions, and refuses clients beyond the rest. This limit also leaves capacity for two
-/// commands of each transaction: its current command, and one of its predecessor. So admission control queues
-/// a request before the machine would refuse it.
+/// commands of each transaction: its current command, and one of the transaction before it. So admission
+/// control queues a request before the machine would refuse it.
 const MAX_COMMANDS: usize = IN_FLIGHT - IN_FLIGHT / 4 - 2 * MAX_TRANSACTIONS;
 /// The part of [`MAX_COMMANDS`] that is reserved for commands that add no data: see [`has_priority`].
 const MAX_PRIORITY: usize = MAX_COMMANDS / 4;

@@ -107,14 +107,15 @@ impl Cost {
     /// The additional time, which is known only once the request has its replies.
     pub(super) fn time_of(&self, outcome: &Outcome<Service>, largest_bytes: usize) -> Duration {
         /// The most elements that fit into a reply.
-        const FULL: usize = REPLY_BYTES / MIN_ELEMENT_BYTES;
+        const MAX_REPLY_ELEMENTS: usize = REPLY_BYTES / MIN_ELEMENT_BYTES;
 
         let mut listed = 0;
+        // The sum of the integer replies, which include the numbers of removed members.
         let mut counted = 0_usize;
         let mut add = |reply: &OperationReply| match reply {
             OperationReply::Values(values) => listed += values.len(),
             OperationReply::Keys { keys, .. } => listed += keys.len(),
-            OperationReply::Error(OperationError::ReplyTooLarge) => listed += FULL,
+            OperationReply::Error(OperationError::ReplyTooLarge) => listed += MAX_REPLY_ELEMENTS,
             OperationReply::Integer(count) => counted = counted.saturating_add(count.unsigned_abs() as usize),
             _ => {}
         };
@@ -136,7 +137,7 @@ impl Cost {
             _ => {}
         }
 
-        let listing = listed.min(2 * FULL) * LISTED;
+        let listing = listed.min(2 * MAX_REPLY_ELEMENTS) * LISTED;
         let removing = counted.saturating_add(listed).saturating_mul(REMOVED);
         let rebuilding = self.removals.saturating_mul(largest_bytes * REBUILT_BYTE);
         let drawing = self.drawn.min(listed) * WRITE;

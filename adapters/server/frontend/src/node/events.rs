@@ -148,7 +148,9 @@ impl Node {
                 self.channels.deliver(&message)
             }
             Notification::Keyspace(keyspace::Notification::Conflicted(keys)) => self.reserve(&keys),
-            Notification::Keyspace(keyspace::Notification::Committed(keys)) => self.end_reservations(&keys),
+            Notification::Keyspace(keyspace::Notification::Committed(keys)) => {
+                self.shorten_reservations(&keys)
+            }
             Notification::Keyspace(keyspace::Notification::ElementsAdded { key }) => {
                 let readers = Topic::Key(key.clone(), Reader::Taker)..=Topic::Key(key, Reader::Observer);
                 self.waits.notify_range(readers, WaitEvent::Changed);

@@ -19,8 +19,8 @@ impl Node {
     pub(crate) async fn issuer(&self, group: GroupId, index: Index) -> Result<Issuer, Unavailable> {
         let numbering = self.numbering();
         let seen = self.view.lock().last_index;
-        let reach = seen.map(|last| Index::new(last.get().saturating_add(LOOKAHEAD)));
-        if reach.is_some_and(|last| numbering.issuer(index, last) == Issuer::This) {
+        let lookahead_end = seen.map(|last| Index::new(last.get().saturating_add(LOOKAHEAD)));
+        if lookahead_end.is_some_and(|last| numbering.issuer(index, last) == Issuer::This) {
             return Ok(Issuer::This);
         }
 

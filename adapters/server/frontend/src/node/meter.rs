@@ -74,7 +74,8 @@ impl Meter {
     }
 }
 
-/// Measures a function on any thread, and charges its time to a tenant. An administrator is not measured.
+/// Measures a function on any thread, and charges its time to a tenant. The work of an administrator is not
+/// measured.
 pub(super) struct Stopwatch(pub(super) Option<(Meter, Arc<dyn Host>)>);
 
 impl Stopwatch {

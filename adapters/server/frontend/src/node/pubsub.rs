@@ -95,7 +95,7 @@ impl Start {
 
 /// Stamps the messages in a request with the time of day of its submission.
 pub(super) fn stamp(request: &mut Request<Service>, unix: Duration) {
-    let stamp = |write: &mut WriteOperation| {
+    let stamp_write = |write: &mut WriteOperation| {
         if let WriteOperation::Publish(message) = write {
             message.unix_micros = unix.as_micros() as u64;
         }
@@ -103,7 +103,7 @@ pub(super) fn stamp(request: &mut Request<Service>, unix: Duration) {
     let stamp_all = |transaction: &mut Transaction| {
         for operation in &mut transaction.operations {
             if let Operation::Write(write) = operation {
-                stamp(write);
+                stamp_write(write);
             }
         }
     };
@@ -113,7 +113,7 @@ pub(super) fn stamp(request: &mut Request<Service>, unix: Duration) {
             command: Command::Keyspace(command, _) | Command::Pipelined(_, command, _),
             ..
         } => match command {
-            keyspace::Command::Write(write) => stamp(write),
+            keyspace::Command::Write(write) => stamp_write(write),
             keyspace::Command::Transaction(transaction) => stamp_all(transaction),
         },
         Request::Transact { write_sets } => {

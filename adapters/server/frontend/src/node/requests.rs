@@ -54,7 +54,8 @@ impl Requests {
     /// sync on every node, whatever its size. So a busy node has few batches in flight, as in Nagle's
     /// algorithm (RFC 896).
     fn is_collecting(&self) -> bool {
-        self.in_flight.len() >= BUSY_REQUESTS && (1..self.in_flight.len()).contains(&self.queue.len())
+        let is_busy = self.in_flight.len() >= BUSY_REQUESTS;
+        is_busy && !self.queue.is_empty() && self.queue.len() < self.in_flight.len()
     }
 }
 

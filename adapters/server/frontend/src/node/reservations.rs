@@ -56,7 +56,7 @@ impl Node {
     /// Shortens the reservations of the keys of a script that has committed. Other scripts may have retried
     /// on the same keys at the same time, and will now conflict again. They need about as long as this one
     /// took, so the keys stay reserved for that time.
-    pub(super) fn end_reservations(&self, keys: &[Blob]) {
+    pub(super) fn shorten_reservations(&self, keys: &[Blob]) {
         let now = self.timers.now();
         let mut reserved = self.reservations.lock();
         for key in keys {
@@ -69,8 +69,8 @@ impl Node {
         self.waits.notify_all(&Topic::Reservations, WaitEvent::Changed);
     }
 
-    /// Waits until none of the keys that `keys` visits as exclusive is reserved, but at most for
-    /// [`MAX_TIME`].
+    /// Waits until the keys that a request writes are no longer reserved, but at most for [`MAX_TIME`].
+    /// `keys` visits the keys of the request, each with its lock mode.
     pub(crate) async fn await_reservations(&self, keys: impl Fn(&mut dyn FnMut(&[u8], Mode))) {
         let limit = self.timers.after(MAX_TIME);
         let next_end = || {
@@ -85,7 +85,9 @@ impl Node {
                     }
                 });
             }
-            end.map(|end| end.min(limit)).filter(|end| *end > self.timers.now() && self.id().is_ok())
+            let end = end?.min(limit);
+            let must_wait = end > self.timers.now() && self.id().is_ok();
+            must_wait.then_some(end)
         };
 
         while let Some(end) = next_end() {

@@ -39,6 +39,8 @@ pub(crate) enum Topic {
 }
 
 impl Topic {
+    /// All `Holders` topics. In the order of the variants, they lie between `Reservations` and the first
+    /// `Key`.
     pub(super) fn all_holders() -> impl RangeBounds<Self> {
         (Bound::Excluded(Self::Reservations), Bound::Excluded(Self::Key("".into(), Reader::Taker)))
     }

@@ -27,8 +27,7 @@ pub(crate) async fn freeze_groups(node: &Node) -> Result<Option<Vec<FrozenGroup>
     let Some(terms) = confirm_leaderships(node).await? else { return Ok(None) };
     for _ in 0..FREEZE_ATTEMPTS {
         if let Some(frozen) = node.inspect(freeze).await? {
-            // The terms must be unchanged. Otherwise another node may have led a group while the state was
-            // copied.
+            // If a term has changed, another node may have led that group while the state was copied.
             let is_confirmed = confirm_leaderships(node).await? == Some(terms);
             return Ok(is_confirmed.then_some(frozen));
         }
@@ -63,7 +62,7 @@ fn freeze(machine: &Machine) -> Option<Vec<FrozenGroup>> {
         return None;
     }
 
-    let freeze = |(_, group): (GroupId, &Group)| {
+    let freeze_group = |(_, group): (GroupId, &Group)| {
         let stats = match group.application().application().keyspace.query(group.time(), &Query::Stats) {
             OperationReply::Stats(stats) => stats,
             _ => Stats::default(),
@@ -71,5 +70,5 @@ fn freeze(machine: &Machine) -> Option<Vec<FrozenGroup>> {
         let last = Position { term: Replicated::status(group).term, index: group.applied() };
         Some(FrozenGroup { last, stats, state: group.snapshot().freeze()? })
     };
-    groups.iter().map(freeze).collect()
+    groups.iter().map(freeze_group).collect()
 }

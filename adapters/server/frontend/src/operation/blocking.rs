@@ -59,15 +59,15 @@ pub(crate) async fn execute(
 
         // A conflict means that clients of other nodes took each element first. The next attempt follows at
         // once.
-        let has_lost = value == Unavailable::Conflict.into();
-        if !has_lost && !matches!(value, Value::Null | Value::NullArray) {
+        let has_conflict = value == Unavailable::Conflict.into();
+        if !has_conflict && !matches!(value, Value::Null | Value::NullArray) {
             return Ok(value);
         }
         if ends_at.is_some_and(|end| end <= node.timers.now()) {
             return Ok(Value::NullArray);
         }
 
-        if !has_lost {
+        if !has_conflict {
             is_taking.store(false, Ordering::Relaxed);
             let recheck_at = node.timers.after(RECHECK_INTERVAL);
             let notified = select_all(waits.iter().map(|wait| wait.notified()));
@@ -122,7 +122,7 @@ async fn take_first(
         };
 
         let is_skipped = has_waited && popped == OperationReply::Error(OperationError::WrongType);
-        if let Some(reply) = Taking::reply(name, popped).filter(|_| !is_skipped) {
+        if !is_skipped && let Some(reply) = Taking::reply(name, popped) {
             return Ok(reply);
         }
     }

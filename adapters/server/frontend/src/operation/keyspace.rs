@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Number of retries of a transaction that aborts because a key is expiring, and the pause before each.
-const MAX_ATTEMPTS: usize = 10;
+const MAX_RETRIES: usize = 10;
 const RETRY_DELAY: Duration = Duration::from_millis(5);
 /// Interval at which a request for all keys checks whether transactions have ended.
 const DECISION_INTERVAL: Duration = Duration::from_millis(1);
@@ -95,7 +95,7 @@ async fn transact_with_retry(
     node: &Node,
     parts: Vec<(GroupId, WriteSet)>,
 ) -> Result<TransactionOutcome, Unavailable> {
-    for _ in 0..MAX_ATTEMPTS {
+    for _ in 0..MAX_RETRIES {
         match node.transact(parts.clone()).await? {
             // An expired key stays until the transaction that has locked it is decided.
             TransactionOutcome::Aborted(AbortReason::Error(OperationError::Expiring)) => {
@@ -112,7 +112,7 @@ async fn transact_with_retry(
 /// A query that names its keys waits for their locks. A query without keys, such as `SCAN`, does not. It
 /// would miss a committed transaction in a group that has not received the decision yet.
 pub(crate) async fn await_decisions(node: &Node) -> Result<(), Unavailable> {
-    // Afterwards, this node knows what the groups had prepared.
+    // Catch up first, so that this node knows every transaction that the groups had prepared.
     node.catch_up_all().await?;
     let mut awaited = in_doubt(node).await?;
 

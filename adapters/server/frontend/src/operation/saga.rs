@@ -18,7 +18,7 @@ use std::time::Duration;
 
 /// Maximum number of sagas in the reply to `SAGA.LIST`.
 const MAX_LISTED: usize = 1_000;
-/// A claim ignores a group that does not answer within this time whether it has a step.
+/// A claim asks each group whether it has a step, and ignores a group that does not answer within this time.
 const GROUP_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval at which a waiting claim looks for a step even without a notification, since notifications can be
 /// lost.
@@ -89,8 +89,8 @@ async fn claim(
     loop {
         let mut groups: Vec<(GroupId, _)> = join_all(node.placement.groups().map(has_step)).await;
         // Each claim starts at a random group, so that the steps of no group starve.
-        let turn = node.random_number() as usize % groups.len();
-        groups.rotate_left(turn);
+        let first = node.random_number() as usize % groups.len();
+        groups.rotate_left(first);
 
         let mut unavailable = None;
         for (group, has_step) in groups {
@@ -115,6 +115,7 @@ async fn claim(
         if now >= until {
             return unavailable.map_or(Ok(Value::Null), Err);
         }
+        // Stop waiting if the node has ended, or has no ID.
         node.id()?;
         node.timers.timeout_at(until.min(now.after(RECHECK_INTERVAL)), subscription.notified()).await;
     }
@@ -151,7 +152,8 @@ async fn list_group(
             return Ok(sagas);
         };
 
-        after = page.last().filter(|_| page.len() == PAGE_LEN).map(|last| last.saga.clone());
+        let is_page_full = page.len() == PAGE_LEN;
+        after = if is_page_full { page.last().map(|last| last.saga.clone()) } else { None };
         sagas.extend(
             page.into_iter().filter(|summary| caller.is_some_and(|caller| caller.sees(&summary.saga))),
         );

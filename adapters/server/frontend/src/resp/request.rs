@@ -179,6 +179,7 @@ fn header(
     let number =
         str::from_utf8(number).ok().filter(|number| number.bytes().all(|byte| byte.is_ascii_digit()));
     let number = number.and_then(|number| number.parse().ok()).ok_or(error)?;
+    // The header is the type byte, the digits, and `\r\n`.
     Ok(Some((number, at + 1 + digits + 2)))
 }
 
@@ -227,7 +228,7 @@ impl<'a> Request<'a> {
     pub(crate) fn integer(&self, index: usize) -> Option<i64> {
         let digits = str::from_utf8(self.part(index)).ok()?;
         let is_canonical = digits == "0" || !digits.trim_start_matches('-').starts_with(['0', '+']);
-        digits.parse().ok().filter(|_| is_canonical && !digits.starts_with('+'))
+        if is_canonical { digits.parse().ok() } else { None }
     }
 }
 

@@ -210,6 +210,7 @@ impl Scripts {
         if !transaction.operations.is_empty() {
             return commit_writes(node, value, transaction).await;
         }
+        // The copies are one state if the script has read only the keys that `read_at_once` returned.
         let is_one_state = !lists && transaction.watched.len() == latest_count;
         Ok(if is_one_state { Attempt::Ended(value) } else { Attempt::Read(value, transaction.watched) })
     }
@@ -261,7 +262,7 @@ async fn commit_writes(node: &Node, value: Value, transaction: Transaction) -> R
     transaction.check_limits().map_err(|refused| Aborted(refusal_error(refused)))?;
 
     let read = transaction.watched.clone();
-    // Either all writes commit or none. Otherwise `LMOVE` could remove an element for which its target has no
+    // Either all writes commit or none, so that `LMOVE` cannot remove an element for which its target has no
     // space.
     Ok(match commit_all(node, transaction).await? {
         TransactionOutcome::Committed(_) => Attempt::Committed(value),

@@ -267,8 +267,8 @@ impl Interpreter {
             let ended = start.call((script, table(&call.keys)?, table(&lua_call.arguments)?, seed));
             limits::suspend(lua)?;
 
-            let (has_ended, result): (bool, LuaValue) = ended?;
-            if has_ended {
+            let (has_returned, result): (bool, LuaValue) = ended?;
+            if has_returned {
                 let mut free_bytes = REPLY_BYTES;
                 to_reply(lua, &result, REPLY_DEPTH, &mut free_bytes)
             } else {

@@ -22,9 +22,9 @@ const MEMORY_BYTES: usize = 32 << 20;
 const STEP_BYTES: usize = 9 << 19;
 /// Maximum number of keys in a table, besides those of its array.
 pub(super) const MAX_TABLE_KEYS: usize = 1 << 16;
-/// An interpreter with more memory is checked after each instruction. An instruction that compares or
-/// converts large strings is slow. An instruction that frees memory would leave that memory to the other
-/// instructions of its step.
+/// An interpreter with more memory is checked after each instruction. There are two reasons. An instruction
+/// that compares or converts large strings is slow. And an instruction that frees memory would leave that
+/// memory to the other instructions of its step.
 pub(super) const SMALL_BYTES: usize = 5 << 19;
 /// Instructions in a step of a small interpreter.
 const STEP_INSTRUCTIONS: u32 = 10;
@@ -144,7 +144,8 @@ pub(super) fn set_trusted(lua: &Lua, is_trusted: bool) -> Result<()> {
 
 /// Lets the allocator grant all requests, for the host.
 pub(super) fn suspend(lua: &Lua) -> Result<()> {
-    // Without any limit, `mlua` would not catch the other errors of its calls either.
+    // The limit is raised and not removed, because `mlua` catches the errors of its calls only while a limit
+    // is set.
     lua.set_memory_limit(isize::MAX as usize).map(drop)
 }
 
@@ -152,8 +153,8 @@ pub(super) fn suspend(lua: &Lua) -> Result<()> {
 pub(super) fn resume(lua: &Lua) -> Result<()> {
     let mut meter = Meter::of(lua)?;
     let used_bytes = lua.used_memory();
-    // The check also keeps the limit above the used memory. Otherwise the garbage collector could fail to
-    // shrink a stack.
+    // The check also ensures that the next limit is not below the used memory. With a lower limit, the
+    // garbage collector could fail to shrink a stack.
     let elapsed = meter.check(used_bytes)?;
 
     let (instructions, bytes) = if meter.is_trusted {

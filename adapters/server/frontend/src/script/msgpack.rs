@@ -46,7 +46,7 @@ fn append(lua: &Lua, value: &LuaValue, depth: usize, bytes: &mut Vec<u8>) -> Res
     let scalar = match value {
         LuaValue::Boolean(value) => Value::Boolean(*value),
         LuaValue::Integer(number) => Value::from(*number),
-        // Numbers of Lua 5.1 have no other type.
+        // Lua 5.1 stores integers as floats, so a whole number is packed as an integer.
         LuaValue::Number(number) if *number == (*number as i64) as f64 => Value::from(*number as i64),
         LuaValue::Number(number) if *number == f64::from(*number as f32) => Value::F32(*number as f32),
         LuaValue::Number(number) => Value::F64(*number),
@@ -103,7 +103,8 @@ fn read(lua: &Lua, bytes: &mut &[u8], depth: usize) -> Result<LuaValue> {
             let len = read_array_len(bytes).map_err(bad_format)?;
             for index in 1..=len {
                 let value = read(lua, bytes, depth)?;
-                // The elements after a gap are keys of a hash table.
+                // Lua stores the elements after a nil in the hash part of the table, so the limit on keys
+                // applies.
                 if value.is_nil() {
                     check_keys(len)?;
                 }

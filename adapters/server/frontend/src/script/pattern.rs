@@ -35,15 +35,15 @@ pub(super) fn find<'t>(
     pattern: &[u8],
     from: usize,
 ) -> Result<Option<Match<'t>>, &'static str> {
-    let (pattern, last) = match pattern {
+    let (pattern, last_start) = match pattern {
         [b'^', rest @ ..] => (rest, from),
         _ => (pattern, text.len()),
     };
 
     let mut search = Search { text, pattern, captures: Vec::new(), steps: 0, depth: 0 };
-    for start in from..=last {
+    for start in from..=last_start {
         search.captures.clear();
-        if let Some(end) = search.run(start, 0)? {
+        if let Some(end) = search.match_rest(start, 0)? {
             let captures = search.captures.iter().map(|capture| match capture.extent {
                 Extent::Closed(end) => Ok(Captured::Text(&text[capture.start..end])),
                 Extent::Position => Ok(Captured::Position(capture.start)),
@@ -83,18 +83,18 @@ impl Search<'_, '_> {
     }
 
     /// Matches the rest of the pattern, and returns the end of the match.
-    fn run(&mut self, at: usize, item: usize) -> Result<Option<usize>, &'static str> {
+    fn match_rest(&mut self, at: usize, item: usize) -> Result<Option<usize>, &'static str> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
             return Err("pattern too complex");
         }
-        let end = self.run_items(at, item);
+        let end = self.match_items(at, item);
         self.depth -= 1;
         end
     }
 
     /// Matches the pattern from position `item` against the text from position `at`.
-    fn run_items(&mut self, mut at: usize, mut item: usize) -> Result<Option<usize>, &'static str> {
+    fn match_items(&mut self, mut at: usize, mut item: usize) -> Result<Option<usize>, &'static str> {
         loop {
             self.count_step(0)?;
             match self.pattern.get(item..).unwrap_or_default() {
@@ -147,7 +147,7 @@ impl Search<'_, '_> {
                     match self.pattern.get(end) {
                         Some(b'?') => {
                             if self.matches(at, item, end)
-                                && let Some(found) = self.run(at + 1, end + 1)?
+                                && let Some(found) = self.match_rest(at + 1, end + 1)?
                             {
                                 return Ok(Some(found));
                             }
@@ -176,7 +176,7 @@ impl Search<'_, '_> {
         extent: Extent,
     ) -> Result<Option<usize>, &'static str> {
         self.captures.push(Capture { start: at, extent });
-        let end = self.run(at, item)?;
+        let end = self.match_rest(at, item)?;
         if end.is_none() {
             self.captures.pop();
         }
@@ -190,7 +190,7 @@ impl Search<'_, '_> {
         let open = open.ok_or("invalid pattern capture")?;
 
         self.captures[open].extent = Extent::Closed(at);
-        let end = self.run(at, item)?;
+        let end = self.match_rest(at, item)?;
         if end.is_none() {
             self.captures[open].extent = Extent::Open;
         }
@@ -212,7 +212,7 @@ impl Search<'_, '_> {
         }
 
         for count in (least..=count).rev() {
-            if let Some(found) = self.run(at + count, end + 1)? {
+            if let Some(found) = self.match_rest(at + count, end + 1)? {
                 return Ok(Some(found));
             }
         }
@@ -222,7 +222,7 @@ impl Search<'_, '_> {
     /// Repeats an item as rarely as possible.
     fn shortest(&mut self, mut at: usize, item: usize, end: usize) -> Result<Option<usize>, &'static str> {
         loop {
-            if let Some(found) = self.run(at, end + 1)? {
+            if let Some(found) = self.match_rest(at, end + 1)? {
                 return Ok(Some(found));
             }
             if !self.matches(at, item, end) {

@@ -49,7 +49,8 @@ pub(super) struct ReadSet {
     placement: Arc<Placement>,
     count: usize,
     bytes: usize,
-    /// The patterns whose keys were all loaded. The names of keys are not checked when the transaction ends.
+    /// The patterns whose keys were all loaded. The commit does not check whether other keys match these
+    /// patterns by then.
     pub(super) patterns: Vec<(Database, Blob)>,
 }
 

@@ -72,7 +72,8 @@ impl<'f> Format<'f> {
 
             let is_text = matches!(kind, Kind::Text | Kind::Terminated);
             let unit = if is_text { 1 } else { size.min(self.alignment) };
-            // As in Redis, also for sizes that are no power of 2.
+            // The bytes up to the next multiple of `unit`. As in Redis, this formula is also used for a unit
+            // that is not a power of 2, where it gives another result.
             let padding = (unit - (position & (unit - 1))) & (unit - 1);
             return Ok(Some(Field { kind, size, padding }));
         }
@@ -202,6 +203,7 @@ pub(super) fn unpack(lua: &Lua, format: &[u8], data: &[u8], from: usize) -> mlua
             Kind::Padding => continue,
             Kind::Unsigned => (number as f64).into_lua(lua),
             Kind::Signed => {
+                // Shifting left and back extends the sign.
                 let unused = 64 - 8 * size as u32;
                 (((number << unused) as i64 >> unused) as f64).into_lua(lua)
             }

@@ -24,7 +24,8 @@ struct State {
 }
 
 impl State {
-    /// A task that needs more permits than exist runs alone.
+    /// Returns true if `count` permits are free. Also returns true if no permit is in use, so that a task
+    /// that needs more permits than exist runs alone.
     const fn has_capacity(&self, count: usize) -> bool {
         self.used == 0 || self.used + count <= self.capacity
     }

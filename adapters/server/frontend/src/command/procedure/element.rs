@@ -16,18 +16,18 @@ pub(crate) fn scan(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
     if request.integer(2).is_none_or(i64::is_negative) {
         return Err(error("invalid cursor"));
     }
-    let (command, width) = match request.part(0).first().map(u8::to_ascii_lowercase) {
+    let (command, parts_per_element) = match request.part(0).first().map(u8::to_ascii_lowercase) {
         Some(b'h') => (Hash(HashCommand::Scan), 2),
         Some(b's') => (Set(SetCommand::Scan), 1),
         _ => (SortedSet(SortedSetCommand::Scan), 2),
     };
 
     let mut pattern = None;
-    let mut shown = width;
+    let mut shown_parts = parts_per_element;
     let mut at = 3;
     while at < request.len() {
         if request.is(at, "novalues") && request.is(0, "hscan") {
-            shown = 1;
+            shown_parts = 1;
             at += 1;
         } else if request.is(at, "match") && at + 1 < request.len() {
             pattern = Some(request.part(at + 1));
@@ -50,8 +50,10 @@ pub(crate) fn scan(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
     let compiled = pattern.filter(|pattern| pattern.len() <= MAX_PATTERN_BYTES).map(Pattern::new);
     let is_found =
         |name: &[u8]| pattern.is_none() || compiled.as_ref().is_some_and(|compiled| compiled.is_match(name));
-    let found =
-        parts.chunks_exact(width).filter(|record| is_found(&record[0])).flat_map(|record| &record[..shown]);
+    let found = parts
+        .chunks_exact(parts_per_element)
+        .filter(|record| is_found(&record[0]))
+        .flat_map(|record| &record[..shown_parts]);
     Ok(Value::Array(vec![
         Value::Bulk(cursor.clone()),
         Value::Array(found.cloned().map(Value::Bulk).collect()),

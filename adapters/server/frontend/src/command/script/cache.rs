@@ -108,7 +108,7 @@ impl ScriptCache {
     }
 
     /// Stores a script of `EVAL`.
-    pub(super) fn evaluate(&self, body: &[u8]) -> Script {
+    pub(super) fn store_evaluated(&self, body: &[u8]) -> Script {
         self.own.evaluated.lock().add(&digest(body), body)
     }
 
@@ -180,7 +180,7 @@ mod tests {
             let scripts = ScriptCache::default();
             assert_eq!(digest(body.as_bytes()), sha);
             assert_eq!(scripts.find(sha.as_bytes()).and_then(kind), Some(action));
-            assert_eq!(kind(scripts.evaluate(body.as_bytes())), Some(action));
+            assert_eq!(kind(scripts.store_evaluated(body.as_bytes())), Some(action));
         }
     }
 
@@ -189,7 +189,7 @@ mod tests {
         let scripts = ScriptCache::default();
         let loaded = scripts.load(b"return 'loaded'");
         for number in 0..=MAX_LOADED {
-            scripts.evaluate(format!("return {number}").as_bytes());
+            scripts.store_evaluated(format!("return {number}").as_bytes());
         }
         assert_eq!(scripts.find(digest(b"return 0").as_bytes()), None);
         assert!(scripts.find(loaded.as_bytes()).is_some());

@@ -94,13 +94,15 @@ impl Acquire<'_> {
         requested_at: Index,
     ) -> Result<Option<Reply>, Unavailable> {
         let timers = &self.node.timers;
-        let reported_at = self.ends_at.map(|end| end.after(REPORT_TIME));
+        let report_deadline = self.ends_at.map(|end| end.after(REPORT_TIME));
         let has_time = || self.ends_at.is_none_or(|end| timers.now() < end);
 
         loop {
             let recheck_at = timers.after(RECHECK_INTERVAL);
-            let event = timers
-                .timeout_at(reported_at.map_or(recheck_at, |time| time.min(recheck_at)), events.notified());
+            let event = timers.timeout_at(
+                report_deadline.map_or(recheck_at, |time| time.min(recheck_at)),
+                events.notified(),
+            );
             match event.await.unwrap_or(WaitEvent::Changed) {
                 // A token up to the index of the request belongs to an earlier grant.
                 WaitEvent::Granted(token) if token.get() > requested_at.get() => {
@@ -122,7 +124,7 @@ impl Acquire<'_> {
             // This request has timed out, but the session still waits on behalf of another request. The
             // client of that request may be gone, and this client no longer expects the lock. So the attempt
             // is abandoned. If the other request is still alive, it asks again.
-            if reported_at.is_some_and(|time| timers.now() >= time) {
+            if report_deadline.is_some_and(|time| timers.now() >= time) {
                 if let LockCommand::AcquireWith { options, .. } = &self.command
                     && let Some(Attempt { id: attempt, .. }) = options.attempt
                 {
