@@ -29,7 +29,7 @@ use tracing_subscriber::EnvFilter;
 
 /// Time that blocking threads get to finish when the command ends.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(1);
-/// Longer than the node's own timeout, so that its error arrives.
+/// Time limit for `quorate upgrade`. It is longer than the node's own timeout, so that its error arrives.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(crate) fn main() -> ExitCode {
@@ -63,7 +63,7 @@ fn init_logging(command: &Command, screen: Option<LiveText>) {
     let colours = std::io::stderr().is_terminal();
     let logs = move || LogWriter(screen.clone());
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(logs).with_ansi(colours);
-    // The report of a failed write would go to the same closed pipe, and panic.
+    // A failed write of the log is not reported: the report would go to the same closed pipe, and panic.
     let log = log.log_internal_errors(false);
 
     match command {

@@ -177,11 +177,11 @@ impl Nodes {
     fn fail_over_from(&self, at: usize) {
         let next = (at + 1) % self.clients.len();
         self.current.send_if_modified(|current| {
-            let changes = *current == at && next != at;
-            if changes {
+            let must_switch = *current == at && next != at;
+            if must_switch {
                 *current = next;
             }
-            changes
+            must_switch
         });
     }
 

@@ -151,12 +151,13 @@ impl State {
             Ok(Reply::Cancelled) => (Input::Refused(call), false),
             Ok(reply) => (Input::Replied(call, reply.clone()), false),
             Err(Error::Expired) => (Input::Replied(call, Reply::SessionExpired), false),
-            // An acquire has tried all nodes until the end of its wait.
+            // This is final for an acquire, which has already tried all nodes until the end of its wait.
             Err(Error::Unavailable(_)) => (Input::InDoubt(call), is_acquire),
             Err(_) => (Input::Refused(call), true),
         };
 
-        // Once the holder has ended, keep the error that has caused that.
+        // Once the holder has ended, keep the error that has ended it. If there was no such error, keep the
+        // first error of closing the session.
         let is_first_of_close = matches!(call.action, Action::Close(_)) && self.error.is_none();
         if self.holder.status().reason().is_none() || is_first_of_close {
             self.error = result.err();
@@ -181,7 +182,7 @@ impl State {
 impl Session {
     /// Spawns the task that opens a session, and acquires the lock in it.
     pub(crate) fn start(acquisition: &Arc<Acquisition>) -> Self {
-        // Integers of the protocol are signed.
+        // The client number has 63 bits, because integers of the protocol are signed.
         let client = getrandom::u64().expect("the operating system has random numbers") >> 1;
         let open_timeout = acquisition.request.wait.clamp(MIN_OPEN_TIMEOUT, MAX_OPEN_TIMEOUT);
         let holder = LeaseHolder::new(now(), client, acquisition.ttl, open_timeout);

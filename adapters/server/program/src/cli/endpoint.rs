@@ -137,7 +137,7 @@ impl Endpoint {
         }
     }
 
-    /// Adds the certificates to an endpoint that needs them.
+    /// Adds the certificates to an endpoint that needs or allows TLS. Other endpoints stay as they are.
     ///
     /// # Errors
     /// The endpoint needs certificates and there are none, or they cannot be read.

@@ -146,10 +146,12 @@ async fn acquire_and_run(
     let deadline = Cell::new(command_end(lock.lease_end()));
     let mut guard = Guard::start(command, name, token, deadline.get())
         .map_err(|error| RunError::Other(format!("cannot start a process: {error}")))?;
+    // Renews the lease. Completes once less than `grace` of the lease is left.
     let mut jeopardy = std::pin::pin!(lock.keep(grace, |lease_end| {
         // The reported time jitters, even without a renewal. Rounding it down avoids needless orders to the
         // guard.
-        let end = command_end(lease_end).as_millis() as u64 / 16 * 16;
+        const STEP_MILLIS: u64 = 16;
+        let end = command_end(lease_end).as_millis() as u64 / STEP_MILLIS * STEP_MILLIS;
         let end = Duration::from_millis(end);
         if deadline.get() != end {
             deadline.set(end);
@@ -157,15 +159,15 @@ async fn acquire_and_run(
         }
     }));
 
-    let mut may_continue = false;
+    let mut runs_without_lock = false;
     let status = loop {
         tokio::select! {
             biased;
             status = guard.process.wait() => break status?,
-            reason = &mut jeopardy, if !may_continue => {
+            reason = &mut jeopardy, if !runs_without_lock => {
                 if *on_lost == OnLost::Continue {
                     eprintln!("quorate: lock '{name}' was lost: {reason}; the command continues without it");
-                    may_continue = true;
+                    runs_without_lock = true;
                     continue;
                 }
 
@@ -198,7 +200,7 @@ async fn acquire_and_run(
     // Keep renewing the lease until `--hold-at-least` is over.
     tokio::select! {
         () = clock::sleep_until(held_until) => {}
-        _ = &mut jeopardy, if !may_continue => {}
+        _ = &mut jeopardy, if !runs_without_lock => {}
         _ = signals.next() => {}
     }
     Ok(code)
@@ -210,7 +212,7 @@ struct Signals(Vec<(Signal, unix::Signal)>);
 impl Signals {
     fn new() -> io::Result<Self> {
         let ignored = ignored_signals();
-        // Ctrl-Z sends SIGTSTP, which would stop the renewals, but not the command.
+        // Ignore SIGTSTP, which Ctrl-Z sends. It would stop the renewals, but not the command.
         let _ignored = signal(SignalKind::from_raw(Signal::TSTP.as_raw()))?;
 
         let mut listeners = Vec::new();

@@ -127,11 +127,12 @@ impl Scalability {
 
     /// The lowest load with this throughput, if there is one.
     pub(crate) fn load_for(&self, throughput: f64) -> Option<f64> {
+        // `X(n) = throughput` is a quadratic equation in `n`. This is its smaller solution.
         let one_alone = 1.0 - self.contention;
         let slope = self.throughput_of_one - throughput * (self.contention - self.coherency);
-        let root = slope.powi(2) - 4.0 * throughput.powi(2) * self.coherency * one_alone;
-        let load = (2.0 * throughput * one_alone / (slope + root.sqrt())).max(1.0);
-        (slope > 0.0 && root >= 0.0 && self.throughput(load) > 0.999 * throughput).then_some(load)
+        let discriminant = slope.powi(2) - 4.0 * throughput.powi(2) * self.coherency * one_alone;
+        let load = (2.0 * throughput * one_alone / (slope + discriminant.sqrt())).max(1.0);
+        (slope > 0.0 && discriminant >= 0.0 && self.throughput(load) > 0.999 * throughput).then_some(load)
     }
 }
 

@@ -150,7 +150,7 @@ pub fn held_locks(machine: &Machine) -> Vec<HeldLock> {
     });
 
     let groups = machine.groups().iter().len() as u64;
-    let describe = locks.into_iter().take(MAX_LOCKS).map(|(group, now, table, name, holder)| HeldLock {
+    let session_locks = locks.into_iter().take(MAX_LOCKS).map(|(group, now, table, name, holder)| HeldLock {
         name: String::from_utf8_lossy(name).into_owned(),
         session: table
             .client(holder.session)
@@ -179,7 +179,7 @@ pub fn held_locks(machine: &Machine) -> Vec<HeldLock> {
         })
     });
 
-    describe.chain(keys).take(MAX_LOCKS).collect()
+    session_locks.chain(keys).take(MAX_LOCKS).collect()
 }
 
 impl ObservedNode {

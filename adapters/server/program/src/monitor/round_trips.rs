@@ -32,7 +32,7 @@ pub(crate) async fn measure(node: Handle<impl Service<Machine = Machine>>, round
             for (key, follower) in &followers {
                 // An idle group sends no heartbeats, so its latest round trip may have been recorded already.
                 let is_new = before.get(key).is_none_or(|before| before.round != follower.round);
-                if let Some(time) = follower.round_trip.filter(|_| is_new) {
+                if is_new && let Some(time) = follower.round_trip {
                     round_trips.entry(follower.id).or_default().record(time);
                 }
             }

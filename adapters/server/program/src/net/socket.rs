@@ -62,7 +62,7 @@ fn receive(
 
 /// Writes the output of the connection.
 ///
-/// The last byte is reported as sent only after the socket is flushed. Otherwise the connection could end
+/// The last byte is reported as sent only after the socket is flushed, so that the connection cannot end
 /// while its last reply is still in the buffer of TLS.
 fn send(
     socket: &mut (impl AsyncWrite + Unpin),
@@ -88,6 +88,7 @@ fn send(
 
     ready!(socket.poll_flush(context))?;
     *is_flushed = true;
+    // Report the last byte, unless the connection has failed meanwhile and dropped its output.
     connection.on_sent(connection.output().len().min(1));
     Poll::Ready(Ok(()))
 }

@@ -79,7 +79,7 @@ impl LockArgs {
         };
         match &self.value {
             Some(value) => request.value(value),
-            // The arguments of the command may hold secrets.
+            // Others see only the name of the program, because its arguments may hold secrets.
             None => request.program(self.command.first().cloned().unwrap_or_default()),
         }
     }
@@ -170,7 +170,7 @@ fn lock_name(name: &str) -> Result<String, String> {
 
 fn ttl(duration: &str) -> Result<Ttl, String> {
     let duration = humantime::parse_duration(duration).map_err(|error| error.to_string())?;
-    // Round down to the milliseconds that `LOCK.OPEN` takes. Otherwise the lease here would outlive the one
+    // Round down to the milliseconds that `LOCK.OPEN` takes, so that the lease here does not outlive the one
     // in the cluster.
     let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     Ttl::new(Duration::from_millis(millis))

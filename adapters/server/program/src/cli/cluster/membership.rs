@@ -70,11 +70,11 @@ async fn list(arguments: &StatusArgs) -> Result<(), BoxError> {
 /// Sends a request that changes a node, and waits until the node has the state `goal` in all groups. Prints
 /// the progress.
 async fn change(connect: &Endpoint, request: &[&str], changed: NodeId, goal: &str) -> Result<(), BoxError> {
-    let staying = |nodes: &[NodeMembership]| -> Vec<Endpoint> {
+    let staying_contacts = |nodes: &[NodeMembership]| -> Vec<Endpoint> {
         let staying = nodes.iter().filter(|node| node.id != changed.get() && !node.removed);
         staying.filter_map(|node| Some(connect.at(node.address.as_ref()?))).collect()
     };
-    let mut others = staying(&fetch(connect).await?);
+    let mut others = staying_contacts(&fetch(connect).await?);
     request_change(connect, request).await?;
 
     let mut contact = connect.clone();
@@ -91,8 +91,9 @@ async fn change(connect: &Endpoint, request: &[&str], changed: NodeId, goal: &st
                 continue;
             }
         };
-        // A node that has just started lists the members of its snapshot, until it has applied its log.
-        others = staying(&nodes);
+        // Refresh the other contacts, because the first list may be outdated: a node that has just started
+        // lists the members of its snapshot until it has applied its log.
+        others = staying_contacts(&nodes);
 
         // A removed node is no longer listed after a while.
         let node = nodes.iter().find(|node| node.id == changed.get());

@@ -69,7 +69,8 @@ pub(crate) struct Redundancy {
 }
 
 impl Redundancy {
-    /// A voter that answers does not count as running if it has lost its data, or cannot store entries.
+    /// Counts the voters that run. Returns `None` if no voters are known. A voter that answers does not count
+    /// as running if it has lost its data, or cannot store entries.
     fn of(findings: &Findings, nodes: &[NodeStatus]) -> Option<Self> {
         let Findings { voters, lost, stalls, .. } = findings;
         let causes = [raft::Stall::Disk, raft::Stall::NoEntries].map(|stall| stall.to_string());
@@ -206,8 +207,8 @@ async fn report(arguments: &StatusArgs) -> Result<Report, BoxError> {
         ExitCode::SUCCESS
     };
 
-    let warning =
-        redundancy.filter(|_| output.is_none() && leaderless.is_empty()).and_then(Redundancy::warning);
+    let may_warn = output.is_none() && leaderless.is_empty();
+    let warning = if may_warn { redundancy.and_then(Redundancy::warning) } else { None };
     let lines = match output {
         Some(Output::Json) => {
             vec![serde_json::to_string(&ClusterStatus { groups, nodes, redundancy, findings })?]

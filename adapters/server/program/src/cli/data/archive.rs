@@ -82,13 +82,13 @@ async fn first_block(connect: &Endpoint) -> Result<(Client, Vec<u8>), BoxError> 
             Err(error) => error.to_string(),
         };
 
-        let is_any = |texts: [&str; 2]| texts.iter().any(|text| error.contains(text));
-        if is_any(["TRYAGAIN", "CLUSTERDOWN"]) {
+        let mentions_any = |texts: [&str; 2]| texts.iter().any(|text| error.contains(text));
+        if mentions_any(["TRYAGAIN", "CLUSTERDOWN"]) {
             if started.elapsed() > LEAD_TIMEOUT {
                 let reason = "a group has no majority, or another backup takes long";
                 return Err(format!("{reason} ({error}); see `quorate status`").into());
             }
-        } else if !is_any([NO_ANSWER, NO_VOTE]) || started.elapsed() > START_TIMEOUT {
+        } else if !mentions_any([NO_ANSWER, NO_VOTE]) || started.elapsed() > START_TIMEOUT {
             return Err(error.into());
         }
         tokio::time::sleep(LEAD_INTERVAL).await;

@@ -179,7 +179,7 @@ pub(crate) async fn import(ImportArgs { file, contact }: &ImportArgs) -> Result<
 
     let mut number = 0_u64;
     let mut keys = 0;
-    let mut selected = 0;
+    let mut selected_database = 0;
     // The batch of requests that are not sent yet, and the number of its first line.
     let mut requests = Vec::new();
     let mut first = 1;
@@ -190,7 +190,7 @@ pub(crate) async fn import(ImportArgs { file, contact }: &ImportArgs) -> Result<
             // batch has each key once.
             Ok(Some((database, Entry::Key(request)))) => {
                 let is_new = requests.iter().all(|other: &Request| other.get(1) != request.get(1));
-                *database == selected && requests.len() < BATCH && is_new
+                *database == selected_database && requests.len() < BATCH && is_new
             }
             _ => false,
         };
@@ -207,9 +207,9 @@ pub(crate) async fn import(ImportArgs { file, contact }: &ImportArgs) -> Result<
         let entry =
             entry.map_err(|error| format!("line {number}: {error}; all lines before it were written"))?;
         let Some((database, entry)) = entry else { break };
-        if database != selected {
+        if database != selected_database {
             reply(client.request(&["SELECT", &database.to_string()]).await?)?;
-            selected = database;
+            selected_database = database;
         }
 
         match entry {

@@ -47,7 +47,8 @@ pub(crate) fn run(arguments: &RecoverArgs) -> Result<(), BoxError> {
         value.ok_or_else(|| format!("{flag} is required: the old settings do not have it"))
     };
     let settings = NodeSettings {
-        advertise: old.advertise.filter(|_| listen.is_none()),
+        // The old advertised address belongs to the old `--listen`.
+        advertise: if listen.is_none() { old.advertise } else { None },
         listen: required(listen, old.listen, "--listen")?,
         peer_address: required(peer_address, old.peer_address, "--peer-address")?,
         replace_after: old.replace_after,

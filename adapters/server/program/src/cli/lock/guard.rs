@@ -78,7 +78,7 @@ impl Orders {
     }
 
     fn send(&self, order: &Order) {
-        // Fails if the guard is dead, or paused for long.
+        // The write fails if the guard is dead, or paused for long.
         let _ = (&self.0).write_all(format!("{}\n", json!(order)).as_bytes());
     }
 }
@@ -98,8 +98,9 @@ impl Guard {
     ) -> io::Result<Self> {
         let earlier = descendants::adopt_orphans();
         let (orders, socket) = UnixStream::pair()?;
-        // The terminal belongs to the group of this process. The system would suspend a command of another
-        // group that reads from it, while it holds the lock.
+        // The terminal belongs to the group of this process. The command runs in another group, so a read
+        // from the terminal would suspend the command while the lock is held. The command reads from
+        // `/dev/null` instead.
         let null = if stdin().is_terminal() { Some(File::open("/dev/null")?) } else { None };
         send_input(&orders, null.as_ref().map_or(stdin().as_fd(), File::as_fd))?;
         orders.set_nonblocking(true)?;
@@ -107,7 +108,8 @@ impl Guard {
         let mut guard = Command::new(own_program()?);
         guard.args([SUBCOMMAND, &millis(deadline).to_string(), "--"]).args(command);
         guard.env("QUORATE_LOCK", lock).env("QUORATE_TOKEN", token.to_string());
-        // A signal to the group of `quorate lock` must not end or pause both.
+        // The guard gets its own process group, so that a signal to the group of `quorate lock` does not end
+        // or pause both processes.
         let process = guard.stdin(OwnedFd::from(socket)).process_group(0).spawn()?;
         let id = process.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
         Ok(Self { id: id.ok_or(io::ErrorKind::NotFound)?, process, orders: Orders(orders), earlier })

@@ -89,7 +89,7 @@ impl Register {
 
         let quorum = Quorum::new(NodeSet::first(count));
         let (requests, _) = watch::channel((0, Request::Read));
-        let (answer, answers) = mpsc::channel(count);
+        let (answer_sender, answers) = mpsc::channel(count);
         let proposer = rng.next() as u16;
         let register =
             Self { quorum, rng, proposer, highest: Ballot::ZERO, chosen: None, requests, answers, errors };
@@ -105,7 +105,7 @@ impl Register {
             tracing::warn!("{error}; the other stores are a majority, and keep the lock");
         }
         for (at, store) in stores.into_iter().enumerate() {
-            tokio::spawn(serve(at, store, register.requests.subscribe(), answer.clone()));
+            tokio::spawn(serve(at, store, register.requests.subscribe(), answer_sender.clone()));
         }
         Ok(register)
     }

@@ -143,7 +143,8 @@ impl LockClient for RegisterLock {
     async fn release(mut self) {
         let Some(release) = self.holder.release(now()) else { return };
 
-        // The register repeats the change. The user waits for the exit, so it does not try for a whole lease.
+        // The register retries the change until this timeout. The user waits for the exit, so the timeout is
+        // that of one change and not a whole lease.
         let released = timeout(self.time_to_agree, self.change(release)).await;
         if released.is_err() {
             tracing::warn!("cannot release the lock; others get it when its lease expires");

@@ -75,7 +75,7 @@ impl Store {
         let info = text(&send(&mut client, &["INFO"]).await?).unwrap_or_default();
         let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
 
-        // A quorate node reports this role only until it has caught up.
+        // A quorate node is accepted with this role, because it reports the role only while it cannot serve.
         if field("role") == Some("slave") && field("quorate_version").is_none() {
             return Err("it is a replica; name its primary".to_owned());
         }

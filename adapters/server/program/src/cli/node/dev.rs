@@ -165,13 +165,13 @@ struct Listeners {
 
 impl Ports {
     fn reserve(peers: SocketAddr, clients: SocketAddr) -> Result<Self, BoxError> {
-        let reserve = |address| {
+        let bind = |address| {
             let socket = TcpSocket::new_v4()?;
             socket.set_reuseaddr(true)?;
             socket.bind(address)?;
             io::Result::Ok(socket)
         };
-        let reserve = |address| reserve(address).map_err(|error| cannot_listen(address, &error));
+        let reserve = |address| bind(address).map_err(|error| cannot_listen(address, &error));
         Ok(Self { peers: reserve(peers)?, clients: reserve(clients)? })
     }
 
@@ -509,7 +509,8 @@ fn changed_groups(previous: &[NodeStatus], nodes: &[NodeStatus]) -> Vec<NodeStat
                 .any(|was| was.group == group.group && was.role == group.role && was.term == group.term)
         };
         let groups = node.groups.iter().filter(|group| !same(group)).cloned().collect();
-        // A node that stays unreachable is printed once.
+        // A node that stays unreachable is printed only once. Afterwards it is marked as reachable, and has
+        // no groups, so it gets no row.
         let reachable = node.reachable || previous_node.is_some_and(|was| !was.reachable);
         NodeStatus { groups, reachable, ..node.clone() }
     });

@@ -21,7 +21,7 @@ use tokio::net::{TcpListener, lookup_host};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-/// Time after which a node that no member has greeted asks the contacts of `--join` again.
+/// Time after which a joining node asks the contacts of `--join` again, if no member has answered it.
 const LOOK_UP_PAUSE: Duration = Duration::from_secs(4);
 /// Time for which a node that is already a member waits for the contacts of `--join` at its start.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -48,7 +48,7 @@ enum End {
     /// The node has stopped by itself.
     Stopped(StopReason),
     /// The node has a new frontend, for example because it has given up its data.
-    Renewed,
+    FrontendReplaced,
     /// The node knows no address of the cluster that it should join.
     Isolated,
 }
@@ -60,7 +60,7 @@ pub(crate) async fn run(arguments: ServeArgs) -> Result<ExitCode, BoxError> {
         match process.run_node().await? {
             End::Requested => return Ok(ExitCode::SUCCESS),
             End::Stopped(reason) => break reason,
-            End::Renewed | End::Isolated => {}
+            End::FrontendReplaced | End::Isolated => {}
         }
     };
 
@@ -95,8 +95,8 @@ impl Process {
 
         let NodeSettings { security, insecure, .. } = &settings;
         let groups = identity.map(|identity| identity.groups).or(arguments.groups).unwrap_or(DEFAULT_GROUPS);
-        let refusal =
-            security::refusal(security.tls.as_deref(), security.password()?.is_some()).filter(|_| !insecure);
+        let has_password = security.password()?.is_some();
+        let refusal = if *insecure { None } else { security::refusal(security.tls.as_deref(), has_password) };
 
         let signal = stop::requested()?;
         let (requested, is_stop_requested) = watch::channel(false);
@@ -141,18 +141,19 @@ impl Process {
             tls: self.tls.clone(),
             idle_timeout: self.arguments.idle_timeout,
             log_bytes: self.arguments.log_on_disk << 20,
-            ..ReplicaConfig::new(cluster, share(&self.peers)?, disk)
+            ..ReplicaConfig::new(cluster, clone_listener(&self.peers)?, disk)
         };
         let replica = match Replica::start(config).await {
             Err(StartError::Rejected(rejection)) => return Ok(End::Stopped(StopReason::Rejected(rejection))),
             started => Arc::new(started?),
         };
 
-        // Report readiness to a service manager, if there is one. It must not wait for the other nodes.
+        // Report readiness to a service manager, if there is one. The report comes now, so that the service
+        // manager does not wait for the other nodes.
         let _ = sd_notify::notify(&[NotifyState::Ready]);
         loop {
             match self.serve_clients(&replica, has_no_contact).await? {
-                End::Renewed => {}
+                End::FrontendReplaced => {}
                 end => {
                     replica.shutdown().await;
                     return Ok(end);
@@ -206,7 +207,8 @@ impl Process {
                 config.groups = found.groups.clamp(1, quorate_frontend::GROUPS);
                 Some(found.cluster)
             }
-            // The node starts anyway: it still heals if the cluster knows its address and these contacts.
+            // The node starts anyway. It can still rejoin and copy the data if the cluster knows its address
+            // and these contacts.
             Lookup::Unanswered(error) => {
                 tracing::warn!(code = "Q108", "cannot join yet: {error}");
                 None
@@ -253,7 +255,7 @@ impl Process {
         let server = Server::new(Arc::clone(replica))
             .with_max_connections(self.max_connections)
             .with_tls(self.tls.clone())
-            .with_http(self.http.as_ref().map(share).transpose()?);
+            .with_http(self.http.as_ref().map(clone_listener).transpose()?);
 
         let frontend = server.frontend();
         let password = security.password()?;
@@ -262,7 +264,7 @@ impl Process {
         }
 
         let (stop, stopped) = watch::channel(false);
-        let server = server.spawn(share(&self.clients)?, stopped)?;
+        let server = server.spawn(clone_listener(&self.clients)?, stopped)?;
 
         if frontend.groups().await.is_ok_and(|groups| groups.is_empty()) {
             println!("quorate: node ready, listening on {listen}; waiting for an ID from its cluster");
@@ -277,7 +279,7 @@ impl Process {
 
         let end = tokio::select! {
             () = self.stop_requested() => End::Requested,
-            reason = replica.ended(&frontend) => reason.map_or(End::Renewed, End::Stopped),
+            reason = replica.ended(&frontend) => reason.map_or(End::FrontendReplaced, End::Stopped),
             () = stays_unanswered(&frontend), if has_no_contact => End::Isolated,
             _ = async { tokio::join!(announce, security.watch(&frontend, password)) } => {
                 unreachable!("the files are watched for ever")
@@ -307,7 +309,8 @@ fn check_identity(arguments: &ServeArgs, identity: &Identity) -> Result<(), Stri
     let data = arguments.data.display();
     let stored = identity.groups;
 
-    // A node that has healed has another ID than at its first start.
+    // Only the ID of a founder is checked. A node that has lost its data and rejoined has another ID than at
+    // its first start.
     if arguments.id.is_some_and(|id| id != identity.id && !identity.founders.is_empty()) {
         return Err(format!(
             "{data} belongs to node {0}; start with --id {0} or choose another --data",
@@ -325,7 +328,7 @@ fn check_identity(arguments: &ServeArgs, identity: &Identity) -> Result<(), Stri
     }
 }
 
-/// Completes if no member has greeted a joining node within [`LOOK_UP_PAUSE`]. Otherwise never completes.
+/// Completes if no member has answered a joining node within [`LOOK_UP_PAUSE`]. Otherwise never completes.
 async fn stays_unanswered(frontend: &Frontend) {
     sleep(LOOK_UP_PAUSE).await;
     if !frontend.cluster().problems.contains(&Problem::Unanswered) {
@@ -334,7 +337,7 @@ async fn stays_unanswered(frontend: &Frontend) {
 }
 
 /// Another handle of a listening socket.
-fn share(listener: &std::net::TcpListener) -> std::io::Result<TcpListener> {
+fn clone_listener(listener: &std::net::TcpListener) -> std::io::Result<TcpListener> {
     TcpListener::from_std(listener.try_clone()?)
 }
 

@@ -92,7 +92,7 @@ impl NodeSettings {
             security: arguments.security.or(&stored.security),
             replace_after: arguments.replace_after.or(stored.replace_after),
             election_timeout: arguments.election_timeout.or(stored.election_timeout),
-            join: join.or(stored.join).filter(|_| cluster.is_none()),
+            join: if cluster.is_none() { join.or(stored.join) } else { None },
         })
     }
 

@@ -77,9 +77,10 @@ impl Estimate {
         let queue = choose_queue(busy_cores, service_time, target - network - disk);
         let processor = queue.response_time(0.99);
         let p99 = Latency { processor, network, disk, total: processor + network + disk };
-        // A write arrives in the middle of a sync on average.
+        // On average, a write waits for half of the sync in progress, and then for its own sync.
         let mean_latency = queue.mean_response_time() + network + writes * 1.5 * sync;
 
+        // The leader sends a written value to each follower, and a value that is read to its client.
         let copies = writes * f64::from(nodes - 1) + (1.0 - writes);
         let sent_mbit = rate * copies * f64::from(load.value_bytes) * 8.0 / 1e6;
         let mut estimate = Self {
